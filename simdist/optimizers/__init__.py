@@ -9,6 +9,7 @@ from simdist.optimizers.dion import Dion
 from simdist.optimizers.dion2 import Dion2
 from simdist.optimizers.dion3 import Dion3
 from simdist.optimizers.ef21_muon import EF21Muon
+from simdist.optimizers.grouped_adamw import GroupedAdamW
 from simdist.optimizers.lion import Lion
 from simdist.optimizers.muon import Muon
 from simdist.optimizers.muon_bp import MuonBP
@@ -32,6 +33,7 @@ __all__ = [
     "Dion2",
     "Dion3",
     "EF21Muon",
+    "GroupedAdamW",
     "Lion",
     "MeshShape",
     "Muon",

@@ -20,20 +20,14 @@ class AdamWState(NamedTuple):
     step: Tensor
 
 
-@optimizers.register("adamw")
-class AdamW(Rule):
-    """AdamW: Adam with decoupled weight decay; elementwise, so shards send nothing for it (arXiv 1711.05101).
-
-    ``m <- b1 m + (1-b1) g``; ``v <- b2 v + (1-b2) g^2``;
-    ``x <- (1 - lr wd) x - lr (m / (1-b1^t)) / (sqrt(v / (1-b2^t)) + eps)``. The default betas are those usual for
-    language models, not torch's.
+class AdamWBase(Rule):
+    """AdamW's step, for whichever parameters a rule takes itself.
 
     Attributes:
         betas: decay of the running means of gradients and of their squares, b1 and b2.
         eps: is added to the root of the latter.
     """
 
-    name: str = "adamw"
     betas: tuple[Decay, Decay] = (0.9, 0.95)
     eps: PositiveFloat = 1e-8
 
@@ -57,3 +51,15 @@ class AdamW(Rule):
 
     def state_bytes(self, state: Any, worker: Worker) -> float:
         return super().state_bytes((state.mean, state.square), worker)
+
+
+@optimizers.register("adamw")
+class AdamW(AdamWBase):
+    """AdamW: Adam with decoupled weight decay; elementwise, so shards send nothing for it (arXiv 1711.05101).
+
+    ``m <- b1 m + (1-b1) g``; ``v <- b2 v + (1-b2) g^2``;
+    ``x <- (1 - lr wd) x - lr (m / (1-b1^t)) / (sqrt(v / (1-b2^t)) + eps)``. The default betas are those usual for
+    language models, not torch's.
+    """
+
+    name: str = "adamw"
