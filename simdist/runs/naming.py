@@ -26,7 +26,8 @@ _SHORT, _LONGEST = 32, 100
 
 def short_keys(keys: Sequence[str]) -> dict[str, str]:
     """Return the shortest unambiguous title of each dotted key: ``optimizer.name`` is ``optimizer``."""
-    short = {key: re.sub(r"\.(name|topology)$", "", key).rpartition(".")[2] for key in keys}
+    # a place in a list says nothing without the list: betas.0
+    short = {key: re.split(r"\.(?!\d+$)", re.sub(r"\.(name|topology)$", "", key))[-1] for key in keys}
     titles = list(short.values())
     return {key: title if titles.count(title) == 1 else key for key, title in short.items()}
 

@@ -140,9 +140,12 @@ def _put(data: dict[str, Any], path: list[str], value: Any, key: str) -> None:
     for i, part in enumerate(outer):
         if inner.get(part) is None:  # a section that is off until one of its keys is set
             inner[part] = {}
-        inner = inner[part]
-        if not isinstance(inner, dict):
-            section = ".".join(path[: i + 1])
+        above, inner, section = inner, inner[part], ".".join(path[: i + 1])
+        if isinstance(inner, list | tuple) and i == len(outer) - 1 and last.isdecimal():  # optimizer.betas.0
+            if int(last) >= len(inner):
+                raise InputError(f"{key}: got a place beyond {list(inner)}; expected less than {len(inner)}, from 0")
+            inner = above[part] = list(inner)
+        elif not isinstance(inner, dict):
             raise InputError(f"{key}: got a key inside of {section!r}, which is {inner!r}; expected {section}=VALUE")
     # workers are counted by whole numbers: compute.speeds.3
     inner[int(last) if last.isdigit() else last] = value
