@@ -3,8 +3,9 @@
     simdist study scenarios/optimizers_study.py --quick       # a few minutes: shows the way, decides nothing
     simdist study scenarios/optimizers_study.py --parallel 2  # the whole: see analysis/findings/design.md
 
-Two islands of four workers. Each method has its learning rate, its momentum or memory and its weight decay tuned by one
-rule, on seeds that are not reported. Orth-Dion stands in both readings of its error feedback: its paper's, its code's.
+Two islands of four workers. Each method has four keys tuned by one rule, on seeds that are not reported: its momentum
+or memory, its learning rate, that of embeddings, head and norms, and its weight decay. Orth-Dion stands in both
+readings of its error feedback: its paper's, its code's.
 """
 
 from typing import Any
@@ -21,26 +22,36 @@ from simdist import (
     WireSettings,
 )
 from simdist.network import TwoLevel
-from simdist.optimizers import AdamW, Dion, Muon, OrthDion, Rule
+from simdist.optimizers import AdamW, Dion, GroupedAdamW, Muon, OrthDion, Rule
 from simdist.schedules import LearningRate
 from simdist.workloads import ByteGPT
 
-#: embeddings, head and norms go to AdamW under every method but AdamW, which has one learning rate for all
-AUXILIARY = AdamW(lr=3e-3)
-SHARED: dict[str, Any] = {"scale": "spectral", "weight_decay": 0.1, "auxiliary": AUXILIARY}
-LOW_RANK: dict[str, Any] = {**SHARED, "rank_fraction": 0.25}
-CODE: dict[str, Any] = {**LOW_RANK, "error_feedback": "code", "beta": 0.3}
+# U stands on one side of a matrix under all methods, and on every mesh
+LOW_RANK: dict[str, Any] = {"lr": 0.08, "scale": "spectral", "rank_fraction": 0.25, "left_side": "columns"}
+CODE: dict[str, Any] = {**LOW_RANK, "error_feedback": "code"}
 METHODS: dict[str, Rule] = {
-    "AdamW": AdamW(lr=8e-3, weight_decay=0.1),
-    "Muon": Muon(lr=0.08, **SHARED),
-    "Dion": Dion(lr=0.04, **LOW_RANK),
-    "Orth-Dion": OrthDion(lr=0.16, **LOW_RANK),
-    "Orth-Dion, code's memory": OrthDion(lr=0.08, **CODE),
+    "AdamW": GroupedAdamW(lr=0.012),
+    "Muon": Muon(lr=0.08, scale="spectral"),
+    "Dion": Dion(**LOW_RANK),
+    "Orth-Dion": OrthDion(**LOW_RANK),
+    "Orth-Dion, code's memory": OrthDion(**CODE),
     # what else lies between Dion (unit columns, the code's memory) and the two above
-    "Unit columns, paper's memory": OrthDion(lr=0.08, right_factor="colnorm", **LOW_RANK),
-    "Polar, code's memory": OrthDion(lr=0.08, right_factor="polar", **CODE),
+    "Unit columns, paper's memory": OrthDion(right_factor="colnorm", **LOW_RANK),
+    "Polar, code's memory": OrthDion(right_factor="polar", **CODE),
 }
-RATES = [0.04, 0.08, 0.16]
+#: the ratio of neighbours on each grid
+RATIOS = {"optimizer.lr": 1.5, "optimizer.auxiliary.lr": 2.0, "optimizer.weight_decay": 4.0}
+
+
+def around(key: str, value: float) -> list[float]:
+    """Return a value between its neighbours."""
+    return [float(f"{value * RATIOS[key] ** power:.3g}") for power in (-1, 0, 1)]
+
+
+def grids(memory: str, values: list[float], lr: float, decay: float = 0.08) -> dict[str, list[float]]:
+    """Return where a method's search begins."""
+    middles = zip(RATIOS, (lr, 0.08, decay), strict=True)
+    return {f"optimizer.{memory}": values, **{key: around(key, middle) for key, middle in middles}}
 
 
 def scenario() -> Scenario:
@@ -71,21 +82,20 @@ def study() -> StudySettings:
         base=scenario(),
         methods={label: {"optimizer": rule} for label, rule in METHODS.items()},
         tuning=TuningSettings(
-            over={"optimizer.weight_decay": [0.03, 0.1, 0.3]},
             methods={
-                "AdamW": {"optimizer.lr": [4e-3, 8e-3, 1.6e-2]},
-                "Muon": {"optimizer.lr": [0.04, 0.08, 0.16], "optimizer.mu": [0.7, 0.85, 0.95]},
-                "Dion": {"optimizer.lr": [0.02, 0.04, 0.08], "optimizer.mu": [0.7, 0.85, 0.95]},
-                "Orth-Dion": {"optimizer.lr": [0.08, 0.16, 0.32], "optimizer.beta": [0.5, 0.75, 1.0]},
-                "Unit columns, paper's memory": {"optimizer.lr": RATES, "optimizer.beta": [0.5, 0.75, 1.0]},
+                "AdamW": grids("betas.0", [0.5, 0.75, 0.875], lr=0.012, decay=1.2),
+                "Muon": grids("mu", [0.5, 0.75, 0.875], lr=0.08),
+                "Dion": grids("mu", [0.0, 0.5, 0.75], lr=0.08),
                 # Dion's mu is 1 - beta: the same grid
-                "Orth-Dion, code's memory": {"optimizer.lr": RATES, "optimizer.beta": [0.05, 0.15, 0.3]},
-                "Polar, code's memory": {"optimizer.lr": RATES, "optimizer.beta": [0.05, 0.15, 0.3]},
+                "Orth-Dion, code's memory": grids("beta", [0.25, 0.5, 1.0], lr=0.08),
+                "Polar, code's memory": grids("beta", [0.25, 0.5, 1.0], lr=0.08),
+                "Orth-Dion": grids("beta", [0.9, 1.0], lr=0.12),
+                "Unit columns, paper's memory": grids("beta", [0.9, 1.0], lr=0.12),
             },
             seeds=(100, 101),
-            trials=30,
+            trials=24,
         ),
-        seeds=tuple(range(6)),
+        seeds=tuple(range(8)),
         networks={"network.bandwidth": ["10Mbit/s", "30Mbit/s", "100Mbit/s", "300Mbit/s", "1Gbit/s", "10Gbit/s"]},
         quick={
             "base.steps": 60,
@@ -93,8 +103,9 @@ def study() -> StudySettings:
             "base.workload.width": 32,
             "base.workload.depth": 1,
             "base.workload.context": 32,
+            "base.workload.validation_batches": 8,
             "tuning.seeds": [100],
-            "tuning.trials": 8,
+            "tuning.trials": 9,
             "seeds": [0, 1, 2],
         },
     )

@@ -1,18 +1,16 @@
-"""From a study's folder to three tables, which are all that docs/findings.md is computed from.
-
-    python -m analysis.findings.collect runs/optimizers small
+"""From a study's folder to the tables that docs/findings.md is computed from.
 
 - ``tuning.csv``: every setting that was tried, on each tuning seed; an empty loss: it diverged;
 - ``losses.csv``: the validation loss of every reported run, nats per byte, each time that it was measured;
 - ``parts.csv``: the loss at the end on each eighth of the validation text, which says how much another text may
   change;
 - ``seconds.csv``: simulated seconds until each of these steps, at each bandwidth of the slow link, and bytes sent so
-  far over all links by one worker. They are the same for all seeds, which is checked here.
+  far over all links by one worker. They are the same for all seeds, which is checked here;
+- ``ranks.csv``: where ranks adapt, their mean over matrices and steps.
 """
 
 from __future__ import annotations
 
-import argparse
 import json
 import sys
 from collections.abc import Iterator
@@ -27,8 +25,6 @@ from simdist.api import outcomes as api
 from simdist.results.tables import Run, find_runs
 from simdist.results.timings import all_but_bandwidth
 from simdist.studies.reading import load_study
-
-HERE = Path(__file__).parent
 
 
 def tuning(study: Path) -> Iterator[dict[str, Any]]:
@@ -95,24 +91,25 @@ def whole(folder: Path) -> list[Run]:
     return [done[one] for one in wanted]
 
 
-def main() -> None:
-    """Write the tables of one study."""
-    parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
-    parser.add_argument("study", type=Path, help="its folder")
-    parser.add_argument("name", help="of the folder for the tables, beside this file")
-    given = parser.parse_args()
-    runs, out = whole(given.study), HERE / given.name
+def ranks(runs: list[Run]) -> Iterator[dict[str, Any]]:
+    """Yield a row for each run that has noted its ranks."""
+    for run in runs:
+        if run.scenario["diagnostics"]["every"] and "rank" in (noted := api.Run(run).diagnostics):
+            yield {"method": run.scenario["label"], "seed": run.seed, "rank": noted["rank"].mean()}
+
+
+def collect(study: Path, out: Path) -> None:
+    """Write the tables of the study in one folder into another."""
+    runs = whole(study)
     out.mkdir(exist_ok=True)
-    if (given.study / "tuning").exists():
-        pd.DataFrame(tuning(given.study)).to_csv(out / "tuning.csv", index=False)
+    if (study / "tuning").exists():
+        pd.DataFrame(tuning(study)).to_csv(out / "tuning.csv", index=False)
     pd.concat(map(losses, runs)).to_csv(out / "losses.csv", index=False, float_format="%.6f")
     pd.concat(map(parts, runs)).to_csv(out / "parts.csv", index=False, float_format="%.6f")
-    times = [seconds(run) for run in runs]
-    for one in times:
-        first = next(table for table in times if table["method"].iloc[0] == one["method"].iloc[0])
-        pd.testing.assert_frame_equal(first, one)
-    pd.concat(times).drop_duplicates().to_csv(out / "seconds.csv", index=False, float_format="%.6g")
-
-
-if __name__ == "__main__":
-    main()
+    if adapted := [*ranks(runs)]:
+        pd.DataFrame(adapted).to_csv(out / "ranks.csv", index=False, float_format="%.3f")
+    if times := [seconds(run) for run in runs if run.retimed]:
+        for one in times:
+            first = next(table for table in times if table["method"].iloc[0] == one["method"].iloc[0])
+            pd.testing.assert_frame_equal(first, one)
+        pd.concat(times).drop_duplicates().to_csv(out / "seconds.csv", index=False, float_format="%.9g")

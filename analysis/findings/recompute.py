@@ -42,6 +42,8 @@ STUDIES = ["large", "small", "text", "auxiliary"]
 #: methods of question 1; the others of the small study tell the right factor from the memory
 LOW_RANK = "Orth-Dion, code's memory"
 CONTESTANTS = ["AdamW", "Muon", "Dion", "Orth-Dion", LOW_RANK]
+#: bandwidths of the slow link at which Muon is given the time that low rank takes
+EQUAL_AT = [10_000_000, 300_000_000]
 
 
 def table(titles: Sequence[str], rows: Iterable[Sequence[Any]]) -> str:

@@ -1,99 +1,149 @@
 """The studies behind docs/findings.md: each is one command, goes on where it was left, and has a quick form.
 
-    python -m analysis.findings.studies small --quick          # minutes: shows the way, decides nothing
-    python -m analysis.findings.studies small --parallel 2     # tunes seven methods, then compares them
-    python -m analysis.findings.studies engine --parallel 2    # what rounding alone does to the same runs
-    python -m analysis.findings.studies text --parallel 2      # the King James Bible in place of source code
-    python -m analysis.findings.studies auxiliary --parallel 2 # the rate of embeddings, head and norms tuned, too
-    python -m analysis.findings.studies large --parallel 2     # a larger model
+    python -m analysis.findings.studies small --quick                   # minutes: shows the way, decides nothing
+    python -m analysis.findings.studies small --parallel 2              # the whole
+    python -m analysis.findings.studies small --parallel 2 --collect    # and its CSV files here are written anew
 
-All but the first start from what ``small`` has chosen, as analysis/findings/small/tuning.csv has it. What a study
-leaves in its folder becomes the tables here by ``python -m analysis.findings.collect``.
+A study starts from what an earlier one has chosen, as its ``tuning.csv`` here has it; design.md says what each is for.
 """
 
 from __future__ import annotations
 
 import argparse
 import json
+import os
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
 import pandas as pd
 
 import simdist
-from scenarios import bandwidth_vs_convergence
-from scenarios.optimizers_study import study as small
-from simdist import StudySettings, TuningSettings
+from analysis.findings.collect import collect
+from analysis.findings.recompute import CONTESTANTS, EQUAL_AT, LOW_RANK, rate, step_seconds
+from scenarios import bandwidth_vs_convergence, optimizers_study
+from scenarios.optimizers_study import CODE, RATIOS, around
+from simdist import Scenario, StudySettings, TuningSettings
 from simdist.commands.report_command import report_command
 from simdist.errors import SimdistError
+from simdist.optimizers import AdaOrthDion
 from simdist.scenario.loading import override
 
 HERE = Path(__file__).parent
-#: what question 3 of design.md asks for is answered by the first study
-CONTESTANTS = ("AdamW", "Muon", "Dion", "Orth-Dion", "Orth-Dion, code's memory")
+FIRST = optimizers_study.study()
+LR, AUXILIARY, DECAY = RATIOS
+MOMENTA = [0.0, 0.5, 0.75, 0.875, 0.9375, 0.96875]
+#: the libraries' own switches for the kernels of a processor without vector units; read when they are loaded
+OLD_PROCESSOR = {"ATEN_CPU_CAPABILITY": "default", "MKL_CBWR": "COMPATIBLE"}
+Methods = dict[str, dict[str, Any]]
 
 
-def chosen() -> dict[str, dict[str, Any]]:
-    """Return what makes each contestant, with the settings that the small study has chosen."""
-    tried = pd.read_csv(HERE / "small" / "tuning.csv")
+def chosen(study: str) -> Methods:
+    """Return what makes each contestant, with the settings that a study has chosen."""
+    tried = pd.read_csv(HERE / study / "tuning.csv")
     settings = dict(tried[tried.chosen].drop_duplicates("method")[["method", "settings"]].to_numpy())
-    return {label: {**small().methods[label], **json.loads(settings[label])} for label in CONTESTANTS}
+    return {label: {**FIRST.methods[label], **json.loads(settings[label])} for label in CONTESTANTS}
 
 
-def engine() -> StudySettings:
-    """The same runs on ``inline``, which differs from ``stacked`` by rounding alone."""
-    return _again("engine", {"engine.name": "inline", "evaluation.every": 0}, seeds=(0, 1, 2))
+def small() -> StudySettings:
+    """Seven methods, four keys of each tuned."""
+    return _study("small", _alone(FIRST.base), FIRST.methods, FIRST.tuning)
+
+
+def ranks() -> StudySettings:
+    """Other ranks, a rank that adapts, and QR with the signs as they come."""
+    best, methods = chosen("small"), {}
+    for name, share in {"d/8": 0.125, "d/2": 0.5, "d": 1.0}.items():
+        # at full rank the paper's memory holds nothing
+        for label in ["Dion", LOW_RANK, *(["Orth-Dion"] if share < 1 else [])]:
+            methods[f"{label}, rank {name}"] = {**best[label], "optimizer.rank_fraction": share}
+    methods["Adaptive rank"] = {**best[LOW_RANK], "optimizer": AdaOrthDion(**CODE), "diagnostics.every": 10}
+    methods["Raw QR"] = {**best[LOW_RANK], "optimizer.right_factor": "qr_raw"}
+    return _study("ranks", _alone(FIRST.base), methods, _anew(methods, (100, 101), 10, but=(AUXILIARY, DECAY)))
 
 
 def text() -> StudySettings:
-    """Other text, the learning rates tuned anew."""
-    return _again("text", {"workload.corpus": "kjv", "evaluation.every": 20}, _rates(100))
+    """The King James Bible in place of source code."""
+    base, methods = override(_alone(FIRST.base), {"workload.corpus": "kjv"}), chosen("small")
+    return _study("text", base, methods, _anew(methods, (100,), 16))
 
 
-def auxiliary() -> StudySettings:
-    """The small study again, where the rate of what the other methods leave to AdamW is tuned, not 0.003."""
-    rates = {label: {"optimizer.auxiliary.lr": [0.003, 0.01, 0.03]} for label in CONTESTANTS if label != "AdamW"}
-    return _again("auxiliary", {}, TuningSettings(methods=rates, seeds=(100, 101), trials=6))
+def processor() -> StudySettings:
+    """Runs of ``small`` by the kernels of another processor: they differ by rounding alone."""
+    return _study("processor", _alone(FIRST.base), chosen("small"), seeds=3)
+
+
+def alone() -> StudySettings:
+    """The main job's model on one worker: its tuning, and runs that differ from ``large`` by rounding alone."""
+    methods = chosen("small")
+    return _study("alone", _alone(_main_job()), methods, _anew(methods, (100,), 16), seeds=2)
 
 
 def large() -> StudySettings:
-    """The main job: a larger model on more text, the learning rates tuned anew."""
-    main_job = bandwidth_vs_convergence.scenario()
-    return _again("large", {"workload": main_job.workload, "steps": main_job.steps}, _rates(100, 101))
+    """The main job, on two islands of four workers."""
+    return _study("large", _main_job(), chosen("alone"), seeds=6)
 
 
-def _rates(*seeds: int) -> TuningSettings:
-    """The learning rate anew, from the one that the small study has chosen."""
-    grids = {
-        label: {"optimizer.lr": [keys["optimizer.lr"] * factor for factor in (0.5, 1, 2)]}
-        for label, keys in chosen().items()
-    }
-    return TuningSettings(methods=grids, seeds=seeds, trials=6)
+def equal_time() -> StudySettings:
+    """Muon in the simulated time that low rank takes for the main job: fewer steps, and a schedule for just these."""
+    base, seconds, methods = _main_job(), step_seconds("large", "seconds"), {}
+    for bandwidth in EQUAL_AT:
+        steps = int(base.steps * seconds[bandwidth][LOW_RANK] / seconds[bandwidth]["Muon"])
+        shorter = {"steps": steps, "lr_schedule.warmup": steps * base.lr_schedule.warmup // base.steps}
+        methods[f"Muon at {rate(bandwidth)}"] = {**chosen("alone")["Muon"], **shorter, "checkpoint.every": steps}
+    return _study("equal_time", override(base, {"evaluation.every": 0}), methods, seeds=6)
 
 
-def _again(
-    name: str, changes: dict[str, Any], tuning: TuningSettings | None = None, seeds: tuple[int, ...] = ()
+def _main_job() -> Scenario:
+    job = bandwidth_vs_convergence.scenario()
+    return override(FIRST.base, {"workload": job.workload, "steps": job.steps, "evaluation.every": 20})
+
+
+def _alone(base: Scenario) -> Scenario:
+    """The same training on one worker, which sees all examples and takes half as long; judged at its end only."""
+    one = {"mesh.replicas": 1, "mesh.shards": 1, "network": {"topology": "star"}, "engine.name": "inline"}
+    batch = base.to_dict()["workload"]["batch"] * base.workers
+    return override(base, {**one, "workload.batch": batch, "evaluation.every": 0})
+
+
+def _anew(methods: Methods, seeds: tuple[int, ...], trials: int, but: tuple[str, ...] = ()) -> TuningSettings:
+    """The keys that were tuned at first, each from its value in ``methods``."""
+    assert FIRST.tuning is not None
+    tuned = {key for grids in FIRST.tuning.methods.values() for key in grids} - {*but}
+    grids = {label: {key: _beside(key, own) for key in own if key in tuned} for label, own in methods.items()}
+    return TuningSettings(methods=grids, seeds=seeds, trials=trials)
+
+
+def _beside(key: str, method: Mapping[str, Any]) -> list[float]:
+    """Return a key's value and its neighbours."""
+    if key in RATIOS:
+        return around(key, method[key])
+    values = MOMENTA
+    if key == "optimizer.beta":
+        paper = method["optimizer"].error_feedback == "paper"
+        values = [round(0.9**power, 3) for power in range(6)] if paper else [1 - mu for mu in MOMENTA]
+    at = min(range(len(values)), key=lambda at: abs(values[at] - method[key]))
+    return values[max(0, at - 1) : at + 2]
+
+
+def _study(
+    name: str, base: Scenario, methods: Methods, tuning: TuningSettings | None = None, seeds: int = len(FIRST.seeds)
 ) -> StudySettings:
-    first = small()
     return StudySettings(
         name=f"optimizers-{name}",
-        base=override(first.base, changes),
-        methods=chosen(),
+        base=base,
+        methods=methods,
         tuning=tuning,
-        seeds=seeds or first.seeds,
-        networks=first.networks,
-        quick={key: value for key, value in first.quick.items() if tuning or not key.startswith("tuning")},
+        seeds=FIRST.seeds[:seeds],
+        networks=FIRST.networks if base.workers > 1 else {},
+        quick={key: value for key, value in FIRST.quick.items() if tuning or not key.startswith("tuning")},
     )
 
 
+#: in an order in which they can be made
 STUDIES: dict[str, Callable[[], StudySettings]] = {
-    "small": small,
-    "engine": engine,
-    "text": text,
-    "large": large,
-    "auxiliary": auxiliary,
+    study.__name__: study for study in (small, alone, large, equal_time, ranks, text, processor)
 }
 
 
@@ -101,13 +151,20 @@ def main() -> None:
     """Carry out one study in ``runs/``, and report it."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
     parser.add_argument("study", choices=STUDIES)
-    parser.add_argument("--quick", action="store_true", help="the small form")
+    form = parser.add_mutually_exclusive_group()
+    form.add_argument("--quick", action="store_true", help="the small form")
+    form.add_argument("--collect", action="store_true", help="write the study's CSV files anew")
     parser.add_argument("--parallel", type=int, help="so many runs at a time")
     parser.add_argument("--out", help="a folder for the runs, or that of the study to go on with")
     given = parser.parse_args()
+    if STUDIES[given.study] is processor and not OLD_PROCESSOR.items() <= os.environ.items():
+        os.execve(sys.executable, sys.orig_argv, {**os.environ, **OLD_PROCESSOR})
     try:
         runs = simdist.study(STUDIES[given.study](), given.out, quick=given.quick, parallel=given.parallel)
-        report_command([runs[0].folder.parents[1]], None)
+        folder = runs[0].folder.parents[1]
+        if given.collect:
+            collect(folder, HERE / given.study)
+        report_command([folder], None)
     except SimdistError as error:
         sys.exit(str(error))
 
