@@ -19,6 +19,7 @@ from simdist.results.labels import settings_that_differ
 from simdist.results.naming import labels, places
 from simdist.results.reading import Summary, read_json, read_steps, read_yaml
 from simdist.results.tables import Run as Record
+from simdist.results.tables import find_runs
 from simdist.runs.going_on import SECONDS
 from simdist.scenario import KINDS, Scenario
 from simdist.units import format_size, format_time, parse_rate, parse_time
@@ -234,12 +235,13 @@ class Study(Sequence[Run]):
         return stacked((marks, getattr(run, table)) for marks, run in zip(self._marks, self._runs, strict=True))
 
 
-def retime(runs: Run | Study, settings: Mapping[str, Any] | None = None, **network: Any) -> Study:
+def retime(runs: Run | Study | str | Path, settings: Mapping[str, Any] | None = None, **network: Any) -> Study:
     """Price recorded runs under every combination of some settings, without training; times are those of full runs.
 
     ``simdist.retime(run, bandwidth=["10Mbit/s", "1Gbit/s"], topology="ring")``
 
     Args:
+        runs: runs, or a folder with some.
         settings: dotted keys of ``network``, ``compute`` and ``overlap`` to a value, or a list of them.
         network: the same for keys of ``network``, without that in front.
 
@@ -255,6 +257,8 @@ def retime(runs: Run | Study, settings: Mapping[str, Any] | None = None, **netwo
     if not given:
         raise InputError("got nothing to change; expected a setting such as bandwidth=['10Mbit/s', '1Gbit/s']")
     over = {key: list(value) if isinstance(value, list | tuple) else [value] for key, value in given.items()}
+    if isinstance(runs, str | Path):
+        runs = Study([Run(record) for record in find_runs([Path(runs)])])
     found = []
     for run in [runs] if isinstance(runs, Run) else runs:
         [folder] = finished_runs(run._trained)

@@ -11,8 +11,9 @@ from simdist.commands.plan_tables import tables
 from simdist.errors import InputError
 from simdist.results.disk import aside, folder_aside
 from simdist.results.folder import claimed, kind_of, unusable, vacant
-from simdist.results.program_file import ProgramFile, write_program
+from simdist.results.program_file import write_program
 from simdist.results.recorder import Recorder, mean_times, write_json
+from simdist.results.step_columns import TIMES
 from simdist.runs.model_plans import combinations
 from simdist.runs.naming import value_label
 from simdist.runs.planned import Planned
@@ -136,25 +137,14 @@ def write(planned: Planned, folder: Path) -> None:
     ``plan.json`` has all that the tables show. Losses and hashes of parameters are null, ``engine`` is ``plan``.
     """
     folder.mkdir(parents=True, exist_ok=True)
-    recorder, program, sent = Recorder(folder), ProgramFile(), 0
+    recorder, sent = Recorder(folder), 0
     recorder.begin(planned.scenario.to_yaml(), {"seed": planned.scenario.seed, "data_sha256": "none (plan)"})
     workers = planned.scenario.workers
-    for step, (ops, times) in enumerate(zip(planned.ops, planned.times, strict=True), 1):
-        program.add(ops)
-        bytes_now = planned.ledger.step_bytes(ops)
-        sent += bytes_now
-        recorder.step(
-            {
-                "step": step,
-                "simulated_seconds": times.simulated_seconds,
-                "compute_seconds": times.compute_seconds,
-                "exposed_comm_seconds": times.exposed_comm_seconds,
-                "hidden_comm_seconds": times.hidden_comm_seconds,
-                "sent_bytes_total": sent,
-                "sent_bytes_per_worker": bytes_now / workers,
-            }
-        )
-    write_program(folder / "program.json", program)
+    for step, times in enumerate(planned.times, 1):
+        sent += times.sent
+        sizes = {"sent_bytes_total": sent, "sent_bytes_per_worker": times.sent / workers}
+        recorder.step({"step": step, **{name: getattr(times, name) for name in TIMES}, **sizes})
+    write_program(folder / "program.json", planned.recording)
     write_json(folder / "plan.json", planned.to_dict())
     from simdist.commands.plan_figure import memory_figure
     from simdist.results.figures.style import save

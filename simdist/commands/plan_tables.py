@@ -71,7 +71,7 @@ def _cells(plan: Planned, plans: Named) -> Iterator[tuple[str, str, str]]:
     for axis in dict.fromkeys(axis for each in every for axis in each.collectives):
         yield "collectives, what travels as one", f"over {axis}", f"{plan.collectives.get(axis, 0.0):.4g}"
     for sent in dict.fromkeys(key for each in every for key in each.sent):
-        yield "bytes sent", ", ".join(sent), _size(plan.sent.get(sent))
+        yield "bytes sent", ", ".join(filter(None, sent)), _size(plan.sent.get(sent))
     total = math.fsum(plan.sent.values())
     yield "bytes sent", "in all", _size(total)
     yield "bytes sent", "by all workers", _size(total * plan.scenario.workers)

@@ -11,7 +11,7 @@ from rich.console import Console
 from simdist.errors import InputError
 from simdist.files.trust import reading
 from simdist.results.differing import flat
-from simdist.results.recorder import SPLIT
+from simdist.results.step_columns import SPLIT
 from simdist.results.varied_tables import Texts, varied_tables
 from simdist.runs.going_on import check_keys
 from simdist.runs.naming import short_keys, value_label

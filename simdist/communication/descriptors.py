@@ -60,6 +60,7 @@ class CollectiveOp:
         gradients: those of the unit ``tensor`` that the payload consists of, each in proportion to its numbers, where
             they may travel apart from each other as soon as they are complete; else none.
         number_bytes: of each of their numbers before it is encoded.
+        then: the second collective of a sum that takes two, in a transcript; steps have it in a wave of its own.
     """
 
     op: str
@@ -73,6 +74,7 @@ class CollectiveOp:
     decode: ComputeOp | None = None
     gradients: tuple[Gradient, ...] = ()
     number_bytes: int = 0
+    then: CollectiveOp | None = None
 
 
 @dataclass(frozen=True)
@@ -107,6 +109,16 @@ class ReceiveOp:
     source: int | None
     tag: str | None
 
+    def takes(self, source: int, tag: str) -> bool:
+        """Whether a message of this sender and tag is one that it waits for."""
+        return self.source in (None, source) and self.tag in (None, tag)
+
 
 WaveOps: TypeAlias = "tuple[CollectiveOp | ComputeOp | SleepOp | SendOp | ReceiveOp, ...]"
 StepOps: TypeAlias = "tuple[WaveOps, ...]"
+
+
+def phases_of(wave: WaveOps) -> StepOps:
+    """Return a wave, and after it one of the second collectives that its sums take, if there are any."""
+    second = tuple(op.then for op in wave if isinstance(op, CollectiveOp) and op.then is not None)
+    return (wave, second) if second else (wave,)

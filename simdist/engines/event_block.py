@@ -29,7 +29,7 @@ from simdist.program import MeshShape, Worker
 from simdist.program.labels import label_of
 from simdist.program.program import Program
 from simdist.program.random import stream
-from simdist.program.requests import Collective, Message, Receive, Request, Send, Wave
+from simdist.program.requests import Message, Receive, Request, Send, Wave
 from simdist.program.state import from_plain, to_plain
 
 
@@ -45,13 +45,14 @@ class Mail:
 class Meeting:
     """The answer to a collective: all members' parcels, and which workers these are, in member order.
 
-    ``turn`` says the how manieth of its axis it is for its members, from 0.
+    ``turn`` counts the collectives before it on its axis. ``step`` is its first member's, and keys the codec's noise.
     """
 
     axis: str
     turn: int
     parcels: tuple[Any, ...]
     members: tuple[int, ...]
+    step: int
 
 
 Delivery = Mail | Meeting | None
@@ -205,8 +206,9 @@ class EventBlock:
         index = life.worker.index
         assert index is not None
         if isinstance(request, COLLECTIVES):
-            joint = _joint([request], [index], self._coder(request, 0), request.axis.size)
-            return joint.ops[0] if joint.ops else describe_free(request), self._wrap(request.tensor)
+            joint = _joint([request], [index], self._wiring.coder(request, 0), request.axis.size)
+            op, *second = joint.ops or [describe_free(request)]
+            return replace(op, then=second[0]) if second else op, self._wrap(request.tensor)
         if isinstance(request, Send):
             codec, x = self._wiring.codec(request.label), request.tensor.detach()
             life.sent += 1
@@ -236,7 +238,7 @@ class EventBlock:
             if key not in self._met:
                 tensors = [self._unwrap(parcel) for parcel in delivery.parcels]
                 members = [replace(request, tensor=tensor) for tensor in tensors]
-                coder = self._coder(request, delivery.turn)
+                coder = self._wiring.coder(request, delivery.step)
                 joint = _joint(members, delivery.members, coder, request.axis.size)
                 self._met[key] = joint.answers({}), 0
             values, taken = self._met.pop(key)
@@ -258,16 +260,9 @@ class EventBlock:
         generator = stream(self._wiring.seed, "wire/message", worker, number)
         return lambda shape: torch.rand(tuple(shape), generator=generator)
 
-    def _coder(self, request: Collective, turn: int) -> Coder:
-        """Return the coder of a collective, whose noise is keyed by how many there were before on its axis."""
-        coder = self._wiring.coder(request, turn)
-        if len(coder.phases) > 1:
-            assert coder.codec is not None
-            raise ProgramError(
-                f"{words(request)}: got the codec {coder.codec.label!r}, whose sums take two collectives; expected a "
-                f"cast such as 'bf16' for wire.{request.label.wire} where workers do not all ask for the same"
-            )
-        return coder
+    def state(self, worker: int) -> Any:
+        """Return what a worker held after its last step."""
+        return self._lives[worker].state
 
     def parameters(self) -> dict[str, Tensor] | None:
         """Return the final parameters, if they are one of these workers'."""

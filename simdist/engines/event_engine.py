@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 
 from torch import Tensor
 
 from simdist.engines.block_state import SavedPart
 from simdist.engines.engine import Holder, peak_rss_bytes
-from simdist.engines.event_block import Asked, Delivery, EventBlock, Script, block_of
+from simdist.engines.event_block import Asked, Delivery, EventBlock, Script
 from simdist.engines.event_state import Parcels
+from simdist.engines.inline import inline_worker
 from simdist.engines.wire import Wiring
-from simdist.program import MeshShape
+from simdist.program import MeshShape, Worker
 
 
 class EventEngine(Holder):
@@ -45,11 +46,18 @@ class EventEngine(Holder):
 
 
 class LocalEventEngine(EventEngine):
-    """All coroutines in this process."""
+    """All coroutines in this process; ``handle`` makes a worker from the mesh, its index and the seed."""
 
-    def __init__(self, script: Script, mesh: MeshShape, wiring: Wiring, seed: int) -> None:
+    def __init__(
+        self,
+        script: Script,
+        mesh: MeshShape,
+        wiring: Wiring,
+        seed: int,
+        handle: Callable[[MeshShape, int, int], Worker] = inline_worker,
+    ) -> None:
         self._all = range(mesh.workers)
-        self._make = partial(block_of, script, mesh, self._all, wiring, seed)
+        self._make = partial(EventBlock, script, [handle(mesh, index, seed) for index in self._all], wiring)
         self._block: EventBlock | None = None
 
     @property

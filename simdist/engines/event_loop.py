@@ -4,8 +4,7 @@ The loop of SimPy and SimGrid: let every worker that is awake go on until it ask
 the virtual clock, move the clock to the next instant at which a worker can go on, and give that worker its answers.
 Real completion order never enters, so results are the same in one process and on any number of Ray actors.
 
-What workers do is written down. So the same loop also replays a run, without any worker: to price it under another
-network, or to come back to where a checkpoint was written.
+What workers do is written down. So the same loop comes back to where a checkpoint was written, without any worker.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from simdist.communication.descriptors import CollectiveOp, SendOp, WaveOps
 from simdist.communication.transcript import Reported, Transcript, Turn
 from simdist.timing.event_clock import Timeline
-from simdist.timing.events import DIAGNOSTIC, Answer, Event, Place
+from simdist.timing.events import Answer, Event, Place, Woken
 
 if TYPE_CHECKING:
     from simdist.engines.event_engine import EventEngine
@@ -43,7 +42,7 @@ class EventLoop:
     """Drives one run.
 
     Args:
-        engine: holds the workers; None: the transcript alone is played, without measurements, as far as it goes.
+        engine: holds the workers.
         transcript: what has been done already; what the workers do from there on is added.
         parcels: what was under way when the transcript ended, by the place of who had sent it.
         hold: called with the simulated time after every move of the clock; a paced run waits here.
@@ -55,7 +54,7 @@ class EventLoop:
 
     def __init__(
         self,
-        engine: EventEngine | None,
+        engine: EventEngine,
         timeline: Timeline,
         listener: Listener,
         transcript: Transcript,
@@ -71,9 +70,6 @@ class EventLoop:
         workers = len(transcript.asked)
         self._turns = [0] * workers
         self._steps = [1] * workers
-        #: in which step waves were asked for whose transfers are not over
-        self._asked_in: dict[tuple[int, int], int] = {}
-        self._open: Counter[tuple[int, int]] = Counter()
         self._served: Counter[Place] = Counter()
         self.parcels: dict[Place, Any] = {}
         self.awake: dict[int, tuple[Answer, ...] | None] = dict.fromkeys(range(workers))
@@ -84,48 +80,27 @@ class EventLoop:
         return any(self._transcript.turn(worker, self._turns[worker]) is not None for worker in self.awake)
 
     def run(self) -> None:
-        """Go on until all programs have ended, or the transcript has, where there is nothing else."""
-        while self.awake and self.turn():
-            pass
+        """Go on until all programs have ended."""
+        while self.awake:
+            self.turn()
 
-    def turn(self) -> bool:
-        """Let all who are awake go on, and move the clock to where somebody can; return False where that is not known.
+    def turn(self) -> None:
+        """Let all who are awake go on, and move the clock to where somebody can.
 
         Raises:
             DeadlockError: when workers wait for each other for ever.
         """
-        turns = self._next_turns()
-        if turns is None:
-            return False
-        for worker, turn in turns.items():
+        for worker, turn in self._next_turns().items():
             for report in turn.reports:
                 self._steps[worker] = report[0] + 1
                 self._listener.reported(worker, report)
             if turn.ops is not None:
                 self._listener.asked(worker, self._steps[worker], turn.ops)
-                wave = self._timeline.submit(worker, turn.ops)
-                if turn.ops:
-                    self._asked_in[worker, wave] = self._steps[worker]
-                    self._open[worker, wave] = len(turn.ops)
-        try:
-            woken = self._timeline.advance()
-        finally:  # of a deadlock, too, what has been delivered until then is part of the record
-            if self._hold is not None:
-                self._hold(self._timeline.now)
-            self._tell()
-        self.awake = {one.worker: one.answers for one in woken}
-        return True
+                self._timeline.submit(worker, turn.ops, self._steps[worker])
+        self.awake = {one.worker: one.answers for one in advanced(self._timeline, self._listener, self._hold)}
 
-    def _next_turns(self) -> dict[int, Turn] | None:
-        """Return what everybody who is awake does next; None where that is not known."""
-        if self._engine is None:
-            known = {worker: self._without_measurements(worker) for worker in self.awake}
-            if None in known.values():
-                return None
-            for worker, found in known.items():
-                assert found is not None
-                self._turns[worker] = found[0]
-            return {worker: found[1] for worker, found in known.items() if found is not None}
+    def _next_turns(self) -> dict[int, Turn]:
+        """Return what everybody who is awake does next."""
         turns, live = {}, {}
         for worker, answers in self.awake.items():
             turn = self._transcript.turn(worker, self._turns[worker])
@@ -145,20 +120,6 @@ class EventLoop:
             self._keep(one.worker, turn, one.parcels)
         return dict(sorted(turns.items()))
 
-    def _without_measurements(self, worker: int) -> tuple[int, Turn] | None:
-        """Return a worker's next turn in which it asks for more than measurements, and the number of the one after."""
-        reports: list[Reported] = []
-        number = self._turns[worker]
-        while (turn := self._transcript.turn(worker, number)) is not None:
-            number += 1
-            reports += turn.reports
-            if turn.ops is None:
-                return number, Turn(reports, None)
-            ops = tuple(op for op in turn.ops if not (isinstance(op, CollectiveOp) and op.purpose == DIAGNOSTIC))
-            if ops or not turn.ops:
-                return number, Turn(reports, ops)
-        return None
-
     # -- what travels -------------------------------------------------------------------------------------------------
 
     def _keep(self, worker: int, turn: Turn, parcels: Any) -> None:
@@ -177,7 +138,7 @@ class EventLoop:
             return None
         assert isinstance(answer.op, CollectiveOp)
         parcels = tuple(self.parcels[place] for place in answer.places)
-        return Meeting(answer.op.axis, answer.turn, parcels, answer.members)
+        return Meeting(answer.op.axis, answer.turn, parcels, answer.members, answer.step)
 
     def _release(self, answers: tuple[Answer, ...] | None) -> None:
         """Drop what everybody has who gets it: a message's one receiver, or all members of a collective."""
@@ -192,11 +153,13 @@ class EventLoop:
                     for place in answer.places:
                         del self.parcels[place]
 
-    def _tell(self) -> None:
-        for event in self._timeline.take():
-            first = event.places[0]
-            self._listener.over(event, self._asked_in[first.worker, first.wave])
-            for place in event.places:
-                self._open[place.worker, place.wave] -= 1
-                if self._open[place.worker, place.wave] == 0:
-                    del self._open[place.worker, place.wave], self._asked_in[place.worker, place.wave]
+
+def advanced(timeline: Timeline, listener: Listener, hold: Callable[[float], None] | None) -> list[Woken]:
+    """Move the clock to where somebody can go on, tell what has ended until then, and return who wakes."""
+    try:
+        return timeline.advance()
+    finally:  # of a deadlock, too, what has been delivered until then is part of the record
+        if hold is not None:
+            hold(timeline.now)
+        for event in timeline.take():
+            listener.over(event, event.step)

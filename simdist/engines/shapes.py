@@ -23,12 +23,12 @@ from simdist.communication.descriptors import CollectiveOp, ComputeOp, SleepOp, 
 from simdist.engines.coding_costs import Sent
 from simdist.engines.collectives import LocalGroups
 from simdist.engines.engine import LocalEngine
-from simdist.engines.inline import SingleOps
+from simdist.engines.inline import SingleOps, inline_worker
 from simdist.engines.request_codec import Members
-from simdist.engines.semantics import chunk, chunk_length
+from simdist.engines.semantics import chunk_length
 from simdist.engines.wave_loop import Resolver, in_phases
 from simdist.engines.wire import COLLECTIVES, Wiring, describe_local
-from simdist.program import Axis, Mesh, MeshShape, Worker
+from simdist.program import MeshShape, Worker
 from simdist.program.objective import Judge, Objective, Params
 from simdist.program.program import Program
 from simdist.program.requests import AllGather, AllToAll, Collective, ReduceScatter, Wave
@@ -55,10 +55,13 @@ class ShapeGradients:
 
 
 class ShapeOps(SingleOps):
-    """Local work of the worker that stands for all."""
+    """Local work of the worker ``index``, without values."""
+
+    def __init__(self, index: int = 0) -> None:
+        self._index = index
 
     def each(self, make: Callable[[int], Tensor]) -> Tensor:
-        return make(0)
+        return make(self._index)
 
     def gradients(self, objective: Objective, params: Params, buffers: Params) -> ShapeGradients:
         found = {
@@ -156,14 +159,9 @@ def nothing_drawn() -> Iterator[NothingDrawn]:
         yield watched
 
 
-def shape_worker(mesh: MeshShape, seed: int) -> Worker:
-    """Return the handle of the worker that stands for all: the first one."""
-
-    def axis(name: str) -> Axis:
-        size = mesh.size(name)
-        return Axis(name, size, 0, lambda x, dim: chunk(x, dim, 0, size))
-
-    return Worker(0, mesh.workers, Mesh(axis("replicas"), axis("shards"), axis("workers")), seed, ShapeOps())
+def shape_worker(mesh: MeshShape, index: int, seed: int) -> Worker:
+    """Return the handle of a worker that computes nothing; in lock step the first one stands for all."""
+    return Worker(index, mesh.workers, inline_worker(mesh, index, seed).mesh, seed, ShapeOps(index))
 
 
 def shape_engine(program: Program, mesh: MeshShape, wiring: Wiring, seed: int) -> LocalEngine:
@@ -172,4 +170,4 @@ def shape_engine(program: Program, mesh: MeshShape, wiring: Wiring, seed: int) -
     Its steps have the descriptors of those on other engines, as long as values steer as ``decide`` assumes. Its states
     are those of one worker, on the meta device.
     """
-    return LocalEngine(program, [shape_worker(mesh, seed)], ShapeResolver(mesh, wiring), None)
+    return LocalEngine(program, [shape_worker(mesh, 0, seed)], ShapeResolver(mesh, wiring), None)

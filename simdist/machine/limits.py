@@ -40,6 +40,7 @@ THREADS = Limit(1024, "threads", "no machine has as many cores, and each takes m
 TENSORS = Limit(100_000, "tensors of parameters", "Llama 3 405B has 1,137")
 MICRO_BATCHES = Limit(10_000, "micro-batches in a step", "they are run one after the other")
 PLANNED_STEPS = Limit(1000, "passes to plan (steps x accumulate)", "each takes a tenth of a second and all are alike")
+FOLLOWED_STEPS = Limit(4096, "passes to plan (workers x steps x accumulate)", "workers that differ are followed singly")
 POINTS = Limit(10_000, "combinations", "each is a run of its own, and all are checked before the first one starts")
 
 #: where Linux says what a container may use: control groups version 2 and 1

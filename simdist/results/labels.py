@@ -26,6 +26,7 @@ _PROPER = {
     # what the others are held against needs no words
     "error_feedback": "",
     "every_step": "",
+    "grouped_adamw": "AdamW (two groups)",
     "lion": "Lion",
     "majority_vote": "majority vote",
     "muon": "Muon",

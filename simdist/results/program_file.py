@@ -135,7 +135,8 @@ def _wave(plain: Any) -> WaveOps:
 
 
 def _given(op: Any) -> dict[str, Any]:
-    return {name: value for name, value in asdict(op).items() if value not in (None, ())}
+    found = {name: value for name, value in asdict(op).items() if value not in (None, ())}
+    return {**found, "then": _given(op.then)} if "then" in found else found
 
 
 def _op(fields: dict[str, Any]) -> Op:
@@ -147,6 +148,8 @@ def _op(fields: dict[str, Any]) -> Op:
         if name in fields:
             fields[name] = ComputeOp(**fields[name])
             _check(fields[name])
+    if "then" in fields:
+        fields["then"] = _op({**fields["then"], "kind": "collective"})
     if "gradients" in fields:
         fields["gradients"] = tuple(Gradient(**gradient) for gradient in fields["gradients"])
         if fields["gradients"] and not fields.get("number_bytes"):

@@ -23,34 +23,13 @@ from pydantic import ConfigDict, Field, ValidationError
 
 from simdist.errors import InputError
 from simdist.files.yaml_text import parse
+from simdist.results.step_columns import COLUMNS
 from simdist.settings import Settings
 
 Column: TypeAlias = "NDArray[np.float64]"
 
-STEP_COLUMNS = (
-    "step",
-    "train_loss",
-    "val_loss",
-    "lr",
-    "simulated_seconds",
-    "compute_seconds",
-    "exposed_comm_seconds",
-    "hidden_comm_seconds",
-    "sent_bytes_total",
-    "sent_bytes_per_worker",
-    "wall_seconds",
-)
-#: what runs of earlier versions lack; it reads as not measured
-LATER_COLUMNS = ("hidden_comm_seconds",)
 #: what every step has; the others may not have been measured
-WHOLE_COLUMNS = (
-    "step",
-    "simulated_seconds",
-    "compute_seconds",
-    "exposed_comm_seconds",
-    "sent_bytes_total",
-    "sent_bytes_per_worker",
-)
+WHOLE_COLUMNS = tuple(name for name, column in COLUMNS.items() if column.needed == "every row")
 
 #: what a column of 64-bit integers holds
 _MOST = 2**63 - 1
@@ -258,14 +237,14 @@ def read_steps(path: Path) -> dict[str, Column]:
         InputError: for a table that no run writes.
     """
     table = read_table(path)
-    if missing := set(STEP_COLUMNS) - set(LATER_COLUMNS) - set(table.column_names):
+    if missing := {name for name, column in COLUMNS.items() if column.needed != "nothing"} - set(table.column_names):
         raise damaged(path, f"it lacks the columns {', '.join(sorted(missing))}")
     if table.num_rows == 0:
         raise damaged(path, "it has no steps")
     unmeasured = np.full(table.num_rows, np.nan)
     found = {
         name: numbers(path, table, name, whole=name in WHOLE_COLUMNS) if name in table.column_names else unmeasured
-        for name in STEP_COLUMNS
+        for name in COLUMNS
     }
     for name in ("step", "simulated_seconds", "sent_bytes_total"):
         if np.any(np.diff(found[name]) < 0):

@@ -23,31 +23,14 @@ from simdist.results import looking_on
 from simdist.results.disk import aside, together
 from simdist.results.environment import computing, describe_machine
 from simdist.results.reading import sha256_of
+from simdist.results.step_columns import COLUMNS, SPLIT
 
 if TYPE_CHECKING:
     import torch
 
     from simdist.results.perfetto import PerfettoTrace
 
-STEPS = pa.schema(
-    [
-        ("step", pa.int64()),
-        ("train_loss", pa.float64()),
-        ("val_loss", pa.float64()),
-        # the mean of what each replica has by itself, with evaluation.of both; else null
-        ("val_loss_each", pa.float64()),
-        ("lr", pa.float64()),
-        # of the mean gradient before it is clipped; null without clip_grad_norm
-        ("grad_norm", pa.float64()),
-        ("simulated_seconds", pa.float64()),
-        ("compute_seconds", pa.float64()),
-        ("exposed_comm_seconds", pa.float64()),
-        ("hidden_comm_seconds", pa.float64()),
-        ("sent_bytes_total", pa.int64()),
-        ("sent_bytes_per_worker", pa.float64()),
-        ("wall_seconds", pa.float64()),
-    ]
-)
+STEPS = pa.schema([(name, column.type) for name, column in COLUMNS.items()])
 LEDGER = pa.schema(
     [
         ("step", pa.int64()),
@@ -67,8 +50,6 @@ LEDGER = pa.schema(
     ]
 )
 _OURS = frozenset(STEPS.names)
-#: columns that say how a step's time is spent: the first two add up to it, the third is part of the first
-SPLIT = ("compute_seconds", "exposed_comm_seconds", "hidden_comm_seconds")
 
 
 class Recorder:

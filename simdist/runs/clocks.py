@@ -63,4 +63,5 @@ def build_timeline(timed: Timed) -> Timeline:
         (mesh.replicas, mesh.shards),
         build_collectives(timed),
         build_compute(timed),
+        overlap=timed.overlap,
     )

@@ -6,7 +6,7 @@ import math
 from abc import ABC, abstractmethod
 from collections import Counter, defaultdict
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 from simdist.communication.descriptors import CollectiveOp, SendOp, WaveOps
 from simdist.communication.ledger import Entry, Ledger
@@ -124,6 +124,15 @@ class ByArrival(EventBooks):
             self._row(step, self.timeline.clock(worker), busy, sent, numbers)
 
 
+class _Ended(NamedTuple):
+    """When a worker ended a step, how long it had computed by then, how much of the step's traffic hid, its report."""
+
+    seconds: float
+    busy: float
+    hidden: float
+    numbers: dict[str, Any]
+
+
 class ByStep(EventBooks):
     """Books of programs that do not depend on time: all workers take all steps, each at its own pace.
 
@@ -136,7 +145,8 @@ class ByStep(EventBooks):
         super().__init__(*args, **kwargs)
         self._under_way: Counter[int] = Counter()
         self._sent: Counter[int] = Counter()
-        self._reports: dict[int, dict[int, tuple[float, float, dict[str, Any]]]] = defaultdict(dict)
+        self._reports: dict[int, dict[int, _Ended]] = defaultdict(dict)
+        self._hidden = [0.0] * self.workers
         self._booked: list[tuple[int, Event, Entry]] = []
 
     def asked(self, worker: int, step: int, ops: WaveOps) -> None:
@@ -151,8 +161,10 @@ class ByStep(EventBooks):
 
     def reported(self, worker: int, report: Reported) -> None:
         step, numbers = report
-        # between two waves a worker's clock shows when its last one was over
-        self._reports[step][worker] = self.timeline.clock(worker), self.timeline.compute_seconds(worker), numbers
+        line = self.timeline
+        before, self._hidden[worker] = self._hidden[worker], line.hidden_seconds(worker)
+        hidden = max(0.0, self._hidden[worker] - before)
+        self._reports[step][worker] = _Ended(line.clock(worker), line.compute_seconds(worker), hidden, numbers)
         self._end_steps()
 
     def _end_steps(self) -> None:
@@ -160,9 +172,10 @@ class ByStep(EventBooks):
         while len(self._reports[step]) == self.workers and not self._under_way[step]:
             found = [one for _, one in sorted(self._reports.pop(step).items())]
             del self._under_way[step]
-            seconds = max(self._seconds, *(ended for ended, _, _ in found))
-            busy = sum(busy for _, busy, _ in found) / self.workers
-            self._row(step, seconds, busy, self._sent.pop(step, 0), _mean([numbers for *_, numbers in found]))
+            seconds = max(self._seconds, *(one.seconds for one in found))
+            busy = sum(one.busy for one in found) / self.workers
+            numbers = _mean([{**one.numbers, "hidden_comm_seconds": one.hidden} for one in found])
+            self._row(step, seconds, busy, self._sent.pop(step, 0), numbers)
             step += 1
 
     def finish(self, trace: PerfettoTrace | None) -> dict[str, Any]:

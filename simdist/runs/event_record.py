@@ -9,6 +9,8 @@ from typing import TYPE_CHECKING, Any
 from simdist.communication.plans import Ring
 from simdist.communication.transcript import Reported, Transcript
 from simdist.engines.event_loop import EventLoop
+from simdist.engines.step_replay import StepReplay
+from simdist.errors import DeadlockError, ProgramError
 from simdist.results.recorder import STEPS
 from simdist.runs.clocks import build_timeline
 from simdist.runs.event_books import ByArrival, ByStep, EventBooks
@@ -62,12 +64,13 @@ class EventRecord:
         self.books: EventBooks = books(
             session.ledger, self._timeline, scenario.workers, self._add_row, self._add_diagnostics
         )
+        self._prices: StepReplay | None = None
         if timeless:
             free = free_timeline(scenario.mesh.replicas, scenario.mesh.shards)
             self._values = EventLoop(engine, free, Unpriced(self.books), self.program, parcels)
-            self._prices = EventLoop(None, self._timeline, self.books, self.program, hold=hold)
+            self._prices = StepReplay(self._timeline, self.books, self.program, hold)
         else:
-            self._values = self._prices = EventLoop(engine, self._timeline, self.books, self.program, parcels, hold)
+            self._values = EventLoop(engine, self._timeline, self.books, self.program, parcels, hold)
         if checkpoint is not None:
             self._come_back(checkpoint)
 
@@ -87,13 +90,26 @@ class EventRecord:
         return self._values.parcels
 
     def turn(self) -> bool:
-        """Let workers go on once; return False when all have ended."""
+        """Price one more step, or else let workers go on once; return False when all have ended."""
+        if self._price():
+            return True
         if not self._values.awake:
             return False
-        self._values.turn()
-        if self._prices is not self._values:
-            self._prices.run()
+        try:
+            self._values.turn()
+        except (ProgramError, DeadlockError):
+            if self._prices is not None:
+                self._prices.run_out()
+            raise
+        self._price()
         return True
+
+    def _price(self) -> bool:
+        """Price what is known, up to the next step's end, where a checkpoint may be due; return whether that came."""
+        step = self.step
+        while self._prices is not None and self.step == step and self._prices.turn():
+            pass
+        return self.step > step
 
     def _add_row(self, sent: int, row: dict[str, Any]) -> None:
         if self._back is None:
@@ -112,6 +128,8 @@ class EventRecord:
         self._back = []
         while self._values.replaying:
             self.turn()
+        while self.step < checkpoint.step and self._price():
+            pass
         recorded = checkpoint.recorded.steps
         seconds = [row["wall_seconds"] for row in recorded]
         seconds += [checkpoint.wall_seconds] * len(self._back)

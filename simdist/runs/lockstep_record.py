@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from simdist.communication.descriptors import StepOps
 from simdist.results.program_file import ProgramFile
-from simdist.results.recorder import SPLIT
+from simdist.results.step_columns import TIMES
 from simdist.runs.tracing import TraceDrawing
 from simdist.timing.clock import LockstepClock, collective_times
 
@@ -59,4 +59,4 @@ class LockstepRecord:
         self.session.ledger.add_step(step, ops, collective_times(ops, times))
         self._drawing.add(step, ops, times)
         self.step = step
-        return {name: getattr(times, name) for name in ("simulated_seconds", *SPLIT)}
+        return {name: getattr(times, name) for name in TIMES}

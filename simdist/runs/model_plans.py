@@ -74,7 +74,7 @@ def combinations(
         if assumed and "network" not in said:
             said = {**_servers(said), **said}
         scenario = override(sweep.base, _completed(said, sweep.base))
-        cycle = math.lcm(scenario.schedule.cycle, scenario.optimizer.cycle)
+        cycle = math.lcm(scenario.schedule.cycle_on(scenario.mesh.shape), scenario.optimizer.cycle)
         found[name] = scenario if {"steps"} & {*keys, *fixed, *point} else override(scenario, {"steps": cycle})
     return found
 

@@ -8,64 +8,30 @@ values; what a plan assumes there is said by :func:`simdist.linalg.deciding.deci
 from __future__ import annotations
 
 import math
-import traceback
-from collections import Counter, defaultdict
-from collections.abc import Hashable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from torch import Tensor
-
-from simdist.communication.descriptors import CollectiveOp, ComputeOp, StepOps
+from simdist.communication.descriptors import CollectiveOp, ComputeOp, SendOp, StepOps
 from simdist.communication.ledger import Ledger
-from simdist.engines.shapes import META, nothing_drawn, shape_engine, shape_worker
-from simdist.errors import InputError, SimdistError
-from simdist.runs.assembly import build_job, build_wiring, fitted
-from simdist.runs.clocks import build_compute, build_pricer
+from simdist.engines.shapes import META
+from simdist.errors import InputError
+from simdist.results.program_file import Recording
+from simdist.results.step_columns import SPLIT
+from simdist.runs.assembly import build_job, fitted
+from simdist.runs.clocks import build_compute
 from simdist.runs.planned_memory import PeakMemory, memory_of
+from simdist.runs.planned_steps import StepSeconds, of_each, of_one_for_all, shapes_suffice
 from simdist.scenario import Scenario
 from simdist.scenario.sizes import check_size
-from simdist.timing.clock import LockstepClock, StepTimes, collective_times
 from simdist.timing.compute_model import OPTIMIZER, PASSES
 from simdist.timing.useful_work import useful_seconds
 from simdist.units import format_size, format_time
 
-if TYPE_CHECKING:
-    from simdist.schedules import Job
-    from simdist.workloads.workload import Task
-
 #: purposes under which gradient compressions compute
 COMPRESSED = ("grad_reduce", "outer_sync")
-
-
-@dataclass(frozen=True)
-class StepSeconds:
-    """The times of one step, as ``steps.parquet`` has them, and those of its phases (:attr:`Planned.phases`).
-
-    ``collectives``: how many go one after the other over each axis; what travels as one is one.
-    """
-
-    simulated_seconds: float
-    compute_seconds: float
-    exposed_comm_seconds: float
-    hidden_comm_seconds: float
-    phases: Mapping[str, float]
-    collectives: Mapping[str, int]
-
-    @classmethod
-    def of(cls, ops: StepOps, times: StepTimes) -> StepSeconds:
-        """Take from the clock what a plan keeps: not every worker's own times."""
-        return cls(
-            times.simulated_seconds,
-            times.compute_seconds,
-            times.exposed_comm_seconds,
-            times.hidden_comm_seconds,
-            _phases(ops, times),
-            Counter(t.collective.axis for t in times.timing.graph.tasks if t.collective is not None and not t.free),
-        )
 
 
 @dataclass(frozen=True, eq=False)
@@ -76,7 +42,8 @@ class Planned:
         parameters: numbers in the model.
         samples: examples in one worker's batch (for text: tokens), of which a step has ``accumulate``.
         counted: how much that is in the unit of its throughput, and the unit.
-        ops: descriptors of every step.
+        recording: all that was asked for, as ``program.json`` has it.
+        ops: descriptors of every step of one worker.
         times: of every step.
         ledger: all rows, with times.
         memory: of one worker.
@@ -89,6 +56,7 @@ class Planned:
     parameters: int
     samples: int
     counted: tuple[int, str]
+    recording: Recording
     ops: Sequence[StepOps]
     times: Sequence[StepSeconds]
     ledger: Ledger
@@ -117,8 +85,7 @@ class Planned:
     @cached_property
     def split(self) -> dict[str, float]:
         """Seconds of an average step: computing, exposed and hidden communication (as ``steps.parquet`` has them)."""
-        names = ("compute_seconds", "exposed_comm_seconds", "hidden_comm_seconds")
-        return {name: math.fsum(getattr(one, name) for one in self.times) / self.steps for name in names}
+        return {name: math.fsum(getattr(one, name) for one in self.times) / self.steps for name in SPLIT}
 
     @cached_property
     def phases(self) -> dict[str, float]:
@@ -163,7 +130,7 @@ class Planned:
             for ops in self.ops
             for wave in ops
             for op in wave
-            if isinstance(op, CollectiveOp)
+            if isinstance(op, CollectiveOp | SendOp)
             for work in (op.encode, op.decode)
             if work is not None
         )
@@ -227,127 +194,18 @@ def plan(scenario: Scenario) -> Planned:
     Raises:
         InputError: for a scenario that cannot be run, or not from shapes alone, with the reason.
     """
-    if not scenario.schedule.uniform:
+    if not scenario.schedule.timeless:
         raise InputError(
-            f"schedule.name: got {scenario.schedule.name!r}, whose workers ask for different things; a plan "
-            "follows one for all: expected a schedule such as 'every_step'"
+            f"schedule.name: got {scenario.schedule.name!r}, whose workers take what arrives first, so that they have "
+            "no steps in common to plan; expected a schedule such as 'every_step' or 'gossip', or a small model's run"
         )
     check_size(scenario, planned=True)
-    with _shapes_suffice(scenario):
+    with shapes_suffice(scenario):
         task = scenario.workload.build(scenario.seed, scenario.torch_dtype, META)
-    fitted(scenario, task)
-    pricer = build_pricer(scenario)
-    job = build_job(scenario, task, planned=True)
-    ops, held = _recorded(scenario, job)
-    # the ledger asks for plans by the step alone: what the pricer knows of thousands of workers can go
-    chosen = {one: pricer.plans(one) for one in set(ops)}
-    ledger, clock, times = Ledger(scenario.mesh.shape, chosen.__getitem__), LockstepClock(pricer), []
-    passes: list[tuple[float, float]] = []
-    for step, one in enumerate(ops, 1):
-        found = clock.advance(one)
-        times.append(StepSeconds.of(one, found))
-        passes = passes or _passes(one, found)
-        ledger.add_step(step, one, collective_times(one, found))
+    job = build_job(scenario, fitted(scenario, task), planned=True)
+    follow = of_one_for_all if scenario.schedule.uniform else of_each
+    recording, ops, times, ledger, passes, held, notes = follow(scenario, job)
     memory = memory_of(scenario, task, job.layout(), held, ops)
-    sizes = _parameters(task), task.samples_per_step, task.counted
-    return Planned(scenario, *sizes, ops, times, ledger, memory, passes, job.notes)
-
-
-def _recorded(scenario: Scenario, job: Job) -> tuple[list[StepOps], dict[str, float]]:
-    """Return the descriptors of every step, and what a worker holds after the last one."""
-    program: Any = scenario.schedule.program(job)
-    wiring = build_wiring(scenario)
-    mesh, seed = scenario.mesh.shape, scenario.seed
-    ops: list[StepOps] = []
-    with _shapes_suffice(scenario), nothing_drawn() as watched, shape_engine(program, mesh, wiring, seed) as engine:
-        form = _form(engine.states)
-        # what steps asked for that left states as they found them, but for values that nobody looked at
-        settled: dict[Hashable, StepOps] = {}
-        for step in range(1, scenario.steps + 1):
-            kind = scenario.schedule.kind(step), job.evaluates(step), job.measures(step)
-            if kind not in settled:
-                watched.read = False
-                (outcome,) = engine.steps(step, step)
-                # equal steps share their descriptors, so that they are looked at once
-                ops.append(next((known for known in ops[-1:] if known == outcome.ops), outcome.ops))
-                before, form = form, _form(engine.states)
-                if form != before:
-                    settled.clear()
-                elif not watched.read:
-                    settled[kind] = ops[-1]
-            else:
-                ops.append(settled[kind])
-        (state,) = engine.states
-        return ops, program.held(shape_worker(mesh, seed), state)
-
-
-def _form(state: Any) -> Hashable:
-    """Return all of a state but its tensors' values."""
-    if isinstance(state, Tensor):
-        return state.shape, state.dtype
-    if isinstance(state, Mapping):
-        return tuple((key, _form(value)) for key, value in state.items())
-    return tuple(map(_form, state)) if isinstance(state, (tuple, list)) else state
-
-
-def _passes(ops: StepOps, times: StepTimes) -> list[tuple[float, float]]:
-    found = []
-    for wave, items in zip(ops, times.timing.waves, strict=True):
-        own = [when for op, when in zip(wave, items, strict=True) if getattr(op, "purpose", "") in PASSES]
-        if own:
-            found.append((min(begin for begin, _ in own), max(end for _, end in own)))
-    return found
-
-
-def _phases(ops: StepOps, times: StepTimes) -> dict[str, float]:
-    """Cut a step where forward passes end and where backward passes and their reductions do; micro-batches add up."""
-    found, now, before, end = dict.fromkeys((*PASSES, OPTIMIZER), 0.0), PASSES[0], 0.0, 0.0
-    for wave, items in zip(ops, times.timing.waves, strict=True):
-        for op, (_, over) in zip(wave, items, strict=True):
-            purpose = getattr(op, "purpose", "")
-            phase = PASSES[1] if purpose == "grad_reduce" else purpose
-            if phase not in PASSES:
-                continue
-            if phase != now:
-                found[now] += end - before
-                now, before = phase, end
-            end = max(end, over)
-    found[now] += end - before
-    found[OPTIMIZER] = times.timing.duration - end
-    return found
-
-
-def _parameters(task: Task) -> int:
-    return sum(math.prod(param.shape) for unit in task.units for param in unit.params)
-
-
-@contextmanager
-def _shapes_suffice(scenario: Scenario) -> Iterator[None]:
-    """Turn what meta tensors raise when somebody asks for their values into a message."""
-    try:
-        yield
-    except InputError:
-        raise
-    except Exception as error:  # torch raises several kinds, and a user's class whatever it makes of them
-        cause = error.__cause__ if isinstance(error, SimdistError) and error.__cause__ is not None else error
-        if "size calculation overflowed" in str(cause):
-            raise InputError(
-                f"got workload {scenario.workload.name!r} with a tensor of more bytes than 64 bits can count "
-                f"({str(cause).partition('sizes=')[2]}); expected a smaller model or batch"
-            ) from error
-        if "meta" not in str(cause):
-            raise
-        frames = traceback.extract_tb(cause.__traceback__)
-        ours = [frame for frame in frames if "site-packages" not in frame.filename] or frames
-        where = f"{Path(ours[-1].filename).name}, line {ours[-1].lineno}"
-        methods = [scenario.optimizer.name, *(x.name for x in _compressions(scenario)), scenario.workload.name]
-        reason = str(cause).strip().partition("\n")[0]
-        raise InputError(
-            f"got {', '.join(map(repr, methods))}, of which one reads values of tensors ({where}: {reason}); a plan "
-            "has shapes only: expected methods whose messages and steps do not depend on values, or a small model's run"
-        ) from error
-
-
-def _compressions(scenario: Scenario) -> list[Any]:
-    both = (scenario.compression.replicas, scenario.compression.shards)
-    return [method for method in both if method is not None]
+    parameters = sum(math.prod(param.shape) for unit in task.units for param in unit.params)
+    sizes = parameters, task.samples_per_step, task.counted
+    return Planned(scenario, *sizes, recording, ops, times, ledger, memory, passes, (*job.notes, *notes))

@@ -19,23 +19,21 @@ from numpy.typing import NDArray
 from simdist.communication.descriptors import CollectiveOp, StepOps
 from simdist.communication.ledger import Ledger
 from simdist.communication.transcript import Transcript
-from simdist.engines.event_loop import EventLoop
+from simdist.engines.step_replay import StepReplay
 from simdist.errors import InputError
 from simdist.results.perfetto import PerfettoTrace
 from simdist.results.program_file import ProgramFile, read_program
 from simdist.results.reading import Summary, read_json
-from simdist.results.recorder import SPLIT, mean_times
+from simdist.results.recorder import mean_times
 from simdist.results.retimed import LedgerTable, StepsTable
+from simdist.results.step_columns import TIMES
 from simdist.runs.clocks import build_pricer, build_timeline
 from simdist.runs.event_books import ByStep
 from simdist.runs.recorded import before_prices, recorded_steps
 from simdist.runs.tracing import TraceDrawing
-from simdist.scenario.conditions import Conditions, check_together
+from simdist.scenario.conditions import Conditions
 from simdist.timing.clock import LockstepClock, StepTimes, collective_times
 from simdist.timing.pricing import StepPricer
-
-#: columns of ``steps.parquet`` that a re-timing replaces, as the clock calls them
-TIMES = ("simulated_seconds", *SPLIT)
 
 
 @dataclass(frozen=True)
@@ -213,14 +211,10 @@ class RecordedTurns(RecordedRun):
             columns["sent_bytes_total"].append(sent + ([0] + columns["sent_bytes_total"])[-1])
             columns["sent_bytes_per_worker"].append(sent / conditions.workers)
 
-        try:
-            check_together(conditions, uniform=False)
-        except ValueError as error:
-            raise InputError(str(error)) from None
         timeline, pricer = build_timeline(conditions), build_pricer(conditions)
         ledger = Ledger(conditions.mesh.shape, pricer.plans)
         books = ByStep(ledger, timeline, conditions.workers, add_row)
-        EventLoop(None, timeline, books, self._transcript).run()
+        StepReplay(timeline, books, self._transcript).run()
         trace = PerfettoTrace(conditions.workers) if traced else None
         books.finish(trace)
         self.check(books.step)

@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING, Any
 from simdist.communication.ledger import Ledger
 from simdist.errors import Diverged, command
 from simdist.results.perfetto import PerfettoTrace
-from simdist.results.recorder import SPLIT, Recorder, mean_times, params_sha256
+from simdist.results.recorder import Recorder, mean_times, params_sha256
+from simdist.results.step_columns import SPLIT
 from simdist.runs.hooks import NOBODY
 from simdist.runs.watching import Watch
 from simdist.tracking.following import NOWHERE

@@ -125,11 +125,11 @@ class Conditions(Settings):
         return data
 
 
-def check_together(timed: Timed, uniform: bool = True) -> None:
+def check_together(timed: Timed, timeless: bool = True) -> None:
     """Raise ValueError where what decides seconds does not fit together.
 
     Args:
-        uniform: whether all workers ask for the same (:class:`simdist.schedules.schedule.Schedule`).
+        timeless: whether no value depends on time (:class:`simdist.schedules.schedule.Schedule`).
     """
     mesh = f"{timed.mesh.replicas} x {timed.mesh.shards} = {timed.workers} workers"
     for worker in timed.compute.speeds:
@@ -137,10 +137,10 @@ def check_together(timed: Timed, uniform: bool = True) -> None:
             raise ValueError(
                 f"compute.speeds: got worker {worker} for {mesh}; expected worker indices from 0 to {timed.workers - 1}"
             )
-    if timed.compute.profile is not None and not uniform:
+    if timed.compute.profile is not None and not timeless:
         raise ValueError(
-            f"compute.profile: got {timed.compute.profile!r} with a schedule whose workers do not compute unit by "
-            "unit; expected compute.profile: null"
+            f"compute.profile: got {timed.compute.profile!r} with a schedule whose workers take what arrives "
+            "first, so that no step is known before it is priced; expected compute.profile: null"
         )
-    if (wrong := timed.overlap.problem(timed.mesh.shards, uniform)) is not None:
+    if (wrong := timed.overlap.problem(timed.mesh.shards, timeless)) is not None:
         raise ValueError(f"overlap.policy: {wrong}")

@@ -175,7 +175,7 @@ class Scenario(Settings):
         if self.attack is not None:
             check_number("attack", self.attack.check_workers, workers)
         self._check_training()
-        check_together(self, self.schedule.uniform)
+        check_together(self, self.schedule.timeless)
         if engine.stacked and not self.schedule.uniform:
             key = "engine.name" if engine.name == "stacked" else "engine.block"
             raise ValueError(

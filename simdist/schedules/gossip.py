@@ -51,6 +51,9 @@ class Gossip(Schedule):
     def cycle(self) -> int:
         return self.every
 
+    def cycle_on(self, mesh: MeshShape) -> int:
+        return self.every * (max(1, mesh.replicas.bit_length() - 1) if self.graph == "exponential" else 1)
+
     def averages(self, axis: str, job: Job) -> Job:
         return replace(job, mesh=MeshShape(1, job.mesh.shards))
 
@@ -93,6 +96,9 @@ class GossipProgram(Program):
         if self.job.evaluates(step):
             report |= await self.replica.losses(worker, await self.parameters(worker, state), state)
         return state, report
+
+    def held(self, worker: Worker, state: WorkerState) -> dict[str, float]:
+        return self.replica.held(worker, state)
 
     def moving(self, state: WorkerState) -> Values:
         """Return this worker's rows of the parameters that are trained."""

@@ -12,6 +12,7 @@ from simdist.settings import Settings
 
 if TYPE_CHECKING:
     from simdist.parallelism.job import Job
+    from simdist.program import MeshShape
     from simdist.program.program import Program
 
 
@@ -24,7 +25,9 @@ class Schedule(Settings, ABC):
     .                            uniform  timeless only neither
     ============================ ======== ============= ===========================
     carried out                  in waves in any order  in the order of time
-    stacked, planned, overlapped yes      no            no
+    stacked                      yes      no            no
+    planned                      from one from each     no
+    overlapped, by a profile     yes      yes           no
     re-timed                     yes      yes           no: it would learn otherwise
     saved and resumed            yes      yes           yes, with its network
     ============================ ======== ============= ===========================
@@ -66,6 +69,10 @@ class Schedule(Settings, ABC):
     def cycle(self) -> int:
         """Steps after which workers ask for the same again: as many as a plan must look at."""
         return 1
+
+    def cycle_on(self, mesh: MeshShape) -> int:
+        """Return the same on a mesh, where it takes longer until everybody talks to the same workers again."""
+        return self.cycle
 
     def kind(self, step: int) -> Hashable:
         """Return what decides a step's requests beside the state: a plan looks once at steps of one kind.

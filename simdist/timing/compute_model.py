@@ -118,11 +118,6 @@ class ComputeModel:
             return self.slowness
         return tuple(fixed * more for fixed, more in zip(self.slowness, self.stragglers(step), strict=True))
 
-    def seconds(self, op: ComputeOp, worker: int, turn: int) -> float:
-        """Return the seconds of one operation where workers differ, as the worker's ``turn``-th (from 1)."""
-        assert self.profile is None, "workers that differ do not compute unit by unit"
-        return self.roofline(op) * self.slowness_in(turn)[worker]
-
 
 def check_units(profile: Profile, units: Iterable[str], source: str) -> None:
     """Raise InputError, which begins with ``source``, when a profile names a unit that is none of ``units``."""

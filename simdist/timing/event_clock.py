@@ -1,16 +1,13 @@
-"""The virtual clock: waves of descriptors in, times out. Event-driven, one clock per worker, no tensors.
+"""The virtual clock of workers that ask for different things: descriptors in, times out, one clock per worker.
 
-Workers hand in *waves*, items that are in flight together; a wave is over when all its items are. The rules:
+Workers hand in *waves*, items that are in flight together: one at a time where what comes next depends on the answer,
+else a whole step, whose waves may overlap. Either becomes a graph of tasks as a lock-step step does. Beyond that:
 
-- Compute items of a wave add up on the worker's one compute stream, which starts with the wave; sleeps run beside it.
-- What a wave sends is encoded first, all at once, and what it received is decoded when the rest of it is over.
 - A collective starts, group by group, when its last member has asked for it. The k-th collective that each member of
   a group asks for on an axis must be the same one.
-- Fusion: collectives of one wave with the same (axis, op, root) that a group starts together run as one schedule. Their
-  payloads add up, latency is paid once, they start and end together (NCCL group calls, dion's mega-batches). Each
-  still is an event, and a ledger row, of its own.
-- All else that is under way shares the links by max-min fairness.
-- A message goes at once, or under a profile whose library waits for it (gloo) when its receiver has asked.
+- Fusion: collectives of one task that a group starts together run as one schedule. Their payloads add up, latency is
+  paid once, they start and end together. Each still is an event, and a ledger row, of its own.
+- Messages go by :mod:`simdist.timing.post`; what a wave has received is decoded when the rest of it is over.
 - Collectives for diagnostics synchronise, but take no time.
 
 Times are seconds as floats. Nothing here reads a wall clock; ties go by (time, worker, counter).
@@ -19,65 +16,87 @@ Times are seconds as floats. Nothing here reads a wall clock; ties go by (time, 
 from __future__ import annotations
 
 import math
-from collections import defaultdict, deque
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
-from functools import partial
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from functools import lru_cache, partial
 
-from simdist.communication.descriptors import CollectiveOp, ComputeOp, ReceiveOp, SendOp, SleepOp, WaveOps
+from simdist.communication.descriptors import CollectiveOp, ComputeOp, ReceiveOp, SendOp, StepOps, WaveOps, phases_of
 from simdist.communication.plans.plan import Collectives, Plan
 from simdist.errors import DeadlockError, ProgramError
 from simdist.network.network import Network
-from simdist.timing import windows
+from simdist.timing import items, windows
 from simdist.timing.carrier import Carrier
 from simdist.timing.compute_model import ComputeModel
-from simdist.timing.events import (
-    DIAGNOSTIC,
-    Answer,
-    Event,
-    Op,
-    Place,
-    Woken,
-    op_detail,
-    op_name,
-    worker_list,
-)
+from simdist.timing.contention import Contention
+from simdist.timing.costing import Costed, costed
+from simdist.timing.events import Answer, Event, Place, Usage, Woken, op_detail, op_name, worker_list
+from simdist.timing.executor import Executor
+from simdist.timing.overlap import NoOverlap, Overlap
 from simdist.timing.planning import Planner
-from simdist.timing.rendezvous import Rendezvous
+from simdist.timing.post import Post
 from simdist.timing.segments import Segments
 
 __all__ = ["Answer", "Event", "Place", "Timeline", "Woken"]
 
 
+@dataclass(frozen=True)
+class _Prepared:
+    """Some waves as tasks, whoever asks for them and when.
+
+    Attributes:
+        origins: for each wave of the graph, which of the waves it is a phase of, and the index of its first item there.
+        turns: of the collective at a place in a task: how many the program asks for before it on its axis.
+        asked: how many these are in all, by axis.
+        parts: in how many tasks the collective at a place travels.
+    """
+
+    costs: Costed
+    origins: list[items.Place]
+    turns: dict[tuple[items.Place, int], int]
+    asked: Counter[str]
+    parts: Counter[items.Place]
+
+
 @dataclass(slots=True)
-class _Wave:
-    ops: WaveOps
-    number: int
-    open: int
-    answers: list[Answer]
-    done: list[bool]
-    joined: dict[int, _Collective] = field(default_factory=dict)
-    decodes: list[ComputeOp] = field(default_factory=list)
+class _Waiting:
+    """What a worker has handed in: in which ``step``, from which ``wave`` on, and what has come of it so far.
+
+    Attributes:
+        talks: tasks under way that involve others, with their collectives that are not over.
+        carried: of a collective that travels in parts, the bytes and the event of each.
+    """
+
+    worker: int
+    step: int
+    wave: int
+    prepared: _Prepared
+    slowness: float
+    answers: dict[Place, Answer]
+    talks: dict[int, list[_Collective]] = field(default_factory=dict)
+    carried: dict[items.Place, list[tuple[int, Event]]] = field(default_factory=dict)
+
+    def place(self, at: items.Place) -> Place:
+        """Return where an item of the graph stands in the worker's program."""
+        wave, first = self.prepared.origins[at[0]]
+        return Place(self.worker, self.wave + wave, first + at[1])
+
+    def answer(self, place: Place, answer: Answer) -> None:
+        if place in self.answers:
+            self.answers[place] = answer
 
 
 @dataclass(slots=True, eq=False)
 class _Collective:
+    """One of a group; ``present``: the members that have asked for it, with their task and its place in their graph."""
+
     op: CollectiveOp
     group: tuple[int, ...]
     turn: int
-    first: int
-    places: dict[int, Place] = field(default_factory=dict)
+    present: dict[int, tuple[int, items.Place]] = field(default_factory=dict)
 
 
-@dataclass(slots=True, eq=False)
-class _Message:
-    op: SendOp
-    place: Place
-    start: float
-    arrived: bool = False
-
-
-class Timeline:
+class Timeline(Executor):
     """Times of waves handed in by workers, as they come.
 
     Args:
@@ -87,6 +106,7 @@ class Timeline:
         compute: how long workers compute.
         start: when each worker begins (default: all at zero).
         carrier: what carries messages (default: the network's links).
+        overlap: what of a step may run at the same time.
 
     Attributes:
         events: what is over and has not been taken yet, in order of completion.
@@ -100,35 +120,30 @@ class Timeline:
         compute: ComputeModel,
         start: Sequence[float] | None = None,
         carrier: Carrier | None = None,
+        overlap: Overlap | None = None,
     ) -> None:
         count = mesh[0] * mesh[1]
         assert network.workers == count == compute.workers
+        super().__init__(count, carrier or Carrier(network))
         self.events: list[Event] = []
         self._planner = Planner(network, mesh, collectives)
         self._groups = self._planner.groups
         self._compute = compute
-        self._computed = [0] * count
+        self._overlap = overlap or NoOverlap()
+        self._contention = Contention(network, self._planner, compute)
+        self._prepared = lru_cache(maxsize=4096)(self._prepare)
+        self._post = Post(network, self._carrier, collectives.meets, self._on_wire)
         self._clocks = [0.0] * count if start is None else [float(time) for time in start]
-        self._busy = [0.0] * count
-        self._begun = [0] * count
-        self._waves: dict[int, _Wave] = {}
+        self._usage = [Usage() for _ in range(count)]
+        # per worker: its waves so far, those of them that computed, and its collectives by axis
+        self._waves, self._computed = [0] * count, [0] * count
+        self._asked = [Counter[str]() for _ in range(count)]
+        self._waiting: dict[int, _Waiting] = {}
         self._complete: set[int] = set()
-        self._network = network
-        self._carrier = carrier or Carrier(network)
-        #: when a message from one worker to another, or a collective of one kind in a group, was over last
-        self._used: dict[tuple[object, ...], float] = {}
-        apart = collectives.meets
-        self._rendezvous = None if apart is None else Rendezvous(network, self._carrier, self._depart, apart)
-        self._counter = 0
-        # Per axis and worker: how many collectives it has asked for; per (axis, group's first worker, k): who is there.
-        self._asked: dict[tuple[str, int], int] = defaultdict(int)
+        #: by (axis, group's first worker, turn): who is there
         self._gathering: dict[tuple[str, int, int], _Collective] = {}
-        # Messages of one (sender, receiver, tag) keep their order; per receiver: delivered and not yet taken.
-        self._lanes: dict[tuple[int, int, str], deque[_Message]] = defaultdict(deque)
-        self._delivered: dict[int, list[tuple[float, int, int, _Message]]] = defaultdict(list)
-        self._receiving: dict[int, list[tuple[int, ReceiveOp, float]]] = {}
-        #: receivers for whom something has arrived, or who have asked, since they last took what they could
-        self._fresh: set[int] = set()
+        #: by (axis, group's first worker, op): when one was over last
+        self._used: dict[tuple[str, int, str], float] = {}
 
     @property
     def now(self) -> float:
@@ -146,32 +161,33 @@ class Timeline:
 
     def compute_seconds(self, worker: int) -> float:
         """Return how long the worker has been busy computing, in all."""
-        return self._busy[worker]
+        return self._usage[worker].busy
 
-    def submit(self, worker: int, ops: WaveOps) -> int:
+    def hidden_seconds(self, worker: int) -> float:
+        """Return for how much of that time something of the worker's was on the network."""
+        return self._usage[worker].hidden
+
+    def submit(self, worker: int, ops: WaveOps, step: int = 1) -> int:
         """Let a worker that is awake wait for a wave, from its own current time on; return the wave's number.
 
-        A worker that :meth:`advance` has woken hands in its next wave before the next call of it, or never.
+        A worker that :meth:`advance` has woken hands in its next wave before the next call of it, or never. Each wave
+        that computes is one turn of a worker that straggles.
 
         Raises:
             ProgramError: when a collective differs from what the other members of its group ask for, or a message
                 goes to a worker that does not exist.
         """
-        assert worker not in self._waves, f"worker {worker} already waits"
-        assert self._clocks[worker] >= self.now, f"worker {worker} slept through {self.now - self._clocks[worker]} s"
-        number = self._begun[worker]
-        self._begun[worker] += 1
-        self._waves[worker] = _Wave(ops, number, len(ops), [None] * len(ops), [False] * len(ops))
-        encodes = [op.encode for op in ops if isinstance(op, (CollectiveOp, SendOp)) and op.encode is not None]
-        begins = self._clocks[worker] + self._code(worker, encodes)
-        if begins > self.now:
-            self._carrier.at(begins, partial(self._begin, worker))
-        else:
-            self._begin(worker)
+        number = self._waves[worker]
+        self._computed[worker] += any(isinstance(op, ComputeOp) for op in ops)
+        self._hand_in(worker, (ops,), step, max(1, self._computed[worker]), len(ops))
         return number
 
+    def submit_step(self, worker: int, waves: StepOps, step: int) -> None:
+        """The same for all waves of a step, which get no answers; workers straggle by the step."""
+        self._hand_in(worker, waves, step, step, 0)
+
     def advance(self) -> list[Woken]:
-        """Move to the next instant at which a worker's wave is complete; return who wakes, in worker order.
+        """Move to the next instant at which all that a worker waits for is over; return who wakes, in worker order.
 
         Returns an empty list when nobody waits any more; messages still under way have arrived then.
 
@@ -179,222 +195,185 @@ class Timeline:
             DeadlockError: when workers wait and nothing can happen any more.
         """
         while True:
-            self._finish_instant()
+            self._settle()
+            if self._post.hand_out():
+                continue
             if self._complete:
                 return [self._wake(worker) for worker in sorted(self._complete)]
             upcoming = self._carrier.next_time()
             if upcoming is None:
-                if self._waves:
-                    raise DeadlockError(self._deadlock())
+                if self._waiting:
+                    raise DeadlockError(f"deadlock at {self.now:.6g} simulated seconds: " + "; ".join(self._reasons()))
                 return []
             self._carrier.now = upcoming
 
-    # -- instants ---------------------------------------------------------------------------------------------------
+    # -- graphs -----------------------------------------------------------------------------------------------------
 
-    def _finish_instant(self) -> None:
-        """Let everything happen that is due now, then hand out messages: of one instant, the lowest sender's first."""
-        while self._carrier.is_due():
-            self._carrier.happen()
-        fresh, self._fresh = self._fresh, set()
-        for receiver in sorted(fresh.intersection(self._receiving)):
-            self._take(receiver)
+    def _prepare(self, waves: StepOps) -> _Prepared:
+        step: list[WaveOps] = []
+        origins: list[items.Place] = []
+        for number, wave in enumerate(waves):
+            step += (phases := phases_of(wave))
+            origins += [(number, phase * len(wave)) for phase in range(len(phases))]
+        costs = costed(tuple(step), self._overlap, self._compute, self._contention)
+        tasks, turns, asked = enumerate(costs.graph.tasks), {}, Counter[str]()
+        # in the program's order, whatever overlaps
+        for at, number, axis in sorted((at, n, t.collective.axis) for n, t in tasks if t.collective for at in t.places):
+            turns[at, number] = asked[axis]
+            asked[axis] += 1
+        return _Prepared(costs, origins, turns, asked, Counter(at for at, _ in turns))
+
+    def _hand_in(self, worker: int, waves: StepOps, step: int, turn: int, answered: int) -> None:
+        assert worker not in self._waiting, f"worker {worker} already waits"
+        assert self._clocks[worker] >= self.now, f"worker {worker} slept through {self.now - self._clocks[worker]} s"
+        prepared, slowness, wave = self._prepared(waves), self._compute.slowness_in(turn)[worker], self._waves[worker]
+        answers = dict.fromkeys(Place(worker, wave, item) for item in range(answered))
+        self._waiting[worker] = _Waiting(worker, step, wave, prepared, slowness, answers)
+        self._waves[worker] += len(waves)
+        graph, seconds = prepared.costs.graph, prepared.costs.on_workers([slowness])[:, 0].tolist()
+        begin = partial(self._launch, worker, graph, seconds) if graph.tasks else partial(self._complete.add, worker)
+        if self._clocks[worker] > self.now:
+            self._carrier.at(self._clocks[worker], begin)
+        else:
+            begin()
+            self._begin_ready()
 
     def _wake(self, worker: int) -> Woken:
         self._complete.discard(worker)
         self._clocks[worker] = self.now
-        return Woken(worker, self.now, tuple(self._waves.pop(worker).answers))
+        waiting = self._waiting.pop(worker)
+        self._asked[worker].update(waiting.prepared.asked)
+        return Woken(worker, self.now, tuple(waiting.answers.values()))
 
-    def _done(self, place: Place, answer: Answer = None) -> None:
-        wave = self._waves[place.worker]
-        wave.answers[place.item] = answer
-        wave.done[place.item] = True
-        wave.open -= 1
-        if wave.open == 0:
-            self._carrier.after(self._code(place.worker, wave.decodes), partial(self._complete.add, place.worker))
+    def _begin(self, worker: int, number: int) -> None:
+        if self._running[worker].graph.tasks[number].computes:
+            self._usage[worker].change(self.now, computing=1)
+        super()._begin(worker, number)
 
-    def _code(self, worker: int, ops: Sequence[ComputeOp]) -> float:
-        """Let a worker encode or decode; return for how long."""
-        if not ops:
-            return 0.0
-        slowness = self._compute.slowness_in(max(1, self._computed[worker]))[worker]
-        busy = self._compute.coding_seconds(tuple(ops)) * slowness
-        self._busy[worker] += busy
-        return busy
-
-    # -- the start of a wave ----------------------------------------------------------------------------------------
-
-    def _begin(self, worker: int) -> None:
-        wave = self._waves[worker]
-        busy_until = self.now
-        ready: dict[tuple[str, str, int], list[_Collective]] = {}
-        if not wave.ops:
-            self._complete.add(worker)
-        # all that a wave computes is one turn of a worker that straggles
-        self._computed[worker] += any(isinstance(op, ComputeOp) for op in wave.ops)
-        for item, op in enumerate(wave.ops):
-            place = Place(worker, wave.number, item)
-            if isinstance(op, CollectiveOp):
-                collective = wave.joined[item] = self._join(op, place)
-                if len(collective.places) == len(collective.group):
-                    ready.setdefault((op.axis, op.op, op.root), []).append(collective)
-            elif isinstance(op, ComputeOp):
-                busy = self._compute.seconds(op, worker, self._computed[worker])
-                self._carrier.at(busy_until + busy, partial(self._elapse, op, "compute", place, busy_until, busy))
-                busy_until += busy
-            elif isinstance(op, SleepOp):
-                self._carrier.at(self.now + op.seconds, partial(self._elapse, op, "sleep", place, self.now, 0.0))
-            elif isinstance(op, SendOp):
-                self._send(op, place)
+    def _ended(self, worker: int, number: int, begun: float) -> None:
+        running, waiting, usage = self._running[worker], self._waiting[worker], self._usage[worker]
+        task = running.graph.tasks[number]
+        if task.computes:
+            usage.change(self.now, computing=-1)
+            if number in waiting.prepared.costs.kernels:
+                usage.hidden -= running.seconds[number]
             else:
-                self._receiving.setdefault(worker, []).append((item, op, self.now))
-                self._fresh.add(worker)
-                if self._rendezvous is not None:
-                    self._rendezvous.ask(worker, op)
-        for collectives in ready.values():
-            self._start(collectives)
+                usage.busy += running.seconds[number]
+        if waiting.talks.pop(number, None) is None and task.places:
+            kind, place = "compute" if task.computes else "sleep", waiting.place(task.places[0])
+            self.events.append(Event(task.ops[0], kind, (place,), begun, self.now, step=waiting.step))
+        if not running.left:
+            self._complete.add(worker)
 
-    def _elapse(self, op: Op, kind: str, place: Place, start: float, busy: float) -> None:
-        self._busy[place.worker] += busy
-        self.events.append(Event(op, kind, (place,), start, self.now))
-        self._done(place)
+    def _on_wire(self, worker: int, change: int) -> None:
+        self._usage[worker].change(self.now, talking=change)
+
+    def _talk(self, worker: int, number: int) -> None:
+        task, waiting = self._running[worker].graph.tasks[number], self._waiting[worker]
+        op, place = task.ops[0], waiting.place(task.places[0])
+        joined = waiting.talks[number] = []
+        if isinstance(op, SendOp):
+            self._post.send(op, place, partial(self._delivered, waiting, number, op, place, self.now))
+            if not op.wait:
+                self._end(worker, number, self.now)
+        elif isinstance(op, ReceiveOp):
+            self._post.receive(worker, op, partial(self._taken, number, op, place, self.now))
+        else:
+            for at, part in zip(task.places, task.ops, strict=True):
+                assert isinstance(part, CollectiveOp)
+                joined.append(self._join(worker, number, at, part))
+            if fused := [one for one in joined if len(one.present) == len(one.group)]:
+                self._start(fused, task.free)
 
     # -- collectives ------------------------------------------------------------------------------------------------
 
-    def _join(self, op: CollectiveOp, place: Place) -> _Collective:
-        group = self._groups.of(op.axis, place.worker)
+    def _join(self, worker: int, number: int, at: items.Place, op: CollectiveOp) -> _Collective:
+        group = self._groups.of(op.axis, worker)
         if not 0 <= op.root < len(group):
             raise ProgramError(
-                f"worker {place.worker} asks for {op_name(op)} from root {op.root}; expected 0 to {len(group) - 1}"
+                f"worker {worker} asks for {op_name(op)} from root {op.root}; expected 0 to {len(group) - 1}"
             )
-        turn = self._asked[op.axis, place.worker]
-        self._asked[op.axis, place.worker] += 1
-        key = (op.axis, group[0], turn)
-        collective = self._gathering.get(key)
-        if collective is None:
-            collective = self._gathering[key] = _Collective(op, group, turn, place.worker)
+        turn = self._asked[worker][op.axis] + self._waiting[worker].prepared.turns[at, number]
+        collective = self._gathering.setdefault((op.axis, group[0], turn), _Collective(op, group, turn))
         if collective.op != op:
             raise ProgramError(
-                f"worker {collective.first} asks for {op_detail(collective.op)}, but worker {place.worker} of the same "
-                f"group asks for {op_detail(op)}; as number {turn + 1} on the axis {op.axis} all members must ask for "
-                "the same collective"
+                f"worker {next(iter(collective.present))} asks for {op_detail(collective.op)}, but worker {worker} of "
+                f"the same group asks for {op_detail(op)}; as number {turn + 1} on the axis {op.axis} all members must "
+                "ask for the same collective"
             )
-        collective.places[place.worker] = place
-        if len(collective.places) == len(group):
-            del self._gathering[key]
+        collective.present[worker] = number, at
+        if len(collective.present) == len(group):
+            del self._gathering[op.axis, group[0], turn]
         return collective
 
-    def _start(self, collectives: list[_Collective]) -> None:
-        op, group = collectives[0].op, collectives[0].group
-        number = self._groups.by_axis[op.axis].index(group)
-        for free in (True, False):
-            fused = [one for one in collectives if (one.op.purpose == DIAGNOSTIC) == free]
-            if fused:
-                payload = 0 if free else sum(one.op.payload_bytes for one in fused)
-                plan = self._planner.plans(op.axis, op.op, payload, op.root)[number]
-                travels = self._planner.segments(op.axis, op.op, payload, op.root, number)
-                segments = Segments((), 1) if free else travels
-                waits = not free and self._rested((op.axis, group[0], op.op))
-                wait = float(self._planner.windows(op.axis, op.op, payload, op.root)[number]) if waits else 0.0
-                over = partial(self._end, fused, self.now, plan)
-                self._carrier.after(wait, partial(self._carrier.collective, group, segments, over))
+    def _start(self, fused: list[_Collective], free: bool) -> None:
+        op, group = fused[0].op, fused[0].group
+        index = self._groups.by_axis[op.axis].index(group)
+        what = op.axis, op.op, 0 if free else sum(one.op.payload_bytes for one in fused), op.root
+        segments = Segments((), 1) if free else self._planner.segments(*what, index)
+        rested = self.now - self._used.get((op.axis, group[0], op.op), -math.inf) > windows.REST
+        wait = float(self._planner.windows(*what)[index]) if rested and not free else 0.0
+        for worker in group:
+            self._on_wire(worker, 1)
+        over = partial(self._carried, fused, self.now, self._planner.plans(*what)[index])
+        self._carrier.after(wait, partial(self._carrier.collective, group, segments, over))
 
-    def _end(self, collectives: Sequence[_Collective], start: float, plan: Plan) -> None:
-        first = collectives[0]
-        self._used[first.op.axis, first.group[0], first.op.op] = self.now
-        for collective in collectives:
-            places = tuple(collective.places[worker] for worker in collective.group)
-            if collective.op.decode is not None:
-                for place in places:
-                    self._waves[place.worker].decodes.append(collective.op.decode)
-            event = Event(collective.op, "collective", places, start, self.now, turn=collective.turn, plan=plan)
+    def _carried(self, fused: Sequence[_Collective], start: float, plan: Plan) -> None:
+        op, group = fused[0].op, fused[0].group
+        self._used[op.axis, group[0], op.op] = self.now
+        for collective in fused:
+            self._tell(collective, start, plan)
+        for worker in group:
+            self._on_wire(worker, -1)
+            for collective in fused:
+                number, talks = collective.present[worker][0], self._waiting[worker].talks
+                talks[number].remove(collective)
+                if not talks[number]:
+                    self._end(worker, number, start)
+
+    def _tell(self, collective: _Collective, start: float, plan: Plan) -> None:
+        """Make an event of a collective; of one that travels in parts after the last, with the plan of the largest."""
+        places = tuple(self._waiting[worker].place(collective.present[worker][1]) for worker in collective.group)
+        first = self._waiting[collective.group[0]]
+        wave, item = at = collective.present[first.worker][1]
+        whole = first.prepared.costs.graph.step[wave][item]
+        event = Event(whole, "collective", places, start, self.now, turn=collective.turn, plan=plan, step=first.step)
+        parts = first.carried.setdefault(at, [])
+        parts.append((collective.op.payload_bytes, event))
+        if len(parts) == first.prepared.parts[at]:
+            event = replace(event, start=parts[0][1].start, plan=max(parts, key=lambda part: part[0])[1].plan)
             self.events.append(event)
             for place in places:
-                self._done(place, event)
+                self._waiting[place.worker].answer(place, event)
 
     # -- messages ---------------------------------------------------------------------------------------------------
 
-    def _send(self, op: SendOp, place: Place) -> None:
-        if not 0 <= op.to < len(self._clocks):
-            raise ProgramError(
-                f"worker {place.worker} sends a message to worker {op.to}; expected 0 to {len(self._clocks) - 1}"
-            )
-        message = _Message(op, place, self.now)
-        self._lanes[place.worker, op.to, op.tag].append(message)
-        arrived = partial(self._arrive, message)
-        if self._rendezvous is None:
-            self._depart(place.worker, op.to, op.payload_bytes, arrived)
-        else:
-            self._rendezvous.offer(place.worker, op, arrived)
-        if not op.wait:
-            self._done(place)
+    def _delivered(self, waiting: _Waiting, number: int, op: SendOp, place: Place, start: float) -> None:
+        self.events.append(event := Event(op, "send", (place,), start, self.now, step=waiting.step))
+        if op.wait:
+            waiting.answer(place, event)
+            self._end(place.worker, number, start)
 
-    def _depart(self, source: int, target: int, size: int, arrived: Callable[[], None]) -> None:
-        wait = windows.of_message(self._network, source, target, size) if self._rested((source, target)) else 0.0
-        self._carrier.after(wait, partial(self._carrier.message, source, target, size, arrived))
+    def _taken(self, number: int, op: ReceiveOp, place: Place, start: float, sent: SendOp, source: Place) -> None:
+        running, waiting = self._running[place.worker], self._waiting[place.worker]
+        if sent.decode is not None:
+            decoding = running.graph.later[number][0]  # the task that closes every wave with a receive
+            running.seconds[decoding] += self._compute.coding_seconds((sent.decode,)) * waiting.slowness
+        self.events.append(Event(op, "receive", (place,), start, self.now, source, step=waiting.step))
+        waiting.answer(place, source)
+        self._end(place.worker, number, start)
 
-    def _rested(self, connection: tuple[object, ...]) -> bool:
-        return self.now - self._used.get(connection, -math.inf) > windows.REST
-
-    def _arrive(self, message: _Message) -> None:
-        """Deliver what has arrived with nothing earlier of the same lane still under way."""
-        message.arrived = True
-        self._used[message.place.worker, message.op.to] = self.now
-        lane = self._lanes[message.place.worker, message.op.to, message.op.tag]
-        while lane and lane[0].arrived:
-            ready = lane.popleft()
-            self._counter += 1
-            entry = (self.now, ready.place.worker, self._counter, ready)
-            self._delivered[ready.op.to].append(entry)
-            self._fresh.add(ready.op.to)
-            event = Event(ready.op, "send", (ready.place,), ready.start, self.now)
-            self.events.append(event)
-            if ready.op.wait:
-                self._done(ready.place, event)
-
-    def _take(self, receiver: int) -> None:
-        delivered = self._delivered[receiver]
-        delivered.sort(key=lambda entry: entry[:3])
-        still: list[tuple[int, ReceiveOp, float]] = []
-        for item, op, since in self._receiving.pop(receiver):
-            match = next((entry for entry in delivered if _matches(op, entry[3])), None)
-            if match is None:
-                still.append((item, op, since))
-                continue
-            delivered.remove(match)
-            place = Place(receiver, self._waves[receiver].number, item)
-            message = match[3].place
-            if match[3].op.decode is not None:
-                self._waves[receiver].decodes.append(match[3].op.decode)
-            self.events.append(Event(op, "receive", (place,), since, self.now, message))
-            self._done(place, message)
-        if still:
-            self._receiving[receiver] = still
-
-    # -- words for people -------------------------------------------------------------------------------------------
-
-    def _deadlock(self) -> str:
-        lines = [
-            f"worker {worker} waits {self._reason(wave, item)}"
-            for worker, wave in sorted(self._waves.items())
-            for item, done in enumerate(wave.done)
-            if not done
-        ]
-        return f"deadlock at {self.now:.6g} simulated seconds: " + "; ".join(lines)
-
-    @staticmethod
-    def _reason(wave: _Wave, item: int) -> str:
-        op = wave.ops[item]
-        if isinstance(op, CollectiveOp):
-            collective = wave.joined[item]
-            absent = [member for member in collective.group if member not in collective.places]
-            return f"in {op_name(op)} for {worker_list(absent)}"
-        if isinstance(op, SendOp):
-            return f"until worker {op.to} asks for its message tagged {op.tag!r}"
-        assert isinstance(op, ReceiveOp), "all else ends by itself"
-        source = "anybody" if op.source is None else f"worker {op.source}"
-        return f"for a message from {source}" + ("" if op.tag is None else f" tagged {op.tag!r}")
-
-
-def _matches(op: ReceiveOp, message: _Message) -> bool:
-    from_source = op.source is None or op.source == message.place.worker
-    return from_source and (op.tag is None or op.tag == message.op.tag)
+    def _reasons(self) -> Iterator[str]:
+        """Say what everybody waits for."""
+        for worker, waiting in sorted(self._waiting.items()):
+            for number, collectives in waiting.talks.items():
+                op = waiting.prepared.costs.graph.tasks[number].ops[0]
+                if isinstance(op, SendOp):
+                    yield f"worker {worker} waits until worker {op.to} asks for its message tagged {op.tag!r}"
+                elif isinstance(op, ReceiveOp):
+                    source = "anybody" if op.source is None else f"worker {op.source}"
+                    tagged = "" if op.tag is None else f" tagged {op.tag!r}"
+                    yield f"worker {worker} waits for a message from {source}{tagged}"
+                for one in collectives:
+                    absent = [member for member in one.group if member not in one.present]
+                    yield f"worker {worker} waits in {op_name(one.op)} for {worker_list(absent)}"

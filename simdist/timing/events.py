@@ -38,6 +38,7 @@ class Event:
         message: for a receive, the place of the send that it took.
         turn: for a collective, how many its members had asked for on that axis before.
         plan: for a collective, what carried it out.
+        step: in which the first of its workers asked for it.
     """
 
     op: Op
@@ -48,6 +49,7 @@ class Event:
     message: Place | None = None
     turn: int = 0
     plan: Plan | None = None
+    step: int = 1
 
     @property
     def members(self) -> tuple[int, ...]:
@@ -65,6 +67,25 @@ class Woken(NamedTuple):
     worker: int
     time: float
     answers: tuple[Answer, ...]
+
+
+@dataclass(slots=True)
+class Usage:
+    """Seconds for which a worker has been ``busy`` computing; ``hidden``: with something of its own on the network."""
+
+    busy: float = 0.0
+    hidden: float = 0.0
+    _computing: int = 0
+    _talking: int = 0
+    _since: float = 0.0
+
+    def change(self, now: float, computing: int = 0, talking: int = 0) -> None:
+        """Hear that so many more tasks compute, or travel, from now on."""
+        if self._computing and self._talking:
+            self.hidden += now - self._since
+        self._computing += computing
+        self._talking += talking
+        self._since = now
 
 
 class Groups:

@@ -5,7 +5,6 @@ This is the judge of :mod:`simdist.timing.closed_form`, and what prices steps in
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -19,8 +18,8 @@ from simdist.network.flows import Route
 from simdist.network.network import Network
 from simdist.timing.carrier import Carrier
 from simdist.timing.closed_form import TaskTimes
+from simdist.timing.executor import Executor
 from simdist.timing.planning import Planner
-from simdist.timing.processor import Processor
 from simdist.timing.segments import Segments
 from simdist.timing.streaming import messages
 from simdist.timing.symmetry import Likeness, Pairs, Pattern
@@ -42,8 +41,8 @@ class _Meeting:
 LONGEST = 10**11
 
 
-class Replay:
-    """Plays one graph.
+class Replay(Executor):
+    """Plays one graph on all workers.
 
     Args:
         network: routes and links.
@@ -75,15 +74,9 @@ class Replay:
             seconds, lag = seconds[:, self._like.first], lag[self._like.first]
         self._seconds = seconds
         self._lag = lag
-        self._carrier = Carrier(self._like or network, clock, watch)
-        shape = (len(graph.tasks), len(lag))
-        self._begin, self._end = np.zeros(shape), np.zeros(shape)
-        self._over = np.zeros(shape, dtype=bool)
-        #: per worker and task: how many are still to end before it may begin
-        self._open = np.array([[len(earlier)] * len(lag) for earlier in graph.earlier], dtype=np.int64)
-        self._processors = [Processor(self._carrier, partial(self._computed, worker)) for worker in range(len(lag))]
+        super().__init__(len(lag), Carrier(self._like or network, clock, watch))
+        self._begins, self._ends = np.zeros(seconds.shape), np.zeros(seconds.shape)
         self._meetings: dict[tuple[int, int], _Meeting] = {}
-        self._ready: deque[tuple[int, int]] = deque()
 
     def run(self) -> TaskTimes:
         """Return when each task runs on each worker.
@@ -93,21 +86,15 @@ class Replay:
         """
         if self._like is None:
             self._refuse_the_endless()
-        first = [number for number, earlier in enumerate(self._graph.earlier) if not earlier]
         for worker, start in enumerate(self._lag.tolist()):
-            self._carrier.at(start, partial(self._ready.extend, [(number, worker) for number in first]))
+            self._carrier.at(start, partial(self._launch, worker, self._graph, self._seconds[:, worker].tolist()))
         while (upcoming := self._carrier.next_time()) is not None:
             self._carrier.now = upcoming
-            while self._carrier.is_due():
-                self._carrier.happen()
-                while self._ready:
-                    self._begin_task(*self._ready.popleft())
-        assert self._over.all(), "a graph whose tasks come after earlier ones only runs to its end"
-        finish = np.maximum(self._end.max(axis=0, initial=0.0), self._lag)
-        if self._like is None:
-            return TaskTimes(self._begin, self._end, finish)
-        of = self._like.worker_of
-        return TaskTimes(self._begin[:, of], self._end[:, of], finish[of])
+            self._settle()
+        assert not any(one.left for one in self._running.values()), "tasks come after earlier ones only"
+        finish = np.maximum(self._ends.max(axis=0, initial=0.0), self._lag)
+        of = slice(None) if self._like is None else self._like.worker_of
+        return TaskTimes(self._begins[:, of], self._ends[:, of], finish[of])
 
     def _refuse_the_endless(self) -> None:
         """Raise RunError for a step that would take days."""
@@ -126,16 +113,9 @@ class Replay:
                         "(overlap.policy=none)"
                     )
 
-    def _begin_task(self, number: int, worker: int) -> None:
+    def _talk(self, worker: int, number: int) -> None:
         task, op = self._graph.tasks[number], self._graph.tasks[number].collective
-        if op is None:
-            seconds = float(self._seconds[number, worker])
-            if task.computes:
-                self._processors[worker].add(number, seconds)
-            else:
-                self._begin[number, worker] = self._carrier.now
-                self._carrier.at(self._carrier.now + seconds, partial(self._end_task, number, worker))
-            return
+        assert op is not None, "lock-step programs send no messages"
         ways: Sequence[int]
         if self._like is None:
             group = ways = self._planner.groups.of(op.axis, worker)
@@ -148,26 +128,17 @@ class Replay:
             meeting = self._meetings[number, index] = _Meeting(number, group, self._segments(number, index))
         meeting.present += 1
         if meeting.present == len(group):
-            self._begin[number, list(group)] = self._carrier.now
-            go = partial(self._carrier.collective, ways, meeting.segments, partial(self._end_meeting, meeting))
+            over = partial(self._end_meeting, meeting, self._carrier.now)
+            go = partial(self._carrier.collective, ways, meeting.segments, over)
             waits = self._planner.waits(task)
             self._carrier.after(0.0 if waits is None else float(waits[index]), go)
 
-    def _computed(self, worker: int, number: int, begun: float) -> None:
-        self._begin[number, worker] = begun
-        self._end_task(number, worker)
+    def _ended(self, worker: int, number: int, begun: float) -> None:
+        self._begins[number, worker], self._ends[number, worker] = begun, self._carrier.now
 
-    def _end_task(self, number: int, worker: int) -> None:
-        self._end[number, worker] = self._carrier.now
-        self._over[number, worker] = True
-        for later in self._graph.later[number]:
-            self._open[later, worker] -= 1
-            if not self._open[later, worker]:
-                self._ready.append((later, worker))
-
-    def _end_meeting(self, meeting: _Meeting) -> None:
+    def _end_meeting(self, meeting: _Meeting, begun: float) -> None:
         for worker in meeting.group:
-            self._end_task(meeting.number, worker)
+            self._end(worker, meeting.number, begun)
 
     def _segments(self, number: int, index: int) -> Segments:
         """Return the messages of a collective in one group."""

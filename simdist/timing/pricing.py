@@ -13,16 +13,16 @@ from functools import cached_property, partial
 from typing import TypeAlias
 
 import numpy as np
-import numpy.typing as npt
 
-from simdist.communication.descriptors import CollectiveOp, SleepOp, StepOps
+from simdist.communication.descriptors import CollectiveOp, StepOps
 from simdist.communication.plans import Collectives, Plan
 from simdist.network.arrays import Floats
 from simdist.network.network import Network
 from simdist.timing.closed_form import Evaluation, TaskTimes
 from simdist.timing.collective_times import TOGETHER, CollectiveTimes
 from simdist.timing.compute_model import ComputeModel
-from simdist.timing.contention import Contention, with_kernels
+from simdist.timing.contention import Contention
+from simdist.timing.costing import Costed, costed
 from simdist.timing.flow_replay import Replay
 from simdist.timing.items import Place
 from simdist.timing.overlap import NoOverlap, Overlap
@@ -66,25 +66,15 @@ class StepTiming:
 
 @dataclass(frozen=True, eq=False)
 class _Known:
-    """What is known of a step whatever the time: its tasks, what local work takes a worker of speed one, its plans.
+    """What is known of a step whatever the time; ``plans``: of each group, for every collective in order."""
 
-    Attributes:
-        seconds: of each compute task at speed one, and of each sleep at any speed; shape [tasks].
-        computes: which tasks compute; shape [tasks].
-        plans: of each group, for every collective of the step in order.
-        kernels: seconds of a worker's computing that collectives take, in all.
-    """
-
-    graph: StepGraph
-    seconds: Floats
-    computes: npt.NDArray[np.bool_]
+    costs: Costed
     plans: tuple[tuple[Plan, ...], ...]
-    kernels: float
 
     @cached_property
     def sections(self) -> tuple[tuple[slice, StepGraph], ...]:
         """The graph in pieces that follow one after the other."""
-        return tuple(sections(self.graph))
+        return tuple(sections(self.costs.graph))
 
 
 class StepPricer:
@@ -159,8 +149,8 @@ class StepPricer:
     ) -> None:
         """Replay a step for an observer: ``watch`` is told (time, bit/s in use on each link) as that changes."""
         known = self._look_up(step)
-        seconds = _on_workers(known, self._compute.slowness_in(number))
-        Replay(known.graph, self.network, self.planner, seconds, np.array(lag), clock, watch).run()
+        seconds = known.costs.on_workers(self._compute.slowness_in(number))
+        Replay(known.costs.graph, self.network, self.planner, seconds, np.array(lag), clock, watch).run()
 
     def _look_up(self, step: StepOps) -> _Known:
         # a step is a big value to hash, and most are the same object as the one before
@@ -171,43 +161,29 @@ class StepPricer:
         return self._last[1]
 
     def _study(self, step: StepOps) -> _Known:
-        graph, kernels = self._overlap.graph(step), dict[int, float]()
-        if self._compute.contention:
-            graph, kernels = with_kernels(graph, self._contention.kernel_seconds)
-        computing = self._compute.step_seconds(step)
-        seconds, plans = np.zeros(len(graph.tasks)), dict[Place, tuple[int, tuple[Plan, ...]]]()
-        for number, task in enumerate(graph.tasks):
-            first, op = task.ops[0], task.collective
-            if number in kernels:
-                seconds[number] = kernels[number]
-            elif task.computes:
-                known = [computing[place] for place in task.places]
-                seconds[number] = task.share * math.fsum(known) if known else self._compute.coding_seconds(task.ops)
-            elif isinstance(first, SleepOp):
-                seconds[number] = first.seconds
-            elif op is not None:
+        costs = costed(step, self._overlap, self._compute, self._contention)
+        plans: dict[Place, tuple[int, tuple[Plan, ...]]] = {}
+        for task in costs.graph.tasks:
+            if (op := task.collective) is not None:
                 chosen = self.planner.plans(op.axis, op.op, task.payload_bytes, op.root)
                 for place, part in zip(task.places, task.ops, strict=True):
                     # of one that travels in parts, the plan of the largest is told
                     size = part.payload_bytes if isinstance(part, CollectiveOp) else 0
                     if place not in plans or size > plans[place][0]:
                         plans[place] = size, chosen
-        # a collective holds a slow worker no longer than others
-        computes = np.array([task.computes and n not in kernels for n, task in enumerate(graph.tasks)], dtype=bool)
-        chosen_plans = tuple(plans[place][1] for place in sorted(plans))
-        return _Known(graph, seconds, computes, chosen_plans, math.fsum(kernels.values()))
+        return _Known(costs, tuple(plans[place][1] for place in sorted(plans)))
 
     def _price(self, known: _Known, lag: Floats, slowness: tuple[float, ...], clock: float) -> StepTiming:
-        seconds = _on_workers(known, slowness)
+        seconds = known.costs.on_workers(slowness)
         found: TaskTimes | None = None
         if not self._exact:
-            found = self._closed(known.graph, seconds, lag, clock)
+            found = self._closed(known.costs.graph, seconds, lag, clock)
             if found is None and len(known.sections) > 1:
                 run = partial(self._run, clock=clock)
                 found = one_by_one(known.sections, seconds, lag, run)
         if found is None:
-            found = self._replayed(known.graph, seconds, lag, clock)
-        return _timing(known.graph, found, known.kernels)
+            found = self._replayed(known.costs.graph, seconds, lag, clock)
+        return _timing(known.costs.graph, found, math.fsum(known.costs.kernels.values()))
 
     def _run(self, graph: StepGraph, seconds: Floats, lag: Floats, clock: float) -> TaskTimes:
         return self._closed(graph, seconds, lag, clock) or self._replayed(graph, seconds, lag, clock)
@@ -225,11 +201,6 @@ class StepPricer:
             oldest = self._steps.pop(next(iter(self._steps)))
             self._held -= 2 * oldest.begin.size + len(oldest.waves)
         self._steps[key] = timing
-
-
-def _on_workers(known: _Known, slowness: tuple[float, ...]) -> Floats:
-    """Return the seconds of every local task on every worker, shape [tasks, workers]; all sleep alike."""
-    return known.seconds[:, None] * np.where(known.computes[:, None], np.array(slowness), 1.0)
 
 
 def _timing(graph: StepGraph, times: TaskTimes, kernels: float) -> StepTiming:

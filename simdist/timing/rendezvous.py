@@ -53,7 +53,7 @@ class Rendezvous:
     def offer(self, source: int, op: SendOp, arrived: Callable[[], None]) -> None:
         """Send a message once its receiver has asked for it."""
         offer = _Offer(source, op, arrived)
-        word = next((word for word in self._words[op.to] if _matches(word, offer)), None)
+        word = next((word for word in self._words[op.to] if word.takes(offer.source, offer.op.tag)), None)
         if word is None:
             self._offers[op.to].append(offer)
             return
@@ -66,7 +66,7 @@ class Rendezvous:
 
     def ask(self, receiver: int, op: ReceiveOp) -> None:
         """Tell the sender that its message may come."""
-        offer = next((offer for offer in self._offers[receiver] if _matches(op, offer)), None)
+        offer = next((offer for offer in self._offers[receiver] if op.takes(offer.source, offer.op.tag)), None)
         if offer is not None:
             self._offers[receiver].remove(offer)
             self._answer(receiver, offer)
@@ -84,7 +84,7 @@ class Rendezvous:
         self._say(receiver, offer.source, partial(self._start, offer))
 
     def _hear(self, receiver: int, op: ReceiveOp) -> None:
-        offer = next((offer for offer in self._offers[receiver] if _matches(op, offer)), None)
+        offer = next((offer for offer in self._offers[receiver] if op.takes(offer.source, offer.op.tag)), None)
         if offer is None:
             self._words[receiver].append(op)
         else:
@@ -108,7 +108,3 @@ class Rendezvous:
         offer.arrived()
         for heard in offer.behind:
             heard()
-
-
-def _matches(word: ReceiveOp, offer: _Offer) -> bool:
-    return word.source in (None, offer.source) and word.tag in (None, offer.op.tag)

@@ -1,7 +1,7 @@
-"""A lock-step step as a graph of tasks on streams: what the clock runs, whatever overlaps with what.
+"""A step as a graph of tasks on streams: what the clock runs, whatever overlaps with what.
 
-A recorded step is a sequence of waves. An overlap policy (:mod:`simdist.timing.overlap`) turns it into tasks: each
-worker has the same graph, runs the tasks of one stream in the order of the graph, and begins a task when the stream is
+A recorded step is a sequence of waves. An overlap policy (:mod:`simdist.timing.overlap`) turns it into tasks: a
+worker runs the tasks of one stream in the order of the graph, and begins a task when the stream is
 free and all tasks that it comes after have ended.
 
 A worker computes one thing at a time, whatever the streams (:mod:`simdist.timing.processor`): what is compressed
@@ -14,13 +14,15 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 
-from simdist.communication.descriptors import CollectiveOp, ComputeOp, SleepOp, StepOps, WaveOps
+from simdist.communication.descriptors import CollectiveOp, ComputeOp, ReceiveOp, SendOp, StepOps, WaveOps
 from simdist.timing.events import DIAGNOSTIC
 from simdist.timing.items import Item, Place
 
 COMPUTE = "compute"
 #: what stands between the name of a task's row and its number, where it has a stream of its own
 _OWN = " #"
+#: what it takes to decode a message is known when it has come
+_UNOPENED = ComputeOp(0.0, purpose="decode")
 
 
 @dataclass(frozen=True)
@@ -28,7 +30,7 @@ class Task:
     """One thing that a worker does on a stream.
 
     Attributes:
-        ops: one ComputeOp, one SleepOp, or collectives of equal (axis, op, root) that run as one schedule: their
+        ops: one item of any kind, or collectives of equal (axis, op, root) that run as one schedule: their
             payloads add up and latency is paid once (NCCL group calls, DDP's buckets). Or all that a wave encodes
             before it sends, or decodes when everything has arrived.
         places: (wave, item) of each in the recorded step; none for encoding and decoding. Tasks that have one in common
@@ -76,7 +78,7 @@ class Task:
 
 @dataclass(frozen=True)
 class StepGraph:
-    """The tasks of one step, the same for every worker; a task comes after earlier ones only."""
+    """The tasks of a worker's step; a task comes after earlier ones only."""
 
     step: StepOps
     tasks: tuple[Task, ...]
@@ -138,9 +140,11 @@ class GraphBuilder:
             compute: where computing is shown. On ``COMPUTE`` one thing follows the other; elsewhere each has a stream
                 of its own, and passes run beside all that is added.
         """
-        travels = [item.op for item in items if isinstance(item.op, CollectiveOp)]
-        encodes = tuple(op.encode for op in travels if op.encode is not None)
-        decodes = tuple(op.decode for op in travels if op.decode is not None)
+        every = [item.op for item in items]
+        encodes = tuple(op.encode for op in every if isinstance(op, CollectiveOp | SendOp) and op.encode is not None)
+        decodes = tuple(op.decode for op in every if isinstance(op, CollectiveOp) and op.decode is not None)
+        if not decodes and any(isinstance(op, ReceiveOp) for op in every):
+            decodes = (_UNOPENED,)
         if encodes:
             after = (self._put(encodes, (), compute, after),)
         joined: dict[tuple[object, ...], list[Item]] = {}
@@ -149,7 +153,6 @@ class GraphBuilder:
             if isinstance(op, CollectiveOp):
                 key: tuple[object, ...] = (op.axis, op.op, op.root, op.purpose == DIAGNOSTIC)
             else:
-                assert isinstance(op, (ComputeOp, SleepOp)), "lock-step programs send no messages"
                 key = item.place
             joined.setdefault(key, []).append(item)
         first = len(self._tasks)
@@ -160,7 +163,7 @@ class GraphBuilder:
             elif isinstance(one, ComputeOp):
                 on = compute
             else:
-                on = f"sleep {among[0].place[1]}"  # sleeps of one wave run beside each other
+                on = f"sleep {among[0].place[1]}"  # sleeps and messages of one wave run beside each other
             ops, places = tuple(item.op for item in among), tuple(item.place for item in among)
             self._put(ops, places, on, after, among[0].share, beside=compute != COMPUTE)
         ends = tuple(range(first, len(self._tasks)))

@@ -13,6 +13,7 @@ from simdist.errors import InputError, installing
 from simdist.registry import Registry
 from simdist.results.differing import flat
 from simdist.results.folder import kind_of
+from simdist.results.step_columns import COLUMNS
 
 #: what runs are filed under in tools that have projects, unless the user's own settings of the tool say another
 PROJECT = "simdist"
@@ -21,20 +22,7 @@ PROJECT = "simdist"
 _DEEPEST = 3
 
 #: columns of ``steps.parquet`` by the names that charts usually have; those that users add keep theirs
-NAMES = {
-    "train_loss": "train/loss",
-    "val_loss": "val/loss",
-    "val_loss_each": "val/loss_each",
-    "lr": "train/lr",
-    "grad_norm": "train/grad_norm",
-    "simulated_seconds": "time/simulated_seconds",
-    "compute_seconds": "time/compute_seconds",
-    "exposed_comm_seconds": "time/exposed_comm_seconds",
-    "hidden_comm_seconds": "time/hidden_comm_seconds",
-    "wall_seconds": "time/wall_seconds",
-    "sent_bytes_total": "sent/bytes_total",
-    "sent_bytes_per_worker": "sent/bytes_per_worker",
-}
+NAMES = {name: column.chart for name, column in COLUMNS.items() if name != "step"}
 
 
 @dataclass(frozen=True)

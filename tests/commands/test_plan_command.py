@@ -355,6 +355,6 @@ def test_a_plan_looks_at_as_many_steps_as_differ(changes: dict[str, Any], steps:
 
 def test_the_point_that_cannot_be_planned_is_named(call: Call, tmp_path: Path) -> None:
     (tmp_path / "a.yaml").write_text(json.dumps(SMALL))
-    status, text = call("plan", str(tmp_path / "a.yaml"), "--over", "schedule.name=every_step,gossip")
+    status, text = call("plan", str(tmp_path / "a.yaml"), "--over", "schedule.name=every_step,async_server")
     assert status == 2
-    assert "schedule=gossip: " in text
+    assert "schedule=async_server: " in text

@@ -328,7 +328,7 @@ def test_blocks_keep_no_collective_that_all_their_workers_have() -> None:
         EventBlock(script, [inline_worker(MeshShape(3, 1), worker, 0) for worker in mine], wiring) for mine in members
     ]
     asked = [one for block, mine in zip(blocks, members, strict=True) for one in block.resume(dict.fromkeys(mine))]
-    answer = (Meeting("workers", 0, tuple(one.parcels[0] for one in asked), (0, 1, 2)),)
+    answer = (Meeting("workers", 0, tuple(one.parcels[0] for one in asked), (0, 1, 2), 1),)
     for block, mine in zip(blocks, members, strict=True):
         ended = block.resume(dict.fromkeys(mine, answer))
         assert [one.observed for one in ended] == [[{"got": [3.0, 3.0]}]] * len(mine)

@@ -144,6 +144,6 @@ def test_nothing_is_allocated_or_drawn() -> None:
 
 
 def test_the_worker_that_stands_for_all_knows_how_many_there_are() -> None:
-    worker = shape_worker(MeshSettings(replicas=3, shards=5).shape, 0)
+    worker = shape_worker(MeshSettings(replicas=3, shards=5).shape, 0, 0)
     assert (worker.count, worker.mesh.replicas.size, worker.mesh.shards.size) == (15, 3, 5)
     assert worker.mesh.shards.share(torch.empty(20, 2, device=META), -2).shape == (4, 2)

@@ -143,12 +143,12 @@ def test_a_plan_has_the_bytes_of_the_run(mesh: tuple[int, int]) -> None:
 
 
 def test_a_plan_carries_out_equal_steps_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Of 500: the first two, and the meeting. A rule that reads its counter (here to average buffers) is followed."""
+    """Of 500: the first two and the last two. A rule that reads its counter (here to average buffers) is followed."""
     carried_out = []
     step = LockstepBlock.step
     monkeypatch.setattr(LockstepBlock, "step", lambda block, number: carried_out.append(number) or step(block, number))
     planned = plan(diloco((2, 2), 500, steps=500))
-    assert carried_out == [1, 500]
+    assert carried_out == [1, 2, 499, 500]
     assert planned.steps == 500
     carried_out.clear()
     plan(diloco((2, 2), 5, steps=5, optimizer={"name": "dion", "lr": 0.1, "rank": 2}))

@@ -82,7 +82,7 @@ def recorded(name: str) -> StepOps:
 
 def suits(policy: Overlap, mesh: tuple[int, int]) -> bool:
     """Whether a scenario may name a policy for so many shards."""
-    return policy.problem(mesh[1], uniform=True) is None
+    return policy.problem(mesh[1], timeless=True) is None
 
 
 #: (recorded step, policy), where they go together

@@ -142,7 +142,7 @@ class Given(Overlap):
     policy: str = "given"
     tasks: tuple[Any, ...]
 
-    def problem(self, shards: int, uniform: bool) -> str | None:
+    def problem(self, shards: int, timeless: bool) -> str | None:
         return None
 
     def graph(self, step: StepOps) -> StepGraph:

@@ -46,7 +46,7 @@ class Scrambled(Overlap):
     seed: int
     streams: int
 
-    def problem(self, shards: int, uniform: bool) -> str | None:
+    def problem(self, shards: int, timeless: bool) -> str | None:
         return None
 
     def graph(self, step: StepOps) -> StepGraph:

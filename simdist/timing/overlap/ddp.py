@@ -29,13 +29,13 @@ class DDP(PassOverlap):
     bucket: Bytes = 25 * 2**20
     first_bucket: Bytes = 2**20
 
-    def problem(self, shards: int, uniform: bool) -> str | None:
+    def problem(self, shards: int, timeless: bool) -> str | None:
         if shards > 1:
             return (
                 f"got 'ddp' with {shards} shards, whose units are gathered and reduced one by one; "
                 "expected 'fsdp' (which also covers HSDP), or mesh.shards 1"
             )
-        return self.needs_uniform(uniform)
+        return self.needs_timeless(timeless)
 
     def add_passes(self, builder: GraphBuilder, passes: list[RecordedPass], before: tuple[int, ...]) -> tuple[int, ...]:
         for some in rounds(builder.step, passes):

@@ -35,8 +35,8 @@ class FSDP(PassOverlap):
     def gathered_ahead(self) -> int:
         return self.prefetch
 
-    def problem(self, shards: int, uniform: bool) -> str | None:
-        return self.needs_uniform(uniform)
+    def problem(self, shards: int, timeless: bool) -> str | None:
+        return self.needs_timeless(timeless)
 
     def add_passes(self, builder: GraphBuilder, passes: list[RecordedPass], before: tuple[int, ...]) -> tuple[int, ...]:
         computed: list[tuple[int, ...]] = []

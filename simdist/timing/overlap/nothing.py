@@ -16,7 +16,7 @@ class NoOverlap(Overlap):
 
     policy: str = "none"
 
-    def problem(self, shards: int, uniform: bool) -> str | None:
+    def problem(self, shards: int, timeless: bool) -> str | None:
         return None
 
     def graph(self, step: StepOps) -> StepGraph:

@@ -55,12 +55,12 @@ class PassOverlap(Overlap):
                 before = self.add_passes(builder, section, before)
         return builder.graph()
 
-    def needs_uniform(self, uniform: bool) -> str | None:
-        """Return the problem of a schedule whose workers differ."""
-        if uniform:
+    def needs_timeless(self, timeless: bool) -> str | None:
+        """Return the problem of a schedule whose workers take what arrives first."""
+        if timeless:
             return None
         return (
-            f"got {self.policy!r} with a schedule whose workers decide by themselves what runs beside what; "
+            f"got {self.policy!r} with a schedule whose workers take what arrives first, and go on by that; "
             "expected 'none'"
         )
 

@@ -29,12 +29,12 @@ class Overlap(Settings, ABC):
         """Return the tasks of a recorded step, in an order in which each comes after all that it waits for."""
 
     @abstractmethod
-    def problem(self, shards: int, uniform: bool) -> str | None:
+    def problem(self, shards: int, timeless: bool) -> str | None:
         """Say what is wrong with this policy, and what to write instead; None: nothing.
 
         Args:
             shards: size of that axis of the mesh.
-            uniform: whether all workers run the same steps.
+            timeless: whether all of a step is known before it is priced, as no value depends on time.
         """
 
 
