@@ -4,41 +4,21 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import replace
-from typing import Any, ClassVar, NamedTuple
+from typing import Any, ClassVar
 
 from pydantic import Field, field_validator
 from torch import Tensor
 
 from simdist.optimizers import SGD, MeshShape
-from simdist.optimizers.booking import updated
 from simdist.optimizers.rule import Rule
 from simdist.optimizers.setting import OptimizerSetting
-from simdist.parallelism import Compressions, Layout, Reduction, Values
 from simdist.parallelism.job import Job
-from simdist.parallelism.reducing import Memories
-from simdist.parallelism.replica import TRAINS, Replica, WorkerState
-from simdist.program import Worker, together
+from simdist.parallelism.outer import Anchored, Outer
+from simdist.parallelism.replica import TRAINS, Replica
+from simdist.program import Worker
 from simdist.program.program import Program, Report
-from simdist.program.state import tensors_of
 from simdist.schedules.schedule import Schedule, schedules
 from simdist.settings import PositiveInt
-
-
-class DiLoCoState(NamedTuple):
-    """What a worker holds between steps.
-
-    Attributes:
-        trained: its part of its own replica.
-        anchor: its rows of the parameters that all replicas had when they last met, as the outer rule's stacks.
-        outer: states of the outer rule.
-        memories: of the compression of what replicas tell each other.
-    """
-
-    trained: WorkerState
-    anchor: list[Tensor]
-    outer: list[Any]
-    memories: Memories
-
 
 #: the paper's outer optimizer
 OUTER: dict[str, Any] = {"lr": 0.7, "momentum": 0.9, "nesterov": True}
@@ -103,55 +83,23 @@ class DiLoCoProgram(Program):
     def __init__(self, job: Job, settings: DiLoCo) -> None:
         self.job, self.every = job, settings.every
         self.replica = Replica(settings.averages("shards", job))
-        self.layout = Layout(job.task.units, settings.outer, job.mesh)
-        rates = {name: a.rule.lr for a in self.layout.assignments for name in a.parameters}
-        self.reduction = Reduction(self.layout, Compressions(job.compressions.replicas), lambda name, step: rates[name])
+        self.outer = Outer(settings.averages("replicas", job), self.replica)
 
-    async def start(self, worker: Worker) -> DiLoCoState:
-        trained = await self.replica.start(worker.within("shards"))
-        local = self.replica.local(trained, trained.params)
-        anchor = self.layout.stack(local)
-        outer = [
-            a.rule.init(a.stack, x, a.worker(worker)) for a, x in zip(self.layout.assignments, anchor, strict=True)
-        ]
-        return DiLoCoState(trained, anchor, outer, self.reduction.init(worker, local))
+    async def start(self, worker: Worker) -> Anchored:
+        return await self.outer.start(worker)
 
-    async def step(self, worker: Worker, state: DiLoCoState, step: int) -> tuple[DiLoCoState, Report]:
+    async def step(self, worker: Worker, state: Anchored, step: int) -> tuple[Anchored, Report]:
         trained, report = await self.replica.train(worker.within("shards"), state.trained, step)
         state = state._replace(trained=trained)
         if step % self.every == 0:
-            state = await self.meet(worker, state, step)
+            state, change = await self.outer.mean(worker, state, step)
+            state = await self.outer.apply(worker, state, change)
         if self.job.evaluates(step):
             report |= await self.replica.losses(worker, await self.parameters(worker, state), state.trained)
         return state, report
 
-    async def meet(self, worker: Worker, state: DiLoCoState, step: int) -> DiLoCoState:
-        """Let the outer rule step along the replicas' mean change, from where all of them go on."""
-        change = self.change(state, self.replica.local(state.trained, state.trained.params))
-        mean, memories = await self.reduction.average(change, state.memories, "outer_sync", worker, step)
-        updates = [
-            updated(a, x, grad, rule, a.rule.lr, a.worker(worker).labelled("optimizer", a.stack.title))
-            for a, x, grad, rule in zip(
-                self.layout.assignments, state.anchor, self.layout.stack(mean), state.outer, strict=True
-            )
-        ]
-        results = await together(*updates)
-        anchor = [x for x, _ in results]
-        params = self.replica.layout.stack(self.layout.unstack(anchor))
-        return DiLoCoState(state.trained._replace(params=params), anchor, [rule for _, rule in results], memories)
+    async def parameters(self, worker: Worker, state: Anchored) -> dict[str, Tensor]:
+        return await self.outer.parameters(worker, state)
 
-    def change(self, state: DiLoCoState, local: Values) -> Values:
-        """Return how far back the anchor is from some rows of the parameters that move."""
-        return {name: x - local[name] for name, x in self.layout.unstack(state.anchor).items()}
-
-    async def parameters(self, worker: Worker, state: DiLoCoState) -> dict[str, Tensor]:
-        """Return the mean of the replicas: just after a meeting, to the bit, what they have in common."""
-        local = self.replica.judged(worker, state.trained)
-        replicas = worker.mesh.measuring().replicas
-        back = {name: await replicas.mean(x) for name, x in self.change(state, local).items()}
-        anchor = self.layout.unstack(state.anchor)
-        return await self.replica.whole(worker, {**local, **{name: anchor[name] - x for name, x in back.items()}})
-
-    def held(self, worker: Worker, state: DiLoCoState) -> dict[str, float]:
-        own = sum(worker.ops.own_bytes(x) for x in tensors_of((state.anchor, state.outer, state.memories)))
-        return {**self.replica.held(worker, state.trained), "outer": float(own)}
+    def held(self, worker: Worker, state: Anchored) -> dict[str, float]:
+        return self.outer.held(worker, state)
