@@ -65,7 +65,7 @@ docs: $(STAMP) ## make the site of all pages in build/site, with links checked
 	@NO_MKDOCS_2_WARNING=1 $(BIN)/python -m mkdocs build --strict --config-file docs/mkdocs.yml
 	@echo "Read it, with search: $(BIN)/python -m http.server --bind 127.0.0.1 --directory build/site"
 
-reference: $(STAMP) ## write docs/reference.md, all keys of a scenario, from the settings' docstrings
+reference: $(STAMP) ## write docs/reference.md and what `simdist list` shows, from the settings' docstrings
 	$(BIN)/python -m simdist.commands.reference docs/reference.md
 
 lint: $(STAMP) ## check style, formatting and types

@@ -5,6 +5,7 @@ Code and commands on them are held by ``tests/pages``.
 
 from __future__ import annotations
 
+import json
 import re
 from pathlib import Path
 from typing import Any
@@ -13,6 +14,7 @@ import pytest
 import yaml
 
 from simdist.codecs import codecs
+from simdist.commands.listing import WRITTEN, written_anew
 from simdist.commands.reference import CHOSEN, reference
 from simdist.scenario import COMPRESSION, OPTIMIZER, Scenario
 from simdist.scenario.describing import keys_of
@@ -106,6 +108,7 @@ def test_the_catalogues_defaults_are_those_of_the_code() -> None:
 def test_the_reference_is_that_of_the_settings() -> None:
     """Else write it anew: make reference."""
     assert (ROOT / "docs" / "reference.md").read_text(encoding="utf-8") == reference()
+    assert json.loads(WRITTEN.read_text(encoding="utf-8")) == json.loads(written_anew())
 
 
 def test_every_setting_says_what_it_changes() -> None:

@@ -1,139 +1,27 @@
-"""What ``simdist list`` and ``simdist check`` show."""
+"""``simdist check``: the model and the program are built, so that it refuses what a run would at its start."""
 
 from __future__ import annotations
 
 import math
-import shutil
-import textwrap
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
-from simdist.choosing import Kind
-from simdist.codecs import codecs
-from simdist.communication.plans import collectives
-from simdist.errors import InputError, suggest
+from simdist.errors import InputError
 from simdist.files.trust import reading
 from simdist.files.yaml_text import dump
-from simdist.registry import summary_of
 from simdist.runs.assembly import build_job, build_task
 from simdist.runs.naming import value_label
 from simdist.runs.sweeping import points
-from simdist.scenario import ATTACK, COMPRESSION, NETWORK, OPTIMIZER, OVERLAP, SCHEDULE, WORKLOAD, Scenario, Sweep
-from simdist.scenario.describing import keys_of
+from simdist.scenario import Scenario, Sweep
 from simdist.scenario.loading import load, parse_set, read_data
-from simdist.settings import Settings
 from simdist.studies.checking import check_study
 from simdist.studies.reading import described, in_small
 from simdist.studies.settings import StudySettings, TuningSettings
-from simdist.timing.device_sheets import CUSTOM, devices
-from simdist.timing.devices import STRAGGLERS
-from simdist.tracking import trackers
 
 if TYPE_CHECKING:
     from simdist.schedules import Job
     from simdist.workloads.workload import Task
-
-Rows = list[tuple[str, str]]
-
-
-def _of(kind: Kind) -> Callable[[], Rows]:
-    return lambda: [(name, summary_of(thing)) for name, thing in kind.filled().items()]
-
-
-def _codecs() -> Rows:
-    stateless = [(name, summary_of(thing)) for name, thing in codecs.items()]
-    # the other half of the catalogue: methods with a memory and robust rules, which go under compression.<axis>
-    return stateless + [(f"compression: {name}", summary_of(thing)) for name, thing in COMPRESSION.filled().items()]
-
-
-def _devices() -> Rows:
-    own = (
-        "your own numbers: compute.peak_flops, peak_memory, memory; one rate for all arithmetic and no launches until "
-        "peaks, products, factorisation and launch say more"
-    )
-    return [*((name, device.summary) for name, device in devices.items()), (CUSTOM, own)]
-
-
-def _models() -> Rows:
-    from simdist.workloads.presets import presets
-
-    return [(name, preset.summary) for name, preset in presets.items()]
-
-
-def _collectives() -> Rows:
-    return [(name, summary_of(thing)) for name, thing in collectives.items()]
-
-
-#: all keys of a scenario
-KEYS = "keys"
-#: columns beyond which lines of text are hard to follow
-_WIDEST = 110
-LISTS: dict[str, Callable[[], Rows]] = {
-    "optimizers": _of(OPTIMIZER),
-    "codecs": _codecs,
-    "topologies": _of(NETWORK),
-    "collectives": _collectives,
-    "overlap": _of(OVERLAP),
-    "workloads": _of(WORKLOAD),
-    "models": _models,
-    "schedules": _of(SCHEDULE),
-    "devices": _devices,
-    "stragglers": _of(STRAGGLERS),
-    "trackers": lambda: [(name, summary_of(tracker)) for name, tracker in trackers.items()],
-    "attacks": _of(ATTACK),
-}
-
-
-def named() -> list[tuple[str, Any]]:
-    """Return all that ``simdist list NAME`` shows by itself; a codec may be called as the method that sends by it."""
-    kinds = (OPTIMIZER, COMPRESSION, ATTACK, SCHEDULE, WORKLOAD, OVERLAP, NETWORK)
-    return [*(pair for kind in kinds for pair in kind.filled().items()), *codecs.items()]
-
-
-def list_command(what: str | None) -> dict[str, Any]:
-    """Print one list, all of them, or the settings of one thing by its name; return the same as plain data.
-
-    Raises:
-        InputError: for what does not exist.
-    """
-    if what == KEYS:
-        return {
-            KEYS: _settings("a scenario's keys; `simdist list muon` has those of an optimizer called muon", Scenario)
-        }
-    if what is None or what in LISTS:
-        return {title: _list(title, LISTS[title]()) for title in (LISTS if what is None else [what])}
-    things = [thing for name, thing in named() if name == what]
-    if not things:
-        raise InputError(
-            f"got {what!r}; expected one of {', '.join([KEYS, *LISTS])}, or a method's name such as "
-            f"adamw.{suggest(what, [KEYS, *LISTS, *(name for name, _ in named())])}"
-        )
-    return {what: [_settings(f"{what}: {summary_of(thing)}", thing) for thing in things]}
-
-
-def _list(title: str, rows: Rows) -> dict[str, str]:
-    """Print names with a line each."""
-    from rich.console import Console
-    from rich.markup import escape
-    from rich.table import Table
-
-    table = Table(title=title, title_justify="left", show_header=False, box=None, padding=(0, 2))
-    for name, summary in rows:
-        table.add_row(escape(name), escape(summary))
-    Console().print(table)
-    return dict(rows)
-
-
-def _settings(title: str, settings: type[Settings]) -> list[dict[str, str]]:
-    """Print the settings of a class as a scenario has them, each with what it takes and what it changes."""
-    width = min(shutil.get_terminal_size().columns, _WIDEST)
-    keys = keys_of(settings)
-    print(textwrap.fill(title, width))
-    for key in keys:
-        print(f"\n{key.name}: {key.default}  # {key.kind}")
-        print(textwrap.fill(key.meaning, width, initial_indent="    ", subsequent_indent="    "))
-    return [key._asdict() for key in keys]
 
 
 def check_command(path: str, overrides: Sequence[str], trusted: bool = False) -> str:

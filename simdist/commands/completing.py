@@ -9,8 +9,9 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 from simdist.codecs import codecs
+from simdist.commands.catalogue import LISTS, named
 from simdist.commands.init_command import EXAMPLES, MESHES
-from simdist.commands.listing import KEYS, LISTS, named
+from simdist.commands.listing import KEYS
 from simdist.commands.reference import CHOSEN
 from simdist.errors import InputError
 from simdist.scenario import OPTIMIZER, Scenario

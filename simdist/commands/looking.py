@@ -55,7 +55,7 @@ def check(
     Without --set a file's sweep() and study() are checked, too. Nothing is trained. Code that a YAML file or a run
     folder names is not loaded: what was saved is printed then.
     """
-    from simdist.commands.listing import check_command
+    from simdist.commands.check_command import check_command
     from simdist.files.yaml_text import parse
 
     text = check_command(scenario, [*(changes or []), *([f"engine.name={engine}"] if engine else [])], trust)

@@ -8,6 +8,7 @@ from pathlib import Path
 
 from simdist.choosing import Kind
 from simdist.codecs import codecs
+from simdist.commands.listing import WRITTEN, written_anew
 from simdist.registry import summary_of
 from simdist.scenario import ATTACK, COMPRESSION, NETWORK, OPTIMIZER, OVERLAP, SCHEDULE, WORKLOAD, Scenario
 from simdist.scenario.describing import Key, keys_of
@@ -28,6 +29,7 @@ HEAD = """# Every key of a scenario
 
 <!-- made by `make reference`; what stands here is written in the docstrings of the settings -->
 `--set KEY=VALUE` changes any of them, a Python scenario has them as arguments, and `scenario.yaml` as they stand here.
+A number names a place in a list, from 0: `--set optimizer.betas.0=0.8`.
 Rates are bits a second (`100Mbit/s`), sizes bytes (`4MiB`), times seconds (`5ms`); plain numbers mean these units.
 `simdist list keys` and `simdist list NAME` show the same in a terminal.
 """
@@ -74,3 +76,4 @@ def _markdown(header: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
 
 if __name__ == "__main__":
     Path(sys.argv[1]).write_text(reference(), encoding="utf-8")
+    WRITTEN.write_text(written_anew(), encoding="utf-8")

@@ -78,5 +78,5 @@ def test_a_one_step_run_and_its_re_timing_load_nothing_heavy(folder: Path) -> No
     assert not every & HEAVY
     assert "networkx" in own, "this looks at the right process"
     assert len(own) < MOST
-    every, _ = loaded(retime, ("report", run), ("compare", run, run), torch=False)
+    every, _ = loaded(retime, ("report", run), ("compare", run, run), ("list",), ("list", "muon"), torch=False)
     assert "torch" not in every, "these train nothing"

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from simdist.commands.listing import check_command
+from simdist.commands.check_command import check_command
 from simdist.files.trust import running_from
 from simdist.files.yaml_text import dump, parse
 from simdist.registry import Registry

@@ -23,6 +23,7 @@ from simdist.optimizers import (
     Dion2,
     Dion3,
     EF21Muon,
+    GroupedAdamW,
     Lion,
     Muon,
     MuonBP,
@@ -102,6 +103,13 @@ CASES: tuple[Case, ...] = (
     Case("sgd", SGD(lr=0.1), forms.nothing),
     Case("sgd nesterov", SGD(lr=0.1, momentum=0.9, nesterov=True), forms.nothing),
     Case("adamw", AdamW(lr=0.1), forms.nothing, scale_invariant=True),
+    Case(
+        "grouped_adamw",
+        GroupedAdamW(lr=0.1),
+        forms.nothing,
+        scale_invariant=True,
+        same_as=(Limit(GroupedAdamW(lr=0.1), AdamW(lr=0.1), 1e-15),),
+    ),
     Case("muon", Muon(lr=0.1), forms.muon_owner, scale_invariant=True),
     Case(
         "muon gather",

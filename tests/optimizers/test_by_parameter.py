@@ -12,6 +12,7 @@ from simdist.optimizers import (
     Dion,
     Dion2,
     Dion3,
+    GroupedAdamW,
     MeshShape,
     Muon,
     OrthDion,
@@ -96,3 +97,12 @@ def test_a_part_of_the_auxiliary_settings_leaves_the_rest_as_the_rule_has_it(rul
     default = type(rule).model_fields["auxiliary"].default
     given = rule.model_dump(exclude={"auxiliary"}) | {"auxiliary": {"lr": 0.003}}
     assert type(rule).model_validate(given).auxiliary == default.model_copy(update={"lr": 0.003})
+
+
+def test_two_groups_are_two_adamws() -> None:
+    hidden, others = AdamW(lr=0.1, weight_decay=0.5), AdamW(lr=0.03, betas=(0.8, 0.9))
+    rules = GroupedAdamW(lr=0.1, weight_decay=0.5, auxiliary=others), others, hidden
+    gradient = random_gradient(MODEL)
+    both, *each = (train(DRIVERS[0], MeshShape(2, 2), rule, MODEL, gradient).results[0].parameters for rule in rules)
+    for parameter in MODEL:
+        assert both[parameter.name].equal(each[parameter.role == "matrix"][parameter.name])

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from simdist.commands.listing import check_scenario
+from simdist.commands.check_command import check_scenario
 from simdist.errors import InputError
 from simdist.runs.assembly import build_job, build_task
 from simdist.scenario import Scenario

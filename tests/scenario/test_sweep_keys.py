@@ -117,3 +117,13 @@ def test_methods_are_combined_with_what_is_varied(scenario: str, tmp_path: Path)
 def test_methods_that_are_not_clear_are_refused(scenario: str, changes: dict[str, Any], message: str) -> None:
     with pytest.raises(InputError, match=re.escape(message)):
         points(checked(Sweep, {"base": load_scenario(scenario), "methods": METHODS, **changes}))
+
+
+def test_a_key_names_a_place_in_a_list(scenario: str) -> None:
+    adamw = ["optimizer.name=adamw", "optimizer.lr=0.1"]
+    found = points(load_sweep(scenario, adamw, ["optimizer.betas.0=0.5,0.7"]))
+    assert [(one.name, one.scenario.to_dict()["optimizer"]["betas"]) for one in found] == [
+        (f"betas.0={first}", [first, 0.95]) for first in (0.5, 0.7)
+    ]
+    with pytest.raises(InputError, match=r"betas.2: got a place beyond \[0.9, 0.95\]"):
+        load_scenario(scenario, [*adamw, "optimizer.betas.2=0.5"])
