@@ -74,7 +74,7 @@ DOORS: dict[str, tuple[str, ...]] = {
     "matplotlib": ("simdist/results/figures/*.py", "simdist/commands/plan_figure.py", "analysis/*.py"),
     "pyarrow": ("simdist/results/*.py", "simdist/files/rows.py"),
     "pandas": ("simdist/results/*.py", "simdist/api/frames.py"),
-    "fsspec": ("simdist/results/remote.py",),
+    "fsspec": ("simdist/files/remote.py",),
     "tensorboard": ("simdist/tracking/tensorboard.py",),
     "wandb": ("simdist/tracking/wandb.py",),
     "mlflow": ("simdist/tracking/mlflow.py",),

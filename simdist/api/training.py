@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 from simdist.api.outcomes import Run, Study
 from simdist.errors import InputError, RunError
+from simdist.files.remote import is_url
 from simdist.files.trust import running_from
 from simdist.machine.interrupting import begin_anew
 from simdist.registry import refuse_in_imports
 from simdist.results.folder import new_folder
 from simdist.results.progress import Progress
 from simdist.results.reading import read_yaml
-from simdist.results.remote import is_url
 from simdist.results.tables import read_run
 from simdist.runs.hooks import Hooks, OnStep
 from simdist.runs.live_board import LiveBoard

@@ -24,7 +24,7 @@ SCENARIO = Annotated[
 
 def local_folder(text: str) -> Path:
     """Read the name of a folder; a URL would make a folder of a strange name."""
-    from simdist.results.remote import is_url
+    from simdist.files.remote import is_url
 
     if is_url(text):
         raise typer.BadParameter(f"got {text!r}, a URL; expected a folder of this machine")

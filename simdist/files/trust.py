@@ -44,6 +44,14 @@ class Gate:
 _gate: ContextVar[Gate | None] = ContextVar("gate", default=None)
 
 
+def admit_url(url: str) -> None:
+    """Raise InputError where a command that only reads would fetch what nobody but a saved scenario has named."""
+    gate = _gate.get()
+    if gate is not None and gate.inside is None:
+        gate.held.append(url)
+        raise InputError(f"got {url!r}, which a command that only reads does not fetch; expected --trust if it may")
+
+
 def admit(where: str, path: str, *, called: bool = False) -> None:
     """Let code through to be imported.
 

@@ -29,6 +29,8 @@ TITLES = {
     "threads": "number of torch threads",
     "device": "GPU",
 }
+#: of these, what a machine has whatever a run asks of it
+OF_MACHINE = {key: title for key, title in TITLES.items() if key not in ("threads", "device")}
 
 #: what must be of one version wherever a part of a run is computed, and what it is called in messages
 VERSIONS = {"python": "Python", "simdist": "simdist", "torch": "torch", "numpy": "numpy"}

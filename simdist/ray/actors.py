@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import sys
 import time
 from collections.abc import Sequence
 from typing import Any
@@ -13,7 +14,7 @@ from simdist.errors import InputError, ProgramError, RunError, SimdistError, Wor
 from simdist.machine.arithmetic import Node, versions
 from simdist.machine.out_of_memory import is_out_of_memory, wanted
 from simdist.ray.cluster import connect, disconnect, first_line, given
-from simdist.ray.losses import is_loss, lost_touch, oldest, quoted_error, refusal, what_happened
+from simdist.ray.losses import is_loss, lost_touch, not_taken_over, oldest, refusal, what_happened
 from simdist.ray.nodes import describe, unlike
 from simdist.ray.places import Places, warn_if_crowded
 
@@ -21,6 +22,8 @@ from simdist.ray.places import Places, warn_if_crowded
 #: an actor died when its peers have lost touch with it.
 START_SECONDS = 300
 NEWS_SECONDS = 5
+#: after so long a cluster's silence is told, once: Ray waits for ever for an answer that a firewall keeps back
+SILENCE_SECONDS = 120
 
 
 class Failure:
@@ -69,6 +72,7 @@ class ActorGroup:
     ) -> None:
         self.blocks = blocks
         self._address = given(address)
+        self._quiet = self._address is None
         self._threads = threads
         self._helps = helps
         self._places = Places(len(blocks), threads, device, self._address is None, squeeze)
@@ -103,10 +107,7 @@ class ActorGroup:
         try:
             self.results(begun)
         except ray.exceptions.RuntimeEnvSetupError as error:
-            raise InputError(
-                f"got a Ray cluster whose nodes cannot take over this package and the working directory "
-                f"({quoted_error(error)}); expected nodes with the same Python, Ray and torch as here"
-            ) from error
+            raise not_taken_over(error) from error
         if problem := unlike(versions(), self.described()):
             raise InputError(problem)
 
@@ -143,7 +144,15 @@ class ActorGroup:
         owner = dict(zip(references, range(len(self.blocks)) if actors is None else actors, strict=True))
         left = list(references)
         while left:
-            done, left = ray.wait(left, num_returns=1)
+            done, left = ray.wait(left, num_returns=1, timeout=None if self._quiet else SILENCE_SECONDS)
+            if not done:
+                self._quiet = True
+                print(
+                    f"simdist: no answer for {SILENCE_SECONDS} s from Ray actor {owner[left[0]]}; unless a step takes "
+                    "so long, see that all nodes reach Ray's worker ports on this machine and on each other",
+                    file=sys.stderr,
+                )
+                continue
             actor = owner[done[0]]
             try:
                 value = ray.get(done[0])

@@ -13,7 +13,7 @@ import torch
 from simdist.errors import InputError
 from simdist.ray.address import find_head
 from simdist.ray.embedded import end_ray, on_loopback, signals_left_alone, start_embedded
-from simdist.ray.shipping import runtime_env
+from simdist.ray.shipping import package_whole, runtime_env
 
 
 def cores() -> int:
@@ -71,7 +71,7 @@ def connect(address: str | None, actors: int) -> bool:
     travels = runtime_env()
     _news(shown=False)
     try:
-        with signals_left_alone(), on_loopback() if head.loopback else nullcontext():
+        with signals_left_alone(), package_whole(), on_loopback() if head.loopback else nullcontext():
             ray.init(address=head.address, runtime_env=travels, **quiet)
     except ray.exceptions.RuntimeEnvSetupError as error:
         with suppress(Exception):  # what has been opened of the connection; the error that counts is raised below

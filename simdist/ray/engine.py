@@ -79,7 +79,7 @@ class BlockActor(Actor):
     def start(
         self,
         make_program: Callable[[], Program],
-        wiring: Wiring,
+        make_wiring: Callable[[], Wiring],
         seed: int,
         make_hold: Callable[[], Hold] | None,
         doors: Sequence[Door],
@@ -91,7 +91,7 @@ class BlockActor(Actor):
             # an error: others would tell of a lost one before the driver hears why
             self.exchange = self._join(doors, secret)
             program = make_program()
-            workers, resolver = self._workers(wiring, seed)
+            workers, resolver = self._workers(make_wiring(), seed)
             self.block = LockstepBlock(program, workers, resolver, make_hold() if make_hold else None)
             self.block.start()
         except SimdistError as error:
@@ -160,6 +160,7 @@ class RayEngine(Engine):
 
     Args:
         make_program: makes the program in each actor (a picklable function).
+        make_wiring: the same for codecs, which may be in files of the node's.
         make_hold: makes each actor's pacing, for paced runs.
         blocks, device, threads, address, squeeze: see :class:`simdist.ray.actors.ActorGroup`.
         ports: at which actors take connections of each other (see :func:`simdist.engines.meeting.port_range`).
@@ -169,7 +170,7 @@ class RayEngine(Engine):
         self,
         make_program: Callable[[], Program],
         mesh: MeshShape,
-        wiring: Wiring,
+        make_wiring: Callable[[], Wiring],
         seed: int,
         blocks: Sequence[range],
         *,
@@ -187,7 +188,7 @@ class RayEngine(Engine):
         helps = what_helps(stacking.stacked, stacking.chunk, len(blocks))
         self._group = ActorGroup(blocks, device, address, threads, helps, squeeze)
         self._actor_args = (list(blocks), mesh, threads, stacking)
-        self._start_args = (make_program, wiring, seed, make_hold)
+        self._start_args = (make_program, make_wiring, seed, make_hold)
         self._ports = ports
 
     def start(self) -> None:

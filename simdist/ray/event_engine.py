@@ -34,12 +34,12 @@ class EventActor(Actor):
         self.mesh = mesh
         set_threads(threads)
 
-    def start(self, make_script: Callable[[], Script], wiring: Wiring, seed: int) -> Failure | None:
+    def start(self, make_script: Callable[[], Script], make_wiring: Callable[[], Wiring], seed: int) -> Failure | None:
         """Make this block's workers."""
         import ray
 
         try:
-            self.block = block_of(make_script(), self.mesh, self.mine, wiring, seed, ray.put, ray.get)
+            self.block = block_of(make_script(), self.mesh, self.mine, make_wiring(), seed, ray.put, ray.get)
         except SimdistError as error:
             return Failure(error)
         return None
@@ -78,7 +78,7 @@ class RayEventEngine(EventEngine):
         self,
         make_script: Callable[[], Script],
         mesh: MeshShape,
-        wiring: Wiring,
+        make_wiring: Callable[[], Wiring],
         seed: int,
         blocks: Sequence[range],
         *,
@@ -89,7 +89,7 @@ class RayEventEngine(EventEngine):
         self._group = ActorGroup(blocks, device, address, threads, what_helps(False, None, len(blocks)))
         self._owner = {worker: actor for actor, block in enumerate(blocks) for worker in block}
         self._actor_args = (list(blocks), mesh, threads)
-        self._start_args = (make_script, wiring, seed)
+        self._start_args = (make_script, make_wiring, seed)
 
     def start(self) -> None:
         self._group.start(EventActor, *self._actor_args)

@@ -7,6 +7,7 @@ import socket
 from typing import Any, NamedTuple
 
 from simdist.engines.meeting import Parted, Unreachable
+from simdist.errors import InputError
 from simdist.ray.cluster import first_line
 
 #: seconds for a node's Ray process to take a connection
@@ -91,6 +92,17 @@ def gone_node(node: NodePort) -> str | None:
 def refusal(error: BaseException) -> str | None:
     """Return why an actor could not be made at all, such as a library that a node lacks; None for other errors."""
     return quoted_error(error) if getattr(error, "actor_init_failed", False) else None
+
+
+def not_taken_over(error: BaseException) -> InputError:
+    """Return the error for Ray's that a node could not unpack what travels to it."""
+    wanted = "nodes with the same Python, Ray and torch as here"
+    if "No space left" in str(error):
+        wanted = "room in Ray's folder on every node: empty /tmp/ray there, or choose another by `ray start --temp-dir`"
+    return InputError(
+        f"got a Ray cluster whose nodes cannot take over this package and the working directory "
+        f"({quoted_error(error)}); expected {wanted}"
+    )
 
 
 def quoted_error(error: BaseException) -> str:

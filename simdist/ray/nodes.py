@@ -4,8 +4,12 @@ from __future__ import annotations
 
 import platform
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 
 from simdist.machine.arithmetic import VERSIONS, Node, arithmetic, told_apart, versions
+
+#: for a node to unpack what travels, and to import torch
+SURVEY_SECONDS = 300
 
 
 def describe() -> Node:
@@ -13,6 +17,25 @@ def describe() -> Node:
     import ray
 
     return Node(f"{ray.util.get_node_ip_address()} ({platform.node()})", versions(), arithmetic())
+
+
+def survey() -> list[Node]:
+    """Ask every node that has CPUs; one that gives no answer is left to the tasks that come to it."""
+    import ray
+    from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+
+    asked = [
+        ray.remote(describe)
+        .options(num_cpus=0, scheduling_strategy=NodeAffinitySchedulingStrategy(node["NodeID"], soft=False))
+        .remote()
+        for node in ray.nodes()
+        if node["Alive"] and node["Resources"].get("CPU")
+    ]
+    found = []
+    for answer in ray.wait(asked, num_returns=len(asked), timeout=SURVEY_SECONDS)[0]:
+        with suppress(ray.exceptions.RayError):
+            found.append(ray.get(answer))
+    return found
 
 
 def unlike(driver: Mapping[str, str], nodes: Sequence[Node]) -> str:

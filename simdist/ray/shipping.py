@@ -15,7 +15,7 @@ import stat
 import sys
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
@@ -26,8 +26,7 @@ from simdist.registry import arrive, typed_in
 
 PACKAGE = Path(__file__).parents[1]
 
-#: stays behind, besides what .gitignore and .rayignore name, and what cannot travel: results, environments, caches;
-#: what holds for the working directory holds for this package too, whose folder ``runs`` is code
+#: stays behind, besides what .gitignore and .rayignore name, and what cannot travel: results, environments, caches
 STAYS = (
     *("/runs/*", "!/runs/*.py", ".git", ".venv", "venv"),
     *("__pycache__", ".mypy_cache", ".pytest_cache", ".ruff_cache", ".hypothesis"),
@@ -42,6 +41,7 @@ TOO_HEAVY = 4 * 512 * 2**20
 
 #: set by Ray for the driver of a submitted job
 _JOB = "RAY_JOB_CONFIG_JSON_ENV_VAR"
+_UPLOAD = "upload_py_modules_if_needed"
 
 #: a whole path, alone, as a corpus (``file:PATH``), or of a class in a file (``PATH.py:Name``, with settings or not)
 _PATH = re.compile(r"(?P<before>(?:file:)?)(?P<path>/.*?)(?P<after>(?<=\.py):[A-Za-z_].*)?")
@@ -71,6 +71,30 @@ def runtime_env() -> dict[str, Any]:
     if home:
         _tell_weight(home, env.get("excludes", []))
     return env
+
+
+@contextmanager
+def package_whole() -> Iterator[None]:
+    """Let this package travel whole while Ray attaches.
+
+    Ray leaves out of modules what is to stay of the working directory, and has no setting against it: a link called
+    ``results`` there would cost ``simdist.results``.
+    """
+    import ray._private.worker as inside
+
+    upload: Any = getattr(inside, _UPLOAD, None)
+
+    def whole(env: dict[str, Any], *args: Any, **kwargs: Any) -> Any:
+        if env.get("py_modules") != [str(PACKAGE)]:
+            return upload(env, *args, **kwargs)
+        env["py_modules"] = upload({**env, "excludes": ["__pycache__"]}, *args, **kwargs)["py_modules"]
+        return env
+
+    setattr(inside, _UPLOAD, whole)
+    try:
+        yield
+    finally:
+        setattr(inside, _UPLOAD, upload)
 
 
 def _tell_weight(folder: str, excludes: Sequence[str]) -> None:
@@ -136,7 +160,7 @@ def cannot_travel(folder: str) -> Iterator[str]:
 
 def _below(root: str, inside: str, above: frozenset[tuple[int, int]]) -> Iterator[str]:
     for name in os.listdir(os.path.join(root, inside)):
-        if name in STAYS or (not inside and f"/{name}" in STAYS):
+        if name in STAYS or (inside == "runs" and not name.endswith(".py")):
             continue
         path = os.path.join(inside, name)
         whole = os.path.join(root, path)
@@ -206,14 +230,13 @@ class Luggage:
         Raises:
             InputError: for a file that this node does not have.
         """
-        import ray
-
         if self.typed:
             arrive(pickle.loads(self.typed))
-        context = ray.get_runtime_context()
-        if "working_dir" not in context.runtime_env:
-            return dict(self.data)
-        return self.at(os.getcwd(), f"the Ray node {ray.util.get_node_ip_address()}")
+        return self.at(os.getcwd(), this_node()) if _has_travelled() else dict(self.data)
+
+    def path_here(self, path: str) -> str:
+        """Return where this node has a file of the driver's."""
+        return self._here(path, os.getcwd(), this_node()) if _has_travelled() else path
 
     def at(self, copy: str, place: str) -> dict[str, Any]:
         """Return the settings for where a copy of the working directory is.
@@ -240,6 +263,19 @@ class Luggage:
                 f"{', '.join(STAYS)}), or a path that all nodes share"
             )
         return path
+
+
+def this_node() -> str:
+    """Name the machine of an actor or task, for messages."""
+    import ray
+
+    return f"the Ray node {ray.util.get_node_ip_address()}"
+
+
+def _has_travelled() -> bool:
+    import ray
+
+    return "working_dir" in ray.get_runtime_context().runtime_env
 
 
 def _pickled(things: Mapping[str, Any]) -> bytes:

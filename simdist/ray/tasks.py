@@ -25,7 +25,7 @@ from simdist.machine.arithmetic import versions
 from simdist.machine.own_folders import own_folder
 from simdist.ray.cluster import first_line
 from simdist.ray.growing import GROW_SECONDS, Growth
-from simdist.ray.losses import is_loss, what_happened
+from simdist.ray.losses import is_loss, not_taken_over, what_happened
 from simdist.ray.nodes import describe, unlike
 from simdist.ray.places import PATIENCE_SECONDS
 from simdist.ray.travel import Arrival, Piece, pieces_of, travelling, write
@@ -69,6 +69,7 @@ class _Flight:
         arrival: its folder, where that travels.
         sent: files that have travelled to the task.
         problem: what went wrong, once the task has said so; None before.
+        whole: whether the task has sent all that it had.
     """
 
     call: Call
@@ -76,16 +77,19 @@ class _Flight:
     arrival: Arrival | None
     sent: frozenset[str] = frozenset()
     problem: str | None = None
+    whole: bool = False
 
     def take(self, arrived: Piece | str) -> None:
         if isinstance(arrived, str):
-            self.problem = arrived
+            self.problem, self.whole = arrived, True
         elif self.arrival:
             self.arrival.take(arrived)
 
     def settle(self) -> None:
-        if self.arrival:
+        """Put the folder in its place; half of one must not replace the checkpoints that are there."""
+        if self.arrival and self.whole:
             self.arrival.settle(self.sent)
+        self.drop()
 
     def drop(self) -> None:
         if self.arrival:
@@ -220,10 +224,7 @@ def _advance(stream: Any, flight: _Flight) -> str | None:
     except StopIteration:
         flight.problem = flight.problem or "it ended without a word"
     except ray.exceptions.RuntimeEnvSetupError as error:
-        raise InputError(
-            f"got a Ray cluster whose nodes cannot take over this package and the working directory "
-            f"({first_line(error)}); expected nodes with the same Python, Ray and torch as here"
-        ) from error
+        raise not_taken_over(error) from error
     except ray.exceptions.RayTaskError as error:
         cause = error.cause
         if not is_loss(cause):

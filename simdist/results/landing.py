@@ -13,10 +13,10 @@ from pathlib import Path
 from typing import Literal
 
 from simdist.errors import InputError, RunError, SimdistError
+from simdist.files.remote import check_taken, claim_url, is_url, joined, pull, push, push_file, take
 from simdist.machine.own_folders import keep, own_folder
 from simdist.results.folder import kind_of
 from simdist.results.reading import Summary, read_json
-from simdist.results.remote import check_taken, claim_url, is_url, joined, pull, push, push_file, take
 
 #: the files of each run in a sweep that tell whether it is finished
 _MARKS = ("sweep.yaml", "scenario.yaml", "environment.json", "summary.json")

@@ -19,6 +19,7 @@ from simdist.errors import InputError, contained
 from simdist.machine.busy import warn_if_shared
 from simdist.parallelism import Compressions, Precision
 from simdist.runs.clocks import build_pricer
+from simdist.runs.same_inputs import Inputs
 from simdist.scenario import Scenario, check_fits, check_machine, torch_dtype
 from simdist.scenario.effects import effects_of
 from simdist.scenario.sizes import check_size
@@ -27,7 +28,6 @@ from simdist.timing.pacing import Pacer, patient
 
 if TYPE_CHECKING:
     from simdist.program.program import Program
-    from simdist.ray.shipping import Luggage
     from simdist.workloads.workload import Task
 
 
@@ -125,16 +125,15 @@ def build_engine(scenario: Scenario, job: Job, ray_address: str | None = None, s
     engine, mesh, wiring = scenario.engine, scenario.mesh.shape, build_wiring(scenario)
     if engine.name == "ray":
         from simdist.ray.engine import RayEngine, Stacking
-        from simdist.ray.shipping import Luggage
 
-        luggage = Luggage.packed(scenario.to_dict())
+        inputs = Inputs.of(scenario, job.task.data_hash)
         return RayEngine(
-            functools.partial(_program_in_actor, luggage),
+            functools.partial(_program_in_actor, inputs),
             mesh,
-            wiring,
+            functools.partial(_wiring_in_actor, inputs),
             scenario.seed,
             blocks_of(scenario),
-            make_hold=functools.partial(_hold_in_actor, luggage) if paced(scenario) else None,
+            make_hold=functools.partial(_hold_in_actor, inputs) if paced(scenario) else None,
             device=engine.device,
             threads=threads_of(scenario),
             stacking=Stacking(engine.block == "stacked", engine.chunk),
@@ -156,12 +155,12 @@ def build_event_engine(scenario: Scenario, job: Job, ray_address: str | None = N
     mesh, wiring, engine = scenario.mesh.shape, build_wiring(scenario), scenario.engine
     if engine.name == "ray":
         from simdist.ray.event_engine import RayEventEngine
-        from simdist.ray.shipping import Luggage
 
+        inputs = Inputs.of(scenario, job.task.data_hash)
         return RayEventEngine(
-            functools.partial(_script_in_actor, Luggage.packed(scenario.to_dict())),
+            functools.partial(_script_in_actor, inputs),
             mesh,
-            wiring,
+            functools.partial(_wiring_in_actor, inputs),
             scenario.seed,
             blocks_of(scenario),
             device=engine.device,
@@ -198,15 +197,24 @@ def _hold(scenario: Scenario) -> Hold:
     return Pacer(build_pricer(scenario), time.monotonic, patient(time.sleep))
 
 
-def _program_in_actor(luggage: Luggage) -> Program:
-    scenario = Scenario.from_dict(luggage.unpacked())
-    return build_program(scenario, build_job(scenario, build_task(scenario)))
+def _job_in_actor(inputs: Inputs) -> tuple[Scenario, Job]:
+    scenario = inputs.scenario()
+    task = build_task(scenario)
+    inputs.check(scenario, task)
+    return scenario, build_job(scenario, task)
 
 
-def _script_in_actor(luggage: Luggage) -> Script:
-    scenario = Scenario.from_dict(luggage.unpacked())
-    return build_script(scenario, build_job(scenario, build_task(scenario)))
+def _program_in_actor(inputs: Inputs) -> Program:
+    return build_program(*_job_in_actor(inputs))
 
 
-def _hold_in_actor(luggage: Luggage) -> Hold:
-    return _hold(Scenario.from_dict(luggage.unpacked()))
+def _script_in_actor(inputs: Inputs) -> Script:
+    return build_script(*_job_in_actor(inputs))
+
+
+def _wiring_in_actor(inputs: Inputs) -> Wiring:
+    return build_wiring(inputs.scenario())
+
+
+def _hold_in_actor(inputs: Inputs) -> Hold:
+    return _hold(inputs.scenario())

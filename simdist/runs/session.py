@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from simdist.communication.ledger import Ledger
 from simdist.errors import Diverged, command
+from simdist.machine.arithmetic import OF_MACHINE, arithmetic, told_apart
 from simdist.results.perfetto import PerfettoTrace
 from simdist.results.recorder import Recorder, mean_times, params_sha256
 from simdist.results.step_columns import SPLIT
@@ -98,7 +99,13 @@ class Session:
             InputError: instead of the warning, where ``engine.other_arithmetic`` says so.
         """
         refuse = self.scenario.engine.other_arithmetic == "refuse"
-        for news in self.recorder.computing(holder.nodes(), after_step, refuse=refuse):
+        nodes = holder.nodes()
+        warnings = self.recorder.computing(nodes, after_step, refuse=refuse)
+        kinds = [("the driver", arithmetic()), *((node.name, node.arithmetic) for node in nodes)]
+        # never refused: nodes of one kind repeat their own bits, whichever laptop gives the command
+        if not warnings and (apart := told_apart(kinds, OF_MACHINE)):
+            warnings = [f"parameters will not be the bits of --engine inline on this machine ({apart})"]
+        for news in warnings:
             self.tell(f"warning: {news}")
 
     def warn_of_the_head(self, ray_address: str | None) -> None:
@@ -109,7 +116,10 @@ class Session:
         folder = self.recorder.folder
         shown = self.shown(folder)
         again = command("resume", folder if shown == str(folder) else shown, "--ray-address", str(ray_address))
-        self.tell(f"if the cluster's head is lost, this command ends with it; `{again}` goes on with a new head")
+        self.tell(
+            f"if the cluster's head is lost, this command ends with it; `{again}` goes on with a new head (give its "
+            "address, if that is another)"
+        )
 
     def add_row(self, step_bytes: int, row: dict[str, Any]) -> None:
         """Note one row of ``steps.parquet`` and end the run if the loss is no longer a number.

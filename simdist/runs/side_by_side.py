@@ -14,14 +14,20 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+import torch
+
+from simdist.errors import InputError, contained
+from simdist.machine.arithmetic import OF_MACHINE, Arithmetic, told_apart
+from simdist.ray.nodes import survey
 from simdist.results.folder import kind_of
+from simdist.results.reading import Environment, read_json
 from simdist.results.recorder import Recorder
-from simdist.runs.assembly import blocks_of
+from simdist.runs.assembly import blocks_of, build_task
+from simdist.runs.same_inputs import Inputs
 from simdist.runs.sweeping import CarryOut, GoOn, Point, Rule, Runner, fill, message_of
 from simdist.runs.watching import Board
 
 if TYPE_CHECKING:
-    from simdist.ray.shipping import Luggage
     from simdist.scenario import Scenario
 
 
@@ -42,13 +48,24 @@ def side_by_side(
         ray_address: of that cluster; None for an embedded Ray.
         rule: may end a point early; can be imported there, too.
     """
+    kinds = _Kinds()
+    hashes: dict[str, str | None] = {}
+
+    def inputs(scenario: Scenario) -> Inputs:
+        # on this machine a task reads the driver's own files, and a sweep's end tells if they changed meanwhile
+        key = repr((scenario.to_dict()["workload"], scenario.seed, scenario.dtype))
+        if ray_address is not None and key not in hashes:
+            hashes[key] = _data_hash(scenario)
+        return Inputs.of(scenario, hashes.get(key))
 
     def carry_out(todo: Sequence[Point], out: Path, board: Board) -> Iterator[tuple[Point, str]]:
-        from simdist.ray.shipping import Luggage
         from simdist.ray.tasks import Call, fill_folders
 
         for text in advice([point.scenario for point in todo]):
             board.say(text)
+        refuse = any(point.scenario.engine.other_arithmetic == "refuse" for point in todo)
+        if refuse and ray_address is not None:
+            kinds.add([(node.name, node.arithmetic) for node in survey()], board, refuse)
         by_name = {point.name: point for point in todo}
         # paths lead to each node's own copy of the files; attached actors find the cluster that they are on
         attach = "auto" if ray_address else None
@@ -56,7 +73,7 @@ def side_by_side(
         calls = [
             Call(
                 name=point.name,
-                fill=functools.partial(fill_one, Luggage.packed(point.scenario.to_dict()), str(out / point.name)),
+                fill=functools.partial(fill_one, inputs(point.scenario), str(out / point.name)),
                 cpus=point.scenario.engine.threads or 1,
                 cuda=point.scenario.engine.device == "cuda" and not _actors(point.scenario),
                 actors=_actors(point.scenario),
@@ -68,9 +85,41 @@ def side_by_side(
             if ray_address is not None and kind_of(folder) == "run":
                 # with the paths of this machine, not those of the node's copies
                 Recorder(folder).write_scenario(point.scenario.to_yaml())
+                nodes = read_json(folder / "environment.json", Environment).get("nodes") or []
+                kinds.add([(node["name"], node["arithmetic"]) for node in nodes], board, refuse)
             yield point, message
 
     return carry_out
+
+
+class _Kinds:
+    """The arithmetic of the nodes that points run on: each point by itself sees nothing amiss."""
+
+    def __init__(self) -> None:
+        self._seen: list[tuple[str, Arithmetic]] = []
+        self._told = False
+
+    def add(self, nodes: Sequence[tuple[str, Arithmetic]], board: Board, refuse: bool) -> None:
+        """Hear of more nodes; where they differ, warn once, or raise InputError."""
+        self._seen += [node for node in nodes if node not in self._seen]
+        if self._told or not (mixed := told_apart(self._seen, OF_MACHINE)):
+            return
+        news = f"nodes compute by different arithmetic ({mixed}): losses of points differ by rounding, too"
+        if refuse:
+            raise InputError(
+                f"engine.other_arithmetic: got 'refuse', and {news}; expected nodes of one kind, or 'warn'"
+            )
+        self._told = True
+        board.say(f"warning: {news}")
+
+
+def _data_hash(scenario: Scenario) -> str | None:
+    """Return the hash of a point's data as this machine has them; None where they cannot be read here."""
+    try:
+        with contained(InputError):
+            return scenario.workload.build(scenario.seed, scenario.torch_dtype, torch.device("cpu")).data_hash
+    except Exception:  # they may be on the nodes alone; else the point fails there, and says why
+        return None
 
 
 def cpus_of(scenario: Scenario) -> int:
@@ -105,18 +154,17 @@ def _fill(
     rule: Rule | None,
     attach: str | None,
     command: list[str],
-    luggage: Luggage,
+    inputs: Inputs,
     shown: str,
     folder: Path,
 ) -> str:
     """Run in a task: carry out a point and return what went wrong, or nothing."""
-    from simdist.scenario import Scenario
-
     sys.argv = list(command)  # for environment.json: what the user called
     try:
-        scenario = Scenario.from_dict(luggage.unpacked())
+        scenario = inputs.scenario()
+        inputs.check(scenario, None if inputs.data is None else build_task(scenario))
         address = attach if scenario.engine.name == "ray" else None
-        fill(scenario, folder, run, go_on, progress=False, ray_address=address, saved=luggage.data, rule=rule)
+        fill(scenario, folder, run, go_on, progress=False, ray_address=address, saved=inputs.luggage.data, rule=rule)
     except Exception as error:  # one bad point must not cost the others, as in one_by_one
         return message_of(error).replace(str(folder), shown)
     return ""

@@ -242,17 +242,15 @@ def run_points(
 
 def _warn_of_mixed_data(everything: Sequence[Point], out: Path, say: Callable[[str], None]) -> None:
     """Tell where points that should have the same data have not: these were changed since some were trained."""
-    if any(point.scenario.workload != everything[0].scenario.workload for point in everything):
-        return
-    data: dict[str, str] = {}
+    data: dict[str, dict[str, str]] = {}
     for point in everything:
         try:
             found = read_json(out / point.name / "environment.json", Environment).get("data_sha256")
         except InputError:  # a point that failed before it began
             continue
-        data.setdefault(str(found), point.name)
-    if len(data) > 1:
-        say(f"warning: the data have changed between points ({', '.join(data.values())}): their losses do not compare")
+        data.setdefault(repr(point.scenario.to_dict()["workload"]), {}).setdefault(str(found), point.name)
+    if mixed := ", ".join(name for names in data.values() if len(names) > 1 for name in names.values()):
+        say(f"warning: the data have changed between points ({mixed}): their losses do not compare")
 
 
 class CarryOut(Protocol):

@@ -90,6 +90,9 @@ def override(scenario: S, changes: Mapping[str, Any]) -> S:
     """
     if not changes:
         return scenario
+    places = {key: value for key, value in changes.items() if key.rpartition(".")[2].isdecimal()}
+    if 0 < len(places) < len(changes):  # their list may be a default of what the other keys choose
+        return override(override(scenario, {key: changes[key] for key in changes if key not in places}), places)
     data: dict[str, Any] = {key: getattr(scenario, key) for key in type(scenario).model_fields}
     changes = {full_key(key, value): plain(value, scenario.kinds) for key, value in changes.items()}
     for section, (choice, _) in CHOICES.items():  # a saved scenario names files by their whole paths

@@ -44,7 +44,7 @@ class ByteGPT(Workload):
         mlp: ``swiglu`` (three matrices) or ``relu2`` (two).
         hidden: inner size of the MLP; null means 4 width for ``relu2`` and 8/3 width, rounded up to a multiple of
             32, for ``swiglu`` (about equal parameters).
-        corpus: ``stdlib``, ``torch``, ``kjv``, or ``file:PATH`` of a text, a folder of texts, or a pattern.
+        corpus: ``stdlib``, ``torch``, ``kjv``, ``file:PATH`` of a text, a folder of texts or a pattern, or a URL.
         format: of these files: ``auto``, ``text``, ``bytes``, ``gzip``, an encoding, ... (docs/data.md).
         parts: whether their names say what is to train on: ``auto``, ``named``, ``joined`` (docs/data.md).
         field: of files of rows (Parquet, ``.jsonl``, a saved data set of Hugging Face), where the text is.

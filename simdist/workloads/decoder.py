@@ -98,7 +98,7 @@ class Decoder(Workload):
             raise ValueError(f"got width {self.width}; expected a multiple of {pairs} * heads = {pairs * self.heads}")
         if self.heads % self.kv:
             raise ValueError(f"got {self.kv} kv_heads for {self.heads} heads; expected a divisor of {self.heads}")
-        if self.vocabulary < 256 and not self.corpus.startswith("file:"):
+        if self.vocabulary < 256 and ":" not in self.corpus:
             raise ValueError(
                 f"got vocabulary {self.vocabulary} with corpus {self.corpus!r}; expected at least 256, as it is bytes"
             )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import secrets
 from collections.abc import Callable, Iterator
 from itertools import groupby
@@ -16,17 +17,22 @@ from simdist.errors import InputError
 from simdist.ray import actors as ray_actors
 from simdist.ray import places as ray_places
 from simdist.ray import shipping as ray_shipping
-from simdist.ray.cluster import connect, cores, disconnect
+from simdist.ray.cluster import connect, cores, disconnect, kept_alive
 from simdist.ray.places import largest_share, warn_if_crowded
 from simdist.results.recorder import params_sha256
 from simdist.runs.assembly import build_engine, build_job, build_task
+from simdist.runs.carrying_out import carrying_out
 from simdist.runs.running import run
-from simdist.scenario import Scenario
+from simdist.runs.sweeping import run_sweep
+from simdist.scenario import Scenario, Sweep
 from tests.ray.several_nodes import cluster_of
 
 #: a workload in the user's file that reads the user's data
 MODEL = """
 from pathlib import Path
+from typing import ClassVar
+import torch
+from simdist.codecs import Cast
 from simdist.workloads.teacher import Teacher
 
 
@@ -37,6 +43,11 @@ class Reading(Teacher):
     def build(self, seed, dtype, device):
         text = Path(self.corpus.removeprefix("file:")).read_text()
         return super().build(seed + len(text), dtype, device)
+
+
+class Half(Cast):
+    name: ClassVar[str] = "half"
+    dtype: ClassVar[torch.dtype] = torch.float16
 """
 
 
@@ -92,7 +103,7 @@ def scenario(project: Path, engine: dict[str, Any], **changes: Any) -> Scenario:
 def test_blocks_are_spread_and_the_project_travels(project: Path, away: Callable[[], None], address: str) -> None:
     found = []
     for engine_settings in ({"name": "inline"}, {"name": "ray", "actors": 4}):
-        chosen = scenario(project, engine_settings)
+        chosen = scenario(project, engine_settings, wire={"grads": f"{project}/model.py:Half"})
         on_ray = engine_settings["name"] == "ray"
         engine = build_engine(chosen, build_job(chosen, build_task(chosen)), address if on_ray else None)
         if on_ray:
@@ -130,10 +141,11 @@ def test_a_node_of_another_account_is_refused_with_what_to_do(address: str, monk
 
 
 def test_nodes_need_no_simdist_of_their_own(project: Path, address: str) -> None:
-    """What travels comes before whatever is installed there."""
+    """What travels comes before whatever is installed there, and whole, whatever stays of the working directory."""
+    (project / "results").symlink_to(project.parent)
     connect(address, 1)
     try:
-        found = ray.get(ray.remote(lambda: __import__("simdist").__file__).remote())
+        found = ray.get(ray.remote(lambda: __import__("simdist.results.disk").results.disk.__file__).remote())
         assert "/runtime_resources/py_modules_files/" in found
     finally:
         disconnect()
@@ -270,3 +282,44 @@ def test_more_actors_than_cores_are_warned_of_with_what_to_write(capsys: pytest.
     assert f"expected engine.actors={cores()}" in said
     warn_if_crowded(1, cores() + 1)
     assert f"expected engine.actors=1 and engine.threads={cores()}" in capsys.readouterr().err
+
+
+@pytest.mark.slow
+def test_a_corpus_that_has_travelled_in_part_is_refused(project: Path, address: str) -> None:
+    for name in "ab":
+        (project / f"{name}.md").write_text(f"{name} line of text\n" * 300)
+    (project / ".gitignore").write_text("b.md\n")
+    gpt = {"name": "byte_gpt", "width": 8, "depth": 1, "heads": 1, "context": 8, "corpus": f"file:{project}/*.md"}
+    said = r"the data of file:.*\.md: got something else on the Ray node .*\.gitignore"
+    with pytest.raises(InputError, match=said):
+        run(scenario(project, {"name": "ray", "actors": 1}, workload=gpt), progress=False, ray_address=address)
+    sweep = Sweep(base=scenario(project, {"name": "inline"}, workload=gpt), over={"seed": [0]})
+    with carrying_out([sweep.base], ray_address=address) as carry_out:
+        (outcome,) = run_sweep(sweep, project / "runs" / "sweep", carry_out)
+    assert re.search(said, outcome.message)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("file", "named"), [("model.py", "model.py:Reading"), ("lib/deep.py", "lib/deep.py")])
+def test_actors_do_not_start_again_with_code_that_was_edited(
+    project: Path, address: str, file: str, named: str
+) -> None:
+    (project / "lib").mkdir()
+    (project / "lib" / "deep.py").write_text("MORE = 1 + 1\n")
+    (project / "model.py").write_text(f"from lib.deep import MORE\n{MODEL}")
+    chosen = scenario(project, {"name": "ray", "actors": 1})
+    job = build_job(chosen, build_task(chosen))
+    build_engine(chosen, job, address)  # as at the run's start
+    (project / file).write_text((project / file).read_text().replace(" + ", " + 1 + "))
+    with pytest.raises(InputError, match=f"{named}: got something else"), build_engine(chosen, job, address):
+        pass
+
+
+def test_a_long_silence_is_told_once(
+    project: Path, address: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(ray_actors, "SILENCE_SECONDS", 0.01)
+    with kept_alive(address, 1):
+        late = ray.remote(lambda: __import__("time").sleep(0.3)).remote()
+        assert ray_actors.ActorGroup([range(1)], "cpu", address).results([late]) == [None]
+    assert capsys.readouterr().err.count("no answer for 0.01 s from Ray actor 0") == 1

@@ -246,7 +246,7 @@ def give_the_same_bits(chosen: list[Scenario], blocks: list[range]) -> None:
     found = []
     for engine in (
         LocalEngine.inline(Several(scenarios), mesh, wiring, 0),
-        RayEngine(functools.partial(Several, scenarios), mesh, wiring, 0, blocks),
+        RayEngine(functools.partial(Several, scenarios), mesh, lambda: wiring, 0, blocks),
     ):
         with engine:
             outcomes = list(engine.steps(1, 3))
@@ -338,7 +338,10 @@ def test_actors_whose_programs_disagree_end_at_once() -> None:
     wiring = Wiring.from_names(dict.fromkeys(("params", "grads", "factors", "statistics"), "fp32"))
     message = r"workers of a lock-step program must ask .* have ended step 2"
     blocks = [range(2), range(2, 4)]
-    with RayEngine(Parting, MeshShape(1, 4), wiring, 0, blocks) as engine, pytest.raises(ProgramError, match=message):
+    with (
+        RayEngine(Parting, MeshShape(1, 4), lambda: wiring, 0, blocks) as engine,
+        pytest.raises(ProgramError, match=message),
+    ):
         list(engine.steps(1, 2))
 
 

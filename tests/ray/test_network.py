@@ -57,6 +57,15 @@ def test_an_older_processor_is_named_by_its_address(cluster: list[Host], tmp_pat
     assert {node["name"].split()[0] for node in nodes} == {near.address, old.address}
 
 
+@pytest.mark.skipif(torch.backends.cpu.get_cpu_capability() == "DEFAULT", reason="this is such an old processor")
+def test_a_sweep_names_an_older_processor_too(cluster: list[Host], tmp_path: Path) -> None:
+    head, _, old = cluster
+    (tmp_path / "scenario.yaml").write_text(SCENARIO)
+    sweep = ("sweep", "scenario.yaml", "--over", "seed=0", "--quiet", "--ray-address", f"{head.address}:{PORT}")
+    news = " ".join(head.simdist(*sweep, cwd=tmp_path).communicate(timeout=600)[0].split())
+    assert re.search(f"warning: nodes compute by different arithmetic .*DEFAULT on {old.address}", news), news
+
+
 def test_a_closed_path_is_named_and_can_be_interrupted(cluster: list[Host], tmp_path: Path) -> None:
     """A firewall that opens Ray's ports only."""
     head, near, old = cluster

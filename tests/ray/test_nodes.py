@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 import torch
 
+import simdist
 from simdist.errors import InputError
 from simdist.machine.arithmetic import Node, arithmetic, told_apart, versions
 from simdist.ray.nodes import unlike
@@ -88,3 +89,19 @@ def test_an_older_processor_is_named_and_recorded_and_refused_on_request(
     monkeypatch.setattr("simdist.ray.actors.versions", lambda: OLD_TORCH)
     with pytest.raises(InputError, match=r"versions differ: torch 2\.9\.1 on the driver; torch .* on .*; expected"):
         run(Scenario.from_dict(plain), progress=False, ray_address=address)
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(torch.backends.cpu.get_cpu_capability() == "DEFAULT", reason="this is such an old processor")
+def test_points_on_unequal_nodes_and_a_driver_of_another_kind_are_told(
+    address: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    plain = {"steps": 1, "workload": {"name": "teacher"}, "optimizer": {"name": "adamw", "lr": 0.01}}
+    strict = Scenario.from_dict({**plain, "engine": {"other_arithmetic": "refuse"}})
+    with pytest.raises(InputError, match=r"got 'refuse', and nodes compute by different arithmetic .*DEFAULT on"):
+        simdist.sweep(simdist.Sweep(base=strict, over={"seed": [0, 1]}), ray_address=address, progress=False)
+    assert not [*tmp_path.rglob("summary.json")]
+    monkeypatch.setattr("simdist.runs.session.arithmetic", lambda: {**arithmetic(), "processor": "laptop"})
+    run(Scenario.from_dict({**plain, "engine": {"name": "ray", "actors": 1}}), progress=False, ray_address=address)
+    assert "--engine inline on this machine (processor laptop" in " ".join(capsys.readouterr().err.split())

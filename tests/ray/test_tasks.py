@@ -17,7 +17,8 @@ from simdist.errors import InputError
 from simdist.ray import tasks as ray_tasks
 from simdist.ray import travel as ray_travel
 from simdist.ray.cluster import kept_alive
-from simdist.ray.tasks import Call, fill_folders
+from simdist.ray.tasks import Call, _Flight, fill_folders
+from simdist.ray.travel import Arrival, travelling
 from tests.ray import shared
 
 pytestmark = pytest.mark.usefixtures("cluster")
@@ -240,3 +241,13 @@ def test_a_cluster_that_may_grow_is_given_time(tmp_path: Path, monkeypatch: pyte
         next(fill_folders([Call("x", nothing, cpus=1000)], tmp_path, None, news.append, here=False))
     assert len(news) == 1
     assert news[0].startswith("Waiting for the cluster to grow: engine.threads: got 1000 for x")
+
+
+def test_half_a_folder_does_not_replace_the_one_that_is_there(tmp_path: Path) -> None:
+    (folder := tmp_path / "point").mkdir()
+    (folder / "checkpoint").write_text("good")
+    flight = _Flight(Call("point", str), 0, Arrival(folder), travelling(folder))
+    flight.take(("checkpoint", b"to"))
+    flight.settle()
+    assert (folder / "checkpoint").read_text() == "good"
+    assert [*tmp_path.iterdir()] == [folder]

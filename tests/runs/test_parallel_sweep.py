@@ -12,9 +12,9 @@ import pyarrow.parquet as pq
 import pytest
 
 from simdist.commands.cli import app
+from simdist.files.remote import local_files
 from simdist.files.yaml_text import dump
 from simdist.ray.cluster import kept_alive
-from simdist.results.remote import local_files
 from simdist.runs.resuming import go_on
 from simdist.runs.running import run
 from simdist.runs.side_by_side import side_by_side

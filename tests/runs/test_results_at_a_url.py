@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from simdist.commands.cli import app
+from simdist.files.remote import local_files
 from simdist.files.yaml_text import dump
-from simdist.results.remote import local_files
 
 Call = Callable[..., tuple[int, str, str]]
 SCENARIO: dict[str, Any] = {

@@ -7,6 +7,7 @@ import importlib
 import os
 import warnings
 from collections.abc import Callable
+from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
@@ -16,6 +17,7 @@ import torch
 from torch import Tensor
 
 from simdist.errors import InputError, installing, suggest
+from simdist.files.remote import copy_of, is_url
 from simdist.settings import whole_path
 from simdist.workloads.data.corpus_files import FIELD, Parts, check_format, read_files
 from simdist.workloads.data.python_sources import STDLIB_BYTES, stdlib, torch_sources
@@ -122,6 +124,8 @@ def check_spec(spec: str) -> str:
         return spec
     if spec.startswith("file:") and len(spec) > len("file:"):
         return f"file:{whole_path(spec.removeprefix('file:'))}"
+    if is_url(spec):
+        return spec
     hint = f" Did you mean 'file:{spec}'?" if os.path.exists(spec) else suggest(spec, _NAMES)
     raise InputError(f"got unknown corpus {spec!r}; expected one of {', '.join(_NAMES)}, file:PATH.{hint}")
 
@@ -130,7 +134,7 @@ def load_corpus(spec: str, format: str = "auto", parts: Parts = "auto", field: s
     """Load ``stdlib``, ``torch``, ``kjv``, or ``file:PATH``: texts, rows or tokens, a folder or a pattern of them.
 
     Args:
-        spec: the corpus.
+        spec: the corpus; also the URL of a file or folder, as fsspec knows them.
         format: of the files at a path: see :mod:`simdist.workloads.data.corpus_files`.
         parts: whether their names say what is to train on: ``auto``: where it is clear; ``named``; ``joined``: no.
         field: of rows, where the text is.
@@ -153,7 +157,10 @@ def load_corpus(spec: str, format: str = "auto", parts: Parts = "auto", field: s
         return _torch()
     if spec == "kjv":
         return _split(spec, _kjv())
-    read = read_files(Path(spec.removeprefix("file:")).expanduser(), spec, format, parts, field)
+    local = spec.startswith("file:")
+    # tokens that are mapped outlive their file's name
+    with nullcontext(Path(spec.removeprefix("file:")).expanduser()) if local else copy_of(spec) as path:
+        read = read_files(path, spec, format, parts, field)
     if read.validation is None:
         return _split(spec, read.training, read.unit, read.notes)
     # the same text has other losses where another part of it validates

@@ -13,8 +13,8 @@ import pytest
 from fsspec.implementations.memory import MemoryFileSystem
 
 from simdist.errors import InputError, RunError
+from simdist.files.remote import NOTE, OWNER, claim_url, is_url, local_files, pull, push
 from simdist.results.landing import fetched, landing
-from simdist.results.remote import NOTE, OWNER, claim_url, is_url, local_files, pull, push
 
 
 class Journal(MemoryFileSystem):

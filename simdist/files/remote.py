@@ -17,6 +17,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
 from simdist.errors import InputError, RunError, SimdistError, suggest
+from simdist.files.trust import admit_url
+from simdist.machine.own_folders import own_folder
 
 if TYPE_CHECKING:
     from fsspec import AbstractFileSystem
@@ -128,6 +130,29 @@ def place(url: str) -> UrlFolder:
             f"got the URL {url!r}, which names no folder; expected one, such as {joined(url, 'results')!r}"
         )
     return UrlFolder(url, store, root)
+
+
+@contextmanager
+def copy_of(url: str) -> Iterator[Path]:
+    """Hold a temporary copy of the file or folder at a URL, under its own name.
+
+    Raises:
+        InputError: when there is none, or it cannot be read.
+    """
+    admit_url(url)
+    there = place(url)
+    with own_folder() as folder:
+        here = folder / "copy" / Path(there.root).name
+        with _at(url, "read", InputError):
+            alone = there.store.isfile(there.root)
+            files = {there.root: here} if alone else {there.path(name): here / name for name in there.files()}
+            # a store may call its files whatever it likes
+            if not files or any(".." in path.parts or not path.is_relative_to(here) for path in files.values()):
+                raise InputError(f"got {url!r}, where there are no files with plain names; expected a file or a folder")
+            for source, path in files.items():
+                path.parent.mkdir(parents=True, exist_ok=True)
+                there.store.get_file(source, str(path))
+        yield here
 
 
 @contextmanager
