@@ -45,7 +45,8 @@ def scenario() -> Scenario:
     return Scenario(
         name="bandwidth-vs-convergence",
         steps=200,
-        workload=ByteGPT(width=96, depth=4, heads=4, context=64, batch=4, validation_batches=64),
+        # torch's sources, which constraints.txt pins: the same text under every Python
+        workload=ByteGPT(width=96, depth=4, heads=4, context=64, batch=4, validation_batches=64, corpus="torch"),
         mesh=MeshSettings(replicas=2, shards=4),
         optimizer=BEST["AdamW"],
         lr_schedule=LearningRate(warmup=20, shape="cosine", final=0.0),
