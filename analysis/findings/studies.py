@@ -60,13 +60,13 @@ def ranks() -> StudySettings:
             methods[f"{label}, rank {name}"] = {**best[label], "optimizer.rank_fraction": share}
     methods["Adaptive rank"] = {**best[LOW_RANK], "optimizer": AdaOrthDion(**CODE), "diagnostics.every": 10}
     methods["Raw QR"] = {**best[LOW_RANK], "optimizer.right_factor": "qr_raw"}
-    return _study("ranks", _alone(FIRST.base), methods, _anew(methods, (100, 101), 10, but=(AUXILIARY, DECAY)))
+    return _study("ranks", _alone(FIRST.base), methods, _anew(methods, (100,), 10, but=(AUXILIARY, DECAY)))
 
 
 def text() -> StudySettings:
     """The King James Bible in place of source code."""
     base, methods = override(_alone(FIRST.base), {"workload.corpus": "kjv"}), chosen("small")
-    return _study("text", base, methods, _anew(methods, (100,), 16))
+    return _study("text", base, methods, _anew(methods, (100,), 12, but=(DECAY,)))
 
 
 def processor() -> StudySettings:
