@@ -1,10 +1,14 @@
 # make demo | install | test | test-slow | fidelity | bench | lint | format | clean; each sets up what it needs first.
 
+SHELL := bash -o pipefail
 PYTHON ?= python3
 BIN := .venv/bin
 STAMP := .venv/.installed
-# errors only: pip warns of each package that one of several indexes lacks
-PIP_INSTALL = $(BIN)/python -m pip install -qq --constraint constraints.txt
+# a line for each package, and errors; the log has the rest, such as a warning for each package that an index lacks
+PIP_INSTALL = $(BIN)/python -m pip install --constraint constraints.txt --progress-bar off
+SHOWN = 2>&1 | tee -a .venv/install.log | while read -r first second rest; do case $$first in \
+	Collecting | Processing) printf '  %4d s  %s\n' $$SECONDS "$${second\#\#*/}" ;; \
+	Installing) printf '  %4d s  unpacking and compiling\n' $$SECONDS ;; esac; done || { tail -n 30 .venv/install.log >&2; exit 1; }
 DEMO := runs/bandwidth_vs_convergence
 # of the slow links between the islands
 BANDWIDTHS := 10Mbit/s,20Mbit/s,50Mbit/s,100Mbit/s,200Mbit/s,500Mbit/s,1Gbit/s,2Gbit/s,5Gbit/s,10Gbit/s
@@ -30,14 +34,15 @@ install: $(STAMP) ## make .venv with the pinned packages and simdist (PYTHON=pyt
 $(STAMP): pyproject.toml constraints.txt
 	@$(PYTHON) -c 'import sys; sys.exit(not (3, 10) <= sys.version_info[:2] <= (3, 13))' || \
 		{ echo "simdist: got `$(PYTHON) --version 2>&1` as $(PYTHON); expected Python 3.10 to 3.13: make $(MAKECMDGOALS) PYTHON=python3.12" >&2; exit 2; }
-	@echo "Installing simdist and its pinned packages in .venv; this takes a few minutes."
+	@echo "Installing simdist and its pinned packages in .venv; some 3 minutes on an idle machine, most of them after the last line."
 	@$(PYTHON) -m venv .venv
-	@$(PIP_INSTALL) hatchling editables
-	@$(PIP_INSTALL) --no-build-isolation --editable '.[dev]'
+	@$(PIP_INSTALL) hatchling editables $(SHOWN)
+	@$(PIP_INSTALL) --no-build-isolation --editable '.[dev]' $(SHOWN)
 	@touch $@
 	@echo "Installed: $(BIN)/simdist"
 
 demo: $(STAMP) ## train, re-time and draw the main job: bandwidth against convergence
+	@echo "Four trainings of about a minute each on 2 idle cores, twice that on busy ones; then prices and figures, under a minute."
 	$(BIN)/simdist sweep scenarios/bandwidth_vs_convergence.py --out $(DEMO)
 	$(BIN)/simdist retime $(DEMO) --over network.bandwidth=$(BANDWIDTHS)
 	$(BIN)/python analysis/bandwidth_vs_convergence.py $(DEMO) --out $(DEMO)/analysis

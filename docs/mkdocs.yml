@@ -42,6 +42,7 @@ validation:
   links: {not_found: warn, anchors: warn, unrecognized_links: info}
 nav:
   - Begin: README.md
+  - Tutorial: docs/tutorial.md
   - Use:
       - docs/commands.md
       - docs/scenarios.md
@@ -49,7 +50,9 @@ nav:
       - docs/run_folder.md
       - docs/tracking.md
       - docs/reference.md
+      - docs/symbols.md
       - docs/api.md
+      - docs/faq.md
   - Found:
       - docs/findings.md
       - docs/replaced_findings.md
@@ -61,6 +64,13 @@ nav:
       - docs/torch_optimizers.md
   - Bring your own:
       - docs/bring_your_own.md
+      - docs/how_to/optimizer.md
+      - docs/how_to/codec.md
+      - docs/how_to/aggregation.md
+      - docs/how_to/schedule.md
+      - docs/how_to/topology.md
+      - docs/how_to/plan.md
+      - docs/how_to/workload.md
       - docs/models.md
       - docs/data.md
   - Seconds and bytes:

@@ -10,17 +10,8 @@ readings of its error feedback: its paper's, its code's.
 
 from typing import Any
 
-from simdist import (
-    CheckpointSettings,
-    ComputeSettings,
-    EngineSettings,
-    EvaluationSettings,
-    MeshSettings,
-    Scenario,
-    StudySettings,
-    TuningSettings,
-    WireSettings,
-)
+import simdist
+from simdist import MeshSettings, Scenario, StudySettings, TuningSettings, WireSettings
 from simdist.network import TwoLevel
 from simdist.optimizers import AdamW, Dion, GroupedAdamW, Muon, OrthDion, Rule
 from simdist.schedules import LearningRate
@@ -67,12 +58,11 @@ def scenario() -> Scenario:
         network=TwoLevel(
             bandwidth="100Mbit/s", latency="200us", island_size=4, island_bandwidth="100Gbit/s", island_latency="5us"
         ),
-        compute=ComputeSettings(device="cpu-core", mfu=0.4),
-        evaluation=EvaluationSettings(every=10),
+        compute=simdist.ComputeSettings(device="cpu-core", mfu=0.4),
+        evaluation=simdist.EvaluationSettings(every=10),
         # what a run ended with is kept, for whoever has more to ask of it
-        checkpoint=CheckpointSettings(every=200, keep=1),
-        # one thread: runs side by side share few cores
-        engine=EngineSettings(name="stacked", threads=1),
+        checkpoint=simdist.CheckpointSettings(every=200, keep=1),
+        engine=simdist.EngineSettings(name="stacked", threads=1),  # runs side by side share few cores
     )
 
 
@@ -85,8 +75,7 @@ def study() -> StudySettings:
             methods={
                 "AdamW": grids("betas.0", [0.5, 0.75, 0.875], lr=0.012, decay=1.2),
                 "Muon": grids("mu", [0.5, 0.75, 0.875], lr=0.08),
-                "Dion": grids("mu", [0.0, 0.5, 0.75], lr=0.08),
-                # Dion's mu is 1 - beta: the same grid
+                "Dion": grids("mu", [0.0, 0.5, 0.75], lr=0.08),  # mu is 1 - beta: the grid of the next two
                 "Orth-Dion, code's memory": grids("beta", [0.25, 0.5, 1.0], lr=0.08),
                 "Polar, code's memory": grids("beta", [0.25, 0.5, 1.0], lr=0.08),
                 "Orth-Dion": grids("beta", [0.9, 1.0], lr=0.12),

@@ -1,11 +1,11 @@
 """What does one slow worker cost? An asynchronous parameter server, where nobody waits for the slowest.
 
     simdist run scenarios/slow_worker.py
-    simdist run scenarios/slow_worker.py --set schedule.name=every_step     # the same, synchronous
+    simdist run scenarios/slow_worker.py --set schedule.name=every_step --set steps=24    # the same text, synchronous
     simdist run scenarios/slow_worker.py --set schedule.staleness_weight=inverse_sqrt
 
 Worker 0 is the server, workers 1 to 4 train; worker 4 computes at a quarter of the others' speed. Its gradients arrive
-stale: diagnostics.parquet counts by how many versions.
+stale: diagnostics.parquet counts by how many versions. Synchronous, all five train, and a step takes five batches.
 """
 
 from simdist import ComputeSettings, MeshSettings, Scenario

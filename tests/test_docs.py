@@ -14,8 +14,10 @@ import pytest
 import yaml
 
 from simdist.codecs import codecs
+from simdist.commands.catalogue import named
+from simdist.commands.completing import scenario_keys
 from simdist.commands.listing import WRITTEN, written_anew
-from simdist.commands.reference import CHOSEN, reference
+from simdist.commands.reference import CHOSEN, IDLE, reference
 from simdist.scenario import COMPRESSION, OPTIMIZER, Scenario
 from simdist.scenario.describing import keys_of
 from tests.models.layers import LAYERS
@@ -127,3 +129,13 @@ def test_every_promise_of_safety_names_the_test_that_holds_it() -> None:
         match = _TEST.match(test)
         assert match is not None, test
         assert f"def {match[2]}(" in (ROOT / "tests" / match[1]).read_text(encoding="utf-8"), test
+
+
+def test_symbols_and_idle_keys_lead_to_keys_that_there_are() -> None:
+    common = {key.name for key in keys_of(Scenario)}
+    assert IDLE.keys() <= {*common, *(key.partition("=")[0] for key in scenario_keys()), "schedule.outer"}
+    rows = re.findall(r"(?m)^\| `(\w+)` .*\|([^|]*)\|$", (ROOT / "docs" / "symbols.md").read_text(encoding="utf-8"))
+    assert len(rows) > 15
+    for method, keys in rows:
+        own = {key for name, thing in named() if name == method for key in thing.model_fields}
+        assert {key.rpartition(".")[2] for key in {*re.findall("`(.*?)`", keys)} - common} <= own, method

@@ -38,6 +38,8 @@ SMALLER: dict[str, list[str]] = {
     "custom_codec": SMALL_GPT,
     "custom_model": ["workload.batch=4"],
     "custom_optimizer": SMALL_GPT,
+    "custom_schedule": SMALL_GPT,
+    "custom_topology": SMALL_GPT,
     "local_steps": [*SMALL_GPT, "schedule.every=2"],
     "fine_tuning": ["workload.context=16", "workload.batch=1"],
     # one worker alone would send nothing
@@ -123,7 +125,7 @@ def test_the_main_job_sweeps_over_its_optimizers(tmp_path: Path) -> None:
     assert len({summary["ledger_sha256"] for summary in summaries}) == len(folders) == 4
     assert {summary["status"] for summary in summaries} == {"done"}
     names = {load_scenario(str(folder)).optimizer.name for folder in folders}
-    assert names == {"adamw", "muon", "dion", "orth_dion"}
+    assert names == {"grouped_adamw", "muon", "dion", "orth_dion"}
 
 
 @pytest.mark.parametrize("file", [file for file in FILES if "def study()" in file.read_text()], ids=lambda f: f.stem)

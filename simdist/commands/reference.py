@@ -33,11 +33,28 @@ A number names a place in a list, from 0: `--set optimizer.betas.0=0.8`.
 Rates are bits a second (`100Mbit/s`), sizes bytes (`4MiB`), times seconds (`5ms`); plain numbers mean these units.
 `simdist list keys` and `simdist list NAME` show the same in a terminal.
 """
+#: keys, and when they have nothing to act on
+IDLE = {
+    "optimizer.weight_decay": "no parameter has the role `matrix`, or `weight_decay_groups` names all that have",
+    "optimizer.auxiliary.weight_decay": "always: name such parameters in `weight_decay_groups`",
+    "wire.factors": "the method sends neither factors nor matrices of its own, as AdamW",
+    "compression.replicas": "there is one replica; and for matrices of which Dion and its like send factors",
+    "compression.shards": "there is one shard",
+    "mesh.reshard_after_forward": "there is one shard",
+    "accumulate_sync": "`accumulate` is 1",
+    "evaluation.of": "replicas do not differ, as under `every_step`",
+    "schedule.outer": "the run is shorter than `schedule.every`",
+    "network.bandwidth": "all workers are in one island, region or server; or a file gives each link its rate",
+    "compute.contention": "`overlap.policy` is `none`",
+    "engine.chunk": "workers are not stacked, or the model's are differentiated one by one",
+}
 
 
 def reference() -> str:
     """Return the page."""
-    return "\n".join([HEAD, _table(keys_of(Scenario)), *_kinds(), "## Codecs\n", *_codecs()])
+    idle = _markdown(("key", "does nothing when"), [(f"`{key}`", when) for key, when in IDLE.items()])
+    common = [_table(keys_of(Scenario)), "\n## When a key does nothing\n", idle]
+    return "\n".join([HEAD, *common, *_kinds(), "## Codecs\n", *_codecs()])
 
 
 def _kinds() -> Iterator[str]:

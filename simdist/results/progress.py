@@ -11,19 +11,23 @@ from typing import Any
 from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, TextColumn, TimeElapsedColumn
 from rich.progress import Progress as Bar
-from rich.table import Table
+from rich.table import Column, Table
 
 from simdist.units import format_size, format_time
 
 
 class Progress:
-    """A progress bar with step, loss, simulated time and bytes; silent when switched off."""
+    """A progress bar with step, loss, simulated time and bytes; silent when switched off.
 
-    def __init__(self, title: str, steps: int, visible: bool) -> None:
+    Args:
+        starting: what happens until the first step is over.
+    """
+
+    def __init__(self, title: str, steps: int, visible: bool, starting: str = "") -> None:
         # in notebooks rich draws by ipywidgets, or not at all
         self._cell = _CellLine() if visible and Console().is_jupyter else None
         self._bar = Bar(
-            TextColumn("[bold]{task.description}"),
+            TextColumn("{task.description}", "bold", markup=False, table_column=Column(no_wrap=True, max_width=24)),
             BarColumn(),
             MofNCompleteColumn(),
             TextColumn("{task.fields[note]}"),
@@ -31,7 +35,7 @@ class Progress:
             console=Console(stderr=True, force_jupyter=False),
             disable=self._cell is not None or not visible,
         )
-        self._task = self._bar.add_task(title, total=steps, note="")
+        self._task = self._bar.add_task(title, total=steps, note=starting)
 
     def show(self, row: Mapping[str, Any]) -> None:
         """Show the latest row of ``steps.parquet``."""

@@ -61,8 +61,10 @@ def carrying_out(
         def carry_out(todo: Sequence[Point], out: Path, board: Board) -> Iterator[tuple[Point, str]]:
             if not todo:  # a round of which all is there already, say: no reason to start a Ray
                 return iter(())
-            if on_ray:
+            if on_ray and not open_ray.cache_info().currsize:
+                board.phase("starting Ray")
                 open_ray()
+                board.phase("")
             return chosen(todo, out, board)
 
         if ray_address is not None and on_ray:

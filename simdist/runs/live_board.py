@@ -8,6 +8,7 @@ from typing import Any
 
 from rich.console import Console
 from rich.progress import BarColumn, Progress, ProgressColumn, Task, TextColumn
+from rich.table import Column
 from rich.text import Text
 
 from simdist.runs.watching import Board, Watch
@@ -24,7 +25,7 @@ class LiveBoard(Board):
     def __init__(self, visible: bool = True, *, apart: bool = False) -> None:
         console = Console(stderr=True)
         self._bars = Progress(
-            TextColumn("{task.description}", markup=False),
+            TextColumn("{task.description}", markup=False, table_column=Column(no_wrap=True, max_width=32)),
             BarColumn(),
             TextColumn("{task.fields[note]}"),
             _TimeLeft(),
@@ -56,6 +57,9 @@ class LiveBoard(Board):
 
     def foresee(self, least: int, most: int) -> None:
         self._later = (least, most)
+
+    def phase(self, what: str) -> None:
+        self._bars.update(self._all, note=what, refresh=True)
 
     def begin(self, name: str, steps: int) -> Watch:
         self._bars.reset(self._one, total=steps, description=name, visible=True, note="", whole=False)

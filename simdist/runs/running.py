@@ -103,7 +103,8 @@ def drive(
     from simdist.runs.event_run import run_events
     from simdist.runs.lockstep_run import run_lockstep
 
-    with Progress(scenario.name, scenario.steps, visible=progress is True) as bar:
+    starting = "starting Ray and its actors" if scenario.engine.name == "ray" else "first step"
+    with Progress(scenario.name, scenario.steps, progress is True, starting) as bar:
         session = Session(scenario, job, pricer, recorder, bar if isinstance(progress, bool) else progress)
         session.publish = partial(publish, recorder.folder)
         session.shown = shown
@@ -119,6 +120,7 @@ def drive(
                 hooks.on_end(params)
     if progress is True:
         print_summary(recorder.folder, summary, free=scenario.compute.compresses_free)
+        bar.tell(f"`{command('report', shown(recorder.folder))}` draws it")
     return recorder.folder
 
 

@@ -48,6 +48,9 @@ class Board:
     def foresee(self, least: int, most: int) -> None:
         """Hear how many steps will follow those of the runs that are expected next."""
 
+    def phase(self, what: str) -> None:
+        """Hear what is waited for before any run goes; empty: that is over."""
+
     def begin(self, name: str, steps: int) -> Watch:
         """Hear that a run begins in this process, and return who hears how it goes."""
         return _OneOfMany(self, name)

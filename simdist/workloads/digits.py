@@ -1,9 +1,10 @@
-"""A multi-layer perceptron on the 1797 hand-written digits (8 x 8 pixels) that come with scikit-learn."""
+"""A multi-layer perceptron on the 1797 hand-written digits (8 x 8 pixels) of scikit-learn, or on MNIST's like."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from pathlib import Path
 from typing import ClassVar
 
 import torch
@@ -13,7 +14,8 @@ from torch import Tensor
 from simdist.errors import InputError, installing
 from simdist.program.random import normal
 from simdist.program.stretch import Stretch
-from simdist.settings import NaturalInt, PositiveInt
+from simdist.settings import AbsolutePath, NaturalInt, PositiveInt
+from simdist.workloads.data.idx import SIDE, read_images
 from simdist.workloads.data.split import Examples
 from simdist.workloads.flops import count_flops
 from simdist.workloads.workload import ParamSpec, Size, Task, Unit, Workload, workloads
@@ -25,35 +27,42 @@ VALIDATION_FRACTION = 0.2
 
 @workloads.register("digits")
 class Digits(Workload):
-    """Perceptron (ReLU) on scikit-learn's hand-written digits; needs the extra `digits`.
+    """Perceptron (ReLU) on scikit-learn's hand-written digits (extra `digits`), or on MNIST or Fashion-MNIST.
 
     The first layer reads pixels and counts as an embedding, the last one is the head; the ``depth`` square layers
     between them are the hidden matrices, one unit each.
 
     Attributes:
+        images: a folder with MNIST's files, such as ``/usr/share/datasets/fashion-mnist``; null: scikit-learn's digits.
         hidden: width of the hidden layers.
         depth: square layers between the first and the last one.
         batch: images per worker and step.
-        validation_batches: fixed batches of 8 images each, at most as many as the held-out fifth (359) gives (44).
+        validation_batches: fixed batches of 8 images each, at most as many as the held-out fifth gives (digits: 44).
         repeat: whether a step may draw more examples than there are.
     """
 
     loss_unit: ClassVar[str] = "nats per image"
 
     name: str = "digits"
+    images: AbsolutePath | None = None
     hidden: PositiveInt = 64
     depth: NaturalInt = 2
     batch: PositiveInt = 32
     validation_batches: PositiveInt = 44
     repeat: bool = False
 
+    @property
+    def pixels(self) -> int:
+        """Numbers in an image."""
+        return PIXELS if self.images is None else SIDE**2
+
     def size(self) -> Size:
         h, depth = self.hidden, self.depth
-        parameters = h * (PIXELS + 1) + depth * h * (h + 1) + CLASSES * (h + 1)
-        return Size(2 * depth + 4, parameters, self.batch * ((depth + 1) * h + PIXELS))
+        parameters = h * (self.pixels + 1) + depth * h * (h + 1) + CLASSES * (h + 1)
+        return Size(2 * depth + 4, parameters, self.batch * ((depth + 1) * h + self.pixels))
 
     def build(self, seed: int, dtype: torch.dtype, device: torch.device) -> DigitsTask:
-        images, labels = _load()
+        images, labels = _load() if self.images is None else read_images(Path(self.images))
         examples = Examples(
             (images, labels), VALIDATION_FRACTION, self.validation_batches, self.batch, seed, dtype, device
         )
@@ -61,7 +70,7 @@ class Digits(Workload):
 
 
 class DigitsTask(Task):
-    """The perceptron with its images; a batch is ``(images [batch, 64] in 0..1, labels [batch])``."""
+    """The perceptron with its images; a batch is ``(images [batch, pixels] in 0..1, labels [batch])``."""
 
     joins = vectorises = True  # a mean over images
 
@@ -122,11 +131,11 @@ def _units(settings: Digits) -> tuple[tuple[Unit, ...], tuple[Stretch, ...]]:
         x = torch.zeros(b, columns, requires_grad=to_input)
         return count_flops(lambda params, x: F.linear(x, params["weight"]), {"weight": (rows, columns)}, x)
 
-    first, last = flops(h, PIXELS, to_input=False), flops(CLASSES, h, to_input=True)
+    first, last = flops(h, settings.pixels, to_input=False), flops(CLASSES, h, to_input=True)
     root = Unit(
         "root",
         (
-            ParamSpec("input.weight", (h, PIXELS), "embedding"),
+            ParamSpec("input.weight", (h, settings.pixels), "embedding"),
             ParamSpec("input.bias", (h,), "vector"),
             ParamSpec("head.weight", (CLASSES, h), "head"),
             ParamSpec("head.bias", (CLASSES,), "vector"),

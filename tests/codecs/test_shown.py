@@ -1,4 +1,4 @@
-"""The codec that rounds at random on ``docs/bring_your_own.md`` does what is said of it, and runs."""
+"""The codec that rounds at random on ``docs/how_to/codec.md`` does what is said of it, and runs."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.pages.blocks import blocks_of
 
 @pytest.fixture(autouse=True)
 def shown(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    [block] = [block for block in blocks_of("docs/bring_your_own.md") if "(Codec)" in block.text]
+    [block] = [block for block in blocks_of("docs/how_to/codec.md") if "(Codec)" in block.text]
     monkeypatch.chdir(tmp_path)
     (tmp_path / "shown.py").write_text(block.text)
 

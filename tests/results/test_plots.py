@@ -5,10 +5,12 @@ from __future__ import annotations
 import math
 from pathlib import Path
 
+import numpy as np
 import pytest
 
 from simdist.results.comparison import compare
 from simdist.results.figures.comparison import DRAWN, Drawn, draw_all, save
+from simdist.results.figures.loss import loss_limits
 from simdist.results.figures.style import BAR_STYLES, LINE_STYLES
 from simdist.results.utilisation_table import Utilisation, UtilisationTable
 
@@ -198,3 +200,12 @@ def test_a_run_that_sends_nothing_has_no_figure_of_bytes(write_run, tmp_path: Pa
     figures = drawn_from(tmp_path)
     assert "sent no bytes" in figures["loss_vs_bytes"].reason
     assert "no run sent any bytes" in figures["bytes_by_purpose"].reason
+
+
+def test_a_run_that_blows_up_does_not_flatten_the_others() -> None:
+    learns, explodes = (
+        {"step": np.arange(1.0, 4), "train_loss": losses, "val_loss": losses}
+        for losses in (np.array([2.0, 1.0, 0.5]), np.array([2.0, 1e2, 1e4]))
+    )
+    assert loss_limits([learns, explodes], "validation")[1] < 2.5
+    assert loss_limits([explodes], "validation")[1] > 1e4

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from simdist.results.progress import _split
+from simdist.results.progress import Progress, _split
 
 
 @pytest.mark.parametrize(
@@ -19,3 +19,13 @@ from simdist.results.progress import _split
 def test_hidden_traffic_is_told_where_there_is_some(hidden: float | None, said: str) -> None:
     kinds = {"compute": 8e-6, "exposed_comm": 1e-3, "hidden_comm": hidden}
     assert _split({f"{kind}_seconds_per_step": value for kind, value in kinds.items()}) == said
+
+
+def test_a_long_name_leaves_room_for_what_is_waited_for(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("COLUMNS", "80")
+    with Progress("long" * 40, 60, True, "starting Ray"):
+        pass
+    (line,) = capsys.readouterr().err.splitlines()
+    assert "0/60 starting Ray" in line

@@ -114,7 +114,10 @@ def loss_vs_time(comparison: Comparison) -> Figure:
 
 
 def loss_limits(steps: Sequence[Steps], kind: LossKind) -> tuple[float, float]:
-    """Return y limits that give the room to where runs differ: the first tenth of training may lie above them."""
+    """Return y limits that give the room to where runs differ: the first tenth of training may lie above them.
+
+    So may a run that blows up, which would press all others into one line.
+    """
     late, lowest, highest = [], np.inf, -np.inf
     for one in steps:
         rows, losses = loss_curve(one, kind)
@@ -127,6 +130,9 @@ def loss_limits(steps: Sequence[Steps], kind: LossKind) -> tuple[float, float]:
     if not late:
         return 0.0, 1.0
     top = min(highest, float(max(late)))
+    first = max(float(one["train_loss"][0]) for one in steps)
+    if 0 < min(late) < first < top / 10:
+        top = first
     room = max(top - lowest, 1e-3 * max(abs(top), 1e-9))
     return lowest - 0.05 * room, top + 0.05 * room
 

@@ -1,0 +1,34 @@
+"""The figures of docs/scenarios.md, from the scenarios as they stand: python -m analysis.gallery (some minutes)."""
+
+from __future__ import annotations
+
+import argparse
+from pathlib import Path
+
+import simdist
+
+ROOT = Path(__file__).parents[1]
+#: a scenario with a ``sweep()``, and the figure that answers its question
+SHOWN = {
+    "custom_codec": "time_vs_bandwidth",
+    "local_steps": "loss_vs_time",
+    "wan_regions": "time_split",
+    "robust": "loss_vs_steps",
+}
+BANDWIDTHS = ["1Mbit/s", "10Mbit/s", "100Mbit/s", "1Gbit/s"]
+
+
+def main() -> None:
+    """Train what is not there yet, and draw."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--out", type=Path, default=Path("runs/gallery"), help="a folder for the runs")
+    out = parser.parse_args().out
+    for name, figure in SHOWN.items():
+        runs = simdist.sweep(ROOT / "scenarios" / f"{name}.py", out=out / name)
+        if figure.endswith("bandwidth"):
+            runs.retime(bandwidth=BANDWIDTHS)
+        getattr(runs.plot, figure)().figure.savefig(ROOT / "docs" / "images" / f"{name}.png", dpi=110)
+
+
+if __name__ == "__main__":
+    main()

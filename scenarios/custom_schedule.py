@@ -1,0 +1,77 @@
+"""Your own schedule: replicas meet in every step at first, later now and then (after post-local SGD, arXiv 1808.07217).
+
+simdist run scenarios/custom_schedule.py
+simdist run scenarios/custom_schedule.py --set schedule.together=0
+"""
+
+from dataclasses import replace
+from typing import ClassVar
+
+from torch import Tensor
+
+from simdist import ComputeSettings, MeshSettings, Scenario
+from simdist.network import Star
+from simdist.optimizers import SGD, AdamW
+from simdist.parallelism.outer import Anchored, Outer
+from simdist.parallelism.replica import Replica
+from simdist.program import MeshShape, Worker
+from simdist.program.program import Program, Report
+from simdist.schedules import Job, Schedule
+from simdist.workloads import ByteGPT
+
+
+class PostLocal(Schedule):
+    """Parameters are averaged after each of the first ``together`` steps, then after every ``every``."""
+
+    name: str = "post_local"
+    together: int = 20
+    every: int = 10
+
+    differs: ClassVar[bool] = True  # between meetings replicas hold different parameters
+
+    @property
+    def cycle(self) -> int:  # steps that a plan looks at, unless it is told more
+        return self.together + self.every
+
+    def averages(self, axis: str, job: Job) -> Job:
+        # a step of length 1 along the mean change is the mean; inside a replica all is as if it were alone
+        return replace(job, rule=SGD(lr=1)) if axis == "replicas" else replace(job, mesh=MeshShape(1, job.mesh.shards))
+
+    def program(self, job: Job) -> Program:
+        return PostLocalProgram(job, self)
+
+
+class PostLocalProgram(Program):
+    def __init__(self, job: Job, settings: PostLocal) -> None:
+        self.job, self.settings = job, settings
+        self.replica = Replica(settings.averages("shards", job))
+        self.outer = Outer(settings.averages("replicas", job), self.replica)
+
+    async def start(self, worker: Worker) -> Anchored:
+        return await self.outer.start(worker)
+
+    async def step(self, worker: Worker, state: Anchored, step: int) -> tuple[Anchored, Report]:
+        trained, report = await self.replica.train(worker.within("shards"), state.trained, step)
+        state = state._replace(trained=trained)
+        if step <= self.settings.together or step % self.settings.every == 0:
+            state, change = await self.outer.mean(worker, state, step)
+            state = await self.outer.apply(worker, state, change)
+        if self.job.evaluates(step):
+            report |= await self.replica.losses(worker, await self.parameters(worker, state), state.trained)
+        return state, report
+
+    async def parameters(self, worker: Worker, state: Anchored) -> dict[str, Tensor]:
+        return await self.outer.parameters(worker, state)
+
+
+def scenario() -> Scenario:
+    return Scenario(
+        name="custom-schedule",
+        steps=60,
+        workload=ByteGPT(width=64, depth=2, heads=4, context=64, batch=4),
+        mesh=MeshSettings(replicas=4),
+        optimizer=AdamW(lr=0.01),
+        schedule=PostLocal(),
+        network=Star(bandwidth="10Mbit/s", latency="20ms"),
+        compute=ComputeSettings(device="cpu-core"),
+    )
