@@ -1,4 +1,4 @@
-"""Puts the scenarios into wheels, for ``simdist init examples``; a clone that is installed as it stands has them."""
+"""Puts scenarios and pages into wheels, for ``simdist init``; a clone that is installed as it stands has them."""
 
 from __future__ import annotations
 
@@ -14,3 +14,4 @@ class Examples(BuildHookInterface[Any]):
         """Add files to a wheel; ``version`` is ``standard`` or ``editable``."""
         if version == "standard":
             build_data["force_include"]["scenarios"] = "simdist/examples"
+            build_data["force_include"]["docs"] = "simdist/docs"

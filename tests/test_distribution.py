@@ -53,6 +53,8 @@ def test_a_wheel_made_of_the_source_archive_leads_to_a_first_run(tmp_path: Path)
         return subprocess.run(command, cwd=empty, env=environment, check=True, capture_output=True, text=True).stdout
 
     simdist("init", "examples")
+    simdist("init", "docs")
+    assert (empty / "docs" / "images" / "time_vs_bandwidth.png").is_file()
     run = json.loads(simdist("run", "scenarios/quickstart.py", "--set=steps=2", "--json"))
     assert run["status"] == "done"
     assert str(installed) in json.loads(simdist("doctor", "--json"))["simdist"]

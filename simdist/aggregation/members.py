@@ -14,6 +14,7 @@ from simdist.aggregation.aggregation import Links, Tensors
 from simdist.aggregation.robust import Robust
 from simdist.exchange import total
 from simdist.program import Worker, together
+from simdist.program.purity import pure
 from simdist.work import Work
 
 
@@ -105,9 +106,9 @@ class Comparing(Robust):
 
     async def agreed(self, gradients: Tensors, last: Tensors, links: Links) -> dict[str, Tensor]:
         members = await Members.gathered(gradients, links, self.name)
-        found = await self.chosen(
-            members, {name: links[name].flat(x) for name, x in last.items()} if self.follows else {}
-        )
+        last = {name: links[name].flat(x) for name, x in last.items()} if self.follows else {}
+        with pure(f"compression {self.name!r}", members.gradients, "the members' gradients"):
+            found = await self.chosen(members, last)
         return {name: links[name].shaped(x) for name, x in found.items()}
 
     @abstractmethod

@@ -50,6 +50,7 @@ def _collectives() -> Rows:
 LISTS: dict[str, Callable[[], Rows]] = {
     "optimizers": _of(OPTIMIZER),
     "codecs": _codecs,
+    "compressions": _of(COMPRESSION),
     "topologies": _of(NETWORK),
     "collectives": _collectives,
     "overlap": _of(OVERLAP),

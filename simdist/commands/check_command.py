@@ -102,15 +102,21 @@ def _parameters(task: Task, job: Job) -> list[str]:
     return ["  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip() for row in rows]
 
 
+def _notes(checked: str) -> list[str]:
+    """Return the notes of a scenario that was checked, to stand below its name."""
+    return [f"#    {line[1:]}" for line in checked.splitlines() if line.startswith("# note: ")]
+
+
 def check_sweep(sweep: Sweep) -> str:
     """Check every point of a sweep, and return the sweep as YAML with the points as comments."""
     found = points(sweep)
+    lines = []
     for point in found:
         try:
-            check_scenario(point.scenario)
+            lines += [f"#   {point.name}", *_notes(check_scenario(point.scenario))]
         except InputError as error:
             raise InputError(f"sweep point {point.name}: {error}") from None
-    named = "\n".join(f"#   {point.name}" for point in found)
+    named = "\n".join(dict.fromkeys(lines))
     return f"{sweep.to_yaml()}# sweep {sweep.name}, points: {len(found)}\n{named}"
 
 
@@ -121,6 +127,7 @@ def check_whole_study(study: StudySettings) -> str:
         grids = (study.tuning or TuningSettings()).grids(method.label)
         tried = "; ".join(f"{key} from {', '.join(map(value_label, values))}" for key, values in grids.items())
         lines.append(f"#   {method.label}: {tried or 'as it is, nothing is tuned'}")
+        lines += _notes(check_scenario(method.scenario))
     networks = [f"{key}={','.join(map(value_label, values))}" for key, values in study.networks.items()]
     lines.append(f"#   priced under: {' x '.join(networks) or 'its own network alone'}")
     lines.append(f"#   target: {'chosen by the report' if study.target is None else f'loss {study.target:g}'}")

@@ -233,9 +233,7 @@ def tune(
     over: OVER = None,
     seeds: Annotated[str, typer.Option("--seeds", metavar="S1,S2,...", help="To tune on; report others.")] = "100,101",
     trials: Annotated[int, typer.Option("--trials", min=1, metavar="N", help="Settings for a method, at most.")] = 24,
-    metric: Annotated[
-        str, typer.Option("--metric", metavar="NAME", help="What is to be small, or final_train_loss.")
-    ] = "final_val_loss",
+    metric: Annotated[str, typer.Option("--metric", metavar="NAME", help="Or final_train_loss.")] = "final_val_loss",
     out: OUT = None,
     changes: SET = None,
     engine: ENGINE = None,

@@ -10,7 +10,7 @@ from typing import Any
 
 from simdist.codecs import codecs
 from simdist.commands.catalogue import LISTS, named
-from simdist.commands.init_command import EXAMPLES, MESHES
+from simdist.commands.init_command import DOCS, EXAMPLES, MESHES
 from simdist.commands.listing import KEYS
 from simdist.commands.reference import CHOSEN
 from simdist.errors import InputError
@@ -118,7 +118,7 @@ def _arguments() -> dict[str, list[str]]:
     """Return what a command may be followed by, besides files."""
     return {
         "list": [KEYS, *LISTS, *dict(named())],
-        "init": [*MESHES, EXAMPLES],
+        "init": [*MESHES, DOCS, EXAMPLES],
         "plan": [name for name, _ in presets.items()],
     }
 

@@ -10,6 +10,7 @@ from simdist.errors import InputError, suggest
 
 FILE = Path("scenario.py")
 #: the kind that is a folder: the guides' scenarios, for those who have no clone
+DOCS = "docs"
 EXAMPLES, FOLDER = "examples", Path("scenarios")
 #: where they lie: in an installed package, or in a clone
 _HOMES = (Path(__file__).parents[1] / "examples", Path(__file__).parents[2] / "scenarios")
@@ -127,7 +128,7 @@ def init_command(kind: str) -> None:
     """Write ``scenario.py``, or the folder ``scenarios`` with all examples, into the current folder.
 
     Args:
-        kind: of :data:`MESHES`, or ``examples``.
+        kind: of :data:`MESHES`, ``examples``, or ``docs`` for a folder of the pages.
 
     Raises:
         InputError: for an unknown kind, or where that file or folder is there already.
@@ -135,8 +136,11 @@ def init_command(kind: str) -> None:
     if kind == EXAMPLES:
         _copy_examples()
         return
+    if kind == DOCS:
+        _copy_docs()
+        return
     if kind not in MESHES:
-        known = [*MESHES, EXAMPLES]
+        known = [*MESHES, EXAMPLES, DOCS]
         raise InputError(f"got {kind!r}; expected one of {', '.join(known)}.{suggest(kind, known)}")
     replicas, shards, meaning = MESHES[kind]
     imported, above, workload = OWN if kind == "model" else BUILT_IN
@@ -170,6 +174,15 @@ def _copy_examples() -> None:
     except OSError as error:
         raise _unwritten(FOLDER, error) from error
     print(f"{FOLDER}/ is written: simdist run {FOLDER}/quickstart.py")
+
+
+def _copy_docs() -> None:
+    home = next(folder for folder in _HOMES if folder.is_dir()).with_name(DOCS)
+    try:
+        shutil.copytree(home, DOCS)
+    except OSError as error:
+        raise _unwritten(Path(DOCS), error) from error
+    print(f"{DOCS}/ is written: begin with {DOCS}/index.md")
 
 
 def _unwritten(place: Path, error: OSError) -> InputError:

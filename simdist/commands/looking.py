@@ -70,8 +70,8 @@ def list_things(
         str | None,
         typer.Argument(
             metavar="WHAT",
-            help="keys, optimizers, codecs, topologies, collectives, overlap, workloads, models, schedules, devices, "
-            "stragglers, trackers, or the name of one of them.",
+            help="keys, optimizers, codecs, compressions, topologies, collectives, overlap, workloads, models, "
+            "schedules, devices, stragglers, trackers, attacks, or the name of one of them.",
         ),
     ] = None,
     as_json: JSON = False,
@@ -99,12 +99,12 @@ def compare(
 @answers
 def init(
     kind: Annotated[
-        str, typer.Argument(metavar="KIND", help="ddp, fsdp, hsdp, model (a module of yours), or examples.")
+        str, typer.Argument(metavar="KIND", help="ddp, fsdp, hsdp, model (a module of yours), examples or docs.")
     ] = "fsdp",
 ) -> None:
     """Write a commented scenario.py into this folder.
 
-    With "examples" a folder of all scenarios that the documentation names. What is there stays as it is.
+    With "examples" a folder of the documentation's scenarios, with "docs" of its pages. What is there stays as it is.
     """
     from simdist.commands.init_command import init_command
 

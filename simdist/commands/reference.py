@@ -37,15 +37,15 @@ Rates are bits a second (`100Mbit/s`), sizes bytes (`4MiB`), times seconds (`5ms
 IDLE = {
     "optimizer.weight_decay": "no parameter has the role `matrix`, or `weight_decay_groups` names all that have",
     "optimizer.auxiliary.weight_decay": "always: name such parameters in `weight_decay_groups`",
-    "wire.factors": "the method sends neither factors nor matrices of its own, as AdamW",
+    "wire.factors": "neither optimizer, compression nor schedule sends anything of its own, as with plain AdamW",
     "compression.replicas": "there is one replica; and for matrices of which Dion and its like send factors",
     "compression.shards": "there is one shard",
     "mesh.reshard_after_forward": "there is one shard",
     "accumulate_sync": "`accumulate` is 1",
     "evaluation.of": "replicas do not differ, as under `every_step`",
     "schedule.outer": "the run is shorter than `schedule.every`",
-    "network.bandwidth": "all workers are in one island, region or server; or a file gives each link its rate",
-    "compute.contention": "`overlap.policy` is `none`",
+    "network.bandwidth": "all workers are in one island, region or server",
+    "compute.contention": "`overlap.policy` is `none`; and beside messages between two workers",
     "engine.chunk": "workers are not stacked, or the model's are differentiated one by one",
 }
 

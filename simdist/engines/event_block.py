@@ -30,7 +30,7 @@ from simdist.program.labels import label_of
 from simdist.program.program import Program
 from simdist.program.random import stream
 from simdist.program.requests import Message, Receive, Request, Send, Wave
-from simdist.program.state import from_plain, to_plain
+from simdist.program.state import copied, from_plain, tensors_of, to_plain
 
 
 @dataclass(frozen=True)
@@ -104,6 +104,7 @@ class _Life:
         self.script = script
         self.worker = worker
         self.state: Any = _begun(script.program, worker)
+        self._versions: list[int] = []
         self.step = 0
         self.since: list[tuple[Any, ...]] = []
         self.sent = 0
@@ -117,7 +118,10 @@ class _Life:
     async def _run(self) -> None:
         program, steps = self.script.program, self.script.steps
         while not program.over(self.worker, self.state, self.step, steps):
-            self.state, report = await program.step(self.worker, self.state, self.step + 1)
+            # a checkpoint may fall into the step, and needs the state as it was before
+            self._versions = [x._version for x in tensors_of(self.state)]
+            self.state, report = await program.step(self.worker, copied(self.state), self.step + 1)
+            self._versions = []
             self.step += 1
             self.since = []
             self.reports.append((self.step, {key: scalar(value) for key, value in report.items()}))
@@ -132,6 +136,12 @@ class _Life:
                 self.wave = self.coroutine.send(answers)
         except StopIteration:
             self.wave, self.ended = (), True
+
+    def plain_state(self) -> Any:
+        """Return the state after the last step; raise ProgramError if the step under way has written to it."""
+        if any(x._version != version for x, version in zip(tensors_of(self.state), self._versions, strict=False)):
+            raise ProgramError("a step has changed its state in place; expected new tensors: write x + y, not x += y")
+        return to_plain(self.state)
 
     def go_back_to(self, saved: SavedWorker) -> None:
         """Be where a worker was when it was saved: waiting for the answers to a wave, or at its end."""
@@ -277,7 +287,7 @@ class EventBlock:
             ProgramError: for a state or an answer that is no plain data.
         """
         workers = [
-            SavedWorker(index, life.step, to_plain(life.state), life.since, life.sent)
+            SavedWorker(index, life.step, life.plain_state(), life.since, life.sent)
             for index, life in self._lives.items()
         ]
         mine = {place: self._unwrap(parcel) for place, parcel in parcels.items() if place.worker in self._lives}

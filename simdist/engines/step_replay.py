@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 from simdist.communication.descriptors import CollectiveOp, StepOps, WaveOps
 from simdist.communication.transcript import Reported, Transcript
@@ -16,6 +16,13 @@ from simdist.engines.event_loop import Listener, advanced
 from simdist.errors import DeadlockError
 from simdist.timing.event_clock import Timeline
 from simdist.timing.events import DIAGNOSTIC
+
+
+class StepListener(Listener, Protocol):
+    """Hears of the ends of programs, too."""
+
+    def left(self, worker: int) -> None:
+        """Hear that a worker takes no further step."""
 
 
 class _Next(NamedTuple):
@@ -36,7 +43,7 @@ class StepReplay:
     def __init__(
         self,
         timeline: Timeline,
-        listener: Listener,
+        listener: StepListener,
         transcript: Transcript,
         hold: Callable[[float], None] | None = None,
     ) -> None:
@@ -55,7 +62,7 @@ class StepReplay:
             pass
 
     def run_out(self) -> None:
-        """Play the steps that were begun, too: a program has failed, and those before have to get their times."""
+        """Play the steps that were begun, too: the run has ended early, and those before need their times."""
         self._cut_off = True
         with suppress(DeadlockError):  # the others wait for the one that failed
             self.run()
@@ -80,7 +87,12 @@ class StepReplay:
                 self._timeline.submit_step(worker, waves, self._steps[worker])
             elif self._turns[worker] in self._transcript.reports[worker]:
                 going.append(worker)  # a step that takes no time
+            elif worker in self._transcript.ended:
+                self._listener.left(worker)
         self._awake = going or [one.worker for one in advanced(self._timeline, self._listener, self._hold)]
+        if not self._awake:  # what nobody has asked for has its bytes under every library
+            self._timeline.release()
+            advanced(self._timeline, self._listener, self._hold)
         return True
 
     def _known(self, worker: int) -> bool:

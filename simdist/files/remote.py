@@ -142,7 +142,7 @@ def copy_of(url: str) -> Iterator[Path]:
     admit_url(url)
     there = place(url)
     with own_folder() as folder:
-        here = folder / "copy" / Path(there.root).name
+        here = folder / "copy" / Path(there.root.partition("?")[0]).name  # its ending says what it is
         with _at(url, "read", InputError):
             alone = there.store.isfile(there.root)
             files = {there.root: here} if alone else {there.path(name): here / name for name in there.files()}

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from typing import TYPE_CHECKING, Annotated, ClassVar, Literal
+from typing import Annotated, ClassVar, Literal
 
+import networkx as nx
 from pydantic import AfterValidator, model_validator
 
 from simdist.errors import InputError
@@ -15,9 +16,6 @@ from simdist.network.routing import RoutingPolicy
 from simdist.registry import Registry, absolute
 from simdist.settings import NaturalInt
 from simdist.units import Rate, Seconds
-
-if TYPE_CHECKING:
-    import networkx as nx
 
 
 class Topology(PlacementSettings, LinkSettings, ABC):
@@ -108,6 +106,11 @@ class Topology(PlacementSettings, LinkSettings, ABC):
         """
         count = self.hosts_needed(workers)
         graph, hosts = self.graph(count), self.hosts(count)
+        if not isinstance(graph, nx.DiGraph):
+            raise InputError(
+                f"got {type(graph).__name__} from graph({count}) of topology {self.topology!r}; expected it to return "
+                "a networkx.DiGraph"
+            )
         if len(hosts) != count:
             raise InputError(
                 f"got {len(hosts)} hosts from hosts({count}) of topology {self.topology!r}; expected {count}"

@@ -7,11 +7,10 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from simdist.errors import ProgramError
 from simdist.linalg.costs import Cost
 from simdist.optimizers.by_parameter import Assignment
 from simdist.program import Worker
-from simdist.program.state import tensors_of
+from simdist.program.purity import pure
 from simdist.work import format_of
 
 
@@ -40,29 +39,11 @@ async def updated(a: Assignment, x: Tensor, grad: Tensor, state: Any, lr: float,
     out. What a rule computes beyond :attr:`Rule.operations` it books itself.
 
     Raises:
-        ProgramError: where the rule has written to what it was given, which others may still read, or has drawn from
-            torch's global generator, which gives other numbers in every run.
+        ProgramError: see :func:`simdist.program.purity.pure`.
     """
-    given = [(tensor, tensor._version) for tensor in (x, grad, *tensors_of(state))]
-    generator = _global_generator(x)
-    new, later = await a.rule.update(a.stack, x, grad, state, lr, worker)
-    if any(tensor._version != version for tensor, version in given):
-        raise ProgramError(
-            f"optimizer {a.rule.name!r} has changed parameters, a gradient or its state in place; expected new "
-            "tensors: write x - lr * grad in place of x.sub_(lr * grad)"
-        )
-    if _global_generator(x) != generator:
-        raise ProgramError(
-            f"optimizer {a.rule.name!r} has drawn from torch's global generator, so that no run could be repeated; "
-            "expected numbers keyed by a matrix's name: write normal(shape, worker.seed, name, step=step) of "
-            "simdist.program.random, inside stack.per_matrix"
-        )
+    with pure(f"optimizer {a.rule.name!r}", (x, grad, state), "parameters, a gradient or its state"):
+        new, later = await a.rule.update(a.stack, x, grad, state, lr, worker)
     moved = (1 - a.stack.padding) * (3 * worker.ops.own_bytes(new) + 2 * a.rule.state_bytes(later, worker))
     flops = a.rule.operations * (1 - a.stack.padding) * a.stack.local_numel
     await worker.compute(flops, "update", memory_bytes=moved, work="elementwise", kernels=1)
     return new, later
-
-
-def _global_generator(like: Tensor) -> bytes:
-    """Return where torch's global generator is; nothing for a plan, which draws no number and notices who reads one."""
-    return b"" if like.is_meta else torch.default_generator.get_state().numpy().tobytes()

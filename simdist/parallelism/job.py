@@ -34,6 +34,7 @@ class Job:
         judges: which model, where replicas differ (see the scenario's evaluation).
         measure_every: steps between diagnostics (0: none).
         gradient_sync: see the scenario's mesh, as ``reshard_after_forward``.
+        uniform: whether all workers of the run ask for the same, so that a measurement may ask them all.
         batched: whether the rule gets its matrices in batches (``mesh.matrix_batches: owners``).
         compressions: how gradients become one on each axis.
         attack: what some workers hand in for their gradients; None: all are honest.
@@ -58,6 +59,7 @@ class Job:
     reshard_after_forward: bool | None = None
     gradient_sync: GradientSync | None = None
     batched: bool = False
+    uniform: bool = True
     vectors_apart: bool = False
     evaluate_every: int = 0
     judges: Judged = "mean"

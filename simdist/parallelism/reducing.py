@@ -21,6 +21,7 @@ from simdist.parallelism.layout import Layout, Values
 from simdist.parallelism.unit_layout import Piece
 from simdist.program import Worker, together
 from simdist.program.audit import audit
+from simdist.program.purity import pure
 from simdist.program.worker import Use
 
 #: state of every compressed (axis, parameter)
@@ -206,11 +207,11 @@ class Reduction:
     ) -> Values:
         if not gradients:
             return {}
-        means, states = await self._method(axis).combine(
-            {piece.name: x for piece, x in gradients.items()},
-            {piece.name: memories[f"{axis}/{piece.name}"] for piece in gradients},
-            {piece.name: self._link(axis, piece, worker, step, x) for piece, x in gradients.items()},
-        )
+        method, named = self._method(axis), {piece.name: x for piece, x in gradients.items()}
+        states = {name: memories[f"{axis}/{name}"] for name in named}
+        links = {piece.name: self._link(axis, piece, worker, step, x) for piece, x in gradients.items()}
+        with pure(f"compression {method.name!r}", (named, states), "a gradient or its memory"):
+            means, states = await method.combine(named, states, links)
         new |= {f"{axis}/{name}": state for name, state in states.items()}
         return {piece.name: self._without_padding(piece, means[piece.name], worker) for piece in gradients}
 

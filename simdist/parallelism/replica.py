@@ -141,7 +141,10 @@ class Replica:
             moved = 3 * sum(worker.ops.own_bytes(x) for x in reduced.values())
             await clipping.compute(3.0 * numbers, "norm", memory_bytes=moved, work="elementwise", kernels=2)
             reduced, norm = await clipped(reduced, self.layout.moving, job.clip_grad_norm, clipping)
-        mean = [worker.ops.realize(await worker.mesh.measuring().workers.mean(loss)) for loss in losses]
+        # a replica at its own pace cannot ask the others; the run's record takes the mean of what all report
+        mesh = worker.mesh.measuring()
+        among = mesh.workers if job.uniform or job.mesh.replicas > 1 else mesh.shards
+        mean = [worker.ops.realize(await among.mean(loss)) for loss in losses]
         reached: Values = {}
         if job.told:
             reached = dict(zip(job.told, (torch.stack(mean).sum(0)[..., 1:] > 0).unbind(-1), strict=True))

@@ -8,6 +8,7 @@ data runs no code when it is read, and a renamed class does not break it.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from copy import copy
 from typing import Any, TypeAlias, TypeVar, Union, cast
 
 from torch import Tensor
@@ -64,6 +65,18 @@ def tensors_of(state: Any) -> Iterator[Tensor]:
     elif isinstance(state, dict):
         for item in state.values():
             yield from tensors_of(item)
+
+
+def copied(state: Any) -> Any:
+    """Return a state with lists and dicts of its own, around the same tensors."""
+    if isinstance(state, dict):
+        own = copy(state)
+        for key, item in state.items():
+            own[key] = copied(item)
+        return own
+    if _fields(state) is not None:
+        return type(state)(*map(copied, state))
+    return type(state)(map(copied, state)) if type(state) in (list, tuple) else state
 
 
 def _to_plain(value: Any, path: str, loose: bool = False) -> Plain:

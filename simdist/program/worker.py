@@ -6,7 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from math import inf
-from typing import TYPE_CHECKING, Any, Literal, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Any, Literal, Protocol, SupportsIndex, TypeAlias
 
 from simdist.errors import ProgramError
 from simdist.program.ask import ask, ask_wave
@@ -215,6 +215,8 @@ class Worker:
 
     async def sleep(self, seconds: float) -> None:
         """Be idle for simulated seconds."""
+        if not 0 <= seconds < inf:
+            raise ProgramError(f"got a sleep of {seconds} seconds; expected a finite time, zero or more")
         await ask(Sleep(float(seconds)))
 
     async def send(self, to: int, tensor: Tensor, *, tag: str = "", wait: bool = True, note: Any = None) -> None:
@@ -224,12 +226,21 @@ class Worker:
         ``note`` is a small value (a step number, a version) that rides along uncounted, like a header.
         """
         label = self.mesh.workers.label
-        await ask(Send(to, tensor, tag, wait, label, note))
+        await ask(Send(_peer(to, tag), tensor, tag, bool(wait), label, note))
 
     async def receive(self, source: int | None = None, *, tag: str | None = None) -> Message:
         """Wait for a message from ``source`` (None: anybody, earliest first)."""
-        message: Message = await ask(Receive(source, tag))
+        message: Message = await ask(
+            Receive(None if source is None else _peer(source, "" if tag is None else tag), tag)
+        )
         return message
+
+
+def _peer(worker: Any, tag: Any) -> int:
+    """Return a worker's index as records hold it; numpy's whole numbers will do."""
+    if not (isinstance(worker, SupportsIndex) and isinstance(tag, str)):
+        raise ProgramError(f"got a message with worker {worker!r} and tag {tag!r}; expected a whole number and a text")
+    return int(worker)
 
 
 async def together(*programs: Coroutine[Any, Any, Any], at_once: int | None = None) -> list[Any]:

@@ -27,11 +27,11 @@ class Progress:
         # in notebooks rich draws by ipywidgets, or not at all
         self._cell = _CellLine() if visible and Console().is_jupyter else None
         self._bar = Bar(
-            TextColumn("{task.description}", "bold", markup=False, table_column=Column(no_wrap=True, max_width=24)),
+            TextColumn("{task.description}", "bold", markup=False, table_column=Column(no_wrap=True, max_width=16)),
             BarColumn(),
-            MofNCompleteColumn(),
+            MofNCompleteColumn(table_column=Column(no_wrap=True)),
             TextColumn("{task.fields[note]}"),
-            TimeElapsedColumn(),
+            TimeElapsedColumn(Column(no_wrap=True)),
             console=Console(stderr=True, force_jupyter=False),
             disable=self._cell is not None or not visible,
         )

@@ -172,8 +172,9 @@ class Recorder:
         self._diagnostics = [dict(row) for row in diagnostics]
 
     def step(self, row: Mapping[str, Any]) -> None:
-        """Note one row of ``steps.parquet``; missing columns are null."""
-        self._steps.append({name: row.get(name) for name in STEPS.names})
+        """Note one row of ``steps.parquet``; missing columns are null, and other numbers get columns of their own."""
+        own = {name: float(x) for name, x in row.items() if name not in _OURS and isinstance(x, int | float)}
+        self._steps.append({name: row.get(name) for name in STEPS.names} | own)
         wall = self._steps[-1]["wall_seconds"]
         if wall is not None and wall >= self._due_at:
             self._due_at = wall + looking_on.EVERY

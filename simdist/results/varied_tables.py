@@ -29,6 +29,8 @@ def varied_tables(rows: Sequence[tuple[Texts, Texts]], width: int) -> list[Table
     from rich.table import Column, Table
 
     named, found = ({title: _width(title, [row[i][title] for row in rows]) for title in rows[0][i]} for i in (0, 1))
+    while sum(named.values()) + GAP * (len(named) - 1) > width and max(named.values()) > 1:
+        named[max(named, key=named.__getitem__)] -= 1  # folded further, where it would be cut off
     parts: list[list[str]] = [[]]
     for title in found:
         taken = [*named.values(), *(found[one] for one in [*parts[-1], title])]

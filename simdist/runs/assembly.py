@@ -78,6 +78,7 @@ def build_job(scenario: Scenario, task: Task, planned: bool = False) -> Job:
         reshard_after_forward=scenario.mesh.reshard_after_forward,
         gradient_sync=scenario.mesh.gradient_sync,
         batched=scenario.mesh.matrix_batches == "owners",
+        uniform=scenario.schedule.uniform,
         vectors_apart=scenario.wire.vectors is not None,
         evaluate_every=scenario.evaluation.every,
         judges=scenario.evaluation.of,

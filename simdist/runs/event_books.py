@@ -13,6 +13,7 @@ from simdist.communication.ledger import Entry, Ledger
 from simdist.communication.transcript import Reported
 from simdist.results.perfetto import STEPS as DRAWN_STEPS
 from simdist.results.perfetto import PerfettoTrace
+from simdist.timing.clock import Exposure
 from simdist.timing.event_clock import Timeline
 from simdist.timing.events import DIAGNOSTIC, Event
 
@@ -46,6 +47,7 @@ class EventBooks(ABC):
         self.step = 0
         self._seconds = 0.0
         self._busy = 0.0
+        self._exposure = Exposure()
         self._drawn: list[Event] = []
         self._drawn_until = math.inf
 
@@ -97,7 +99,7 @@ class EventBooks(ABC):
         times = {
             "simulated_seconds": seconds,
             "compute_seconds": computed,
-            "exposed_comm_seconds": max(0.0, passed - computed),
+            "exposed_comm_seconds": self._exposure.of(passed, computed),
         }
         self.add_row(sent, {"step": step, **report, **times})
 
@@ -134,15 +136,20 @@ class _Ended(NamedTuple):
 
 
 class ByStep(EventBooks):
-    """Books of programs that do not depend on time: all workers take all steps, each at its own pace.
+    """Books of programs that do not depend on time: each worker takes its steps at its own pace.
 
     A transfer belongs to the step in which its sender, or a collective's first member, asked for it. A step has its row
-    when everybody has ended it and all its transfers are over. So steps, bytes and the ledger's order are those of the
-    programs, under any network.
+    when everybody has ended it, or has left, and all its transfers are over. So steps, bytes and the ledger's order are
+    those of the programs, under any network.
+
+    Attributes:
+        last: no later step is booked: where a run was stopped, some workers had got further.
     """
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
+        self.last = math.inf
+        self._left: dict[int, _Ended] = {}
         self._under_way: Counter[int] = Counter()
         self._sent: Counter[int] = Counter()
         self._reports: dict[int, dict[int, _Ended]] = defaultdict(dict)
@@ -167,10 +174,21 @@ class ByStep(EventBooks):
         self._reports[step][worker] = _Ended(line.clock(worker), line.compute_seconds(worker), hidden, numbers)
         self._end_steps()
 
+    def left(self, worker: int) -> None:
+        """Hear that a worker's program has ended."""
+        self._left[worker] = _Ended(self.timeline.clock(worker), self.timeline.compute_seconds(worker), 0.0, {})
+        self._end_steps()
+
+    def _is_over(self, step: int) -> bool:
+        reports = self._reports[step]
+        if not reports or self._under_way[step] or len(reports) + len(self._left) < self.workers:
+            return False
+        return len(reports.keys() | self._left.keys()) == self.workers
+
     def _end_steps(self) -> None:
         step = self.step + 1
-        while len(self._reports[step]) == self.workers and not self._under_way[step]:
-            found = [one for _, one in sorted(self._reports.pop(step).items())]
+        while step <= self.last and self._is_over(step):
+            found = [one for _, one in sorted({**self._left, **self._reports.pop(step)}.items())]
             del self._under_way[step]
             seconds = max(self._seconds, *(one.seconds for one in found))
             busy = sum(one.busy for one in found) / self.workers
@@ -180,7 +198,8 @@ class ByStep(EventBooks):
 
     def finish(self, trace: PerfettoTrace | None) -> dict[str, Any]:
         for step, event, entry in sorted(self._booked, key=lambda one: (one[0], one[1].places[0])):
-            self.ledger.add(step, entry, event.start, event.end)
+            if step <= self.step:
+                self.ledger.add(step, entry, event.start, event.end)
         self._booked = []
         return super().finish(trace)
 

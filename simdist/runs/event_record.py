@@ -59,13 +59,12 @@ class EventRecord:
         #: rows that come back from a checkpoint; None: they are new
         self._back: list[dict[str, Any]] | None = None
         self._timeline = build_timeline(scenario)
-        timeless = scenario.schedule.timeless
-        books = ByStep if timeless else ByArrival
+        books = ByStep if scenario.schedule.timeless else ByArrival
         self.books: EventBooks = books(
             session.ledger, self._timeline, scenario.workers, self._add_row, self._add_diagnostics
         )
         self._prices: StepReplay | None = None
-        if timeless:
+        if isinstance(self.books, ByStep):
             free = free_timeline(scenario.mesh.replicas, scenario.mesh.shards)
             self._values = EventLoop(engine, free, Unpriced(self.books), self.program, parcels)
             self._prices = StepReplay(self._timeline, self.books, self.program, hold)
@@ -127,9 +126,11 @@ class EventRecord:
         """
         self._back = []
         while self._values.replaying:
-            self.turn()
-        while self.step < checkpoint.step and self._price():
-            pass
+            self._values.turn()
+        # no further than the clock was, though more may be known
+        while self.step < checkpoint.step or self._timeline.now < checkpoint.clock["now"]:
+            if self._prices is None or not self._prices.turn():
+                break
         recorded = checkpoint.recorded.steps
         seconds = [row["wall_seconds"] for row in recorded]
         seconds += [checkpoint.wall_seconds] * len(self._back)

@@ -22,7 +22,7 @@ from simdist.engines.event_engine import LocalEventEngine
 from simdist.engines.event_loop import EventLoop
 from simdist.engines.shapes import nothing_drawn, shape_engine, shape_worker
 from simdist.engines.step_replay import StepReplay
-from simdist.errors import InputError, SimdistError
+from simdist.errors import InputError, ProgramError, SimdistError
 from simdist.machine.limits import FOLLOWED_STEPS
 from simdist.results.program_file import ProgramFile, Recording
 from simdist.results.step_columns import TIMES
@@ -30,6 +30,7 @@ from simdist.runs.assembly import build_script, build_wiring
 from simdist.runs.clocks import build_pricer, build_timeline
 from simdist.runs.event_books import ByStep
 from simdist.runs.event_record import Unpriced, free_timeline
+from simdist.schedules.schedule import schedules
 from simdist.timing.clock import LockstepClock, collective_times
 from simdist.timing.compute_model import OPTIMIZER, PASSES
 from simdist.timing.events import Event, Op
@@ -186,6 +187,7 @@ def of_each(scenario: Scenario, job: Job) -> PlannedSteps:
     books.follow(busiest := max(workers, key=lambda one: sum(flops[wave] for wave in recording.asked[one])))
     StepReplay(timeline, books, recording).run()
     books.finish(None)
+    books.starts += [books.starts[-1]] * len(rows)  # it may have left before the others
     ops, times = [], []
     for step, (sent, row) in enumerate(rows, 1):
         spans = books.spans[step]
@@ -242,11 +244,14 @@ def shapes_suffice(scenario: Scenario) -> Iterator[None]:
                 f"({str(cause).partition('sizes=')[2]}); expected a smaller model or batch"
             ) from error
         if "meta" not in str(cause):
-            raise
+            if isinstance(error, SimdistError):
+                raise
+            raise ProgramError(f"{type(error).__name__}: {error}; `simdist --debug plan ...` shows where") from error
         frames = traceback.extract_tb(cause.__traceback__)
         ours = [frame for frame in frames if "site-packages" not in frame.filename] or frames
         where = f"{Path(ours[-1].filename).name}, line {ours[-1].lineno}"
         methods = [scenario.optimizer.name, *(x.name for x in _compressions(scenario)), scenario.workload.name]
+        methods += [] if scenario.schedule.name in schedules.names() else [scenario.schedule.name]
         reason = str(cause).strip().partition("\n")[0]
         raise InputError(
             f"got {', '.join(map(repr, methods))}, of which one reads values of tensors ({where}: {reason}); a plan "

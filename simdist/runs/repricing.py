@@ -214,7 +214,12 @@ class RecordedTurns(RecordedRun):
         timeline, pricer = build_timeline(conditions), build_pricer(conditions)
         ledger = Ledger(conditions.mesh.shape, pricer.plans)
         books = ByStep(ledger, timeline, conditions.workers, add_row)
-        StepReplay(timeline, books, self._transcript).run()
+        replay = StepReplay(timeline, books, self._transcript)
+        if self.summary.get("status") == "stopped":
+            books.last = len(self.steps.numbers)
+            replay.run_out()
+        else:
+            replay.run()
         trace = PerfettoTrace(conditions.workers) if traced else None
         books.finish(trace)
         self.check(books.step)

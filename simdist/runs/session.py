@@ -75,8 +75,9 @@ class Session:
     def refill(self, steps: list[dict[str, Any]], diagnostics: list[dict[str, Any]]) -> None:
         """Take over the rows of a checkpoint; wall time goes on from theirs where more has not passed already."""
         self.recorder.refill(steps, diagnostics)
-        self._began = min(self._began, time.monotonic() - steps[-1]["wall_seconds"])
-        self.progress.show(steps[-1])
+        if steps:  # under another network workers that differ may have ended none by then
+            self._began = min(self._began, time.monotonic() - steps[-1]["wall_seconds"])
+            self.progress.show(steps[-1])
 
     def sent(self, step_bytes: int) -> dict[str, float]:
         """Count what all workers sent in one more step; return the columns of bytes."""

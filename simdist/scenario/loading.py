@@ -121,6 +121,11 @@ def _file_of(path: str) -> Path:
     if not file.exists():
         raise InputError(
             f"got the scenario {path!r}, which does not exist; expected a .py or .yaml file or a run folder"
+            + (
+                " (`simdist init examples` writes those of the documentation)"
+                if file.parent.name == "scenarios"
+                else ""
+            )
         )
     if file.suffix not in (".py", ".yaml", ".yml"):
         raise InputError(f"got the scenario {path!r}; expected a Python file (.py) or a YAML file (.yaml)")

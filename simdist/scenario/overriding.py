@@ -151,4 +151,4 @@ def _put(data: dict[str, Any], path: list[str], value: Any, key: str) -> None:
         elif not isinstance(inner, dict):
             raise InputError(f"{key}: got a key inside of {section!r}, which is {inner!r}; expected {section}=VALUE")
     # workers are counted by whole numbers: compute.speeds.3
-    inner[int(last) if last.isdigit() else last] = value
+    inner[int(last) if last.isdecimal() else last] = value

@@ -203,7 +203,7 @@ class Scenario(Settings):
                 key = f"{section}{name}"
                 raise ValueError(
                     f"{key}: got it with schedule {self.schedule.name!r}, whose workers do not train so; expected "
-                    f"schedule 'every_step', or no {key}"
+                    f"schedule 'every_step', or no {key} (a schedule of yours names what it can do in `trains`)"
                 )
         if self.evaluation.of != "mean" and not self.schedule.differs:
             raise ValueError(

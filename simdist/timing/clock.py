@@ -31,6 +31,23 @@ class StepTimes:
     timing: StepTiming
 
 
+class Exposure:
+    """The rest of each step beside computing, so that both add up to the run's time.
+
+    Where workers drift apart, a step may end sooner after the last one than they compute in the mean: they were ahead.
+    The next steps make up for that.
+    """
+
+    def __init__(self) -> None:
+        self._ahead = 0.0
+
+    def of(self, passed: float, computed: float) -> float:
+        """Return the exposed seconds of the next step."""
+        rest = passed - computed - self._ahead
+        self._ahead = max(0.0, -rest)
+        return max(0.0, rest)
+
+
 class LockstepClock:
     """Simulated time since the start of the run."""
 
@@ -40,6 +57,7 @@ class LockstepClock:
         self._now = 0.0
         self._lag: tuple[float, ...] | None = None
         self._number = 0
+        self._exposure = Exposure()
 
     @property
     def state(self) -> dict[str, Any]:
@@ -55,7 +73,7 @@ class LockstepClock:
         self._now = start + timing.duration
         self._start = start + timing.advance
         self._lag = timing.lag_after
-        exposed = max(0.0, self._now - before - timing.compute_seconds)
+        exposed = self._exposure.of(self._now - before, timing.compute_seconds)
         return StepTimes(start, self._now, timing.compute_seconds, exposed, timing.hidden_comm_seconds, timing)
 
 

@@ -108,6 +108,20 @@ class ComputeModel:
                 seconds[place] = self.profile[key] * share
         return seconds
 
+    def same_passes(self, step: StepOps, known: tuple[ComputeOp, ...]) -> tuple[ComputeOp, ...]:
+        """Return the passes of a step, or where it has none those ``known`` of other steps and workers.
+
+        Raises:
+            InputError: where they differ under a profile, whose seconds are those of a whole step.
+        """
+        own = tuple(op for wave in step for op in wave if isinstance(op, ComputeOp) and op.purpose in PASSES)
+        if self.profile is not None and own and known and own != known:
+            raise InputError(
+                f"{self.source}: got the seconds of one step, for a schedule whose steps or workers run different "
+                "passes; expected compute.profile: null"
+            )
+        return own or known
+
     def coding_seconds(self, ops: WaveOps) -> float:
         """Return what encoding or decoding all that travels in a wave takes a worker of speed one."""
         return math.fsum(self.roofline(op) for op in ops if isinstance(op, ComputeOp))

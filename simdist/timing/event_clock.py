@@ -132,6 +132,7 @@ class Timeline(Executor):
         self._overlap = overlap or NoOverlap()
         self._contention = Contention(network, self._planner, compute)
         self._prepared = lru_cache(maxsize=4096)(self._prepare)
+        self._passes: tuple[ComputeOp, ...] = ()
         self._post = Post(network, self._carrier, collectives.meets, self._on_wire)
         self._clocks = [0.0] * count if start is None else [float(time) for time in start]
         self._usage = [Usage() for _ in range(count)]
@@ -207,6 +208,10 @@ class Timeline(Executor):
                 return []
             self._carrier.now = upcoming
 
+    def release(self) -> None:
+        """See :meth:`Post.release`."""
+        self._post.release()
+
     # -- graphs -----------------------------------------------------------------------------------------------------
 
     def _prepare(self, waves: StepOps) -> _Prepared:
@@ -215,6 +220,7 @@ class Timeline(Executor):
         for number, wave in enumerate(waves):
             step += (phases := phases_of(wave))
             origins += [(number, phase * len(wave)) for phase in range(len(phases))]
+        self._passes = self._compute.same_passes(waves, self._passes)
         costs = costed(tuple(step), self._overlap, self._compute, self._contention)
         tasks, turns, asked = enumerate(costs.graph.tasks), {}, Counter[str]()
         # in the program's order, whatever overlaps

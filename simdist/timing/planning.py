@@ -8,6 +8,7 @@ from functools import partial
 import numpy as np
 
 from simdist.communication.plans import Collectives, GroupShape, Plan
+from simdist.communication.plans.plan import check_own
 from simdist.network.arrays import Floats
 from simdist.network.flows import Route
 from simdist.network.network import Network
@@ -56,6 +57,7 @@ class Planner:
                 if shape not in by_shape:
                     alone = partial(self.seconds_alone, group, op, payload_bytes, root)
                     by_shape[shape] = self._collectives.choose(op, payload_bytes, shape, root, alone)
+                    check_own(by_shape[shape], op, payload_bytes, len(group), root)
             found = self._chosen[key] = tuple(by_shape[shape] for shape in self._shapes[axis])
         return found
 

@@ -77,6 +77,11 @@ class Post:
         if self._rendezvous is not None:
             self._rendezvous.ask(worker, op)
 
+    def release(self) -> None:
+        """Let messages go that wait for a receiver who will never ask."""
+        if self._rendezvous is not None:
+            self._rendezvous.release()
+
     def hand_out(self) -> bool:
         """Let receives take what is there, of one instant the lowest sender's first; return whether any was tried."""
         fresh, self._fresh = sorted(worker for worker in self._fresh if worker in self._receiving), set()

@@ -75,6 +75,12 @@ class Rendezvous:
         else:
             self._say(receiver, op.source, partial(self._hear, receiver, op))
 
+    def release(self) -> None:
+        """Start all messages that still wait for a word."""
+        for receiver in sorted(self._offers):
+            for offer in self._offers.pop(receiver):
+                self._start(offer)
+
     def _near(self, speaker: int, hearer: int) -> bool:
         return self._network.route(speaker, hearer).word < self._apart
 

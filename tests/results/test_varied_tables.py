@@ -53,3 +53,8 @@ def test_a_long_value_is_folded() -> None:
 )
 def test_a_value_is_told_from_its_key(value: Any, label: str) -> None:
     assert value_label(value) == label
+
+
+def test_long_values_are_folded_not_cut_off(capsys: pytest.CaptureFixture[str]) -> None:
+    Console(width=80).print(*varied_tables([({"key": "k" * 26, "A": "a" * 50, "B": "z" * 60}, {})], 80))
+    assert capsys.readouterr().out.count("z") == 60

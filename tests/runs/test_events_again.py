@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import shutil
 from pathlib import Path
@@ -11,6 +12,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from simdist.files.yaml_text import dump
+from simdist.runs.checkpointing import Saver
 from tests.runs.resumed_runs import Call, call, rows, same_run, summary
 
 __all__ = ["call"]  # fixture
@@ -124,3 +126,24 @@ def test_actors_go_on_where_one_process_was_and_back(call: Call, tmp_path: Path)
         for name in ("steps", "ledger", "diagnostics"):
             assert rows(cut, f"{name}.parquet") == rows(tmp_path / "whole", f"{name}.parquet")
         assert summary(cut)["params_sha256"] == summary(tmp_path / "whole")["params_sha256"]
+
+
+@pytest.mark.parametrize("speeds", ["{1: 0.3, 3: 1.7}", "{0: 0.001}"], ids=["as it was", "far slower"])
+def test_a_checkpoint_may_fall_anywhere(
+    call: Call, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, speeds: str
+) -> None:
+    """By the wall clock it falls between two rows, with the values a step or more ahead of their prices."""
+    file = written(tmp_path, {**settings("gossip", steps=4), "schedule": {"name": "gossip", "every": 4}})
+    other = ("--set", f"compute.speeds={speeds}", "--quiet")
+    assert call("run", file, *other, "--out", "whole")[0] == 0
+    for turn in (0, 3):
+        turns = itertools.count()
+        with monkeypatch.context() as patch:
+            patch.setattr(Saver, "due", lambda _, step, at=turn, turns=turns: step > 0 and next(turns) == at)
+            assert call("run", file, "--quiet", "--out", f"cut{turn}")[0] == 0
+        (tmp_path / f"cut{turn}" / "summary.json").unlink()
+        status, _, news = call("resume", f"cut{turn}", *other)
+        assert status == 0, news
+        assert "going on after" in news
+        for key in ("params_sha256", "ledger_sha256", "simulated_seconds"):
+            assert summary(tmp_path / f"cut{turn}")[key] == summary(tmp_path / "whole")[key]

@@ -17,10 +17,13 @@ from itertools import chain, groupby
 from operator import itemgetter
 from typing import ClassVar, NamedTuple
 
+import numpy as np
+
 from simdist.communication.plans.moves import Phase
 from simdist.communication.plans.moves import Round as Round
 from simdist.communication.plans.moves import Rounds as Rounds
 from simdist.communication.plans.stream import Stream
+from simdist.errors import InputError
 from simdist.registry import Registry
 from simdist.settings import Settings
 
@@ -134,6 +137,27 @@ class Plan(Collectives):
 
 
 collectives: Registry[type[Collectives]] = Registry("collectives")
+
+
+def check_own(plan: Plan, op: str, payload_bytes: int, members: int, root: int) -> None:
+    """Raise InputError unless a user's plan sends what it books; simdist's own are held to that by their laws."""
+    if type(plan).__module__.startswith("simdist.") or members == 1:
+        return
+    got = f"network.collectives: got the plan {type(plan).__name__}, for {op} of {payload_bytes} bytes by {members}"
+    moved = np.zeros(members, dtype=np.int64)
+    try:
+        for phase in plan.phases(op, payload_bytes, members, root):
+            for source, target, size in (phase.moves(step).messages() for step in range(phase.steps)):
+                if not ((size >= 0) & (source >= 0) & (target >= 0) & (target < members)).all():
+                    raise ValueError("a move ends before it starts, or is of no member")
+                np.add.at(moved, source, size)
+        name, booked = plan.name, list(plan.sent(op, payload_bytes, members, root))
+    except Exception as error:  # whatever a user's class raises
+        raise InputError(
+            f"{got}: {type(error).__name__}: {error}; expected a name, a tuple of phases, and the bytes of each member"
+        ) from error
+    if booked != moved.tolist():
+        raise InputError(f"{got}: {name} moves {moved.tolist()} bytes, but sent() says {booked}; expected the same")
 
 
 def check_op(op: str) -> None:

@@ -1,0 +1,41 @@
+"""What methods must leave alone, or engines would come to different numbers: their arguments, and torch's generator."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+
+from simdist.errors import ProgramError
+from simdist.program.state import tensors_of
+
+
+@contextmanager
+def pure(who: str, given: Any, what: str) -> Iterator[None]:
+    """Run a method's code on some tensors.
+
+    Args:
+        who: the method, for messages.
+        given: tensors, in tuples, lists and dicts; ``what`` they are, for messages.
+
+    Raises:
+        ProgramError: where it has written to them, which others may still read, or has drawn from torch's global
+            generator, which gives other numbers in every run.
+    """
+    versions = [(x, x._version) for x in tensors_of(given)]
+    # a plan draws no number, and notices who reads one
+    generator = None if any(x.is_meta for x, _ in versions) else torch.default_generator.get_state()
+    yield
+    if any(x._version != version for x, version in versions):
+        raise ProgramError(
+            f"{who} has changed {what} in place; expected new tensors: write x - lr * grad in place of "
+            "x.sub_(lr * grad)"
+        )
+    if generator is not None and not generator.equal(torch.default_generator.get_state()):
+        raise ProgramError(
+            f"{who} has drawn from torch's global generator, so that no run could be repeated; expected numbers keyed "
+            "by a matrix's name: write normal(shape, worker.seed, name, step=step) of simdist.program.random, in an "
+            "optimizer inside stack.per_matrix"
+        )
