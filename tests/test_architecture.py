@@ -70,7 +70,7 @@ ROOMS = {
 #: library -> the only files that may import it
 DOORS: dict[str, tuple[str, ...]] = {
     "ray": ("simdist/ray/*.py",),
-    "networkx": ("simdist/network/*.py",),
+    "networkx": ("simdist/network/*.py", "scenarios/custom_topology.py"),
     "matplotlib": ("simdist/results/figures/*.py", "simdist/commands/plan_figure.py", "analysis/*.py"),
     "pyarrow": ("simdist/results/*.py", "simdist/files/rows.py"),
     "pandas": ("simdist/results/*.py", "simdist/api/frames.py"),

@@ -45,7 +45,7 @@ class Mail:
 class Meeting:
     """The answer to a collective: all members' parcels, and which workers these are, in member order.
 
-    ``turn`` counts the collectives before it on its axis. ``step`` is its first member's, and keys the codec's noise.
+    ``turn`` counts the collectives before it on its axis. ``step`` is its first member's.
     """
 
     axis: str
@@ -248,7 +248,8 @@ class EventBlock:
             if key not in self._met:
                 tensors = [self._unwrap(parcel) for parcel in delivery.parcels]
                 members = [replace(request, tensor=tensor) for tensor in tensors]
-                coder = self._wiring.coder(request, delivery.step)
+                # noise as in lock step, where workers have their steps in common
+                coder = self._wiring.coder(request, delivery.step if self._timeless else delivery.turn)
                 joint = _joint(members, delivery.members, coder, request.axis.size)
                 self._met[key] = joint.answers({}), 0
             values, taken = self._met.pop(key)

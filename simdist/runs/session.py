@@ -104,7 +104,7 @@ class Session:
         warnings = self.recorder.computing(nodes, after_step, refuse=refuse)
         kinds = [("the driver", arithmetic()), *((node.name, node.arithmetic) for node in nodes)]
         # never refused: nodes of one kind repeat their own bits, whichever laptop gives the command
-        if not warnings and (apart := told_apart(kinds, OF_MACHINE)):
+        if not warnings and self.scenario.engine.name == "ray" and (apart := told_apart(kinds, OF_MACHINE)):
             warnings = [f"parameters will not be the bits of --engine inline on this machine ({apart})"]
         for news in warnings:
             self.tell(f"warning: {news}")

@@ -329,11 +329,11 @@ def test_programs_without_steps_draw_anew_for_every_collective() -> None:
         mesh = MeshShape(1, 2)
         wiring = wired("int4")
         block = EventBlock(
-            Script(Irregular(), 1, timeless=True), [inline_worker(mesh, index, 0) for index in range(2)], wiring
+            Script(Irregular(), 1, timeless=False), [inline_worker(mesh, index, 0) for index in range(2)], wiring
         )
         asked = block.resume(dict.fromkeys(range(2)))
         for event in (0, 1):
-            answer = (Meeting("shards", event, tuple(one.parcels[0] for one in asked), (0, 1)),)
+            answer = (Meeting("shards", event, tuple(one.parcels[0] for one in asked), (0, 1), 1),)
             asked = block.resume(dict.fromkeys(range(2), answer))
         assert [one.ops for one in asked] == [None, None]
         found = block.parameters()

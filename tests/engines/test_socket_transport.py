@@ -183,7 +183,7 @@ def test_a_node_that_is_long_in_making_its_program_is_no_closed_path() -> None:
             return Asked(lambda worker: None)
 
         wiring = wired("fp32")
-        return actors[me].start(make, wiring, 0, None, doors, bytes(SECRET))  # type: ignore[arg-type]  # no Failure
+        return actors[me].start(make, lambda: wiring, 0, None, doors, bytes(SECRET))  # type: ignore[arg-type]  # no Failure
 
     assert at_once(2, start) == [None, None]
     for actor in actors:

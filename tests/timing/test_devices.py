@@ -471,7 +471,7 @@ def test_irregular_schedules_have_no_profile(call: Call, scenario: str, tmp_path
     refused(
         call("check", scenario, *irregular, f"--set=compute.profile={tmp_path / 'profile.yaml'}"),
         "compute.profile: got",
-        "do not compute unit by unit",
+        "take what arrives first",
         "compute.profile: null",
     )
     assert call("check", scenario, *irregular, *LOGNORMAL)[0] == 0, "stragglers are fine there"
