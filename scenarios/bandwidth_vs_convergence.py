@@ -23,21 +23,20 @@ from simdist import (
     WireSettings,
 )
 from simdist.network import TwoLevel
-from simdist.optimizers import AdamW, Dion, Muon, OrthDion, Rule
+from simdist.optimizers import AdamW, Dion, GroupedAdamW, Muon, OrthDion, Rule
 from simdist.schedules import LearningRate
 from simdist.workloads import ByteGPT
 
-# embeddings, head and norms go to AdamW under every method
-SHARED: dict[str, Any] = {"scale": "spectral", "auxiliary": AdamW(lr=3e-3)}
-#: each at its best settings (analysis/findings/large/tuning.csv; a test compares)
+#: for embeddings, head and norms; it was tuned for each method, and all took this
+AUXILIARY = AdamW(lr=0.08)
+LOW_RANK: dict[str, Any] = {"scale": "spectral", "rank_fraction": 0.25, "left_side": "columns", "auxiliary": AUXILIARY}
+#: each at its best settings (analysis/findings/alone/tuning.csv; a test compares)
 BEST: dict[str, Rule] = {
-    "AdamW": AdamW(lr=0.032, weight_decay=1.35),
-    "Muon": Muon(lr=0.08, weight_decay=0.1, mu=0.7, **SHARED),
-    "Dion": Dion(lr=0.08, weight_decay=0.0045, mu=0.4, rank_fraction=0.25, **SHARED),
+    "AdamW": GroupedAdamW(lr=0.008, weight_decay=0.0279, betas=(0.75, 0.95), auxiliary=AUXILIARY),
+    "Muon": Muon(lr=0.08, weight_decay=0.0799, mu=0.75, scale="spectral", auxiliary=AUXILIARY),
+    "Dion": Dion(lr=0.12, weight_decay=0.00332, mu=0.5, **LOW_RANK),
     # its code's memory, which is Dion's; the paper's ends higher (docs/findings.md)
-    "Orth-Dion, code's memory": OrthDion(
-        lr=0.08, weight_decay=0.1, error_feedback="code", beta=0.3, rank_fraction=0.25, **SHARED
-    ),
+    "Orth-Dion, code's memory": OrthDion(lr=0.12, weight_decay=0.000833, error_feedback="code", beta=0.5, **LOW_RANK),
 }
 
 
@@ -57,7 +56,7 @@ def scenario() -> Scenario:
         # a small model on slow workers has about the balance of compute and traffic of a large one on fast ones
         compute=ComputeSettings(device="cpu-core", mfu=0.4),
         engine=EngineSettings(name="ray"),
-        evaluation=EvaluationSettings(every=10),
+        evaluation=EvaluationSettings(every=20),
         diagnostics=DiagnosticsSettings(every=10),
     )
 

@@ -8,7 +8,8 @@ How (design.md says why):
 - A *difference* of two methods is the mean over seeds, paired by seed. Its standard error adds that over seeds and that
   over the eight parts of the validation text, squared; the interval is Student's with the degrees of freedom of Welch
   and Satterthwaite. It is *decided* where p < 0.05 after Holm's correction for all pairs of its table, and where it is
-  larger than what rounding did: the largest change of a method's mean between two engines.
+  larger than what rounding did: the largest change of a method's mean between two kinds of processor (small model),
+  or between two engines and meshes (large model).
 - A *time to a loss* is read from the curve of a run, linear between two measurements. Times have geometric means. The
   first method is alone where its times beat every other's, seed by seed, with p < 0.05 after Holm's correction for the
   others; else all that may be as fast are as bold as it is. Who does not get there with every seed is not in the race.
@@ -20,7 +21,7 @@ import itertools
 import json
 import math
 import sys
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -38,7 +39,9 @@ ROWS = {
     "overlapped": ["bandwidth", "step"],
 }
 LEVEL = 0.05
-STUDIES = ["large", "small", "text", "auxiliary"]
+STUDIES = ["large", "equal_time", "small", "ranks", "text"]
+#: studies whose runs stand in one table with another's
+BESIDE = {"ranks": "small", "equal_time": "large"}
 #: methods of question 1; the others of the small study tell the right factor from the memory
 LOW_RANK = "Orth-Dion, code's memory"
 CONTESTANTS = ["AdamW", "Muon", "Dion", "Orth-Dion", LOW_RANK]
@@ -58,7 +61,9 @@ def read(study: str, name: str) -> pd.DataFrame:
     path = HERE / study / f"{name}.csv"
     found = pd.read_csv(path)
     if name in ROWS:
-        rows = found.set_index([*ROWS[name], "method"]).iloc[:, 0].unstack()
+        # runs that are judged at their end alone may be of different lengths
+        once = name == "losses" and not found.duplicated(["method", "seed"]).any()
+        rows = (found.assign(step="last") if once else found).set_index([*ROWS[name], "method"]).iloc[:, 0].unstack()
         if rows.isna().any(axis=None):
             method = rows.columns[rows.isna().any()][0]
             place = ", ".join(map("{} {}".format, ROWS[name], rows.index[rows[method].isna()][0]))
@@ -66,10 +71,11 @@ def read(study: str, name: str) -> pd.DataFrame:
     return found
 
 
+@cache
 def final(study: str) -> pd.DataFrame:
     """Return the losses at the end, a row for each seed, a column for each method."""
     losses = read(study, "losses")
-    last = losses[losses.step == losses.step.max()]
+    last = losses[losses.step == losses.groupby("method").step.transform("max")]
     return last.pivot(index="seed", columns="method", values="val_loss")
 
 
@@ -78,10 +84,10 @@ def parts(study: str) -> pd.DataFrame:
     return read(study, "parts").groupby(["part", "method"]).loss.mean().unstack()
 
 
-def rounding() -> float:
-    """Return by how much another engine moved a method's mean loss at most; it differs by rounding alone."""
-    other = final("engine")
-    return float((other - final("small").loc[other.index, other.columns]).mean().abs().max())
+def rounding(study: str) -> pd.DataFrame:
+    """Return by how much rounding alone moved final losses of a study's model, by seed and method."""
+    one, other = ("large", "alone") if BESIDE.get(study, study) == "large" else ("small", "processor")
+    return final(other) - final(one).loc[final(other).index, final(other).columns]
 
 
 # --- losses at the end -------------------------------------------------------------------------------------------
@@ -104,38 +110,61 @@ def holm(chances: Sequence[float]) -> list[float]:
     return found
 
 
+def mean(values: pd.Series) -> str:
+    """Return a mean over seeds with its 95 % interval."""
+    return f"{values.mean():.3f} ± {stats.t.ppf(1 - LEVEL / 2, len(values) - 1) * values.sem():.3f}"
+
+
 def endings(study: str) -> str:
     """How each method ended, and with which settings."""
-    losses, tried, rows = final(study), read(study, "tuning"), []
-    seconds = read(study, "seconds").drop_duplicates("method").set_index("method")
+    losses, tried, rows = final(study), read("alone" if study == "large" else study, "tuning"), []
     for method in losses.mean().sort_values().index:
-        values, told = losses[method], "as in `small`"
-        if method in set(tried.method):
-            own = tried[(tried.method == method) & tried.chosen].iloc[0]
-            told = ", ".join(f"{key.split('.')[-1]} {value:g}" for key, value in json.loads(own.settings).items())
-            if isinstance(own.not_bracketed, str):
-                told += f" (not bracketed: {own.not_bracketed.replace('optimizer.', '')})"
-        width = stats.t.ppf(1 - LEVEL / 2, len(values) - 1) * values.sem()
-        sent = f"{seconds.sent_bytes_per_worker[method] / 1e3:.0f} kB"
-        rows.append([method, f"{values.mean():.3f} ± {width:.3f}", sent, told])
-    return table(["method", "final validation loss", "sent by a worker in a step", "chosen"], rows)
+        own = tried[tried.method == method]
+        best = own[own.chosen].iloc[0]
+        told = ", ".join(f"{key} {value:g}" for key, value in json.loads(best.settings).items())
+        if isinstance(best.not_bracketed, str):
+            told += f" (not bracketed: {', '.join(best.not_bracketed.split())})"
+        rows.append([method, mean(losses[method]), told.replace("optimizer.", ""), own.settings.nunique()])
+    return table(["method", "final validation loss", "chosen", "of settings"], rows)
 
 
-def differences(study: str, methods: Sequence[str]) -> str:
-    """Each pair of methods at the end of training."""
-    losses, text, noise = final(study), parts(study), rounding()
-    pairs, widths, chances = [], [], []
-    for one, other in itertools.combinations(losses[list(methods)].mean().sort_values().index, 2):
-        width, chance = half(losses[other] - losses[one], text[other] - text[one])
-        pairs.append((one, other))
-        widths.append(width)
-        chances.append(chance)
+def pairs_of(study: str) -> list[tuple[str, str]]:
+    """Return the pairs of methods that design.md compares."""
+    if study == "equal_time":
+        return list(itertools.product(final(study), ["Dion", LOW_RANK]))
+    if study != "ranks":
+        return list(itertools.combinations(final(study).mean().sort_values().index, 2))
+    found = [("Adaptive rank", LOW_RANK), ("Adaptive rank", f"{LOW_RANK}, rank d/2"), ("Raw QR", LOW_RANK)]
+    for rank in ("d/8", "d/2", "d"):
+        dion, paper, code = (f"{method}, rank {rank}" for method in ("Dion", "Orth-Dion", LOW_RANK))
+        found += [(code, dion), *([(paper, dion)] if paper in final(study) else []), (dion, "Muon"), (code, "Muon")]
+    return found
+
+
+def differences(study: str) -> str:
+    """Pairs of methods at the end of training."""
+    both = dict.fromkeys([study, BESIDE.get(study, study)])
+    losses, text = (pd.concat(map(of, both), axis=1) for of in (final, parts))
+    noise = rounding(study).mean().abs().max()
+    pairs = [sorted(pair, key=losses.mean().get) for pair in pairs_of(study)]
+    found = [half(losses[other] - losses[one], text[other] - text[one]) for one, other in pairs]
     rows = []
-    for (one, other), width, chance in zip(pairs, widths, holm(chances), strict=True):
+    for (one, other), (width, _), chance in zip(pairs, found, holm([chance for _, chance in found]), strict=True):
         gap = float((losses[other] - losses[one]).mean())
         told = "yes" if chance < LEVEL and gap > noise else "no"
-        rows.append([f"{one} below {other}", f"{gap:.3f} ± {width:.3f}", f"{chance:.1g}", told])
-    return table(["pair", "by", "p, after Holm", "decided"], rows)
+        rows.append([one, other, f"{gap:.3f} ± {width:.3f}", f"{noise:.3f}", f"{chance:.1g}", told])
+    return table(["lower", "higher", "by", "rounding", "p, after Holm", "decided"], rows)
+
+
+def equal_time() -> str:
+    """Where Muon ends in the time that low rank takes for the main job."""
+    steps, seconds = read("equal_time", "losses").groupby("method").step.max(), step_seconds("large", "seconds")
+    rows, whole = [], read("large", "losses").step.max()
+    for bandwidth in EQUAL_AT:
+        muon, time = f"Muon at {rate(bandwidth)}", f"{whole * seconds[bandwidth][LOW_RANK]:.3g} s"
+        ends = [final("equal_time")[muon], final("large")[LOW_RANK], final("large")["Dion"]]
+        rows.append([rate(bandwidth), time, steps[muon], *map(mean, ends)])
+    return table(["slow link", "simulated", "Muon's steps", "Muon", LOW_RANK, "Dion"], rows)
 
 
 # --- times to a loss ---------------------------------------------------------------------------------------------
@@ -219,30 +248,36 @@ def changes(study: str, one: str, other: str) -> str:
 
 def sooner(study: str, one: str, other: str) -> str:
     """Say after how many steps ``one`` has the loss that ``other`` ends with."""
-    ends = final(study)[other]
-    found = [steps_until(study, end, [one])[one][seed] for seed, end in ends.items()]
-    saved = 100 * (1 - np.array(found) / read(study, "losses").step.max())
+    found = np.array([steps_until(study, end, [one])[one][seed] for seed, end in final(study)[other].items()])
+    if np.isnan(found).any():
+        return f"{one} gets to the loss that {other} ends with on {np.isfinite(found).sum()} seeds of {len(found)}."
+    saved = 100 * (1 - found / read(study, "losses").step.max())
     width = stats.t.ppf(1 - LEVEL / 2, len(saved) - 1) * stats.sem(saved)
     return f"{one} has the loss that {other} ends with after {saved.mean():.0f} ± {width:.0f} % fewer steps."
+
+
+def paragraphs(study: str) -> Iterator[str]:
+    """Yield all that is told of a study."""
+    yield equal_time() if study == "equal_time" else endings(study)
+    yield differences(study)
+    if study in BESIDE.values():
+        moved = rounding(study)
+        yield f"Rounding moves a mean by up to {moved.mean().abs().max():.3f}, a run by {moved.abs().max().max():.3f}."
+    if study == "ranks":
+        yield f"The adaptive rank is {read(study, 'ranks')['rank'].mean():.1f} in the mean over matrices and steps."
+    if study == "large":
+        sent = read(study, "seconds").groupby("method").sent_bytes_per_worker.first()
+        yield table(["method", "sent by a worker in a step"], [[name, f"{x / 1e6:.2f} MB"] for name, x in sent.items()])
+        for prices, target in itertools.product(("seconds", "overlapped"), targets(study, CONTESTANTS)):
+            yield race(study, target, CONTESTANTS, prices)
+        yield from (sooner(study, LOW_RANK, "Dion"), f"Muon passes {LOW_RANK}:", changes(study, LOW_RANK, "Muon"))
 
 
 def main(studies: Sequence[str]) -> None:
     """Print the tables."""
     print("# What docs/findings.md is taken from\n\nPrinted by `python analysis/findings/recompute.py`.")
     for study in studies:
-        every = list(final(study))
-        methods = [method for method in CONTESTANTS if method in every]
-        races = [race(study, target, methods) for target in targets(study, methods)]
-        more = [sooner(study, LOW_RANK, "Dion")]
-        if study == "large":
-            more += [
-                race(study, 1.9, methods, "overlapped"),
-                f"Muon passes {LOW_RANK}:",
-                changes(study, LOW_RANK, "Muon"),
-            ]
-        print("", f"## {study}", endings(study), differences(study, every), *races, *more, sep="\n\n")
-    moved = (final("engine") - final("small")).abs().max(axis=None)
-    print(f"\nAnother engine moves a method's mean loss by at most {rounding():.3f}, one run's by at most {moved:.3f}.")
+        print(f"\n## {study}", *paragraphs(study), sep="\n\n")
 
 
 if __name__ == "__main__":

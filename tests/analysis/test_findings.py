@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import json
 import re
 import shutil
-import sys
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +17,9 @@ from scenarios import bandwidth_vs_convergence
 from simdist.results.comparison import compared
 from simdist.results.maps import target_map
 from simdist.scenario.explaining import checked
+from simdist.scenario.loading import override
+from simdist.studies.checking import check_study
+from simdist.studies.reading import in_small
 
 ROOT = Path(__file__).parents[2]
 TABLES = (ROOT / "analysis" / "findings" / "tables.md").read_text(encoding="utf-8")
@@ -37,24 +38,26 @@ def test_every_number_of_the_page_is_in_the_tables() -> None:
     numbers = set(re.findall(r"\d+\.\d+", said))
     assert len(numbers) > 30
     assert not numbers - known, "recompute.py prints no such numbers"
-    assert not {*re.findall(r"\d+ ± \d+ %", said)} - {*re.findall(r"\d+ ± \d+ %", TABLES)}
+    interval = re.compile(r"[\d.]+ ± [\d.]*\d")
+    assert not {*interval.findall(said)} - {*interval.findall(TABLES)}
     assert not [line for line in PAGE.splitlines() if re.match(r"\|.*( s|bit/s) \|$", line) and line not in TABLES]
 
 
 def test_the_main_job_has_the_settings_that_were_chosen() -> None:
-    chosen = recompute.read("large", "tuning").query("chosen").drop_duplicates("method").set_index("method").settings
-    kept = studies.chosen()
+    study = studies.large()
     for label, rule in bandwidth_vs_convergence.BEST.items():
-        wanted = {**kept[label], **json.loads(chosen[label])}
-        found = {key: getattr(rule, key.removeprefix("optimizer.")) for key in wanted if key != "optimizer"}
-        assert found == {key: value for key, value in wanted.items() if key != "optimizer"}
+        assert rule.model_dump() == override(study.base, study.methods[label]).optimizer.model_dump()
 
 
 @pytest.mark.parametrize("name", studies.STUDIES)
-def test_each_study_stands(name: str) -> None:
-    study = studies.STUDIES[name]()
-    assert {*studies.CONTESTANTS} <= {*study.methods}
-    assert not study.tuning or not {*study.seeds} & {*study.tuning.seeds}
+def test_each_study_is_the_one_whose_results_are_there(name: str) -> None:
+    study, found = studies.STUDIES[name](), recompute.final(name)
+    assert ({*study.methods}, [*study.seeds]) == ({*found}, [*found.index])
+    if study.tuning:
+        tried = recompute.read(name, "tuning")
+        assert {*tried.seed} == {*study.tuning.seeds}
+        assert tried.groupby("method").settings.nunique().max() <= study.tuning.trials
+    assert check_study(in_small(study))
 
 
 # --- the tables themselves ---------------------------------------------------------------------------------------
@@ -74,13 +77,11 @@ TINY: dict[str, Any] = {
 }
 
 
-def test_tables_are_what_the_runs_came_to_or_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tables_are_what_the_runs_came_to_or_refused(tmp_path: Path) -> None:
     done = simdist.study(checked(simdist.StudySettings, TINY), tmp_path / "study", progress=False)
     # priced otherwise, too: none of the study's seconds
     done.retime({"overlap.policy": "fsdp"}, bandwidth=["1Mbit/s"])
-    monkeypatch.setattr(collect, "HERE", tmp_path)
-    monkeypatch.setattr(sys, "argv", ["collect", str(tmp_path / "study"), "tables"])
-    collect.main()
+    collect.collect(tmp_path / "study", tmp_path / "tables")
     losses, parts, seconds = (
         pd.read_csv(tmp_path / "tables" / f"{name}.csv") for name in ("losses", "parts", "seconds")
     )
@@ -90,7 +91,7 @@ def test_tables_are_what_the_runs_came_to_or_refused(tmp_path: Path, monkeypatch
     assert len(seconds) == 2 * 2 * 2  # methods, bandwidths, steps
     shutil.rmtree(next((tmp_path / "study" / "runs").glob("SGD*1")))
     with pytest.raises(SystemExit, match="no finished run of SGD with seed 1"):
-        collect.main()
+        collect.collect(tmp_path / "study", tmp_path / "tables")
 
 
 @pytest.mark.parametrize("name", ["losses", "parts", "seconds"])
@@ -103,9 +104,9 @@ def test_a_table_with_a_hole_gives_no_means(name: str, tmp_path: Path, monkeypat
         recompute.read.__wrapped__("large", name)
 
 
-@pytest.mark.parametrize("target", [1.8, 1.9, 2.0])
+@pytest.mark.parametrize("target", [1.6, 1.7, 1.9])
 def test_the_map_says_what_the_tables_say(target: float) -> None:
-    """Both are computed apart; AdamW gets to 1.9 with four seeds of six, which leaves nothing open."""
+    """Both are computed apart."""
     found = target_map(compared([*figures.runs()]), np.array([target]))
     assert found is not None
     steps = recompute.steps_until("large", target, figures.METHODS)
