@@ -45,6 +45,8 @@ BESIDE = {"ranks": "small", "equal_time": "large"}
 #: methods of question 1; the others of the small study tell the right factor from the memory
 LOW_RANK = "Orth-Dion, code's memory"
 CONTESTANTS = ["AdamW", "Muon", "Dion", "Orth-Dion", LOW_RANK]
+#: of the bandwidths that were priced, those that get a column
+SHOWN = [mbit * 10**6 for mbit in (10, 30, 100, 300, 1000, 10000)]
 #: bandwidths of the slow link at which Muon is given the time that low rank takes
 EQUAL_AT = [10_000_000, 300_000_000]
 
@@ -125,7 +127,7 @@ def endings(study: str) -> str:
         if isinstance(best.not_bracketed, str):
             told += f" (not bracketed: {', '.join(best.not_bracketed.split())})"
         rows.append([method, mean(losses[method]), told.replace("optimizer.", ""), own.settings.nunique()])
-    return table(["method", "final validation loss", "chosen", "of settings"], rows)
+    return table(["method", "final validation loss", "chosen", "settings tried"], rows)
 
 
 def pairs_of(study: str) -> list[tuple[str, str]]:
@@ -162,9 +164,11 @@ def equal_time() -> str:
     rows, whole = [], read("large", "losses").step.max()
     for bandwidth in EQUAL_AT:
         muon, time = f"Muon at {rate(bandwidth)}", f"{whole * seconds[bandwidth][LOW_RANK]:.3g} s"
-        ends = [final("equal_time")[muon], final("large")[LOW_RANK], final("large")["Dion"]]
+        curves = read("large", "losses").query("method == 'Muon'").groupby("seed")
+        cut = pd.Series([np.interp(steps[muon], run.step, run.val_loss) for _, run in curves])
+        ends = [final("equal_time")[muon], cut, final("large")[LOW_RANK], final("large")["Dion"]]
         rows.append([rate(bandwidth), time, steps[muon], *map(mean, ends)])
-    return table(["slow link", "simulated", "Muon's steps", "Muon", LOW_RANK, "Dion"], rows)
+    return table(["slow link", "simulated", "Muon's steps", "Muon", "Muon, cut off", LOW_RANK, "Dion"], rows)
 
 
 # --- times to a loss ---------------------------------------------------------------------------------------------
@@ -218,7 +222,7 @@ def rate(bandwidth: float) -> str:
 
 def race(study: str, target: float, methods: Sequence[str], prices: str = "seconds") -> str:
     """Seconds until a loss at each bandwidth; bold: the first, and all that may be as fast; –: not with every seed."""
-    steps, seconds = steps_until(study, target, methods), step_seconds(study, prices)
+    steps, seconds = steps_until(study, target, methods), step_seconds(study, prices)[SHOWN]
     found = {bandwidth: first(steps, seconds[bandwidth]) for bandwidth in seconds}
     rows = [[method] for method in methods]
     for row, (ahead, means) in itertools.product(rows, found.values()):
@@ -263,6 +267,10 @@ def paragraphs(study: str) -> Iterator[str]:
     if study in BESIDE.values():
         moved = rounding(study)
         yield f"Rounding moves a mean by up to {moved.mean().abs().max():.3f}, a run by {moved.abs().max().max():.3f}."
+        yield table(["method", "moved by"], [[name, f"{x:.3f}"] for name, x in moved.mean().items()])
+        text = parts(study).mean(axis=1)
+        width = stats.t.ppf(1 - LEVEL / 2, len(text) - 1) * text.sem()
+        yield f"Another validation text may move all losses together by {width:.2f}."
     if study == "ranks":
         yield f"The adaptive rank is {read(study, 'ranks')['rank'].mean():.1f} in the mean over matrices and steps."
     if study == "large":

@@ -33,6 +33,8 @@ from simdist.scenario.loading import override
 HERE = Path(__file__).parent
 FIRST = optimizers_study.study()
 LR, AUXILIARY, DECAY = RATIOS
+#: closer where methods change places, as crossings are read between two of them
+BANDWIDTHS = [f"{mbit}Mbit/s" for mbit in (10, 30, 100, 200, 300, 500, 1000, 1500, 2000, 3000, 5000, 10000)]
 MOMENTA = [0.0, 0.5, 0.75, 0.875, 0.9375, 0.96875]
 #: the libraries' own switches for the kernels of a processor without vector units; read when they are loaded
 OLD_PROCESSOR = {"ATEN_CPU_CAPABILITY": "default", "MKL_CBWR": "COMPATIBLE"}
@@ -136,7 +138,7 @@ def _study(
         methods=methods,
         tuning=tuning,
         seeds=FIRST.seeds[:seeds],
-        networks=FIRST.networks if base.workers > 1 else {},
+        networks={"network.bandwidth": BANDWIDTHS} if base.workers > 1 else {},
         quick={key: value for key, value in FIRST.quick.items() if tuning or not key.startswith("tuning")},
     )
 
