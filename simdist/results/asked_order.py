@@ -11,7 +11,7 @@ from typing import Any
 from pydantic import Field
 
 from simdist.errors import InputError
-from simdist.results.differing import flat
+from simdist.results.differing import as_named, flat
 from simdist.results.reading import Saved, read_yaml
 
 
@@ -28,7 +28,7 @@ def asked_order(folder: Path) -> Callable[[Mapping[str, Any]], list[int]]:
     labels, over = [*asked.get("methods", {})], asked.get("over", {})
 
     def place(scenario: Mapping[str, Any]) -> list[int]:
-        settings, label = flat(scenario), scenario.get("label")
+        settings, label = as_named(scenario, over), scenario.get("label")
         found = [labels.index(label) if label in labels else len(labels)]
         for key, values in over.items():
             fits = (at for at, value in enumerate(values) if _has(settings, key, value))

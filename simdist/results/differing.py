@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 
@@ -16,6 +16,19 @@ def flat(data: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
     found: dict[str, Any] = {}
     for key, value in data.items():
         found |= flat(value, f"{prefix}{key}.") if isinstance(value, Mapping) else {f"{prefix}{key}": value}
+    return found
+
+
+def as_named(data: Mapping[str, Any], keys: Iterable[str]) -> dict[str, Any]:
+    """Return the same, but a list item by item where one of ``keys`` names a place in it.
+
+    >>> as_named({"betas": [0.9, 0.95], "sizes": [1, 2]}, ["betas.0"])
+    {'sizes': [1, 2], 'betas.0': 0.9, 'betas.1': 0.95}
+    """
+    found = flat(data)
+    for whole, _, _ in (key.rpartition(".") for key in keys):
+        if isinstance(found.get(whole), list | tuple):
+            found |= {f"{whole}.{at}": item for at, item in enumerate(found.pop(whole))}
     return found
 
 

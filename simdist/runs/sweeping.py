@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, Protocol
 
 from simdist.errors import InputError, SimdistError
-from simdist.results.differing import flat
+from simdist.results.differing import as_named
 from simdist.results.disk import aside
 from simdist.results.folder import claimed, held, kind_of, vacant
 from simdist.results.reading import Environment, Summary, read_json, read_yaml, sha256_of
@@ -137,7 +137,7 @@ def unlike_saved(folder: Path, wanted: Mapping[str, Any], free: Collection[str] 
     except InputError as error:
         return str(error)
     noted, code = environment.get("scenario_sha256"), environment.get("own_code", {})
-    was, now = flat(saved), flat(wanted)
+    was, now = as_named(saved, free), as_named(wanted, free)
     # keys that a file lacks as it was written came later than the version that wrote it
     keys = was if noted in (None, sha256_of(saved)) else dict.fromkeys([*was, *now])
     found = [

@@ -78,6 +78,18 @@ def test_a_study_may_grow(done: Path) -> None:
     assert [one.status for one in outcomes] == ["skipped"] * 4 + ["done"] * 2
 
 
+def test_a_tuned_place_in_a_list_may_differ_and_its_neighbour_may_not(tmp_path: Path) -> None:
+    def statuses(second: float) -> set[str]:
+        methods = {"AdamW": {"optimizer": {"name": "adamw", "lr": 0.01, "betas": [0.9, second]}}}
+        tuning = {"over": {"optimizer.betas.0": [0.5, 0.75]}, "seeds": [100], "trials": 2}
+        wanted = study(**{**PLAIN, "methods": methods, "tuning": tuning})
+        return {one.status for one in carry_out_study(wanted, tmp_path / "out")}
+
+    assert (statuses(0.95), statuses(0.95)) == ({"done"}, {"skipped"})
+    with pytest.raises(InputError, match=r"optimizer\.betas\.1 0\.95, now 0\.99"):
+        statuses(0.99)
+
+
 def test_a_studys_folder_is_where_it_goes_on(done: Path) -> None:
     assert home_of(str(done)) == done
     assert home_of(str(done), quick=True) is None
