@@ -16,7 +16,7 @@ from simdist.machine.out_of_memory import is_out_of_memory, wanted
 from simdist.ray.cluster import connect, disconnect, first_line, given
 from simdist.ray.losses import is_loss, lost_touch, not_taken_over, oldest, refusal, what_happened
 from simdist.ray.nodes import describe, unlike
-from simdist.ray.places import Places, warn_if_crowded
+from simdist.ray.places import Places, sharing_a_replica, warn_if_crowded
 
 #: Seconds for an actor to start (a cluster's node may first have to unpack what travels to it), and for the news that
 #: an actor died when its peers have lost touch with it.
@@ -59,6 +59,7 @@ class ActorGroup:
         threads: of each actor.
         helps: what to do about too little memory, for messages (see :func:`simdist.machine.out_of_memory.what_helps`).
         squeeze: share what CPUs there are rather than refuse (see :class:`simdist.ray.places.Places`).
+        shards: workers of a replica, which talk most and are best on one node.
     """
 
     def __init__(
@@ -69,13 +70,15 @@ class ActorGroup:
         threads: int = 1,
         helps: str = "",
         squeeze: bool = False,
+        shards: int = 1,
     ) -> None:
         self.blocks = blocks
         self._address = given(address)
         self._quiet = self._address is None
         self._threads = threads
         self._helps = helps
-        self._places = Places(len(blocks), threads, device, self._address is None, squeeze)
+        together = sharing_a_replica(blocks, shards)
+        self._places = Places(len(blocks), threads, device, self._address is None, squeeze, together)
         self._actors: list[Any] = []
         self._started_ray = False
 

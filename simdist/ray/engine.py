@@ -186,7 +186,7 @@ class RayEngine(Engine):
             for block in blocks:
                 part_of_mesh(mesh, block)
         helps = what_helps(stacking.stacked, stacking.chunk, len(blocks))
-        self._group = ActorGroup(blocks, device, address, threads, helps, squeeze)
+        self._group = ActorGroup(blocks, device, address, threads, helps, squeeze, mesh.shards)
         self._actor_args = (list(blocks), mesh, threads, stacking)
         self._start_args = (make_program, make_wiring, seed, make_hold)
         self._ports = ports

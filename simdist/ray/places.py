@@ -21,7 +21,7 @@ _UNIT = 1e-4
 
 
 class Places:
-    """A placement group with one bundle per actor (strategy SPREAD).
+    """A placement group (strategy SPREAD) with a bundle for each actor, or for those that belong together.
 
     Attributes:
         nodes: of each actor, once the places are reserved.
@@ -32,9 +32,13 @@ class Places:
         device: ``cpu`` or ``cuda``; actors on GPUs share them evenly.
         embedded: whether Ray runs on this machine for this run alone: then actors may share cores.
         squeeze: share what CPUs there are rather than refuse: for a run that goes on after the loss of a node.
+        together: so many neighbours get one node, where there is room for that at once; it divides ``actors``.
     """
 
-    def __init__(self, actors: int, threads: int, device: str, embedded: bool, squeeze: bool = False) -> None:
+    def __init__(
+        self, actors: int, threads: int, device: str, embedded: bool, squeeze: bool = False, together: int = 1
+    ) -> None:
+        self._together = together
         self._actors = actors
         self._threads = threads
         self._device = device
@@ -55,6 +59,9 @@ class Places:
         from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
         need = self._need()
+        if self._together > 1 and not self._found_together(need):
+            self.release()
+            self._together = 1
         begun, told = time.monotonic(), False
         while not self._found(need):
             growing = bool(self._growth.most())
@@ -85,6 +92,12 @@ class Places:
             for index in order
         ]
 
+    def _found_together(self, need: Mapping[str, float]) -> bool:
+        """Ask for whole groups, unless no node could hold them. Ray adds up no parts of several CPUs or GPUs."""
+        groups = sum(room(node, need) // self._together for node in _nodes())
+        whole = all(float(count).is_integer() for count in need.values())
+        return whole and groups * self._together >= self._actors and self._found(need)
+
     def _found(self, need: Mapping[str, float]) -> bool:
         """Ask for the places; whether they are there within PATIENCE_SECONDS. What has been asked for stays asked."""
         from ray.util.placement_group import placement_group
@@ -92,7 +105,9 @@ class Places:
         if need != self._asked:
             self.release()
             bundle = {"CPU": need["num_cpus"], **({"GPU": need["num_gpus"]} if "num_gpus" in need else {})}
-            self._group, self._asked = placement_group([bundle] * self._actors, strategy="SPREAD"), dict(need)
+            bundles = [{kind: count * self._together for kind, count in bundle.items()}]
+            bundles *= self._actors // self._together
+            self._group, self._asked = placement_group(bundles, strategy="SPREAD"), dict(need)
         ready: bool = self._group.wait(PATIENCE_SECONDS)
         return ready
 
@@ -134,16 +149,27 @@ class Places:
         return f"{self._actors} actors{each}"
 
     def _by_node(self) -> list[int]:
-        """Return the bundles' indices node by node, so that neighbouring blocks talk within a machine."""
+        """Return each actor's bundle, node by node, so that neighbouring blocks talk within a machine."""
         import ray
         from ray.util.placement_group import placement_group_table
 
         node_of: dict[int, str] = placement_group_table(self._group)["bundles_to_node_id"]
-        order = by_node([node_of[index] for index in range(self._actors)])
+        bundles = by_node([node_of[index] for index in range(len(node_of))])
+        order = [index for index in bundles for _ in range(self._together)]
         # now, as the head may be lost when somebody asks for them
         ports = {node["NodeID"]: NodePort(node["NodeManagerAddress"], node["NodeManagerPort"]) for node in ray.nodes()}
         self.nodes = [ports[node_of[index]] for index in order]
         return order
+
+
+def sharing_a_replica(blocks: Sequence[range], shards: int) -> int:
+    """Return how many neighbouring blocks hold whole replicas between them; 1 where only all do, which are spread.
+
+    >>> [sharing_a_replica([range(at, at + 2) for at in range(0, 12, 2)], shards) for shards in (2, 3, 4, 12)]
+    [1, 3, 2, 1]
+    """
+    sizes = (size for size in range(1, len(blocks)) if len(blocks) % size == 0)
+    return next((size for size in sizes if all(block.start % shards == 0 for block in blocks[::size])), 1)
 
 
 def by_node(nodes: Sequence[str]) -> list[int]:
