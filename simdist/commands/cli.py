@@ -299,9 +299,7 @@ def study(
 @app.command(epilog=example("simdist retime runs/first --over network.bandwidth=10Mbit/s,1Gbit/s"))
 @answers
 def retime(
-    run: Annotated[
-        str, typer.Argument(metavar="RUN", help="Folder or URL of a lock-step run, or of a sweep, for all in it.")
-    ],
+    run: Annotated[str, typer.Argument(metavar="RUN", help="Folder or URL of a run, or of a sweep, for all in it.")],
     changes: SET = None,
     over: OVER = None,
     out: OUT = None,

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import select
 import socket
+import struct
+import sys
+import time
 from collections.abc import Collection, Mapping, Sequence
 
 import torch
@@ -19,6 +22,10 @@ PATIENCE_SECONDS = 3600
 #: of a connection on which nothing comes: seconds until the other machine is asked for a sign of life, between two
 #: questions, and how many stay unanswered before it is given up
 _ALIVE = {"TCP_KEEPIDLE": 15, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 6}
+#: as long may what was sent stay unacknowledged, and so often that is looked at
+SILENCE_SECONDS, _LOOK_SECONDS = 45, 1
+#: of Linux's ``struct tcp_info``: unanswered retransmissions and probes, and milliseconds since an acknowledgement
+_TCP_INFO = struct.Struct("2xBB52xI")
 
 #: buffers that one call of the system takes (IOV_MAX is 1024)
 _AT_ONCE = 512
@@ -115,11 +122,28 @@ class SocketExchange(Exchange):
         for block in {*to_send, *to_come}:
             events = (select.POLLOUT if block in to_send else 0) | (select.POLLIN if block in to_come else 0)
             waiting.register(self._connections[block], events)
-        if not waiting.poll(PATIENCE_SECONDS * 1000):
-            raise self._parted(min({*to_send, *to_come}), f"nothing came for {PATIENCE_SECONDS} s")
+        deadline = time.monotonic() + PATIENCE_SECONDS
+        while not waiting.poll(_LOOK_SECONDS * 1000):
+            for block, connection in self._connections.items():
+                if _unanswered(connection):
+                    raise self._parted(block, f"its machine has not answered for {SILENCE_SECONDS} s")
+            if time.monotonic() > deadline:
+                raise self._parted(min({*to_send, *to_come}), f"nothing came for {PATIENCE_SECONDS} s")
 
     def _parted(self, block: int, why: object) -> Parted:
         return Parted(f"lost touch with actor {block} on {self._hosts[block]} ({why})")
+
+
+def _unanswered(connection: socket.socket) -> bool:
+    """Whether the other machine has long been asked in vain; only Linux tells.
+
+    Keep-alive rests while data is under way, and the system sends that again for a quarter of an hour.
+    ``TCP_USER_TIMEOUT`` would also end a connection to a block that merely computes for long before it reads.
+    """
+    if sys.platform != "linux":
+        return False
+    *tries, since = _TCP_INFO.unpack(connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size))
+    return bool(max(tries) >= 3 and since >= SILENCE_SECONDS * 1000)
 
 
 def _other_end(block: int, connection: socket.socket) -> str:

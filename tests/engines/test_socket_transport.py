@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import socket
+import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
@@ -12,7 +13,7 @@ from typing import TypeVar
 import pytest
 import torch
 
-from simdist.engines import meeting
+from simdist.engines import meeting, socket_transport
 from simdist.engines.agreement import Topic
 from simdist.engines.meeting import (
     SECRET,
@@ -84,6 +85,19 @@ def test_everybody_gets_what_the_others_send(count: int) -> None:
                 for mine, theirs in zip(arrived, tensors(block), strict=True):
                     assert mine.dtype == theirs.dtype
                     assert torch.equal(mine, theirs)
+
+
+def test_a_block_that_is_late_to_read_is_not_taken_for_lost(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Buffers are full meanwhile, but its machine answers."""
+    monkeypatch.setattr(socket_transport, "SILENCE_SECONDS", 0)
+    large = torch.ones(8_000_000)
+    with exchanges(2) as blocks:
+
+        def swap(me: int) -> torch.Tensor:
+            time.sleep(3.5 * me)
+            return blocks[me].swap({1 - me: [large]}, {1 - me: [Like.of(large)]}, Topic(1, 0))[1 - me][0]
+
+        assert all(torch.equal(arrived, large) for arrived in at_once(2, swap))
 
 
 def test_other_programs_are_told_before_their_tensors_are_waited_for() -> None:

@@ -77,6 +77,11 @@ class Host:
         rule = ("from", self.address, "to", to.address, "ipproto", "tcp", "sport", ports, "priority", "10", "blackhole")
         self.ip("rule", "add", *rule)
 
+    def isolate(self, wanted: bool) -> None:
+        """Have the switch drop all between this host and others that are isolated, or no longer."""
+        switch, _, port = self.name.partition("-")
+        _ip("-n", switch, "link", "set", f"p{port}", "type", "bridge_slave", "isolated", "on" if wanted else "off")
+
     def processes(self) -> str:
         """Return the commands of all processes on this host, a line each."""
         found = subprocess.run(["ip", "netns", "pids", self.name], capture_output=True, text=True, timeout=30)

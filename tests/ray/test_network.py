@@ -9,6 +9,7 @@ import signal
 import subprocess
 import sys
 import tempfile
+import threading
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -27,6 +28,30 @@ workload: {name: teacher, rows: 8, columns: 8}
 mesh: {replicas: 2}
 optimizer: {name: adamw, lr: 0.01}
 engine: {name: ray, actors: 2, ports: 20000-20009}
+"""
+
+#: a workload whose workers say when they are in step 3, and stay there until they are told to go
+HELD = """
+import time
+from pathlib import Path
+from simdist.workloads.teacher import Teacher
+
+
+class Held(Teacher):
+    name: str = "held"
+
+    def build(self, seed, dtype, device):
+        task, folder = super().build(seed, dtype, device), Path({folder!r})
+        batch = task.batch
+
+        def held(slot, step):
+            while step == 3 and not (folder / "go").exists():
+                (folder / f"held-{{slot}}").touch()
+                time.sleep(0.1)
+            return batch(slot, step)
+
+        task.batch = held
+        return task
 """
 
 
@@ -66,6 +91,40 @@ def test_a_sweep_names_an_older_processor_too(cluster: list[Host], tmp_path: Pat
     assert re.search(f"warning: nodes compute by different arithmetic .*DEFAULT on {old.address}", news), news
 
 
+def test_a_path_that_breaks_under_data_is_named_and_the_run_goes_on(cluster: list[Host], tmp_path: Path) -> None:
+    """Both nodes reach the head, so Ray sees nothing; both have sent, so the system's keep-alive asks nothing."""
+    head, near, old = cluster
+    running = _held_in_a_step(head, tmp_path)
+    try:
+        for host in (near, old):
+            host.isolate(True)
+        (tmp_path / "go").touch()
+        news = _line_with("Starting again", running, seconds=120)
+    finally:
+        for host in (near, old):
+            host.isolate(False)
+    assert re.search(f"lost touch with actor . on ({near.address}|{old.address})", news), news
+    news = running.communicate(timeout=300)[0]
+    assert running.returncode == 0, news
+
+
+@pytest.mark.skipif(torch.backends.cpu.get_cpu_capability() == "DEFAULT", reason="this is such an old processor")
+def test_a_node_that_replaces_a_lost_one_is_checked_too(cluster: list[Host], tmp_path: Path) -> None:
+    head, _, old = cluster
+    old.end()
+    old.ray("--address", f"{head.address}:{PORT}")
+    running = _held_in_a_step(head, tmp_path, "--set", "engine.other_arithmetic=refuse")
+    running.send_signal(signal.SIGSTOP)  # or it may make do with the node that is left
+    old.end()
+    old.ray("--address", f"{head.address}:{PORT}", ATEN_CPU_CAPABILITY="default")
+    running.send_signal(signal.SIGCONT)
+    (tmp_path / "go").touch()
+    news = " ".join(running.communicate(timeout=300)[0].split())
+    assert running.returncode == 2, news
+    assert re.search(f"Starting again .* DEFAULT on {old.address}", news), news
+    assert [*tmp_path.glob("runs/apart/checkpoints/step-*")]
+
+
 def test_a_closed_path_is_named_and_can_be_interrupted(cluster: list[Host], tmp_path: Path) -> None:
     """A firewall that opens Ray's ports only."""
     head, near, old = cluster
@@ -74,7 +133,7 @@ def test_a_closed_path_is_named_and_can_be_interrupted(cluster: list[Host], tmp_
     running = begin(head, tmp_path)
     began = _when_actors_listen(near, old)
     news = " ".join(running.communicate(timeout=600)[0].split())
-    assert time.monotonic() - began < 150, "60 s are the limit; ending the actors takes as long again on busy cores"
+    assert time.monotonic() - began < 90, "60 s are the limit; then the actors are ended"
     assert running.returncode == 2, news
     ways = [f"{one.address} cannot open a TCP connection to {other.address}, port 20000"
             for one, other in ((near, old), (old, near))]  # fmt: skip
@@ -149,6 +208,31 @@ def test_a_lost_head_leaves_the_command_that_goes_on_to_the_same_bits(cluster: l
     summaries = [json.loads((tmp_path / each / "summary.json").read_text()) for each in ("runs/apart", "inline")]
     for key in ("params_sha256", "ledger_sha256", "steps"):
         assert summaries[0][key] == summaries[1][key]
+
+
+def _held_in_a_step(head: Host, folder: Path, *more: str) -> subprocess.Popen[str]:
+    """Begin a run, and return once both workers wait for a file called ``go``, with a checkpoint behind them."""
+    (folder / "held.py").write_text(HELD.format(folder=str(folder)))
+    longer = SCENARIO.replace("steps: 2", "steps: 4\ncheckpoint: {every: 2}")
+    (folder / "held.yaml").write_text(longer.replace("teacher", "'held.py:Held'"))
+    address = f"{head.address}:{PORT}"
+    running = head.simdist("run", "held.yaml", "--quiet", "--trust", "--ray-address", address, *more, cwd=folder)
+    deadline = time.monotonic() + 300
+    while len([*folder.glob("held-*")]) < 2:
+        assert time.monotonic() < deadline
+        assert running.poll() is None, running.communicate()[0]
+        time.sleep(0.1)
+    return running
+
+
+def _line_with(words: str, running: subprocess.Popen[str], seconds: float) -> str:
+    """Return a command's next line with some words; it is ended where none comes in time."""
+    assert running.stdout is not None
+    limit = threading.Timer(seconds, running.kill)
+    limit.start()
+    found = next((line for line in running.stdout if words in line), f"no {words!r} within {seconds} s")
+    limit.cancel()
+    return found
 
 
 def _when_actors_listen(*on: Host) -> float:
