@@ -39,9 +39,11 @@ ROWS = {
     "overlapped": ["bandwidth", "step"],
 }
 LEVEL = 0.05
-STUDIES = ["large", "equal_time", "small", "ranks", "text"]
+STUDIES = ["large", "equal_time", "small", "ranks", "memory", "text"]
 #: studies whose runs stand in one table with another's
-BESIDE = {"ranks": "small", "equal_time": "large"}
+BESIDE = {"ranks": "small", "memory": "small", "equal_time": "large"}
+#: studies on the mesh, whose settings were chosen on one worker
+TUNED_BY = {"large": "alone", "equal_time": "shorter"}
 #: methods of question 1; the others of the small study tell the right factor from the memory
 LOW_RANK = "Orth-Dion, code's memory"
 CONTESTANTS = ["AdamW", "Muon", "Dion", "Orth-Dion", LOW_RANK]
@@ -119,7 +121,7 @@ def mean(values: pd.Series) -> str:
 
 def endings(study: str) -> str:
     """How each method ended, and with which settings."""
-    losses, tried, rows = final(study), read("alone" if study == "large" else study, "tuning"), []
+    losses, tried, rows = final(study), read(TUNED_BY.get(study, study), "tuning"), []
     for method in losses.mean().sort_values().index:
         own = tried[tried.method == method]
         best = own[own.chosen].iloc[0]
@@ -134,6 +136,8 @@ def pairs_of(study: str) -> list[tuple[str, str]]:
     """Return the pairs of methods that design.md compares."""
     if study == "equal_time":
         return list(itertools.product(final(study), ["Dion", LOW_RANK]))
+    if study == "memory":
+        return list(itertools.product(final(study), ["Orth-Dion", "Dion"]))
     if study != "ranks":
         return list(itertools.combinations(final(study).mean().sort_values().index, 2))
     found = [("Adaptive rank", LOW_RANK), ("Adaptive rank", f"{LOW_RANK}, rank d/2"), ("Raw QR", LOW_RANK)]
@@ -262,18 +266,21 @@ def sooner(study: str, one: str, other: str) -> str:
 
 def paragraphs(study: str) -> Iterator[str]:
     """Yield all that is told of a study."""
-    yield equal_time() if study == "equal_time" else endings(study)
-    yield differences(study)
+    yield from (endings(study), differences(study))
+    if study == "equal_time":
+        yield equal_time()
     if study in BESIDE.values():
         moved = rounding(study)
         yield f"Rounding moves a mean by up to {moved.mean().abs().max():.3f}, a run by {moved.abs().max().max():.3f}."
-        yield table(["method", "moved by"], [[name, f"{x:.3f}"] for name, x in moved.mean().items()])
+        yield table(["method", "moved by"], [[name, mean(x)] for name, x in moved.items()])
         text = parts(study).mean(axis=1)
         width = stats.t.ppf(1 - LEVEL / 2, len(text) - 1) * text.sem()
         yield f"Another validation text may move all losses together by {width:.2f}."
     if study == "ranks":
         yield f"The adaptive rank is {read(study, 'ranks')['rank'].mean():.1f} in the mean over matrices and steps."
     if study == "large":
+        gaps = [of("alone")["Dion"] - of("alone")[LOW_RANK] for of in (final, parts)]
+        yield f"On one worker {LOW_RANK} ends {gaps[0].mean():.3f} ± {half(*gaps)[0]:.3f} below Dion."
         sent = read(study, "seconds").groupby("method").sent_bytes_per_worker.first()
         yield table(["method", "sent by a worker in a step"], [[name, f"{x / 1e6:.2f} MB"] for name, x in sent.items()])
         for prices, target in itertools.product(("seconds", "overlapped"), targets(study, CONTESTANTS)):

@@ -43,9 +43,13 @@ Methods = dict[str, dict[str, Any]]
 
 def chosen(study: str) -> Methods:
     """Return what makes each contestant, with the settings that a study has chosen."""
+    return _with_tuning(study, {label: FIRST.methods[label] for label in CONTESTANTS})
+
+
+def _with_tuning(study: str, methods: Methods) -> Methods:
     tried = pd.read_csv(HERE / study / "tuning.csv")
     settings = dict(tried[tried.chosen].drop_duplicates("method")[["method", "settings"]].to_numpy())
-    return {label: {**FIRST.methods[label], **json.loads(settings[label])} for label in CONTESTANTS}
+    return {label: {**own, **json.loads(settings[label])} for label, own in methods.items()}
 
 
 def small() -> StudySettings:
@@ -65,6 +69,14 @@ def ranks() -> StudySettings:
     return _study("ranks", _alone(FIRST.base), methods, _anew(methods, (100,), 10, but=(AUXILIARY, DECAY)))
 
 
+def memory() -> StudySettings:
+    """The paper's error feedback over its whole range, each ``beta`` with a learning rate of its own."""
+    best = chosen("small")["Orth-Dion"]
+    methods = {f"Orth-Dion, beta {beta:g}": {**best, "optimizer.beta": beta} for beta in (0.0, 0.3, 0.5, 0.8, 0.95)}
+    tuning = _anew(methods, (100, 101), 6, but=("optimizer.beta", AUXILIARY, DECAY))
+    return _study("memory", _alone(FIRST.base), methods, tuning)
+
+
 def text() -> StudySettings:
     """The King James Bible in place of source code."""
     base, methods = override(_alone(FIRST.base), {"workload.corpus": "kjv"}), chosen("small")
@@ -79,7 +91,7 @@ def processor() -> StudySettings:
 def alone() -> StudySettings:
     """The main job's model on one worker: its tuning, and runs that differ from ``large`` by rounding alone."""
     methods = chosen("small")
-    return _study("alone", _alone(_main_job()), methods, _anew(methods, (100,), 16), seeds=2)
+    return _study("alone", _alone(_main_job()), methods, _anew(methods, (100,), 16), seeds=6)
 
 
 def large() -> StudySettings:
@@ -87,14 +99,25 @@ def large() -> StudySettings:
     return _study("large", _main_job(), chosen("alone"), seeds=6)
 
 
+def shorter() -> StudySettings:
+    """The tuning for ``equal_time``, on one worker."""
+    methods = _in_equal_time()
+    return _study("shorter", _alone(_main_job()), methods, _anew(methods, (100,), 16), seeds=2)
+
+
 def equal_time() -> StudySettings:
-    """Muon in the simulated time that low rank takes for the main job: fewer steps, and a schedule for just these."""
+    """Muon in the simulated time that low rank takes for the main job: fewer steps, and settings for just these."""
+    methods = _with_tuning("shorter", _in_equal_time())
+    return _study("equal_time", override(_main_job(), {"evaluation.every": 0}), methods, seeds=6)
+
+
+def _in_equal_time() -> Methods:
     base, seconds, methods = _main_job(), step_seconds("large", "seconds"), {}
     for bandwidth in EQUAL_AT:
         steps = int(base.steps * seconds[bandwidth][LOW_RANK] / seconds[bandwidth]["Muon"])
-        shorter = {"steps": steps, "lr_schedule.warmup": steps * base.lr_schedule.warmup // base.steps}
-        methods[f"Muon at {rate(bandwidth)}"] = {**chosen("alone")["Muon"], **shorter, "checkpoint.every": steps}
-    return _study("equal_time", override(base, {"evaluation.every": 0}), methods, seeds=6)
+        fewer = {"steps": steps, "lr_schedule.warmup": steps * base.lr_schedule.warmup // base.steps}
+        methods[f"Muon at {rate(bandwidth)}"] = {**chosen("alone")["Muon"], **fewer, "checkpoint.every": steps}
+    return methods
 
 
 def _main_job() -> Scenario:
@@ -145,7 +168,7 @@ def _study(
 
 #: in an order in which they can be made
 STUDIES: dict[str, Callable[[], StudySettings]] = {
-    study.__name__: study for study in (small, alone, large, equal_time, ranks, text, processor)
+    study.__name__: study for study in (small, alone, large, shorter, equal_time, ranks, memory, text, processor)
 }
 
 
