@@ -28,6 +28,16 @@ import torch
 class MyOptimizer(torch.optim.SGD):
     pass
 """
+CODEC = """
+from typing import ClassVar
+import torch
+from simdist.codecs import Cast
+
+class Mine(Cast):
+    name: ClassVar[str] = "mine"
+    dtype: ClassVar[torch.dtype] = torch.float16
+    levels: int = 2
+"""
 TOKENS = """
 from simdist import Scenario
 from simdist.optimizers import AdamW
@@ -46,6 +56,7 @@ BROUGHT = {
     "data/openwebtext/train.bin": "\1\0" * 4096,
     "lte.csv": "seconds,bandwidth\n0,20Mbit/s\n5,5Mbit/s\n",
     "mine.py": TOKENS,
+    "my_codecs.py": CODEC,
     "my_file.py": OPTIMIZER,
     "my_model.py": MODEL,
 }

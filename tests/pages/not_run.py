@@ -17,8 +17,13 @@ NOT_RUN = {
     "simdist plan scenarios/compression_at_scale.py": "plans thousands of workers for minutes",
     "simdist retime runs/compression_at_scale/": "prices these plans",
 }
+#: how those begin that are run all the same
+BUT = ("python -m analysis.findings.studies large --quick", "python -m analysis.fidelity.measure_codecs topk my_codecs")
 
 
 def reason(words: list[str]) -> str | None:
     """Return why a command is not run; None where it is."""
-    return next((why for start, why in NOT_RUN.items() if " ".join(words).startswith(start)), None)
+    command = " ".join(words)
+    if command.startswith(BUT):
+        return None
+    return next((why for start, why in NOT_RUN.items() if command.startswith(start)), None)

@@ -5,8 +5,11 @@ Scenarios are cut to two steps (``desk.py``), but for the README; what is not ru
 
 from __future__ import annotations
 
+import os
 import re
 import shutil
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -25,12 +28,19 @@ GUIDES = sorted({block.page for block in BLOCKS if block.language in SHELLS and 
 _EXACT = re.compile(r"\b[\d.]+(?:[kMGT]?B|[mun]?s)\b")
 
 
+def python(*words: str) -> tuple[int, str, str]:
+    """Run a script of the clone in the reader's folder."""
+    environment = {**os.environ, "PYTHONPATH": str(ROOT)}
+    done = subprocess.run([sys.executable, *words], env=environment, capture_output=True, text=True, timeout=600)
+    return done.returncode, done.stdout, done.stderr
+
+
 def run(block: Block, call: Call) -> str:
     """Run the commands of a block that are run, and return all that they print."""
     printed = ""
     for words in commands(block):
         if reason(words) is None:
-            status, answer, errors = call(*words[1:])
+            status, answer, errors = {"simdist": call, "python": python}[words[0]](*words[1:])
             assert status == 0, f"{block}: {' '.join(words)}: {errors}"
             printed += answer + errors
     return printed
