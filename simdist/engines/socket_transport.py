@@ -6,7 +6,6 @@ import select
 import socket
 import struct
 import sys
-import time
 from collections.abc import Collection, Mapping, Sequence
 
 import torch
@@ -122,13 +121,13 @@ class SocketExchange(Exchange):
         for block in {*to_send, *to_come}:
             events = (select.POLLOUT if block in to_send else 0) | (select.POLLIN if block in to_come else 0)
             waiting.register(self._connections[block], events)
-        deadline = time.monotonic() + PATIENCE_SECONDS
-        while not waiting.poll(_LOOK_SECONDS * 1000):
+        for _ in range(0, PATIENCE_SECONDS, _LOOK_SECONDS):
+            if waiting.poll(_LOOK_SECONDS * 1000):
+                return
             for block, connection in self._connections.items():
                 if _unanswered(connection):
                     raise self._parted(block, f"its machine has not answered for {SILENCE_SECONDS} s")
-            if time.monotonic() > deadline:
-                raise self._parted(min({*to_send, *to_come}), f"nothing came for {PATIENCE_SECONDS} s")
+        raise self._parted(min({*to_send, *to_come}), f"nothing came for {PATIENCE_SECONDS} s")
 
     def _parted(self, block: int, why: object) -> Parted:
         return Parted(f"lost touch with actor {block} on {self._hosts[block]} ({why})")
