@@ -91,8 +91,9 @@ def answers(call: Call, folder: Path, what: object) -> list[str]:
 
 @pytest.mark.parametrize(
     "name",
-    ["summary.json", "environment.json", "program.json", pytest.param("scenario.yaml", marks=pytest.mark.slow)],
+    ["summary.json", "environment.json", "program.json", "scenario.yaml"],
 )
+@pytest.mark.slow
 def test_no_wrong_value_of_any_key_makes_a_reading_command_fail(call: Call, folder: Path, name: str) -> None:
     file = folder / name
     read: Callable[[str], Any] = json.loads if file.suffix == ".json" else lambda text: parse(text, "a test")

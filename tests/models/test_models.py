@@ -119,6 +119,7 @@ def test_stacked_workers_train_the_same(name: str, mesh: tuple[int, int]) -> Non
 
 
 @pytest.mark.usefixtures("cluster")
+@pytest.mark.slow
 def test_two_ray_actors_give_the_same_bits() -> None:
     give_the_same_bits([model.scenario((2, 2)) for model in MODELS.values()], [range(2), range(2, 4)])
 
@@ -152,6 +153,7 @@ def test_flops_are_the_closed_form(name: str, model: Model) -> None:
     assert not [note for note in task(name).notes if "not counted" in note]
 
 
+@pytest.mark.slow
 def test_a_plan_has_the_flops_and_bytes_of_the_run(name: str, model: Model) -> None:
     planned = plan(model.scenario((2, 2)))
     ours = run(name, (2, 2))

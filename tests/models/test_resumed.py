@@ -18,6 +18,7 @@ CASES = [("ResNet-18", "inline"), ("LoRA transformer", "inline"), ("ResNet-18", 
 
 
 @pytest.mark.parametrize(("name", "engine"), CASES, ids=str)
+@pytest.mark.slow
 def test_a_killed_run_of_a_users_model_goes_on_to_the_same_bits(
     call: Call, tmp_path: Path, name: str, engine: str
 ) -> None:

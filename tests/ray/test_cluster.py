@@ -100,6 +100,7 @@ def scenario(project: Path, engine: dict[str, Any], **changes: Any) -> Scenario:
     )
 
 
+@pytest.mark.slow
 def test_blocks_are_spread_and_the_project_travels(project: Path, away: Callable[[], None], address: str) -> None:
     found = []
     for engine_settings in ({"name": "inline"}, {"name": "ray", "actors": 4}):

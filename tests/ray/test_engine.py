@@ -113,6 +113,7 @@ def own_ray() -> None:
     shared.end()
 
 
+@pytest.mark.slow
 def test_an_interrupted_run_shuts_its_ray_down_and_leaves_no_folder_of_its_own(
     own_ray: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:

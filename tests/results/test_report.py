@@ -84,6 +84,7 @@ def test_a_strange_file_in_the_way_is_kept(write_run, tmp_path: Path) -> None:
         report([run], tmp_path / "file")
 
 
+@pytest.mark.slow
 def test_analysis_script_writes_figures_numbers_and_a_markdown_table(write_run, tmp_path: Path) -> None:
     write_run("runs/a", optimizer="adamw", sent=4e6, retimed=RATES)
     write_run("runs/b", optimizer="dion", sent=4e5, flop_seconds=0.02, retimed=RATES)
@@ -102,6 +103,7 @@ def test_analysis_script_writes_figures_numbers_and_a_markdown_table(write_run, 
         }
 
 
+@pytest.mark.slow
 def test_latex_has_the_table_for_a_column_and_any_other_by_its_name(
     write_run, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

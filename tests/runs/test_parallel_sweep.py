@@ -88,6 +88,7 @@ def test_a_sweep_side_by_side_ends_up_as_one_after_the_other(call: Call, tmp_pat
     assert not again.exists()
 
 
+@pytest.mark.slow
 def test_an_unfinished_point_goes_on_where_it_was_left(tmp_path: Path) -> None:
     """On this machine as on a cluster, where what there is travels."""
     with kept_alive(None, 1):

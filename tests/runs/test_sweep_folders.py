@@ -59,6 +59,7 @@ def test_plans_and_trained_points_are_never_taken_for_each_other(call: Call, swe
 
 
 @pytest.mark.parametrize("how", [["--set=checkpoint.every=1"], ["--set=engine={name: ray, actors: 1}"]], ids=str)
+@pytest.mark.slow
 def test_an_unfinished_point_goes_on_however_it_is_carried_out(
     call: Call, swept: Path, tmp_path: Path, how: list[str]
 ) -> None:
