@@ -55,6 +55,7 @@ class Summary(Saved):
     simulated_seconds: Amount = 0.0
     sent_bytes_total: Count = 0
     sent_bytes_per_worker_per_step: Amount = 0.0
+    bottleneck_bytes_per_step: Amount | None = None
     compute_seconds_per_step: Amount | None = None
     exposed_comm_seconds_per_step: Amount | None = None
     hidden_comm_seconds_per_step: Amount | None = None

@@ -49,12 +49,14 @@ class Retiming:
         bandwidth: of its network, in bit/s.
         conditions: its resolved settings of all that decides seconds.
         steps: the run's columns with the new times.
+        bottleneck_bytes_per_step: as :attr:`Run.bottleneck_bytes_per_step`, on this network; None if not recorded.
     """
 
     path: Path
     bandwidth: float
     conditions: Mapping[str, Any]
     steps: Steps
+    bottleneck_bytes_per_step: float | None = None
 
 
 @dataclass(frozen=True, eq=False)
@@ -83,6 +85,16 @@ class Run:
     def conditions(self) -> Mapping[str, Any]:
         """The settings that the run itself was timed under: see :func:`conditions_of`."""
         return conditions_of(self.scenario)
+
+    @cached_property
+    def bottleneck_bytes_per_step(self) -> float | None:
+        """Bytes that all workers together send over the slow links in an average step; None if unknown."""
+        return self.summary.get("bottleneck_bytes_per_step")
+
+    @property
+    def total_bytes_per_step(self) -> float:
+        """Bytes that all workers together send in an average step, over any link."""
+        return float(self.summary.get("sent_bytes_total", self.steps["sent_bytes_total"][-1])) / len(self.steps["step"])
 
     @property
     def compresses_free(self) -> bool:
@@ -228,7 +240,9 @@ def _read_retiming(folder: Path) -> Retiming | None:
         raise InputError(
             f"{folder / 'network.yaml'} has no network.bandwidth; delete that folder and run `simdist retime` again"
         )
-    return Retiming(folder, bandwidth, conditions, read_steps(folder / "steps.parquet"))
+    summary = read_json(folder / "summary.json", Summary) if (folder / "summary.json").exists() else {}
+    steps = read_steps(folder / "steps.parquet")
+    return Retiming(folder, bandwidth, conditions, steps, summary.get("bottleneck_bytes_per_step"))
 
 
 def _is_of(retiming: Retiming, summary: Mapping[str, Any], steps: Steps) -> bool:
