@@ -70,6 +70,39 @@ _PHRASES = {
 }
 #: ``codec(fraction=0.01, values=bf16)``
 _CODEC = re.compile(r"([^()]*)(?:\((.*)\))?", re.DOTALL)
+#: labels found in stored run folders, and how they are displayed
+_RENAMED = {
+    "Orth-Dion, code's memory": "Orth-Dion (momentum)",
+    "Orth-Dion, paper's memory": "Orth-Dion (paper EF)",
+    "Polar, code's memory": "Polar (momentum)",
+    "Unit columns, paper's memory": "Unit columns (paper EF)",
+}
+LABEL_DEFINITIONS = {
+    "Orth-Dion (momentum)": "keeps a momentum buffer as Dion does (error_feedback: code)",
+    "Orth-Dion (paper EF)": "keeps only the residual, as the paper's error feedback does (error_feedback: paper)",
+}
+
+
+def modernize_label(label: str) -> str:
+    """Return the display name of a stored label.
+
+    >>> modernize_label("Orth-Dion, code's memory, rank d/8"), modernize_label("Muon")
+    ('Orth-Dion (momentum), rank d/8', 'Muon')
+    """
+    for stored, displayed in _RENAMED.items():
+        label = label.replace(stored, displayed)
+    return label
+
+
+def join_words(words: Sequence[str], conjunction: str = "and", limit: int | None = None) -> str:
+    """Join words as in a sentence, in at most ``limit`` items.
+
+    >>> join_words("abc", "or"), join_words("a"), join_words("abcde", limit=3)
+    ('a, b or c', 'a', 'a, b and 3 others')
+    """
+    if limit is not None and len(words) > limit:
+        words = [*words[: limit - 1], f"{len(words) - limit + 1} others"]
+    return f" {conjunction} ".join(filter(None, [", ".join(words[:-1]), *words[-1:]]))
 
 
 def proper(name: str) -> str:

@@ -142,6 +142,8 @@ def mean_cell(found: Interval[float]) -> Cell:
 TIMES = ((1.0, "s"), (1e-3, "ms"), (1e-6, "µs"))
 SIZES = ((1e12, "TB"), (1e9, "GB"), (1e6, "MB"), (1e3, "kB"), (1.0, "B"))
 RATIO = ((1.0, "×"),)
+#: relative differences below this round to a ratio of 1.00 and are reported as ties
+TIE = 0.005
 
 
 def log_cell(found: Interval[float], units: Sequence[tuple[float, str]]) -> Cell:
