@@ -19,6 +19,7 @@ from typing import Any
 
 from simdist.machine.own_folders import own_folder
 from simdist.ray.fork_server import fork_server
+from simdist.ray.isolation import disable_api_server, ensure_auth_token
 
 #: bytes of the longest path that Ray makes sockets at, below its folder for temporary files, and of what a socket takes
 _BELOW, _LONGEST = 86, 103
@@ -31,7 +32,7 @@ def start_embedded(cpus: int, **quiet: Any) -> None:
     """Start a Ray with so many CPU slots and no dashboard, and connect to it; if that is cut short, nothing is left."""
     import ray
 
-    _own_token()
+    ensure_auth_token()
     started: list[subprocess.Popen[bytes]] = []
     with ExitStack() as stack:
         above = tempfile.gettempdir()
@@ -39,22 +40,10 @@ def start_embedded(cpus: int, **quiet: Any) -> None:
         folder = stack.enter_context(own_folder(Path(above if fits else "/tmp")))
         forked = stack.enter_context(fork_server(folder)) if sys.platform == "linux" else []
         stack.callback(_end, started)
-        with signals_left_alone(), on_loopback(), _apart(started, forked):
+        with signals_left_alone(), on_loopback(), disable_api_server(), _apart(started, forked):
             # "local": without it Ray would attach to a cluster that happens to run on this machine
             ray.init("local", num_cpus=cpus, include_dashboard=False, _temp_dir=str(folder / "ray"), **quiet)
         _held.push(stack.pop_all())
-
-
-def _own_token() -> None:
-    """Make the file that Ray writes this account's token to, so that it is the account's alone from the start.
-
-    Ray 2.60 makes it for all to read; 2.61 takes that back, and warns of it in the middle of whatever is on the screen.
-    """
-    if os.environ.get("RAY_AUTH_MODE", "token").lower() == "token":
-        with suppress(OSError, RuntimeError):  # no home: Ray says what it lacks
-            folder = Path.home() / ".ray"
-            folder.mkdir(mode=0o700, exist_ok=True)
-            (folder / "auth_token").touch(mode=0o600)
 
 
 def end_ray() -> None:

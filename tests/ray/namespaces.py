@@ -18,6 +18,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.ray.private_home import make_private_home
+
 PORT = 6379
 ROOT = Path(__file__).parents[2]
 
@@ -63,6 +65,7 @@ class Host:
         """Start a Ray node on this host, and wait until its command says that it runs."""
         ray = str(Path(sys.executable).with_name("ray"))
         own = ("--node-ip-address", self.address, "--num-cpus", str(cpus), "--object-store-memory", str(100 * 2**20))
+        environment["HOME"] = make_private_home(self.folder)
         starting = self.begin(ray, "start", *arguments, *own, "--disable-usage-stats", cwd=self.folder, **environment)
         said = self.folder / "said.txt"
         said.write_text(starting.communicate(timeout=300)[0])

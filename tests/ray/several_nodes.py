@@ -9,6 +9,8 @@ from typing import Any
 import pytest
 import ray
 
+from simdist.ray.isolation import disable_api_server
+
 #: a small store: a node takes it from /dev/shm
 STORE = 100 * 2**20
 
@@ -26,7 +28,7 @@ def cluster_of(*cpus: int) -> Iterator[Any]:
 
     assert not ray.is_initialized()
     head = {"num_cpus": 0, "object_store_memory": STORE, "include_dashboard": False}
-    with pytest.MonkeyPatch.context() as patch:
+    with pytest.MonkeyPatch.context() as patch, disable_api_server():
         for name, value in SETTINGS.items():
             patch.setenv(name, value)
         cluster = Cluster(initialize_head=True, head_node_args=head)

@@ -12,7 +12,6 @@ import ray
 
 from simdist.errors import InputError
 from simdist.ray import address as ray_address
-from simdist.ray import embedded as ray_embedded
 from simdist.ray.cluster import connect
 from simdist.runs.running import run
 from simdist.scenario import Scenario
@@ -71,11 +70,3 @@ def test_a_head_at_an_ipv6_address_is_named_as_commands_take_it(monkeypatch: pyt
     monkeypatch.setattr(ray_address, "_ask", lambda port, *hosts: said if hosts == ("fd00::1",) else [])
     with pytest.raises(InputError, match=r"nodes: fd00::2.*start --address=\[fd00::1\]:6379 .*http://\[fd00::1\]:8265"):
         ray_address.find_head("[fd00::1]:6379")
-
-
-def test_the_token_of_an_embedded_ray_is_its_accounts_alone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Path, "home", lambda: tmp_path)
-    monkeypatch.delenv("RAY_AUTH_MODE", raising=False)
-    ray_embedded._own_token()
-    folder = tmp_path / ".ray"
-    assert [place.stat().st_mode & 0o777 for place in (folder, folder / "auth_token")] == [0o700, 0o600]

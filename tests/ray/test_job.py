@@ -22,6 +22,7 @@ import pytest
 from simdist.files.yaml_text import dump
 from simdist.runs.running import run
 from simdist.scenario import Scenario
+from tests.ray.private_home import make_private_home
 
 pytestmark = [
     pytest.mark.slow,
@@ -58,6 +59,7 @@ def submit() -> Iterator[Submit]:
     port, board = free_port(), free_port()
     environment = {
         **{key: value for key, value in os.environ.items() if not key.startswith("RAY_")},
+        "HOME": make_private_home(folder),
         "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",
         # a key of its own: nothing is left in the home folder, and nobody else's cluster is met
         "RAY_AUTH_MODE": "token",

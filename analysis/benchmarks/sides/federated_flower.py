@@ -18,12 +18,14 @@ from typing import Any
 # no telemetry, and no look at the network for it
 os.environ["FLWR_TELEMETRY_ENABLED"] = "0"
 os.environ["RAY_USAGE_STATS_ENABLED"] = "0"
+os.environ["RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER"] = "0"  # listen on loopback only
 
 import numpy as np
 import torch
 from torch.nn.functional import cross_entropy
 
 from analysis.benchmarks.sides.report import peak_rss_bytes, report, since_start
+from simdist.ray.isolation import disable_api_server, ensure_auth_token
 
 # no dependency of ours: it lives in an environment of its own
 app: Any = import_module("flwr.app")
@@ -100,12 +102,14 @@ def main() -> None:
         ends.append(time.perf_counter())
         found["result"] = strategy.start(grid, first, num_rounds=given.rounds)
 
-    simulation.run_simulation(
-        server,
-        client_app(str(given.folder)),
-        num_supernodes=given.clients,
-        backend_config={"client_resources": {"num_cpus": 1, "num_gpus": 0.0}, "init_args": {"num_cpus": 2}},
-    )
+    ensure_auth_token()
+    with disable_api_server():
+        simulation.run_simulation(
+            server,
+            client_app(str(given.folder)),
+            num_supernodes=given.clients,
+            backend_config={"client_resources": {"num_cpus": 1, "num_gpus": 0.0}, "init_args": {"num_cpus": 2}},
+        )
     metrics = found["result"].train_metrics_clientapp
     losses = [float(metrics[number]["train_loss"]) for number in sorted(metrics)]
     if len(losses) != given.rounds:
