@@ -17,10 +17,10 @@ if TYPE_CHECKING:
 
 
 class Plots:
-    """Draws runs: a line for each method, as a mean over its seeds in a band, its 95 % interval.
+    """Plots of runs: a line per method, averaged over seeds, with a 95% confidence band.
 
-    Each method draws on ``ax``, or without it on a new figure, and returns the axes (of several panels the first). What
-    cannot be drawn raises an InputError that says what is missing.
+    Each method draws on ``ax``, or without it on a new figure, and returns the axes of the first panel. It raises
+    an InputError if the runs lack the required data.
 
     Args:
         runs: with labels.
@@ -45,31 +45,39 @@ class Plots:
         return self._drawn("loss_vs_time", ax)
 
     def loss_vs_bytes(self, ax: Axes | None = None) -> Axes:
-        """Loss by the bytes that one worker has sent."""
+        """Loss by cumulative slow-link bytes of all workers (total bytes if those are unknown)."""
         return self._drawn("loss_vs_bytes", ax)
 
     def bytes_by_purpose(self, ax: Axes | None = None) -> Axes:
-        """What a worker sends in a step, and for what."""
+        """Bytes per step of all workers: over the slow links, and in total by purpose."""
         return self._drawn("bytes_by_purpose", ax)
 
     def time_split(self, ax: Axes | None = None) -> Axes:
-        """Where the time of a step goes."""
+        """Step time split into compute, overlap and exposed communication."""
         return self._drawn("time_split", ax)
 
     def nu_vs_steps(self, ax: Axes | None = None) -> Axes:
-        """Spectral norm of the update direction, where ``diagnostics.every`` asked for it."""
+        """Spectral norm of the update direction; needs ``diagnostics.every``."""
         return self._drawn("nu_vs_steps", ax)
 
+    def nu_vs_rank(self, ax: Axes | None = None) -> Axes:
+        """Geometric mismatch against rank, for a sweep over rank; needs ``diagnostics.every``."""
+        return self._drawn("nu_vs_rank", ax)
+
+    def loss_by_rank(self, ax: Axes | None = None) -> Axes:
+        """Final loss against slow-link bytes per step, for a sweep over rank."""
+        return self._drawn("loss_by_rank", ax)
+
     def drift_vs_steps(self, ax: Axes | None = None) -> Axes:
-        """How far workers' own memories drift apart, where ``diagnostics.every`` asked for it."""
+        """Drift of local state between workers; needs ``diagnostics.every``."""
         return self._drawn("drift_vs_steps", ax)
 
     def pareto(self) -> Axes:
-        """Final loss by what it cost: bytes and simulated time."""
+        """Final loss against slow-link bytes, total bytes and simulated time."""
         return self._drawn("pareto", None)
 
     def time_vs_bandwidth(self, ax: Axes | None = None, *, target: float | None = None) -> Axes:
-        """Simulated time to a loss by bandwidth, at those that the runs were ever priced under (:func:`retime`).
+        """Simulated time to a target loss at each bandwidth that the runs were timed at (:func:`retime`).
 
         Args:
             target: the loss; None: the highest final one.
@@ -77,16 +85,16 @@ class Plots:
         return self._drawn("time_vs_bandwidth", ax, compare(self._folders, target))
 
     def best_method(self, ax: Axes | None = None) -> Axes:
-        """Who is first to which loss, under which of the bandwidths that the runs were ever priced under."""
+        """Fastest method by target loss and bandwidth."""
         return self._drawn("best_method", ax, compare(self._folders))
 
     def _drawn(self, name: str, ax: Axes | None, comparison: Comparison | None = None) -> Axes:
-        # here, as matplotlib takes its time
+        # matplotlib is slow to import
         from simdist.results.figures.comparison import DRAWN
         from simdist.results.figures.style import drawing_on
 
         with drawing_on(ax):
             drawn = DRAWN[name](comparison or self.comparison)
         if drawn.figure is None:
-            raise InputError(f"{name}: got runs without the data for it: {drawn.reason}")
+            raise InputError(f"cannot draw {name}: {drawn.reason}")
         return ax if ax is not None else drawn.figure.axes[0]

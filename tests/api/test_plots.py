@@ -46,7 +46,7 @@ def test_without_axes_there_is_a_new_figure_for_a_notebook_to_show(study: simdis
     assert len([line for line in axes.lines if line.get_label() in METHODS]) == len(METHODS)
 
 
-def test_bandwidths_are_those_that_runs_were_priced_under(study: simdist.Study) -> None:
+def test_bandwidths_are_those_that_runs_were_retimed_at(study: simdist.Study) -> None:
     with pytest.raises(InputError, match="one bandwidth only"):
         study.plot.time_vs_bandwidth()
     elsewhere = study.retime(bandwidth=["1Mbit/s", "1Gbit/s"])

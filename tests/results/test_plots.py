@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import math
+from collections import UserDict
+from functools import cache, partial
 from pathlib import Path
 
 import numpy as np
@@ -29,11 +31,20 @@ def over_bandwidth(label: str) -> Utilisation:
     return Utilisation(label, 0.5, 1.0, curve, {0.25: 1e8}, {1.0: 1e8})
 
 
+class LazyFigures(UserDict):
+    """Figures by name, each drawn on first use."""
+
+    def __getitem__(self, name: str) -> Drawn:
+        return self.data[name]()
+
+
 @pytest.fixture
-def figures(write_run, tmp_path: Path) -> dict[str, Drawn]:
+def figures(write_run, tmp_path: Path) -> LazyFigures:
     write_run("a", optimizer="adamw", sent=4e6, flop_seconds=0.01, retimed=RATES)
     write_run("b", optimizer="dion", sent=4e5, flop_seconds=0.02, retimed=RATES, nu=1.2, drift=0.01)
-    return drawn_from(tmp_path)
+    comparison = compare([tmp_path])
+    draws = {name: cache(partial(draw, comparison)) for name, draw in DRAWN.items()}
+    return LazyFigures(draws, computing_vs_bandwidth=lambda: drawn_from(tmp_path)["computing_vs_bandwidth"])
 
 
 def lines(axes, labels=("AdamW", "Dion")) -> list:
@@ -41,19 +52,34 @@ def lines(axes, labels=("AdamW", "Dion")) -> list:
 
 
 def test_every_figure_is_drawn_when_the_data_is_there(figures) -> None:
-    assert len(figures) == 12
-    assert [name for name, drawn in figures.items() if drawn.figure is None] == ["best_by_workers"]
+    omitted = {name: drawn.applicable for name, drawn in figures.items() if drawn.figure is None}
+    assert omitted == {"nu_vs_rank": False, "loss_by_rank": False, "best_by_workers": False}
+
+
+def test_log_axes_are_marked(figures) -> None:
+    for figure in filter(None, (drawn.figure for drawn in figures.values())):
+        for axes in figure.axes:
+            assert ("log scale" in axes.get_xlabel() + figure.get_supxlabel()) == (axes.get_xscale() == "log")
+            assert ("log scale" in axes.get_ylabel()) == (axes.get_yscale() == "log")
+
+
+def test_the_target_line_is_labeled_and_unlike_any_method(figures) -> None:
+    [axes] = figures["best_method"].figure.axes
+    [target] = [line for line in axes.lines if line.get_gid() == "target"]
+    assert target.get_color() not in {style.color for style in LINE_STYLES}
+    assert not target.is_dashed()
+    assert any(text.get_text().startswith("target") for text in axes.texts)
 
 
 @pytest.mark.parametrize(
     ("name", "x", "y"),
     [
         ("loss_vs_steps", "Optimizer steps", "Validation loss (nats per byte)"),
-        ("loss_vs_bytes", "Bytes sent per worker (log)", "Validation loss (nats per byte)"),
-        ("time_vs_bandwidth", "Bandwidth per link (log)", "Simulated seconds to validation loss"),
-        ("computing_vs_bandwidth", "Bandwidth per link (log)", "Share of time in forward and backward"),
-        ("bytes_by_purpose", "Sent per worker and step (MB)", ""),
-        ("time_split", "Simulated time per step (ms)", ""),
+        ("loss_vs_bytes", "Total bytes sent, all workers (log scale)", "Validation loss (nats per byte)"),
+        ("time_vs_bandwidth", "Bandwidth per link (log scale)", "Simulated seconds to validation loss"),
+        ("computing_vs_bandwidth", "Bandwidth per link (log scale)", "Share of time in forward and backward"),
+        ("bytes_by_purpose", "Bytes per step, all workers (MB)", ""),
+        ("time_split", "Simulated time per step (ms) at 100 Mbit/s", ""),
     ],
 )
 def test_axes_say_what_they_show_in_which_unit(figures, name: str, x: str, y: str) -> None:
@@ -83,15 +109,14 @@ def test_bandwidth_ticks_read_as_rates(figures) -> None:
     assert ticks == ["10 Mbit/s", "100 Mbit/s", "1 Gbit/s", "10 Gbit/s"]
 
 
-def test_crossover_is_marked_and_the_winners_are_named(figures) -> None:
+def test_crossover_is_marked_and_one_seed_names_no_winner(figures) -> None:
     axes = figures["time_vs_bandwidth"].figure.axes[0]
     [mark] = [line for line in axes.lines if line.get_gid() == "crossover"]
     # Seconds a step are 0.01 + 3.2e7/B and 0.02 + 3.2e6/B: straight log-log lines between 1 and 10 Gbit/s.
     before, after = math.log(0.042 / 0.0232), math.log(0.0132 / 0.02032)
     assert mark.get_xdata()[0] == pytest.approx(1e9 * 10 ** (before / (before - after)), rel=1e-6)
     texts = [text.get_text() for text in axes.texts]
-    assert "3.8 Gbit/s" in texts
-    assert "undecided" in texts  # of one seed
+    assert texts == ["3.8 Gbit/s"]
 
 
 def test_names_on_the_map_stay_on_it(write_run, tmp_path: Path) -> None:
@@ -104,8 +129,9 @@ def test_names_on_the_map_stay_on_it(write_run, tmp_path: Path) -> None:
     assert figure is not None
     figure.canvas.draw()
     [axes] = figure.axes
-    assert axes.texts
-    for text in axes.texts:
+    names = [text for text in axes.texts if not text.get_text().startswith("target")]
+    assert names
+    for text in names:
         box = text.get_window_extent()
         assert axes.bbox.x0 <= box.x0 < box.x1 <= axes.bbox.x1
 
@@ -113,7 +139,7 @@ def test_names_on_the_map_stay_on_it(write_run, tmp_path: Path) -> None:
 def test_bars_stack_to_the_bytes_of_a_step(figures) -> None:
     axes = figures["bytes_by_purpose"].figure.axes[0]
     assert [text.get_text() for text in axes.get_yticklabels()] == ["AdamW", "Dion"]
-    assert sum(bars[0].get_width() for bars in axes.containers) == pytest.approx(4.0)
+    assert sum(bars[0].get_width() for bars in axes.containers) == pytest.approx(8 * 4.0)
     assert len({bars[0].get_hatch() for bars in axes.containers}) == 4
 
 
@@ -121,14 +147,14 @@ def test_bars_stack_to_the_time_of_a_step(figures) -> None:
     axes = figures["time_split"].figure.axes[0]
     parts = {bars.get_label(): [bar.get_width() for bar in bars] for bars in axes.containers}
     # 10 and 20 ms of computing, a quarter of it over traffic; 32 and 3.2 Mbit over 100 Mbit/s
-    assert parts["computing"] == pytest.approx([7.5, 15.0])
-    assert parts["computing, traffic hidden"] == pytest.approx([2.5, 5.0])
-    assert parts["exposed traffic"] == pytest.approx([320.0, 32.0])
+    assert parts["compute"] == pytest.approx([7.5, 15.0])
+    assert parts["overlapped"] == pytest.approx([2.5, 5.0])
+    assert parts["exposed communication"] == pytest.approx([320.0, 32.0])
     assert [text.get_text() for text in axes.texts] == ["330 ms", "52 ms"]
     assert len({bars[0].get_hatch() for bars in axes.containers}) == 3
 
 
-def test_utilisation_is_drawn_where_it_changes_for_runs_that_were_priced(write_run, tmp_path: Path) -> None:
+def test_utilisation_is_drawn_where_it_changes_for_runs_that_have_it(write_run, tmp_path: Path) -> None:
     write_run("a", optimizer="adamw", retimed=RATES)
     write_run("b", optimizer="dion", retimed=RATES)
     comparison = compare([tmp_path])
@@ -146,7 +172,7 @@ def test_utilisation_is_drawn_where_it_changes_for_runs_that_were_priced(write_r
     assert 1e5 < left < 1e8 < right < 1e12  # where nothing changes any more is not shown
     # re-timings do not tell a model's computing from an optimizer's
     assert none.figure is None
-    assert "none of these runs was priced" in none.reason
+    assert not none.applicable
 
 
 def test_styles_differ_without_colour() -> None:
@@ -182,15 +208,20 @@ def test_one_run_without_retimings_leaves_figures_out_with_a_reason(write_run, t
     figures = drawn_from(tmp_path)
     reasons = {name: drawn.reason for name, drawn in figures.items() if drawn.figure is None}
     assert set(reasons) == {
-        *("time_vs_bandwidth", "best_method", "best_by_workers", "pareto", "nu_vs_steps", "drift_vs_steps")
+        *("time_vs_bandwidth", "best_method", "best_by_workers", "pareto", "nu_vs_steps", "drift_vs_steps"),
+        *("nu_vs_rank", "loss_by_rank"),
     }
-    assert "one bandwidth only (100 Mbit/s); `simdist retime" in reasons["time_vs_bandwidth"]
+    assert "100 Mbit/s" in reasons["time_vs_bandwidth"]
+    assert not any("`" in drawn.title + drawn.caption + drawn.reason for drawn in figures.values())
 
 
 def test_runs_that_share_no_bandwidth_show_their_own_networks(write_run, tmp_path: Path) -> None:
     write_run("a", optimizer="adamw", bandwidth=1e7)
     write_run("b", optimizer="muon", bandwidth=1e8)
-    drawn = drawn_from(tmp_path)["loss_vs_time"]
+    figures = drawn_from(tmp_path)
+    names = [text.get_text() for text in figures["time_split"].figure.axes[0].get_yticklabels()]
+    assert names == ["AdamW, 10 Mbit/s", "Muon, 100 Mbit/s"]
+    drawn = figures["loss_vs_time"]
     assert [axes.get_title() for axes in drawn.figure.axes] == ["Each run under its own network"]
     assert "No bandwidth is common" in drawn.caption
 

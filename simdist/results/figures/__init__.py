@@ -1,1 +1,1 @@
-"""What is drawn: matplotlib stays in here."""
+"""Matplotlib figures for reports and ``runs.plot``."""

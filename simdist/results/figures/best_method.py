@@ -18,6 +18,7 @@ from simdist.results.comparison import Comparison
 from simdist.results.figures.style import (
     GREY,
     LINE_STYLES,
+    REFERENCE_LINE,
     bandwidth_axis,
     loss_label,
     new_figure,
@@ -29,9 +30,9 @@ from simdist.results.maps import TargetMap, spans
 from simdist.results.ranking import Ranking
 from simdist.results.reading import Column
 
-#: what tells decided regions apart without colour
+#: distinguish regions in grayscale
 HATCHES = ("//", "\\\\", "..", "xx", "--", "oo", "||", "++")
-#: how much lighter colours are, and what colour hatches have, where somebody is ahead, but undecided
+#: lightening and hatch color of regions where the lead is not significant
 PALE, FAINT = 0.85, "#bbbbbb"
 #: behind letters on hatches
 BOX: Any = {"facecolor": "white", "alpha": 0.8, "edgecolor": "none", "pad": 1.5}
@@ -39,7 +40,7 @@ BOX: Any = {"facecolor": "white", "alpha": 0.8, "edgecolor": "none", "pad": 1.5}
 
 @with_style
 def best_by_target(comparison: Comparison, found: TargetMap) -> Figure:
-    """Draw who is first to which loss under which bandwidth: full where it is decided, pale where somebody is ahead."""
+    """Draw the fastest method by target loss and bandwidth, pale where its lead is not significant."""
     figure, [axes] = new_figure(4.4)
     ranking = found.ranking
     bandwidth_axis(axes, [found.rates[0], found.rates[-1]])
@@ -50,24 +51,28 @@ def best_by_target(comparison: Comparison, found: TargetMap) -> Figure:
         ahead = ranking.ahead == at
         if not ahead.any():
             continue
-        won, color, hatch = ahead & ranking.decided, styles[name].color, HATCHES[LINE_STYLES.index(styles[name])]
+        won, color, hatch = ahead & ranking.decided, styles[name].color, HATCHES[at % len(HATCHES)]
         _fill(axes, found, ahead, _lighter(color, PALE), hatch, FAINT)
         _fill(axes, found, won, _lighter(color, 0.5), hatch, GREY)
         _write(axes, found, ahead, name)
         shade, edge = (_lighter(color, 0.5), GREY) if won.any() else (_lighter(color, PALE), FAINT)
         entries.append((Patch(facecolor=shade, hatch=hatch, edgecolor=edge), name))
-    axes.axhline(comparison.target.loss, color=GREY, linewidth=1.0, linestyle=(0, (4, 3)), gid="target")
+    axes.axhline(comparison.target.loss, gid="target", **REFERENCE_LINE)
+    beside: Any = {"xytext": (4, 0), "textcoords": "offset points", "va": "center", "fontsize": 9, "color": GREY}
+    axes.annotate(
+        f"target\n{comparison.target.text}", (1, comparison.target.loss), xycoords=axes.get_yaxis_transform(), **beside
+    )
     axes.grid(False)
     axes.set_ylim(found.targets[0], found.targets[-1])
-    axes.set_ylabel(f"Target: {loss_label(comparison.runs, comparison.target.kind).lower()}")
-    entries.append((Patch(facecolor="#f0f0f0", edgecolor=FAINT), "pale: ahead, but undecided"))
+    axes.set_ylabel(f"Target {loss_label(comparison.runs, comparison.target.kind).lower()}")
+    entries.append((Patch(facecolor="#f0f0f0", edgecolor=FAINT), "pale: lead not significant"))
     put_above(figure, entries, handlelength=2.2, handleheight=1.1)
     return figure
 
 
 @with_style
 def best_by_workers(found: Mapping[int, tuple[Column, Ranking]]) -> Figure:
-    """Draw who is first to the target under which bandwidth, a row for each number of workers."""
+    """Draw the fastest method by bandwidth, with a row for each worker count."""
     figure, [axes] = new_figure(1.6 + 0.45 * len(found))
     names = dict.fromkeys(name for _, ranking in found.values() for name in ranking.names)
     looks = dict(zip(names, itertools.cycle(zip(LINE_STYLES, HATCHES, strict=True)), strict=False))
@@ -79,7 +84,7 @@ def best_by_workers(found: Mapping[int, tuple[Column, Ranking]]) -> Figure:
             color = _lighter(style.color, 0.5) if style else _lighter(GREY, 0.9)
             look: Any = {"facecolor": color, "hatch": hatch, "edgecolor": GREY, "linewidth": 0.7}
             axes.barh(row, span.high - span.low, left=span.low, height=0.8, **look)
-            text = span.method or "undecided"
+            text = span.method or "no clear winner"
             if len(text) * 0.0145 <= math.log(span.high / span.low) / math.log(right / left):
                 axes.text(math.sqrt(span.low * span.high), row, text, ha="center", va="center", fontsize=9, bbox=BOX)
     axes.set_yticks(range(len(found)), [f"{workers:,} workers" for workers in found])

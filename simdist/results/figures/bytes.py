@@ -1,22 +1,27 @@
-"""Where the bytes of a step go."""
+"""Bytes per step: over the slow links, and in total by purpose."""
 
 from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
 
 import numpy as np
 from matplotlib.figure import Figure
 
 from simdist.results.comparison import Comparison
 from simdist.results.figures.style import bar_names, new_figure, size_label, size_scale, stacked_bars, with_style
+from simdist.results.tables import Run
+from simdist.results.traffic import measure_traffic
 
 _WORDS = {
     "param_gather": "parameter gather",
     "grad_reduce": "gradient reduction",
-    "outer_sync": "outer synchronisation",
+    "outer_sync": "outer synchronization",
 }
 
 
 def traffic_name(purpose: str, axis: str) -> str:
-    """Name a kind of traffic for people.
+    """Return the display name of a ledger purpose and mesh axis.
 
     >>> traffic_name("param_gather", "shards")
     'parameter gather (shards)'
@@ -25,17 +30,37 @@ def traffic_name(purpose: str, axis: str) -> str:
     return f"{words} ({axis})" if axis else words
 
 
+def slow_link_shares(runs: Sequence[Run]) -> dict[Run, float]:
+    """Return the fraction of each run's bytes that crosses the slow links.
+
+    The result is empty if any fraction is unknown or zero, in which case a logarithmic axis shows totals instead.
+    """
+    shares = {run: slow / run.total_bytes_per_step for run in runs if (slow := run.bottleneck_bytes_per_step)}
+    return shares if len(shares) == len(runs) else {}
+
+
 @with_style
 def bytes_by_purpose(comparison: Comparison) -> Figure:
-    """Draw a bar per method, stacked by purpose and mesh axis, with the total at its end: the first seed's."""
-    tables = [method.runs[0].bytes_by_purpose for method in comparison.shown]
+    """Draw each method's slow-link bytes above its total, which is stacked by purpose and mesh axis (first seed)."""
+    tables = [
+        {key: size * run.summary.get("workers", 1) for key, size in run.bytes_by_purpose.items()}
+        for run in comparison.first_seeds.values()
+    ]
     total = {key: sum(table.get(key, 0.0) for table in tables) for table in tables for key in table}
     keys = sorted((key for key in total if total[key] > 0), key=lambda key: (-total[key], key))
     scale, unit = size_scale(max(sum(table.values()) for table in tables))
-    figure, [axes] = new_figure(1.35 + 0.42 * len(tables) + 0.2 * ((len(keys) + 1) // 2))
+    traffic = {kind: np.array([*sizes.values()]) for kind, sizes in measure_traffic(comparison.shown).items()}
+    slow = traffic.get("slow-link", traffic["total"])
+    separate = not np.allclose(slow, traffic["total"])
+    figure, [axes] = new_figure(1.35 + (0.56 if separate else 0.42) * len(tables) + 0.2 * ((len(keys) + 1) // 2))
     parts = {traffic_name(*key): np.array([table.get(key, 0.0) / scale for table in tables]) for key in keys}
-    stacked_bars(axes, parts, lambda end: size_label(end * scale))
+    layout: Any = {"offset": 0.19, "height": 0.36} if separate else {}
+    if separate:
+        bars = axes.barh(np.arange(len(slow)) - 0.19, slow / scale, height=0.36, color="#222222", label="slow links")
+        axes.bar_label(bars, [size_label(size) for size in slow], padding=5, fontsize=9, fontweight="bold")
+    stacked_bars(axes, parts, lambda end: size_label(end * scale), **layout)
     bar_names(axes, [method.label for method in comparison.shown])
-    axes.set_xlabel(f"Sent per worker and step ({unit})")
+    key = "\nupper bar: slow links; lower bar: all links" if separate else ""
+    axes.set_xlabel(f"Bytes per step, all workers ({unit}){key}")
     figure.legend(loc="outside upper center", ncols=2, handlelength=2.2, handleheight=1.1)
     return figure

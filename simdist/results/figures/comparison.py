@@ -1,4 +1,4 @@
-"""All figures of a comparison: draws those that the data allow and says why the others are left out."""
+"""The figures of a comparison, with titles, captions and reasons for omissions."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from matplotlib.figure import Figure
 
 from simdist.results.comparison import MOST, OWN_NETWORK, Comparison
 from simdist.results.figures.best_method import best_by_target, best_by_workers
-from simdist.results.figures.bytes import bytes_by_purpose
+from simdist.results.figures.bytes import bytes_by_purpose, slow_link_shares
 from simdist.results.figures.diagnostics import drift_vs_steps, drifts, has_nu, nu_vs_steps
 from simdist.results.figures.loss import loss_vs_bytes, loss_vs_steps, loss_vs_time
 from simdist.results.figures.network import (
@@ -20,6 +20,14 @@ from simdist.results.figures.network import (
     utilisation_vs_bandwidth,
 )
 from simdist.results.figures.pareto import pareto
+from simdist.results.figures.rank import (
+    collect_nu,
+    find_rank_sweep,
+    has_loss_and_traffic,
+    loss_by_rank,
+    nu_bounds,
+    nu_vs_rank,
+)
 from simdist.results.figures.style import save
 from simdist.results.labels import rate_label
 from simdist.results.maps import target_map, worker_map
@@ -28,20 +36,23 @@ from simdist.results.utilisation_table import UtilisationTable
 
 __all__ = ["DRAWN", "Drawn", "draw_all", "save"]
 
-_RETIME = "`simdist retime RUN --over network.bandwidth=10Mbit/s,100Mbit/s,...` adds some without training"
-_OWN = "the links of these networks have rates of their own, and no one bandwidth"
+_RETIME = "add bandwidths without retraining: simdist retime RUN --over network.bandwidth=10Mbit/s,1Gbit/s"
+_OWN = "the links have rates of their own instead of a single bandwidth"
+_NO_NU = "no run logged ν (set diagnostics.every with Dion or Orth-Dion)"
+_NO_RANKS = "no method was run at several ranks (sweep optimizer.rank or optimizer.rank_fraction)"
 
 
 @dataclass(frozen=True)
 class Drawn:
-    """One figure of a report, or the reason why there is none.
+    """One figure of a report, or the reason it was omitted. All strings are plain text.
 
     Attributes:
         name: file stem.
-        title: what question it answers.
-        caption: what a reader must know to read it.
-        figure: None where it was left out.
-        reason: why it was left out; empty where it was drawn.
+        title: heading in the report.
+        caption: how to read the figure.
+        figure: None if omitted.
+        reason: why it was omitted; empty if drawn.
+        applicable: False if the figure does not apply to this experiment, so its absence needs no notice.
     """
 
     name: str
@@ -49,22 +60,23 @@ class Drawn:
     caption: str
     figure: Figure | None
     reason: str = ""
+    applicable: bool = True
 
 
 def draw_all(comparison: Comparison, used: UtilisationTable | None = None) -> list[Drawn]:
     """Draw every figure that the shown methods have the data for.
 
     Args:
-        used: their steps over bandwidth; None: they were not priced.
+        used: their compute utilization by bandwidth, if computed.
     """
     *compared, nu, drift = [draw(comparison) for draw in DRAWN.values()]
-    return [*compared, _computing(comparison, used or UtilisationTable([], {})), nu, drift]
+    return [*compared, _computing(comparison, used), nu, drift]
 
 
 def _how_compared(comparison: Comparison) -> str:
-    several = " Lines are means over seeds, bands their 95 % intervals." if comparison.seeds > 1 else ""
+    several = " Lines are means over seeds; bands are 95% confidence intervals." if comparison.seeds > 1 else ""
     if comparison.target.kind == "validation":
-        return f"Validation loss at the points where it was measured.{several}"
+        return f"Validation loss at each evaluation.{several}"
     return f"Training loss, {averaged(comparison.drawn)} (not every run has a validation curve).{several}"
 
 
@@ -72,23 +84,22 @@ def _loss_vs_steps(comparison: Comparison) -> Drawn:
     validated = comparison.target.kind == "validation"
     thin = f"training loss, {averaged(comparison.drawn)}" if validated else "the loss of each step"
     thin = f" Thin lines: {thin}." if len(comparison.drawn) <= MOST else ""
-    caption = (
-        f"{_how_compared(comparison)}{thin} The first tenth of training may lie above the picture, here and in "
-        "the next two figures."
-    )
-    return Drawn("loss_vs_steps", "Loss by step: no network in this one", caption, loss_vs_steps(comparison))
+    caption = f"{_how_compared(comparison)}{thin} The loss axis may cut off the first 10% of training."
+    return Drawn("loss_vs_steps", "Loss by step", caption, loss_vs_steps(comparison))
 
 
 def _loss_vs_bytes(comparison: Comparison) -> Drawn:
     title = "Loss by bytes sent"
     if silent := _silent(comparison):
         return Drawn("loss_vs_bytes", title, "", None, silent)
-    caption = "What one worker puts on its own link: parameter, gradient and optimizer traffic together."
+    caption = "Cumulative parameter, gradient and optimizer traffic."
+    if slow_link_shares(comparison.drawn):
+        caption += " Slow-link bytes are the running total multiplied by the slow-link share of the whole run."
     return Drawn("loss_vs_bytes", title, caption, loss_vs_bytes(comparison))
 
 
 def _silent(comparison: Comparison) -> str:
-    """Say which methods sent nothing; empty: all did."""
+    """Return a message naming the methods that sent no bytes, or an empty string."""
     silent = [
         method.label
         for method in comparison.shown
@@ -100,8 +111,8 @@ def _silent(comparison: Comparison) -> str:
 def _loss_vs_time(comparison: Comparison) -> Drawn:
     title, timed = "Loss by simulated time", comparison.timed
     if not comparison.takes_time:
-        return Drawn("loss_vs_time", title, "", None, "no simulated time passed in some run")
-    caption = "The same training, priced under each bandwidth. Each panel has its own time axis."
+        return Drawn("loss_vs_time", title, "", None, "a run took no simulated time")
+    caption = "The same runs, retimed at each bandwidth. Each panel has its own time axis."
     if not timed.steps:
         caption = f"Each run under its own network: {_OWN}."
     elif OWN_NETWORK in comparison.places:
@@ -128,17 +139,15 @@ def _time_vs_bandwidth(comparison: Comparison) -> Drawn:
     reason = _no_bandwidths(comparison)
     if comparison.timed.steps and not reached:
         aim = f"{target.kind} loss {target.text}"
-        reason = f"no method reaches {aim}" if target.exists else f"there is no loss to time the runs to: {target.rule}"
+        reason = f"no method reaches {aim}" if target.exists else f"there is no target loss: {target.rule}"
     if reason:
         return Drawn("time_vs_bandwidth", title, "", None, reason)
-    caption = f"Target: {target.rule}. Between two measurements the loss is taken as linear in time. "
+    caption = "Lower is faster. Vertical gray lines, if any, mark where the fastest method changes (interpolated)."
     if comparison.seeds > 1:
-        caption += "Lines are geometric means over seeds, bars their 95 % intervals, side by side. "
-    caption += (
-        "The strip above names who wins, or who may be first where others are surely behind; "
-        "markers stand for names that have no room. "
-        "Dashed lines are where the means cross, interpolated on the log-log lines."
-    )
+        caption += (
+            " Lines are geometric means over seeds, with 95% confidence intervals. The strip on top shows the "
+            "fastest method, or those statistically tied for fastest, by name or marker."
+        )
     missed = [method.label for method in comparison.shown if method.label not in reached]
     if missed:
         caption += f" Not reached by every seed of: {', '.join(missed)}."
@@ -146,39 +155,45 @@ def _time_vs_bandwidth(comparison: Comparison) -> Drawn:
 
 
 def _best_by_target(comparison: Comparison) -> Drawn:
-    title = "Who is first to which loss, under which bandwidth"
+    title = "Fastest method by target loss and bandwidth"
     if len(comparison.shown) < 2:
-        return Drawn("best_method", title, "", None, "there is only one method")
+        return Drawn("best_method", title, "", None, "there is only one method", applicable=False)
     found = target_map(comparison) if comparison.target.exists else None
     if found is None or len(found.targets) < 2:
         why = _no_bandwidths(comparison) or "no loss is reached by all seeds of a method at several bandwidths"
         return Drawn("best_method", title, "", None, why)
     caption = (
-        "A cross-over at one loss is a property of that loss: this is the curve over all of them. Full colours: the "
-        "lead over every other method excludes zero (95 %, seed by seed, at each place by itself); pale: somebody is "
-        "ahead, but other seeds may turn it round. Dashed: the target above."
+        "The crossover bandwidth depends on the target loss. Saturated colors mark a significant lead over every "
+        "other method (95%, paired by seed, pointwise); pale colors mark a lead that is not significant."
     )
     return Drawn("best_method", title, caption, best_by_target(comparison, found))
 
 
 def _best_by_workers(comparison: Comparison) -> Drawn:
-    title = "Who is first by number of workers"
+    title = "Fastest method by worker count"
     found = worker_map(comparison)
     if found is None:
-        return Drawn("best_by_workers", title, "", None, "no methods ran with several numbers of workers")
-    caption = f"To {found.target.kind} loss {found.target.text}, where the lead excludes zero."
+        return Drawn(
+            "best_by_workers",
+            title,
+            "",
+            None,
+            "the methods were not compared at several worker counts",
+            applicable=False,
+        )
+    caption = f"Time to {found.target.kind} loss {found.target.text}. A method is named where its lead is significant."
     return Drawn("best_by_workers", title, caption, best_by_workers(found.rankings))
 
 
 def _pareto(comparison: Comparison) -> Drawn:
-    title = "What a loss costs"
+    title = "Final loss against bytes and time"
     if len(comparison.shown) < 2:
-        return Drawn("pareto", title, "", None, "there is only one method")
-    if reason := _silent(comparison) or ("" if comparison.takes_time else "no simulated time passed in some run"):
+        return Drawn("pareto", title, "", None, "there is only one method", applicable=False)
+    if reason := _silent(comparison) or ("" if comparison.takes_time else "a run took no simulated time"):
         return Drawn("pareto", title, "", None, reason)
     if not any(math.isfinite(sum(losses.values())) for losses in comparison.final_losses.values()):
         return Drawn("pareto", title, "", None, "no method has a final loss")
-    caption = "Whole runs. The grey line joins methods that no other beats in both loss and cost."
+    caption = "Costs cover the whole run; lower left is better. The gray line is the Pareto front."
     return Drawn("pareto", title, caption, pareto(comparison))
 
 
@@ -186,32 +201,32 @@ def _bytes(comparison: Comparison) -> Drawn:
     title = "Bytes per step by purpose"
     runs = [*comparison.first_seeds.values()]
     if not all((run.path / "ledger.parquet").exists() for run in runs):
-        return Drawn("bytes_by_purpose", title, "", None, "some run has no ledger.parquet")
+        return Drawn("bytes_by_purpose", title, "", None, "a run has no ledger.parquet")
     if not any(sum(run.bytes_by_purpose.values()) > 0 for run in runs):
         return Drawn("bytes_by_purpose", title, "", None, "no run sent any bytes (one worker?)")
-    caption = "Mean over steps and workers, from the ledger; in brackets the mesh axis that carries the traffic."
+    caption = "Mean over steps, summed over workers. The mesh axis that carries the traffic is in parentheses."
     return Drawn("bytes_by_purpose", title, caption, bytes_by_purpose(comparison))
 
 
 def _split(comparison: Comparison) -> Drawn:
-    title = "Where the time of a step goes"
+    title = "Step time breakdown"
     if not comparison.takes_time:
-        return Drawn("time_split", title, "", None, "no simulated time passed in some run")
-    caption = "Mean over steps and workers, each method under its own network."
+        return Drawn("time_split", title, "", None, "a run took no simulated time")
+    caption = "Mean over steps and workers. Overlapped time is compute that hides communication."
     shown = comparison.first_seeds
     if unknown := [label for label, run in shown.items() if math.isnan(run.mean_seconds("hidden_comm_seconds"))]:
-        caption += f" What is hidden was not measured for {', '.join(unknown)}."
+        caption += f" Overlap was not measured for {', '.join(unknown)}."
     return Drawn("time_split", title, caption, time_split(comparison))
 
 
-def _computing(comparison: Comparison, used: UtilisationTable) -> Drawn:
-    title = "Compute utilisation: share of time in forward and backward passes"
-    if not used.over_bandwidth:
-        reason = "none of these runs was priced over bandwidths, as `simdist report` does it for lock-step runs"
-        return Drawn("computing_vs_bandwidth", title, "", None, reason)
+def _computing(comparison: Comparison, used: UtilisationTable | None) -> Drawn:
+    title = "Compute utilization: share of time in forward and backward passes"
+    if used is None or not used.over_bandwidth:
+        reason = "utilization was not computed; simdist report does so for synchronous runs with a single bandwidth"
+        return Drawn("computing_vs_bandwidth", title, "", None, reason, applicable=used is not None)
     caption = (
-        "The rest is communication that computing does not hide, and what optimizer and compression compute. "
-        "Each method under its own network but for the bandwidth; the table says what is needed for how much."
+        "The remaining time is exposed communication, optimizer compute and compression. "
+        "Only the bandwidth varies; each method keeps its other network settings."
     )
     curves = {row.label: row.shares for row in used.over_bandwidth}
     return Drawn("computing_vs_bandwidth", title, caption, utilisation_vs_bandwidth(comparison, curves))
@@ -220,25 +235,60 @@ def _computing(comparison: Comparison, used: UtilisationTable) -> Drawn:
 def _nu(comparison: Comparison) -> Drawn:
     title = "ν: spectral norm of the update direction"
     if not any(map(has_nu, comparison.first_seeds.values())):
-        return Drawn("nu_vs_steps", title, "", None, "no run logged ν (set diagnostics.every with Dion or Orth-Dion)")
-    caption = "1: no direction of the low-rank update is overstepped. Line: mean over matrices; band: least to most."
+        low_rank = any("rank_fraction" in run.scenario.get("optimizer", {}) for run in comparison.drawn)
+        return Drawn("nu_vs_steps", title, "", None, _NO_NU, applicable=low_rank)
+    caption = "Orthonormal factors give ν = 1; larger values mean that the update overshoots in some direction."
     return Drawn("nu_vs_steps", title, caption + _of_one_seed(comparison), nu_vs_steps(comparison))
 
 
 def _drift(comparison: Comparison) -> Drawn:
-    title = "How far workers' own memories drift apart"
+    title = "Drift of local state between workers"
     if not any(map(drifts, comparison.first_seeds.values())):
-        return Drawn("drift_vs_steps", title, "", None, "no run logged a memory that differs between workers")
+        return Drawn(
+            "drift_vs_steps", title, "", None, "no run logged state that differs between workers", applicable=False
+        )
     caption = (
-        "Error feedback and decoupled momentum differ between workers on purpose. Mean over matrices; 1: as far from "
-        "their mean as the mean is long. Growth without end says that averaging them now and then would pay."
+        "Error-feedback residuals and decoupled momentum differ between workers by design. Lines are means over "
+        "matrices; at 1, the deviation equals the norm of the mean. If it keeps growing, periodic averaging may help."
     )
     return Drawn("drift_vs_steps", title, caption + _of_one_seed(comparison), drift_vs_steps(comparison))
 
 
-#: by name, in the order of a report: what needs no more than the runs
+def _nu_vs_rank(comparison: Comparison) -> Drawn:
+    title = "Geometric mismatch ν by rank"
+    if (sweep := find_rank_sweep(comparison)) is None:
+        return Drawn("nu_vs_rank", title, "", None, _NO_RANKS, applicable=False)
+    if not collect_nu(sweep):
+        return Drawn("nu_vs_rank", title, "", None, _NO_NU, applicable=sweep.key.startswith("optimizer."))
+    caption = (
+        "ν is the spectral norm of the update direction, pooled over matrices, logged steps and seeds. It is 1 for an "
+        "orthonormal right factor and at most √r for unit-norm columns (arXiv 2605.16341)."
+    )
+    if not nu_bounds(sweep):
+        caption += " The bound is not drawn because r depends on each matrix's shape; sweep optimizer.rank to see it."
+    return Drawn("nu_vs_rank", title, caption, nu_vs_rank(sweep))
+
+
+def _loss_by_rank(comparison: Comparison) -> Drawn:
+    title = "Final loss against bytes, by rank"
+    if (sweep := find_rank_sweep(comparison)) is None:
+        return Drawn("loss_by_rank", title, "", None, _NO_RANKS, applicable=False)
+    missing = [method.label for method in sweep.methods if not has_loss_and_traffic(method)]
+    if len(missing) == len(sweep.methods):
+        return Drawn("loss_by_rank", title, "", None, "no rank has both a final loss and traffic (one worker?)")
+    caption = "Each point is one rank; lower left is better."
+    if comparison.seeds > 1:
+        caption += " Bars are 95% confidence intervals over seeds."
+    if missing:
+        caption += f" Omitted for lack of a final loss or traffic: {'; '.join(missing)}."
+    return Drawn("loss_by_rank", title, caption, loss_by_rank(comparison, sweep))
+
+
+#: the figures that need only the runs, in report order
 DRAWN: dict[str, Callable[[Comparison], Drawn]] = {
     "time_vs_bandwidth": _time_vs_bandwidth,
+    "nu_vs_rank": _nu_vs_rank,
+    "loss_by_rank": _loss_by_rank,
     "best_method": _best_by_target,
     "best_by_workers": _best_by_workers,
     "pareto": _pareto,

@@ -1,4 +1,4 @@
-"""What the update rules log about themselves."""
+"""Figures of optimizer diagnostics."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from simdist.results.tables import Run
 
 
 def has_nu(run: Run) -> bool:
-    """Say whether the run logged nu for some matrix."""
+    """Return whether the run logged nu for any matrix."""
     nu = run.diagnostics.get("nu")
     return nu is not None and bool(np.isfinite(nu).any())
 
@@ -37,7 +37,7 @@ def over_matrices(run: Run, name: str) -> tuple[Column, Column, Column, Column]:
 
 @with_style
 def nu_vs_steps(comparison: Comparison) -> Figure:
-    """Draw nu, the spectral norm of the update direction: its mean over matrices in a band from least to most."""
+    """Draw nu, the spectral norm of the update direction: its mean over matrices in a band from min to max."""
     styles = styles_of(comparison)
     figure, [axes] = new_figure(3.7)
     shown = {label: run for label, run in comparison.first_seeds.items() if has_nu(run)}
@@ -47,20 +47,20 @@ def nu_vs_steps(comparison: Comparison) -> Figure:
         axes.fill_between(at, low, high, color=style.color, alpha=0.18, linewidth=0)
         axes.plot(at, mean, label=label, markevery=marker_spacing(len(at)), **style.keywords())
     axes.set_xlabel("Optimizer steps")
-    axes.set_ylabel("ν: spectral norm of the update\n(mean over matrices; band: least to most)")
+    axes.set_ylabel("ν: spectral norm of the update\n(mean over matrices; band: min to max)")
     legend_above(figure, {label: styles[label] for label in shown})
     return figure
 
 
 def drifts(run: Run) -> list[str]:
-    """Return the columns that say how far workers' own memories are apart, where some of it is finite and not zero."""
+    """Return the names of the drift columns that have a finite, nonzero value."""
     found = {name: values for name, values in run.diagnostics.items() if name.endswith("_drift")}
     return [name for name, values in found.items() if bool((np.isfinite(values) & (values > 0)).any())]
 
 
 @with_style
 def drift_vs_steps(comparison: Comparison) -> Figure:
-    """Draw how far workers' own memories (error feedback, decoupled momentum) are from their mean, relative to it."""
+    """Draw the relative deviation of local state (error feedback, decoupled momentum) from its mean over workers."""
     found = [(label, run, name) for label, run in comparison.first_seeds.items() for name in drifts(run)]
     several = len({label for label, _, _ in found}) < len(found)
     shown = {
@@ -73,7 +73,7 @@ def drift_vs_steps(comparison: Comparison) -> Figure:
         at, mean, _, _ = over_matrices(run, name)
         axes.plot(at, mean, label=label, markevery=marker_spacing(len(at)), **styles[label].keywords())
     axes.set_xlabel("Optimizer steps")
-    axes.set_ylabel("Deviation of workers' memories\nfrom their mean, relative to it")
+    axes.set_ylabel("Relative deviation of local state\nfrom the mean over workers")
     axes.set_ylim(bottom=0)
     legend_above(figure, {label: styles[label] for label in shown})
     return figure

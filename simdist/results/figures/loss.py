@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from functools import reduce
+from operator import itemgetter
 from typing import Any
 
 import numpy as np
@@ -12,6 +13,7 @@ from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 
 from simdist.results.comparison import MOST, OWN_NETWORK, Comparison
+from simdist.results.figures.bytes import slow_link_shares
 from simdist.results.figures.style import (
     GREY,
     faintness,
@@ -27,7 +29,7 @@ from simdist.results.figures.style import (
     with_style,
 )
 from simdist.results.intervals import Interval, over_first
-from simdist.results.measures import LossKind, averaged, loss_curve, sent_per_worker, smooth
+from simdist.results.measures import LossKind, averaged, loss_curve, smooth
 from simdist.results.measures import smoothing_window as window_of
 from simdist.results.methods import Method
 from simdist.results.reading import Column
@@ -66,18 +68,19 @@ def loss_vs_steps(comparison: Comparison) -> Figure:
 
 @with_style
 def loss_vs_bytes(comparison: Comparison) -> Figure:
-    """Draw the compared loss over the bytes that one worker has sent so far (log)."""
+    """Draw loss against cumulative slow-link bytes, or against total bytes if those are unknown."""
     kind = comparison.target.kind
-    own = {run: run.steps for run in comparison.drawn}
+    shares = slow_link_shares(comparison.drawn)
+    own = {run: {**run.steps, "sent": run.steps["sent_bytes_total"] * shares.get(run, 1.0)} for run in comparison.drawn}
     figure, [axes] = new_figure(3.9)
-    _curves(axes, comparison, own, sent_per_worker)
+    _curves(axes, comparison, own, itemgetter("sent"))
     limits = loss_limits([*own.values()], kind)
     axes.set_ylim(*limits)
-    low, high = _visible([*own.values()], kind, sent_per_worker, limits[1])
+    low, high = _visible([*own.values()], kind, itemgetter("sent"), limits[1])
     axes.set_xscale("log")
     axes.set_xlim(low, high)
     log_ticks(axes.xaxis, low, high, size_label)
-    axes.set_xlabel("Bytes sent per worker (log)")
+    axes.set_xlabel(f"{'Slow-link' if shares else 'Total'} bytes sent, all workers (log scale)")
     axes.set_ylabel(loss_label(comparison.runs, kind))
     legend_above(figure, styles_of(comparison))
     return figure
@@ -108,7 +111,7 @@ def loss_vs_time(comparison: Comparison) -> Figure:
             linear_ticks(axes.xaxis, 9 // len(panels) + 1)
     all_axes[0].set_ylim(*limits)
     all_axes[0].set_ylabel(loss_label(comparison.runs, kind))
-    figure.supxlabel("Simulated time (seconds, log)" if logarithmic else "Simulated time (seconds)", fontsize=10)
+    figure.supxlabel("Simulated time (seconds, log scale)" if logarithmic else "Simulated time (seconds)", fontsize=10)
     legend_above(figure, styles_of(comparison))
     return figure
 

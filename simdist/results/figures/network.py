@@ -1,4 +1,4 @@
-"""What bandwidth does: time to the target loss, who wins where, and how much of the time is useful."""
+"""Effects of bandwidth: time to the target loss, compute utilization and the step time breakdown."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from matplotlib.ticker import FuncFormatter
 
 from simdist.results.comparison import Comparison
 from simdist.results.figures.style import (
-    GREY,
+    REFERENCE_LINE,
     LineStyle,
     bandwidth_axis,
     bar_names,
@@ -30,6 +30,7 @@ from simdist.results.labels import rate_label
 from simdist.results.maps import Span, spans, target_map
 from simdist.results.ranking import crossovers
 from simdist.results.reading import Column
+from simdist.results.tables import Run, bandwidth_of
 from simdist.results.timings import log_seconds
 
 #: shares of the axes: what a marker takes, and how far apart upright labels are
@@ -58,9 +59,10 @@ def time_vs_bandwidth(comparison: Comparison) -> Figure:
     axes.set_yscale("log")
     axes.set_ylim(low, high)
     log_ticks(axes.yaxis, low, high, plain_number)
-    axes.set_ylabel(f"Simulated seconds to {comparison.target.kind} loss {comparison.target.text} (log)")
+    axes.set_ylabel(f"Simulated seconds to {comparison.target.kind} loss {comparison.target.text}\n(log scale)")
     if (found := target_map(comparison, np.array([comparison.target.loss]))) is not None:
-        _name_the_first(axes, spans(found.rates, found.ranking, 0), styles_of(comparison))
+        if comparison.seeds > 1:  # significance needs several seeds
+            _label_fastest(axes, spans(found.rates, found.ranking, 0), styles_of(comparison))
         _mark_crossovers(axes, times)
     legend_above(figure, styles)
     return figure
@@ -83,8 +85,8 @@ def seconds_over_bandwidth(comparison: Comparison) -> dict[str, tuple[Column, In
     return found
 
 
-def _name_the_first(axes: Axes, found: Sequence[Span], styles: Mapping[str, LineStyle]) -> None:
-    """Write above the axes who wins or may be first over which span of bandwidths; without room by their markers."""
+def _label_fastest(axes: Axes, found: Sequence[Span], styles: Mapping[str, LineStyle]) -> None:
+    """Label each bandwidth range with its fastest methods, using markers where the names do not fit."""
     left, right = axes.get_xlim()
     for span in found:
         shade = "#d0d0d0" if span.method else "#e6e6e6" if span.first else "#f6f6f6"
@@ -92,7 +94,11 @@ def _name_the_first(axes: Axes, found: Sequence[Span], styles: Mapping[str, Line
         strip = axes.axvspan(span.low, span.high, **place, facecolor=shade, edgecolor="white", gid="winner")
         strip.set_clip_on(False)
         width = _place(span.high, left, right) - _place(span.low, left, right)
-        texts = (f"{span.method} wins", span.method) if span.method else (" or ".join(span.first) or "undecided",)
+        texts = (
+            (f"{span.method} is fastest", span.method)
+            if span.method
+            else (" or ".join(span.first) or "no clear winner",)
+        )
         text = next((text for text in texts if len(text) * 0.0145 <= width), "")  # a letter takes a 70th of the axes
         middle = math.sqrt(span.low * span.high)
         look: Any = {"ha": "center", "va": "center", "fontsize": 9, "style": "normal" if span.method else "italic"}
@@ -106,7 +112,7 @@ def _name_the_first(axes: Axes, found: Sequence[Span], styles: Mapping[str, Line
 
 
 def _mark_crossovers(axes: Axes, times: Mapping[str, tuple[Column, Interval[Column]]]) -> None:
-    """Mark where another method becomes the fastest on average; such that lie close together have one label."""
+    """Mark where the fastest method changes; nearby crossovers share a label."""
     left, right = axes.get_xlim()
     means = {
         label: dict(zip(rates.tolist(), np.exp(logs.mean).tolist(), strict=True))
@@ -114,7 +120,7 @@ def _mark_crossovers(axes: Axes, times: Mapping[str, tuple[Column, Interval[Colu
     }
     close: list[list[float]] = []
     for rate, _, _ in crossovers(means):
-        axes.axvline(rate, color=GREY, linewidth=1.0, linestyle=(0, (4, 3)), zorder=0, gid="crossover")
+        axes.axvline(rate, zorder=0, gid="crossover", **REFERENCE_LINE)
         if close and _place(rate, left, right) - _place(close[-1][-1], left, right) < APART:
             close[-1].append(rate)
         else:
@@ -191,12 +197,19 @@ def time_split(comparison: Comparison) -> Figure:
     longest = float((busy + exposed).max())
     scale, unit = next(((s, u) for s, u in ((1.0, "s"), (1e-3, "ms"), (1e-6, "µs")) if longest >= s), (1e-9, "ns"))
     parts = {
-        "computing": busy - hidden,
-        "computing, traffic hidden": hidden,
-        "exposed traffic": exposed,
+        "compute": busy - hidden,
+        "overlapped": hidden,
+        "exposed communication": exposed,
     }
     stacked_bars(axes, {title: values / scale for title, values in parts.items()}, lambda end: f"{end:.3g} {unit}")
-    bar_names(axes, [method.label for method in comparison.shown])
-    axes.set_xlabel(f"Simulated time per step ({unit})")
+    networks = {label: _describe_bandwidth(run) for label, run in comparison.first_seeds.items()}
+    first, *others = dict.fromkeys(networks.values())
+    bar_names(axes, [f"{label}, {rate}" if others and rate not in label else label for label, rate in networks.items()])
+    axes.set_xlabel(f"Simulated time per step ({unit})" + ("" if others else f" at {first}"))
     figure.legend(loc="outside upper center", ncols=3, handlelength=2.2, handleheight=1.1)
     return figure
+
+
+def _describe_bandwidth(run: Run) -> str:
+    rate = bandwidth_of(run.conditions)
+    return "per-link bandwidths" if rate is None else rate_label(rate)

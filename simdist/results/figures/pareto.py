@@ -1,4 +1,4 @@
-"""What a loss costs: final losses over bytes and simulated seconds, and who is beaten in neither."""
+"""Pareto fronts of final loss against bytes and simulated time."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ import numpy as np
 from matplotlib.figure import Figure
 
 from simdist.results.comparison import OWN_NETWORK, Comparison
+from simdist.results.figures.bytes import slow_link_shares
 from simdist.results.figures.style import (
     GREY,
     legend_above,
@@ -20,7 +21,6 @@ from simdist.results.figures.style import (
     with_style,
 )
 from simdist.results.intervals import Interval, interval
-from simdist.results.measures import sent_per_worker
 
 
 @with_style
@@ -28,13 +28,18 @@ def pareto(comparison: Comparison) -> Figure:
     """Draw a point per method: final loss with its interval over the bytes and the seconds of the whole run."""
     places = comparison.places
     ends = {title: places[title] for title in dict.fromkeys((next(iter(places)), list(places)[-1]))}
-    costs = {"Bytes sent\nper worker": {run: sent_per_worker(run.steps)[-1] for run in comparison.drawn}}
+    totals = {run: float(run.steps["sent_bytes_total"][-1]) for run in comparison.drawn}
+    shares = slow_link_shares(comparison.drawn)
+    costs = {"Slow-link bytes,\nall workers": {run: totals[run] * shares[run] for run in shares}} if shares else {}
+    if not (shares and np.allclose([*shares.values()], 1)):
+        costs["Total bytes,\nall workers"] = totals
+    byte_panels = len(costs)
     for title, tables in ends.items():
-        where = "own network" if title == OWN_NETWORK else title
-        costs[f"Simulated seconds,\n{where}"] = {
+        where = "as configured" if title == OWN_NETWORK else f"at {title}"
+        costs[f"Simulated seconds\n{where}"] = {
             run: float(steps["simulated_seconds"][-1]) for run, steps in tables.items()
         }
-    figure, panels = new_figure(3.6, len(costs))
+    figure, panels = new_figure(3.7, len(costs))
     styles = styles_of(comparison)
     losses: dict[str, Interval[float]] = {
         label: interval([*values.values()])
@@ -58,15 +63,18 @@ def pareto(comparison: Comparison) -> Figure:
         low, high = min(every) / margin, max(every) * margin
         axes.set_xscale("log")
         axes.set_xlim(low, high)
-        log_ticks(axes.xaxis, low, high, plain_number if at else size_label, most=3)
-        axes.set_xlabel(title)
+        log_ticks(
+            axes.xaxis, low, high, size_label if at < byte_panels else plain_number, most=2 if len(costs) > 3 else 3
+        )
+        axes.tick_params(axis="x", labelsize=8.5)
+        axes.set_xlabel(f"{title}\n(log scale)", fontsize=9)
     panels[0].set_ylabel(f"Final {loss_label(comparison.runs, comparison.final_kind).lower()}")
     legend_above(figure, {label: styles[label] for label in losses})
     return figure
 
 
 def _front(points: list[tuple[float, float]]) -> list[tuple[float, float]]:
-    """Return the points that no other beats in both coordinates, by the first.
+    """Return the non-dominated points, sorted by their first coordinate.
 
     >>> _front([(1.0, 3.0), (2.0, 4.0), (3.0, 1.0)])
     [(1.0, 3.0), (3.0, 1.0)]

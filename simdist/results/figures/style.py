@@ -1,4 +1,4 @@
-"""How every figure looks: safe for colour-blind eyes and in grey, with units, sized for a README, and repeatable.
+"""Shared figure style: color-blind and grayscale safe, sized for a README, and deterministic.
 
 Figures are made with the object interface, never with pyplot's global state; ``with_style`` holds the settings.
 """
@@ -13,7 +13,7 @@ import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import count
 from pathlib import Path
 from typing import Any, ParamSpec, TypeVar
@@ -22,6 +22,7 @@ import matplotlib
 import numpy as np
 from matplotlib.axes import Axes
 from matplotlib.axis import Axis
+from matplotlib.colors import to_hex
 from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 from matplotlib.ticker import FixedLocator, FuncFormatter, LogLocator, MaxNLocator, NullFormatter, NullLocator
@@ -29,6 +30,7 @@ from matplotlib.ticker import FixedLocator, FuncFormatter, LogLocator, MaxNLocat
 from simdist.errors import InputError
 from simdist.results.asked_order import asked_place
 from simdist.results.comparison import Comparison
+from simdist.results.figures.series import OrderedSweep, find_sweep
 from simdist.results.labels import rate_label
 from simdist.results.tables import Run
 
@@ -39,6 +41,8 @@ WIDTH = 6.2  # inches; about 800 pixels at DPI
 DPI = 130
 GREY = "#555555"
 LINE = 0.17  # inches that a line of text takes
+#: for targets, bounds and crossovers: no method is drawn thin, solid and gray
+REFERENCE_LINE: Any = {"color": "#777777", "linewidth": 0.9, "linestyle": "-"}
 
 _RC: Any = {
     "font.family": "DejaVu Sans",  # comes with matplotlib, so that every machine draws the same
@@ -83,7 +87,7 @@ def with_style(draw: Callable[P, R]) -> Callable[P, R]:
 
 @dataclass(frozen=True)
 class LineStyle:
-    """What tells one line from another: colour, dashes and marker, each enough by itself."""
+    """The color, dash pattern and marker of a line."""
 
     color: str
     dashes: Any
@@ -101,7 +105,7 @@ class LineStyle:
         }
 
 
-# Okabe and Ito's colours, ordered so that neighbours differ in lightness as well.
+# Okabe and Ito's colors, ordered so that neighbors differ in lightness as well.
 LINE_STYLES = (
     LineStyle("#0072B2", "-", "o"),
     LineStyle("#D55E00", (0, (5, 2)), "s"),
@@ -112,6 +116,8 @@ LINE_STYLES = (
     LineStyle("#56B4E9", (0, (2, 2)), "X"),
     LineStyle("#666666", (0, (10, 2, 2, 2, 2, 2)), "*"),
 )
+#: for baselines beside an ordered sweep: none of these occurs in viridis
+_BASELINE_COLORS = ("#D55E00", "#CC79A7", "#000000", "#E69F00", "#666666")
 BAR_STYLES = (
     ("#d6e8f5", ""),
     ("#74b3dc", "///"),
@@ -125,31 +131,45 @@ BAR_STYLES = (
 
 
 def line_styles(labels: Sequence[str], places: Sequence[int] = ()) -> dict[str, LineStyle]:
-    """Give each label its style, by its own place or by those given."""
+    """Assign a style to each label, in order or by the indices in ``places``."""
     return {label: LINE_STYLES[at % len(LINE_STYLES)] for label, at in zip(labels, places or count(), strict=False)}
 
 
 def styles_of(comparison: Comparison) -> dict[str, LineStyle]:
-    """Give each shown method its style: by its place in the study's or sweep's file, also where others are left out."""
+    """Assign styles by position in the sweep or study file, or by value if the methods sweep a numeric setting."""
     asked = [asked_place(method.runs[0].path.parent, method.runs[0].scenario) for method in comparison.shown]
     places = [place for place in asked if place is not None]
     apart = len({place % len(LINE_STYLES) for place in places}) == len(asked)
-    return line_styles([method.label for method in comparison.shown], places if apart else ())
+    styles = line_styles([method.label for method in comparison.shown], places if apart else ())
+    sweep = find_sweep(comparison.shown)
+    return _order_colors(styles, sweep) if sweep is not None and len(sweep.values) > 2 else styles
 
 
-#: makes figures: plain ones, as nobody shows them; who takes their place see drawing_on
+def _order_colors(styles: Mapping[str, LineStyle], sweep: OrderedSweep) -> dict[str, LineStyle]:
+    """Color swept values from dark to light; with several series, dashes and markers identify the series."""
+    ramp = matplotlib.colormaps["viridis"](np.linspace(0, 0.85, len(sweep.values)))  # yellow is too faint on white
+    colors = dict(zip(sweep.values, map(to_hex, ramp), strict=True))
+    patterns, spare, ordered = itertools.cycle(LINE_STYLES), itertools.cycle(_BASELINE_COLORS), {}
+    for points in sweep.series.values():
+        shared = next(patterns) if len(sweep.series) > 1 else None
+        for value, method in points.items():
+            ordered[method.label] = replace(shared or next(patterns), color=colors[value])
+    return {label: ordered.get(label) or replace(next(patterns), color=next(spare)) for label in styles}
+
+
+#: the figure factory, which drawing_on replaces
 _making: ContextVar[Callable[..., Any]] = ContextVar("making", default=Figure)
 
 
 class _Within:
-    """Stands for the figure where a drawing goes to somebody's axes: what lies around these is put inside."""
+    """Figure adapter that redirects legends and labels into user-supplied axes."""
 
     def __init__(self, axes: Axes) -> None:
         self._axes = axes
 
     def subplots(self, rows: int, panels: int, **_: object) -> list[list[Axes]]:
         if panels != 1:
-            raise InputError(f"ax: got one for a figure of {panels} panels; expected none: it gets a figure of its own")
+            raise InputError(f"ax: this figure has {panels} panels and cannot be drawn on one Axes; omit ax")
         return [[self._axes]]
 
     def legend(self, *entries: Any, **look: Any) -> None:
@@ -162,7 +182,7 @@ class _Within:
         return 0.0
 
     def set_figheight(self, height: float) -> None:
-        """Leave somebody's figure as it is."""
+        """Leave the user's figure size unchanged."""
 
 
 @contextmanager
@@ -209,7 +229,7 @@ def put_above(figure: Figure, entries: Sequence[tuple[Any, str]], **look: Any) -
 
 
 def wrapped(text: str, width: int) -> str:
-    """Break a text into lines of so many letters; one without spaces as well."""
+    """Wrap text to ``width`` characters, breaking long words."""
     return textwrap.fill(text, width, break_on_hyphens=False) or text
 
 
@@ -227,7 +247,7 @@ def bar_names(axes: Axes, names: Sequence[str]) -> None:
 
 
 def faintness(bands: int) -> float:
-    """Return the opacity of each of so many bands, so that lines are seen through all of them.
+    """Return a band opacity that keeps lines visible under ``bands`` overlapping bands.
 
     >>> faintness(2), faintness(8)
     (0.2, 0.07)
@@ -235,18 +255,21 @@ def faintness(bands: int) -> float:
     return round(min(0.2, max(0.07, 0.5 / bands)), 3)
 
 
-def stacked_bars(axes: Axes, parts: Mapping[str, Any], total: Callable[[float], str]) -> None:
+def stacked_bars(
+    axes: Axes, parts: Mapping[str, Any], total: Callable[[float], str], offset: float = 0.0, height: float = 0.62
+) -> None:
     """Draw horizontal bars of stacked parts, and the total at the end of each.
 
     Args:
         parts: title to lengths [bars].
-        total: writes a whole bar's length.
+        total: formats the length of a whole bar.
+        offset, height: vertical shift and thickness of the bars, in rows.
     """
     ends = np.zeros(len(next(iter(parts.values()))))
-    places = np.arange(len(ends))
+    places = np.arange(len(ends)) + offset
     for (title, lengths), (color, hatch) in zip(parts.items(), itertools.cycle(BAR_STYLES), strict=False):
         look: Any = {"facecolor": color, "hatch": hatch, "edgecolor": "#222222", "linewidth": 0.7}
-        axes.barh(places, lengths, left=ends, height=0.62, label=title, **look)
+        axes.barh(places, lengths, left=ends, height=height, label=title, **look)
         ends += lengths
     for place, end in zip(places, ends, strict=True):
         beside: Any = {"xytext": (5, 0), "textcoords": "offset points", "va": "center", "fontsize": 9}
@@ -255,7 +278,7 @@ def stacked_bars(axes: Axes, parts: Mapping[str, Any], total: Callable[[float], 
 
 
 def loss_label(runs: Sequence[Run], kind: str) -> str:
-    """Name the loss axis, with its unit where the runs tell one."""
+    """Return the loss axis label, with the unit if all runs share one."""
     units = {str(run.summary.get("loss_unit", "loss")) for run in runs}
     return f"{kind.capitalize()} loss" + (f" ({units.pop()})" if len(units) == 1 and units != {"loss"} else "")
 
@@ -273,7 +296,7 @@ def bandwidth_axis(axes: Axes, rates: Sequence[float]) -> None:
     axes.xaxis.set_minor_formatter(NullFormatter())
     margin = (high / low) ** 0.03
     axes.set_xlim(low / margin, high * margin)
-    axes.set_xlabel("Bandwidth per link (log)")
+    axes.set_xlabel("Bandwidth per link (log scale)")
 
 
 def log_ticks(axis: Axis, low: float, high: float, text: Callable[[float], str], most: int = 9) -> None:
@@ -287,7 +310,8 @@ def log_ticks(axis: Axis, low: float, high: float, text: Callable[[float], str],
             break
     ticks = ticks[:: max(1, math.ceil(len(ticks) / most))]
     if len(ticks) < 2:
-        ticks = [float(f"{value:.2g}") for value in np.geomspace(low * 1.02, high / 1.02, 3)]
+        inside = low * (high / low) ** np.linspace(0.2, 0.8, min(most, 3))
+        ticks = [float(f"{value:.{2 if high > 2 * low else 3}g}") for value in inside]
     axis.set_major_locator(FixedLocator(ticks))
     axis.set_major_formatter(FuncFormatter(lambda value, _: text(value)))
     axis.set_minor_locator(LogLocator(subs=tuple(range(2, 10))))
@@ -317,7 +341,7 @@ def size_scale(largest: float) -> tuple[float, str]:
 
 
 def size_label(size: float) -> str:
-    """Write a size as people do.
+    """Format a byte count with a decimal unit.
 
     >>> size_label(2_000_000.0)
     '2 MB'
@@ -342,10 +366,10 @@ def save(figure: Figure, stem: Path, metadata: Mapping[str, Any] | None = None) 
     stem.parent.mkdir(parents=True, exist_ok=True)
     png, svg, pdf = (stem.with_name(f"{stem.name}.{kind}") for kind in ("png", "svg", "pdf"))
     with warnings.catch_warnings():
-        # a name in letters that the font has not shows boxes there
+        # characters missing from the font are drawn as boxes
         warnings.filterwarnings("ignore", "Glyph .* missing from font")
         figure.savefig(png, dpi=DPI, metadata={"Software": None, **(metadata or {})})
-        figure.set_layout_engine("none")  # it has found its places
+        figure.set_layout_engine("none")  # reuse the layout computed for the PNG
         figure.savefig(svg, metadata={"Date": None, "Creator": "simdist", **(metadata or {})})
         figure.savefig(pdf, metadata={"CreationDate": None, "Creator": "simdist", **(metadata or {})})
     return png, svg

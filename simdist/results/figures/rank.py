@@ -1,0 +1,131 @@
+"""Figures for a sweep over rank: the geometric mismatch of arXiv 2605.16341, and final loss against traffic."""
+
+from __future__ import annotations
+
+import math
+from typing import Any
+
+import numpy as np
+from matplotlib.figure import Figure
+
+from simdist.results.comparison import Comparison
+from simdist.results.figures.bytes import slow_link_shares
+from simdist.results.figures.diagnostics import has_nu
+from simdist.results.figures.series import OrderedSweep, find_sweep
+from simdist.results.figures.style import (
+    REFERENCE_LINE,
+    legend_above,
+    line_styles,
+    log_ticks,
+    loss_label,
+    new_figure,
+    size_label,
+    with_style,
+)
+from simdist.results.intervals import interval
+from simdist.results.methods import Method
+from simdist.results.reading import Column
+
+
+def find_rank_sweep(comparison: Comparison) -> OrderedSweep | None:
+    """Return the sweep over an optimizer's or compressor's rank, including methods that other figures omit."""
+    return find_sweep(comparison.methods, (".rank", ".rank_fraction"))
+
+
+def collect_nu(sweep: OrderedSweep) -> dict[str, dict[float, Column]]:
+    """Return series name to rank to all finite values of nu, pooled over seeds, logged steps and matrices."""
+    found: dict[str, dict[float, Column]] = {}
+    for name, points in sweep.series.items():
+        for rank, method in points.items():
+            if logged := [run.diagnostics["nu"] for run in method.curves if has_nu(run)]:
+                values = np.concatenate(logged)
+                found.setdefault(name, {})[rank] = values[np.isfinite(values)]
+    return found
+
+
+def nu_bounds(sweep: OrderedSweep) -> dict[float, float]:
+    """Return sqrt(r) for each swept value, with r the largest rank of any matrix, where the runs record it."""
+    bounds: dict[float, float] = {}
+    for points in sweep.series.values():
+        for value, method in points.items():
+            for run in filter(has_nu, method.curves):
+                configured = [run.scenario["optimizer"].get("rank") or 0]
+                if rank := np.nanmax(run.diagnostics.get("rank", configured)):
+                    bounds[value] = max(bounds.get(value, 0.0), math.sqrt(rank))
+    return dict(sorted(bounds.items()))
+
+
+@with_style
+def nu_vs_rank(sweep: OrderedSweep) -> Figure:
+    """Draw the mean and range of nu against rank, with the sqrt(r) bound for unit-norm columns."""
+    figure, [axes] = new_figure(3.7)
+    styles, measured = line_styles([*sweep.series]), collect_nu(sweep)
+    for name, points in measured.items():
+        mean, low, high = ([float(f(nu)) for nu in points.values()] for f in (np.mean, np.min, np.max))
+        axes.fill_between([*points], low, high, color=styles[name].color, alpha=0.18, linewidth=0)
+        axes.plot([*points], mean, label=name, **styles[name].keywords())
+    bounds = nu_bounds(sweep)
+    lines = axes.plot([*bounds], [*bounds.values()], gid="bound", **REFERENCE_LINE) if bounds else []
+    axes.set_xscale("log")
+    axes.set_xticks(sweep.values, [_format_rank(sweep, value) for value in sweep.values])
+    axes.minorticks_off()
+    axes.set_xlabel("Rank r (log scale)")
+    axes.set_ylabel("Geometric mismatch ν\n(mean; band: min to max)")
+    legend_above(figure, {name: styles[name] for name in measured}, [(line, "upper bound √r") for line in lines])
+    return figure
+
+
+def has_loss_and_traffic(method: Method) -> bool:
+    """Return whether a method has a finite final loss and can be placed on a logarithmic byte axis."""
+    return math.isfinite(method.settings[0].loss) and all(run.total_bytes_per_step > 0 for run in method.curves)
+
+
+@with_style
+def loss_by_rank(comparison: Comparison, sweep: OrderedSweep) -> Figure:
+    """Draw final loss against slow-link bytes per step: a line per series, and a point per method outside the sweep."""
+    figure, [axes] = new_figure(3.9)
+    lines = {
+        name: {f"r = {_format_rank(sweep, rank)}": method for rank, method in points.items()}
+        for name, points in sweep.series.items()
+    }
+    for method in comparison.shown:
+        if method not in sweep.methods:
+            lines[f"{method.label} (baseline)" if method.label in lines else method.label] = {"": method}
+    styles = line_styles([*lines])
+    lines = {
+        name: {text: one for text, one in line.items() if has_loss_and_traffic(one)} for name, line in lines.items()
+    }
+    lines = {name: line for name, line in lines.items() if line}
+    shares = slow_link_shares([run for line in lines.values() for method in line.values() for run in method.curves])
+    heights: dict[tuple[str, float], float] = {}
+    for name, line in lines.items():
+        sizes = [
+            float(np.mean([run.total_bytes_per_step * shares.get(run, 1.0) for run in method.curves]))
+            for method in line.values()
+        ]
+        losses = [interval([*method.settings[0].losses.values()]) for method in line.values()]
+        axes.plot(sizes, [loss.mean for loss in losses], label=name, **styles[name].keywords())
+        for text, size, loss in zip(line, sizes, losses, strict=True):
+            if loss.count > 1:
+                axes.vlines(size, loss.low, loss.high, color=styles[name].color, linewidth=1.1)
+            # series with about the same traffic at a rank share one annotation
+            spot = next(
+                (at for at in heights if at[0] == text and math.isclose(at[1], size, rel_tol=0.1)), (text, size)
+            )
+            heights[spot] = max(heights.get(spot, -math.inf), loss.mean)
+    offset: Any = {"xytext": (5, 5), "textcoords": "offset points", "fontsize": 9}
+    for (text, size), height in heights.items():
+        axes.annotate(text, (size, height), **offset)
+    axes.set_xscale("log")
+    axes.margins(0.12)
+    log_ticks(axes.xaxis, *axes.get_xlim(), size_label)
+    axes.set_xlabel(f"{'Slow-link' if shares else 'Total'} bytes per step, all workers (log scale)")
+    axes.set_ylabel(f"Final {loss_label(comparison.runs, comparison.final_kind).lower()}")
+    legend_above(figure, {name: styles[name] for name in lines})
+    return figure
+
+
+def _format_rank(sweep: OrderedSweep, value: float) -> str:
+    if not sweep.key.endswith("fraction"):
+        return f"{value:g}"
+    return "d" if value == 1 else f"d/{1 / value:g}" if (1 / value).is_integer() else f"{value:g} d"
