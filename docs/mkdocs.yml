@@ -1,5 +1,4 @@
-# `make docs`: the repository's pages as a site that works without a network. build/pages has the files as
-# they lie in the repository, so that every link of a page leads where it does there.
+# `make docs` builds an offline site. build/pages mirrors the repository, so relative links work in both.
 site_name: simdist
 site_url: ""
 docs_dir: ../build/pages
@@ -20,7 +19,7 @@ plugins:
           paths: [..]
           options:
             docstring_style: google
-            docstring_options: {warnings: false}  # one line may speak of several arguments
+            docstring_options: {warnings: false}  # one line may describe several arguments
             show_root_heading: true
             show_root_full_path: false
             show_source: false
@@ -41,53 +40,53 @@ markdown_extensions:
 validation:
   links: {not_found: warn, anchors: warn, unrecognized_links: info}
 nav:
-  - Begin: README.md
-  - Tutorial: docs/tutorial.md
-  - Use:
-      - docs/commands.md
+  - Getting started:
+      - README.md
+      - Contents: docs/index.md
+      - docs/tutorial.md
       - docs/scenarios.md
-      - docs/python.md
-      - docs/run_folder.md
-      - docs/tracking.md
-      - docs/reference.md
-      - docs/symbols.md
-      - docs/api.md
       - docs/faq.md
-  - Found:
-      - docs/findings.md
-      - docs/replaced_findings.md
-  - Compare methods:
+  - Guides:
+      - docs/python.md
+      - docs/how_to/workload.md
+      - docs/torch_optimizers.md
       - docs/studies.md
       - docs/reports.md
-      - docs/catalogue.md
-      - docs/aggregation.md
-      - docs/torch_optimizers.md
-  - Bring your own:
-      - docs/bring_your_own.md
-      - docs/how_to/optimizer.md
-      - docs/how_to/codec.md
-      - docs/how_to/aggregation.md
-      - docs/how_to/schedule.md
-      - docs/how_to/topology.md
-      - docs/how_to/plan.md
-      - docs/how_to/workload.md
-      - docs/models.md
-      - docs/data.md
-  - Seconds and bytes:
+      - docs/plan.md
+      - docs/cluster.md
+      - docs/checkpoints.md
+      - docs/tracking.md
+      - Extensions:
+          - docs/bring_your_own.md
+          - docs/how_to/optimizer.md
+          - docs/how_to/codec.md
+          - docs/how_to/aggregation.md
+          - docs/how_to/schedule.md
+          - docs/how_to/topology.md
+          - docs/how_to/plan.md
+  - Concepts:
+      - docs/engines.md
       - docs/time.md
       - docs/collectives.md
       - docs/costs.md
-      - docs/fidelity.md
-      - docs/plan.md
-  - Run it anywhere:
-      - docs/engines.md
-      - docs/cluster.md
-      - docs/checkpoints.md
+      - docs/precision.md
+      - docs/aggregation.md
+      - docs/determinism.md
       - docs/reliability.md
-      - docs/same_bits.md
-      - docs/benchmarks.md
-  - Change it:
-      - CONTRIBUTING.md
       - docs/architecture.md
-      - CHANGELOG.md
+  - Reference:
+      - docs/commands.md
+      - docs/reference.md
+      - docs/api.md
+      - docs/catalogue.md
+      - docs/symbols.md
+      - docs/models.md
+      - docs/data.md
+      - docs/run_folder.md
       - SECURITY.md
+      - CONTRIBUTING.md
+      - CHANGELOG.md
+  - Results:
+      - docs/findings.md
+      - docs/fidelity.md
+      - docs/benchmarks.md

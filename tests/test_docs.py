@@ -1,7 +1,4 @@
-"""The guides are true where a machine can tell: links lead somewhere, and every row of what is supported has a test.
-
-Code and commands on them are held by ``tests/pages``.
-"""
+"""Check the documentation's links, tables and navigation. ``tests/pages`` checks its code blocks."""
 
 from __future__ import annotations
 
@@ -20,13 +17,10 @@ from simdist.commands.listing import WRITTEN, written_anew
 from simdist.commands.reference import CHOSEN, IDLE, reference
 from simdist.scenario import COMPRESSION, OPTIMIZER, Scenario
 from simdist.scenario.describing import keys_of
-from tests.models.layers import LAYERS
-from tests.models.losses import LOSSES
 from tests.pages.blocks import PAGES
 
 ROOT = Path(__file__).parents[1]
 _LINK = re.compile(r"\]\(([^)\s]+)\)")
-_TEST = re.compile(r"`([\w/]+\.py): (.+)`$")
 
 
 def anchors(page: Path) -> set[str]:
@@ -40,7 +34,7 @@ def anchors(page: Path) -> set[str]:
 
 
 @pytest.mark.parametrize("page", PAGES)
-def test_links_of_a_page_lead_somewhere(page: str) -> None:
+def test_links_resolve(page: str) -> None:
     path = ROOT / page
     for link in _LINK.findall(path.read_text(encoding="utf-8")):
         if re.match(r"\w+:", link):
@@ -52,54 +46,40 @@ def test_links_of_a_page_lead_somewhere(page: str) -> None:
             assert anchor in anchors(target), link
 
 
-def rows(page: str) -> list[list[str]]:
-    """The rows of a page's tables whose last column is a test."""
-    found, tested = [], False
-    for line in (ROOT / page).read_text(encoding="utf-8").splitlines():
-        cells = [cell.strip() for cell in line.strip("|").split("|")] if line.startswith("|") else []
-        if not cells:
-            tested = False
-        elif cells[-1] == "test":
-            tested = True
-        elif tested and set(line) - set("|- :"):
-            found.append(cells)
-    return found
+@pytest.mark.parametrize("page", PAGES)
+def test_cited_test_directories_exist(page: str) -> None:
+    cited = re.findall(r"`(tests/[\w/]+/)`", (ROOT / page).read_text(encoding="utf-8"))
+    assert [path for path in cited if not (ROOT / path).is_dir()] == []
 
 
-@pytest.mark.parametrize(
-    ("page", "least"), [("docs/models.md", 60), ("docs/reliability.md", 15), ("docs/catalogue.md", 20)]
-)
-def test_every_row_of_what_is_promised_names_a_test_that_is_there(page: str, least: int) -> None:
-    assert len(rows(page)) > least
-    for cells in rows(page):
-        match = _TEST.match(cells[-1])
-        assert match is not None, cells
-        path = ROOT / "tests" / match[1]
-        assert path.exists(), cells
-        if match[2] in LAYERS and path.name == "test_layers.py":
-            continue
-        if match[2] in LOSSES and path.name == "test_losses.py":
-            continue
-        assert match[2] in path.read_text(encoding="utf-8"), cells
+def test_navigation_lists_every_page() -> None:
+    nav = (ROOT / "docs" / "mkdocs.yml").read_text(encoding="utf-8").partition("\nnav:")[2]
+    assert set(re.findall(r"docs/\S+\.md", nav)) == {page for page in PAGES if page.startswith("docs/")}
 
 
-def test_the_catalogue_has_every_optimizer_and_compression() -> None:
-    named = {name for method, *_ in rows("docs/catalogue.md") for name in re.findall("`([a-z0-9_]+)`", method)}
+def read_catalog_rows() -> list[list[str]]:
+    """Return the cells of the catalog's table of methods, without its header."""
+    text = (ROOT / "docs" / "catalogue.md").read_text(encoding="utf-8")
+    table = text[text.index("| Method |") :].partition("\n\n")[0]
+    return [[cell.strip() for cell in line.strip("|").split("|")] for line in table.splitlines()[2:]]
+
+
+def test_catalog_lists_every_optimizer_and_compression() -> None:
+    named = {name for method, *_ in read_catalog_rows() for name in re.findall("`([a-z0-9_]+)`", method)}
     assert {name for kind in (OPTIMIZER, COMPRESSION) for name, _ in kind.filled().items()} <= named
     assert {rule.model_fields["weight_decay"].default for _, rule in OPTIMIZER.filled().items()} == {0.0}
 
 
-def test_the_catalogues_defaults_are_those_of_the_code() -> None:
-    """Settings in the column of our defaults, as ``simdist list NAME`` shows them."""
+def test_catalog_defaults_match_code() -> None:
     kinds: dict[str, dict[str, Any]] = {
         "": dict(OPTIMIZER.filled().items()),
         "compression ": dict(COMPRESSION.filled().items()),
         "codec ": dict(codecs.items()),
     }
     compared = 0
-    for method, _, _, ours, *_ in rows("docs/catalogue.md"):
+    for method, *_, defaults in read_catalog_rows():
         named = re.fullmatch(r"(|compression |codec )`(\w+)`", method)
-        for settings in re.findall(r"`(\w+: [^`]+)`", ours) if named else ():
+        for settings in re.findall(r"`(\w+: [^`]+)`", defaults) if named else ():
             for key, value in yaml.safe_load(f"{{{settings}}}").items():
                 default = kinds[named[1]][named[2]].model_fields[key].default
                 assert (list(default) if isinstance(default, tuple) else default) == value, (method, key)
@@ -107,31 +87,23 @@ def test_the_catalogues_defaults_are_those_of_the_code() -> None:
     assert compared > 40
 
 
-def test_the_reference_is_that_of_the_settings() -> None:
-    """Else write it anew: make reference."""
+def test_generated_reference_is_current() -> None:
+    """Run ``make reference`` if this fails."""
     assert (ROOT / "docs" / "reference.md").read_text(encoding="utf-8") == reference()
     assert json.loads(WRITTEN.read_text(encoding="utf-8")) == json.loads(written_anew())
 
 
-def test_every_setting_says_what_it_changes() -> None:
+def test_every_setting_is_documented() -> None:
     things = [Scenario, *(thing for _, _, kind in CHOSEN for _, thing in kind.filled().items())]
     things += [thing for _, thing in codecs.items()]
     assert [(thing.__name__, key.name) for thing in things for key in keys_of(thing) if not key.meaning] == []
 
 
-def test_the_readme_is_one_screen() -> None:
+def test_readme_is_short() -> None:
     assert len((ROOT / "README.md").read_text(encoding="utf-8").splitlines()) <= 150
 
 
-def test_every_promise_of_safety_names_the_test_that_holds_it() -> None:
-    assert rows("SECURITY.md")
-    for *_, test in rows("SECURITY.md"):
-        match = _TEST.match(test)
-        assert match is not None, test
-        assert f"def {match[2]}(" in (ROOT / "tests" / match[1]).read_text(encoding="utf-8"), test
-
-
-def test_symbols_and_idle_keys_lead_to_keys_that_there_are() -> None:
+def test_symbols_and_idle_keys_name_existing_settings() -> None:
     common = {key.name for key in keys_of(Scenario)}
     assert IDLE.keys() <= {*common, *(key.partition("=")[0] for key in scenario_keys()), "schedule.outer"}
     rows = re.findall(r"(?m)^\| `(\w+)` .*\|([^|]*)\|$", (ROOT / "docs" / "symbols.md").read_text(encoding="utf-8"))

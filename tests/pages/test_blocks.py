@@ -1,6 +1,6 @@
-"""Every code block and command on the project's pages is taken by what it is for; ``test_pages_run.py`` runs them.
+"""Validate the documentation's code blocks. ``test_pages_run.py`` executes the shell commands.
 
-Commands are read by bash, then by their own parsers, and each key and value is put into the scenario that is named.
+Commands are split by bash and parsed by their own parsers, and their settings are applied to the named scenario.
 """
 
 from __future__ import annotations
@@ -32,14 +32,15 @@ from tests.pages.not_run import NOT_RUN, reason
 
 KINDS = (*SHELLS, "python", "yaml", "text")
 GROUP: Any = get_command(app)
-#: all that may stand before the "=" of a change
+#: valid keys for --set and --over
 KEYS = {key.partition("=")[0] for key in scenario_keys()} | {"KEY", "...", *CHOICES, *Scenario.model_fields}
 SOURCES = [*ROOT.glob("simdist/**/*.py"), *ROOT.glob("scenarios/*.py")]
+TRAINING_CALL = re.compile(r"simdist\.(run|sweep)\(")
 SHELL = [block for block in BLOCKS if block.language in SHELLS]
 
 
 class Parsed(Exception):
-    """A script has taken its arguments."""
+    """Stops a script once it has parsed its arguments."""
 
 
 @pytest.fixture
@@ -48,21 +49,38 @@ def desk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
-def taken(words: list[str]) -> None:
-    """Let a command's own parser read it, and put its keys and values where it would."""
+def normalize_code(source: str) -> str:
+    """Return Python source without comments, docstrings or formatting differences."""
+    tree = ast.parse(source)
+    for node in ast.walk(tree):
+        if isinstance(node, ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef) and ast.get_docstring(node):
+            del node.body[0]
+    return ast.unparse(tree)
+
+
+def is_excerpt(code: str) -> bool:
+    """Return whether code is quoted from a source file. Excerpts of scenarios may have their own comments."""
+    if any(code in file.read_text(encoding="utf-8") for file in SOURCES):
+        return True
+    code = normalize_code(code)
+    return any(code in normalize_code(file.read_text(encoding="utf-8")) for file in ROOT.glob("scenarios/*.py"))
+
+
+def validate_command(words: list[str]) -> None:
+    """Parse a command and validate its settings without running it."""
     program, *rest = words
     if "simdist" in words:  # also behind another program, which calls it elsewhere
-        _taken_by_simdist(words[words.index("simdist") + 1 :])
+        _validate_simdist_command(words[words.index("simdist") + 1 :])
     elif program == "make":
         targets = re.findall(r"(?m)^([a-z-]+):", (ROOT / "Makefile").read_text(encoding="utf-8"))
         assert set(rest) <= set(targets), words
     elif "python" in words:
-        _taken_by_a_script(words[words.index("python") + 1 :])
+        _validate_script_command(words[words.index("python") + 1 :])
     else:
         assert reason(words), f"no test knows the program of {words}: add what checks it, or a reason to not_run.py"
 
 
-def _taken_by_simdist(words: list[str]) -> None:
+def _validate_simdist_command(words: list[str]) -> None:
     name, *arguments = words
     assert name in GROUP.commands, words
     given = GROUP.commands[name].make_context(name, arguments).params
@@ -83,7 +101,7 @@ def _taken_by_simdist(words: list[str]) -> None:
         assert load_scenario(file, changes)
 
 
-def _taken_by_a_script(words: list[str]) -> None:
+def _validate_script_command(words: list[str]) -> None:
     if words[:2] == ["-m", "pytest"]:
         assert all((ROOT / word).exists() for word in words if "/" in word), words
         return
@@ -106,26 +124,26 @@ def _taken_by_a_script(words: list[str]) -> None:
 
 
 @pytest.mark.parametrize("block", SHELL, ids=str)
-def test_the_commands_of_a_block_are_taken(block: Block, desk: Path) -> None:
+def test_shell_block_is_valid(block: Block, desk: Path) -> None:
     found = commands(block)
     assert found
     lay(desk, block.page)
     for words in found:
-        taken(words)
+        validate_command(words)
 
 
 @pytest.mark.parametrize("file", sorted(ROOT.glob("scenarios/*.py")), ids=lambda file: file.stem)
-def test_the_commands_at_the_head_of_a_scenario_are_taken(file: Path, desk: Path) -> None:
+def test_scenario_docstring_commands_are_valid(file: Path, desk: Path) -> None:
     head = ast.get_docstring(ast.parse(file.read_text(encoding="utf-8"))) or ""
     blocks = [Block(file.name, 1, "sh", part) for part in head.split("\n\n") if part.strip().startswith("simdist ")]
     assert blocks
     lay(desk, "README.md")
     for words in itertools.chain.from_iterable(map(commands, blocks)):
-        taken(words)
+        validate_command(words)
 
 
 @pytest.mark.parametrize("page", PAGES)
-def test_commands_in_sentences_have_names_options_and_keys_that_there_are(page: str) -> None:
+def test_inline_commands_are_valid(page: str) -> None:
     for line in inline_commands(page):
         _, name, *words = line.split()
         assert name in GROUP.commands, line
@@ -136,32 +154,32 @@ def test_commands_in_sentences_have_names_options_and_keys_that_there_are(page: 
                 assert text.strip("'\"").partition("=")[0] in KEYS, line
 
 
-def test_every_block_says_what_it_is() -> None:
+def test_every_block_declares_its_language() -> None:
     """Text is what a program prints, or a drawing."""
     assert {str(block): block.language for block in BLOCKS if block.language not in KINDS} == {}
     assert [block for block in BLOCKS if block.language == "text" and "\n$ " in f"\n{block.text}"] == []
 
 
-def test_reasons_not_to_run_a_command_are_of_commands_that_there_are() -> None:
+def test_skip_list_has_no_stale_entries() -> None:
     every = [" ".join(words) for block in SHELL for words in commands(block)]
     assert [start for start in NOT_RUN if not any(line.startswith(start) for line in every)] == []
 
 
-def test_each_yaml_block_has_what_reads_it() -> None:
+def test_every_yaml_block_has_a_reader() -> None:
     assert {key_of(block) for block in BLOCKS if block.language == "yaml"} == SHOWN.keys()
 
 
 @pytest.mark.parametrize(
     "block",
     [
-        pytest.param(block, id=str(block), marks=[pytest.mark.slow] if "simdist.run(" in block.text else [])
+        pytest.param(block, id=str(block), marks=[pytest.mark.slow] if TRAINING_CALL.search(block.text) else [])
         for block in BLOCKS
         if block.language == "python"
     ],
 )
-def test_python_is_that_of_a_file_or_runs(block: Block, desk: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Files have their own tests; what runs by itself may use the names of the example, ``custom_model.py``."""
-    if any(block.text in file.read_text(encoding="utf-8") for file in SOURCES):
+def test_python_block_is_an_excerpt_or_runs(block: Block, desk: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Excerpts are tested with their source files. Other blocks may use names from ``custom_model.py``."""
+    if is_excerpt(block.text):
         return
     lay(desk, block.page)
     monkeypatch.syspath_prepend(desk / "scenarios")

@@ -108,7 +108,7 @@ def test_batches_of_matrices_learn_the_same_and_send_the_same(optimizer: str, me
 
 def stated() -> dict[str, tuple[str, str]]:
     """Crossings of a step by optimizer, on HSDP and under DDP, as the catalogue says them."""
-    _, _, section = CATALOGUE.partition("\n## How often a step crosses")
+    _, _, section = CATALOGUE.partition("\n## Collectives between replicas")
     found = {}
     for line in section.splitlines():
         cells = [cell.strip() for cell in line.strip("|").split("|")] if line.startswith("| `") else []
