@@ -4,14 +4,11 @@ SHELL := bash -o pipefail
 PYTHON ?= python3
 BIN := .venv/bin
 STAMP := .venv/.installed
-# a line for each package, and errors; the log has the rest, such as a warning for each package that an index lacks
+# Show one line per package; the full output goes to .venv/install.log.
 PIP_INSTALL = $(BIN)/python -m pip install --constraint constraints.txt --progress-bar off
 SHOWN = 2>&1 | tee -a .venv/install.log | while read -r first second rest; do case $$first in \
 	Collecting | Processing) printf '  %4d s  %s\n' $$SECONDS "$${second\#\#*/}" ;; \
 	Installing) printf '  %4d s  unpacking and compiling\n' $$SECONDS ;; esac; done || { tail -n 30 .venv/install.log >&2; exit 1; }
-DEMO := runs/bandwidth_vs_convergence
-# of the slow links between the islands
-BANDWIDTHS := 10Mbit/s,20Mbit/s,50Mbit/s,100Mbit/s,200Mbit/s,500Mbit/s,1Gbit/s,2Gbit/s,5Gbit/s,10Gbit/s
 # two processes for two cores; a file stays together, as its fixtures (a Ray cluster, say) are costly; in the order of
 # tests/conftest.py, which puts long files first so that no process waits for the other at the end
 PYTEST := $(BIN)/python -m pytest --numprocesses 2 --dist loadfile --no-loadscope-reorder
@@ -26,7 +23,7 @@ export PYTHONDONTWRITEBYTECODE =
 .DELETE_ON_ERROR:
 .PHONY: help install demo test test-slow fidelity fidelity-measure bench docs reference lint format clean
 
-help: ## say what there is
+help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## /  make \1\t/p' $(MAKEFILE_LIST) | expand -t 20
 
 install: $(STAMP) ## make .venv with the pinned packages and simdist (PYTHON=python3.12 chooses the interpreter)
@@ -34,20 +31,15 @@ install: $(STAMP) ## make .venv with the pinned packages and simdist (PYTHON=pyt
 $(STAMP): pyproject.toml constraints.txt
 	@$(PYTHON) -c 'import sys; sys.exit(not (3, 10) <= sys.version_info[:2] <= (3, 13))' || \
 		{ echo "simdist: got `$(PYTHON) --version 2>&1` as $(PYTHON); expected Python 3.10 to 3.13: make $(MAKECMDGOALS) PYTHON=python3.12" >&2; exit 2; }
-	@echo "Installing simdist and its pinned packages in .venv; some 3 minutes on an idle machine, most of them after the last line."
+	@echo "Installing simdist and its pinned packages in .venv; this takes about 3 minutes."
 	@$(PYTHON) -m venv .venv
 	@$(PIP_INSTALL) hatchling editables $(SHOWN)
 	@$(PIP_INSTALL) --no-build-isolation --editable '.[dev]' $(SHOWN)
 	@touch $@
 	@echo "Installed: $(BIN)/simdist"
 
-demo: $(STAMP) ## train, re-time and draw the main job: bandwidth against convergence
-	@echo "Four trainings of about a minute each on 2 idle cores, twice that on busy ones; then prices and figures, under a minute."
-	$(BIN)/simdist sweep scenarios/bandwidth_vs_convergence.py --out $(DEMO)
-	$(BIN)/simdist retime $(DEMO) --over network.bandwidth=$(BANDWIDTHS)
-	$(BIN)/python analysis/bandwidth_vs_convergence.py $(DEMO) --out $(DEMO)/analysis
-	$(BIN)/simdist report $(DEMO)
-	@echo "Figures: $(DEMO)/figures; open $(DEMO)/report.html"
+demo: $(STAMP) ## train, retime and plot bandwidth against convergence (ARGS="--verbose" passes options)
+	@$(BIN)/simdist demo $(if $(DEMO),--out "$(DEMO)") $(ARGS)
 
 test: $(STAMP) ## run the tests (not those marked slow, gpu or root)
 	$(PYTEST)
@@ -64,7 +56,7 @@ fidelity-measure: $(STAMP) ## the same, but first measure what is missing (root,
 bench: $(STAMP) ## measure speed and memory against plain loops and peers (an hour on 2 idle cores; more to install Flower once)
 	$(BIN)/python -m analysis.benchmarks --make-flower
 
-docs: $(STAMP) ## make the site of all pages in build/site, with links checked
+docs: $(STAMP) ## build the documentation in build/site and check its links
 	@rm -rf build/pages && mkdir -p build/pages
 	@git ls-files -z --cached --others --exclude-standard | tar --null --files-from - --create | tar --extract --directory build/pages
 	@NO_MKDOCS_2_WARNING=1 $(BIN)/python -m mkdocs build --strict --config-file docs/mkdocs.yml

@@ -1,8 +1,8 @@
-"""Bandwidth against convergence: the figures, the tables as Markdown, and the numbers behind them.
+"""Bandwidth against convergence: write the figures and tables (CSV, JSON) and print the conclusion.
 
-    python analysis/bandwidth_vs_convergence.py RUNS... [--out DIR] [--target LOSS]
+    python analysis/bandwidth_vs_convergence.py RUNS... [--out DIR] [--target LOSS] [--verbose]
 
-RUNS are run or sweep folders with re-timings (`simdist retime RUN --over network.bandwidth=...`).
+RUNS are run or sweep folders with retimings (`simdist retime RUN --over network.bandwidth=...`).
 """
 
 from __future__ import annotations
@@ -10,34 +10,45 @@ from __future__ import annotations
 import argparse
 import json
 import sys
+import textwrap
 from pathlib import Path
 
 from simdist.results.comparison import Comparison, compare
 from simdist.results.figures.comparison import draw_all, save
+from simdist.results.headline import format_headline_table, state_conclusion
 from simdist.results.report import data, tables
 from simdist.results.tabular import Cell, Table
 
 
 def main(arguments: list[str] | None = None) -> None:
-    """Draw the figures into ``--out`` and print the tables."""
+    """Write figures and tables to ``--out`` and print a summary."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
     parser.add_argument("runs", nargs="+", type=Path, help="run or sweep folders")
     parser.add_argument("--out", type=Path, default=Path("figures"), help="folder for figures and data")
     parser.add_argument("--target", type=float, help="loss to time the methods to (default: the worst final loss)")
+    parser.add_argument("--verbose", action="store_true", help="also print every table as Markdown")
     given = parser.parse_args(arguments)
 
     comparison = compare(given.runs, given.target)
-    for notice in (*comparison.notices(), *comparison.cautions):
-        print(notice, file=sys.stderr)
     given.out.mkdir(parents=True, exist_ok=True)
     for drawn in draw_all(comparison):
-        if drawn.figure is None:
-            print(f"left out {drawn.name}: {drawn.reason}")
-        else:
+        if drawn.figure is not None:
             save(drawn.figure, given.out / drawn.name)
     (given.out / "tables.json").write_text(json.dumps(data(comparison), indent=2) + "\n", encoding="utf-8")
-    for table in (*tables(comparison), sent(comparison)):
+    all_tables = [*tables(comparison), sent(comparison)]
+    for table in all_tables:
         (given.out / f"{table.name}.csv").write_text(table.csv(), encoding="utf-8")
+    print(f"{textwrap.fill(state_conclusion(comparison), 100)}\n\n{format_headline_table(comparison)}\n", flush=True)
+    for caveat in (*comparison.notices(), *comparison.cautions):
+        print(textwrap.fill(f"Note: {caveat}", 100), file=sys.stderr)
+    if given.verbose:
+        print_details(comparison, all_tables)
+    print(f"Figures and tables: {given.out}")
+
+
+def print_details(comparison: Comparison, all_tables: list[Table]) -> None:
+    """Print the tables as Markdown, the range of the geometric mismatch nu, and the target loss."""
+    for table in all_tables:
         print(f"{table.title}:\n\n{table.markdown()}\n")
     for label, run in comparison.first_seeds.items():
         if "nu" in run.diagnostics:
@@ -50,7 +61,7 @@ def main(arguments: list[str] | None = None) -> None:
 
 
 def sent(comparison: Comparison) -> Table:
-    """Return what a worker sends in a step, by purpose and axis."""
+    """Return the bytes sent per worker and step, by purpose and axis."""
     rows: list[list[Cell | str]] = [
         [label, purpose, axis or "point to point", Cell(f"{size / 1e3:.1f}", size / 1e3)]
         for label, run in comparison.first_seeds.items()

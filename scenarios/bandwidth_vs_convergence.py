@@ -1,17 +1,16 @@
-"""At which bandwidth does which optimizer win, and what does it cost in convergence? The main job.
+"""Bandwidth against convergence: which optimizer reaches a target loss first at each bandwidth?
 
-    simdist sweep scenarios/bandwidth_vs_convergence.py --out runs/bandwidth_vs_convergence
-    simdist retime runs/bandwidth_vs_convergence --over network.bandwidth=10Mbit/s,100Mbit/s,1Gbit/s,10Gbit/s
-    simdist report runs/bandwidth_vs_convergence
+    python scenarios/bandwidth_vs_convergence.py    # train, retime and plot; the same as `simdist demo`
+    python scenarios/bandwidth_vs_convergence.py --set steps=20 --engine inline --out runs/short-demo
 
-Two islands of four workers train one language model: parameters are sharded inside an island (fast links) and
-replicated across the two (one slow link, whose bandwidth is the question). Every optimizer trains once; each run is
-then priced at four bandwidths of the slow link. One seed decides nothing: the same over six, with what was tuned and
-how, is the study ``large`` of analysis/findings, from which the settings below are.
+Two islands of four workers train a language model. Parameters are sharded within an island (fast links) and replicated
+across islands (one slow link). Each optimizer trains once, and each run is retimed at ten slow-link bandwidths.
+This is one seed; docs/findings.md reports six, and how the hyperparameters were tuned.
 """
 
 from typing import Any
 
+import simdist
 from simdist import (
     ComputeSettings,
     DiagnosticsSettings,
@@ -27,16 +26,24 @@ from simdist.optimizers import AdamW, Dion, GroupedAdamW, Muon, OrthDion, Rule
 from simdist.schedules import LearningRate
 from simdist.workloads import ByteGPT
 
-#: for embeddings, head and norms; it was tuned for each method, and all took this
+OUT = "runs/bandwidth_vs_convergence"
+#: Bandwidths of the slow link between the islands.
+NETWORKS = {
+    "network.bandwidth": [
+        *(f"{rate}Mbit/s" for rate in (10, 20, 50, 100, 200, 500)),
+        *(f"{rate}Gbit/s" for rate in (1, 2, 5, 10)),
+    ]
+}
+#: Optimizer for embeddings, head and norms. Tuning chose the same learning rate for every method.
 AUXILIARY = AdamW(lr=0.08)
 LOW_RANK: dict[str, Any] = {"scale": "spectral", "rank_fraction": 0.25, "left_side": "columns", "auxiliary": AUXILIARY}
-#: each at its best settings (analysis/findings/alone/tuning.csv; a test compares)
+#: Tuned hyperparameters, from analysis/findings/alone/tuning.csv.
 BEST: dict[str, Rule] = {
     "AdamW": GroupedAdamW(lr=0.008, weight_decay=0.0279, betas=(0.75, 0.95), auxiliary=AUXILIARY),
     "Muon": Muon(lr=0.08, weight_decay=0.0799, mu=0.75, scale="spectral", auxiliary=AUXILIARY),
     "Dion": Dion(lr=0.12, weight_decay=0.00332, mu=0.5, **LOW_RANK),
-    # its code's memory, which is Dion's; the paper's ends higher (docs/findings.md)
-    "Orth-Dion, code's memory": OrthDion(lr=0.12, weight_decay=0.000833, error_feedback="code", beta=0.5, **LOW_RANK),
+    # The paper's error feedback reaches a higher loss here (docs/findings.md).
+    "Orth-Dion (momentum)": OrthDion(lr=0.12, weight_decay=0.000833, error_feedback="code", beta=0.5, **LOW_RANK),
 }
 
 
@@ -44,7 +51,7 @@ def scenario() -> Scenario:
     return Scenario(
         name="bandwidth-vs-convergence",
         steps=200,
-        # torch's sources, which constraints.txt pins: the same text under every Python
+        # The pinned PyTorch sources are the same text under every Python version.
         workload=ByteGPT(width=96, depth=4, heads=4, context=64, batch=4, validation_batches=64, corpus="torch"),
         mesh=MeshSettings(replicas=2, shards=4),
         optimizer=BEST["AdamW"],
@@ -53,7 +60,7 @@ def scenario() -> Scenario:
         network=TwoLevel(
             bandwidth="100Mbit/s", latency="200us", island_size=4, island_bandwidth="100Gbit/s", island_latency="5us"
         ),
-        # a small model on slow workers has about the balance of compute and traffic of a large one on fast ones
+        # A small model on slow devices has about the compute-to-traffic ratio of a large model on fast ones.
         compute=ComputeSettings(device="cpu-core", mfu=0.4),
         engine=EngineSettings(name="ray"),
         evaluation=EvaluationSettings(every=20),
@@ -67,3 +74,7 @@ def sweep() -> Sweep:
         base=scenario(),
         methods={label: {"optimizer": rule} for label, rule in BEST.items()},
     )
+
+
+if __name__ == "__main__":
+    simdist.main(out=OUT, retime=NETWORKS, report=True)

@@ -1,12 +1,13 @@
-"""What does it cost to send gradients in fewer bits, and from which bandwidth on does it pay? AdamW on four sites.
+"""Gradient compression for AdamW on four sites: its cost in loss, and the bandwidth below which it pays off.
 
-    simdist study scenarios/codecs_study.py --quick      # a minute or two on two cores
-    simdist study scenarios/codecs_study.py --parallel 2
+    python scenarios/codecs_study.py --quick      # a minute or two on two cores
+    python scenarios/codecs_study.py --parallel 2
 
-Each way of sending gets its own learning rate, chosen on seeds that are not reported. The same command goes on where it
-was left; the report is runs/codecs/report.html.
+Each codec's learning rate is tuned on separate seeds. Rerun the command to resume. The full study's report is
+runs/codecs/report.html.
 """
 
+import simdist
 from simdist import (
     ComputeSettings,
     EngineSettings,
@@ -24,7 +25,7 @@ from simdist.workloads import ByteGPT
 
 
 def scenario() -> Scenario:
-    """What all methods have in common."""
+    """Settings shared by all methods."""
     return Scenario(
         name="codecs",
         steps=240,
@@ -63,3 +64,7 @@ def study() -> StudySettings:
             "tuning.seeds": [100],
         },
     )
+
+
+if __name__ == "__main__":
+    simdist.main()

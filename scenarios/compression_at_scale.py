@@ -1,19 +1,18 @@
-"""What is compression worth for 8 billion parameters on 64 to 4,096 GPUs? Planned from shapes: nothing is trained.
+"""Compression for an 8B-parameter model on 64 to 4,096 GPUs, estimated from shapes without training.
 
-    simdist plan scenarios/compression_at_scale.py --out runs/compression_at_scale/optimizers \\
-      --over "optimizer=adamw,muon,{name: dion, rank_fraction: 0.0625}" --over mesh.replicas=8,64,512
+    python scenarios/compression_at_scale.py --out runs/compression_at_scale/optimizers
     simdist plan scenarios/compression_at_scale.py --out runs/compression_at_scale/compressions \\
       --over "compression.replicas={name: powersgd, rank: 64},{name: error_feedback, codec: topk}" \\
       --over mesh.replicas=8,64,512
     simdist plan scenarios/compression_at_scale.py --out runs/compression_at_scale/gradients_in_bf16 \\
       --set wire.grads=bf16 --over "optimizer=adamw,{name: dion, rank_fraction: 0.0625}" --over mesh.replicas=8,64,512
 
-Gradients are summed in fp32, as torchtitan and FSDP2's usual policy do; the last command has what half of that changes.
-Servers of 8 GPUs: parameters are sharded inside a server over NVLink (HSDP), and replicas meet over the servers'
-network cards, whose bandwidth is the question. analysis/compression_at_scale has the prices at 11 bandwidths, the
-figure, and the commands in full.
+Gradients are reduced in fp32, as in torchtitan and FSDP2's usual policy; the last command uses bf16. Parameters are
+sharded over NVLink within each 8-GPU server (HSDP), and replicas synchronize through the servers' NICs.
+analysis/compression_at_scale has step times at 11 NIC bandwidths, the figure and the full commands.
 """
 
+import simdist
 from simdist import ComputeSettings, MeshSettings, Scenario, WireSettings
 from simdist.network import RailOptimised
 from simdist.optimizers import AdamW
@@ -39,9 +38,16 @@ def scenario() -> Scenario:
         mesh=MeshSettings(replicas=8, shards=8),
         optimizer=AdamW(lr=3e-4),
         wire=WireSettings(params="bf16", grads="fp32", factors="bf16", statistics="fp32"),
-        # a card of 400 Gbit/s and 450 GB/s of NVLink per GPU
+        # One 400 Gbit/s NIC and 450 GB/s of NVLink per GPU
         network=RailOptimised(bandwidth="400Gbit/s", latency="5us", collectives="nccl"),
-        # hiding costs nothing, as is possible at best; null: what it costs an H100
+        # Best case: overlapped communication does not slow compute. None applies the H100 slowdown.
         compute=ComputeSettings(device="h100", mfu=0.4, contention=0),
         overlap=FSDP(),
+    )
+
+
+if __name__ == "__main__":
+    simdist.main(
+        "plan",
+        over={"optimizer": ["adamw", "muon", {"name": "dion", "rank_fraction": 0.0625}], "mesh.replicas": [8, 64, 512]},
     )

@@ -1,10 +1,11 @@
-"""Your own way to make one gradient of many: here none counts for more than the median length, against one attacker.
+"""A custom gradient aggregator: clip each gradient to the median norm to withstand one attacker.
 
-simdist sweep scenarios/custom_aggregation.py
+python scenarios/custom_aggregation.py
 """
 
 import torch
 
+import simdist
 from simdist import CompressionSettings, MeshSettings, Scenario, Sweep
 from simdist.aggregation.aggregation import Tensors
 from simdist.aggregation.attacks import SignFlip
@@ -14,7 +15,7 @@ from simdist.workloads import ByteGPT
 
 
 class MedianClipping(Comparing):
-    """The mean of the members' gradients, each cut to the median of their lengths."""
+    """Average the workers' gradients after clipping each to the median norm."""
 
     name: str = "median_clipping"
 
@@ -41,3 +42,7 @@ def sweep() -> Sweep:
     return Sweep(
         name="custom-aggregation", base=scenario(), methods={"mean": {"compression.replicas": None}, "clipped": {}}
     )
+
+
+if __name__ == "__main__":
+    simdist.main()

@@ -1,11 +1,11 @@
-"""Your own model, loss and data: three functions in the scenario file. Here a small MLP tells three spirals apart.
+"""A custom model, loss and dataset: a small MLP that classifies three spirals.
 
-    simdist run scenarios/custom_model.py                            # one coroutine per worker, in this process
-    simdist run scenarios/custom_model.py --engine ray               # the same bits from Ray actors
-    simdist run scenarios/custom_model.py --engine stacked           # all workers as one batch of tensors
-    simdist run scenarios/custom_model.py --set optimizer.name=adamw --set optimizer.lr=0.01
+    python scenarios/custom_model.py                    # one coroutine per worker, in this process
+    python scenarios/custom_model.py --engine ray       # Ray actors, bitwise identical
+    python scenarios/custom_model.py --engine stacked   # all workers as one batch of tensors
+    python scenarios/custom_model.py --set optimizer.name=adamw --set optimizer.lr=0.01
 
-The saved scenario.yaml names the functions by this file's path, so `simdist run runs/custom-model` repeats the run.
+The saved scenario.yaml refers to this file by path, so `simdist run runs/custom-model` repeats the run.
 """
 
 import math
@@ -14,6 +14,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
+import simdist
 from simdist import ComputeSettings, EvaluationSettings, MeshSettings, Scenario
 from simdist.network import Star
 from simdist.optimizers import AdamW, Muon
@@ -24,12 +25,12 @@ WIDTH = 48
 
 
 class SpiralNet(nn.Module):
-    """Points in the plane to class scores, through residual blocks."""
+    """A residual MLP from 2-D points to class scores."""
 
     def __init__(self) -> None:
         super().__init__()
         self.inlet = nn.Linear(2, WIDTH)
-        # Each element of a ModuleList (or Sequential) is gathered and freed by itself: an FSDP unit.
+        # Each element of a ModuleList (or Sequential) is an FSDP unit, gathered and freed separately.
         self.blocks = nn.ModuleList(
             nn.Sequential(nn.LayerNorm(WIDTH), nn.Linear(WIDTH, WIDTH), nn.GELU(), nn.Linear(WIDTH, WIDTH))
             for _ in range(2)
@@ -45,12 +46,12 @@ class SpiralNet(nn.Module):
 
 
 def make_model() -> nn.Module:
-    """Random numbers drawn here come from the run's seed."""
+    """Build the model. Initialization uses the run's seed."""
     return SpiralNet()
 
 
 def loss(scores: Tensor, classes: Tensor) -> Tensor:
-    """The mean over the batch of what the model returned against the last tensor of the data."""
+    """Return the batch mean of the loss between the model output and the target."""
     return nn.functional.cross_entropy(scores, classes)
 
 
@@ -81,3 +82,7 @@ def scenario() -> Scenario:
         compute=ComputeSettings(device="cpu-core"),
         evaluation=EvaluationSettings(every=25),
     )
+
+
+if __name__ == "__main__":
+    simdist.main()

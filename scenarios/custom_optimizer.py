@@ -1,11 +1,11 @@
-"""Your own optimizer: a class in the scenario file, here momentum that is normalised matrix by matrix.
+"""A custom optimizer: momentum normalized per matrix.
 
-    simdist run scenarios/custom_optimizer.py                        # one coroutine per worker, in this process
-    simdist run scenarios/custom_optimizer.py --engine ray           # the same bits from Ray actors
-    simdist run scenarios/custom_optimizer.py --engine stacked       # all workers as one batch of tensors
-    simdist run scenarios/custom_optimizer.py --set optimizer.lr=0.01 --set optimizer.mu=0.9
+    python scenarios/custom_optimizer.py                    # one coroutine per worker, in this process
+    python scenarios/custom_optimizer.py --engine ray       # Ray actors, bitwise identical
+    python scenarios/custom_optimizer.py --engine stacked   # all workers as one batch of tensors
+    python scenarios/custom_optimizer.py --set optimizer.lr=0.01 --set optimizer.mu=0.9
 
-The saved scenario.yaml names the class by this file's path, so `simdist run runs/custom-optimizer` repeats the run.
+The saved scenario.yaml refers to this file by path, so `simdist run runs/custom-optimizer` repeats the run.
 """
 
 from typing import Any, ClassVar, NamedTuple
@@ -13,6 +13,7 @@ from typing import Any, ClassVar, NamedTuple
 import torch
 from torch import Tensor
 
+import simdist
 from simdist import ComputeSettings, MeshSettings, Scenario
 from simdist.network import Star
 from simdist.optimizers import AdamW, Rule, Stack
@@ -21,24 +22,24 @@ from simdist.workloads import ByteGPT
 
 
 class State(NamedTuple):
-    """What the rule remembers from step to step; a tuple of tensors."""
+    """Optimizer state: a tuple of tensors."""
 
     momentum: Tensor
 
 
 class NormalizedMomentum(Rule):
-    """Momentum divided by its root mean square over the whole matrix (normalised SGD, Cutkosky & Mehta 2020).
+    """Momentum divided by its root mean square over the whole matrix (normalized SGD, Cutkosky & Mehta 2020).
 
     ``M <- mu M + (1 - mu) G``; ``X <- (1 - lr wd) X - lr sqrt(m n) M / ||M||_F``. Hidden matrices only; embeddings,
     head and norms go to ``auxiliary``.
     """
 
-    # The fields are the hyper-parameters: `--set optimizer.mu=0.9`. `lr` and `weight_decay` come with Rule.
+    # The fields are the hyperparameters: `--set optimizer.mu=0.9`. `lr` and `weight_decay` are inherited.
     name: str = "normalized_momentum"
     mu: float = 0.95
     auxiliary: AdamW = AdamW(lr=3e-3)
 
-    # Simulated time needs the work: about eight operations for each number of a worker's rows.
+    # FLOPs per local parameter element, used to simulate compute time.
     operations: ClassVar[float] = 8.0
 
     def rule_for(self, role: str) -> Rule:
@@ -50,13 +51,13 @@ class NormalizedMomentum(Rule):
     async def update(
         self, stack: Stack, x: Tensor, grad: Tensor, state: Any, lr: float, worker: Worker
     ) -> tuple[Tensor, State]:
-        # x and grad are [..., count, rows, n]: this worker's rows of a stack of matrices of equal shape. What stands
-        # in front depends on the engine, so dimensions are counted from the end. The gradient is averaged already.
+        # x and grad are [..., count, rows, n]: this worker's rows of a stack of matrices of equal shape. Leading
+        # dimensions depend on the engine, so index from the end. The gradient is already averaged.
         momentum = self.mu * state.momentum + (1 - self.mu) * grad
 
-        # The norm needs the rows of all shards. This is how communication is asked for: one `await` on a mesh axis.
-        # What really travels is encoded by `wire.statistics`, takes simulated time, and stands in ledger.parquet as
-        # an all_reduce on `shards` with purpose `optimizer` and tensor `<matrices>:norm`: 4 bytes per matrix here.
+        # The norm needs the rows of all shards. To communicate, await a collective on a mesh axis.
+        # The payload (4 bytes per matrix) is encoded by `wire.statistics`, takes simulated time, and appears in
+        # ledger.parquet as an all_reduce on `shards` with purpose `optimizer` and tensor `<matrices>:norm`.
         mine = momentum.square().sum(dim=(-2, -1))
         squares = await worker.mesh.shards.sum(mine, part="norm", wire="statistics")
 
@@ -76,3 +77,7 @@ def scenario() -> Scenario:
         network=Star(bandwidth="100Mbit/s", latency="1ms"),
         compute=ComputeSettings(device="rtx4090"),
     )
+
+
+if __name__ == "__main__":
+    simdist.main()

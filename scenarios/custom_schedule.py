@@ -1,7 +1,7 @@
-"""Your own schedule: replicas meet in every step at first, later now and then (after post-local SGD, arXiv 1808.07217).
+"""A custom schedule: synchronize every step at first, then periodically (post-local SGD, arXiv 1808.07217).
 
-simdist run scenarios/custom_schedule.py
-simdist run scenarios/custom_schedule.py --set schedule.together=0
+python scenarios/custom_schedule.py
+python scenarios/custom_schedule.py --set schedule.together=0
 """
 
 from dataclasses import replace
@@ -9,6 +9,7 @@ from typing import ClassVar
 
 from torch import Tensor
 
+import simdist
 from simdist import ComputeSettings, MeshSettings, Scenario
 from simdist.network import Star
 from simdist.optimizers import SGD, AdamW
@@ -21,20 +22,20 @@ from simdist.workloads import ByteGPT
 
 
 class PostLocal(Schedule):
-    """Parameters are averaged after each of the first ``together`` steps, then after every ``every``."""
+    """Parameters are averaged after each of the first ``together`` steps, then every ``every`` steps."""
 
     name: str = "post_local"
     together: int = 20
     every: int = 10
 
-    differs: ClassVar[bool] = True  # between meetings replicas hold different parameters
+    differs: ClassVar[bool] = True  # replicas diverge between synchronizations
 
     @property
-    def cycle(self) -> int:  # steps that a plan looks at, unless it is told more
+    def cycle(self) -> int:  # default number of steps that `simdist plan` simulates
         return self.together + self.every
 
     def averages(self, axis: str, job: Job) -> Job:
-        # a step of length 1 along the mean change is the mean; inside a replica all is as if it were alone
+        # SGD with lr=1 on the mean parameter change averages the replicas. Each replica trains on its own mesh.
         return replace(job, rule=SGD(lr=1)) if axis == "replicas" else replace(job, mesh=MeshShape(1, job.mesh.shards))
 
     def program(self, job: Job) -> Program:
@@ -75,3 +76,7 @@ def scenario() -> Scenario:
         network=Star(bandwidth="10Mbit/s", latency="20ms"),
         compute=ComputeSettings(device="cpu-core"),
     )
+
+
+if __name__ == "__main__":
+    simdist.main()

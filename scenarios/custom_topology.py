@@ -1,6 +1,6 @@
-"""Your own network and your own collective plan: two racks joined by one cable, and an all-reduce in a single round.
+"""A custom topology and collective algorithm: two racks joined by one link, and a single-round all-reduce.
 
-simdist run scenarios/custom_topology.py
+python scenarios/custom_topology.py
 simdist retime runs/custom-topology --set network.topology=scenarios/custom_topology.py:Dumbbell \\
   --over network.collectives=ring,scenarios/custom_topology.py:OneShot --over network.latency=50us,50ms
 """
@@ -10,6 +10,7 @@ from typing import ClassVar
 import networkx as nx
 import numpy as np
 
+import simdist
 from simdist import ComputeSettings, MeshSettings, Scenario
 from simdist.communication.plans import Plan, Ring
 from simdist.communication.plans.moves import Moves, Phase
@@ -21,7 +22,7 @@ from simdist.workloads import ByteGPT
 
 
 class Dumbbell(Topology):
-    """Half of the hosts at each of two switches; ``bandwidth`` and ``latency`` are of the cable between these."""
+    """Two switches with half the hosts each; ``bandwidth`` and ``latency`` describe the link between them."""
 
     topology: str = "dumbbell"
     rack_bandwidth: Rate = 10e9
@@ -35,7 +36,7 @@ class Dumbbell(Topology):
 
 
 class OneShot(Plan):
-    """An all-reduce in which everybody sends all to everybody: one round, (n - 1) S bytes. All else goes by a ring."""
+    """All-reduce in one round: each worker sends its S bytes to all n - 1 peers. Other collectives use a ring."""
 
     name: ClassVar[str] = "one_shot"
 
@@ -62,3 +63,7 @@ def scenario() -> Scenario:
         network=Dumbbell(bandwidth="100Mbit/s", latency="5ms"),
         compute=ComputeSettings(device="cpu-core"),
     )
+
+
+if __name__ == "__main__":
+    simdist.main()

@@ -1,16 +1,17 @@
-"""Models of Hugging Face by their names: GPT-2, small and with fresh weights, or one that was published, fine-tuned.
+"""Hugging Face models by name: train a small GPT-2 from scratch, or fine-tune a pretrained model.
 
-    simdist run scenarios/fine_tuning.py             # a small GPT-2 on bytes; loads nothing
-    simdist run scenarios/fine_tuning.py --set workload.model=llama --set 'workload.config={hidden_size: 64,
+    python scenarios/fine_tuning.py             # a small byte-level GPT-2; downloads nothing
+    python scenarios/fine_tuning.py --set workload.model=llama --set 'workload.config={hidden_size: 64,
       num_hidden_layers: 2, num_attention_heads: 4, num_key_value_heads: 2, intermediate_size: 128}'
 
-    # distilgpt2 (82M parameters; loads 350 MB from huggingface.co) goes on on Python sources, in its own tokens
-    simdist run scenarios/fine_tuning.py --set workload.model=distilbert/distilgpt2 --set workload.pretrained=true \\
+    # Fine-tune distilgpt2 (82M parameters, a 350 MB download) on Python sources with its own tokenizer.
+    python scenarios/fine_tuning.py --set workload.model=distilbert/distilgpt2 --set workload.pretrained=true \\
       --set workload.config={} --set optimizer.lr=5e-5 --set workload.batch=1 --set steps=20
 
-Needs `pip install 'simdist-testbed[transformers]'`.
+Requires `pip install 'simdist-testbed[transformers]'`.
 """
 
+import simdist
 from simdist import ComputeSettings, EvaluationSettings, MeshSettings, Scenario
 from simdist.network import Star
 from simdist.optimizers import AdamW
@@ -23,7 +24,7 @@ def scenario() -> Scenario:
         steps=60,
         workload=Transformers(
             model="gpt2",
-            # the names that GPT-2's configuration has for them; all else is as its default
+            # GPT2Config fields; the others keep their defaults.
             config={"n_layer": 2, "n_embd": 64, "n_head": 4},
             context=64,
             batch=4,
@@ -34,3 +35,7 @@ def scenario() -> Scenario:
         compute=ComputeSettings(device="cpu-core"),
         evaluation=EvaluationSettings(every=20),
     )
+
+
+if __name__ == "__main__":
+    simdist.main()

@@ -1,13 +1,11 @@
-"""Four sites over slow links: average gradients in every step, or train apart and meet now and then (DiLoCo)?
+"""Four sites on slow links: average gradients every step, or synchronize periodically with DiLoCo?
 
-    simdist sweep scenarios/local_steps.py --out runs/local-steps
-    simdist retime runs/local-steps --over network.bandwidth=1Mbit/s,10Mbit/s,100Mbit/s,1Gbit/s
-    simdist report runs/local-steps
+    python scenarios/local_steps.py
 
-DiLoCo sends a tenth or a fortieth of the bytes and learns less from as many steps: what that is worth depends on the
-links.
+DiLoCo sends a tenth or a fortieth of the bytes but makes less progress per step, so the winner depends on bandwidth.
 """
 
+import simdist
 from simdist import ComputeSettings, EngineSettings, EvaluationSettings, MeshSettings, Scenario, Sweep
 from simdist.network import Star
 from simdist.optimizers import AdamW
@@ -35,3 +33,7 @@ def sweep() -> Sweep:
     return Sweep(
         name="local-steps", base=scenario(), over={"schedule": [EveryStep(), DiLoCo(every=10), DiLoCo(every=40)]}
     )
+
+
+if __name__ == "__main__":
+    simdist.main(retime={"network.bandwidth": ["1Mbit/s", "10Mbit/s", "100Mbit/s", "1Gbit/s"]}, report=True)

@@ -1,11 +1,10 @@
-"""Which optimizer wins at which bandwidth, when every method is tuned alike? The main job, as a study.
+"""Bandwidth against convergence as a full study, with the same tuning budget for every optimizer.
 
-    simdist study scenarios/optimizers_study.py --quick       # a few minutes: shows the way, decides nothing
-    simdist study scenarios/optimizers_study.py --parallel 2  # the whole: see analysis/findings/design.md
+    python scenarios/optimizers_study.py --quick       # a few minutes; too small to rank the methods
+    python scenarios/optimizers_study.py --parallel 2  # the full study; see analysis/findings/design.md
 
-Two islands of four workers. Each method has four keys tuned by one rule, on seeds that are not reported: its momentum
-or memory, its learning rate, that of embeddings, head and norms, and its weight decay. Orth-Dion stands in both
-readings of its error feedback: its paper's, its code's.
+Two islands of four workers. Four hyperparameters per method are tuned on separate seeds: momentum or error feedback,
+learning rate, auxiliary learning rate and weight decay. docs/findings.md defines the Orth-Dion variants.
 """
 
 from typing import Any
@@ -17,36 +16,36 @@ from simdist.optimizers import AdamW, Dion, GroupedAdamW, Muon, OrthDion, Rule
 from simdist.schedules import LearningRate
 from simdist.workloads import ByteGPT
 
-# U stands on one side of a matrix under all methods, and on every mesh
+# Fix the side of the factor U so that it is the same for every method and mesh.
 LOW_RANK: dict[str, Any] = {"lr": 0.08, "scale": "spectral", "rank_fraction": 0.25, "left_side": "columns"}
 CODE: dict[str, Any] = {**LOW_RANK, "error_feedback": "code"}
 METHODS: dict[str, Rule] = {
     "AdamW": GroupedAdamW(lr=0.012),
     "Muon": Muon(lr=0.08, scale="spectral"),
     "Dion": Dion(**LOW_RANK),
-    "Orth-Dion": OrthDion(**LOW_RANK),
-    "Orth-Dion, code's memory": OrthDion(**CODE),
-    # what else lies between Dion (unit columns, the code's memory) and the two above
-    "Unit columns, paper's memory": OrthDion(right_factor="colnorm", **LOW_RANK),
-    "Polar, code's memory": OrthDion(right_factor="polar", **CODE),
+    "Orth-Dion (paper EF)": OrthDion(**LOW_RANK),
+    "Orth-Dion (momentum)": OrthDion(**CODE),
+    # Ablations between Dion (unit columns, momentum) and the two variants above.
+    "Unit columns (paper EF)": OrthDion(right_factor="colnorm", **LOW_RANK),
+    "Polar (momentum)": OrthDion(right_factor="polar", **CODE),
 }
-#: the ratio of neighbours on each grid
+#: Ratio between adjacent values of each grid.
 RATIOS = {"optimizer.lr": 1.5, "optimizer.auxiliary.lr": 2.0, "optimizer.weight_decay": 4.0}
 
 
 def around(key: str, value: float) -> list[float]:
-    """Return a value between its neighbours."""
+    """Return a three-point grid centered on a value."""
     return [float(f"{value * RATIOS[key] ** power:.3g}") for power in (-1, 0, 1)]
 
 
 def grids(memory: str, values: list[float], lr: float, decay: float = 0.08) -> dict[str, list[float]]:
-    """Return where a method's search begins."""
+    """Return a method's initial tuning grids."""
     middles = zip(RATIOS, (lr, 0.08, decay), strict=True)
     return {f"optimizer.{memory}": values, **{key: around(key, middle) for key, middle in middles}}
 
 
 def scenario() -> Scenario:
-    """What all methods have in common."""
+    """Settings shared by all methods."""
     return Scenario(
         name="optimizers",
         steps=200,
@@ -60,9 +59,9 @@ def scenario() -> Scenario:
         ),
         compute=simdist.ComputeSettings(device="cpu-core", mfu=0.4),
         evaluation=simdist.EvaluationSettings(every=10),
-        # what a run ended with is kept, for whoever has more to ask of it
+        # Keep the final parameters for later analysis.
         checkpoint=simdist.CheckpointSettings(every=200, keep=1),
-        engine=simdist.EngineSettings(name="stacked", threads=1),  # runs side by side share few cores
+        engine=simdist.EngineSettings(name="stacked", threads=1),  # parallel runs share the cores
     )
 
 
@@ -75,11 +74,11 @@ def study() -> StudySettings:
             methods={
                 "AdamW": grids("betas.0", [0.5, 0.75, 0.875], lr=0.012, decay=1.2),
                 "Muon": grids("mu", [0.5, 0.75, 0.875], lr=0.08),
-                "Dion": grids("mu", [0.0, 0.5, 0.75], lr=0.08),  # mu is 1 - beta: the grid of the next two
-                "Orth-Dion, code's memory": grids("beta", [0.25, 0.5, 1.0], lr=0.08),
-                "Polar, code's memory": grids("beta", [0.25, 0.5, 1.0], lr=0.08),
-                "Orth-Dion": grids("beta", [0.9, 1.0], lr=0.12),
-                "Unit columns, paper's memory": grids("beta", [0.9, 1.0], lr=0.12),
+                "Dion": grids("mu", [0.0, 0.5, 0.75], lr=0.08),  # mu = 1 - beta, matching the next two grids
+                "Orth-Dion (momentum)": grids("beta", [0.25, 0.5, 1.0], lr=0.08),
+                "Polar (momentum)": grids("beta", [0.25, 0.5, 1.0], lr=0.08),
+                "Orth-Dion (paper EF)": grids("beta", [0.9, 1.0], lr=0.12),
+                "Unit columns (paper EF)": grids("beta", [0.9, 1.0], lr=0.12),
             },
             seeds=(100, 101),
             trials=24,
@@ -98,3 +97,7 @@ def study() -> StudySettings:
             "seeds": [0, 1, 2],
         },
     )
+
+
+if __name__ == "__main__":
+    simdist.main()

@@ -1,15 +1,16 @@
-"""Does orthonormalising Dion's right factor pay? One run of Orth-Dion (arXiv 2605.16341), with its diagnostics.
+"""Does orthonormalizing Dion's right factor help? One run of Orth-Dion (arXiv 2605.16341) with diagnostics.
 
-    simdist run scenarios/orth_dion_verdict.py
-    simdist run scenarios/orth_dion_verdict.py --set optimizer.right_factor=colnorm --set optimizer.lr=0.08 --set seed=1
-    simdist run scenarios/orth_dion_verdict.py --set optimizer.error_feedback=code --set optimizer.beta=0.05
-    simdist study scenarios/optimizers_study.py                # tunes each method, and compares them over seeds
+    python scenarios/orth_dion_verdict.py
+    python scenarios/orth_dion_verdict.py --set optimizer.right_factor=colnorm --set optimizer.lr=0.08 --set seed=1
+    python scenarios/orth_dion_verdict.py --set optimizer.error_feedback=code --set optimizer.beta=0.05
+    python scenarios/optimizers_study.py    # tunes each method and compares them over seeds
 
-Mesh, engine and wire change no value here (a law of the tests; Dion keeps to it with ``left_side: columns``), so one
-worker in one thread trains; bytes per mesh follow from shapes alone (analysis/byte_crossovers.py). What all contestants
-share: data, tokens, schedule, weight decay 0.1, update scale sqrt(m/n), and AdamW at 0.003 for embedding, head, norms.
+The update does not depend on the mesh (for Dion, with ``left_side: columns``), so one worker trains. Bytes for any mesh
+follow from shapes (analysis/byte_crossovers.py). All variants share the data, schedule, weight decay 0.1, update scale
+sqrt(m/n), and AdamW at 0.003 for embeddings, head and norms.
 """
 
+import simdist
 from simdist import DiagnosticsSettings, EngineSettings, EvaluationSettings, Scenario
 from simdist.optimizers import AdamW, OrthDion
 from simdist.schedules import LearningRate
@@ -20,9 +21,9 @@ def scenario() -> Scenario:
     return Scenario(
         name="orth-dion-verdict",
         steps=200,
-        # the small model: ranks 8, 16 and 32 are d/8, d/4 and d/2
+        # At this width, ranks 8, 16 and 32 are d/8, d/4 and d/2
         workload=ByteGPT(width=64, depth=2, heads=4, context=64, batch=16, validation_batches=8),
-        # the paper's rule; `error_feedback=code` with beta 0.05 has the memory of Dion with momentum 0.95
+        # The paper's error feedback. `error_feedback=code` with beta 0.05 matches Dion's momentum of 0.95.
         optimizer=OrthDion(
             lr=0.16,
             weight_decay=0.1,
@@ -34,8 +35,12 @@ def scenario() -> Scenario:
             auxiliary=AdamW(lr=3e-3),
         ),
         lr_schedule=LearningRate(warmup=20, shape="cosine", final=0.0),
-        # one thread: sums keep their order, so that a run repeats itself to the bit beside others
+        # One thread fixes the summation order, which keeps the run bitwise reproducible.
         engine=EngineSettings(threads=1),
         evaluation=EvaluationSettings(every=10),
         diagnostics=DiagnosticsSettings(every=10),
     )
+
+
+if __name__ == "__main__":
+    simdist.main()

@@ -1,14 +1,13 @@
-"""One worker of eight hands in wrong gradients: what does it do to the mean, and what does a robust rule cost?
+"""One Byzantine worker among eight: its effect on the mean, and the cost of robust aggregation.
 
-    simdist sweep scenarios/robust.py --out runs/robust
-    simdist retime runs/robust --over network.bandwidth=10Mbit/s,100Mbit/s,1Gbit/s
-    simdist report runs/robust
+    python scenarios/robust.py
 
-The mean goes where the wrong worker wants. The median sends as much as the mean does; rules that compare whole
-gradients send four times as much, as everybody gets those of everybody, but do so once a step, not unit by unit: with
-a small model and slow answers that takes less time.
+The attacker controls the mean. The median sends as many bytes as the mean. Aggregators that compare whole gradients
+all-gather them and send four times as much, but only once per step instead of once per unit, which is faster for a
+small model on high-latency links.
 """
 
+import simdist
 from simdist import ComputeSettings, EngineSettings, EvaluationSettings, MeshSettings, Scenario, Sweep
 from simdist.aggregation.attacks import SignFlip
 from simdist.network import Star
@@ -45,3 +44,7 @@ def sweep() -> Sweep:
             **{rule.replace("_", " "): {"compression.replicas": rule} for rule in rules},
         },
     )
+
+
+if __name__ == "__main__":
+    simdist.main(retime={"network.bandwidth": ["10Mbit/s", "100Mbit/s", "1Gbit/s"]}, report=True)

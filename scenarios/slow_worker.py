@@ -1,13 +1,14 @@
-"""What does one slow worker cost? An asynchronous parameter server, where nobody waits for the slowest.
+"""The cost of one straggler under an asynchronous parameter server.
 
-    simdist run scenarios/slow_worker.py
-    simdist run scenarios/slow_worker.py --set schedule.name=every_step --set steps=24    # the same text, synchronous
-    simdist run scenarios/slow_worker.py --set schedule.staleness_weight=inverse_sqrt
+    python scenarios/slow_worker.py
+    python scenarios/slow_worker.py --set schedule.name=every_step --set steps=24    # synchronous, as many tokens
+    python scenarios/slow_worker.py --set schedule.staleness_weight=inverse_sqrt
 
-Worker 0 is the server, workers 1 to 4 train; worker 4 computes at a quarter of the others' speed. Its gradients arrive
-stale: diagnostics.parquet counts by how many versions. Synchronous, all five train, and a step takes five batches.
+Worker 0 is the server and workers 1 to 4 train. Worker 4 runs at a quarter of the speed, so its gradients are stale;
+diagnostics.parquet records the staleness. In the synchronous run all five workers train, using five batches per step.
 """
 
+import simdist
 from simdist import ComputeSettings, MeshSettings, Scenario
 from simdist.network import Star
 from simdist.optimizers import AdamW
@@ -25,6 +26,10 @@ def scenario() -> Scenario:
         optimizer=AdamW(lr=2e-3),
         schedule=AsyncServer(),
         network=Star(bandwidth="1Gbit/s", latency="1ms"),
-        # a laptop-like speed, so that computing takes about as long as the network
+        # a laptop-like speed, so that compute and communication take about equally long
         compute=ComputeSettings(device="custom", peak_flops=50e9, mfu=1.0, speeds={4: 0.25}),
     )
+
+
+if __name__ == "__main__":
+    simdist.main()

@@ -1,16 +1,15 @@
-"""Three regions over slow links, FSDP inside each (HSDP): which optimizer crosses an ocean best?
+"""Compare optimizers across three regions on slow links, with FSDP inside each region (HSDP).
 
-    simdist sweep scenarios/wan_regions.py --out runs/wan-regions
-    simdist retime runs/wan-regions --over network.bandwidth=500kbit/s,2Mbit/s,10Mbit/s,50Mbit/s
+    python scenarios/wan_regions.py
     simdist retime runs/wan-regions --over network.collectives=ring,direct,auto
-    simdist report runs/wan-regions
 
-Each region shards the model over its four workers, on fast links; the three replicas meet once a step over links that
-are far away: one-way latencies of about half the round trips between US East, Western Europe and Tokyo. Communication
-runs under the backward passes as FSDP2 does it, so what counts is what cannot be hidden: bytes where links are slow,
-and everywhere the number of times that an update has to cross the oceans, of which low rank needs more.
+Each region shards the model over four workers on fast links. The replicas synchronize every step, with one-way
+latencies of about half the round-trip times between US East, Western Europe and Tokyo. Communication overlaps the
+backward pass as in FSDP2. The exposed time depends on bytes when links are slow, and always on the number of
+cross-region rounds, of which low-rank methods need more.
 """
 
+import simdist
 from simdist import ComputeSettings, EngineSettings, EvaluationSettings, MeshSettings, Scenario, Sweep, WireSettings
 from simdist.network import Wan
 from simdist.optimizers import AdamW, Muon, OrthDion, Rule
@@ -55,8 +54,8 @@ def scenario() -> Scenario:
             collectives="auto",
         ),
         overlap=FSDP(prefetch=1),
-        # two seconds of computing a step, and slow links: a hundred times larger a model on workers and links a hundred
-        # times faster has the same balance; latencies do not scale, and are real
+        # Two seconds of compute per step. A 100x larger model on 100x faster devices and links has the same
+        # balance. Latencies do not scale, so they keep realistic values.
         compute=ComputeSettings(device="custom", peak_flops=150e6, mfu=1.0),
         engine=EngineSettings(name="stacked"),
         evaluation=EvaluationSettings(every=20),
@@ -65,3 +64,7 @@ def scenario() -> Scenario:
 
 def sweep() -> Sweep:
     return Sweep(name="wan-regions", base=scenario(), over={"optimizer": list(OPTIMIZERS)})
+
+
+if __name__ == "__main__":
+    simdist.main(retime={"network.bandwidth": ["500kbit/s", "2Mbit/s", "10Mbit/s", "50Mbit/s"]}, report=True)

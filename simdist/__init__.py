@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from simdist.api.training import resume as resume
     from simdist.api.training import run as run
     from simdist.api.training import sweep as sweep
+    from simdist.commands.script import main as main
     from simdist.engines.settings import EngineSettings as EngineSettings
     from simdist.optimizers.learning_rate import LearningRate as LearningRate
     from simdist.scenario import CheckpointSettings as CheckpointSettings
@@ -43,13 +44,14 @@ if TYPE_CHECKING:
 
 __version__ = "0.1.0"
 
-#: where the names above are from
+#: The module that defines each public name.
 _PLACES = {
     "simdist.api.outcomes": ("Run", "Study", "retime"),
     "simdist.api.planning": ("plan",),
     "simdist.api.reading": ("export", "load", "report"),
     "simdist.api.studying": ("Tuned", "study", "tune"),
     "simdist.api.training": ("resume", "run", "sweep"),
+    "simdist.commands.script": ("main",),
     "simdist.engines.settings": ("EngineSettings",),
     "simdist.optimizers.learning_rate": ("LearningRate",),
     "simdist.scenario": (

@@ -1,4 +1,4 @@
-"""The ``simdist`` command, also as ``python -m simdist``: signals are heard before anything that takes time."""
+"""The ``simdist`` command and ``python -m simdist``. Signal handlers are installed before any slow import."""
 
 from __future__ import annotations
 

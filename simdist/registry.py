@@ -38,6 +38,29 @@ _importing: list[str] = []
 _arrived: dict[str, Any] = {}
 #: names that were asked for in this process' notebook
 _looked_up: set[str] = set()
+#: folders of the scripts that called ``simdist.main``
+_script_folders: set[Path] = set()
+
+
+def register_script(path: Path) -> None:
+    """Identify the modules beside a running script by path, as if :func:`load_file` had imported the script.
+
+    Python finds them through ``sys.path[0]``, which Ray actors and a later ``simdist resume`` do not share.
+    """
+    _script_folders.add(path.resolve().parent)
+
+
+def _find_script_siblings() -> dict[str, Path]:
+    """Return the names and files of the modules that were imported from a registered script's folder."""
+    found = {}
+    for folder in _script_folders:
+        local = {entry.stem for entry in folder.iterdir()} - {"simdist", MAIN}
+        for name, module in list(sys.modules.items()):
+            if name.partition(".")[0] in local and (file := getattr(module, "__file__", None)):
+                stem = folder.joinpath(*name.split("."))
+                if Path(file) in (stem.with_suffix(".py"), stem / "__init__.py"):
+                    found[name] = Path(whole_path(file))
+    return found
 
 
 def load_file(path: Path) -> ModuleType:
@@ -51,6 +74,9 @@ def load_file(path: Path) -> ModuleType:
     if not path.is_file():
         reason = "is no regular file" if path.exists() else "does not exist"
         raise InputError(f"got the file {str(path)!r}, which {reason}; expected a Python file")
+    for sibling, file in _find_script_siblings().items():
+        if file == path:
+            return sys.modules[sibling]
     name = module_name(path)
     if name in sys.modules:
         return sys.modules[name]
@@ -103,6 +129,7 @@ def loaded_files() -> dict[str, str]:
     """
     loaded = [module for name, module in list(sys.modules.items()) if name.startswith(PREFIX)]
     paths = {str(getattr(module, "__file__", None)) for module in loaded}
+    paths |= {str(file) for file in _find_script_siblings().values()}
     files = {path: Path(path).read_bytes() for path in sorted(paths) if Path(path).is_file()}
     cells = {f"{MAIN}:{name}": cell_of(name) for name in sorted(_looked_up)}
     return {name: hashlib.sha256(text).hexdigest() for name, text in {**files, **cells}.items() if text}
@@ -270,7 +297,7 @@ def _typed(kind: str, name: str) -> Any:
 def name_of(thing: Any) -> str:
     """Return the import path that leads back to a user's class or function, as a scenario file stores it."""
     module, name = thing.__module__, thing.__qualname__
-    file = _main_file() if module == MAIN and name not in _arrived else None
+    file = _main_file() if module == MAIN and name not in _arrived else _find_script_siblings().get(module)
     if module.startswith(PREFIX):
         file = Path(str(sys.modules[module].__file__))
     return f"{file or module}:{name}"

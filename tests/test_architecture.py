@@ -54,7 +54,7 @@ ROOMS = {
     "scenario": "program codecs aggregation optimizers workloads schedules communication network timing engines files "
     "machine",
     # what is left of a run
-    "results": "communication timing files machine",
+    "results": "program communication network timing files machine",
     # and where else its numbers go
     "tracking": "results files machine",
     # everything together
@@ -83,7 +83,7 @@ DOORS: dict[str, tuple[str, ...]] = {
     "sklearn": ("simdist/workloads/digits.py",),
     "transformers": ("simdist/workloads/hugging_face.py",),
     "yaml": ("simdist/files/yaml_text.py",),
-    "typer": tuple(f"simdist/commands/{name}.py" for name in ("cli", "looking", "answering", "options")),
+    "typer": tuple(f"simdist/commands/{name}.py" for name in ("cli", "declarations/*", "answering", "options")),
     "torch.distributed": (),  # blocks have an exchange of their own
 }
 

@@ -86,7 +86,7 @@ def test_it_says_how_to_run_it_and_is_short(file: Path) -> None:
     head = ast.get_docstring(ast.parse(text))
     assert head is not None
     assert f" scenarios/{file.name}" in head
-    assert len(text.splitlines()) <= 100
+    assert len(text.splitlines()) <= 110
 
 
 @each
@@ -113,6 +113,12 @@ def test_it_runs(file: Path, tmp_path: Path) -> None:
         assert stacked["ledger_sha256"] == inline["ledger_sha256"]
         assert stacked["simulated_seconds"] == inline["simulated_seconds"]
         assert stacked["final_val_loss"] == pytest.approx(inline["final_val_loss"], rel=1e-4)
+
+
+@each
+def test_it_is_runnable_as_a_script(file: Path) -> None:
+    last = ast.unparse(ast.parse(file.read_text()).body[-1])
+    assert last.startswith("if __name__ == '__main__':\n    simdist.main(")
 
 
 def test_the_main_job_sweeps_over_its_optimizers(tmp_path: Path) -> None:

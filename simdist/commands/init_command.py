@@ -27,7 +27,7 @@ MESHES = {
 BUILT_IN = (
     "from simdist.workloads import ByteGPT",
     "",
-    """# a small decoder on the Python standard library's sources; corpus="file:my.txt" takes texts of yours
+    """# a small decoder on the Python standard library's sources; corpus="file:my.txt" uses your own text
         workload=ByteGPT(width=64, depth=2, heads=4, context=64, batch=8),""",
 )
 OWN = (
@@ -38,7 +38,7 @@ def make_model() -> nn.Module:
 
 
 def make_data() -> Dataset[tuple[Tensor, ...]]:
-    """Any map-style dataset of (input, target); a tenth is held out to judge the model on."""
+    """Any map-style dataset of (input, target); a tenth is held out for validation."""
     x = torch.randn(2000, 20, generator=torch.Generator().manual_seed(0))
     return TensorDataset(x, x[:, :3].prod(dim=1, keepdim=True))
 
@@ -65,17 +65,19 @@ NETWORKS = {
     "": ("Star", 'Star(bandwidth="100Mbit/s", latency="50us")'),
 }
 
-TEXT = Template('''"""A scenario: what is trained, by whom, and over which network.
+TEXT = Template('''"""A scenario: the model, the workers and the network between them.
 
-simdist check scenario.py                                          # all settings, with their defaults
-simdist run scenario.py --out runs/first                           # trains; --set optimizer.lr=0.003 changes a key
-simdist retime runs/first --over network.bandwidth=10Mbit/s,1Gbit/s   # the same run over other links
-simdist report runs/first                                          # figures, on one page
-simdist study scenario.py                                          # tunes and compares methods over seeds, and reports
-simdist list keys                                                  # every key; `simdist list muon` has one method's
+python scenario.py --out runs/first      # train; --set optimizer.lr=0.003 overrides a key
+python scenario.py check                 # print all settings with their defaults
+python scenario.py study                 # tune the methods, compare them over seeds, and report
+
+simdist retime runs/first --over network.bandwidth=10Mbit/s,1Gbit/s   # the same run on other links
+simdist report runs/first                # figures on one page
+simdist list keys                        # all keys; `simdist list muon` shows those of one method
 """
 
-${torch}from simdist import (
+${torch}import simdist
+from simdist import (
     ComputeSettings,
     EvaluationSettings,
     MeshSettings,
@@ -99,28 +101,32 @@ def scenario() -> Scenario:
         mesh=MeshSettings(replicas=$replicas, shards=$shards),
         # `simdist list optimizers` has the others, such as Muon(lr=0.02) and Dion(lr=0.02, rank=16)
         optimizer=AdamW(lr=0.003),
-        # what travels, and in how many bits: `simdist list codecs`
+        # encoding of communicated tensors: `simdist list codecs`
         wire=WireSettings(params="bf16", grads="fp32"),
-        # links: each worker's to the others, each direction; `simdist list topologies`
+        # bandwidth is per link and direction; `simdist list topologies`
         network=$network,
-        # what each emulated worker computes on: `simdist list devices`
+        # each worker's simulated device: `simdist list devices`
         compute=ComputeSettings(device="cpu-core"),
         evaluation=EvaluationSettings(every=10),
     )
 
 
 def study() -> StudySettings:
-    """What is compared: the first method is what the others are held against."""
+    """The methods to compare; the first is the baseline."""
     return StudySettings(
         name="mine-study",
         base=scenario(),
-        # a codec of yours goes the same way, as a class in this file: {"wire.grads": Mine()}
+        # a Codec subclass defined in this file works too: {"wire.grads": Mine()}
         methods={"fp32": {}, "int8": {"wire.grads": "int8"}},
-        # each gets its own best learning rate, on seeds that are not reported
+        # each method's learning rate is tuned on separate seeds
         tuning=TuningSettings(over={"optimizer.lr": [0.001, 0.003, 0.01]}, seeds=(100, 101)),
         seeds=(0, 1, 2),
         networks={"network.bandwidth": ["10Mbit/s", "100Mbit/s", "1Gbit/s"]},
     )
+
+
+if __name__ == "__main__":
+    simdist.main("run")
 ''')
 
 
@@ -161,11 +167,16 @@ def init_command(kind: str) -> None:
             file.write(text)
     except OSError as error:
         raise _unwritten(FILE, error) from error
-    print(f"{FILE} is written: simdist run {FILE}")
+    print(f"Wrote {FILE}. Run it with: python {FILE}")
+
+
+def find_examples() -> Path:
+    """Return the folder of example scenarios, in an installed wheel or a source checkout."""
+    return next(folder for folder in _HOMES if folder.is_dir())
 
 
 def _copy_examples() -> None:
-    home = next(folder for folder in _HOMES if folder.is_dir())
+    home = find_examples()
     try:
         FOLDER.mkdir()
         for file in sorted(home.iterdir()):
@@ -173,16 +184,16 @@ def _copy_examples() -> None:
                 shutil.copyfile(file, FOLDER / file.name)
     except OSError as error:
         raise _unwritten(FOLDER, error) from error
-    print(f"{FOLDER}/ is written: simdist run {FOLDER}/quickstart.py")
+    print(f"Wrote {FOLDER}/. Start with: python {FOLDER}/quickstart.py")
 
 
 def _copy_docs() -> None:
-    home = next(folder for folder in _HOMES if folder.is_dir()).with_name(DOCS)
+    home = find_examples().with_name(DOCS)
     try:
         shutil.copytree(home, DOCS)
     except OSError as error:
         raise _unwritten(Path(DOCS), error) from error
-    print(f"{DOCS}/ is written: begin with {DOCS}/index.md")
+    print(f"Wrote {DOCS}/. Start with {DOCS}/index.md")
 
 
 def _unwritten(place: Path, error: OSError) -> InputError:

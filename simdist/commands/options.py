@@ -1,4 +1,4 @@
-"""The arguments and options that several commands have, and those that answer in place of a command."""
+"""Arguments and options shared by several commands."""
 
 from __future__ import annotations
 
@@ -13,8 +13,13 @@ from simdist.errors import InputError
 
 
 def example(*commands: str) -> str:
-    """Return what a command's help ends with: commands as they are, line by line."""
+    """Format example commands as a help epilog that is not rewrapped."""
     return "\b\n" + "\n".join(["Examples:" if len(commands) > 1 else "Example:", *(f"  {one}" for one in commands)])
+
+
+def collect_overrides(changes: list[str] | None, engine: str | None) -> list[str]:
+    """Merge ``--set`` and ``--engine`` into one list of ``KEY=VALUE`` strings."""
+    return [*(changes or []), *([f"engine.name={engine}"] if engine else [])]
 
 
 SCENARIO = Annotated[
@@ -23,7 +28,7 @@ SCENARIO = Annotated[
 
 
 def local_folder(text: str) -> Path:
-    """Read the name of a folder; a URL would make a folder of a strange name."""
+    """Parse a local path, rejecting URLs."""
     from simdist.files.remote import is_url
 
     if is_url(text):
@@ -39,19 +44,20 @@ OUT_OR_URL = Annotated[
     typer.Option("--out", metavar="DIR|URL", help="A new folder for the results, or s3://BUCKET/FOLDER etc."),
 ]
 PARALLEL = Annotated[int | None, typer.Option("--parallel", min=1, metavar="N", help="At most N points at a time.")]
-SET = Annotated[list[str] | None, typer.Option("--set", metavar="KEY=VALUE", help="Change a key; may be repeated.")]
+SET = Annotated[list[str] | None, typer.Option("--set", metavar="KEY=VALUE", help="Override a key; repeatable.")]
 OVER = Annotated[
-    list[str] | None, typer.Option("--over", metavar="KEY=V1,V2,...", help="Every one of these values; repeatable.")
+    list[str] | None, typer.Option("--over", metavar="KEY=V1,V2,...", help="Values to sweep over; repeatable.")
 ]
 ENGINE = Annotated[str | None, typer.Option("--engine", metavar="NAME", help="inline, stacked or ray.")]
 RAY = Annotated[str | None, typer.Option("--ray-address", metavar="ADDR", help="Attach to this Ray cluster.")]
 TRACK = Annotated[
     list[str] | None,
-    typer.Option("--track", metavar="NAME", help="Watch in tensorboard, wandb, mlflow or trackio; repeatable."),
+    typer.Option("--track", metavar="NAME", help="Log to tensorboard, wandb, mlflow or trackio; repeatable."),
 ]
-QUIET = Annotated[bool, typer.Option("--quiet", help="No progress bar, no table of a run.")]
-JSON = Annotated[bool, typer.Option("--json", help="Print the same as JSON, and nothing else on stdout.")]
-TRUST = Annotated[bool, typer.Option("--trust", help="Run code that a saved scenario brings along.")]
+QUIET = Annotated[bool, typer.Option("--quiet", help="Hide the progress bar and run summary.")]
+VERBOSE = Annotated[bool, typer.Option("--verbose", "-v", help="Also print detailed tables and notes.")]
+JSON = Annotated[bool, typer.Option("--json", help="Print only JSON on stdout.")]
+TRUST = Annotated[bool, typer.Option("--trust", help="Run code stored with a saved scenario.")]
 
 
 def _print_version(wanted: bool) -> None:
@@ -77,7 +83,7 @@ COMPLETION = Annotated[
     typer.Option(
         "--completion",
         metavar="SHELL",
-        help="Print what completes words in bash, zsh or fish.",
+        help="Print a completion script for bash, zsh or fish.",
         callback=_print_completion,
         is_eager=True,
     ),

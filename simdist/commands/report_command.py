@@ -1,4 +1,4 @@
-"""``simdist report``: the page and its figures, and the same tables for the terminal, for papers and for programs."""
+"""``simdist report``: write the HTML report and print its conclusion, or its tables as text, LaTeX or CSV."""
 
 from __future__ import annotations
 
@@ -11,7 +11,10 @@ from rich.console import Console
 from rich.markup import escape
 
 from simdist.errors import InputError, suggest
+from simdist.machine.terminal import get_width, wrap
 from simdist.results.comparison import Comparison, compare
+from simdist.results.experiment import define_labels, describe_experiment
+from simdist.results.headline import format_headline_table, state_conclusion
 from simdist.results.paper_table import paper_table
 from simdist.results.report import data, folder_for, shortened, tables, write_report
 from simdist.results.tabular import Table
@@ -21,9 +24,9 @@ from simdist.runs.recorded import WITHOUT_PRICES
 from simdist.runs.utilisation import utilisations_of
 from simdist.scenario.overriding import parse_set
 
-#: what a terminal shows; the page has the others, too
+#: Tables printed by ``--verbose``.
 PRINTED = ("winners", "baseline", "methods", "bandwidth_needed")
-#: asks for every table
+#: The value of ``--table`` that selects every table.
 ALL = "all"
 
 
@@ -37,26 +40,27 @@ def report_command(
     csv: Path | None = None,
     latex: bool = False,
     chosen: str | None = None,
+    *,
+    verbose: bool = False,
 ) -> dict[str, Any]:
-    """Write the report on some runs, print its tables, and return the numbers of all of them.
+    """Write the report, print its summary, and return the data of all its tables.
 
     Args:
-        changes: ``KEY=VALUE`` for the table of bandwidths, in place of the runs' own settings.
-        shown: says where a file is, for people.
-        target: the loss that methods are timed to, in place of the chosen one.
-        group_by: dotted keys that make a method, with commas between them; None: all that is not tuned.
-        csv: a folder for all tables as CSV.
-        latex: print tables so; without ``chosen`` the one for the column of a paper.
-        chosen: names of the tables that are printed, with commas between them, or ``all``; None: the usual ones.
+        changes: ``KEY=VALUE`` overrides for the table of required bandwidths.
+        shown: formats a path for display.
+        target: the loss to time the methods to; chosen automatically if None.
+        group_by: comma-separated keys that define a method; defaults to all keys that are not tuned.
+        csv: a folder in which to write every table as CSV.
+        latex: whether to print LaTeX: the ``chosen`` tables, or one that fits a column of a paper.
+        chosen: comma-separated names of the tables to print instead of the summary, or ``all``.
+        verbose: whether to print the detailed tables after the summary.
 
     Raises:
-        InputError: for paths without runs, an unknown table, or where a file cannot be written, or is not ours.
+        InputError: if a path has no runs, a table is unknown, or the output cannot be written safely.
     """
     by = None if group_by is None else [key.strip() for key in group_by.split(",") if key.strip()]
     comparison = compare(paths, target, by)
     folder = folder_for(paths, out)
-    for notice in (*comparison.notices(), *comparison.cautions):
-        print(f"simdist: {notice}", file=sys.stderr)
     used = utilisations_of(comparison, parse_set(changes))
     found = tables(comparison, used)
     wanted = None if chosen is None else _chosen(found, chosen)
@@ -70,7 +74,16 @@ def report_command(
     elif wanted is not None:
         _show(wanted)
     else:
-        _print(found, used, comparison)
+        _print_summary(comparison)
+        if verbose or changes:  # --set affects only the table of required bandwidths
+            names = PRINTED if verbose else ("bandwidth_needed",)
+            _print_details([table for table in found if table.name in names], used, comparison)
+        print()
+    sys.stdout.flush()  # keeps the caveats below the answer when both streams go to one pipe
+    for caveat in dict.fromkeys((*comparison.notices(), *comparison.cautions)):
+        print(wrap(f"Note: {caveat}", "      "), file=sys.stderr)
+    if not latex and wanted is None:
+        print(f"Figures: {shown(folder / 'figures')}")
         print(f"Report: {shown(page)}")
     return {**data(comparison, used), "report": shown(page)}
 
@@ -95,31 +108,40 @@ def _write(found: Sequence[Table], folder: Path) -> None:
         raise InputError(f"--csv: cannot write to {folder}: {error}; expected a folder") from error
 
 
-def _print(found: Sequence[Table], used: UtilisationTable, comparison: Comparison) -> None:
-    usual = [shortened(table, comparison) for table in found if table.name in PRINTED]
-    if any(table.name == "baseline" for table in usual):  # tells times as factors
+def _print_summary(comparison: Comparison) -> None:
+    print(wrap(state_conclusion(comparison)), end="\n\n")
+    print(format_headline_table(comparison, get_width()), end="\n\n")
+    print(wrap(" ".join(f"{name}: {text}." for name, text in describe_experiment(comparison).items())))
+    for definition in define_labels(comparison):
+        print(wrap(definition))
+
+
+def _print_details(found: Sequence[Table], used: UtilisationTable, comparison: Comparison) -> None:
+    usual = [shortened(table, comparison) for table in found]
+    if any(table.name == "baseline" for table in usual):  # it already gives these times as ratios
         told = {f"time to {comparison.target.text}, {place}" for place in comparison.places}
         usual = [table.only({*table.header} - told) for table in usual]
-    _show(usual, comparison.why_these_losses)
+    _show(usual, comparison.why_these_losses, show_significance=comparison.seeds > 1)
     for label, reason in used.left_out.items():
         print(f"{label} is not in the table of bandwidths: {reason}")
     for label in used.earlier:
         print(f"{label}: {WITHOUT_PRICES}")
 
 
-def _show(found: Sequence[Table], below_the_first: str = "") -> None:
-    console = Console()
+def _show(found: Sequence[Table], below_the_first: str = "", show_significance: bool = True) -> None:
+    console = Console(width=get_width())
     for table in found:
         console.print(f"\n[bold]{escape(table.title)}[/bold]", highlight=False)
         if table.name == "winners":  # sentences fit any width
             for question, ahead, value, lead, decided in table.texts:
-                print(f"  {question}: {ahead}, {value}, {lead}; decided: {decided}")
+                significance = f"; significant: {decided}" if show_significance else ""
+                print(wrap(f"  {question}: {ahead}, {value}, {lead}{significance}", "    "))
         else:
             first, *others = table.header
             rows = [({first: row[0]}, dict(zip(others, row[1:], strict=True))) for row in table.texts]
             for part in varied_tables(rows, console.width):
                 console.print(part)
         if table.note:
-            print(table.note)
+            print(wrap(table.note))
         if below_the_first and table is found[0]:
-            print(below_the_first)
+            print(wrap(below_the_first))

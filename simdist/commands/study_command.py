@@ -1,4 +1,4 @@
-"""``simdist study``: what it will take, how it goes, and who wins."""
+"""``simdist study``: estimate the duration, run the study, and summarize its report."""
 
 from __future__ import annotations
 
@@ -23,19 +23,21 @@ def study_command(
     track: Sequence[str] | None,
     progress: bool,
     apart: bool = False,
+    verbose: bool = False,
 ) -> dict[str, Any]:
-    """Carry out a study, write its report, and return the numbers of that.
+    """Run a study, write its report, and return the report's data.
 
     Args:
-        out: None: ``runs/NAME``.
+        out: defaults to ``runs/NAME``.
         parallel, ray_address, track, progress, apart: see :func:`simdist.commands.sweep_command.sweep_command`.
+        verbose: whether to print a line for every run, and the detailed tables.
 
     Raises:
         InputError: before anything is trained.
         RunError: when runs failed.
     """
     folder = out or Path("runs") / study.name
-    with LiveBoard(progress, apart=apart) as board:
+    with LiveBoard(progress, apart=apart, brief=not verbose) as board:
 
         def begins(outlook: Outlook) -> None:
             runs, (least, most) = outlook.runs, outlook.seconds
@@ -54,6 +56,6 @@ def study_command(
             publish=Exporter(track or (), board.news),
             begins=begins,
         )
-    found = report_command([folder], None, target=study.target)
-    print(f"Study folder: {folder}")
+    print(f"Study folder: {folder}\n")
+    found = report_command([folder], None, target=study.target, verbose=verbose)
     return {"folder": str(folder), **found}

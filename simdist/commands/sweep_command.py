@@ -1,20 +1,23 @@
-"""``simdist sweep``: where results land, what is shown meanwhile, and the closing table."""
+"""``simdist sweep`` and ``simdist demo``: train every point, then optionally retime the runs and write a report."""
 
 from __future__ import annotations
 
-import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from rich.console import Console
-
-from simdist.errors import RunError
-from simdist.results.landing import landing
+from simdist.commands.sweep_table import print_sweep_table
+from simdist.errors import InputError, RunError
+from simdist.machine.terminal import print_notice, wrap
+from simdist.results.landing import fetched, landing
 from simdist.runs import sweeping
 from simdist.runs.carrying_out import carrying_out
+from simdist.runs.going_on import check_keys
 from simdist.runs.live_board import LiveBoard
-from simdist.scenario import Sweep
+from simdist.runs.points import combined
+from simdist.runs.retiming import reprice
+from simdist.runs.watching import Board
+from simdist.scenario import Scenario, Sweep
 from simdist.tracking.exporting import Exporter
 
 
@@ -27,24 +30,32 @@ def sweep_command(
     track: Sequence[str] = (),
     progress: bool,
     apart: bool = False,
+    retime: Mapping[str, list[Any]] = {},
+    report: bool = False,
+    verbose: bool = False,
 ) -> dict[str, Any]:
-    """Run a sweep, print its table, and return each point's summary.
+    """Run a sweep, print its results, and return each point's summary along with the report's data, if any.
 
     Args:
-        out: a folder or a URL; None: ``runs/NAME``.
-        parallel: at most so many points at a time; None: one, or on a cluster as many as it has room for.
-        ray_address: of a Ray cluster to run on.
-        track: names of tools that get each run as it ends.
-        progress: whether bars are shown.
-        apart: tell what happens on stderr.
+        out: a folder or URL; defaults to ``runs/NAME``.
+        parallel: maximum number of concurrent points; defaults to one, or to the capacity of a cluster.
+        ray_address: address of a Ray cluster to run on.
+        track: experiment trackers that receive each finished run.
+        progress: whether to show progress bars.
+        apart: whether to write progress to stderr instead of stdout.
+        retime: timing keys and the values under which to retime every run.
+        report: whether to write the report and print its summary in place of the table of points.
+        verbose: whether to print detailed tables too.
 
     Raises:
-        InputError: for a bad combination, a folder that holds something else, or a cluster or a tool that cannot be
-            used.
-        RunError: naming the points that failed.
+        InputError: if a setting is invalid, the folder holds other results, or a cluster or tracker is unavailable.
+        RunError: if any point failed.
     """
-    scenarios = [point.scenario for point in sweeping.points(sweep)]
-    with landing(out if out is not None else str(Path("runs") / sweep.name), "sweep", _news) as place:
+    points = sweeping.points(sweep)
+    scenarios = [point.scenario for point in points]
+    networks = _count_networks(scenarios, retime) if retime else 0
+    out = out if out is not None else str(Path("runs") / sweep.name)
+    with landing(out, "sweep", print_notice) as place:
         with (
             carrying_out(scenarios, parallel=parallel, ray_address=ray_address, publish=place.publish) as carry_out,
             LiveBoard(progress, apart=apart) as board,
@@ -55,22 +66,56 @@ def sweep_command(
                 export(path)
                 place.publish(path)
 
+            if report:
+                engines = ", ".join(dict.fromkeys(scenario.engine.name for scenario in scenarios))
+                board.say(f"Training {sweep.name} (runs: {len(points)}, engine: {engines})")
             outcomes = sweeping.run_sweep(sweep, place.here, carry_out, board=board, publish=publish)
-        console = Console()
-        for table in sweeping.tables(outcomes, console.width):
-            console.print(table)
-        print(f"Sweep folder: {place.shown(place.here)}")
         failed = [outcome for outcome in outcomes if outcome.status == "failed"]
+        if failed or verbose or not report:
+            print_sweep_table(outcomes, place.here, verbose=verbose)
+            print(f"Sweep folder: {place.shown(place.here)}")
         if failed:
             named = "\n".join(f"  {outcome.point.name}: {outcome.message}" for outcome in failed)
-            raise RunError(
-                f"{len(failed)} of {len(outcomes)} points failed; the same command tries them again:\n{named}"
-            )
-        return {
+            raise RunError(f"{len(failed)} of {len(outcomes)} points failed; rerun the command to retry them:\n{named}")
+        result = {
             "folder": place.shown(place.here),
             "points": [{"name": one.point.name, "status": one.status, "summary": one.summary} for one in outcomes],
         }
+    if not (retime or report):
+        return result
+    # For a URL, the copy above held only the metadata of runs that had already finished.
+    with fetched(out, print_notice) as place:
+        for point in sweeping.match_renamed(points, sweep, place.here).values():
+            sweeping.relabel(place.here / point.name, point.scenario.label)
+        if retime:
+            board.say(f"Retiming each run under {networks} network{'s' if networks > 1 else ''}")
+            _retime_points([outcome.point for outcome in outcomes], place.here, retime, board)
+        if report:
+            from simdist.commands.report_command import report_command  # imports matplotlib
+
+            board.say("Writing the report\n")
+            return {**report_command([place.here], None, shown=place.shown, verbose=verbose), **result}
+    return result
 
 
-def _news(text: str) -> None:
-    print(f"simdist: {text}", file=sys.stderr)
+def _count_networks(scenarios: Sequence[Scenario], retime: Mapping[str, list[Any]]) -> int:
+    """Return the number of ``--retime`` combinations, validating them before any time is spent on training."""
+    try:
+        check_keys(retime)
+        return max(len(combined(scenario, retime)) for scenario in scenarios)
+    except InputError as error:
+        raise InputError(f"--retime: {error}") from error
+
+
+def _retime_points(
+    points: Sequence[sweeping.Point], folder: Path, networks: Mapping[str, list[Any]], board: Board
+) -> None:
+    notes: list[str] = []
+    for point in points:
+        schedule = point.scenario.schedule
+        if schedule.timeless:
+            notes += reprice(folder / point.name, networks).notes
+        else:
+            notes.append(f"Runs with schedule {schedule.name} are not retimed: their losses depend on network timing.")
+    for note in dict.fromkeys(notes):
+        board.say(wrap(note))

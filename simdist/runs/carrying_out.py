@@ -1,4 +1,4 @@
-"""Where points are run: one after the other in this process, side by side on this machine, or on a cluster."""
+"""Launch sweep points sequentially in this process, in parallel on this machine, or on a cluster."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a terminal shows while several runs go: what is done, the run under way, and about how long the rest takes."""
+"""Terminal progress for several runs: finished runs, the current run, and the estimated time remaining."""
 
 from __future__ import annotations
 
@@ -11,18 +11,24 @@ from rich.progress import BarColumn, Progress, ProgressColumn, Task, TextColumn
 from rich.table import Column
 from rich.text import Text
 
+from simdist.machine.terminal import wrap
 from simdist.runs.watching import Board, Watch
+
+#: Without bars, brief output reports progress after this many runs.
+_RUNS_PER_LINE = 10
 
 
 class LiveBoard(Board):
-    """A board whose lines go to standard output, below which bars move where standard error is a terminal.
+    """Print progress lines to stdout, with live bars on stderr if it is a terminal.
 
     Args:
-        visible: show bars; lines are there without.
-        apart: let lines go to standard error, as standard output is for results alone.
+        visible: whether to show the bars. Lines are always printed.
+        apart: whether to print lines to stderr, reserving stdout for results.
+        brief: whether to replace the line for each run with an occasional count.
     """
 
-    def __init__(self, visible: bool = True, *, apart: bool = False) -> None:
+    def __init__(self, visible: bool = True, *, apart: bool = False, brief: bool = False) -> None:
+        self._brief = brief
         console = Console(stderr=True)
         self._bars = Progress(
             TextColumn("{task.description}", markup=False, table_column=Column(no_wrap=True, max_width=32)),
@@ -32,20 +38,22 @@ class LiveBoard(Board):
             console=console,
             transient=True,
             disable=not (visible and console.is_terminal),
-            # lines for a pipe are not for the terminal
+            # Piped lines must not be redirected to the terminal.
             redirect_stdout=sys.stdout.isatty(),
         )
         self._all = self._bars.add_task("", total=0, note="", whole=True, visible=False, most=0)
         self._one = self._bars.add_task("", total=1, note="", whole=False, visible=False)
         super().__init__(
-            # at once: in a file whoever looks on sees a line when it is said, not when the last run has ended
-            lambda line: print(line, file=sys.stderr if apart else sys.stdout, flush=True),
-            lambda news: print(f"simdist: {news}", file=sys.stderr),
+            # Flush so that a log file shows each line as it happens.
+            lambda line: print(
+                wrap(line, "  ") if brief else line, file=sys.stderr if apart else sys.stdout, flush=True
+            ),
+            lambda news: print(wrap(f"simdist: {news}", "  "), file=sys.stderr),
         )
 
     def restart(self, *, open_end: bool = False) -> None:
         super().restart(open_end=open_end)
-        self._steps = self._known = 0  # of runs that have ended, and of those that were told
+        self._steps = self._known = 0  # steps of finished runs, and of all announced runs
         self._later = (0, 0)
         self._bars.reset(self._all, total=0, visible=False)
 
@@ -72,7 +80,12 @@ class LiveBoard(Board):
         self._bars.update(self._all, completed=self._steps + row["step"])
 
     def end(self, name: str, steps: int, told: str) -> None:
-        super().end(name, steps, told)
+        if self._brief:
+            self._ended += 1
+            if steps and self._bars.disable and self._ended % _RUNS_PER_LINE == 0:
+                self.say(f"{self._counted} runs finished")
+        else:
+            super().end(name, steps, told)
         self._steps += steps
         self._bars.update(self._one, visible=False)
         self._bars.update(self._all, completed=self._steps, description=f"{self._counted} runs")
@@ -86,10 +99,7 @@ class LiveBoard(Board):
 
 
 class _TimeLeft(ProgressColumn):
-    """The wall time that all runs will still take, if their steps take as long as those so far.
-
-    Prices under other networks are left out: a run's take a few hundredths of its training.
-    """
+    """Remaining wall time, extrapolated from the steps so far. Retiming is not included."""
 
     max_refresh = 0.5
 
@@ -102,7 +112,7 @@ class _TimeLeft(ProgressColumn):
 
 
 def time_left(seconds: float) -> str:
-    """Write wall time as people do, in two units at most.
+    """Format a duration in at most two units.
 
     >>> time_left(8), time_left(75), time_left(7500)
     ('8 s', '1 min 15 s', '2 h 5 min')

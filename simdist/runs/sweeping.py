@@ -4,27 +4,25 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal, Protocol
+from typing import Any, Literal, Protocol
 
 from simdist.errors import InputError, SimdistError
+from simdist.files.yaml_text import dump
 from simdist.results.differing import as_named
 from simdist.results.disk import aside
 from simdist.results.folder import claimed, held, kind_of, vacant
 from simdist.results.reading import Environment, Summary, read_json, read_yaml, sha256_of
-from simdist.results.varied_tables import varied_tables
 from simdist.runs import points as combinations
 from simdist.runs.going_on import HOW
-from simdist.runs.naming import LABEL, short_keys, told_apart
+from simdist.runs.naming import LABEL
 from simdist.runs.own_code import own_code
 from simdist.runs.watching import Board, Watch
 from simdist.scenario import Scenario, Sweep
-from simdist.units import format_size, format_time
-
-if TYPE_CHECKING:
-    from rich.table import Table
-
+from simdist.scenario.explaining import checked
+from simdist.units import format_time
 
 #: a combination of a sweep
 Point = combinations.Point[Scenario]
@@ -140,15 +138,65 @@ def unlike_saved(folder: Path, wanted: Mapping[str, Any], free: Collection[str] 
     was, now = as_named(saved, free), as_named(wanted, free)
     # keys that a file lacks as it was written came later than the version that wrote it
     keys = was if noted in (None, sha256_of(saved)) else dict.fromkeys([*was, *now])
+    # A section that was null or empty has no keys in the saved scenario, so setting it would go unnoticed.
+    enabled = [key for key in now if key not in keys and _is_in_unset_section(saved, key)]
     found = [
         f"{key} {was.get(key)!r}, now {now.get(key)!r}"
-        for key in keys
+        for key in (*keys, *enabled)
         if was.get(key) != now.get(key) and not any(f"{key}.".startswith(f"{one}.") for one in (*HOW, *free))
     ]
     found += [f"the code of {name} has changed" for name, sha in own_code(wanted).items() if code.get(name, sha) != sha]
     if not found and keys is not was:
         return "its scenario.yaml was changed, or is another run's: environment.json has another scenario_sha256"
     return "; ".join(found)
+
+
+def _is_in_unset_section(saved: Mapping[Any, Any], key: str) -> bool:
+    section, _, rest = key.partition(".")
+    if not rest or section not in saved:
+        return False
+    value = saved[section]
+    return not value or (isinstance(value, Mapping) and _is_in_unset_section(value, rest))
+
+
+def match_renamed(wanted: Sequence[Point], sweep: Sweep, out: Path) -> dict[str, Point]:
+    """Find the runs of methods whose label has changed, so that they are neither retrained nor reported twice.
+
+    Returns:
+        each renamed point, keyed by its default folder name, with the name of its existing folder.
+    """
+    missing = [point for point in wanted if LABEL in point.changes and vacant(out / point.name)]
+    # Execution settings identify a run only if the sweep varies them.
+    varied = {key.partition(".")[0] for keys in (sweep.over, *sweep.methods.values()) for key in keys}
+    ignored = {*HOW} - varied | {LABEL}
+    taken, labels = {point.name for point in wanted}, {point.scenario.label for point in wanted}
+    renamed: dict[str, Point] = {}
+    for folder in sorted(file.parent for file in out.glob("[!.]*/scenario.yaml")):
+        if folder.name in taken or folder.is_symlink() or kind_of(folder) != "run":
+            continue
+        for point in missing:
+            settings = point.scenario.to_dict()
+            if point.name in renamed or unlike_saved(folder, settings):
+                continue
+            saved = read_yaml(folder / "scenario.yaml")
+            if saved.get(LABEL) in labels - {point.scenario.label}:
+                continue
+            # unlike_saved() skips keys that the file lacks, which may be all that distinguishes two methods.
+            shared = {key: settings[key] for key in ignored & settings.keys()}
+            with suppress(InputError):
+                if checked(Scenario, {**saved, **shared}).to_dict() == settings:
+                    renamed[point.name] = replace(point, name=folder.name)
+                    break
+    return renamed
+
+
+def relabel(folder: Path, label: str | None) -> None:
+    """Change the label of a saved run. The scenario hash excludes it, so the run can still be retimed and resumed."""
+    file = folder / "scenario.yaml"
+    saved = read_yaml(file)
+    if saved.get(LABEL) != label:
+        with held(folder), aside(file) as draft:
+            draft.write_text(dump({**saved, LABEL: label}), encoding="utf-8")
 
 
 def run_sweep(
@@ -179,6 +227,8 @@ def run_sweep(
     board = board or Board()
     everything = combinations.in_place(points(sweep), out)
     with claimed(out, "sweep", several=True) as claim:
+        renamed = match_renamed(everything, sweep, out)
+        everything = [renamed.get(point.name, point) for point in everything]
         ready = {
             point.name
             for point in everything
@@ -187,6 +237,8 @@ def run_sweep(
         with claim.beginning(), aside(out / "sweep.yaml") as draft:
             draft.write_text(sweep.to_yaml(), encoding="utf-8")
         publish(out / "sweep.yaml")
+        for point in renamed.values():
+            relabel(out / point.name, point.scenario.label)
 
         def ended(folder: Path) -> None:
             claim.check_place()
@@ -219,7 +271,8 @@ def run_points(
 
     def note(outcome: Outcome) -> None:
         outcomes[outcome.point.name] = outcome
-        board.end(outcome.point.name, 0 if outcome.status == "skipped" else outcome.point.scenario.steps, str(outcome))
+        point = outcome.point
+        board.end(_get_title(point), 0 if outcome.status == "skipped" else point.scenario.steps, str(outcome))
 
     todo = [point for point in everything if point.name not in ready]
     board.expect(len(everything), sum(point.scenario.steps for point in todo))
@@ -238,6 +291,11 @@ def run_points(
         kept = f"{len(outcomes)} of {len(everything)} points are in {out}; the same command runs the others"
         raise KeyboardInterrupt("\n".join(filter(None, [str(error) or "interrupted", kept]))) from None
     return [outcomes[point.name] for point in everything]
+
+
+def _get_title(point: Point) -> str:
+    """Return a point's name in progress output: its label if that identifies it, else its folder name."""
+    return str(point.changes[LABEL]) if point.changes.keys() == {LABEL} else point.name
 
 
 def _warn_of_mixed_data(everything: Sequence[Point], out: Path, say: Callable[[str], None]) -> None:
@@ -270,7 +328,7 @@ def one_by_one(run: Runner, go_on: GoOn, rule: Rule | None = None) -> CarryOut:
 
     def carry_out(todo: Sequence[Point], out: Path, board: Board) -> Iterator[tuple[Point, str]]:
         for point in todo:
-            watch, message = board.begin(point.name, point.scenario.steps), ""
+            watch, message = board.begin(_get_title(point), point.scenario.steps), ""
             try:
                 fill(point.scenario, out / point.name, run, go_on, progress=watch, rule=rule)
             except Exception as error:  # one bad point must not cost a night's other results: the table names it
@@ -312,32 +370,3 @@ def fill(
 def message_of(error: Exception) -> str:
     """Return what went wrong with a point, for people."""
     return str(error) if isinstance(error, SimdistError) else f"{type(error).__name__}: {error}"
-
-
-def tables(outcomes: Sequence[Outcome], width: int) -> list[Table]:
-    """Return the sweep's result table: what is varied, losses, simulated time and bytes of each point.
-
-    Args:
-        width: columns of the terminal; there are several tables where it is too narrow for one.
-    """
-    if not outcomes:
-        return []
-    keys = list(outcomes[0].point.changes)
-    titles = {**short_keys(keys), LABEL: "method"}
-    columns = {titles[key]: told_apart([outcome.point.changes[key] for outcome in outcomes]) for key in keys}
-    rows = []
-    for place, outcome in enumerate(outcomes):
-        summary = outcome.summary
-        results = {
-            "status": outcome.status,
-            "train loss": _cell(summary.get("final_train_loss"), "{:.4f}".format),
-            "val loss": _cell(summary.get("final_val_loss"), "{:.4f}".format),
-            "simulated": _cell(summary.get("simulated_seconds"), format_time),
-            "sent": _cell(summary.get("sent_bytes_total"), format_size),
-        }
-        rows.append(({title: texts[place] for title, texts in columns.items()}, results))
-    return varied_tables(rows, width)
-
-
-def _cell(value: Any, show: Callable[[Any], str]) -> str:
-    return "-" if value is None else show(value)

@@ -45,20 +45,20 @@ def parse_set(texts: Iterable[str]) -> dict[str, Any]:
     return changes
 
 
-def parse_over(texts: Iterable[str]) -> dict[str, list[Any]]:
-    """Parse ``KEY=V1,V2,...`` texts.
+def parse_over(texts: Iterable[str], option: str = "--over") -> dict[str, list[Any]]:
+    """Parse ``KEY=V1,V2,...`` strings; errors name the command-line ``option``.
 
     >>> parse_over(["optimizer.lr=1e-3,0.01", "network.bandwidth=10Mbit/s,1Gbit/s"])
     {'optimizer.lr': [0.001, 0.01], 'network.bandwidth': ['10Mbit/s', '1Gbit/s']}
     """
     over: dict[str, list[Any]] = {}
     for text in texts:
-        key, values = _split(text, "--over")
+        key, values = _split(text, option)
         if key in over:
-            raise InputError(f"got --over {key} twice; expected all its values in one: --over {key}=V1,V2,V3")
-        over[key] = parse(f"[{values}]", f"--over {text}")
+            raise InputError(f"got {option} {key} twice; expected all its values in one: {option} {key}=V1,V2,V3")
+        over[key] = parse(f"[{values}]", f"{option} {text}")
         if not over[key]:
-            raise InputError(f"got --over {text!r} without values; expected KEY=V1,V2,...")
+            raise InputError(f"got {option} {text!r} without values; expected KEY=V1,V2,...")
     return over
 
 

@@ -1,0 +1,1 @@
+"""Arguments, options and help of each command. Implementations are imported lazily to keep ``--help`` fast."""

@@ -1,0 +1,147 @@
+"""Commands that analyze recorded runs or estimate costs, without training."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+
+from simdist.commands.answering import answers
+from simdist.commands.options import (
+    JSON,
+    OUT,
+    OVER,
+    SET,
+    TRUST,
+    VERBOSE,
+    collect_overrides,
+    example,
+    local_folder,
+)
+from simdist.errors import InputError
+from simdist.machine.terminal import print_notice
+
+app = typer.Typer()
+
+
+@app.command(epilog=example("simdist retime runs/first --over network.bandwidth=10Mbit/s,1Gbit/s"))
+@answers
+def retime(
+    run: Annotated[str, typer.Argument(metavar="RUN", help="Folder or URL of a run, sweep or study.")],
+    changes: SET = None,
+    over: OVER = None,
+    out: OUT = None,
+    as_json: JSON = False,
+) -> dict[str, Any]:
+    """Retime a recorded run under other networks, without training."""
+    from simdist.commands.retime_command import retime_command
+    from simdist.results.landing import fetched
+
+    with fetched(run, print_notice) as place:
+        return retime_command(place.here, changes or [], over or [], out, place.shown)
+
+
+@app.command(epilog=example("simdist plan llama3-8b --set mesh.shards=64 --over wire.grads=fp32,bf16"))
+@answers
+def plan(
+    model: Annotated[
+        str,
+        typer.Argument(metavar="MODEL", help="A `simdist list models` name, scenario, study or FILE.py:FUNCTION."),
+    ],
+    over: OVER = None,
+    out: OUT = None,
+    changes: SET = None,
+    engine: Annotated[
+        str | None, typer.Option("--engine", metavar="NAME", help="Engine to record in the saved scenarios.")
+    ] = None,
+    as_json: JSON = False,
+    trust: TRUST = False,
+) -> dict[str, Any]:
+    """Estimate bytes, step time and memory from shapes alone."""
+    from simdist.commands.plan_command import plan_command
+    from simdist.files.trust import running_from
+    from simdist.scenario.loading import parse_over, parse_set
+
+    with running_from(model, [parse_set(changes or []), parse_over(over or [])], trust):
+        return plan_command(model, collect_overrides(changes, engine), over or [], out)
+
+
+@app.command(epilog=example("simdist report runs/first runs/second"))
+@answers
+def report(
+    paths: Annotated[list[str], typer.Argument(metavar="PATH...", help="Folders or URLs of runs or sweeps.")],
+    out: OUT = None,
+    changes: SET = None,
+    target: Annotated[float | None, typer.Option("--target", metavar="LOSS", help="Time methods to this loss.")] = None,
+    group_by: Annotated[
+        str | None, typer.Option("--group-by", metavar="KEY,...", help="Scenario keys that define a method.")
+    ] = None,
+    csv: Annotated[
+        Path | None, typer.Option("--csv", metavar="DIR", parser=local_folder, help="Also write all tables as CSV.")
+    ] = None,
+    latex: Annotated[bool, typer.Option("--latex", help="Print a table for a paper's column (booktabs).")] = False,
+    table: Annotated[
+        str | None,
+        typer.Option("--table", metavar="NAME,...", help="Print these tables, or 'all' (also with --latex)."),
+    ] = None,
+    verbose: VERBOSE = False,
+    as_json: JSON = False,
+) -> dict[str, Any]:
+    """Compare methods and write an HTML report with figures.
+
+    Runs that differ only in seed and tuned hyperparameters count as one method. --set takes network, overlap and
+    compute keys, and prints the bandwidth that each method needs under those settings.
+    """
+    from simdist.commands.report_command import report_command
+    from simdist.results.landing import all_fetched
+
+    if as_json and (latex or table is not None):
+        raise InputError(f"got both {'--latex' if latex else '--table'} and --json, which has all tables; expected one")
+    with all_fetched(paths, out, print_notice) as (folders, shown):
+        return report_command(folders, out, changes or [], shown, target, group_by, csv, latex, table, verbose=verbose)
+
+
+@app.command(epilog=example("simdist compare runs/first runs/second"))
+@answers
+def compare(
+    one: Annotated[str, typer.Argument(metavar="A", help="Folder or URL of a run, or of one of its retimings.")],
+    other: Annotated[str, typer.Argument(metavar="B", help="The run to compare it with.")],
+    as_json: JSON = False,
+) -> dict[str, Any]:
+    """Show how two runs differ in settings, bytes, time and loss."""
+    from simdist.commands.compare_command import compare_command
+    from simdist.results.landing import fetched
+
+    with fetched(one) as first, fetched(other) as second:
+        return compare_command(first.here, second.here, (one, other))
+
+
+@app.command(epilog=example("simdist watch runs/first"))
+@answers
+def watch(
+    path: Annotated[
+        Path, typer.Argument(metavar="RUN", parser=local_folder, help="A run, a sweep or a study; it may begin later.")
+    ],
+    as_json: JSON = False,
+) -> list[dict[str, Any]]:
+    """Monitor the loss, time and bytes of runs in progress."""
+    from simdist.commands.watch_command import watch_command
+
+    return watch_command(path, once=as_json)
+
+
+@app.command(epilog=example("simdist export runs/first --to tensorboard"))
+@answers
+def export(
+    paths: Annotated[list[str], typer.Argument(metavar="PATH...", help="Folders or URLs of runs, sweeps or studies.")],
+    to: Annotated[list[str], typer.Option("--to", metavar="NAME", help="tensorboard, wandb, mlflow or trackio.")],
+    as_json: JSON = False,
+) -> dict[str, Any]:
+    """Export finished runs to an experiment tracker.
+
+    Use `run --track NAME` to log during training.
+    """
+    from simdist.commands.export_command import export_command
+
+    return export_command(paths, to)

@@ -1,0 +1,90 @@
+"""Commands for writing a scenario and checking the installation."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any
+
+import typer
+
+from simdist.commands.answering import answers
+from simdist.commands.options import (
+    ENGINE,
+    JSON,
+    SCENARIO,
+    SET,
+    collect_overrides,
+    example,
+)
+
+app = typer.Typer()
+
+
+@app.command(epilog=example("simdist init hsdp", "simdist init examples"))
+@answers
+def init(
+    kind: Annotated[
+        str, typer.Argument(metavar="KIND", help="ddp, fsdp, hsdp, model (your own nn.Module), examples or docs.")
+    ] = "fsdp",
+) -> None:
+    """Write a commented scenario.py into this folder.
+
+    "examples" copies the example scenarios and "docs" the documentation. Existing files are never overwritten.
+    """
+    from simdist.commands.init_command import init_command
+
+    init_command(kind)
+
+
+@app.command(epilog=example("simdist check scenario.py --set mesh.shards=8"))
+@answers
+def check(
+    scenario: SCENARIO,
+    changes: SET = None,
+    engine: ENGINE = None,
+    as_json: JSON = False,
+    trust: Annotated[bool, typer.Option("--trust", help="Load code stored with a saved scenario.")] = False,
+) -> dict[str, Any]:
+    """Validate a scenario and print it with every default.
+
+    Without --set, the file's sweep() and study() are validated too. Code named by a YAML file or run folder is loaded
+    only with --trust; otherwise the saved settings are printed.
+    """
+    from simdist.commands.check_command import check_command
+    from simdist.files.yaml_text import parse
+
+    text = check_command(scenario, collect_overrides(changes, engine), trust)
+    typer.echo(text)
+    found: dict[str, Any] = parse(text, "the scenario")
+    return found
+
+
+@app.command("list", epilog=example("simdist list optimizers", "simdist list muon"))
+@answers
+def list_things(
+    what: Annotated[
+        str | None,
+        typer.Argument(
+            metavar="WHAT",
+            help="keys, optimizers, codecs, compressions, topologies, collectives, overlap, workloads, models, "
+            "schedules, devices, stragglers, trackers, attacks, or the name of one of them.",
+        ),
+    ] = None,
+    as_json: JSON = False,
+) -> dict[str, Any]:
+    """List available components, or the settings of one."""
+    from simdist.commands.listing import list_command
+
+    return list_command(what)
+
+
+@app.command(epilog=example("simdist doctor"))
+@answers
+def doctor(as_json: JSON = False) -> dict[str, Any]:
+    """Check the installation and train for a few seconds.
+
+    Reports versions, cores, memory, GPU, Ray and extras, then checks the byte counts of a small run against the closed
+    form. Exits with status 2 and a remedy if a check fails.
+    """
+    from simdist.commands.doctor_command import doctor_command
+
+    return doctor_command()

@@ -1,0 +1,298 @@
+"""Commands that train."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from simdist.commands.answering import answers
+from simdist.commands.options import (
+    ENGINE,
+    JSON,
+    OUT,
+    OUT_OR_URL,
+    OVER,
+    PARALLEL,
+    QUIET,
+    RAY,
+    SCENARIO,
+    SET,
+    TRACK,
+    TRUST,
+    VERBOSE,
+    collect_overrides,
+    example,
+)
+from simdist.errors import InputError
+from simdist.machine.terminal import print_notice
+
+if TYPE_CHECKING:
+    from simdist.scenario import Scenario
+
+app = typer.Typer()
+
+
+@app.command(epilog=example("simdist demo", "simdist demo --set steps=20 --out runs/short-demo"))
+@answers
+def demo(
+    out: OUT_OR_URL = None,
+    changes: SET = None,
+    over: OVER = None,
+    engine: ENGINE = None,
+    parallel: PARALLEL = None,
+    ray_address: RAY = None,
+    track: TRACK = None,
+    quiet: QUIET = False,
+    verbose: VERBOSE = False,
+    as_json: JSON = False,
+) -> dict[str, Any]:
+    """Compare four optimizers from 10 Mbit/s to 10 Gbit/s.
+
+    Trains AdamW, Muon, Dion and Orth-Dion on eight emulated workers (a few minutes), retimes the runs and writes a
+    report to runs/bandwidth_vs_convergence. Finished runs are reused.
+    """
+    from simdist.commands.init_command import find_examples
+    from simdist.commands.sweep_command import sweep_command
+    from simdist.registry import load_file
+    from simdist.scenario.loading import load_sweep
+
+    file = find_examples() / "bandwidth_vs_convergence.py"
+    script = load_file(file)
+    return sweep_command(
+        load_sweep(str(file), collect_overrides(changes, engine), over or []),
+        out or script.OUT,
+        parallel=parallel,
+        ray_address=ray_address,
+        track=track or (),
+        progress=not quiet,
+        apart=as_json,
+        retime=script.NETWORKS,
+        report=True,
+        verbose=verbose,
+    )
+
+
+@app.command(epilog=example("simdist run scenario.py --set optimizer.lr=0.01 --out runs/first"))
+@answers
+def run(
+    scenario: SCENARIO,
+    out: OUT_OR_URL = None,
+    changes: SET = None,
+    engine: ENGINE = None,
+    ray_address: RAY = None,
+    track: TRACK = None,
+    quiet: QUIET = False,
+    as_json: JSON = False,
+    trust: TRUST = False,
+) -> dict[str, Any]:
+    """Train once, counting bytes and simulating time."""
+    from simdist.files.trust import running_from
+    from simdist.scenario.loading import load_scenario, parse_set
+
+    overrides = collect_overrides(changes, engine)
+    with running_from(scenario, [parse_set(overrides), track], trust):
+        resolved = load_scenario(scenario, overrides)
+        _check_ray_address(resolved, ray_address)
+        from simdist.results.landing import landing
+        from simdist.runs import running
+        from simdist.runs.hooks import Hooks
+
+        with landing(out, "run", print_notice) as place:
+            folder = running.run(
+                resolved,
+                out=place.folder,
+                progress=not quiet,
+                ray_address=ray_address,
+                publish=place.publish,
+                shown=place.shown,
+                hooks=Hooks(track=track or ()),
+            )
+            found = _read_result(folder, place.shown(folder))
+    typer.echo(f"Run folder: {place.shown(folder)}")
+    return found
+
+
+@app.command(epilog=example("simdist resume runs/first"))
+@answers
+def resume(
+    run: Annotated[str, typer.Argument(metavar="RUN", help="Folder or URL of an unfinished run.")],
+    changes: SET = None,
+    engine: ENGINE = None,
+    ray_address: RAY = None,
+    track: TRACK = None,
+    quiet: QUIET = False,
+    as_json: JSON = False,
+    trust: TRUST = False,
+) -> dict[str, Any]:
+    """Resume a run from its last checkpoint.
+
+    On the same kind of processor, the result is bitwise identical to an uninterrupted run.
+    """
+    from simdist.files.trust import running_from
+    from simdist.results.landing import fetched
+    from simdist.runs import resuming
+    from simdist.runs.hooks import Hooks
+    from simdist.scenario.loading import parse_set
+
+    with fetched(run, print_notice, checkpoints=True) as place, running_from(place.here, trusted=trust):
+        resumed = resuming.resume(
+            place.here,
+            parse_set(collect_overrides(changes, engine)),
+            progress=not quiet,
+            ray_address=ray_address,
+            publish=place.publish,
+            shown=place.shown,
+            hooks=Hooks(track=track or ()),
+        )
+        found = _read_result(place.here, run)
+    typer.echo(f"Run folder: {run}" if resumed else f"Finished before, nothing to do: {run}")
+    return found
+
+
+@app.command(epilog=example("simdist sweep scenario.py --over optimizer.lr=0.01,0.03 --over seed=0,1"))
+@answers
+def sweep(
+    scenario: SCENARIO,
+    over: OVER = None,
+    out: OUT_OR_URL = None,
+    changes: SET = None,
+    engine: ENGINE = None,
+    parallel: PARALLEL = None,
+    ray_address: RAY = None,
+    track: TRACK = None,
+    retime: Annotated[
+        list[str] | None,
+        typer.Option("--retime", metavar="KEY=V1,V2,...", help="Then retime the runs at these values; repeatable."),
+    ] = None,
+    report: Annotated[bool, typer.Option("--report/--no-report", help="Then write and summarize the report.")] = False,
+    quiet: QUIET = False,
+    verbose: VERBOSE = False,
+    as_json: JSON = False,
+    trust: TRUST = False,
+) -> dict[str, Any]:
+    """Train every combination of the given values.
+
+    Finished points are skipped, so rerunning the command resumes the sweep. Points run sequentially, or in parallel
+    with --parallel (this machine) or --ray-address (a cluster).
+    """
+    from simdist.files.trust import running_from
+    from simdist.scenario.loading import load_sweep, parse_over, parse_set
+
+    overrides = collect_overrides(changes, engine)
+    networks = parse_over(retime or [], "--retime")
+    with running_from(scenario, [parse_set(overrides), parse_over(over or []), networks, track], trust):
+        wanted = load_sweep(scenario, overrides, over or [])
+        from simdist.commands.sweep_command import sweep_command
+
+        return sweep_command(
+            wanted,
+            out,
+            parallel=parallel,
+            ray_address=ray_address,
+            track=track or (),
+            progress=not quiet,
+            apart=as_json,
+            retime=networks,
+            report=report,
+            verbose=verbose,
+        )
+
+
+@app.command(epilog=example("simdist tune scenario.py --over optimizer.lr=0.003,0.01,0.03"))
+@answers
+def tune(
+    scenario: SCENARIO,
+    over: OVER = None,
+    seeds: Annotated[str, typer.Option("--seeds", metavar="S1,S2,...", help="Seeds to tune on.")] = "100,101",
+    trials: Annotated[int, typer.Option("--trials", min=1, metavar="N", help="Maximum trials per method.")] = 24,
+    metric: Annotated[str, typer.Option("--metric", metavar="NAME", help="Or final_train_loss.")] = "final_val_loss",
+    out: OUT = None,
+    changes: SET = None,
+    engine: ENGINE = None,
+    parallel: PARALLEL = None,
+    ray_address: RAY = None,
+    track: TRACK = None,
+    quiet: QUIET = False,
+    as_json: JSON = False,
+    trust: TRUST = False,
+) -> dict[str, Any]:
+    """Tune hyperparameters on separate seeds.
+
+    --over gives the initial grid, most important key first. The grid grows until the best value is bracketed. All
+    trials are kept, and rerunning the command resumes the search.
+    """
+    from simdist.commands.tune_command import tune_command
+    from simdist.files.trust import running_from
+    from simdist.scenario.loading import load, parse_over, parse_set
+
+    overrides = collect_overrides(changes, engine)
+    with running_from(scenario, [parse_set(overrides), parse_over(over or []), track], trust):
+        return tune_command(
+            load(scenario, overrides),
+            {"over": parse_over(over or []), "seeds": seeds.split(","), "trials": trials, "metric": metric},
+            out,
+            parallel=parallel,
+            ray_address=ray_address,
+            track=track,
+            progress=not quiet,
+            apart=as_json,
+        )
+
+
+@app.command(epilog=example("simdist study scenarios/codecs_study.py --quick"))
+@answers
+def study(
+    file: Annotated[str, typer.Argument(metavar="FILE", help="A Python file with study(), or a study's folder.")],
+    out: OUT = None,
+    quick: Annotated[bool, typer.Option("--quick", help="Run the study's reduced version.")] = False,
+    changes: SET = None,
+    engine: ENGINE = None,
+    parallel: PARALLEL = None,
+    ray_address: RAY = None,
+    track: TRACK = None,
+    quiet: QUIET = False,
+    verbose: VERBOSE = False,
+    as_json: JSON = False,
+    trust: TRUST = False,
+) -> dict[str, Any]:
+    """Tune methods, compare them on fresh seeds, and report.
+
+    --set takes scenario keys (steps=20) and study keys (seeds=[0,1], tuning.trials=5). Rerunning the command resumes
+    the study.
+    """
+    from simdist.commands.study_command import study_command
+    from simdist.files.trust import running_from
+    from simdist.scenario.loading import parse_set
+    from simdist.studies.overrides import override_study
+    from simdist.studies.reading import home_of, load_study
+
+    overrides = parse_set(collect_overrides(changes, engine))
+    with running_from(file, [overrides, track], trust):
+        wanted = override_study(load_study(file, quick=quick), overrides)
+        home = out or home_of(file, quick=quick)
+        return study_command(
+            wanted,
+            home,
+            parallel=parallel,
+            ray_address=ray_address,
+            track=track,
+            progress=not quiet,
+            apart=as_json,
+            verbose=verbose,
+        )
+
+
+def _read_result(folder: Path, shown: str) -> dict[str, Any]:
+    """Return a run's location and the contents of its ``summary.json``."""
+    from simdist.results.reading import Summary, read_json
+
+    return {"folder": shown, **read_json(folder / "summary.json", Summary)}
+
+
+def _check_ray_address(scenario: Scenario, ray_address: str | None) -> None:
+    if ray_address is not None and scenario.engine.name != "ray":
+        raise InputError(
+            f"--ray-address: got {ray_address!r} with engine {scenario.engine.name!r}; expected --engine ray with it"
+        )

@@ -1,0 +1,59 @@
+"""The table that ends a sweep: bytes, loss and simulated time of each point."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+from rich.console import Console
+
+from simdist.errors import InputError
+from simdist.machine.terminal import get_width, wrap
+from simdist.results.tables import read_run
+from simdist.results.varied_tables import varied_tables
+from simdist.runs.naming import LABEL, short_keys, told_apart
+from simdist.runs.sweeping import Outcome
+from simdist.units import format_size, format_time
+
+
+def print_sweep_table(outcomes: Sequence[Outcome], folder: Path, *, verbose: bool = False) -> None:
+    """Print one row per point of the sweep in ``folder``; ``verbose`` adds wall time and the bytes of the whole run."""
+    keys = list(outcomes[0].point.changes)
+    titles = {**short_keys(keys), LABEL: "method"}
+    columns = {titles[key]: told_apart([outcome.point.changes[key] for outcome in outcomes]) for key in keys}
+    show_status = verbose or any(outcome.status == "failed" for outcome in outcomes)
+    rows = []
+    for index, outcome in enumerate(outcomes):
+        summary = outcome.summary
+        sent, steps = summary.get("sent_bytes_total"), summary.get("steps")
+        results = {
+            "slow-link bytes": _format(_read_slow_link_bytes(outcome, folder), format_size),
+            "total bytes": _format(sent / steps if steps and sent is not None else None, format_size),
+            "train loss": _format(summary.get("final_train_loss"), "{:.4f}".format),
+            "val loss": _format(summary.get("final_val_loss"), "{:.4f}".format),
+            "simulated": _format(summary.get("simulated_seconds"), format_time),
+        }
+        if verbose:
+            results["wall"] = _format(summary.get("wall_seconds"), format_time)
+            results["sent in all steps"] = _format(sent, format_size)
+        if show_status:
+            results["status"] = outcome.status
+        rows.append(({title: texts[index] for title, texts in columns.items()}, results))
+    console = Console(width=get_width())
+    for table in varied_tables(rows, console.width):
+        console.print(table)
+    print(wrap("Bytes are per step, summed over all workers."))
+
+
+def _read_slow_link_bytes(outcome: Outcome, folder: Path) -> float | None:
+    recorded: float | None = outcome.summary.get("bottleneck_bytes_per_step")
+    if recorded is not None or outcome.status == "failed":
+        return recorded
+    try:  # Runs saved by older versions lack the field; the reader derives it.
+        return read_run(folder / outcome.point.name).bottleneck_bytes_per_step
+    except InputError:
+        return None
+
+
+def _format(value: float | None, formatter: Callable[[float], str]) -> str:
+    return "-" if value is None else formatter(value)
