@@ -27,7 +27,7 @@ def baseline_table(comparison: Comparison) -> Table:
     header, networks = ["method", "final loss"], comparison.networks
     times: dict[str, dict[int, Any]] = {}
     if target.exists:
-        title += f", and how many times as fast to loss {target.text}"
+        title += f", and speedup to loss {target.text}"
         header += networks
         found = log_seconds(comparison.shown, np.array([target.loss]), [*networks.values()], target.kind)
         times = {label: {seed: one[0] for seed, one in by_seed.items()} for label, by_seed in found.items()}
@@ -35,8 +35,8 @@ def baseline_table(comparison: Comparison) -> Table:
     for method in others:
         row: Row = [method.label, _loss(comparison.final_losses, method.label, baseline.label)]
         rows.append([*row, *(_speeds(times, comparison.final_losses, method, baseline) if times else [])])
-    few = "" if comparison.seeds > 1 else "; one seed decides nothing"
-    return Table("baseline", title, header, rows, f"*: decided (95 %, seed by seed){few}")
+    note = "* Significant at the 95% level, paired by seed." if comparison.seeds > 1 else ""
+    return Table("baseline", title, header, rows, note)
 
 
 def _loss(losses: Mapping[str, Mapping[int, float]], method: str, baseline: str) -> Cell:

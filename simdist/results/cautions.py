@@ -1,4 +1,4 @@
-"""What a reader must know before believing a difference between methods: few seeds, open grids, decaying rates."""
+"""Caveats on a comparison: few seeds, unbracketed tuning grids, targets reached during learning-rate decay."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from typing import Any
 
 import numpy as np
 
+from simdist.results.labels import modernize_label
 from simdist.results.measures import Target, loss_curve, reached
 from simdist.results.methods import Method
 from simdist.results.tuning import Tuning, small_study
@@ -19,7 +20,7 @@ END = 0.98
 def cautions(
     methods: Sequence[Method], shown: Sequence[Method], target: Target, tunings: Sequence[Tuning] = ()
 ) -> list[str]:
-    """Return a paragraph for each reason to doubt what is compared; none if there is nothing to compare, or no doubt.
+    """Return each caveat that applies, once.
 
     Args:
         shown: the methods that are timed to the target.
@@ -27,39 +28,34 @@ def cautions(
     """
     found = []
     if small := dict.fromkeys(filter(None, (small_study(run.path) for method in methods for run in method.runs))):
+        found.append(f"This is the quick form of a study ({', '.join(small)}); the ranking may change at full size.")
+    if single := [modernize_label(label) for tuning in tunings for label in tuning.on_one_seed]:
         found.append(
-            f"The small form of a study ({', '.join(small)}): it shows the way. After more steps, or at another size, "
-            "another method may win."
-        )
-    if single := [label for tuning in tunings for label in tuning.on_one_seed]:
-        found.append(
-            f"Settings were chosen on one seed ({', '.join(single)}): others may be better on most seeds, and "
-            "intervals do not hold that error. `tuning.seeds` sets more."
+            f"Settings were chosen on one seed ({', '.join(single)}): the intervals do not include tuning "
+            "error. Add seeds with tuning.seeds."
         )
     if open_ends := [f"{method.label} ({', '.join(method.open_ends)})" for method in methods if method.open_ends]:
-        found.append(
-            f"Tuned to the edge of what was tried, so that a better value may lie beyond: {'; '.join(open_ends)}."
-        )
+        found.append(f"Tuned to the edge of the grid, so a better value may lie outside it: {'; '.join(open_ends)}.")
     if early := [method.label for method in shown if _below_at_first(method, target)]:
         found.append(
-            f"Below the target {target.text} when their loss is first measured: {', '.join(early)}. They got there "
-            "earlier than is told; choose a lower target, or measure more often (`evaluation.every`)."
+            f"Below the target {target.text} at the first evaluation: {', '.join(early)}. Their times are "
+            "upper bounds; lower the target or evaluation.every."
         )
     if len(shown) > 1:
         seeds = {method.label: len(method.runs) for method in shown}
         if single := [label for label, count in seeds.items() if count == 1]:
             which = "each method" if len(single) == len(seeds) else ", ".join(single)
-            found.append(f"One seed of {which}: without a second there is no interval, and nothing is decided.")
-        if decaying := [f"{label} after {share:.0%}" for label, share in _inside_decay(shown, target).items()]:
+            found.append(f"One seed of {which}: differences are not tested for significance.")
+        if decaying := _inside_decay(shown, target).values():
+            when = " to ".join(dict.fromkeys(f"{share:.0%}" for share in (min(decaying), max(decaying))))
             found.append(
-                f"The target is read inside learning-rate decay: {', '.join(decaying)} of training. A run that was "
-                "planned to end there would decay sooner, so that rankings may flip; losses at the end do not depend "
-                "on that."
+                f"The target is reached during learning-rate decay (after {when} of training); schedules that end "
+                "there could rank the methods differently."
             )
     if chosen := [method.label for method in methods if _chosen_on_own_seeds(method)]:
         found.append(
-            f"Settings were chosen by the same seeds that are reported ({', '.join(chosen)}), which flatters those who "
-            "were tuned most; `simdist tune` chooses by seeds of its own."
+            f"Settings were chosen on the reported seeds ({', '.join(chosen)}), which favors the most-tuned methods; "
+            "simdist tune uses separate seeds."
         )
     return found
 
@@ -78,7 +74,9 @@ def _inside_decay(methods: Sequence[Method], target: Target) -> Mapping[str, flo
         schedule: Any = method.runs[0].scenario.get("lr_schedule") or {}
         steps = [reached(run.steps, run.steps["step"], np.array([target.loss]), target.kind)[0] for run in method.runs]
         share = float(np.mean(steps)) / int(method.runs[0].scenario.get("steps", 1))
-        if schedule.get("shape", "constant") != "constant" and math.isfinite(share) and share < END:
+        decays = schedule.get("shape", "constant") != "constant" and schedule.get("final", 0) < 1
+        # the first step after the warm-up still uses the full rate
+        if decays and np.mean(steps) > schedule.get("warmup", 0) + 1 and math.isfinite(share) and share < END:
             found[method.label] = share
     return found
 

@@ -1,4 +1,4 @@
-"""The tables of a comparison: who wins, what each method gets to, and what was tried for it."""
+"""Comparison tables: the best method by criterion, results by method, and tuning trials."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from collections.abc import Iterator, Sequence
 import numpy as np
 
 from simdist.results.comparison import OWN_NETWORK, Comparison
-from simdist.results.intervals import interval
-from simdist.results.labels import rate_label
+from simdist.results.intervals import Interval, interval
+from simdist.results.labels import join_words, modernize_label, rate_label
 from simdist.results.measures import Target, averaged, final_loss
 from simdist.results.methods import Method
 from simdist.results.naming import setting_words
@@ -18,6 +18,7 @@ from simdist.results.ranking import Verdict, rank
 from simdist.results.tabular import (
     RATIO,
     SIZES,
+    TIE,
     TIMES,
     Cell,
     Table,
@@ -35,19 +36,23 @@ Row = list[Cell | str]
 
 
 def winners(comparison: Comparison) -> Table:
-    """Say for each question who is ahead, by how much, and whether that holds; no rows for fewer than two methods."""
+    """Return the best method, its lead and its significance for each criterion; empty for a single method."""
     rows: list[Row] = [
-        [question, verdict.ahead, value, _lead(verdict, better), _decided(verdict, comparison.well_tuned)]
+        [question, verdict.ahead, value, _lead(verdict, value, better), _decided(verdict, comparison.well_tuned)]
         for question, verdict, value, better in (_questions(comparison) if len(comparison.shown) > 1 else ())
     ]
-    return Table("winners", "Who wins", ["question", "ahead", "value", "lead over the next", "decided"], rows)
+    return Table(
+        "winners", "Best method by criterion", ["question", "ahead", "value", "lead over the next", "decided"], rows
+    )
 
 
-def _questions(comparison: Comparison) -> Iterator[tuple[str, Verdict, Cell, str]]:
-    """Yield what is asked, who is ahead, its value, and the word for being better; none: it is a difference."""
+def _questions(comparison: Comparison) -> Iterator[tuple[Cell | str, Verdict, Cell, str]]:
+    """Yield (criterion, verdict, best value, comparative); the comparative is empty if the lead is a difference."""
     if verdict := comparison.least_loss:
         losses = comparison.final_losses[verdict.ahead]
-        yield f"least {comparison.final_kind} loss at the end", verdict, mean_cell(interval([*losses.values()])), ""
+        kind = comparison.final_kind
+        criterion = Cell(f"lowest final {kind} loss", exported=f"least {kind} loss at the end")
+        yield criterion, verdict, mean_cell(interval([*losses.values()])), ""
     if not comparison.target.exists:
         return
     for target in filter(None, [comparison.target, comparison.low_target]):
@@ -59,47 +64,50 @@ def _questions(comparison: Comparison) -> Iterator[tuple[str, Verdict, Cell, str
                 where = "each under its own network" if place == OWN_NETWORK else f"at {place}"
                 yield f"first to {_goal(target)}, {where}", verdict, log_cell(interval(logs), TIMES), "faster"
     goal = _goal(comparison.target)
-    if verdict := rank(comparison.log_bytes, comparison.final_losses).at():
-        logs = [*comparison.log_bytes[verdict.ahead].values()]
-        yield f"fewest bytes to {goal}", verdict, log_cell(interval(logs), SIZES), "fewer"
+    total = Cell(f"fewest total bytes per worker to {goal}", exported=f"fewest bytes to {goal}")
+    counts = [(total, comparison.log_bytes)]
+    if comparison.uses_slow_links:
+        counts.insert(0, (Cell(f"fewest slow-link bytes to {goal}"), comparison.log_slow_link_bytes))
+    for criterion, sent in counts:
+        # zero bytes have no logarithm, and ranking them would read as never reaching the target
+        if silent := [label for label, by_seed in sent.items() if max(by_seed.values()) == -math.inf]:
+            others = tuple(label for label in sent if label not in silent)
+            lead = Interval(0.0 if silent[1:] else math.inf, math.nan, len(sent[silent[0]]))
+            verdict = Verdict(silent[0], [*silent, *others][1], lead, tuple(silent[1:]), others)
+            yield criterion, verdict, Cell(size(0), 0.0), "fewer"
+        elif verdict := rank(sent, comparison.final_losses).at():
+            yield criterion, verdict, log_cell(interval([*sent[verdict.ahead].values()]), SIZES), "fewer"
 
 
 def _goal(target: Target) -> str:
     return f"{target.kind} loss {target.text}".removeprefix("validation ")
 
 
-def _lead(verdict: Verdict, better: str) -> Cell:
+def _lead(verdict: Verdict, value: Cell, better: str) -> Cell:
     lead, second = verdict.lead, verdict.second
     if not second or math.isinf(lead.mean):
-        return Cell("nobody else gets there")
+        return Cell("no other method sends zero bytes" if value.value == 0 else "no other method reaches it")
     if math.isnan(lead.mean):
         return Cell(f"no seed in common with {second}")
     if not better:
-        return Cell(f"{spread(lead.mean, lead.half)} below {second}", lead.mean, lead.low, lead.high)
+        text = f"{spread(lead.mean, lead.half)} below {second}" if lead.mean else f"tied with {second}"
+        return Cell(text, lead.mean, lead.low, lead.high)
     ratio = log_cell(lead, RATIO)
-    return Cell(f"{ratio.text} {better} than {second}", ratio.value, ratio.low, ratio.high)
+    text = f"within {TIE:.1%} of {second}" if abs(lead.mean) < TIE else f"{ratio.text} {better} than {second}"
+    return Cell(text if lead.mean else f"tied with {second}", ratio.value, ratio.low, ratio.high)
 
 
 def _decided(verdict: Verdict, well_tuned: bool) -> str:
+    if verdict.lead.count < 2:
+        return "no, one seed"
     if verdict.winner:
         # the interval holds what seeds do, not that other settings might have been better
         return f"yes, {'' if well_tuned else 'for these settings, '}{verdict.lead.count} seeds"
-    if verdict.lead.count < 2:
-        return "no, one seed"
     if not verdict.behind:
         others = verdict.level[0] if len(verdict.level) == 1 else f"{len(verdict.level)} others"
         return f"no, {others} may be as good"
-    behind = _either(verdict.behind) if len(verdict.behind) < 4 else f"the {len(verdict.behind)} others"
-    return f"no, {_either((verdict.ahead, *verdict.level))}, but surely not {behind}"
-
-
-def _either(names: Sequence[str]) -> str:
-    """Join names.
-
-    >>> _either(["a", "b", "c"]), _either(["a"])
-    ('a, b or c', 'a')
-    """
-    return " or ".join(filter(None, [", ".join(names[:-1]), names[-1]]))
+    behind = join_words(verdict.behind) if len(verdict.behind) < 4 else f"the {len(verdict.behind)} others"
+    return f"no, {join_words(verdict.level, 'or')} may be as good; ahead of {behind}"
 
 
 # --- what each method gets to ------------------------------------------------------------------------------------
@@ -113,9 +121,11 @@ def method_table(comparison: Comparison) -> Table:
     curves = target.kind != comparison.final_kind
     header = ["method", *(["setting"] if tuned else []), "seeds", f"final {comparison.final_kind} loss"]
     header += [f"final {target.kind} loss ({averaged(comparison.drawn)})"] if curves else []
-    header += ["sent per worker and step"]
+    header += [*(f"{kind} bytes per step" for kind in comparison.traffic), "sent per worker and step"]
     if target.exists:
-        header += [*(f"time to {target.text}, {place}" for place in places), f"sent per worker to {target.text}"]
+        header += [f"time to {target.text}, {place}" for place in places]
+        header += [f"slow-link bytes to {target.text}"] if comparison.uses_slow_links else []
+        header += [f"sent per worker to {target.text}"]
         times = comparison.log_times.values()
         units = [
             one_unit([[one[at] for one in by_seed.values()] for by_seed in times], TIMES) for at in range(len(places))
@@ -127,11 +137,14 @@ def method_table(comparison: Comparison) -> Table:
         row.append(mean_cell(interval([*best.losses.values()])))
         if curves:
             row.append(mean_cell(interval([final_loss(run, target.kind) for run in method.runs if run.finished])))
+        row += [Cell(size(sizes[method.label]), sizes[method.label]) for sizes in comparison.traffic.values()]
         sent = method.mean("sent_bytes_per_worker_per_step").mean
         row.append(Cell(size(sent), sent))
         if target.exists:
             logs = comparison.log_times[method.label].values()
             row += [until(method, [one[at] for one in logs], unit) for at, unit in enumerate(units)]
+            if comparison.uses_slow_links:
+                row.append(until(method, [*comparison.log_slow_link_bytes[method.label].values()], SIZES))
             row.append(until(method, [*comparison.log_bytes[method.label].values()], SIZES))
         rows.append(row)
     return Table("methods", "Methods", header, rows)
@@ -144,7 +157,7 @@ def _seeds(method: Method) -> Cell:
 
 def until(method: Method, logs: Sequence[float], units: Sequence[tuple[float, str]]) -> Cell:
     """Show a geometric mean over seeds; where some never get there, how many do."""
-    got = sum(map(math.isfinite, logs))
+    got = sum(value < math.inf for value in logs)  # minus infinity: reached at no cost
     if got == len(logs):
         return log_cell(interval(logs), units)
     if got:
@@ -178,15 +191,16 @@ def time_tables(comparison: Comparison) -> list[Table]:
 
 def setting_table(comparison: Comparison) -> Table:
     """Return every setting of the methods that have several, the best first."""
+    chosen = Cell("chosen", exported="stands for it")
     rows: list[Row] = [
         [method.label, one.words or "–", Cell(str(len(one.runs)), len(one.runs)),
-         mean_cell(interval([*one.losses.values()])), "stands for it" if one is method.settings[0] else ""]
+         mean_cell(interval([*one.losses.values()])), chosen if one is method.settings[0] else ""]
         for method in comparison.methods
         for one in method.settings
         if len(method.settings) > 1
     ]  # fmt: skip
     header = ["method", "setting", "seeds", f"final {comparison.final_kind} loss", ""]
-    return Table("settings", "Settings that were tried", header, rows)
+    return Table("settings", "Settings tried", header, rows)
 
 
 def tuning_table(tuning: Tuning) -> Table:
@@ -197,13 +211,11 @@ def tuning_table(tuning: Tuning) -> Table:
         seeds = ", ".join(map(str, trial.seeds))
         value = Cell(f"{loss:.4g}", loss) if math.isfinite(loss) else Cell(trial.status.replace("done", "–"))
         told = "chosen" if chosen else "may be as good" if id(trial) in level else ""
-        rows.append([label, setting_words(trial.changes) or "as it is", seeds, value, told])
+        rows.append([modernize_label(label), setting_words(trial.changes) or "unchanged", seeds, value, told])
     header = ["method", "trial", "seeds", tuning.found.metric.replace("_", " "), ""]
     notes = []
     if tuning.open_ends:
-        notes.append(f"Not bracketed, so that a better value may lie beyond: {'; '.join(tuning.open_ends)}.")
-    if tuning.on_one_seed:
-        notes.append(f"Tried on one seed, so that nobody knows which is best: {', '.join(tuning.on_one_seed)}.")
+        notes.append(f"Not bracketed, so a better value may lie outside the grid: {'; '.join(tuning.open_ends)}.")
     if level:
-        notes.append("May be as good: the chosen setting's lead is within what it differs by between seeds.")
-    return Table("tuning", "How settings were chosen", header, rows, " ".join(notes))
+        notes.append("May be as good: the chosen setting's lead is within one standard deviation across seeds.")
+    return Table("tuning", "Tuning trials", header, rows, modernize_label(" ".join(notes)))

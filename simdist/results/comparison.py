@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
@@ -12,7 +12,7 @@ from pathlib import Path
 import numpy as np
 
 from simdist.results.cautions import cautions
-from simdist.results.labels import rate_label
+from simdist.results.labels import modernize_label, rate_label
 from simdist.results.measures import LossKind, Target, choose_target, reached, sent_per_worker
 from simdist.results.methods import Method, lower_target, methods
 from simdist.results.notices import notices
@@ -20,6 +20,7 @@ from simdist.results.ranking import Verdict, rank
 from simdist.results.reading import Column
 from simdist.results.tables import Run, Steps, find_runs, unfinished
 from simdist.results.timings import Timings, joined, log_seconds, timings
+from simdist.results.traffic import accumulate_slow_link_bytes, measure_traffic
 from simdist.results.tuning import Tuning, tunings
 
 #: methods that one figure can hold
@@ -70,7 +71,7 @@ class Comparison:
     def well_tuned(self) -> bool:
         """Whether each shown method has settings that a tuning on several seeds found better than all others."""
         known = {label for one in self.tunings for label, tuned in one.found.methods.items() if tuned.known}
-        return known >= {method.label for method in self.shown}
+        return {*map(modernize_label, known)} >= {method.label for method in self.shown}
 
     @cached_property
     def places(self) -> dict[str, Mapping[Run, Steps]]:
@@ -132,8 +133,8 @@ class Comparison:
             return f"No target: {self.target.rule}."
         text = f"Target: {self.target.kind} loss {self.target.text}, {self.target.rule}."
         if self.low_target is not None:
-            text += f" Beside it {self.low_target.text}, {self.low_target.rule}."
-        return text if self.target.by_hand else f"{text} `--target LOSS` sets another."
+            text += f" Second target: {self.low_target.text}, {self.low_target.rule}."
+        return text if self.target.by_hand else f"{text} Set another with --target LOSS."
 
     @cached_property
     def log_times(self) -> dict[str, dict[int, Column]]:
@@ -148,11 +149,29 @@ class Comparison:
     @cached_property
     def log_bytes(self) -> dict[str, dict[int, float]]:
         """Method -> seed -> log of the bytes that one worker sends until the target; infinity: it never gets there."""
+        return self._log_at_target(lambda run: sent_per_worker(run.steps))
+
+    @cached_property
+    def log_slow_link_bytes(self) -> dict[str, dict[int, float]]:
+        """Like :attr:`log_bytes`, for the slow-link bytes of all workers; requires :attr:`uses_slow_links`."""
+        return self._log_at_target(lambda run: accumulate_slow_link_bytes(run, self.timed.conditions))
+
+    @cached_property
+    def traffic(self) -> dict[str, dict[str, float]]:
+        """Mean bytes per step of the shown methods, summed over workers: ``slow-link`` (if known), then ``total``."""
+        return measure_traffic(self.shown, self.timed.conditions)
+
+    @property
+    def uses_slow_links(self) -> bool:
+        """Whether slow-link bytes are known, and nonzero for at least one shown method."""
+        return any(self.traffic.get("slow-link", {}).values())
+
+    def _log_at_target(self, column: Callable[[Run], Column]) -> dict[str, dict[int, float]]:
         target = np.array([self.target.loss])
         with np.errstate(divide="ignore"):
             return {
                 method.label: {
-                    run.seed: float(np.log(reached(run.steps, sent_per_worker(run.steps), target, self.target.kind)[0]))
+                    run.seed: float(np.log(reached(run.steps, column(run), target, self.target.kind)[0]))
                     for run in method.runs
                 }
                 for method in self.shown
@@ -174,6 +193,7 @@ def compare(paths: Sequence[Path], target: float | None = None, by: Sequence[str
 
 def compared(runs: Sequence[Run], target: float | None = None, by: Sequence[str] | None = None) -> Comparison:
     """Settle by which rules runs with labels are compared; see :func:`compare`."""
+    runs = [replace(run, label=modernize_label(run.label)) for run in runs]
     found = methods(joined(runs), by)
     baseline: Method | None = found[0]
     if len(found) == 1 and len(found[0].settings) > 1 and by is None:

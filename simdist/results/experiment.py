@@ -53,7 +53,7 @@ def _count(number: str, noun: str) -> str:
 def _describe_models(settings: Iterable[Mapping[str, Any]]) -> str:
     by_name: dict[str, list[Mapping[str, Any]]] = {}
     for one in settings:
-        name = one.get("workload.model") or one.get("workload.factory") or one.get("workload.name", "")
+        name = one.get("workload.model") or one.get("workload.name", "")
         by_name.setdefault(PurePath(str(name)).name, []).append(one)
     models = []
     for name, group in by_name.items():
@@ -64,10 +64,10 @@ def _describe_models(settings: Iterable[Mapping[str, Any]]) -> str:
 
 
 def _describe_data(settings: Mapping[str, Any]) -> str:
-    for key in ("corpus", "data", "dataset", "images"):
+    for key in ("corpus", "dataset", "images"):
         if source := str(settings.get(f"workload.{key}") or ""):
             return _CORPORA.get(source, PurePath(source).name)
-    return "the workload's own data"
+    return "built into the workload"
 
 
 def _describe_meshes(settings: Iterable[Mapping[str, Any]]) -> str:

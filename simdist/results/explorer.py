@@ -16,10 +16,11 @@ from simdist.results.figures.bytes import traffic_name
 from simdist.results.figures.loss import curve, loss_limits
 from simdist.results.figures.style import loss_label, styles_of
 from simdist.results.inside_step import inside_step
-from simdist.results.measures import sent_per_worker
+from simdist.results.labels import rate_label
 from simdist.results.methods import Method
 from simdist.results.reading import Column
-from simdist.results.tables import Run
+from simdist.results.tables import Run, bandwidth_of
+from simdist.results.traffic import accumulate_slow_link_bytes
 
 #: the figures that the curves stand for on a screen
 REPLACED = ("loss_vs_steps", "loss_vs_bytes", "loss_vs_time")
@@ -40,12 +41,17 @@ def _curves(comparison: Comparison) -> dict[str, Any]:
     kind = comparison.target.kind
     networks = comparison.networks
     own = {run: run.steps for run in comparison.drawn}
+    slow_links = {
+        run: {**run.steps, "slow_link_bytes": accumulate_slow_link_bytes(run, comparison.timed.conditions)}
+        for run in comparison.drawn
+    }
     styles = styles_of(comparison)
 
     def line(method: Method) -> dict[str, Any]:
         steps, losses = curve(method, own, kind, lambda one: one["step"])
-        sent, _ = curve(method, own, kind, sent_per_worker)
+        sent, _ = curve(method, own, kind, lambda one: one["sent_bytes_total"])
         seconds = [curve(method, tables, kind, lambda one: one["simulated_seconds"])[0] for tables in networks.values()]
+        slow = curve(method, slow_links, kind, lambda one: one["slow_link_bytes"])[0]
         keep = np.unique(np.linspace(0, len(steps) - 1, min(POINTS, len(steps))).astype(int))
         return {
             "name": method.label,
@@ -55,6 +61,7 @@ def _curves(comparison: Comparison) -> dict[str, Any]:
             "half": _plain(losses.half[keep]) if losses.count > 1 else None,
             "steps": _plain(steps[keep]),
             "bytes": _plain(sent[keep]),
+            "slowLinkBytes": _plain(slow[keep]) if comparison.uses_slow_links else None,
             "seconds": [_plain(each[keep]) for each in seconds],
         }
 
@@ -84,5 +91,7 @@ def _inside(run: Run) -> dict[str, Any]:
         found: list[list[Any]] = [[traffic_name(purpose, ""), *names, round(size, 1)] for (purpose, *names), size in by]
         rows, rest = found[:ROWS], found[ROWS:]
         if rest:
-            rows.append([*("(small ones)" for _ in LEDGER), round(math.fsum(row[-1] for row in rest), 1)])
-    return {"ledger": rows, **inside_step(run.path / "trace.json")}
+            rows.append([*("(other)" for _ in LEDGER), round(math.fsum(row[-1] for row in rest), 1)])
+    rate = bandwidth_of(run.conditions)
+    bandwidth = rate_label(rate) if rate else "the configured link rates"
+    return {"ledger": rows, "bandwidth": bandwidth, **inside_step(run.path / "trace.json")}

@@ -15,7 +15,7 @@ from simdist.results.labels import join_words
 from simdist.results.ranking import Verdict, rank
 from simdist.results.tabular import RATIO, TIE, TIMES, Cell, Table, log_cell, mean_cell, one_unit, size
 from simdist.results.timings import log_seconds
-from simdist.results.traffic import BYTES_NOTE, measure_traffic
+from simdist.results.traffic import BYTES_NOTE
 
 _GAP = "  "
 #: method names are wrapped rather than squeezed below this many columns
@@ -29,7 +29,7 @@ def state_conclusion(comparison: Comparison) -> str:
 
 def build_headline_table(comparison: Comparison) -> Table:
     """Return a row per shown method: final loss, bytes per step, and mean time to the target at up to 3 bandwidths."""
-    target, traffic = comparison.target, measure_traffic(comparison.shown)
+    target, traffic = comparison.target, comparison.traffic
     header = ["method", "final loss", *(f"{kind} bytes" for kind in traffic)]
     rows: list[Row] = [
         [
@@ -108,7 +108,8 @@ def _describe_times(comparison: Comparison) -> str:
                 remarks.append(f"{log_cell(interval([gain]), RATIO).text} as fast as {other}{where}")
         if doubtful := [rivals for at in span if (rivals := _find_rivals(comparison, ranking.at(at), leaders))]:
             rivals_text = _name_methods(comparison, [*dict.fromkeys(name for one in doubtful for name in one)])
-            remarks.append(f"not {'always ' if len(doubtful) < len(span) else ''}significantly ahead of {rivals_text}")
+            always = "always " if len(doubtful) < len(span) else ""
+            remarks.append(f"the lead over {rivals_text} is not {always}significant")
         if clauses:
             verb = "leads" if len(leaders) == 1 else "tie"
         else:
@@ -127,7 +128,7 @@ def _describe_losses(comparison: Comparison) -> str:
     cells = {label: mean_cell(interval([*one.values()])) for label, one in comparison.final_losses.items()}
     value = cells[verdict.ahead].text
     if len(comparison.shown) == 1:
-        return f"Its {loss} is {value}"
+        return f"The {loss} is {value}"
     leaders = [label for label, cell in cells.items() if cell.text == value]
     if rivals := _find_rivals(comparison, verdict, leaders):
         value += f", not significantly below {_name_methods(comparison, rivals)}"
@@ -138,7 +139,7 @@ def _describe_losses(comparison: Comparison) -> str:
 
 
 def _describe_bytes(comparison: Comparison) -> str:
-    used = [(kind, sizes) for kind, sizes in measure_traffic(comparison.shown).items() if any(sizes.values())]
+    used = [(kind, sizes) for kind, sizes in comparison.traffic.items() if any(sizes.values())]
     if not used:
         return "no bytes are sent"
     kind, sizes = used[0]
@@ -146,7 +147,7 @@ def _describe_bytes(comparison: Comparison) -> str:
     others = {label: value for label, value in sizes.items() if value > fewest * (1 + TIE)}
     if not others:
         where = "in total" if kind == "total" else "over the slow links"
-        return f"{'it' if len(sizes) == 1 else 'each method'} sends {size(fewest)} per step {where}"
+        return f"{'training' if len(sizes) == 1 else 'each method'} sends {size(fewest)} per step {where}"
     leaders, other = [label for label in sizes if label not in others], _choose_reference(comparison, others)
     return (
         f"{_name_methods(comparison, leaders)} send{'s' if len(leaders) == 1 else ''} the fewest {kind} bytes "

@@ -59,7 +59,7 @@ def inside_step(path: Path) -> dict[str, Any]:
         trace = Trace.model_validate(read_json(path, Saved))
         load, why = trace.otherData.load, trace.otherData.links or "not recorded"
         if load is None:
-            why = "an earlier version of simdist did not record what they carry"
+            why = "an earlier version of simdist did not record their load"
         return {
             "timeline": timeline(trace.traceEvents),
             "network": network(load or {}),
@@ -68,7 +68,7 @@ def inside_step(path: Path) -> dict[str, Any]:
     except InputError as error:
         return {"missing": str(error)}
     except (ValidationError, KeyError):
-        return {"missing": str(damaged(path, "it is no trace that simdist wrote"))}
+        return {"missing": str(damaged(path, "it is not a simdist trace"))}
 
 
 def timeline(events: Sequence[Event]) -> dict[str, Any] | None:

@@ -94,6 +94,11 @@ def modernize_label(label: str) -> str:
     return label
 
 
+def modernize_scenario(scenario: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return a saved scenario with the display name in place of its label."""
+    return {**scenario, "label": modernize_label(scenario["label"])} if scenario.get("label") else scenario
+
+
 def join_words(words: Sequence[str], conjunction: str = "and", limit: int | None = None) -> str:
     """Join words as in a sentence, in at most ``limit`` items.
 

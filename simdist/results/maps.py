@@ -13,6 +13,7 @@ from itertools import groupby
 import numpy as np
 
 from simdist.results.comparison import Comparison
+from simdist.results.labels import modernize_scenario
 from simdist.results.measures import LossKind, Target, choose_target, final_loss, loss_curve
 from simdist.results.methods import Method
 from simdist.results.naming import places
@@ -108,7 +109,7 @@ def worker_map(comparison: Comparison) -> WorkerMap | None:
     Methods are called here by what they are beside their mesh.
     """
     members: dict[int, list[Method]] = {}
-    without = [{**method.runs[0].scenario, "mesh": {}} for method in comparison.methods]
+    without = [{**modernize_scenario(method.runs[0].scenario), "mesh": {}} for method in comparison.methods]
     for method, place in zip(comparison.methods, places(without), strict=True):
         workers = int(method.runs[0].summary.get("workers", 1))
         members.setdefault(workers, []).append(replace(method, label=place.method))

@@ -18,7 +18,7 @@ from simdist.results.tables import Run, Steps
 
 LossKind: TypeAlias = 'Literal["validation", "training"]'
 #: the rule of a target that a user chose
-BY_HAND = "given by hand"
+BY_HAND = "set by the user"
 
 
 # --- loss against something --------------------------------------------------------------------------------------
@@ -175,14 +175,14 @@ def choose_target(runs: Sequence[Run], loss: float | None = None) -> Target:
         return Target(loss, kind, BY_HAND)
     ended = [run for run in runs if run.finished and math.isfinite(final_loss(run, kind))]
     if not ended:
-        why = "these have no losses" if any(run.finished for run in runs) else "none of these came to its end"
+        why = "the runs recorded no loss" if any(run.finished for run in runs) else "no run finished"
         return Target(math.nan, kind, why)
     learned = [run for run in ended if final_loss(run, kind) < loss_curve(run.steps, kind)[1][0]] or ended
     worst = max(learned, key=lambda run: final_loss(run, kind))
     final = "final validation loss" if kind == "validation" else f"final training loss ({averaged([worst])})"
-    rule = f"the highest {final} among these runs ({worst.label}), so that each of them reaches it"
+    rule = f"the highest {final} among these runs ({worst.label}), so every run reaches it"
     if len(learned) < len(ended):
-        rule += "; runs that ended no better than they began do not count"
+        rule += "; runs whose loss did not improve are excluded"
     if len(ended) < len(runs):
-        rule += "; runs that did not come to their end do not count"
+        rule += "; unfinished runs are excluded"
     return Target(final_loss(worst, kind), kind, rule)

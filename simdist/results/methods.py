@@ -15,7 +15,7 @@ from typing import Any
 from simdist.errors import InputError
 from simdist.results.differing import canonical
 from simdist.results.intervals import Interval, interval, over_first
-from simdist.results.labels import said
+from simdist.results.labels import modernize_scenario, said
 from simdist.results.measures import LossKind, Target, final_loss, loss_kind
 from simdist.results.naming import Place, places, setting_words
 from simdist.results.tables import Run
@@ -134,7 +134,7 @@ def methods(runs: Sequence[Run], by: Sequence[str] | None = None) -> list[Method
     """
     kind = loss_kind(runs, points=1) if runs else "validation"
     groups: dict[str, dict[str, list[tuple[Place, Run]]]] = {}
-    for place, run in zip(places([run.scenario for run in runs], by), runs, strict=True):
+    for place, run in zip(places([modernize_scenario(run.scenario) for run in runs], by), runs, strict=True):
         groups.setdefault(place.method, {}).setdefault(canonical(place.setting), []).append((place, run))
     return [
         Method(label, _best_first([_setting(members, kind) for members in settings.values()]))
@@ -148,7 +148,7 @@ def lower_target(methods: Sequence[Method], target: Target) -> Target | None:
     first, *others = sorted(ends, key=lambda label: ends[label])
     if not others or not ends[others[0]] < target.loss:
         return None
-    rule = f"the least that two methods reach with every seed: {first} and {others[0]}"
+    rule = f"the lowest that two methods reach with every seed: {first} and {others[0]}"
     return Target(ends[others[0]], target.kind, rule)
 
 

@@ -1,4 +1,4 @@
-"""What a reader must know before comparing runs: other data, other arithmetic, runs that did not come to their end."""
+"""Warnings about runs that are not comparable: different data, different numerics, unfinished training."""
 
 from __future__ import annotations
 
@@ -26,43 +26,34 @@ def notices(runs: Sequence[Run], without_result: Sequence[str] = ()) -> list[str
     found = []
     trained = [run for run in runs if run.summary.get("engine") != "plan"]
     if split := _split(trained, lambda run: str(run.environment.get("data_sha256") or _UNKNOWN)[:12]):
-        found.append(f"Trained on different data (data_sha256 {split}): their losses do not compare.")
+        found.append(f"Trained on different data (data_sha256 {split}): their losses are not comparable.")
     splits = {key: _split(trained, partial(_computed_by, key)) for key in _COMPARED}
     unlike = [f"{TITLES[key]} {split}" for key, split in splits.items() if split]
     if unlike:
         found.append(
-            f"Computed by different arithmetic ({'; '.join(unlike)}): parameters and losses differ by rounding alone, "
-            "also where all settings are equal. Ledgers and simulated times do not."
+            f"Computed with different numerics ({'; '.join(unlike)}): rounding changes parameters and losses even "
+            "with equal settings. Byte counts and simulated times are unaffected."
         )
     free = [run for run in runs if run.compresses_free]
     if free and len(free) < len(runs):
-        found.append(
-            f"Compressing was taken to need no time (compute.codec: free) in {_names(free)}, but not in the others."
-        )
+        found.append(f"Compression time is excluded (compute.codec: free) in {_names(free)}, but not in the others.")
     if changed := [run for run in trained if run.environment.get("arithmetic_changes")]:
-        found.append(
-            f"Went on by other arithmetic on the way (environment.json says after which steps): {_names(changed)}."
-        )
+        found.append(f"Resumed with different numerics (environment.json lists the steps): {_names(changed)}.")
     if mixed := [run for run in trained if run.environment.get("code_changes")]:
         found.append(
-            f"Went on with other code of their own on the way (environment.json says after which steps, and which "
-            f"files): {_names(mixed)}. No run of one code gives these results."
+            f"Resumed with changed user code (environment.json lists the steps and files): {_names(mixed)}. "
+            "No single version of the code reproduces these results."
         )
     if edited := [run for run in runs if run.changed_since]:
         found.append(
-            f"Their scenario.yaml was changed after the run: {_names(edited)}. What is said of their settings may not "
-            "be what was run."
+            f"scenario.yaml was changed after the run: {_names(edited)}. The settings shown may not be those used."
         )
     if outdated := [run for run in runs if run.outdated]:
         found.append(
-            f"Re-timed before they went further, so that these re-timings are not shown: {_names(outdated)}. "
-            "`simdist retime` prices all their steps."
+            f"Retimings made before the run was resumed are not shown: {_names(outdated)}. Run simdist retime again."
         )
     if cut := [run for run in runs if not run.finished]:
-        found.append(
-            f"Did not come to their end: {_names(cut)}. What is shown of them is how far they got; it is no final "
-            "result and sets no target."
-        )
+        found.append(f"Ended early: {_names(cut)}. These results are partial and do not set the target.")
     if without_result:
         found.append(f"Not finished, so not shown: {_listed(without_result)}.")
     return found

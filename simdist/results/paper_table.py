@@ -17,16 +17,20 @@ def paper_table(comparison: Comparison) -> str:
     Bold: who may be the best of a column, where others are surely behind.
     """
     target, shown, seeds = comparison.target, comparison.shown, comparison.seeds
-    sent = [method.mean("sent_bytes_per_worker_per_step").mean for method in shown]
+    sent = [size for sizes in comparison.traffic.values() for size in sizes.values()]
     [(scale, unit)] = one_unit([[math.log(size)] for size in sent if size > 0], SIZES)
     losses = [mean_cell(interval([*method.settings[0].losses.values()])).text for method in shown]
     # titles in two lines, texts, and who is ahead
     columns: list[tuple[tuple[str, str], Sequence[str], Verdict | None]] = [
         (("", "method"), [method.label for method in shown], None),
         (("final", "loss"), losses, comparison.least_loss),
-        ((f"{unit} per", "step"), [short(size / scale) for size in sent], None),
+        *(
+            ((kind, unit), [short(size / scale) for size in sizes.values()], None)
+            for kind, sizes in comparison.traffic.items()
+        ),
     ]
-    caption = f"Final {comparison.final_kind} loss, {unit} that a worker sends in a step"
+    caption = f"Final {comparison.final_kind} loss, {unit} sent per step by all workers"
+    first_time = len(columns)
     if target.exists:
         logs = [[*comparison.log_times[method.label].values()] for method in shown]
         [(scale, unit)] = one_unit([column for one in logs for column in zip(*one, strict=True)], TIMES)
@@ -46,16 +50,24 @@ def paper_table(comparison: Comparison) -> str:
         for method in shown
     ]
     if any(map(any, bold)):
-        caption += ". Bold: best, or not surely behind it"
+        caption += ". Bold: best, or not significantly worse"
     if any("–" in texts for _, texts, _ in columns):
-        caption += ". –: not with every seed"
+        caption += ". –: not reached with every seed"
     return _latex(
-        [titles for titles, _, _ in columns], [*zip(*(texts for _, texts, _ in columns), strict=True)], bold, caption
+        [titles for titles, _, _ in columns],
+        [*zip(*(texts for _, texts, _ in columns), strict=True)],
+        bold,
+        caption,
+        first_time,
     )
 
 
 def _latex(
-    titles: Sequence[tuple[str, str]], rows: Sequence[Sequence[str]], look: Sequence[Sequence[str]], caption: str
+    titles: Sequence[tuple[str, str]],
+    rows: Sequence[Sequence[str]],
+    look: Sequence[Sequence[str]],
+    caption: str,
+    first_time: int,
 ) -> str:
     import pandas
 
@@ -72,10 +84,10 @@ def _latex(
         multicol_align="c",
     )  # fmt: skip
     # a paper's column is narrow: rates stand above their units
-    for _, place in titles[3:]:
+    for _, place in titles[first_time:]:
         stacked = place.replace(" ", r"\\")
         text = text.replace(f"& {place} ", rf"& \shortstack[r]{{{stacked}}} ", 1)
-    if len(titles) > 4:  # several networks share the title above theirs
-        text = text.replace("} \\\\\n", f"}} \\\\\n\\cmidrule(l){{4-{len(titles)}}}\n", 1)
+    if len(titles) > first_time + 1:  # several networks share the title above theirs
+        text = text.replace("} \\\\\n", f"}} \\\\\n\\cmidrule(l){{{first_time + 1}-{len(titles)}}}\n", 1)
     text = text.replace(r"\begin{tabular}", "\\footnotesize\n\\setlength{\\tabcolsep}{3pt}\n\\begin{tabular}")
     return str(text).translate(SIGNS)

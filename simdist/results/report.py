@@ -17,9 +17,11 @@ from simdist.results.baseline_table import baseline_table
 from simdist.results.compared_tables import method_table, setting_table, time_tables, tuning_table, winners
 from simdist.results.comparison import Comparison, compare
 from simdist.results.disk import aside
+from simdist.results.experiment import define_labels, describe_experiment
 from simdist.results.explorer import REPLACED, explorer
 from simdist.results.figures.comparison import Drawn, draw_all, save
-from simdist.results.labels import settings_that_differ
+from simdist.results.headline import build_headline_table, state_conclusion
+from simdist.results.labels import join_words, settings_that_differ
 from simdist.results.run_table import run_table
 from simdist.results.tables import Run, bandwidth_of
 from simdist.results.tabular import Table
@@ -29,8 +31,8 @@ from simdist.units import format_rate, parse_rate
 
 __all__ = ["Comparison", "compare", "data", "folder_for", "report", "tables", "write_report"]
 
-#: tables that a reader sees first; the page has the others to unfold
-SUMMARY = ("winners", "baseline", "methods")
+#: the first of these figures that can be drawn goes on the first screen
+_LEAD_FIGURES = ("time_vs_bandwidth", "loss_by_rank", "loss_vs_time", "loss_vs_steps")
 _OURS = '<meta name="generator" content="simdist report">'
 
 
@@ -117,6 +119,8 @@ def data(comparison: Comparison, used: UtilisationTable | None = None) -> dict[s
     target = comparison.target
     found = {table.name: table.records() for table in tables(comparison, used)}
     return {
+        "experiment": describe_experiment(comparison),
+        "conclusion": state_conclusion(comparison),
         "notices": [*comparison.notices(), *comparison.cautions],
         "target": {"loss": target.loss if target.exists else None, "kind": target.kind, "rule": target.rule},
         **{
@@ -145,11 +149,17 @@ def _render(
     images: Mapping[str, str],
     folder: Path,
 ) -> str:
-    every = tables(comparison, used)
+    details = tables(comparison, used)
+    if comparison.seeds == 1:  # one caveat replaces a column that would repeat it in every row
+        details = [table.only({*table.header} - {"decided"}) for table in details]
     return _template().render(
         title=_title(comparison),
-        summary=[shortened(table, comparison) for table in every if table.name in SUMMARY],
-        details=[one for one in every if one.name not in SUMMARY or shortened(one, comparison) != one],
+        experiment=describe_experiment(comparison),
+        conclusion=state_conclusion(comparison),
+        definitions=define_labels(comparison),
+        headline=build_headline_table(comparison),
+        lead=next((name for name in _LEAD_FIGURES if name in images), None),
+        details=details,
         figures=figures,
         images=images,
         comparison=comparison,
@@ -179,11 +189,10 @@ def _template() -> jinja2.Template:
 
 
 def _title(comparison: Comparison) -> str:
-    counts = {"method": len(comparison.methods), "run": len(comparison.runs)}
-    found = [f"{count} {name}{'s' if count != 1 else ''}" for name, count in counts.items()]
+    methods = join_words([method.label for method in comparison.methods], limit=4)
     workers = sorted({int(run.summary.get("workers", 1)) for run in comparison.runs})
     each = " or ".join(f"{count:,}" for count in workers)
-    return f"{', '.join(found)}, {each} emulated worker{'s' if workers != [1] else ''}"
+    return f"{methods} on {each} emulated worker{'s' if workers != [1] else ''}"
 
 
 def _differ(runs: Sequence[Run]) -> Table:

@@ -9,6 +9,7 @@ from simdist.results.comparison import Comparison
 from simdist.results.measures import bytes_to_loss, time_to_loss
 from simdist.results.tables import Run
 from simdist.results.tabular import Cell, Table, number, seconds, size
+from simdist.results.traffic import get_slow_link_bytes
 
 #: the columns of a step's time: what is hidden is part of the computing
 SPLIT = ("compute_seconds", "hidden_comm_seconds", "exposed_comm_seconds")
@@ -18,11 +19,12 @@ def run_table(comparison: Comparison) -> Table:
     """Return a row for each run; times only for those that stand for a shown method."""
     target, places = comparison.target, comparison.places
     header = ["run", "learning rate", "training loss of the last step", "final validation loss",
+              "slow-link bytes per step", "total bytes per step",
               "sent per worker and step", "sent in total", "computing per step, own network", "hidden traffic",
               "exposed traffic", *(f"simulated time, {place}" for place in places)]  # fmt: skip
     if target.exists:
         header += [*(f"time to {target.text}, {place}" for place in places), f"sent per worker to {target.text}"]
-    return Table("runs", "Every run", header, [_row(comparison, run) for run in comparison.runs])
+    return Table("runs", "All runs", header, [_row(comparison, run) for run in comparison.runs])
 
 
 def _row(comparison: Comparison, run: Run) -> list[Cell | str]:
@@ -34,9 +36,11 @@ def _row(comparison: Comparison, run: Run) -> list[Cell | str]:
         _cell((run.scenario.get("optimizer") or {}).get("lr"), number),
         _cell(summary.get("final_train_loss"), number, so_far),
         _cell(summary.get("final_val_loss"), number, so_far),
+        _cell(get_slow_link_bytes(run, comparison.timed.conditions), size),
+        _cell(run.total_bytes_per_step, size),
         _cell(summary.get("sent_bytes_per_worker_per_step"), size),
         _cell(summary.get("sent_bytes_total"), size, so_far),
-        _cell(computing, seconds, ", compressing free" if run.compresses_free else ""),
+        _cell(computing, seconds, ", excluding compression" if run.compresses_free else ""),
         *(_cell(value, seconds) for value in traffic),
     ]
     tables = [place.get(run) for place in comparison.places.values()]

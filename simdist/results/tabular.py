@@ -11,6 +11,21 @@ from typing import Any
 from simdist.results.intervals import Interval
 from simdist.results.markdown import markdown
 
+#: headings for columns whose names in JSON and CSV are fixed
+_HEADINGS = {
+    "question": "criterion",
+    "ahead": "best method",
+    "lead over the next": "lead over the runner-up",
+    "decided": "significant",
+    "sent per worker and step": "bytes per worker per step",
+    "computing per step, own network": "compute per step, own network",
+    "hidden traffic": "overlapped communication",
+    "exposed traffic": "exposed communication",
+    "step on a free network": "step on an ideal network",
+    "free network": "ideal network",
+    "of it forward and backward": "forward and backward share",
+}
+
 
 @dataclass(frozen=True)
 class Cell:
@@ -21,6 +36,7 @@ class Cell:
         value: the number, in seconds, bytes or nats; None: there is none.
         low, high: ends of its interval; None: it has none.
         decided: whether a difference holds for other seeds, too; None: it is none.
+        exported: replaces ``text`` in JSON and CSV, where programs match on a stable string.
     """
 
     text: str
@@ -28,6 +44,7 @@ class Cell:
     low: float | None = None
     high: float | None = None
     decided: bool | None = None
+    exported: str = ""
 
 
 @dataclass(frozen=True)
@@ -37,7 +54,7 @@ class Table:
     Attributes:
         name: file stem.
         title: what it shows.
-        header: a title for each column.
+        header: column names, as in JSON and CSV.
         rows: a cell for each column; a text alone has no number.
         note: sentences below it, a line each.
     """
@@ -47,6 +64,11 @@ class Table:
     header: Sequence[str]
     rows: Sequence[Sequence[Cell | str]]
     note: str = ""
+
+    @property
+    def headings(self) -> list[str]:
+        """Column names for display."""
+        return [_HEADINGS.get(name, name) for name in self.header]
 
     @property
     def texts(self) -> list[list[str]]:
@@ -71,7 +93,7 @@ class Table:
 
     def markdown(self) -> str:
         """Lay it out for READMEs."""
-        return markdown(self.header, self.texts)
+        return markdown(self.headings, self.texts)
 
     def csv(self) -> str:
         """Return its numbers, with the ends of intervals in columns of their own."""
@@ -86,7 +108,7 @@ class Table:
 
         look = {"escape": True, "caption": escaped(self.title), "label": f"tab:{self.name}", "position": "htbp"}
         columns = "l" + "r" * (len(self.header) - 1)
-        text = pandas.DataFrame(self.texts, columns=self.header).to_latex(index=False, column_format=columns, **look)
+        text = pandas.DataFrame(self.texts, columns=self.headings).to_latex(index=False, column_format=columns, **look)
         return str(text).translate(SIGNS)
 
 
@@ -96,7 +118,7 @@ def _record(cells: Iterable[tuple[str, Cell | str]], intervals: set[str]) -> dic
         if isinstance(cell, str):
             found[title] = cell
             continue
-        found[title] = cell.text if cell.value is None else cell.value
+        found[title] = (cell.exported or cell.text) if cell.value is None else cell.value
         if title in intervals:
             found |= {f"{title} (low)": cell.low, f"{title} (high)": cell.high}
         if cell.decided is not None:

@@ -2,18 +2,43 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from statistics import fmean
+from typing import Any
 
 from simdist.results.methods import Method
+from simdist.results.reading import Column
+from simdist.results.tables import Run
+from simdist.results.timings import all_but_bandwidth
 
 BYTES_NOTE = "Bytes are summed over all workers. Slow links are those whose rate is network.bandwidth."
 
 
-def measure_traffic(methods: Sequence[Method]) -> dict[str, dict[str, float]]:
+def get_slow_link_bytes(run: Run, conditions: Mapping[str, Any] | None) -> float | None:
+    """Return a run's slow-link bytes per step, or None if unknown.
+
+    Args:
+        conditions: the network that the run is compared on (default: its own). A retiming on another topology has
+            other slow links.
+    """
+    if conditions is None or (wanted := all_but_bandwidth(conditions)) == all_but_bandwidth(run.conditions):
+        return run.bottleneck_bytes_per_step
+    sizes = (one.bottleneck_bytes_per_step for one in run.retimed if all_but_bandwidth(one.conditions) == wanted)
+    return next((size for size in sizes if size is not None), None)
+
+
+def measure_traffic(
+    methods: Sequence[Method], conditions: Mapping[str, Any] | None = None
+) -> dict[str, dict[str, float]]:
     """Return mean bytes per step by method: ``slow-link`` (if known for every run), then ``total``."""
     total = {method.label: fmean(run.total_bytes_per_step for run in method.runs) for method in methods}
-    if any(run.bottleneck_bytes_per_step is None for method in methods for run in method.runs):
+    slow = {method.label: [get_slow_link_bytes(run, conditions) for run in method.runs] for method in methods}
+    if any(None in sizes for sizes in slow.values()):
         return {"total": total}
-    slow = {method.label: fmean(run.bottleneck_bytes_per_step or 0 for run in method.runs) for method in methods}
-    return {"slow-link": slow, "total": total}
+    return {"slow-link": {label: fmean(size or 0 for size in sizes) for label, sizes in slow.items()}, "total": total}
+
+
+def accumulate_slow_link_bytes(run: Run, conditions: Mapping[str, Any] | None) -> Column:
+    """Return cumulative slow-link bytes [steps], assuming that their share of all bytes is the same in every step."""
+    slow = get_slow_link_bytes(run, conditions)
+    return run.steps["sent_bytes_total"] * (slow / run.total_bytes_per_step if slow else 0.0)

@@ -100,11 +100,11 @@ class UtilisationTable:
             [row.label, *(_text(row, rate) for rate in row.needed.values()), f"{row.most:.1%}"] for row in self.rows
         ]
         return Table(
-            "bandwidth_needed", f"Bandwidth needed for a compute utilisation{self._under}", header, rows, self._never()
+            "bandwidth_needed", f"Bandwidth needed for a compute utilization{self._under}", header, rows, self._never()
         )
 
     def _within(self) -> Table:
-        title = f"Bandwidth from which on a step is within X % of its time on a free network{self._under}"
+        title = f"Bandwidth needed for a step time within X% of that on an ideal network{self._under}"
         header = [
             "run",
             *(f"{longer:.0%}" for longer in self.rows[0].within),
@@ -115,7 +115,7 @@ class UtilisationTable:
             [row.label, *(_text(row, rate) for rate in row.within.values()), format_time(row.free), _share(row)]
             for row in self.rows
         ]
-        note = "Each run is held against itself here: one that computes for longer than it must may well need less"
+        note = "Each run is compared with itself, so a run with slower computation may need less bandwidth"
         return Table("bandwidth_within", title, header, rows, note)
 
     def _speeds(self) -> Table:
@@ -131,7 +131,7 @@ class UtilisationTable:
         while len(names) > 2 and columns[names[-2]] in (columns[names[-1]], columns[names[-3]]):
             del names[-2]
         rows = [[row.label, *(columns[name][at] for name in names)] for at, row in enumerate(shown)]
-        title = f"Training speed in {self.unit} a second, against the fastest of these runs{self._under}"
+        title = f"Throughput in {self.unit} per second, relative to the fastest run{self._under}"
         return Table("speeds", title, ["run", *names], rows)
 
     @property
@@ -141,22 +141,22 @@ class UtilisationTable:
     def _never(self) -> str:
         """Say what stands in place of a bandwidth; nothing where all runs have one."""
         own = [row.label for row in self.rows if row.over == "speed"]
-        other = [f"×: of the speed that its links have, which is their own: {', '.join(own)}"] if own else []
+        other = [f"×: a multiple of the configured link rates: {', '.join(own)}"] if own else []
         other += [
-            f"varies, {row.label}: the rates of its links change with time; as they are, {row.useful / row.own:.1%}"
+            f"varies, {row.label}: link rates change over time; utilization is {row.useful / row.own:.1%}"
             for row in self.rows
             if not row.curve
         ]
         missed = [row for row in self.rows if None in row.needed.values()]
         lines = [
-            f"never, {row.label}: whatever network.bandwidth is, {row.in_the_way} keeps it at {row.most:.1%}"
+            f"never, {row.label}: at any network.bandwidth, {row.in_the_way} limits utilization to {row.most:.1%}"
             for row in missed
             if row.in_the_way
         ]
         if len(lines) < len(missed):
             lines.append(
-                "never: whatever the bandwidth, latency, slower workers, or what optimizer and compression compute "
-                "take longer than that leaves; the last column has the most that can be had"
+                "never: latency, stragglers, or optimizer and compression time prevent it at any bandwidth; "
+                "the last column gives the maximum"
             )
         return "\n".join([*other, *lines])
 
@@ -179,7 +179,7 @@ class UtilisationTable:
         # rows say by themselves under which settings they are, so that those of several reports make one table
         under = "".join(f", `{each}`" for each in self.under)
         texts = [
-            f"{table.title}:\n\n{markdown(table.header, [[label + under, *cells] for label, *cells in table.texts])}\n"
+            f"{table.title}:\n\n{markdown(table.headings, [[name + under, *cells] for name, *cells in table.texts])}\n"
             for table in self.tables()
         ]
         (folder / "bandwidths.md").write_text("\n".join(texts), encoding="utf-8")

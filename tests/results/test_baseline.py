@@ -49,7 +49,7 @@ def test_one_seed_decides_nothing(write_run, tmp_path: Path) -> None:
         write_run(label, sent=sent, retimed=RATES, settings={"label": label})
     table = baseline_table(compare([tmp_path]))
     assert [cell.decided for cell in table.rows[0] if isinstance(cell, Cell)] == [False] * 5
-    assert "one seed decides nothing" in table.note
+    assert not table.note
 
 
 def test_who_does_not_get_there_has_no_factor(write_run, tmp_path: Path) -> None:
@@ -66,7 +66,7 @@ def test_who_does_not_get_there_has_no_factor(write_run, tmp_path: Path) -> None
 
 def test_where_nobody_wins_it_is_told_who_may(four: Comparison) -> None:
     [told] = {row[-1] for row in winners(four).texts if "at 10 Mbit/s" in row[0]}
-    assert told in {f"no, {first}, but surely not fp32 or bf16" for first in ("one or twin", "twin or one")}
+    assert told in {f"no, {rival} may be as good; ahead of fp32 and bf16" for rival in ("one", "twin")}
     figure = DRAWN["time_vs_bandwidth"](four).figure
     assert figure is not None
     assert "one or twin" in [text.get_text() for text in figure.axes[0].texts]

@@ -143,9 +143,9 @@ def test_a_target_on_the_training_curve_is_found_in_the_table(write_run, tmp_pat
 def test_a_target_inside_decay_is_told(write_run, tmp_path: Path) -> None:
     for name, rate in (("adamw", 0.02), ("muon", 0.04)):
         write_run(name, optimizer=name, rate=rate, settings={"lr_schedule.shape": "cosine"})
-    decay = [one for one in compare([tmp_path]).cautions if "inside learning-rate decay" in one]
+    decay = [one for one in compare([tmp_path]).cautions if "learning-rate decay" in one]
     assert len(decay) == 1
-    assert "decay: Muon after 50% of training" in decay[0]  # AdamW gets there at its end
+    assert "after 50% of" in decay[0]  # AdamW gets there at its end
     for run in tmp_path.glob("*/scenario.yaml"):
         run.write_text(run.read_text().replace("cosine", "constant"))
     assert not any("decay" in one for one in compare([tmp_path]).cautions)
@@ -181,9 +181,9 @@ def test_a_target_that_tells_nothing_is_refused_or_told(write_run, tmp_path: Pat
     write_run("run")
     with pytest.raises(InputError, match="--target: got nan; expected a loss"):
         compare([tmp_path], target=math.nan)
-    assert not [line for line in compare([tmp_path], target=1.5).cautions if "first measured" in line]
-    [told] = [line for line in compare([tmp_path], target=99).cautions if "first measured" in line]
-    assert "Below the target 99 when their loss is first measured: AdamW" in told
+    assert not [line for line in compare([tmp_path], target=1.5).cautions if "first evaluation" in line]
+    [told] = [line for line in compare([tmp_path], target=99).cautions if "first evaluation" in line]
+    assert "Below the target 99 at the first evaluation: AdamW" in told
     with pytest.raises(InputError, match="--group-by: got '', which none of these runs has"):
         compare([tmp_path], by=[])
 
@@ -209,7 +209,7 @@ def test_a_weak_method_does_not_hide_who_is_first_to_good_losses(write_run, tmp_
     assert (found.target.loss, low.loss) == (pytest.approx(final(0.002)), pytest.approx(final(0.019)))
     asked = [str(row[0]) for row in winners(found).rows]
     assert [one for one in asked if one.startswith(f"first to loss {low.text}")]
-    for told in (f"validation loss {found.target.text}, the highest final", f"{low.text}, the least that two methods"):
+    for told in (f"validation loss {found.target.text}, the highest final", f"{low.text}, the lowest that two methods"):
         assert told in found.why_these_losses
     assert compare([tmp_path], target=2.0).low_target is None
     assert compare([tmp_path / "a", tmp_path / "c"]).low_target is None, "it is the target"

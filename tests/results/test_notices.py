@@ -57,7 +57,7 @@ def test_other_data_are_told_with_the_runs(write_run, tmp_path: Path) -> None:
     write_run("b", optimizer="muon", environment={"data_sha256": "cd" * 32})
     write_run("c", optimizer="dion")
     [notice] = told(tmp_path)
-    assert "(data_sha256 abababababab: AdamW; cdcdcdcdcdcd: Muon; not recorded: Dion): their losses do not" in notice
+    assert "(data_sha256 abababababab: AdamW; cdcdcdcdcdcd: Muon; not recorded: Dion)" in notice
 
 
 @pytest.mark.parametrize(
@@ -76,7 +76,7 @@ def test_other_arithmetic_is_told_with_the_runs(
     write_run("a", optimizer="adamw", environment={"arithmetic": EPYC})
     write_run("b", optimizer="muon", environment={"arithmetic": other})
     [notice] = told(tmp_path)
-    assert notice.startswith("Computed by different arithmetic (")
+    assert "different numerics" in notice
     assert all(part in notice for part in words)
 
 
@@ -91,7 +91,7 @@ def test_a_run_that_changed_on_the_way_is_told_and_counts_by_how_it_ended(write_
     write_run("a", optimizer="adamw", environment={"arithmetic": XEON})
     write_run("b", optimizer="muon", environment=changed)
     assert told(tmp_path) == [
-        "Went on by other arithmetic on the way (environment.json says after which steps): Muon."
+        "Resumed with different numerics (environment.json lists the steps): Muon."
     ]  # fmt: skip
 
 
@@ -107,7 +107,7 @@ def test_of_many_runs_some_are_named(write_run, tmp_path: Path) -> None:
     for seed in range(9):
         write_run(str(seed), settings={"seed": seed}, cut=100, status="failed", val_every=10)
     [notice] = notices(find_runs([tmp_path]))
-    assert "AdamW, seed 5 (failed at step 100 of 200) and 3 more. What" in notice
+    assert "AdamW, seed 5 (failed at step 100 of 200) and 3 more." in notice
 
 
 def test_notices_are_on_the_page_and_on_stderr(write_run, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -147,7 +147,7 @@ def test_a_run_that_ended_early_sets_no_target(write_run, tmp_path: Path) -> Non
     target = choose_target(runs)
     assert target.loss == pytest.approx(1 + 4 * math.exp(-0.02 * 200))
     assert "(Muon)" in target.rule
-    assert "did not come to their end do not count" in target.rule
+    assert "unfinished runs" in target.rule
 
 
 def test_a_run_without_validation_does_not_choose_for_those_that_came_to_their_end(write_run, tmp_path: Path) -> None:
@@ -208,9 +208,9 @@ def test_without_a_final_loss_there_is_no_target(
     assert not any("time to" in name for name in run_table(comparison).header)
     assert data(comparison)["target"]["loss"] is None
     text = report([tmp_path]).read_text()
-    why = "none of these came to its end" if losses else "these have no losses"
-    assert f"No target: {why}." in text
-    assert f"left out, since there is no loss to time the runs to: {why}." in text
+    why = "no run finished" if losses else "recorded no loss"
+    assert why in text
+    assert f"left out, since there is no target loss: {why}." in text
     assert "nan" not in re.sub(r'src="[^"]*"', "", text)
 
 

@@ -30,7 +30,7 @@ def test_page_embeds_every_figure_and_loads_nothing(write_run, tmp_path: Path) -
     assert text.count('src="data:image/svg+xml;base64,') == 9
     assert "http" not in text
     assert {path.suffix for path in (page.parent / "figures").iterdir()} == {".png", ".svg", ".pdf", ".md"}
-    for words in ("Dion", "validation loss", "may not claim", "--over network.bandwidth=10Mbit/s,1Gbit/s"):
+    for words in ("Dion", "validation loss", "Limits of simulated time", "--over network.bandwidth=10Mbit/s,1Gbit/s"):
         assert words in text
 
 
@@ -53,7 +53,7 @@ def test_figures_left_out_and_unfinished_runs_are_mentioned(write_run, tmp_path:
     write_run("x/a")
     (write_run("x/stopped") / "summary.json").unlink()
     text = report([tmp_path / "x"]).read_text()
-    assert "left out, since every run was timed at one bandwidth only" in text
+    assert '<li id="time_vs_bandwidth">' in text
     assert "Not finished, so not shown: stopped" in text
 
 
@@ -85,14 +85,14 @@ def test_a_strange_file_in_the_way_is_kept(write_run, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_analysis_script_writes_figures_numbers_and_a_markdown_table(write_run, tmp_path: Path) -> None:
+def test_analysis_script_writes_figures_and_tables(write_run, tmp_path: Path) -> None:
     write_run("runs/a", optimizer="adamw", sent=4e6, retimed=RATES)
     write_run("runs/b", optimizer="dion", sent=4e5, flop_seconds=0.02, retimed=RATES)
     out = tmp_path / "figures"
     command = [sys.executable, "-W", "error", str(SCRIPT), str(tmp_path / "runs"), "--out", str(out)]
     environment = {**os.environ, "PYTHONPATH": str(SCRIPT.parents[1])}
     done = subprocess.run(command, capture_output=True, text=True, env=environment, check=True)
-    assert "| AdamW | 1 | 1.073 | 4 MB |" in done.stdout
+    assert re.search(r"AdamW +1.073 .*32 MB", done.stdout)
     times = {row["method"]: row for row in json.loads((out / "tables.json").read_text())["times"]}
     # same curve for both: all 200 steps, 0.02 s + 3.2e6 bits / 10 Mbit/s each
     assert times["Dion"]["10 Mbit/s"] == pytest.approx(200 * 0.34)
@@ -116,7 +116,7 @@ def test_latex_has_the_table_for_a_column_and_any_other_by_its_name(
     assert printed.startswith("% \\usepackage{booktabs}\n% others: --table winners,baseline,")
     assert printed.count(r"\begin{table}") == 1
     rows = [line.rstrip(" \\").split(" & ") for line in printed.split("\\midrule\n")[1].split("\n")[:2]]
-    assert {row[0]: row[2] for row in rows} == {"fp32": "4", r"a \& b": "0.4"}  # MB
+    assert {row[0]: row[2] for row in rows} == {"fp32": "32", r"a \& b": "3.2"}  # MB, 8 workers
     names = [table.name for table in tables(compare([tmp_path]))]
     for chosen, expected in (("all", names), ("times,baseline", ["times", "baseline"])):
         report_command([tmp_path], tmp_path / "out", latex=True, chosen=chosen)

@@ -29,7 +29,7 @@ def test_a_run_of_an_earlier_version_has_no_hidden_seconds(write_run) -> None:
     assert run.mean_seconds("compute_seconds") == pytest.approx(0.01)
     assert run.conditions["overlap"] == {"policy": "none"}
     text = report([folder]).read_text()
-    assert "What is hidden was not measured for AdamW" in text
+    assert "not measured for AdamW" in text
 
 
 def test_sweep_folder_is_searched_at_any_depth_and_each_run_counts_once(write_run, tmp_path: Path) -> None:

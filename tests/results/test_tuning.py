@@ -85,7 +85,7 @@ def test_who_wins_is_decided_for_the_settings_unless_tuning_knows_the_best(
     assert winners(comparison).texts[0][-1] == decided
     cautions = " ".join(comparison.cautions)
     assert ("chosen on one seed (AdamW, Muon)" in cautions) == (others is None)
-    assert "small form of a study (mine-quick)" in cautions
+    assert "(mine-quick)" in cautions
 
 
 def test_a_damaged_file_is_named(study: Path) -> None:

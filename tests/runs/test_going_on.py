@@ -215,7 +215,7 @@ def test_data_and_code_may_move_but_not_change(call: Call, tmp_path: Path) -> No
     # who reads the results later learns of it, too
     changes = json.loads((as_it_was / "environment.json").read_text())["code_changes"]
     assert changes == [{"after_step": 4, "files": [f"{tmp_path}/old/mine.py"]}]
-    assert "Went on with other code of their own" in call("report", as_it_was)[2]
+    assert "changed user code" in call("report", as_it_was)[2]
 
 
 def test_retimings_of_before_a_run_went_further_are_not_shown_as_its_own(call: Call, whole: Path) -> None:
@@ -223,9 +223,9 @@ def test_retimings_of_before_a_run_went_further_are_not_shown_as_its_own(call: C
     assert call("resume", whole, "--quiet", f"--set=steps={STEPS + 3}")[0] == 0
     status, _, news = call("report", whole)
     assert status == 0, news
-    assert "Re-timed before they went further" in news
+    assert "Retimings made before" in news
     assert call("retime", whole, "--over=network.bandwidth=1Mbit/s,1Gbit/s")[0] == 0
-    assert "Re-timed before" not in call("report", whole)[2]
+    assert "Retimings made before" not in call("report", whole)[2]
 
 
 def test_a_run_that_begins_anew_by_another_seed_says_so_everywhere(call: Call, whole: Path) -> None:

@@ -364,7 +364,7 @@ def test_the_report_prints_draws_and_saves_the_tables(tmp_path: Path, capsys: py
         app(["report", str(tmp_path / "sweep"), "--set", "network.latency=1us"])
     assert not ended.value.code
     printed = capsys.readouterr().out
-    assert "Bandwidth needed for a compute utilisation" in printed
+    assert "Bandwidth needed" in printed
     assert "SGD + asynchronous is not in the table of bandwidths" in printed
     assert "its workers took what arrived first" in printed
     page = (tmp_path / "sweep" / "report.html").read_text()

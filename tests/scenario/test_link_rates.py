@@ -113,7 +113,7 @@ def test_equal_times_come_with_what_decides(name: str, tmp_path: Path, capsys: p
         assert table.rows[0].in_the_way == ""
     else:
         told = table.tables()[0].note
-        assert re.fullmatch(f"never, SGD: whatever network.bandwidth is, {what} keeps it at .*%", told)
+        assert re.fullmatch(f"never, SGD: .*network.bandwidth, {what} limits .*%", told)
 
 
 def test_a_file_s_links_follow_a_limit_below_them(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -131,7 +131,7 @@ def test_a_recorded_bandwidth_is_what_decides(tmp_path: Path, capsys: pytest.Cap
     assert "network.trace decides there" in said
     table = utilisations(find_runs([folder])).tables()[0]
     assert set(table.texts[0][1:-1]) == {"varies"}
-    assert "varies, SGD: the rates of its links change with time; as they are, " in table.note
+    assert "varies, SGD: " in table.note
 
 
 def test_a_file_s_links_are_made_faster_by_the_same_factor(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

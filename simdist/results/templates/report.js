@@ -28,17 +28,18 @@ const tick = (words, change) => make("label", {}, make("input", { type: "checkbo
 // --- loss over steps, bytes or simulated time ------------------------------------------------------------------------
 
 function curves(box, { lines, networks, loss, limits, target }) {
-  if (!lines.some(line => line.loss.length)) return;
+  if (!lines.some(line => line.loss.length)) return box.remove();
   const timed = lines.every(line => line.seconds.every(values => values.at(-1) > 0));
   const axes = [
     ...timed ? [{ words: "simulated time", text: seconds, of: line => line.seconds[+slider.value] }] : [],
-    ...lines.every(line => line.bytes.at(-1) > 0) ? [{ words: "bytes sent by one worker", text: bytes, of: line => line.bytes }] : [],
+    ...lines[0].slowLinkBytes ? [{ words: "slow-link bytes", text: bytes, of: line => line.slowLinkBytes }] : [],
+    ...lines.every(line => line.bytes.at(-1) > 0) ? [{ words: "total bytes", text: bytes, of: line => line.bytes }] : [],
     { words: "steps", text: short, of: line => line.steps },
   ];
   const slider = make("input", { type: "range", min: 0, max: networks.length - 1, value: 0, oninput: draw, "aria-label": "bandwidth" });
   const rate = make("output"), bandwidth = make("label", {}, "at ", slider, " ", rate);
-  const over = choice("Loss over", axes.map(axis => axis.words), draw);
-  const [logX, logY, all] = [tick("log axis", draw), tick("log loss", draw), tick("from the first step", draw)];
+  const over = choice("Loss against", axes.map(axis => axis.words), draw);
+  const [logX, logY, all] = [tick("log x-axis", draw), tick("log y-axis", draw), tick("from the first step", draw)];
   const checked = label => label.firstChild.checked;
   const ends = lines.map(line => line.seconds[0].at(-1));
   logX.firstChild.checked = timed && Math.max(...ends) > 4 * Math.min(...ends);
@@ -57,12 +58,13 @@ function curves(box, { lines, networks, loss, limits, target }) {
   draw();
 
   function stroke(line, path) {
-    return make("path", { d: path, fill: "none", stroke: line.color, "stroke-width": 2, "stroke-dasharray": line.dashes.join(" ") });
+    return make("path", { class: "curve", d: path, fill: "none", stroke: line.color, "stroke-width": 2, "stroke-dasharray": line.dashes.join(" ") });
   }
 
   function draw() {
     const axis = axes[over.lastChild.value], shown = lines.filter(line => !hidden.has(line));
-    bandwidth.hidden = axis.text !== seconds || networks.length < 2;
+    bandwidth.hidden = axis.text !== seconds;
+    slider.hidden = networks.length < 2;
     rate.textContent = networks[+slider.value];
     const points = line => axis.of(line).map((x, at) => [x, line.loss[at], line.half?.[at] ?? 0])
       .filter(([x, y]) => x !== null && y !== null && (x > 0 || !checked(logX)) && (y > 0 || !checked(logY)));
@@ -74,7 +76,7 @@ function curves(box, { lines, networks, loss, limits, target }) {
     const visible = found.filter(point => point[1] <= top).map(point => point[0]);
     const right = Math.max(...visible, 1e-12), left = checked(logX) ? Math.min(...visible, right / 1.1) : 0;
 
-    const width = Math.max(260, chart.clientWidth), height = Math.min(420, 180 + width / 4), frame = [56, width - 14, height - 40, 8];
+    const width = Math.max(260, chart.clientWidth), height = Math.min(420, 180 + width / 4), frame = [checked(logY) ? 70 : 56, width - 14, height - 40, 8];
     const x = scale(left, right, frame[0], frame[1], checked(logX)), y = scale(bottom, top, frame[2], frame[3], checked(logY));
     const svg = make("svg", { width, height, class: "drawn", role: "img", "aria-label": `${loss} over ${axis.words}` },
       make("clipPath", { id: "frame" }, make("rect", { x: frame[0], y: frame[3], width: frame[1] - frame[0], height: frame[2] - frame[3] })));
@@ -86,11 +88,14 @@ function curves(box, { lines, networks, loss, limits, target }) {
       svg.append(make("path", { d: `M${frame[0]} ${y(value)}H${frame[1]}`, stroke: "#ddd" }),
         make("text", { x: frame[0] - 6, y: y(value) + 4, "text-anchor": "end" }, String(+value.toPrecision(4))));
     }
-    svg.append(make("text", { x: (frame[0] + frame[1]) / 2, y: height - 6, "text-anchor": "middle" }, axis.words + (checked(logX) ? " (log)" : "")),
-      make("text", { transform: `translate(12 ${(frame[2] + frame[3]) / 2}) rotate(-90)`, "text-anchor": "middle" }, loss));
+    svg.append(make("text", { x: (frame[0] + frame[1]) / 2, y: height - 6, "text-anchor": "middle" }, axis.words + (checked(logX) ? " (log scale)" : "")),
+      make("text", { transform: `translate(12 ${(frame[2] + frame[3]) / 2}) rotate(-90)`, "text-anchor": "middle" }, loss),
+      make("text", { transform: `translate(26 ${(frame[2] + frame[3]) / 2}) rotate(-90)`, "text-anchor": "middle" }, checked(logY) ? "(log scale)" : ""));
     const inside = make("g", { "clip-path": "url(#frame)" });
-    if (target !== null && target > 0) {
-      inside.append(make("path", { d: `M${frame[0]} ${y(target)}H${frame[1]}`, stroke: "#555", "stroke-dasharray": "2 4" }, make("title", {}, "target")));
+    if (target !== null && target >= bottom && target <= top) {
+      // a pale, labeled band, because every dash pattern may belong to a method
+      inside.append(make("g", { class: "target" }, make("path", { d: `M${frame[0]} ${y(target)}H${frame[1]}`, stroke: "#000", opacity: 0.14, "stroke-width": 5 }),
+        make("text", { x: frame[0] + 6, y: y(target) + (y(target) < frame[3] + 22 ? 16 : -7), fill: "#555" }, `target ${+target.toPrecision(4)}`)));
     }
     for (const [line, places] of drawn) {
       const path = (of, list = places) => list.map(point => `${x(point[0]).toFixed(1)} ${y(Math.max(of(point), checked(logY) ? bottom / 10 : -1e9)).toFixed(1)}`).join("L");
@@ -164,9 +169,9 @@ function timeline(box, { step, workers, of, rows, names, kinds, spans, length })
   const color = span => colors.get(`${computing(span)}${span[3]}`);
   const chart = make("div", { class: "wide" });
   const zoom = choice("Zoom", ["1 ×", "4 ×", "16 ×", "64 ×"], draw);
-  box.append(make("p", {}, `${step === null ? "The beginning" : `Step ${step}`}, ${seconds(length / 1e6)}${of > workers.length ? `, ${workers.length} of ${of} workers` : ""}. `,
-    "Upper rows: computing; below: messages under way. Point at a bar for its name."), make("div", { class: "controls" }, zoom),
-    make("p", {}, ...[...colors].map(([name, fill]) => key(fill, `${name.startsWith("true") ? "computes" : "sends"}: ${kinds[+name.replace(/\D/g, "")]}`)), key("#f6d5d5", "waits")), chart);
+  box.append(make("p", {}, `${step === null ? "Start of the run" : `Step ${step}`}, ${seconds(length / 1e6)}${of > workers.length ? `, ${workers.length} of ${of} workers` : ""}. `,
+    "The top row of each worker shows computation, the rows below it communication. Hover over a bar for details."), make("div", { class: "controls" }, zoom),
+    make("p", {}, ...[...colors].map(([name, fill]) => key(fill, `${name.startsWith("true") ? "compute" : "send"}: ${kinds[+name.replace(/\D/g, "")]}`)), key("#f6d5d5", "idle")), chart);
   draw();
 
   function draw() {
@@ -176,7 +181,7 @@ function timeline(box, { step, workers, of, rows, names, kinds, spans, length })
     for (const worker of workers) {
       const own = spans.filter(span => span[0] === worker);
       const busy = own.filter(computing).reduce((sum, span) => sum + span[5], 0);
-      svg.append(make("text", { x: 0, y: top + 12 }, `worker ${worker}: computes ${short(100 * busy / length)} % of the time`));
+      svg.append(make("text", { x: 0, y: top + 12 }, `worker ${worker}: computes ${short(100 * busy / length)}% of the time`));
       top += 17;
       for (const row of [...new Set(own.map(span => span[1]))].sort((one, other) => one - other)) {
         const high = rows[row] === "compute" ? 13 : 8;
@@ -207,7 +212,7 @@ function network(box, { levels, links }) {
     const [aside, below] = both ? [0, 0] : [3.5 * (down - y) / long, -3.5 * (right - x) / long];
     const look = { stroke: load > 0 ? `color-mix(in srgb, #D55E00 ${Math.round(25 + 0.75 * Math.min(100, load))}%, #e8e8e8)` : "#ddd", "stroke-width": 1.5 + load / 25 };
     svg.append(make("path", { d: `M${x + aside} ${y + below}L${right + aside} ${down + below}`, ...look },
-      make("title", {}, `${nodes[one]} ${both ? "↔" : "→"} ${nodes[other]}: ${short(load)} % of its capacity`)));
+      make("title", {}, `${nodes[one]} ${both ? "↔" : "→"} ${nodes[other]}: ${short(load)}% of its capacity`)));
   }
   nodes.forEach((name, at) => {
     const [x, y] = places[at], words = name.length > 11 ? `${name.slice(0, 9)}…` : name;
@@ -215,7 +220,7 @@ function network(box, { levels, links }) {
       make("text", { x, y: y + (at >= levels[0].length ? -12 : 21), "text-anchor": "middle" }, words));
   });
   const busiest = links.reduce((most, link) => link[3] > most[3] ? link : most);
-  box.append(make("p", {}, `Load of links over the first steps, in percent of their capacity; the busiest, ${nodes[busiest[0]]} to ${nodes[busiest[1]]}, has ${short(busiest[3])} %.`),
+  box.append(make("p", {}, `Load over the first steps, as a share of capacity. The busiest link, ${nodes[busiest[0]]} to ${nodes[busiest[1]]}, is at ${short(busiest[3])}%.`),
     make("div", { class: "wide" }, svg));
 }
 
@@ -234,7 +239,7 @@ function ledger(box, rows) {
     }
     const sorted = [...sums].sort((one, other) => other[1] - one[1]);
     body.replaceChildren(...sorted.slice(0, 40).map(([name, size]) => make("tr", {}, make("td", { class: "text" }, name), make("td", {}, bytes(size)),
-      make("td", {}, `${short(100 * size / total)} %`), make("td", { class: "bar" }, make("div", { style: `width: ${100 * size / sorted[0][1]}%` })))));
+      make("td", {}, `${short(100 * size / total)}%`), make("td", { class: "bar" }, make("div", { style: `width: ${100 * size / sorted[0][1]}%` })))));
     if (sorted.length > 40) body.append(make("tr", {}, make("td", { class: "text" }, `and ${sorted.length - 40} smaller ones`)));
   }
 }
@@ -253,9 +258,9 @@ function inside(box) {
       place.append(make("h3", {}, title), below);
       drawer(below, found);
     };
-    part("Who computes, who waits", timeline, step.timeline);
-    part("What links carry", network, step.network);
-    part("What a worker sends in a step", ledger, step.ledger);
+    part(`Timeline at ${step.bandwidth}`, timeline, step.timeline);
+    part(`Link load at ${step.bandwidth}`, network, step.network);
+    part("Bytes per worker per step", ledger, step.ledger);
     if (step.missing) place.append(make("p", {}, step.missing));
   }
 }
@@ -276,7 +281,7 @@ document.querySelectorAll("table:not(.answers) th").forEach(title => title.addEv
 }));
 // long tables can be searched: all words must be in a row
 document.querySelectorAll(".wide:has(tbody tr:nth-child(9))").forEach(wide => wide.before(make("input", {
-  type: "search", class: "screen", placeholder: "Show rows with …", "aria-label": "Show rows with", oninput() {
+  type: "search", class: "screen", placeholder: "Filter rows", "aria-label": "Filter rows", oninput() {
     const words = this.value.toLowerCase().split(/\s+/);
     wide.querySelectorAll("tbody tr").forEach(row => { row.hidden = !words.every(word => row.textContent.toLowerCase().includes(word)); });
   },
