@@ -1,12 +1,13 @@
-"""At which rank does which method send least? Bytes per worker and step against rank, for DDP, FSDP and HSDP.
+"""Plot bytes per worker and step against rank for DDP, FSDP and HSDP, and find where methods cross over.
 
-    python analysis/byte_crossovers.py              # figure and numbers in analysis/byte_crossovers/
-    python analysis/byte_crossovers.py --check      # and compare the forms with the ledgers of real one-step runs
+    python analysis/byte_crossovers.py              # write figure and data to analysis/byte_crossovers/
+    python analysis/byte_crossovers.py --check      # also compare the formulas with real one-step ledgers
 
-The closed forms are those of cards 0, 1, 3 and 5: bytes sent for one m x n matrix, with ring(k) = (k-1)/k and the cost
-of a batch of equal matrices shared out. Shown is what differs between methods: the optimizer's own traffic, and the
-gradient's all-reduce over replicas or the factors that take its place. Gathering parameters and reducing gradients
-over shards costs the same under every method and is left out.
+Each formula gives the bytes sent for one m x n matrix, amortized over a stack of equal matrices. In a ring of k
+workers, an all-gather or reduce-scatter sends (k-1)/k of the payload and an all-reduce twice that.
+
+The formulas cover optimizer traffic and the all-reduce of gradients or factors across replicas. They omit parameter
+gathers and gradient reduction across shards, which are the same for every method.
 """
 
 from __future__ import annotations
@@ -38,14 +39,14 @@ from simdist.results.figures.style import (
 from simdist.results.tables import find_runs
 
 HERE = Path(__file__).resolve().parent
-#: behind a text that lines would run through
+#: Background that keeps labels readable where lines cross them.
 PLATE = {"facecolor": "white", "edgecolor": "none", "pad": 0.8}
 SCENARIO = HERE.parent / "scenarios" / "orth_dion_verdict.py"
 
 
 @dataclass(frozen=True)
 class Case:
-    """One matrix on one mesh; ``factors`` and ``grads`` are bytes per number, statistics are float32."""
+    """One matrix on one mesh. ``factors`` and ``grads`` are bytes per element; statistics are float32."""
 
     m: int
     n: int
@@ -56,7 +57,7 @@ class Case:
 
     @property
     def mesh(self) -> str:
-        """Name of the mesh's kind."""
+        """The mesh type: DDP, FSDP or HSDP."""
         if self.shards == 1:
             return f"DDP, {self.replicas} workers"
         return (
@@ -64,40 +65,40 @@ class Case:
         )
 
     def compressed(self, r: int) -> bool:
-        """Whether factors replace the gradient between replicas: only where smaller, as microsoft/dion does."""
+        """Return whether replicas exchange factors, which they do only if that is cheaper (as in microsoft/dion)."""
         return self.replicas > 1 and (self.m + self.n) * r < self.m * self.n
 
 
 def ring(k: int) -> float:
-    """Return the share of a message that a worker sends in a ring all-gather or reduce-scatter of ``k``."""
+    """Return the fraction of the payload that each of ``k`` workers sends in a ring all-gather or reduce-scatter."""
     return (k - 1) / k
 
 
 def dense(case: Case, r: int) -> float:
-    """All-reduce of the gradient over replicas; nothing else (AdamW)."""
+    """Return the bytes for AdamW, which only all-reduces the gradient across replicas."""
     return 2 * ring(case.replicas) * case.m * case.n / case.shards * case.grads
 
 
 def muon_all_to_all(case: Case, r: int) -> float:
-    """Momentum rows to the matrix' owner and the update back; under DDP only the update travels."""
+    """Return the bytes for Muon when momentum goes to an owner and the update comes back (DDP: update only)."""
     whole = case.m * case.n * case.factors
     own = 2 * ring(case.shards) * whole / case.shards if case.shards > 1 else ring(case.replicas) * whole
     return dense(case, r) + own
 
 
 def muon_all_gather(case: Case, r: int) -> float:
-    """Every worker of a shard group gathers the momentum and repeats the work."""
+    """Return the bytes for Muon when every shard gathers the momentum and repeats the computation."""
     return dense(case, r) + ring(case.shards) * case.m * case.n * case.factors
 
 
 def low_rank(case: Case, r: int, statistics: float, side: int | None = None) -> float:
-    """Factors of rank r.
+    """Return the bytes for a method that exchanges rank-r factors.
 
     Args:
         case: matrix and mesh.
         r: the rank.
-        statistics: what the right factor sends on top when rows are sharded.
-        side: rows of the left factor without shards; None: n.
+        statistics: additional bytes sent for the right factor when rows are sharded.
+        side: rows of the left factor when unsharded; defaults to n.
     """
     m, n, b = case.m, case.n, case.factors
     if case.shards == 1:
@@ -109,17 +110,17 @@ def low_rank(case: Case, r: int, statistics: float, side: int | None = None) -> 
 
 
 def dion(case: Case, r: int) -> float:
-    """Column norms: r float32 numbers; without shards the longer side is orthonormalised."""
+    """Return the bytes for Dion, including r float32 column norms. Unsharded, it orthonormalizes the longer side."""
     return low_rank(case, r, 2 * ring(case.shards) * 4 * r, max(case.m, case.n))
 
 
 def gram(passes: int) -> Callable[[Case, int], float]:
-    """Cholesky-QR: an r x r float32 Gram matrix is all-reduced in each pass."""
+    """Count Orth-Dion's bytes with Cholesky QR, which all-reduces an r x r float32 Gram matrix per pass."""
     return lambda case, r: low_rank(case, r, passes * 2 * ring(case.shards) * 4 * r * r)
 
 
 def all_to_all_qr(case: Case, r: int) -> float:
-    """W's rows to an owner that takes its QR, and back."""
+    """Return the bytes for Orth-Dion when the rows of W go to an owner for QR and come back."""
     return low_rank(case, r, 2 * ring(case.shards) / case.shards * case.m * r * case.factors)
 
 
@@ -135,7 +136,7 @@ METHODS: dict[str, Callable[[Case, int], float]] = {
 
 
 def marks(case: Case) -> list[tuple[str, str, float]]:
-    """Return the ranks at which two methods send the same: (short name in the figure or empty, meaning, rank)."""
+    """Return the crossover points as (figure label or empty string, description, rank)."""
     m, n, b = case.m, case.n, case.factors
     found = []
     if case.shards > 1:
@@ -150,7 +151,7 @@ def marks(case: Case) -> list[tuple[str, str, float]]:
 
 @with_style
 def draw(cases: Sequence[Case], ranks: Sequence[int]) -> Figure:
-    """One panel per mesh, log-log; dotted verticals at the cross-overs of :func:`marks`."""
+    """Draw a log-log panel per mesh, with dotted lines at the crossovers from :func:`marks`."""
     figure, panels = new_figure(4.3, len(cases))
     styles = line_styles(list(METHODS))
     values = [METHODS[name](case, r) for name in METHODS for case in cases for r in ranks]
@@ -158,7 +159,7 @@ def draw(cases: Sequence[Case], ranks: Sequence[int]) -> Figure:
     for axes, case in zip(panels, cases, strict=True):
         for name, form in METHODS.items():
             if case.shards == 1 and name.startswith("Orth-Dion"):
-                continue  # equal to Dion there, where a matrix is square
+                continue  # same as Dion here, because the matrix is square
             sent = [form(case, r) / 1e6 for r in ranks]
             if any(sent):
                 axes.plot(ranks, sent, markevery=(0, max(1, len(ranks) // 4)), **styles[name].keywords())
@@ -172,7 +173,7 @@ def _panel(axes: Axes, case: Case, ranks: Sequence[int], low: float, high: float
     axes.set_xscale("log")
     axes.set_yscale("log")
     axes.set_ylim(low, high)
-    # zero has no place on a log axis
+    # a log axis cannot show zero
     zero = "" if any(dense(case, r) for r in ranks) else "\n(dense gradient: 0)"
     axes.set_title(case.mesh + zero, fontsize=9)
     axes.set_xlabel("Rank r (log)")
@@ -191,18 +192,18 @@ def _panel(axes: Axes, case: Case, ranks: Sequence[int], low: float, high: float
         )
 
 
-# --- the forms against real runs ---------------------------------------------------------------------------------
+# Validation of the formulas against real runs.
 
-#: a model whose stacks and rows divide by the meshes below, so that no padding and no dummies blur the comparison
+#: Stacks and rows divide evenly over the meshes below, so that padding does not affect the comparison.
 WIDTH, HIDDEN, DEPTH, VOCABULARY = 32, 64, 8, 256
 MATRICES = [(WIDTH, WIDTH)] * 4 * DEPTH + [(HIDDEN, WIDTH)] * 2 * DEPTH + [(WIDTH, HIDDEN)] * DEPTH
-#: numbers in embedding, head and norms, which average over replicas densely under every method
+#: Elements in the embedding, head and norms, which every method all-reduces uncompressed.
 OTHERS = 2 * VOCABULARY * WIDTH + WIDTH + 2 * DEPTH * WIDTH
 CHECK_RANKS = (4, 8, 16, 24)
 
 
 def real_runs() -> dict[str, dict[str, object]]:
-    """Return the optimizer section of each method that the ledger can be asked for."""
+    """Return the optimizer configuration of each method to check against the ledger."""
     orth: dict[str, object] = {"name": "orth_dion", "lr": 0.02, "orthonormalization": "gram"}
     return {
         "dense gradient (AdamW)": {"name": "adamw", "lr": 0.001},
@@ -216,10 +217,10 @@ def real_runs() -> dict[str, dict[str, object]]:
 
 
 def check() -> list[list[str]]:
-    """Run one step of every method, mesh and rank; return rows of (mesh, method, rank, form, ledger).
+    """Run one step per method, mesh and rank, and return rows of (mesh, method, rank, formula, ledger).
 
     Raises:
-        SystemExit: when a form and a ledger differ by half a byte or more.
+        SystemExit: if a formula and a ledger differ by half a byte or more.
     """
     rows, wrong = [], 0
     for replicas, shards in ((8, 1), (1, 8), (2, 8)):
@@ -270,7 +271,7 @@ def _one_step(out: Path, replicas: int, shards: int, sections: Sequence[dict[str
 
 
 def main(arguments: list[str] | None = None) -> None:
-    """Write the figure and its numbers, print the cross-overs, and with ``--check`` hold the forms to real runs."""
+    """Write the figure and its data, print the crossovers, and with ``--check`` validate the formulas."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
     parser.add_argument("--out", type=Path, default=HERE / "byte_crossovers", help="folder for figure and numbers")
     parser.add_argument("--rows", type=int, default=4096, help="m of the matrix")

@@ -1,9 +1,9 @@
-"""Step time against bandwidth for planned models: one panel per number of workers, one line per method.
+"""Plot planned step time against bandwidth, with one panel per worker count and one line per method.
 
     python analysis/compression_at_scale.py PLANS... [--out DIR]
 
-PLANS are folders that `simdist plan --out` wrote, with re-timings (`simdist retime`): scenarios/compression_at_scale.py
-has the commands. Writes ``step_time_vs_bandwidth`` (PNG, SVG and CSV) and prints a Markdown table.
+PLANS are folders written by `simdist plan --out` and retimed with `simdist retime`; see
+scenarios/compression_at_scale.py. Writes ``step_time_vs_bandwidth`` (PNG, SVG and CSV) and prints a Markdown table.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ def workers(run: Run) -> int:
 
 
 def curves(runs: Sequence[Run]) -> dict[str, dict[int, dict[float, float]]]:
-    """Return the step times of every plan and its re-timings; methods are called by what they are beside their mesh."""
+    """Return the step times of every plan and its retimings, grouped by method and worker count."""
     found: dict[str, dict[int, dict[float, float]]] = {}
     for run, place in zip(runs, places([{**run.scenario, "mesh": {}} for run in runs]), strict=True):
         times = found.setdefault(place.method, {}).setdefault(workers(run), {})
@@ -51,7 +51,7 @@ def curves(runs: Sequence[Run]) -> dict[str, dict[int, dict[float, float]]]:
 
 @with_style
 def figure_of(found: Curves) -> Figure:
-    """Draw step time over bandwidth."""
+    """Plot step time against bandwidth."""
     sizes = sorted({size for by_size in found.values() for size in by_size})
     figure, panels = new_figure(3.7, len(sizes))
     styles = line_styles(list(found))
@@ -76,7 +76,7 @@ def figure_of(found: Curves) -> Figure:
 
 
 def main(arguments: list[str] | None = None) -> None:
-    """Draw the figure into ``--out``, write its numbers, and print a table."""
+    """Write the figure and its data to ``--out``, and print a table."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
     parser.add_argument("plans", nargs="+", type=Path, help="folders of `simdist plan --out`, with re-timings")
     parser.add_argument("--out", type=Path, default=Path("figures"), help="folder for the figure and its numbers")

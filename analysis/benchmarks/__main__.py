@@ -1,13 +1,13 @@
-"""``python -m analysis.benchmarks``: what emulation costs, beside plain loops and beside peers (``make bench``).
+"""Benchmark emulation overhead against plain PyTorch loops and other tools (``make bench``).
 
-Measures every case in turns, writes ``results.json`` (all samples), prints the table, draws the figures. Exit status 1
-if a target is missed or a case fails. Leave the machine alone meanwhile: sides run in turns, but noise is noise.
+Writes all samples to ``results.json``, prints a table and draws the figures. Exits with status 1 if a case fails or
+misses its target. Keep the machine idle while it runs.
 
     python -m analysis.benchmarks                      # all cases, about an hour on 2 idle cores
-    python -m analysis.benchmarks --only step_time     # one case; the others' results stay
-    python -m analysis.benchmarks --report             # table and figures of what was measured before
-    python -m analysis.benchmarks --quick --out DIR    # tiny sizes: does everything work?
-    python -m analysis.benchmarks --make-flower        # first make Flower's environment (build/flower)
+    python -m analysis.benchmarks --only step_time     # rerun one case and keep the other results
+    python -m analysis.benchmarks --report             # table and figures from saved results
+    python -m analysis.benchmarks --quick --out DIR    # smoke test at tiny sizes
+    python -m analysis.benchmarks --make-flower        # first create Flower's environment (build/flower)
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ from analysis.benchmarks.measuring import Sampler, SideFailed, machine, stamp
 from analysis.benchmarks.report import missed, print_table
 
 RESULTS = "results.json"
-#: of the table where nobody watches
+#: Table width when the output is not a terminal.
 WIDTH = 110
 
 
 def parser() -> argparse.ArgumentParser:
-    """Return the command line."""
+    """Build the argument parser."""
     found = argparse.ArgumentParser(prog="python -m analysis.benchmarks", description=(__doc__ or "").splitlines()[0])
     found.add_argument("--only", action="append", metavar="CASE", help="measure this case only (may be repeated)")
     found.add_argument("--quick", action="store_true", help="a smoke run with tiny sizes, into --out")
@@ -52,7 +52,7 @@ def chosen(size: Size, only: list[str] | None) -> dict[str, Case]:
     """Return the cases to measure.
 
     Raises:
-        SystemExit: for a name that no case has.
+        SystemExit: if a case name is unknown.
     """
     cases = all_cases(size)
     unknown = [name for name in only or () if name not in cases]
@@ -62,7 +62,7 @@ def chosen(size: Size, only: list[str] | None) -> dict[str, Case]:
 
 
 def entry_of(case: Case, sampler: Sampler, console: Console) -> dict[str, Any]:
-    """Measure one case; what cannot be measured is said in its place."""
+    """Measure one case, or record why it was skipped or failed."""
     if case.missing is not None:
         console.print(f"{case.name}: skipped: {case.missing}")
         return {"says": case.says, "skipped": case.missing, **stamp()}
@@ -74,28 +74,28 @@ def entry_of(case: Case, sampler: Sampler, console: Console) -> dict[str, Any]:
 
 
 def save(folder: Path, results: dict[str, Any]) -> None:
-    """Write the results whole or not at all."""
+    """Write the results atomically."""
     draft = folder / f"{RESULTS}.tmp"
     draft.write_text(json.dumps(results, indent=1) + "\n", encoding="utf-8")
     os.replace(draft, folder / RESULTS)
 
 
 def load(folder: Path) -> dict[str, Any] | None:
-    """Return the results that a folder holds, if it does."""
+    """Load the results saved in a folder, if any."""
     path = folder / RESULTS
     return json.loads(path.read_text(encoding="utf-8")) if path.exists() else None
 
 
 def main(arguments: list[str] | None = None) -> int:
     given = parser().parse_args(arguments)
-    # so that whatever is being measured ends too
+    # also stops the running side
     signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))
     console = Console()
     if not console.is_terminal:
         console.width = WIDTH
     size = QUICK if given.quick else FULL
     if given.flower is not None:
-        # not resolved: an environment's interpreter is a link to the system's
+        # Do not resolve symlinks: a virtual environment's interpreter links to the system's.
         size = dataclasses.replace(size, flower_python=given.flower.absolute())
     if given.list:
         for case in all_cases(size).values():
@@ -126,7 +126,7 @@ def main(arguments: list[str] | None = None) -> int:
 def measure(
     given: argparse.Namespace, size: Size, folder: Path, before: dict[str, Any] | None, console: Console
 ) -> dict[str, Any]:
-    """Measure the chosen cases and save after each; with --only, what the others had is kept."""
+    """Measure the selected cases and save after each. With --only, other cases keep their saved results."""
     cases = chosen(size, given.only)
     kept = before["cases"] if before is not None and given.only and before["quick"] == size.quick else {}
     measured: dict[str, Any] = {}
@@ -135,7 +135,7 @@ def measure(
         if given.rounds is not None:
             case = dataclasses.replace(case, rounds=given.rounds)
         measured[name] = entry_of(case, sampler, console)
-        # one order, whatever was measured when
+        # Keep the case order independent of the measurement order.
         merged = {name: (kept | measured)[name] for name in all_cases(size) if name in kept | measured}
         results = {"quick": size.quick, "machine": machine(), "cases": merged}
         save(folder, results)

@@ -1,7 +1,6 @@
-"""What a case is: sides that are measured in turns, the numbers asked of every round, and the targets for them.
+"""Benchmark cases: the implementations to compare ("sides"), their metrics and their targets.
 
-Each file in ``cases/`` has a function ``case(size: Size) -> Case``; :func:`all_cases` finds them: a new case is a new
-file.
+To add a case, put a file that defines ``case(size: Size) -> Case`` in ``cases/``. :func:`all_cases` discovers it.
 """
 
 from __future__ import annotations
@@ -17,29 +16,29 @@ HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
 SIDES = "analysis.benchmarks.sides"
 
-#: what one side said in one round: what it printed as JSON, and what the parent saw of its process
+#: One side's result in one round: its JSON output, plus process statistics measured by the parent.
 Sample = Mapping[str, Any]
-#: one sample of every side, taken one after the other
+#: One sample per side, taken consecutively.
 Round = Mapping[str, Sample]
-#: ``x``: a ratio; ``%``: a share; ``s`` and ``B``: seconds and bytes
+#: ``x`` is a ratio, ``%`` a fraction, ``s`` seconds and ``B`` bytes.
 Unit = Literal["x", "%", "s", "B"]
 
 
 @dataclass(frozen=True)
 class Size:
-    """How much is measured: the full benchmark, or a smoke run with tiny models that says nothing about speed.
+    """Problem sizes for the full benchmark, or for a smoke test whose timings are meaningless.
 
     Attributes:
-        quick: for the few choices that are no numbers below.
-        rounds: samples of every side.
-        peer_rounds: the same for cases whose sides are slow: fewer in a smoke run.
-        threads: torch's threads, the same on all sides; where a side has several processes they share them.
-        width, depth, context: of the decoder.
-        batch: sequences per worker where the workers are few.
-        few: workers of the cases on step time.
-        many: workers of the cases on scale, from few to many; a sequence per worker.
-        steps: of the cases on step time; the first ``WARM_UP`` are not counted.
-        flower_python: the interpreter of the environment that Flower is installed in.
+        quick: whether this is a smoke test.
+        rounds: number of samples per side.
+        peer_rounds: number of samples per side in slow cases.
+        threads: total torch threads per side, shared among its processes.
+        width, depth, context: decoder dimensions.
+        batch: sequences per worker in cases with few workers.
+        few: worker count of the step-time cases.
+        many: ascending worker counts of the scaling cases, which use one sequence per worker.
+        steps: steps in the step-time cases, including ``WARM_UP``.
+        flower_python: interpreter of the environment that contains Flower.
     """
 
     quick: bool
@@ -59,23 +58,23 @@ class Size:
 FULL = Size(False, 5, 5, 2, 128, 5, 64, 8, 16, (256, 1024), 8, ROOT / "build" / "flower" / "bin" / "python")
 QUICK = Size(True, 2, 1, 1, 16, 1, 8, 1, 4, (8,), 4, FULL.flower_python)
 
-#: the first step also starts engines and prices; the second still meets a cold allocator
+#: Untimed steps. The first includes engine and clock setup, and the second still has a cold allocator.
 WARM_UP = 2
 
 
 @dataclass(frozen=True)
 class Side:
-    """One way of doing the case's work: a command that runs in a fresh process.
+    """One implementation under comparison, run as a command in a fresh process.
 
     Attributes:
-        name: for table and figure.
-        argv: without the interpreter; ``{scratch}`` stands for an empty folder that is removed afterwards.
-        says: what it does, so that readers can judge whether the comparison is fair.
-        python: the interpreter; default this one.
-        tuned: a command that is run once beforehand, and prints more arguments for ``argv`` as JSON.
-        before: a command of this interpreter that is run before every sample, in the same folder, and not measured.
-        reports: whether its last line is JSON.
-        threads: of each of its processes; default: the size's.
+        name: label in tables and figures.
+        argv: arguments after the interpreter. ``{scratch}`` expands to an empty temporary directory.
+        says: description of the setup, so that readers can check that the comparison is fair.
+        python: interpreter to use; defaults to the current one.
+        tuned: command that runs once in advance and prints extra ``argv`` entries as JSON.
+        before: untimed setup command, run with the current interpreter in the same directory before each sample.
+        reports: whether the last output line is JSON.
+        threads: threads per process; defaults to ``Size.threads``.
     """
 
     name: str
@@ -90,13 +89,13 @@ class Side:
 
 @dataclass(frozen=True)
 class Question:
-    """A number that every round answers; the median over rounds is the finding.
+    """A metric computed for each round and reported as the median over rounds.
 
     Attributes:
-        what: in words, for the table.
-        of: computes it from a round, so that ratios are of samples taken side by side.
-        limit: the target: at most so much. None: shown for comparison only.
-        note: what bounds it where the target is missed, or what else to know.
+        what: label in the table.
+        of: computes the metric from one round, so that ratios compare samples taken close together.
+        limit: upper bound to meet, or None if there is no target.
+        note: extra explanation, such as the cause of a missed target.
     """
 
     what: str
@@ -108,15 +107,14 @@ class Question:
 
 @dataclass(frozen=True)
 class Case:
-    """One comparison.
+    """A comparison of several implementations on the same workload.
 
     Attributes:
-        name: for ``--only``.
-        says: one line about the work that all sides do.
-        agree: groups of sides whose losses must agree to ``tolerance`` (relative), step by step: proof that they do
-            the same work.
-        missing: why the case cannot be measured here (no GPU, ...); None if it can.
-        limit_seconds: after which a sample is given up.
+        name: name accepted by ``--only``.
+        says: one-line description of the workload.
+        agree: groups of sides whose losses must match at every step, within the relative ``tolerance``.
+        missing: why the case cannot run on this machine, or None if it can.
+        limit_seconds: timeout per sample.
     """
 
     name: str
@@ -132,28 +130,28 @@ class Case:
 
 
 def step_seconds(sample: Sample) -> float:
-    """Return the steady time of a step: the median without the warm-up."""
+    """Return the median step time after warm-up."""
     return float(statistics.median(sample["step_seconds"][WARM_UP:]))
 
 
 def one_time_seconds(sample: Sample) -> float:
-    """Return what a side takes besides steady steps: its start, and what the first steps cost beyond a usual one."""
+    """Return a side's one-time cost: startup plus the extra time of its first steps."""
     first = sample["step_seconds"][:WARM_UP]
     return float(sample["start_seconds"] + sum(first) - len(first) * step_seconds(sample))
 
 
 def step_ratio(side: str, base: str) -> Callable[[Round], float]:
-    """Return a question's ``of``: one side's steady step over another's."""
+    """Return a metric function for the ratio of two sides' steady-state step times."""
     return lambda found: step_seconds(found[side]) / step_seconds(found[base])
 
 
 def more_memory(side: str, base: str, besides: float = 0.0) -> Callable[[Round], float]:
-    """Return a question's ``of``: one side's peak RSS over another's, in bytes, less ``besides``."""
+    """Return a metric function for the difference in two sides' peak RSS in bytes, minus ``besides``."""
     return lambda found: float(found[side]["peak_rss_bytes"] - found[base]["peak_rss_bytes"] - besides)
 
 
 def one_time(*sides: str) -> tuple[Question, ...]:
-    """Return questions that show what sides take once: start, first step, first pricing."""
+    """Return metrics for the one-time costs of the given sides."""
 
     def asked(side: str) -> Question:
         return Question(f"once: {side}", lambda found: one_time_seconds(found[side]), "s")

@@ -1,4 +1,4 @@
-"""How the sides that train the decoder are started, the same numbers for all of them."""
+"""Commands that train the benchmark decoder, with the same dimensions on every side."""
 
 from __future__ import annotations
 
@@ -11,17 +11,17 @@ SCENARIO = HERE / "sides" / "decoder.py"
 
 
 def low_rank(size: Size) -> int:
-    """Return the rank of low-rank rules: a quarter of the width."""
+    """Return the rank used by low-rank optimizers, a quarter of the model width."""
     return size.width // 4
 
 
 def heads(size: Size) -> int:
-    """Return the decoder's attention heads."""
+    """Return the decoder's number of attention heads."""
     return 4 if size.width >= 64 else 2
 
 
 def model(size: Size) -> str:
-    """Return the decoder's shape as the plain sides take it."""
+    """Return the decoder's dimensions in the format that the plain PyTorch sides accept."""
     return f"{size.width},{size.depth},{size.context},{heads(size)}"
 
 
@@ -34,10 +34,10 @@ def plain(
     optimizer: str = "adamw",
     micro: int | None = None,
 ) -> Side:
-    """Return the lower bound: one process, the whole batch.
+    """Return the baseline side, which trains on the whole batch in one process.
 
     Args:
-        micro: sequences of a micro-batch; default: the number that is quickest here.
+        micro: sequences per micro-batch; defaults to the fastest size on this machine.
     """
     shape = ("--model", model(size), "--workers", workers, "--batch", batch)
     command = side_command("plain_loop", *shape, "--steps", steps, "--optimizer", optimizer, "--rank", low_rank(size))
@@ -48,7 +48,7 @@ def plain(
         name,
         command,
         f"one process, {size.threads} threads, {workers * batch} sequences a step in micro-batches of the best size",
-        # one choice for all cases: it depends on the model alone
+        # The best size depends only on the model, so all cases share it.
         tuned=side_command("plain_loop", "--model", model(size), "--workers", 1, "--batch", 256, "--choose-micro"),
     )
 
@@ -63,10 +63,10 @@ def emulated(
     changes: Mapping[str, Any] | None = None,
     threads: int | None = None,
 ) -> Side:
-    """Return simdist's side: a whole run, FSDP unless ``changes`` say otherwise.
+    """Return the simdist side: a complete run, with FSDP unless ``changes`` overrides it.
 
     Args:
-        threads: torch's threads of each process; default all of the size's.
+        threads: torch threads per process; defaults to ``Size.threads``.
     """
     settings = {
         "workload.width": size.width,

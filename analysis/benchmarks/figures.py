@@ -1,4 +1,4 @@
-"""The figures: overhead and memory against the number of workers, beside peers; cost per worker up to 4,096."""
+"""Plot overhead, memory and per-worker cost against the number of workers."""
 
 from __future__ import annotations
 
@@ -39,9 +39,9 @@ def draw(results: Mapping[str, Any], folder: Path) -> list[Path]:
 
 
 def overhead(cases: Mapping[str, Any]) -> tuple[Curves, Curves]:
-    """Return step times over the plain loop's, and peak memory in bytes, from all cases that name points of them.
+    """Collect relative step times and peak memory (bytes) from all cases.
 
-    A case does so by ``details["overhead"]``: rows of (label, workers, side, the plain loop's side).
+    A case lists its points in ``details["overhead"]`` as (label, workers, side, baseline side).
     """
     time: Curves = {}
     memory: Curves = {}
@@ -62,10 +62,10 @@ def _points(cases: Mapping[str, Any]) -> Iterator[tuple[str, int, float, float]]
 
 @with_style
 def draw_overhead(time: Curves, memory: Curves, stem: Path) -> Path:
-    """Draw both against the number of emulated workers."""
+    """Plot relative step time and peak memory against the number of workers."""
     figure = new_figure(HEIGHT)[0]
     figure.clear()
-    left, right = figure.subplots(1, 2)  # each its own scale
+    left, right = figure.subplots(1, 2)  # independent scales
     styles = line_styles(list(time))
     _curves(left, time, styles)
     left.axhline(1.0, color="#333333", linewidth=0.9)
@@ -80,7 +80,7 @@ def draw_overhead(time: Curves, memory: Curves, stem: Path) -> Path:
 
 @with_style
 def draw_scaling(rounds: list[Mapping[str, Any]], stem: Path) -> Path:
-    """Draw microseconds per worker and step, and the first step's, for both engines."""
+    """Plot microseconds per worker for steady-state and first steps, on both engines."""
     curves: Curves = {}
     for engine in rounds[0]:
         for key, what in (("step", "a step"), ("first_step", "the first step")):

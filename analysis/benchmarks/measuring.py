@@ -1,4 +1,4 @@
-"""Taking samples: each in a fresh process, the sides of a case in turns, so that a noisy moment meets all of them."""
+"""Sample each side in a fresh process, interleaving the sides so that noise affects them equally."""
 
 from __future__ import annotations
 
@@ -23,20 +23,20 @@ from analysis.benchmarks.case import ROOT, Case, Question, Round, Sample, Side
 from simdist.errors import DISTRIBUTION
 
 PACKAGES = (DISTRIBUTION, "torch", "numpy", "ray", "pyarrow")
-#: where a side finds the instant of its own start, on the clock that all processes of a machine share
+#: Environment variable that holds a side's launch time on the system-wide clock.
 STARTED = "BENCHMARK_STARTED"
 
 
 class SideFailed(Exception):
-    """A side did not end well, or did other work than its peers; the message says how."""
+    """Raised when a side fails or its losses disagree with those of the other sides."""
 
 
 class Sampler:
-    """Takes samples of sides.
+    """Runs the sides of a case and collects their samples.
 
     Args:
-        threads: torch's threads where a side does not say otherwise.
-        tell: is told what is being done.
+        threads: default number of torch threads.
+        tell: callback for progress messages.
     """
 
     def __init__(self, threads: int, tell: Callable[[str], None]) -> None:
@@ -102,7 +102,7 @@ def run(command: list[str], threads: int, limit: float, reports: bool) -> Sample
     environment = {**os.environ, "OMP_NUM_THREADS": count, "MKL_NUM_THREADS": count, "PYTHONUNBUFFERED": "1"}
     before, began = resource.getrusage(resource.RUSAGE_CHILDREN), time.monotonic()
     environment[STARTED] = repr(began)
-    # a session of its own: whatever it started ends with it
+    # A new process group lets us stop the side together with its children.
     with subprocess.Popen(
         command,
         stdout=subprocess.PIPE,
@@ -134,10 +134,10 @@ def run(command: list[str], threads: int, limit: float, reports: bool) -> Sample
 
 
 def check_agreement(case: Case, found: Round) -> None:
-    """Hold the losses of the sides that should agree against each other.
+    """Check that sides that should do the same work report the same losses.
 
     Raises:
-        SideFailed: when they differ: then the sides did not do the same work.
+        SideFailed: if the losses differ.
     """
     for first, *others in case.agree:
         for other in others:
@@ -151,7 +151,7 @@ def check_agreement(case: Case, found: Round) -> None:
 
 
 def answered(question: Question, rounds: Iterable[Round]) -> dict[str, Any]:
-    """Return a question's answers and whether its target is met (None: it has none)."""
+    """Evaluate a metric for every round and report whether it meets its target (None if it has none)."""
     values = [question.of(found) for found in rounds]
     median = statistics.median(values)
     return {
@@ -166,7 +166,7 @@ def answered(question: Question, rounds: Iterable[Round]) -> dict[str, Any]:
 
 
 def stamp() -> dict[str, Any]:
-    """Return when and on what source something was measured."""
+    """Return the date and source revision of a measurement."""
     git = ["git", "-C", str(ROOT), "describe", "--always", "--abbrev=40", "--dirty=+", "--exclude=*"]
     found = subprocess.run(git, capture_output=True, text=True, check=False) if shutil.which("git") else None
     return {
@@ -176,7 +176,7 @@ def stamp() -> dict[str, Any]:
 
 
 def machine() -> dict[str, Any]:
-    """Return what the numbers depend on besides the code."""
+    """Describe the hardware and software versions."""
     try:
         lines = Path("/proc/cpuinfo").read_text(encoding="utf-8").splitlines()
         model = next((line.split(":", 1)[1].strip() for line in lines if line.startswith("model name")), None)

@@ -1,4 +1,4 @@
-"""The table of findings, for the terminal."""
+"""Print benchmark results in the terminal."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from rich.table import Table
 
 
 def show(value: float, unit: str) -> str:
-    """Write a number with its unit.
+    """Format a number with its unit.
 
     >>> show(1.234, "x"), show(0.05, "%"), show(1.5e9, "B"), show(2.0, "s"), show(0.004, "s")
     ('1.23 x', '5.0 %', '1500 MB', '2.00 s', '4.0 ms')
@@ -26,12 +26,12 @@ def show(value: float, unit: str) -> str:
 
 
 def verdict(finding: Mapping[str, Any]) -> str:
-    """Say whether a target is met."""
+    """Return a label that shows whether a target is met."""
     return {None: "", True: "yes", False: "NO"}[finding["met"]]
 
 
 def case_table(name: str, entry: Mapping[str, Any]) -> Table:
-    """Return one case's findings."""
+    """Build the results table for one case."""
     found = Table(title=f"{name}: {entry['says']}", box=box.SIMPLE_HEAD, title_justify="left", title_style="bold")
     found.add_column("measured (median over rounds)", ratio=1)
     for column in ("", "least to most", "target", "met?"):
@@ -51,7 +51,7 @@ def case_table(name: str, entry: Mapping[str, Any]) -> Table:
 
 
 def print_table(results: Mapping[str, Any], console: Console) -> None:
-    """Print the findings, the machine, and what to know about the run."""
+    """Print the results, the machine description and any notes."""
     for name, entry in results["cases"].items():
         if "findings" in entry:
             console.print(case_table(name, entry))
@@ -67,7 +67,7 @@ def print_table(results: Mapping[str, Any], console: Console) -> None:
 
 
 def missed(results: Mapping[str, Any]) -> list[str]:
-    """Return what is wrong: cases that failed, and targets that are missed (a smoke run misses none)."""
+    """List failed cases and missed targets. Smoke tests ignore targets."""
     wrong = []
     for name, entry in results["cases"].items():
         if "failed" in entry:

@@ -1,10 +1,9 @@
-"""What `simdist retime` takes for 100 networks, against what the training took.
+"""Compare the time of `simdist retime` on 100 networks with the time of the original training run.
 
     python analysis/benchmarks/retime.py [--run RUN] [--out retime.json]
 
-Without --run, the main job's scenario is trained for 200 steps first (0.49 M parameters, 2 x 4 workers, inline). Wall
-and CPU seconds are of the whole command, imports and start of the interpreter included; the targets are 10 s and 5 % of
-the training.
+Without --run, the main scenario is first trained for 200 steps (0.49M parameters, 2 x 4 workers, inline). Wall and CPU
+times include interpreter startup and imports. The targets are 10 s and 5% of the training time.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ BANDWIDTHS = [round(10 ** (6 + 5 * place / 99)) for place in range(100)]
 
 
 def timed(*arguments: str) -> dict[str, float]:
-    """Run one command of simdist and return its wall and CPU seconds, processes that it starts included."""
+    """Run a simdist command and return its wall and CPU seconds, including child processes."""
     before, began = resource.getrusage(resource.RUSAGE_CHILDREN), time.monotonic()
     subprocess.run([*SIMDIST, *arguments], check=True, stdout=subprocess.DEVNULL, cwd=ROOT)
     wall, after = time.monotonic() - began, resource.getrusage(resource.RUSAGE_CHILDREN)
@@ -39,7 +38,7 @@ def timed(*arguments: str) -> dict[str, float]:
 
 
 def retimed(run: Path, count: int, scratch: Path, repeats: int) -> dict[str, float]:
-    """Re-time a run under the first so many networks; return the least of several timings."""
+    """Retime a run on the given number of networks and return the fastest of several timings."""
     over = "network.bandwidth=" + ",".join(map(str, BANDWIDTHS[:count]))
     found = []
     for _ in range(repeats):

@@ -1,9 +1,7 @@
-"""``python -m analysis.fidelity [--measure]``: all comparisons, one after the other (``make fidelity``).
+"""Run all fidelity comparisons: ``python -m analysis.fidelity [--measure]`` or ``make fidelity``.
 
-SimGrid on random flows, gloo collectives on throttled links, the same with delays and uneven rates, training steps,
-published runs of nccl-tests, throughputs, kernel times and steps. Without ``--measure`` the committed measurements are
-predicted anew and judged; with it, what is missing is measured first (root, and python3-simgrid).
-Exit status 1 if a target is missed by a case that is not listed here with its reason.
+By default, predictions are compared with the committed measurements. ``--measure`` first takes missing measurements,
+which needs root and python3-simgrid. Exits with status 1 if a case misses its target and is not a known exception.
 """
 
 from __future__ import annotations
@@ -15,9 +13,9 @@ from pathlib import Path
 
 HERE = Path(__file__).parent
 PARTS = ("simgrid", "real_links", "far_links", "training", "nccl_tests", "throughputs", "published", "published_runs")
-#: the largest error of a case of 256 KiB and more that issue 4 allows
+#: Maximum relative error allowed for payloads of 256 KiB and above.
 WORST = 0.10
-#: (part, what, hosts, KiB or method, Mbit/s) of the cases beyond it, and why
+#: Known exceptions: (experiment, operation, hosts, payload or method, Mbit/s) -> cause.
 KNOWN = {
     ("real_links", "broadcast", "8", "256 KiB", "500"): "three copies of a dozen pieces each share a link unevenly",
     ("real_links", "all_gather", "4", "256 KiB", "500"): "4 ms long, and the processors are busy for 96 % of it",
@@ -41,7 +39,7 @@ def main() -> int:
         done = subprocess.run([sys.executable, "-m", f"analysis.fidelity.{part}", *sys.argv[1:]], check=False)
         if done.returncode not in (0, 1):
             return done.returncode
-        # this part lists its own exceptions
+        # far_links has its own list of known exceptions.
         missed = missed or (part == "far_links" and done.returncode == 1)
     found = {**_collectives(), **_steps()}
     beyond = {case: error for case, error in found.items() if abs(error) > WORST}

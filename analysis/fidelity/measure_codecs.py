@@ -1,10 +1,10 @@
-"""Measure how long codecs take in this process, and write it as a file for ``compute.codec``.
+"""Time codecs on this machine and write the result as a file for ``compute.codec``.
 
     python -m analysis.fidelity.measure_codecs topk "my_codecs.py:Mine(levels=3)" --out codecs.yaml [--numbers 1e5,1e7]
 
-Times the codecs' own torch code, as it stands, on one float32 message: on a GPU where there is one, else on one core.
-That is what your codec takes as you wrote it. simdist's own are written to be right, not fast: a kernel made for the
-purpose takes what simdist reckons (docs/costs.md), which is printed beside.
+Each codec's torch code runs on one float32 message, on a GPU if available and otherwise on one core. The built-in
+codecs are reference implementations and are not optimized. The output also shows simdist's estimate for an optimized
+kernel (docs/costs.md).
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from simdist.timing.devices import ComputeSettings
 
 
 def measure(codec: Codec, numbers: int, repeats: int, device: str) -> tuple[float, float]:
-    """Return the median seconds of encoding and of decoding a message of so many numbers."""
+    """Return the median seconds to encode and to decode a message with the given number of elements."""
     x = torch.randn(numbers, device=device)
 
     def noise(shape: Sequence[int]) -> torch.Tensor:
@@ -43,7 +43,7 @@ def _median(work: Callable[[], Any], repeats: int, device: str) -> float:
     for _ in range(repeats + 1):
         begin = time.perf_counter()
         work()
-        if device == "cuda":  # kernels run on after the call that starts them
+        if device == "cuda":  # CUDA kernels run asynchronously
             torch.cuda.synchronize()
         seconds.append(time.perf_counter() - begin)
     return statistics.median(seconds[1:])

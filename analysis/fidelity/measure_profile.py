@@ -1,10 +1,10 @@
-"""Measure how long one worker computes in this process, and write it as a profile for ``compute.profile``.
+"""Time one worker's passes on this machine and write the result as a file for ``compute.profile``.
 
     python -m analysis.fidelity.measure_profile SCENARIO --out profile.yaml [--set KEY=VALUE]
 
-Times the forward and the backward pass of worker 0's batch, all units together, as the loss is one function of all
-parameters: simdist shares them among the units by their roofline times. The optimizer's seconds depend on how a mesh
-shards its states; they are left to the roofline, or are yours to add.
+The forward and backward passes of worker 0's batch are timed for the whole model. simdist divides these times among
+units in proportion to their roofline estimates. Optimizer time depends on sharding, so it is left to the roofline model
+unless you add it to the file.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from simdist.workloads.workload import Task
 
 
 def measure(task: Task, repeats: int, warmup: int = 3) -> dict[str, list[float]]:
-    """Return the wall seconds of each repeat of ``forward`` and ``backward``, after some that do not count."""
+    """Return the wall seconds of each ``forward`` and ``backward`` repeat, after warm-up."""
     leaves = {name: x.detach().requires_grad_() for name, x in task.initial().items()}
     seconds: dict[str, list[float]] = {"forward": [], "backward": []}
     for repeat in range(warmup + repeats):
@@ -41,7 +41,7 @@ def measure(task: Task, repeats: int, warmup: int = 3) -> dict[str, list[float]]
 
 
 def _now() -> float:
-    if torch.cuda.is_available():  # kernels run on after the call that starts them
+    if torch.cuda.is_available():  # CUDA kernels run asynchronously
         torch.cuda.synchronize()
     return time.perf_counter()
 

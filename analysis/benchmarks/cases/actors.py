@@ -1,4 +1,4 @@
-"""What more Ray actors on one machine cost, and what the fork server saves (see simdist/ray/fork_server.py)."""
+"""Benchmark the cost of additional Ray actors on one machine, with and without the fork server."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def case(size: Size) -> Case:
 
 
 def side(size: Size, count: int, forked: bool) -> Side:
-    """Return a run on so many actors, forked or not."""
+    """Return a side with the given number of actors, with or without forking."""
     changes = (f"mesh.shards={WORKERS}", "engine.name=ray", f"engine.actors={count}")
     arguments = (str(ROOT / "scenarios" / "quickstart.py"), "--steps", size.steps, *(f"--set={x}" for x in changes))
     return Side(
@@ -37,7 +37,7 @@ def side(size: Size, count: int, forked: bool) -> Side:
 
 
 def questions(name: str) -> tuple[Question, ...]:
-    """Return what is asked of one side."""
+    """Return the metrics for one side."""
 
     def start(found: Round) -> float:
         return float(found[name]["start_seconds"])

@@ -1,4 +1,4 @@
-"""Cost of a step per worker from 16 to 4,096 workers, inline and stacked: linear or better."""
+"""Check that step time grows at most linearly from 16 to 4,096 workers, on the inline and stacked engines."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ QUICK = (16, 32)
 
 
 def growth(found: Round, engine: str) -> float:
-    """Return the largest cost per worker of any number of workers, over that of the fewest."""
+    """Return the highest per-worker cost relative to the cost at the smallest worker count."""
     seconds = {int(count): value for count, value in found[engine]["step_seconds_by_workers"].items()}
     fewest = min(seconds)
     each = {count: value / count for count, value in seconds.items()}
@@ -37,6 +37,6 @@ def case(size: Size) -> Case:
 
 
 def question(engine: str, workers: tuple[int, ...]) -> Question:
-    """Return what is asked of one engine."""
+    """Return the scaling metric for one engine."""
     what = f"teacher, {engine}: most cost per worker up to {workers[-1]:,} over that at {workers[0]}"
     return Question(what, lambda found: growth(found, engine), "x", 1.0)

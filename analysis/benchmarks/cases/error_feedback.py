@@ -1,4 +1,4 @@
-"""Memory of 1,024 workers with states of their own: HSDP with error feedback, over the closed form of the state."""
+"""Compare the memory of 1,024 HSDP workers with error feedback against the closed-form size of their state."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from analysis.benchmarks.decoder_sides import emulated, low_rank, plain
 from simdist.workloads import ByteGPT
 
 FLOAT = 4
-#: at least two: in the first, memories of zeros are pages that nobody has touched (simdist's side does one more)
+#: At least two, because zero-initialized residuals are untouched pages in the first step. simdist runs one more.
 STEPS = 2
 ALLOWED = 1.5e9
-#: of the plain loop: the quickest may be large, and then takes memory that would be credited to the others
+#: The plain loop's micro-batch is fixed, because the fastest size may be large and inflate the baseline's memory.
 MICRO = 32
 
 
@@ -26,10 +26,10 @@ def shapes(size: Size) -> tuple[list[tuple[int, ...]], list[tuple[int, ...]]]:
 
 
 def orth_dion_state(size: Size, replicas: int, shards: int) -> int:
-    """Bytes that all workers' states differ in, and one copy of what replicas share.
+    """Return the bytes of Orth-Dion state across all workers, counting replicated tensors once.
 
-    Parameters once; AdamW's two moments of all but hidden matrices, once; of hidden matrices a basis (m x r) once and
-    an error-feedback buffer (m x n) per replica. Stacks of equal shape are padded to a multiple of the shards.
+    Parameters, AdamW's two moments for non-hidden parameters, and each hidden matrix's basis (m x r) count once. The
+    error-feedback buffer (m x n) counts once per replica. Stacks are padded to a multiple of the shard count.
     """
     hidden, others = shapes(size)
     padded = {shape: -(-count // shards) * shards for shape, count in Counter(hidden).items()}
@@ -40,7 +40,7 @@ def orth_dion_state(size: Size, replicas: int, shards: int) -> int:
 
 
 def top_k_state(size: Size, replicas: int) -> int:
-    """Bytes of parameters and AdamW's moments, once, and of every worker's error memory of its shard's gradient."""
+    """Return the bytes of one copy of the parameters and AdamW moments, plus every worker's residual."""
     numbers = sum(math.prod(shape) for part in shapes(size) for shape in part)
     return FLOAT * numbers * (3 + replicas)
 

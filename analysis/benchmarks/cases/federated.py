@@ -1,4 +1,7 @@
-"""FLUTE's CPU row (logistic regression, 1,000 clients, 10 a round, 100 rounds): simdist, Flower, and a plain loop."""
+"""Compare simdist, Flower and a plain loop on FLUTE's CPU benchmark of federated logistic regression.
+
+The task has 1,000 clients, 10 per round, and 100 rounds.
+"""
 
 from __future__ import annotations
 
@@ -49,5 +52,5 @@ def case(size: Size) -> Case:
 
 
 def whole(name: str) -> Question:
-    """Ask for a side's wall seconds, start and end of its processes included."""
+    """Return a metric for a side's total wall time, including process startup and shutdown."""
     return Question(f"{name}: whole command", lambda found: float(found[name]["wall_seconds"]), "s")

@@ -1,4 +1,4 @@
-"""On a GPU: 8 workers of a 124 M decoder in bfloat16 on one device, and two Ray actors that share it."""
+"""Benchmark 8 workers of a 124M-parameter bfloat16 decoder on one GPU, and two Ray actors sharing that GPU."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ WORKERS = 8
 
 
 def no_gpu() -> str | None:
-    """Return why there is no GPU to measure on; None where there is one."""
+    """Return why no GPU is available, or None if one is."""
     import torch
 
     return None if torch.cuda.is_available() else "needs a GPU: torch finds no CUDA device here"

@@ -1,13 +1,13 @@
-"""Hundreds of emulated workers with one sequence each, against a plain loop over the same batch: time and memory."""
+"""Compare the time and memory of hundreds of one-sequence workers with a plain loop over the same batch."""
 
 from __future__ import annotations
 
 from analysis.benchmarks.case import Case, Question, Size, more_memory, one_time, step_ratio
 from analysis.benchmarks.decoder_sides import emulated, plain
 
-#: workers -> the target for the step's time over the plain loop's
+#: Worker count -> target step time relative to the plain loop.
 STEP_TARGETS = {256: 1.5, 1024: 2.0}
-#: bytes over the plain loop's
+#: Worker count -> target memory in excess of the plain loop's, in bytes.
 MEMORY_TARGETS = {1024: 1.5e9}
 
 
@@ -27,7 +27,7 @@ def case(size: Size) -> Case:
             *one_time(own),
         ]
         agree.append((base, own))
-        # continues the peers' figure
+        # extends the peer curves
         points.append(("simdist stacked", count, own, base))
     return Case(
         name="many_workers",

@@ -1,4 +1,4 @@
-"""What pricing, ledger, trace and tables take of a run, beside the engine's bare loop of steps."""
+"""Measure the overhead of time simulation, ledger, trace and tables relative to the engine's own work."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from analysis.benchmarks.decoder_sides import emulated, low_rank
 
 
 def share_of_run(sample: Sample) -> float:
-    """Return the share of a run, from the engine's start to the finished folder, in which no engine is at work."""
+    """Return the fraction of time spent outside the engine, from its start until the run folder is complete."""
     return float(sample["recording_seconds"] / sample["recorded_seconds"])
 
 
 def share_of_step(sample: Sample) -> float:
-    """Return the share of a steady step that the engine is not at work."""
+    """Return the fraction of a steady-state step spent outside the engine."""
     pairs = zip(sample["step_seconds"][WARM_UP:], sample["engine_step_seconds"][WARM_UP:], strict=True)
     return float(statistics.median(1 - engine / step for step, engine in pairs))
 
@@ -36,7 +36,7 @@ def case(size: Size) -> Case:
 
 
 def questions(name: str) -> tuple[Question, ...]:
-    """Return what is asked of one side."""
+    """Return the metrics for one side."""
     return (
         Question(f"{name}: recording, share of the run", lambda found: share_of_run(found[name]), "%", 0.05),
         Question(f"{name}: recording, share of a steady step", lambda found: share_of_step(found[name]), "%"),

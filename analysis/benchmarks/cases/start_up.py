@@ -1,4 +1,4 @@
-"""What a run of one step takes from the shell, over the import of torch alone."""
+"""Compare the wall time of a one-step command-line run with that of ``import torch``."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ SETTINGS = ("--engine", "inline", "--set", "steps=1", "--out", "{scratch}/run", 
 
 
 def over_torch(found: Round) -> float:
-    """Return the seconds that simdist takes beside the import of torch."""
+    """Return the seconds that simdist adds to ``import torch``."""
     return float(found["simdist run"]["wall_seconds"] - found["import torch"]["wall_seconds"])
 
 

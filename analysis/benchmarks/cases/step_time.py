@@ -1,4 +1,4 @@
-"""A step of 16 emulated workers against a plain loop over the same batch: AdamW, Ray, Orth-Dion."""
+"""Compare the step time of 16 emulated workers with a plain loop, for AdamW, Ray and Orth-Dion."""
 
 from __future__ import annotations
 

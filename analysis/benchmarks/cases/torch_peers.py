@@ -1,4 +1,4 @@
-"""What a user would do instead: PyTorch with a gloo process per worker, and PyTorch's LocalTensorMode."""
+"""Compare simdist with PyTorch's alternatives: one gloo process per worker, and LocalTensorMode."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def case(size: Size) -> Case:
 
 
 def asked(name: str, base: str, workers: int) -> tuple[Question, ...]:
-    """Return what is asked of one side; these are comparisons, so nothing is a target."""
+    """Return the metrics for one side, none of which has a target."""
     return (
         Question(f"{name} workers: step over plain loop", step_ratio(name, base), "x"),
         Question(f"{name} workers: memory per worker", lambda found: found[name]["peak_rss_bytes"] / workers, "B"),

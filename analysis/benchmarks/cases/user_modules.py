@@ -1,4 +1,4 @@
-"""What a user's module costs: each worker's loss by itself, as is safe for any loss, or joined where declared."""
+"""Benchmark a user-supplied module, with per-worker losses and with concatenated batches."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""What Ray actors cost: seconds and CPU until all of them hold their workers, and seconds a step.
+"""Measure the startup time, startup CPU time and step time of Ray actors.
 
-CPU is that of this process's engine and of all processes that it has started, as Linux counts it.
+CPU time covers this process's engine and all descendant processes, as reported by Linux.
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ TICK = 1 / os.sysconf("SC_CLK_TCK")
 
 
 def cpu_seconds() -> float:
-    """Return the user and system time of this process and all below it, those included that have been waited for."""
+    """Return the user and system time of this process and its descendants, including reaped ones."""
     parent_of, used = {}, {}
     for entry in Path("/proc").glob("[0-9]*/stat"):
         try:
             fields = entry.read_text().rpartition(")")[2].split()
-        except OSError:  # it has ended meanwhile
+        except OSError:  # the process has exited
             continue
         process = int(entry.parent.name)
         parent_of[process], used[process] = int(fields[1]), sum(map(int, fields[11:15])) * TICK
@@ -40,7 +40,7 @@ def cpu_seconds() -> float:
 
 @contextmanager
 def no_server(_: Path) -> Iterator[list[str]]:
-    """Stand in the fork server's place: Ray starts its workers by itself."""
+    """Replace the fork server with a no-op, so that Ray starts its own workers."""
     yield []
 
 

@@ -22,7 +22,7 @@ from simdist.workloads import ByteGPT, Task, Workload
 class Autocast(Task):
     """A task whose loss is computed under ``torch.autocast`` to bfloat16."""
 
-    joins = vectorises = True  # as the decoder's
+    joins = vectorises = True  # same as the wrapped decoder
 
     def __init__(self, inner: Task, device: str) -> None:
         self._inner, self._device = inner, device
@@ -43,14 +43,14 @@ class Autocast(Task):
 
 
 class AutocastDecoder(Workload):
-    """:class:`simdist.workloads.ByteGPT` in bfloat16, with these shapes."""
+    """:class:`simdist.workloads.ByteGPT` with 124M parameters under bfloat16 autocast."""
 
     name: str = "autocast_decoder"
     width: int = 768
     depth: int = 12
     heads: int = 12
     context: int = 512
-    # beside attention's 2.4 M numbers a block: 124 M in all, though the vocabulary is bytes
+    # chosen to reach 124M parameters despite the small byte vocabulary
     hidden: int = 3456
     batch: int = 8
 

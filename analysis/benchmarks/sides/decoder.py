@@ -1,4 +1,4 @@
-"""The scenario of simdist's sides: the decoder that all sides train, on a mesh and engine of choice (--set)."""
+"""The benchmark decoder as a simdist scenario. Select the mesh and engine with --set."""
 
 from simdist import Scenario
 from simdist.network import Star

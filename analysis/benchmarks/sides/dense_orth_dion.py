@@ -1,4 +1,4 @@
-"""Orth-Dion in plain PyTorch, for one process that holds whole matrices (arXiv 2605.16341; card 1, EF-P with beta 1).
+"""Single-process Orth-Dion in plain PyTorch (arXiv 2605.16341), with error feedback and beta = 1.
 
 For a matrix X (m x n) with gradient G: ``M = G + R``, ``U = qr(M^T V)``, ``W = M U``, ``V = Q`` of ``W = Q R`` with
 positive ``diag(R)``, ``X <- X - lr V U^T``, ``R = M - W U^T``. All other parameters take torch's AdamW.
@@ -15,13 +15,13 @@ BETAS = (0.9, 0.95)
 
 
 class DenseOrthDion:
-    """Orth-Dion on hidden matrices, AdamW on the rest.
+    """Orth-Dion for hidden matrices and AdamW for all other parameters.
 
     Args:
-        matrices: by name, which keys the first V as in simdist's rule, so that both train alike.
-        others: everything else.
-        rank: columns of both factors.
-        lr: of both rules.
+        matrices: hidden matrices by name. The name seeds the initial V as in simdist, so that both train alike.
+        others: the remaining parameters.
+        rank: number of columns in each factor.
+        lr: learning rate of both optimizers.
     """
 
     def __init__(self, matrices: dict[str, Tensor], others: list[Tensor], rank: int, lr: float) -> None:
@@ -48,7 +48,7 @@ class DenseOrthDion:
             self._bases[name] = v
 
     def zero_grad(self) -> None:
-        """Forget the gradients."""
+        """Clear the gradients."""
         self._auxiliary.zero_grad()
         for x in self._matrices.values():
             x.grad = None

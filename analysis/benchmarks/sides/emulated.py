@@ -1,7 +1,7 @@
-"""simdist's side: one `simdist run` as a user has it, with clock, ledger, trace and tables, and where its time went.
+"""Time a complete `simdist run`, including its clock, ledger, trace and tables.
 
-Step times are the differences of ``wall_seconds`` in ``steps.parquet``, so they hold everything that a step costs:
-training, pricing, booking. The last step, which also validates, is left out: ask for one step more.
+Step times are differences of ``wall_seconds`` in ``steps.parquet``, so they include all per-step overhead. The last
+step also runs validation and is dropped, so request one extra step.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from simdist.scenario.loading import load_scenario
 
 
 class EngineTimes:
-    """How long engines work: what is left of a run is pricing, booking and writing."""
+    """Time spent inside engines. The rest of a run is time simulation, recording and file output."""
 
     def __init__(self) -> None:
         self.seconds = 0.0
@@ -97,7 +97,7 @@ def main() -> None:
         engine_step_seconds=times.by_step[:-1],
         losses=[float(loss) for loss in steps["train_loss"]][:-1],
         peak_rss_bytes=summary["peak_rss_bytes"],
-        # from the engine's start to the finished folder, and how much of that no engine was at work
+        # Time from engine start until the run folder is complete, and the part spent outside the engine.
         recorded_seconds=ended - times.entered,
         recording_seconds=ended - times.entered - times.seconds,
         params_sha256=summary["params_sha256"],

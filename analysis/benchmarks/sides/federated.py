@@ -1,4 +1,4 @@
-"""The federated task in simdist: 10 workers, each of which plays another client in every round; a program of its own.
+"""Federated averaging as a custom simdist schedule, in which 10 workers take new clients each round.
 
 simdist run analysis/benchmarks/sides/federated.py
 """
@@ -38,7 +38,7 @@ class Clients(Workload):
 
 
 class ClientsTask(Task):
-    """A batch is the images of the client that a worker plays in a round, and their labels."""
+    """A task whose batch holds the images and labels of the worker's current client."""
 
     joins = vectorises = True  # a mean over images
 
@@ -75,7 +75,7 @@ class State(NamedTuple):
 
 
 class LocalEpoch(Schedule):
-    """An epoch of local SGD by every worker, then the mean of their parameters (FedAvg, arXiv 1602.05629)."""
+    """One epoch of local SGD per worker, followed by parameter averaging (FedAvg, arXiv 1602.05629)."""
 
     name: str = "local_epoch"
 
@@ -84,7 +84,7 @@ class LocalEpoch(Schedule):
 
 
 class LocalEpochProgram(Program):
-    """One round a step."""
+    """Runs one federated round per step."""
 
     def __init__(self, job: Job) -> None:
         self._job = job

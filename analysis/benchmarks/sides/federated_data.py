@@ -1,9 +1,9 @@
-"""The clients of the federated comparison: MNIST's shape, made of scikit-learn's hand-written digits.
+"""MNIST-shaped client data for the federated benchmark, built from scikit-learn's digits.
 
-FLUTE's table has MNIST, logistic regression, 1,000 clients, 10 of them a round, 100 rounds, on a CPU. MNIST itself is
-not at hand without a download, so the 1,797 digits of 8 x 8 pixels that come with scikit-learn are enlarged to 28 x 28
-(each pixel thrice, a margin of two): 784 numbers an image, as there. Every client has 60 images, drawn with
-replacement (60,000 in all, as many as MNIST's training set); it passes over them once a round, ten at a time.
+FLUTE's CPU benchmark trains logistic regression on MNIST with 1,000 clients, 10 per round, for 100 rounds. To avoid a
+download, scikit-learn's 1,797 digits are enlarged from 8 x 8 to 28 x 28 pixels (scaled by 3, with a margin of 2). Each
+client draws 60 images with replacement, matching MNIST's total of 60,000, and trains for one epoch per round in batches
+of ten.
 """
 
 from __future__ import annotations
@@ -34,12 +34,12 @@ def clients() -> tuple[Floats, Integers]:
 
 
 def players(round_number: int) -> Integers:
-    """Return the clients that play in a round (from 1), PER_ROUND different ones."""
+    """Return the PER_ROUND distinct clients selected for a round (numbered from 1)."""
     return np.random.default_rng((1, round_number)).choice(CLIENTS, PER_ROUND, replace=False)
 
 
 def write(path: Path) -> Path:
-    """Write all clients where another interpreter, without scikit-learn, can read them."""
+    """Save all clients' data for an interpreter that lacks scikit-learn."""
     images, labels = clients()
     np.save(path / "images.npy", images)
     np.save(path / "labels.npy", labels)

@@ -1,4 +1,4 @@
-"""The federated task as a plain loop: one process, one client after the other, a mean.
+"""Baseline for federated averaging: one process trains the clients in turn and averages them.
 
 With ``--write DIR`` it only writes the clients' data there.
 """
@@ -18,7 +18,7 @@ from analysis.benchmarks.sides.report import peak_rss_bytes, report, since_start
 
 
 def trained(weight: Tensor, bias: Tensor, images: Tensor, labels: Tensor) -> tuple[Tensor, Tensor, float]:
-    """Return one client's parameters after its epoch of SGD, and its mean loss on the way."""
+    """Return one client's parameters after an epoch of SGD, and its mean training loss."""
     weight, bias = weight.clone().requires_grad_(), bias.clone().requires_grad_()
     optimizer = torch.optim.SGD((weight, bias), lr=data.LR)
     losses = []

@@ -1,7 +1,7 @@
-"""What a user does without an emulator: one process per worker, gloo between them, DDP or FSDP2.
+"""Train with real DDP or FSDP2, using one gloo process per worker.
 
-Every process has one torch thread. Step times are those of worker 0, which waits for the others in every step; memory
-is the sum over all processes.
+Each process has one torch thread. Step times come from rank 0, which waits for the others in every step. Memory is
+summed over all processes.
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ from simdist.workloads.byte_gpt import ByteGPTTask
 
 
 def ddp(model: Decoder, workers: int) -> nn.Module:
-    """DDP with its default buckets."""
+    """Wrap the model in DDP with default buckets."""
     return DistributedDataParallel(model)
 
 
 def fsdp2(model: Decoder, workers: int) -> nn.Module:
-    """``fully_shard`` on every block and on the rest."""
+    """Apply ``fully_shard`` to every block and to the root module."""
     mesh = init_device_mesh("cpu", (workers,))
     for block in model.blocks:
         fully_shard(block, mesh=mesh)
@@ -66,7 +66,7 @@ def worker(index: int, given: argparse.Namespace, meeting: str, results: Any) ->
         steps.append(time.perf_counter() - began)
         losses.append(loss.item())
     results.put((index, start, steps, losses, peak_rss_bytes()))
-    # a process that leaves first would cut the others' last messages short
+    # exiting early would cut off the other ranks' last messages
     dist.barrier()
     dist.destroy_process_group()
 
@@ -87,7 +87,7 @@ def main() -> None:
             try:
                 found.append(results.get(timeout=1))
             except queue.Empty:
-                group.join(timeout=0)  # raises what a worker raised
+                group.join(timeout=0)  # re-raises a worker's exception
         while not group.join():
             pass
     found.sort()

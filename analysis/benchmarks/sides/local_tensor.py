@@ -1,9 +1,8 @@
-"""PyTorch's LocalTensorMode: one process that holds every worker's tensors and does the collectives' mathematics.
+"""Train under PyTorch's LocalTensorMode, which emulates all ranks and collectives in one process.
 
-With torch 2.13 ``fully_shard`` does not run under the mode: it frees gathered parameters by resizing their storage,
-which a LocalTensor does not have ("Attempted to call resize_() on an invalid python storage"). What runs, and is
-measured, is FSDP's algorithm on DTensors (as in SimpleFSDP, arXiv 2411.00284): parameters ``Shard(0)``, gathered by
-``redistribute`` before forward, gradients reduce-scattered by its backward, AdamW on shards.
+In torch 2.13, ``fully_shard`` fails under this mode because it frees gathered parameters by resizing storage that a
+LocalTensor lacks. This script therefore implements FSDP with DTensors, as in SimpleFSDP (arXiv 2411.00284). Parameters
+are ``Shard(0)``, ``redistribute`` gathers them and reduce-scatters their gradients, and AdamW updates the shards.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ from simdist.workloads import Task
 
 
 def tokens_of(task: Task, step: int, worker: int) -> Tensor:
-    """Return a worker's tokens of a step."""
+    """Return one worker's tokens for a step."""
     tokens: Tensor = task.batch(worker, step)[0]
     return tokens
 
@@ -39,7 +38,7 @@ def main() -> None:
     steps, losses = [], []
     with mode:
         mesh = init_device_mesh("cpu", (given.workers,))
-        # DTensors, which torch's annotations take for plain parameters
+        # DTensors, which torch annotates as plain parameters
         params: dict[str, Any] = {
             name: torch.nn.Parameter(distribute_tensor(x, mesh, [Shard(0)])) for name, x in task.initial().items()
         }

@@ -1,6 +1,6 @@
-"""The decoder as a user of PyTorch writes it: modules for DDP and ``fully_shard``, with the task's first weights.
+"""The benchmark decoder as ``nn.Module`` classes for DDP and ``fully_shard``.
 
-The same operations as :mod:`simdist.workloads.byte_gpt`, so that losses agree with the other sides.
+It has the operations and initial weights of :mod:`simdist.workloads.byte_gpt`, so losses match the other sides.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ class Block(nn.Module):
         self.register_buffer("mask", torch.full((context, context), -math.inf).triu(1))
 
     def rotate(self, x: Tensor) -> Tensor:
-        """Turn pairs of numbers by their position's angles."""
+        """Apply rotary position embeddings."""
         a, b = x.chunk(2, dim=-1)
         return torch.cat((a * self.cos - b * self.sin, a * self.sin + b * self.cos), dim=-1)
 
@@ -72,7 +72,7 @@ class Block(nn.Module):
 
 
 class Decoder(nn.Module):
-    """Tokens ``[batch, context + 1]`` to the mean loss."""
+    """A decoder that maps tokens ``[batch, context + 1]`` to the mean loss."""
 
     def __init__(self, task: ByteGPTTask) -> None:
         super().__init__()

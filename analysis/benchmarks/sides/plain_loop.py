@@ -1,7 +1,7 @@
-"""The lower bound: one process, the whole batch of all workers, torch.optim, and nothing else.
+"""Baseline: one process trains on the combined batch of all workers with torch.optim.
 
-The batches are drawn before the clock starts. The whole batch goes through in micro-batches of ``--micro`` sequences,
-whose gradients add up; ``--choose-micro`` prints the size at which a sequence takes least time here.
+Batches are drawn before timing starts. Gradients accumulate over micro-batches of ``--micro`` sequences.
+``--choose-micro`` prints the size with the highest throughput on this machine.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ Parameters = dict[str, Tensor]
 
 
 class Optimizer(Protocol):
-    """What the loop needs of an optimizer."""
+    """The optimizer interface that the loop uses."""
 
     def step(self) -> object: ...
 
@@ -31,7 +31,7 @@ class Optimizer(Protocol):
 
 
 def make_optimizer(name: str, rank: int, task: Task, params: Parameters) -> Optimizer:
-    """Return torch's AdamW, or a dense Orth-Dion with it for all but hidden matrices."""
+    """Return torch's AdamW, or a dense Orth-Dion that uses AdamW for non-hidden parameters."""
     if name == "adamw":
         return torch.optim.AdamW(params.values(), lr=LR, betas=BETAS, weight_decay=0.0, fused=True)
     hidden = {spec.name for unit in task.units for spec in unit.params if spec.role == "matrix"}
@@ -44,7 +44,7 @@ def make_optimizer(name: str, rank: int, task: Task, params: Parameters) -> Opti
 
 
 def leaves_of(task: Task) -> Parameters:
-    """Return the task's first parameters as autograd's leaves."""
+    """Return the task's initial parameters as autograd leaf tensors."""
     return {name: x.requires_grad_() for name, x in task.initial().items()}
 
 
@@ -59,7 +59,7 @@ def backward(task: Task, params: Parameters, tokens: Tensor, micro: int) -> floa
 
 
 def fastest_micro(task: Task, most: int) -> int:
-    """Return the number of sequences in a pass, a power of two, at which one of them takes least time."""
+    """Return the power-of-two micro-batch size with the lowest time per sequence."""
     params = leaves_of(task)
     found: dict[int, float] = {}
     tokens = task.batch(0, 0)[0][:1].expand(most, -1)

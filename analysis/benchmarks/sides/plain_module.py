@@ -1,4 +1,4 @@
-"""The lower bound for a user's module: one process, each worker's batch after the other, and torch's fused AdamW."""
+"""Baseline for a user-supplied module: one process runs each worker's batch in turn, with fused AdamW."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""What a step costs with more and more workers: ``teacher`` under HSDP with 16 shards, one engine, one process.
+"""Measure step time against worker count for the ``teacher`` workload under HSDP with 16 shards.
 
-Runs of each size, one after the other; each is a whole `simdist run` with clock, ledger and tables. Prints the steady
-time of a step and what the first step took (start, first pricing) for every number of workers.
+Each worker count is a complete `simdist run` in this process. The script prints the steady-state step time and the time
+of the first step, which includes setup.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ SHARDS = 16
 
 
 def walls(workers: int, engine: str, steps: int) -> list[float]:
-    """Run and return what each step took, the last one, which also validates, left out."""
+    """Run the scenario and return the wall time of each step except the last, which also validates."""
     scenario = Scenario(
         name="teacher",
         steps=steps + 1,

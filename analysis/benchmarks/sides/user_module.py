@@ -1,4 +1,4 @@
-"""The scenario of a user's module: the decoder as modules, whose loss is a mean, on windows of the same text."""
+"""A scenario that trains the benchmark decoder as a user-supplied ``nn.Module`` with a mean loss."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ def _task(settings: ByteGPT) -> ByteGPTTask:
 
 
 def full_model() -> nn.Module:
-    """Return the decoder of the cases on step time."""
+    """Return the full-size decoder used by the step-time cases."""
     return Decoder(_task(FULL))
 
 
 def small_model() -> nn.Module:
-    """Return the decoder of a smoke run."""
+    """Return the small decoder used by smoke tests."""
     return Decoder(_task(SMALL))
 
 
@@ -40,12 +40,12 @@ def _windows(settings: ByteGPT) -> TensorDataset:
 
 
 def full_data() -> TensorDataset:
-    """Return windows of Python's standard library."""
+    """Return text windows from the source of Python's standard library."""
     return _windows(FULL)
 
 
 def small_data() -> TensorDataset:
-    """Return short ones."""
+    """Return short text windows for smoke tests."""
     return _windows(SMALL)
 
 

@@ -1,4 +1,4 @@
-"""The work that the sides share: a workload's task, from one set of arguments."""
+"""The arguments, task and batches shared by all benchmark sides."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def arguments(what: str | None) -> argparse.ArgumentParser:
 
 
 def decoder(given: argparse.Namespace) -> Task:
-    """Return the task that a scenario with these numbers trains on: same data, same first weights."""
+    """Build the task with the same data and initial weights as the equivalent scenario."""
     torch.set_num_threads(int(os.environ.get("OMP_NUM_THREADS", "1")))
     width, depth, context, heads = (int(number) for number in given.model.split(","))
     settings = ByteGPT(

@@ -1,8 +1,8 @@
-"""``python -m analysis.fidelity.far_links``: predict the committed measurements and judge; ``--measure`` comes first.
+"""Compare simulated and measured times on delayed and asymmetric links.
 
-Prints a table and writes ``far_links.csv`` (all cases) and ``far_links.png`` to the folder ``data``. Exit status 1 if a
-part's median is beyond the target, 2 where links cannot be throttled. Measuring goes on where it was broken off; to
-begin anew, move ``measured.csv`` away.
+Prints a table and writes ``far_links.csv`` and ``far_links.png`` to ``data/``. Exits with status 1 if a group's median
+error misses the target, or 2 if links cannot be throttled. ``--measure`` first measures missing cases; remove
+``measured.csv`` to start over.
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ from analysis.fidelity.far_links.cases import DATA, KIB, read
 from analysis.fidelity.far_links.predict import Prediction, predictions, write
 from simdist.errors import SimdistError
 
-#: of the seconds of a part's cases of ``LARGE`` and more
+#: Target median time error per group, for payloads of at least ``LARGE`` bytes.
 MEDIAN, LARGE = 0.05, 256 * KIB
-#: parts beyond the target, and why
+#: Groups known to miss the target, with the cause.
 KNOWN = {"begun together": "whether words cross within some 0.1 ms is chance"}
 
 
@@ -28,7 +28,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="python -m analysis.fidelity.far_links", description=__doc__)
     parser.add_argument("--measure", action="store_true", help="measure what is not measured yet (root)")
     options = parser.parse_args(arguments)
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # end as on Ctrl-C, with everything tidied up
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # clean up as on Ctrl-C
     try:
         if options.measure:
             # torch is needed for measuring only
@@ -52,13 +52,13 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 def parts(found: Sequence[Prediction]) -> list[tuple[str, list[Prediction]]]:
-    """Return the cases by their part, in the order in which parts are listed."""
+    """Group the cases by ``part``, in display order."""
     names = dict.fromkeys(one.measured.case.part for one in sorted(found, key=lambda one: _ORDER.index(_first(one))))
     return [(name, [one for one in found if one.measured.case.part == name]) for name in names]
 
 
 def table(found: Sequence[Prediction]) -> list[str]:
-    """Return a Markdown table of the errors by part, and by operation where there are several."""
+    """Return a Markdown table of the errors by group and operation."""
     lines = [
         "| cases | number | 256 KiB and more: median error | worst | less: median error | worst | bytes: worst |",
         "| --- | --: | --: | --: | --: | --: | --: |",
@@ -85,7 +85,7 @@ def _errors(some: Sequence[Prediction]) -> str:
 
 
 def median(some: Sequence[Prediction]) -> float:
-    """Return the median of the errors' sizes; zero for no cases."""
+    """Return the median absolute error, or zero if there are no cases."""
     return statistics.median([abs(one.error) for one in some] or [0.0])
 
 
@@ -97,7 +97,7 @@ def _first(one: Prediction) -> str:
     return one.measured.case.part.split()[0]
 
 
-#: first words of the parts
+#: Group name prefixes, in display order.
 _ORDER = ("all-to-all", "exchange", "begun", "1", "10", "20", "downlink", "rested", "long")
 
 

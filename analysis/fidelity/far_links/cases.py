@@ -1,4 +1,4 @@
-"""What is measured besides equal links without delay, and the file that keeps it."""
+"""Cases for delayed and asymmetric links, and the CSV storage of their measurements."""
 
 from __future__ import annotations
 
@@ -12,27 +12,27 @@ from typing import NamedTuple
 DATA = Path(__file__).parent / "data"
 MEASURED = DATA / "measured.csv"
 KIB = 1024
-#: seconds between the first host's start and the last one's, where not another is said
+#: Default skew between the first and last host's start, in seconds.
 APART = 0.003
-#: seconds that connections rest before each repeat, where they do: Linux halves its window every 200 ms and more
+#: Idle seconds before each repeat of a slow-start case. Linux halves the window per idle period of 200 ms or more.
 REST = 2.5
 REPEATS = 5
 
 
 class Case(NamedTuple):
-    """One operation of gloo on throttled links.
+    """One gloo operation on throttled links.
 
     Attributes:
-        part: the row of the table that it belongs to.
-        op: a collective, ``send``, or ``exchange``: two hosts call ``isend``, then ``irecv``.
+        part: the case's group in the results table.
+        op: a collective, ``send``, or ``exchange`` (two hosts call ``isend``, then ``irecv``).
         members: number of hosts.
-        payload_bytes: the full message, as in :mod:`analysis.fidelity.real_links.cases`; of an all-to-all what one host
-            hands in.
-        upload_bits, download_bits: bit/s from a host to the switch, and back, headers included.
-        delay: seconds that the switch holds each frame.
-        late: seconds by which host 0 begins after the others; below zero: the others after host 0.
-        connections: ``open``, ``rested`` (they pause before, and so begin with their first window), or ``long queue``
-            (BBR, and no limit on what a stream keeps in its host's queue).
+        payload_bytes: the full buffer, as in :mod:`analysis.fidelity.real_links.cases`; for an all-to-all, one host's
+            input.
+        upload_bits, download_bits: bit/s to and from the switch, including headers.
+        delay: seconds by which the switch delays each frame.
+        late: seconds by which host 0 starts after the others; negative if it starts first.
+        connections: ``open``, ``rested`` (idle long enough to trigger slow start), or ``long queue`` (BBR with a long
+            host queue).
     """
 
     part: str
@@ -47,19 +47,19 @@ class Case(NamedTuple):
 
     @property
     def links(self) -> tuple[int, int, int, float, str]:
-        """What cases must have in common to be measured in one go."""
+        """The link settings that cases must share to be measured in one launch."""
         return self.members, self.upload_bits, self.download_bits, self.delay, self.connections
 
 
 class Measured(NamedTuple):
-    """What was measured of one case.
+    """The measurements of one case.
 
     Attributes:
-        seconds: from the last host's start to the last host's end, of each repeat.
-        sent_bytes: bytes of frames that all hosts put on their links, mean of all repeats.
-        cpu_share: how busy the hosts' processes kept the machine's processors.
-        load: processes that wanted a processor just before (1-minute average): how busy others kept it.
-        date, kernel, torch: when and on what.
+        seconds: time from the last host's start until all hosts finish, per repeat.
+        sent_bytes: frame bytes sent by all hosts, averaged over repeats.
+        cpu_share: fraction of the machine's CPU capacity used by the hosts' processes.
+        load: 1-minute load average just before the measurement.
+        date, kernel, torch: measurement date and software versions.
     """
 
     case: Case
@@ -132,7 +132,7 @@ def _case(
 
 
 def read(file: Path = MEASURED) -> list[Measured]:
-    """Return the measurements of a file; none if there is no such file."""
+    """Read the measurements in a file. A missing file counts as empty."""
     if not file.exists():
         return []
     with file.open(newline="", encoding="ascii") as text:
@@ -140,7 +140,7 @@ def read(file: Path = MEASURED) -> list[Measured]:
 
 
 def append(measured: list[Measured], file: Path = MEASURED) -> None:
-    """Add measurements to a file, which gets a header when it is new."""
+    """Append measurements to a file, writing a header if the file is new."""
     with file.open("a", newline="", encoding="ascii") as text:
         writer = csv.writer(text, lineterminator="\n")
         if text.tell() == 0:

@@ -1,4 +1,4 @@
-"""Figure of the errors: signed error against payload, one panel for each part."""
+"""Plot signed error against payload size, with one panel per group of cases."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from analysis.fidelity.far_links.cases import KIB
 from analysis.fidelity.far_links.predict import Prediction
 from simdist.results.figures.style import DPI, GREY, WIDTH, save, with_style
 
-#: errors beyond are drawn at the edge
+#: Larger errors are clipped to the edge of the plot.
 EDGE = 0.2
 _SIZES = (16, 32, 64, 128, 256, 768, 1024, 2048, 4096)
 _MARKERS = {
@@ -24,7 +24,7 @@ _MARKERS = {
 
 @with_style
 def draw(parts: Sequence[tuple[str, Sequence[Prediction]]], stem: Path) -> tuple[Path, Path]:
-    """Draw the errors of all predictions, by part, and write them as PNG and SVG."""
+    """Plot the prediction errors by group and save them as PNG and SVG."""
     figure = Figure(figsize=(WIDTH, 1.25 * len(parts) + 1), dpi=DPI, layout="constrained")
     panels = figure.subplots(len(parts), 1, sharex=True, squeeze=False)[:, 0]
     for axes, (part, some) in zip(panels, parts, strict=True):

@@ -1,4 +1,4 @@
-"""Measure what :mod:`.cases` lists on throttled, delayed links: ``--measure`` (root, 25 minutes)."""
+"""Measure the cases in :mod:`.cases` on throttled, delayed links (needs root; about 25 minutes)."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ from analysis.fidelity.real_links.links import Hosts
 
 
 def measure() -> None:
-    """Measure the cases that the file does not hold yet, and add them to it.
+    """Measure the requested cases that are missing from the file, and append them.
 
     Raises:
-        InputError: where there can be no throttled links (see :class:`Hosts`).
-        RunError: when a process fails or hangs.
+        InputError: if this machine cannot throttle links (see :class:`Hosts`).
+        RunError: if a process fails or hangs.
     """
     known = {found.case for found in read()}
     wanted = sorted((case for case in all_cases() if case not in known), key=attrgetter("links"))
@@ -34,11 +34,11 @@ def measure() -> None:
 
 
 def measured(cases: Sequence[Case]) -> list[Measured]:
-    """Measure cases that have their links in common, in one go."""
+    """Measure cases with the same link settings in one launch."""
     [(members, upload, download, delay, connections)] = {case.links for case in cases}
     load = os.getloadavg()[0]
     orders = json.dumps([(case.op, case.payload_bytes, REPEATS, case.late) for case in cases])
-    # the agreement on an instant goes around the ring before the instant comes
+    # Leave time for the agreed start time to travel around the ring.
     ahead = on_host.AHEAD + 4 * members * delay + (REST if connections == "rested" else 0.0)
     kinds = {"cold": connections == "rested", "fair": connections != "long queue"}
     with Hosts(members, upload, download_bits=download, delay=delay, **kinds) as hosts:

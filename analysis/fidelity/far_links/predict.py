@@ -1,7 +1,7 @@
-"""Simulated seconds and bytes of the measured cases. Nothing is fitted to them.
+"""Predict the time and bytes of the measured cases, without fitting any parameter to them.
 
-The network and the seconds of a message in software are those of :mod:`analysis.fidelity.real_links.predict`; delays,
-rates and the first window are the settings of the test bed.
+The network model and per-message overhead come from :mod:`analysis.fidelity.real_links.predict`. Delays, rates and the
+initial window are the test bed's settings.
 """
 
 from __future__ import annotations
@@ -32,14 +32,14 @@ from simdist.timing.compute_model import ComputeModel
 from simdist.timing.event_clock import Timeline
 from simdist.timing.planning import Planner
 
-#: seconds by which the switch that delays is late: its own work, as a ping sees it
+#: Processing time of the delaying switch in seconds, as measured by ping.
 SWITCH = 0.0003
-#: RFC 6928, and Linux
+#: Initial TCP window in packets (RFC 6928 and the Linux default).
 INITIAL_WINDOW = 10
 
 
 class Prediction(NamedTuple):
-    """A measured case, and what the simulator says of it."""
+    """A measured case and its simulated result."""
 
     measured: Measured
     seconds: float
@@ -47,7 +47,7 @@ class Prediction(NamedTuple):
 
     @property
     def error(self) -> float:
-        """Signed relative error of the seconds."""
+        """Signed relative error of the simulated time."""
         return self.seconds / self.measured.median - 1
 
     @property
@@ -69,7 +69,7 @@ def _predicted(measured: Measured, overhead: float) -> Prediction:
     meets = any(meets_acknowledgements(a_round) for a_round, _ in rounds)
     network = _network(case, overhead, acknowledgements if meets else 0.0)
     _, frames = bytes_sent(rounds, in_flight, case.members, acknowledgements)
-    # a token bucket lets its contents pass at once after a pause
+    # After a pause, a token bucket releases its contents as one burst.
     start = burst_bytes(case.upload_bits, case.members) * 8 / case.upload_bits
     return Prediction(measured, simulated(case, network) - start, sum(frames))
 
@@ -88,7 +88,7 @@ def _network(case: Case, overhead: float, acknowledgements: float) -> Network:
 
 
 def _rounds(case: Case, network: Network) -> tuple[Rounds, int]:
-    """Return the messages of a case, and how many segments of them are under way."""
+    """Return the messages of a case and the number of segments in flight."""
     if case.op == "send":
         return ((((0, 1, case.payload_bytes),), 1),), 1
     if case.op == "exchange":
@@ -103,7 +103,7 @@ def _collectives(case: Case) -> str:
 
 
 def simulated(case: Case, network: Network) -> float:
-    """Return the seconds from the last host's start to the last one's end."""
+    """Return the simulated seconds from the last host's start until all hosts finish."""
     compute = ComputeModel(1.0, (1.0,) * case.members)
     timeline = Timeline(network, (1, case.members), collectives_named(_collectives(case)), compute)
     late = [max(0.0, case.late if host == 0 else -case.late) for host in range(case.members)]

@@ -1,7 +1,7 @@
-"""``python -m analysis.fidelity.nccl_tests``: predict the published runs of nccl-tests and judge.
+"""Compare simulated collective times with published nccl-tests results.
 
-Prints a table and writes ``nccl_tests.csv`` (all rows) and ``nccl_tests.png`` to the folder ``data``. Exit status 1 if
-a target is missed.
+Prints a table and writes ``nccl_tests.csv`` and ``nccl_tests.png`` to ``data/``. Exits with status 1 if a target is
+missed.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ from analysis.fidelity.nccl_tests.published import BUS_FACTOR, DATA, read
 from simdist.errors import SimdistError
 
 MIB = 2**20
-#: issue 16: median |error| for long messages, and below them
+#: Size threshold, and the target median absolute errors above and below it.
 LONG, TARGETS = 64 * MIB, (0.10, 0.25)
-#: and where each begins
+#: Size bands of the results table, with their lower bounds.
 BANDS = (
     ("64 KiB to 1 MiB", 0),
     ("1 to 16 MiB", MIB),
@@ -56,13 +56,13 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 def network(found: Prediction) -> str:
-    """Return what carried the bytes of a run."""
+    """Return the interconnect type of a run."""
     facts = found.table.facts
     return "one server" if found.table.servers == 1 else str(facts.get("network", "network not said"))
 
 
 def median(found: Iterable[Prediction]) -> float:
-    """Return the median of the errors without their signs."""
+    """Return the median absolute error."""
     return statistics.median(abs(one.error) for one in found)
 
 
@@ -97,7 +97,7 @@ def _row(name: str, some: Sequence[Prediction]) -> str:
 
 
 def _both(errors: Sequence[float]) -> str:
-    """Return the median without and with signs."""
+    """Return the absolute and the signed median error."""
     return f"{statistics.median(map(abs, errors)):.1%} ({statistics.median(errors):+.0%})"
 
 

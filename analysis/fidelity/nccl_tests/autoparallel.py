@@ -1,10 +1,10 @@
-"""A second opinion on servers of eight H100: the cost model by which Meta's autoparallel decides how to cut tensors.
+"""The collective cost model of Meta's autoparallel, as an independent reference for servers with eight H100s.
 
-From github.com/meta-pytorch/autoparallel at a54c252, autoparallel/cost_models/nccl_cost_model.py, in our own words:
-what NCCL 2.27.5 logged of its own model on such servers with eight cards of 400 Gbit/s, corrected by what its authors
-measured there with nccl-tests. Rings for all-reduces are left out: they change the price by 2 % at most.
+Reimplemented from github.com/meta-pytorch/autoparallel at a54c252 (autoparallel/cost_models/nccl_cost_model.py). Its
+constants come from NCCL 2.27.5's tuning logs on servers with eight 400 Gbit/s NICs, corrected by nccl-tests runs. Ring
+all-reduce is omitted because it changes the result by at most 2%.
 
-``python -m analysis.fidelity.nccl_tests.autoparallel`` prints how far simdist is from it, and both from published runs.
+``python -m analysis.fidelity.nccl_tests.autoparallel`` compares both models with each other and with published runs.
 """
 
 from __future__ import annotations
@@ -25,24 +25,24 @@ SERVERS = (1, 2, 4, 8, 16, 32)
 SIZES = tuple(2**power for power in range(16, 33))
 LONG = 64 * 2**20
 
-#: one server: microseconds, and GB/s of the message
+#: Single server: latency (us) and algorithm bandwidth (GB/s).
 _ONE: dict[str, tuple[float, float]] = {
     "all_gather": (30, 394),
     "reduce_scatter": (30, 394),
     "all_reduce": (31, 267),
     "all_to_all": (50, 380),
 }
-#: rings and trees, by protocol (LL, LL128, Simple): microseconds to begin, of a hop within a server and of one between
-#: servers; GB/s between two servers, and from four on: of the links for rings, of the message for trees
+#: Ring and tree constants per protocol (LL, LL128, Simple): base, intra-server and inter-server latency (us), then GB/s
+#: for two servers and for four or more. Rings use bus bandwidth and trees algorithm bandwidth.
 _RING = ((6.6, 1.0, 2.7, 39.0, 20.4), (14.0, 1.9, 4.0, 293.6, 293.6), (8.4, 3.4, 14.0, 384.0, 384.0))
 _TREE = ((6.8, 0.6, 5.0, 16.6, 8.7), (14.0, 1.25, 8.5, 124.8, 98.6), (8.4, 4.0, 14.0, 140.8, 122.4))
-#: what is reached of a tree's rate for 64, 128, ... bytes, by protocol: NCCL's own
+#: NCCL's tree bandwidth correction factors for 64, 128, ... bytes, per protocol.
 _TREE_REACHED = (
     (1, 1, 1, 1, 0.9, 0.8, 0.7, 0.7, 0.7, 0.7, 0.6, 0.5, 0.4, 0.4, 0.5, 0.6, 0.7, 0.8, 0.9, 1),
     (1, 1, 1, 1, 1, 0.9, 0.8, 0.8, 0.8, 0.7, 0.6, 0.6, 0.6, 0.6, 0.6, 0.6, 0.8, 0.9, 0.9, 0.9, 0.9, 1),
     (*[0.9] * 7, 0.8, 0.7, 0.6, 0.6, 0.5, 0.5, 0.5, 0.5, 0.6, 0.7, 0.8, 0.7, 0.7, 0.8, 0.9, 0.9, 0.9, 1),
 )
-#: and of others for 64, 128, ... bytes a GPU: measured
+#: Measured correction factors of the other algorithms for 64, 128, ... bytes per GPU.
 _RING_REACHED = (0.01, 0.02, 0.03, 0.06, 0.1, 0.16, 0.25, 0.36, *[0.68] * 10, 0.79, 0.87)
 _SWITCH_REACHED = (*[1] * 8, 0.1, 0.1, 0.15, 0.28, 0.41, 0.55, 0.72, 0.88, 1)
 _SENDS_REACHED = (*[1] * 8, 0.28, 0.28, 0.35, 0.43, 0.62, 0.71, 0.82, 0.89, 0.92, 0.95, 1)
@@ -64,7 +64,7 @@ def seconds(op: str, size: int, servers: int) -> float:
         rate = 50 * (1 - 0.44 / servers) * (1 - lost)
         latency = float(np.interp(servers, list(_SENDS), list(_SENDS.values())))
         return latency * 1e-6 + size * (1 - 1 / servers) / (rate * 1e9)
-    ways: list[tuple[float, float]] = []  # microseconds, GB/s of the message
+    ways: list[tuple[float, float]] = []  # latency (us), algorithm bandwidth (GB/s)
     if op == "all_reduce":
         ways.append((25 + 28 * depth, (266.7 if servers == 2 else 160.0) * _between(_SWITCH_REACHED, doublings)))
         for (begin, within, across, *rates), table in zip(_TREE, _TREE_REACHED, strict=True):
@@ -82,7 +82,7 @@ def _between(table: Sequence[float], place: float) -> float:
 
 
 def differences(op: str, servers: int) -> Iterator[tuple[int, float]]:
-    """Yield sizes, and by how much simdist's price is above autoparallel's (1: twice as high)."""
+    """Yield each size with simdist's relative difference from autoparallel (1 means twice the time)."""
     topology = RailOptimised(bandwidth=PCIE["H100"] * 8e9, latency=1e-6, server_bandwidth=NVLINK["H100"] * 8e9)
     group = tuple(range(8 * servers))
     planner = Planner(topology.network(len(group)), (1, len(group)), collectives_named("nccl"))
@@ -92,7 +92,7 @@ def differences(op: str, servers: int) -> Iterator[tuple[int, float]]:
 
 
 def comparable(table: Table) -> bool:
-    """Whether a published run is on servers that autoparallel knows, and left the choice to NCCL."""
+    """Return whether a published run uses hardware that autoparallel models, with no forced algorithm."""
     free = not {"algorithm", "protocol", "nvls", "latency_us"} & set(table.facts)
     known = table.gpus == table.server_gpus == 8 and table.facts["gpu"].split()[0] in ("H100", "H200")
     return free and known and why_not(table) is None and machine(table).bandwidth == PCIE["H100"] * 8e9

@@ -1,4 +1,4 @@
-"""Figure of the errors: signed error against size, one thin line for each published run, thick their median."""
+"""Plot signed error against message size, with a thin line per published run and a thick line for the median."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from matplotlib.lines import Line2D
 from analysis.fidelity.nccl_tests.predict import Prediction
 from simdist.results.figures.style import DPI, GREY, WIDTH, save, with_style
 
-#: errors beyond are drawn at the edge (%)
+#: Larger errors (in percent) are clipped to the edge of the plot.
 EDGE = 90
 KIB, MIB, GIB = 2**10, 2**20, 2**30
 _PANELS = (
@@ -22,7 +22,7 @@ _PANELS = (
     "several servers: InfiniBand, or not said",
     "several servers: EFA, RoCE, Slingshot, TCPX, TCPXO",
 )
-#: how runs of each operation are drawn: told apart by dashes as much as by grey
+#: Line style per operation. Dash patterns keep the lines distinct in grayscale.
 _LINES: dict[str, tuple[str, str, Any]] = {
     "all_reduce": ("all-reduce", "#000000", "-"),
     "all_gather": ("all-gather", "#0072b2", (0, (5, 1.5))),

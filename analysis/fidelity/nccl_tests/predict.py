@@ -1,9 +1,8 @@
-"""Simulated seconds of the published runs: each on its machine as its facts state it.
+"""Simulate each published nccl-tests run on a model of its machine.
 
-A machine is the topology ``rail-optimised`` with the rates that NCCL's source has for its links; a card of 400 Gbit/s
-gets 48 GB/s through PCIe. The collectives are the profile ``nccl`` with what was forced. What the plugin of a network
-tells NCCL of its latency counts; elsewhere a link has :data:`LATENCY`. Where nobody states the latency of a kind of
-network it is taken from the smallest row of one table (``latency_from``), which is then not judged.
+Machines use the ``rail-optimised`` topology with the link rates in NCCL's source, and the ``nccl`` profile with any
+forced settings. Latency is the value that the network plugin reports, or else :data:`LATENCY`. For network types with
+no published latency, it is calibrated on the smallest row of one table (``latency_from``), and that row is excluded.
 """
 
 from __future__ import annotations
@@ -18,26 +17,26 @@ from simdist.timing.planning import Planner
 
 #: GB/s of a GPU's NVLink, each direction: NCCL's own figures (v2.30.7, src/graph/topo.h, times the links of the GPU)
 NVLINK = {"V100": 6 * 20.0, "A100": 12 * 20.0, "H100": 18 * 20.6, "H200": 18 * 20.6, "B200": 18 * 40.1}
-#: GB/s between a GPU's PCIe switch and a card (x16 of generation 3, 4, 5), by the same source (topo.cc): a card of
-#: 400 Gbit/s gets 48 of its 50
+#: GB/s between a GPU's PCIe switch and a NIC (x16, generations 3 to 5), from NCCL's topo.cc. This limits a 400 Gbit/s
+#: NIC to 48 GB/s.
 PCIE = {"V100": 12.0, "A100": 24.0, "H100": 48.0, "H200": 48.0, "B200": 48.0}
-#: as whose limits count for the profile ``nccl``
+#: GPU model -> ``gpu`` setting of the ``nccl`` profile.
 KIND = {"V100": "v100", "A100": "a100", "H100": "h100", "H200": "h100", "B200": "b200"}
-#: rows that take less than this many times what launching takes say nothing of links
+#: Rows faster than this multiple of the launch time are launch-bound and are skipped.
 LAUNCHING = 1.5
-#: one link's latency where nobody states it: two make a card's way to another through a switch
+#: Default latency per link. A hop between NICs crosses two links.
 LATENCY = 1e-6
-#: operations as simdist names them
+#: nccl-tests operation name -> simdist operation name.
 OPERATIONS = {"alltoall": "all_to_all"}
 
 
 @dataclass(frozen=True)
 class Prediction:
-    """One row of a table, and what the simulator says of it.
+    """A published row and its simulated result.
 
     Attributes:
-        seconds: simulated.
-        measured: out of place.
+        seconds: simulated time.
+        measured: published out-of-place time.
     """
 
     table: Table
@@ -47,7 +46,7 @@ class Prediction:
 
     @property
     def error(self) -> float:
-        """Signed relative error of the seconds."""
+        """Signed relative error of the simulated time."""
         return self.seconds / self.measured - 1
 
 
@@ -63,7 +62,7 @@ def why_not(table: Table) -> str | None:
 
 
 def predictions(tables: Iterable[Table]) -> list[Prediction]:
-    """Predict every row of the tables for which :func:`why_not` has no reason."""
+    """Predict every row of the tables that :func:`why_not` does not exclude."""
     return [found for table in tables if why_not(table) is None for found in predicted(table)]
 
 
@@ -84,9 +83,9 @@ def predicted(table: Table) -> list[Prediction]:
 
 
 def machine(table: Table) -> RailOptimised:
-    """Return the servers of a table, with the cards that its GPUs use."""
+    """Build the topology of a run, with only the NICs that its GPUs use."""
     cards, gbit_s = _cards(table) or (table.gpus, 400.0)
-    # GPUs that sit out leave their cards idle; several cards of one GPU are one that is as fast as all of them
+    # Unused GPUs leave their NICs idle. Several NICs on one GPU are modeled as one with their total rate.
     used = max(1.0, cards * table.gpus / table.server_gpus)
     own = min(int(used), table.gpus)
     return RailOptimised(
@@ -99,7 +98,7 @@ def machine(table: Table) -> RailOptimised:
 
 
 def profile(table: Table) -> str:
-    """Return the collectives with the machine's processors and what it or the run forced."""
+    """Return the ``nccl`` profile for the machine's hardware and any forced settings."""
     known = {key: table.facts[key] for key in ("cpu", "algorithm", "protocol", "nvls") if key in table.facts}
     settings = {"gpu": KIND[_gpu(table)], **known}
     return f"nccl({','.join(f'{key}={str(value).lower()}' for key, value in settings.items())})"
@@ -110,6 +109,6 @@ def _gpu(table: Table) -> str:
 
 
 def _cards(table: Table) -> tuple[int, float] | None:
-    """Return number and rate (Gbit/s) of a server's cards, where the machine's facts or its results tell them."""
+    """Return the count and rate (Gbit/s) of a server's NICs, if stated or inferred."""
     known = {**table.facts.get("likely", {}), **table.facts}
     return (known["cards"], known["card_gbit_s"]) if "cards" in known else None

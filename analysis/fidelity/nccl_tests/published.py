@@ -1,4 +1,4 @@
-"""Published results of nccl-tests, read and checked: typing errors are found by what the columns say of each other."""
+"""Read published nccl-tests results, cross-checking their columns to catch transcription errors."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ BUS_FACTOR: dict[str, Callable[[int], float]] = {
     "alltoall": lambda n: (n - 1) / n,
 }
 
-#: what a machine in tables.yaml may say, and what each of its tables may say (or say otherwise)
+#: Keys allowed in tables.yaml for a machine, and for a table (which may override its machine).
 MACHINE_KEYS = {"machine", "gpu", "nvlink", "cards", "card_gbit_s", "network", "rail_optimised", "likely", "facts"}
 MACHINE_KEYS |= {"cpu", "latency_us", "latency_from", "launch_us"}
 TABLE_KEYS = {"table", "operation", "servers", "sharp", "settings", "problem"}
@@ -32,12 +32,12 @@ SHARED_KEYS = {"gpus", "source", "date", "nccl", "missing", "algorithm", "protoc
 
 @dataclass(frozen=True)
 class Printed:
-    """One half of a printed line.
+    """The out-of-place or in-place half of an nccl-tests output line.
 
     Attributes:
-        seconds: of one operation; ``None`` where only the bandwidth was published.
-        algorithm_bytes_s: size / time, in byte/s.
-        bus_bytes_s: times :data:`BUS_FACTOR`, in byte/s.
+        seconds: time per operation, or ``None`` if only the bandwidth was published.
+        algorithm_bytes_s: size / time, in bytes/s.
+        bus_bytes_s: algorithm bandwidth times :data:`BUS_FACTOR`, in bytes/s.
     """
 
     seconds: float | None
@@ -47,12 +47,12 @@ class Printed:
 
 @dataclass(frozen=True)
 class Row:
-    """One printed line.
+    """One line of nccl-tests output.
 
     Attributes:
-        size_bytes: the full message: the gathered tensor of an all-gather, the whole input of a reduce-scatter, all
-            that one GPU sends in an all-to-all, its own part included.
-        out_of_place, in_place: what was printed; ``None`` where it was not.
+        size_bytes: the full buffer: an all-gather's output, a reduce-scatter's input, or one GPU's all-to-all input
+            including its own chunk.
+        out_of_place, in_place: the results, or ``None`` if not published.
     """
 
     size_bytes: int
@@ -65,13 +65,13 @@ class Table:
     """One run of nccl-tests.
 
     Attributes:
-        name: its name in rows.csv.
+        name: identifier in rows.csv.
         operation: a key of :data:`BUS_FACTOR`.
-        servers: how many took part.
-        gpus: GPUs of each server that took part.
-        server_gpus: GPUs that a server has.
-        facts: everything else that tables.yaml says of the run and its machine; what is unknown is absent.
-        rows: by rising size.
+        servers: number of servers used.
+        gpus: GPUs used per server.
+        server_gpus: GPUs installed per server.
+        facts: the other tables.yaml entries for the run and its machine.
+        rows: results in ascending order of size.
     """
 
     name: str
@@ -84,7 +84,7 @@ class Table:
 
     @property
     def is_judge(self) -> bool:
-        """Whether a simulator may be held to it: no problem with the set-up is known."""
+        """Whether the run is a valid reference, with no known configuration problem."""
         return "problem" not in self.facts
 
 
@@ -151,7 +151,7 @@ def _row(line: Mapping[str, str], factor: float) -> Row:
 
 
 def _printed(texts: list[str], size: int, factor: float, where: str) -> Printed | None:
-    """Return the numbers of one half line, after comparing them within half of their last printed digits."""
+    """Parse half an output line and check that its columns agree within rounding."""
     time, algorithm, bus = texts
     if not bus:
         return None
@@ -169,7 +169,7 @@ def _printed(texts: list[str], size: int, factor: float, where: str) -> Printed 
 
 
 def _range(text: str) -> tuple[float, float]:
-    """Return the least and the greatest number that is printed so."""
+    """Return the range of values that round to the printed number."""
     number = Decimal(text)
     half = Decimal(5).scaleb(int(number.as_tuple().exponent) - 1)
     return float(number - half), float(number + half)

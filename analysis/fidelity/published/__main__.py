@@ -1,7 +1,7 @@
-"""``python -m analysis.fidelity.published``: seconds of encoding and factorising that others measured, against ours.
+"""Compare simdist's encoding and factorization times with measurements.
 
-Prints the tables of docs/costs.md: published kernels beside their price, torch's hooks on this project's machine, and
-the price list of all codecs. ``--measure`` first times torch's hooks here, if ``here.csv`` is not there.
+Prints the tables of docs/costs.md: published kernel times, PyTorch's DDP hooks on CPU, and the estimates for all codecs
+and compressors. ``--measure`` first times the hooks on this machine if ``here.csv`` is missing.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from simdist.units import parse_time
 
 HERE = Path(__file__).parent
 SIZES = {"1 M": 10**6, "16 M": 16 * 10**6, "256 M": 256 * 10**6}
-#: columns of the price lists
+#: Columns of the codec and compressor tables.
 SHOWN = (("h100", "1 M"), ("h100", "16 M"), ("h100", "256 M"), ("a100", "256 M"), ("cpu-core", "16 M"))
 GROUPS = ((2, "h100"), (64, "h100"), (2, "cpu-core"))
 
@@ -36,7 +36,7 @@ _ISSUE = re.compile(r"([\w-]+/[\w-]+)#(\d+)")
 
 
 class Judged(NamedTuple):
-    """Published seconds, and ours."""
+    """A published kernel time and simdist's estimate."""
 
     what: str
     size: str
@@ -47,7 +47,7 @@ class Judged(NamedTuple):
 
 
 def judged(row: Mapping[str, Any]) -> Judged:
-    """Price a row of ``kernels.yaml``."""
+    """Estimate the time of one entry in ``kernels.yaml``."""
     compute, dtype = ComputeSettings(**row["compute"]), getattr(torch, row.get("dtype", "float32"))
     if "codec" in row:
         size, priced = f"{row['numbers']:,}", codec_seconds(row["codec"], row["numbers"], dtype, compute)[0]
@@ -57,7 +57,7 @@ def judged(row: Mapping[str, Any]) -> Judged:
 
 
 def published() -> list[Judged]:
-    """Price all published kernels."""
+    """Estimate the time of every published kernel."""
     return [judged(row) for row in parse((HERE / "kernels.yaml").read_text("utf-8"), "kernels.yaml")]
 
 
@@ -72,7 +72,7 @@ def kernel_table() -> Iterator[Sequence[str]]:
 
 
 def hook_table() -> Iterator[Sequence[str]]:
-    """Yield what torch took on one core of this project's machine, beside the price on ``cpu-core``."""
+    """Yield rows that compare torch's measured single-core times with the ``cpu-core`` estimates."""
     yield "torch on one core", "measured", "priced", "ratio"
     with (HERE / "here.csv").open(newline="", encoding="ascii") as file:
         for row in csv.DictReader(file):
@@ -81,7 +81,7 @@ def hook_table() -> Iterator[Sequence[str]]:
 
 
 def price_list() -> Iterator[Sequence[str]]:
-    """Yield the price of encoding and decoding a float32 message by every codec that changes one."""
+    """Yield the estimated encode and decode times of a float32 message for every lossy codec."""
     yield "codec", *(f"{device}, {size}" for device, size in SHOWN)
     for name in codecs.names():
         if not codec_named(name).lossless(torch.float32):
@@ -90,7 +90,7 @@ def price_list() -> Iterator[Sequence[str]]:
 
 
 def compression_list() -> Iterator[Sequence[str]]:
-    """Yield the price of compressing one matrix's gradient between replicas, with all that is encoded and decoded."""
+    """Yield each compressor's estimated time for one matrix gradient, including encoding and decoding."""
     yield f"compression of {SIDE} x {SIDE} numbers", *(f"{n} replicas, {device}" for n, device in GROUPS)
     for name in compressions.names():
         seconds = (compression_seconds({"name": name}, n, device) for n, device in GROUPS)
@@ -98,7 +98,7 @@ def compression_list() -> Iterator[Sequence[str]]:
 
 
 def shown(seconds: float) -> str:
-    """Return three digits, with a unit that people use."""
+    """Format a duration with three significant digits and a suitable unit."""
     for unit, size in (("s", 1.0), ("ms", 1e-3), ("us", 1e-6)):
         if seconds >= 0.9995 * size:
             return f"{seconds / size:.3g} {unit}"
@@ -106,7 +106,7 @@ def shown(seconds: float) -> str:
 
 
 def markdown(rows: Iterator[Sequence[str]]) -> str:
-    """Return a table with its numbers to the right."""
+    """Return a Markdown table with right-aligned values."""
     header, *others = rows
     lines = [header, ["---", *["--:"] * (len(header) - 1)], *others]
     return "\n".join(f"| {' | '.join(line)} |" for line in lines)

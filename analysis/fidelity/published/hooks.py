@@ -1,6 +1,6 @@
-"""Time torch's own compression on one core of this machine, beside what simdist says of ``cpu-core``.
+"""Time PyTorch's gradient compression on one core, for comparison with the ``cpu-core`` estimates.
 
-DDP's communication hooks run whole, in a group of one process, where sending costs next to nothing.
+The DDP communication hooks run in a single-process group, so their communication time is negligible.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ HEADER = ("torch", "median_seconds", "least_seconds", "priced_seconds", "process
 
 
 def measure(out: Path) -> None:
-    """Time all and write a row of each."""
+    """Time every operation and write one CSV row for each."""
     torch.set_num_threads(1)
     compute, numbers, float32 = ComputeSettings(device="cpu-core"), SIDE**2, torch.float32
     rows = []
@@ -62,7 +62,7 @@ def measure(out: Path) -> None:
 
 
 def hook_seconds(hook: Callable[..., Any], state: Any) -> list[float]:
-    """Return what a communication hook takes for the matrix, time after time."""
+    """Return the seconds of each call of a communication hook on the test matrix."""
     seconds = []
 
     def watched(given: Any, bucket: Any) -> Any:
@@ -72,7 +72,7 @@ def hook_seconds(hook: Callable[..., Any], state: Any) -> list[float]:
         seconds.append(time.perf_counter() - begin)
         return future
 
-    # DDP compares them with its types, and these are strings
+    # DDP's signature check rejects string annotations
     watched.__annotations__.clear()
     model = nn.parallel.DistributedDataParallel(Matrix(), bucket_cap_mb=1000)
     model.register_comm_hook(state, watched)
@@ -88,13 +88,13 @@ def powersgd_state(rank: int) -> PowerSGDState:
 
 
 def topk_seconds(numbers: int) -> list[float]:
-    """Return what torch takes for the positions and values of the largest hundredth."""
+    """Time torch's selection of the largest 1% of elements."""
     x = torch.randn(numbers)
     return timed(lambda: x[x.abs().topk(numbers // 100, sorted=False).indices])
 
 
 def timed(work: Callable[[], Any]) -> list[float]:
-    """Return the seconds of each repeat, after one that does not count."""
+    """Return the seconds of each repeat, after one warm-up call."""
     seconds = []
     for _ in range(REPEATS + 1):
         begin = time.perf_counter()
@@ -104,7 +104,7 @@ def timed(work: Callable[[], Any]) -> list[float]:
 
 
 def matrix_rows() -> list[tuple[str, list[float], float]]:
-    """Return what products, solves and factorisations take for 4096 x 1024 numbers, and their price."""
+    """Return measured and estimated times of matmuls, solves and factorizations for a 4096 x 1024 matrix."""
     m, n = SIDE, SIDE // 4
     x = torch.randn(m, n)
     gram = x.mT @ x
@@ -121,13 +121,13 @@ def matrix_rows() -> list[tuple[str, list[float], float]]:
 
 
 def solved(triangle: Tensor, x: Tensor) -> Tensor:
-    """Return ``x`` times the inverse of an upper triangle."""
+    """Return ``x`` times the inverse of an upper triangular matrix."""
     found: Tensor = torch.linalg.solve_triangular(triangle, x, upper=True, left=False)
     return found
 
 
 def processor() -> str:
-    """Return what the machine calls its processor."""
+    """Return the CPU model name."""
     for line in Path("/proc/cpuinfo").read_text("utf-8").splitlines():
         if line.startswith("model name"):
             return line.partition(":")[2].strip()

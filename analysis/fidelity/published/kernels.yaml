@@ -1,6 +1,6 @@
-# Seconds that others measured for what encoding, decoding and orthogonalising come down to. `fitted: true` are the rows
-# that a rate or a number of launches was taken from: they show how well the formula fits, the others judge it.
-# A `codec` encodes so many `numbers` of a `dtype`; a `matrix` is a function of simdist.linalg.costs with its arguments.
+# Published times of the kernels behind encoding, decoding and orthogonalization. Rows with `fitted: true` set a rate or
+# launch count; the others are held out. A `codec` row encodes `numbers` elements of `dtype`. A `matrix` row names a
+# function of simdist.linalg.costs and its arguments.
 
 - what: float8, blocks of 128 (Triton)
   source: &ao "pytorch/ao, benchmarks/prototype/blockwise_fp8_training/README.md at 55c56d0, act_quant_lhs"

@@ -1,4 +1,4 @@
-"""One matrix as a model, for `simdist plan`: what its gradient costs to compress is what compressing adds to a step."""
+"""A single-matrix model that isolates the cost of gradient compression in `simdist plan`."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ SIDE = 4096
 
 
 class Matrix(nn.Module):
-    """A matrix of 16.8 million numbers."""
+    """A matrix with 16.8 million elements."""
 
     def __init__(self) -> None:
         super().__init__()

@@ -1,4 +1,4 @@
-"""What simdist says that a kernel takes: the same formulas and rates by which it prices a step."""
+"""Estimate kernel times with the same formulas and rates that simdist uses for a step."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from simdist.work import format_of
 
 
 def model(compute: ComputeSettings) -> ComputeModel:
-    """Return one worker of speed one."""
+    """Return the compute model of one worker at nominal speed."""
     return ComputeModel(
         compute.flops_per_second,
         (1.0,),
@@ -31,7 +31,7 @@ def model(compute: ComputeSettings) -> ComputeModel:
 
 
 def codec_seconds(codec: str, numbers: int, dtype: torch.dtype, compute: ComputeSettings) -> tuple[float, float]:
-    """Return the seconds of encoding and of decoding one message."""
+    """Return the estimated seconds to encode and to decode one message."""
     chosen, x = codec_named(codec), torch.empty(numbers, dtype=dtype, device="meta")
     payload = payload_bytes(chosen.to_wire(x, lambda shape: torch.empty(shape, device="meta")))
     message, found = Messages(numbers, dtype, payload), []
@@ -42,14 +42,14 @@ def codec_seconds(codec: str, numbers: int, dtype: torch.dtype, compute: Compute
 
 
 def matrix_seconds(name: str, sizes: list[int], dtype: torch.dtype, compute: ComputeSettings) -> float:
-    """Return the seconds of a function of :mod:`simdist.linalg.costs`."""
+    """Return the estimated seconds of an operation in :mod:`simdist.linalg.costs`."""
     cost: costs.Cost = getattr(costs, name)(*sizes)
     op = ComputeOp(cost.flops, cost.numbers * dtype.itemsize, "", "", name, cost.work, format_of(dtype), cost.kernels)
     return model(compute).roofline(op)
 
 
 def compression_seconds(method: Mapping[str, Any], replicas: int, device: str) -> float:
-    """Return what a planned step of one matrix computes more where compressing takes time."""
+    """Return the compute time that compression adds to a planned step of the single-matrix model."""
     settings = {"mesh.replicas": replicas, "mesh.shards": 1, "compute.device": device, "overlap.policy": "none"}
     plans = combinations(
         f"{Path(__file__).with_name('matrix.py')}:Matrix",

@@ -1,6 +1,6 @@
-"""``python -m analysis.fidelity.published_runs``: runs of real training that others published, priced by simdist.
+"""Compare ``simdist plan`` with published training runs.
 
-Prints a table for each source's table, then what they say together, and draws ``errors.png``. Two minutes on one core.
+Prints one table per published table and a summary, and draws ``errors.png``. Takes a few minutes on one core.
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ KINDS = ("all", "only the number of GPUs differs", "batch, model or optimizer di
 
 
 def kind(one: Priced) -> str:
-    """Return what a run judges."""
+    """Return the summary category of a run."""
     if one.exposed > BOUND:
         return KINDS[3]
     return KINDS[1] if one.alike else KINDS[2]
 
 
 def steps(found: Found) -> Iterator[str]:
-    """Yield a table of seconds for each published table."""
+    """Yield a step-time comparison for each published table."""
     for table, priced in found:
         rows: list[Sequence[str]] = [("run", "published", GUESSES[0], "error", "exposed", *GUESSES[1:])]
         for one in priced:
@@ -40,7 +40,7 @@ def steps(found: Found) -> Iterator[str]:
 
 
 def together(found: Found) -> Iterator[Sequence[str]]:
-    """Yield the errors of all runs that judge, by what they judge."""
+    """Yield the errors of all held-out runs, by category."""
     yield "median error, worst", "runs", *GUESSES
     judges = [one for _, priced in found for one in priced if not one.fitted]
     for name in KINDS:
@@ -53,7 +53,7 @@ def together(found: Found) -> Iterator[Sequence[str]]:
 
 
 def summary(errors: Sequence[float]) -> str:
-    """Return the median size of errors, and the worst with its sign."""
+    """Return the median absolute error and the signed worst error."""
     return f"{median(map(abs, errors)):.1%}, {max(errors, key=abs):+.0%}"
 
 
@@ -68,7 +68,7 @@ def memory(found: Found) -> Iterator[Sequence[str]]:
 
 
 def shown(seconds: float) -> str:
-    """Return seconds with four digits."""
+    """Format a duration with four significant digits."""
     return f"{seconds:.4g} s" if seconds >= 1 else f"{seconds * 1e3:.4g} ms"
 
 

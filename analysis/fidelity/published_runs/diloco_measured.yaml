@@ -1,5 +1,5 @@
-# diloco-measured: 30.8 million parameters on four machines with one L40S each, whose links `tc` limits. Milliseconds are the
-# median of the steps after warm-up in the raw files (of three such medians for DiLoCo).
+# diloco-measured: 30.8 million parameters on four single-L40S machines, rate-limited with `tc`. Times are the median
+# step after warm-up in the raw files (for DiLoCo, the median of three such medians).
 
 - table: "diloco-measured, DDP over limited links"
   source: "Adnan082/diloco-measured, experiments/01_cu_grid/raw_step_telemetry_ddp_localsgd/cu_grid-ddp-30m-bw*-r0.json at 07b7885b1144"

@@ -1,5 +1,5 @@
-# Ant's ATorch: Llama 2 7B under FSDP. The source counts operations with recomputation (example_utils.py); for 4 sequences
-# of 4,096 tokens that formula gives `counted`. Memory is torch's largest allocation, there in MiB, here in GiB.
+# Ant's ATorch: Llama 2 7B with FSDP. `counted` applies the source's FLOP formula (example_utils.py), which includes
+# recomputation, to 4 sequences of 4,096 tokens. Memory is torch's peak allocation, converted from MiB to GiB.
 
 - table: "ATorch, Llama 2 7B, A100"
   source: "intelligent-machine-learning/dlrover, atorch/examples/llama2/README.md at 11bf2fbfa2e9"

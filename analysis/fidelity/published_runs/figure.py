@@ -1,4 +1,4 @@
-"""The picture of published runs: how far off simdist is, and how far the guess that the network costs nothing."""
+"""Plot the errors of simdist and the baseline predictors on published runs."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from matplotlib.ticker import FuncFormatter, LogLocator, NullFormatter
 from analysis.fidelity.published_runs.pricing import GUESSES, Priced
 from simdist.results.figures.style import LINE_STYLES, legend_above, new_figure, with_style
 
-#: of a planned step: from here on it is the network that decides
+#: A run is network-bound if exposed communication reaches this fraction of its planned step.
 BOUND = 0.5
 STYLES = dict(zip((GUESSES[0], GUESSES[2], GUESSES[1]), LINE_STYLES, strict=False))
 
 
 @with_style
 def errors(judges: Sequence[Priced]) -> Figure:
-    """Draw signed errors of a step's seconds over the published seconds, by whether the network decides."""
+    """Plot signed error against published step time, marking network-bound runs."""
     figure, panels = new_figure(3.6, panels=2)
     titles = "Fast networks", "The network decides"
     for axes, title, bound in zip(panels, titles, (False, True), strict=True):

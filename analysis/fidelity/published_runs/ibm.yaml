@@ -1,4 +1,4 @@
-# IBM's fms-fsdp: Llama 2 under FSDP, one number of GPUs each; throughputs are tokens a second and GPU.
+# IBM's fms-fsdp: Llama 2 with FSDP, at one GPU count per table. Throughput is in tokens per second per GPU.
 
 - table: "IBM, 128 A100"
   source: &ibm "foundation-model-stack/fms-fsdp, README.md at ea662fe"

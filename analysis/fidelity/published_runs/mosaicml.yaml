@@ -1,5 +1,5 @@
-# MosaicML's own runs of MPT (GPT-2's architecture) under FSDP; throughputs are tokens a second and GPU. Made from the
-# README's tables by a script: every row with 2,048 tokens in bfloat16 of a model that has several numbers of GPUs.
+# MosaicML's MPT (GPT-2 architecture) with FSDP. Throughput is in tokens per second per GPU. Extracted by script from
+# the source's README: all bfloat16 rows with 2,048 tokens, for models measured at several GPU counts.
 
 - table: "MosaicML, H100 at large, 70B"
   source: &mosaic "mosaicml/llm-foundry, scripts/train/benchmarking/README.md at 8c8dd48f7216"

@@ -1,4 +1,4 @@
-# Small GPTs under DDP on servers of 8 H100: optimizers at equal work, and one batch on more and more servers.
+# Small GPTs with DDP on 8-H100 servers: an optimizer comparison, and strong scaling of a fixed batch.
 
 - table: "modded-nanogpt, 124M, optimizers"
   source: "KellerJordan/modded-nanogpt, records/track_1_short/2024-10-29_Optimizers/*.txt at f411b3d346aa (last line: step_avg)"

@@ -1,7 +1,6 @@
-"""What ``simdist plan`` says of published runs, and two guesses beside it.
+"""Predict published runs with ``simdist plan`` and two baseline predictors.
 
-A run is planned once. What its step takes with another share of the peak, or where nothing is hidden under computing,
-is that plan's record on another clock, as ``simdist retime`` has it.
+Each run is planned once, then retimed for other MFU values and without overlap.
 """
 
 from __future__ import annotations
@@ -19,24 +18,24 @@ from simdist.scenario.loading import override
 from simdist.timing.clock import LockstepClock, StepTimes
 
 GIB = 2**30
-#: tries to find the share of the peak; time is nearly inverse to it
+#: Iterations of the MFU fit. Few are needed, because step time is almost inversely proportional to MFU.
 TRIES = 4
-#: what is guessed: the plan as it is; communication hidden by nothing; communication that takes no time
+#: The predictors: the plan itself, the plan without overlap, and a baseline that ignores communication.
 GUESSES = ("simdist", "nothing hidden", "free network")
 CHANGES: Mapping[str, Mapping[str, Any]] = {GUESSES[0]: {}, GUESSES[1]: {"overlap.policy": "none"}}
 
 
 class Priced(NamedTuple):
-    """A step of a published run.
+    """The published and predicted step time of one run.
 
     Attributes:
-        seconds: published.
-        guessed: seconds by each of ``GUESSES``.
-        work: tokens of one GPU.
-        exposed: communication that nothing hides, as a share of the planned step.
-        fitted: it says how fast GPUs compute, and is no judge.
-        alike: its micro-batches are the work of the fitted run's, under the same optimizer.
-        memory: GiB published and planned.
+        seconds: published step time.
+        guessed: predicted seconds for each of ``GUESSES``.
+        work: tokens per GPU.
+        exposed: exposed communication as a fraction of the planned step.
+        fitted: whether this run calibrates the MFU and is therefore excluded from the errors.
+        alike: whether it has the same micro-batch FLOPs and optimizer as the calibration run.
+        memory: published and planned memory in GiB.
     """
 
     run: str
@@ -49,12 +48,12 @@ class Priced(NamedTuple):
     memory: tuple[float, float] | None
 
     def error(self, guess: str) -> float:
-        """Signed relative error of the seconds: above 0, the guess is too slow."""
+        """Return the signed relative error, which is positive if the predicted time is too long."""
         return self.guessed[guess] / self.seconds - 1
 
 
 def price(table: Table) -> list[Priced]:
-    """Price the runs of a table; the first one sets ``compute.mfu``, for each guess anew."""
+    """Predict the runs of a table, calibrating ``compute.mfu`` on the first run separately for each predictor."""
     found, mfu, rate, first = list[Priced](), dict[str, float](), 0.0, None
     for run in table.runs:
         if run.not_priced is not None:
@@ -83,12 +82,12 @@ def price(table: Table) -> list[Priced]:
 
 
 def timed(planned: Planned, changes: Mapping[str, Any]) -> StepTimes:
-    """Return the times of a planned step under other settings of the clock."""
+    """Retime a planned step with different timing settings."""
     return LockstepClock(build_pricer(override(planned.scenario, changes))).advance(planned.ops[0])
 
 
 def fit(planned: Planned, seconds: float, changes: Mapping[str, Any]) -> float:
-    """Return the share of the peak with which a planned step takes so many seconds."""
+    """Return the MFU at which a planned step takes the given time."""
     mfu = planned.scenario.compute.mfu
     for _ in range(TRIES):
         times = timed(planned, {**changes, "compute.mfu": mfu})
@@ -99,17 +98,17 @@ def fit(planned: Planned, seconds: float, changes: Mapping[str, Any]) -> float:
 
 
 def passes(planned: Planned) -> float:
-    """Return the operations of one GPU's forward and backward passes in a step."""
+    """Return the forward and backward FLOPs per GPU and step."""
     return planned.flops["forward"] + planned.flops["backward"]
 
 
 def micro_batch(planned: Planned) -> tuple[float, str]:
-    """Return the operations of one micro-batch, and the optimizer."""
+    """Return the FLOPs of one micro-batch, and the optimizer."""
     return round(passes(planned) / planned.scenario.accumulate), planned.scenario.optimizer.name
 
 
 def published_seconds(table: Table, run: Run, work: float) -> float:
-    """Return the seconds of a step in which each GPU works on so many tokens."""
+    """Convert a published result to seconds per step, given the tokens per GPU."""
     ((unit, value),) = run.published.items()
     if unit == "tokens":
         return work / value
@@ -120,14 +119,14 @@ def published_seconds(table: Table, run: Run, work: float) -> float:
 
 
 def memory(run: Run, planned: PeakMemory) -> tuple[float, float] | None:
-    """Return the GiB of one GPU that were published, and planned; None: not published."""
+    """Return the published and planned GiB per GPU, or None if memory was not published."""
     if run.memory is not None:
         return run.memory, planned.in_use() / GIB
     return None if run.reserved is None else (run.reserved, planned.reserved() / GIB)
 
 
 def order(priced: Sequence[Priced], guess: str) -> Iterator[bool]:
-    """Yield for each pair of runs whether a guess puts them in the published order, by time for a token."""
+    """Yield, for each pair of runs, whether a predictor orders them correctly by time per token."""
     for one, other in itertools.combinations(priced, 2):
         truth = other.seconds / other.work - one.seconds / one.work
         guessed = other.guessed[guess] / other.work - one.guessed[guess] / one.work

@@ -1,4 +1,4 @@
-"""Published runs of training, as their files state them, and the scenarios that they stand for."""
+"""Load published training runs from YAML and convert them to scenarios."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ class Run(NamedTuple):
     """One published run.
 
     Attributes:
-        run: what it differs in from the others of its table.
-        published: ``tokens`` a second and GPU, ``seconds`` or ``milliseconds`` a step, or ``tflops`` a second and GPU.
-        settings: of ``simdist plan`` for ``model``.
-        memory: GiB that were in use at most on one GPU; None: not published.
-        reserved: the same of what torch's allocator had reserved.
-        not_priced: why simdist cannot say how long a step takes; None: it can.
+        run: label that distinguishes it within its table.
+        published: ``tokens`` per second per GPU, ``seconds`` or ``milliseconds`` per step, or ``tflops`` per GPU.
+        settings: ``simdist plan`` overrides for ``model``.
+        memory: peak allocated GiB per GPU, or None if not published.
+        reserved: peak GiB reserved by torch's allocator, or None if not published.
+        not_priced: why simdist cannot predict the step time, or None if it can.
     """
 
     run: str
@@ -35,7 +35,7 @@ class Run(NamedTuple):
     not_priced: str | None
 
     def scenario(self, mfu: float | None = None) -> Scenario:
-        """Return what is to be planned, with a share of the peak that the passes reach."""
+        """Return the scenario to plan, with the given MFU."""
         reached = {} if mfu is None else {"compute.mfu": mfu}
         (found,) = combinations(self.model, {**self.settings, **reached}, {}).values()
         return found
@@ -45,12 +45,12 @@ class Table(NamedTuple):
     """Runs that were published together.
 
     Attributes:
-        source: repository, path and commit, or the address.
-        stated: settings in the source's own terms.
-        assumed: what it does not say.
-        parameters: of the model, where they are published.
-        counted: operations of one GPU in a step, as the source counts them for its ``tflops``.
-        runs: the first one says how fast GPUs compute.
+        source: repository, path and commit, or a URL.
+        stated: the configuration as the source describes it.
+        assumed: assumptions for settings that the source omits.
+        parameters: the model's parameter count, if published.
+        counted: FLOPs per GPU and step, by the formula behind the source's ``tflops``.
+        runs: the runs, of which the first calibrates the MFU.
     """
 
     title: str
@@ -74,7 +74,7 @@ def tables() -> Iterator[Table]:
 
 
 def table_of(data: Mapping[str, Any]) -> Table:
-    """Return a table of a file; a row inherits the settings of its table."""
+    """Parse one table. Its rows inherit the table's settings."""
     runs = [
         Run(
             str(row["run"]),

@@ -1,5 +1,5 @@
-# GPT-2 Large on one to four A100, in one server or in several that have one network card each. Milliseconds are the second
-# epoch's seconds over its steps: 35,452 samples, 16 at a time on each GPU.
+# GPT-2 Large on one to four A100s, in one server or in several with one NIC each. Step time is the second epoch's
+# duration divided by its step count (35,452 samples, batch size 16 per GPU).
 
 - table: "Baskerville, GPT-2 Large by DDP, in one server or in several"
   source: "tomaslaz/scale-ops, _posts/2025-03-14-net_1.md and 2025-03-14-net_2.md at 78d9067449ff"

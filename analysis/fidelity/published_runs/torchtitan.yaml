@@ -1,5 +1,5 @@
-# torchtitan's own tables. Throughputs are tokens a second and GPU; memory is GiB a GPU: `memory` in use, `reserved` by the
-# allocator, which is what torchtitan's logs show.
+# torchtitan's published tables. Throughput is in tokens per second per GPU. `memory` is allocated GiB per GPU, and
+# `reserved` is the allocator's total, which torchtitan logs.
 
 - table: "torchtitan, Llama 3.1 8B, eager"
   source: &report "pytorch/torchtitan, benchmarks/llama3_h100_202412_torchtitan.md at b5bcd76c66d0, tables 1 and 3"

@@ -1,8 +1,8 @@
-"""``python -m analysis.fidelity.real_links``: predict the committed measurements and judge; ``--measure`` comes first.
+"""Compare simulated and measured gloo collectives on throttled links.
 
-Prints a table and writes ``real_links.csv`` (all cases), ``real_links.png`` to the folder ``data``. Exit
-status 1 if a target is missed, 2 where links cannot be throttled. Measuring goes on where it was broken off; to begin
-anew, move ``measured.csv`` away.
+Prints a table and writes ``real_links.csv`` and ``real_links.png`` to ``data/``. Exits with status 1 if a target is
+missed, or 2 if links cannot be throttled. ``--measure`` first measures missing cases; remove ``measured.csv`` to start
+over.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ from analysis.fidelity.real_links.cases import DATA, MEMBERS, OPS, PAYLOADS, RAT
 from analysis.fidelity.real_links.predict import CALIBRATION, Prediction, predictions
 from simdist.errors import SimdistError
 
-#: issue 4: of the seconds and of the bytes, for payloads of ``LARGE`` and more
+#: Targets for the median time error, worst time error and byte error, for payloads of at least ``LARGE`` bytes.
 MEDIAN, WORST, BYTES, LARGE = 0.03, 0.10, 0.015, 256 * 1024
-#: of the machine that the committed measurements come from
+#: Core count of the machine that produced the committed measurements.
 CORES = 2
 MEASURED = DATA / "measured.csv"
 
@@ -35,7 +35,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         "--mbit", type=int, nargs="+", default=[rate // 10**6 for rate in RATES], help="and these rates"
     )
     options = parser.parse_args(arguments)
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # end as on Ctrl-C, with everything tidied up
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # clean up as on Ctrl-C
     try:
         if options.measure:
             # torch is needed for measuring only
@@ -56,7 +56,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 def table(found: Sequence[Prediction]) -> list[str]:
-    """Return a Markdown table of the errors by operation, members, rate and payload."""
+    """Return a Markdown table of the errors by operation, host count, rate and payload."""
     large = [one for one in found if one.measured.case.payload_bytes >= LARGE]
     parts: list[tuple[str, list[Prediction]]] = [("**all, 256 KiB and more**", large)]
     parts += [(op, [one for one in large if one.measured.case.op == op]) for op in OPS]
@@ -87,7 +87,7 @@ def _row(name: str, some: Sequence[Prediction]) -> str:
 
 
 def print_misses(found: Sequence[Prediction]) -> bool:
-    """Say which targets are met and which cases miss; return whether any is missed."""
+    """Print each target's status and the cases that miss it. Return whether any target is missed."""
     large = [one for one in found if one.measured.case.payload_bytes >= LARGE]
     median = statistics.median(abs(one.error) for one in large)
     slow = [one for one in large if abs(one.error) > WORST]

@@ -1,4 +1,4 @@
-"""The measured cases, the rule that leaves some out, and the file that keeps what was measured."""
+"""Cases for throttled links, and the CSV storage of their measurements."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from typing import NamedTuple
 
 DATA = Path(__file__).parent / "data"
 
-#: sends go from host 0 to host 1; further hosts would only look on
+#: A send goes from host 0 to host 1, so it needs only two hosts.
 OPS = ("send", "all_reduce", "all_gather", "reduce_scatter", "broadcast")
 MEMBERS = (2, 3, 4, 8)
 PAYLOADS = tuple(kib * 1024 for kib in (64, 256, 1024, 4096, 8192))
 RATES = tuple(mbit * 1_000_000 for mbit in (20, 50, 100, 200, 500))
 
-#: a case that must take longer than this on an ideal link (s) is left out
+#: Cases that need more seconds than this on an ideal link are skipped.
 LONGEST = 2.0
 
 
@@ -39,7 +39,7 @@ class Case(NamedTuple):
 
     @property
     def least_seconds(self) -> float:
-        """Seconds at full rate without headers, latencies or waiting, for what gloo really sends."""
+        """Lower bound on the time of gloo's traffic, ignoring headers, latency and waiting."""
         n, depth = self.members, math.ceil(math.log2(self.members))
         messages = {
             "send": 1.0,
@@ -57,17 +57,17 @@ class Case(NamedTuple):
 
 
 class Measurement(NamedTuple):
-    """What was measured of one case; lists have one number per repeat or per host.
+    """The measurements of one case.
 
     Attributes:
-        case: what was run.
-        seconds: from the last host's start to the last host's end, of each repeat.
-        skew: from the first host's start to the last one's, of each repeat.
-        tx_bytes: bytes of frames that each host put on its link, mean of all repeats; synchronisation taken off.
-        cpu_seconds: processor time of all hosts' processes together, mean of the repeats.
-        frames_per_piece: see :mod:`analysis.fidelity.real_links.links`.
-        burst_bytes: the links' token bucket.
-        date, kernel, torch: when and on what.
+        case: the measured case.
+        seconds: time from the last host's start until all hosts finish, per repeat.
+        skew: time between the first and last host's start, per repeat.
+        tx_bytes: frame bytes sent per host, averaged over repeats and excluding synchronization traffic.
+        cpu_seconds: total CPU time of all hosts, averaged over repeats.
+        frames_per_piece: frames per batch; see :mod:`analysis.fidelity.real_links.links`.
+        burst_bytes: token bucket size.
+        date, kernel, torch: measurement date and software versions.
     """
 
     case: Case
@@ -83,7 +83,7 @@ class Measurement(NamedTuple):
 
     @property
     def spread(self) -> float:
-        """Difference of the slowest and the fastest repeat, as a share of their median."""
+        """Range of the repeats' times, relative to their median."""
         return (max(self.seconds) - min(self.seconds)) / statistics.median(self.seconds)
 
 
@@ -91,9 +91,9 @@ COLUMNS = ("op", "members", "payload_bytes", "rate_bits", *Measurement._fields[1
 
 
 def all_cases() -> Iterator[Case]:
-    """Yield every case of the table that is not left out by :data:`LONGEST`, by members, then rate."""
+    """Yield all cases within :data:`LONGEST`, ordered by host count and then rate."""
     for members in MEMBERS:
-        numbers = 4 * members  # bytes of one float32 for every member
+        numbers = 4 * members  # bytes of one float32 per rank
         for rate in RATES:
             for op in OPS if members == 2 else OPS[1:]:
                 for payload in PAYLOADS:
@@ -103,7 +103,7 @@ def all_cases() -> Iterator[Case]:
 
 
 def read(file: Path) -> list[Measurement]:
-    """Return the measurements of a file; none if there is no such file."""
+    """Read the measurements in a file. A missing file counts as empty."""
     if not file.exists():
         return []
     with file.open(newline="", encoding="ascii") as text:
@@ -111,7 +111,7 @@ def read(file: Path) -> list[Measurement]:
 
 
 def append(file: Path, measurements: list[Measurement]) -> None:
-    """Add measurements to a file, which gets a header when it is new."""
+    """Append measurements to a file, writing a header if the file is new."""
     with file.open("a", newline="", encoding="ascii") as text:
         writer = csv.writer(text, lineterminator="\n")
         if text.tell() == 0:
@@ -122,7 +122,7 @@ def append(file: Path, measurements: list[Measurement]) -> None:
 
 
 def replace(file: Path, better: list[Measurement]) -> None:
-    """Put measurements in the place of earlier ones of the same cases."""
+    """Overwrite the stored measurements of the same cases."""
     by_case = {found.case: found for found in better}
     everything = [by_case.get(found.case, found) for found in read(file)]
     new = file.with_suffix(".new")

@@ -1,4 +1,4 @@
-"""Figure of the errors: one panel for each operation, signed error against payload, all measured cases."""
+"""Plot signed error against payload size, with one panel per operation."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from analysis.fidelity.real_links.cases import MEMBERS, OPS, PAYLOADS, RATES
 from analysis.fidelity.real_links.predict import Prediction
 from simdist.results.figures.style import DPI, GREY, WIDTH, save, with_style
 
-#: errors beyond are drawn at the edge
+#: Larger errors are clipped to the edge of the plot.
 EDGE = 0.2
 _MARKERS = dict(zip(MEMBERS, ("o", "^", "s", "D"), strict=True))
-#: slow links are light, fast ones dark, and also left and right of each other
+#: Faster links are drawn darker and further to the right.
 _SHADES = dict(zip(RATES, ("#fde3c3", "#f7a35c", "#d95f0e", "#8c2d04", "#000000"), strict=True))
 
 _POINT: Mapping[str, Any] = {"markersize": 4.6, "markeredgecolor": "#444444", "markeredgewidth": 0.6}

@@ -1,13 +1,13 @@
-"""Hosts with throttled links on one machine: a Linux network namespace each, joined by a bridge, slowed by ``tc tbf``.
+"""Emulate hosts on one machine with Linux network namespaces, joined by a bridge and throttled by ``tc tbf``.
 
-The namespaces have no names. Only this process's open files keep them alive, so the kernel takes namespaces, bridge
-and links away when the process ends, by whatever signal; nothing is ever made in the machine's own namespace. The
-processes on the hosts die with their parent (``PR_SET_PDEATHSIG``).
+The namespaces are anonymous and kept alive only by this process's file descriptors, so the kernel removes them and
+their links however the process ends. The machine's own namespace is never modified. Host processes exit with their
+parent (``PR_SET_PDEATHSIG``).
 
-What a link carries, by derivation: the token bucket pays for every frame of at most MTU + 14 bytes, headers included,
-also where the kernel hands several frames on in one piece (``qdisc_pkt_len_init``). A full TCP segment holds MTU - 52
-bytes of payload (20 IP, 20 TCP, 12 timestamps), so a stream gets rate * 1448 / 1514 at an MTU of 1500, if no
-acknowledgements of another stream share its way. There is one of 66 bytes for every two segments, or for every piece.
+The token bucket charges up to MTU + 14 bytes per frame, even when the kernel forwards several frames as one batch, or
+"piece" (``qdisc_pkt_len_init``). A full TCP segment carries MTU - 52 payload bytes (20 IP, 20 TCP, 12 timestamps), so a
+stream gets rate * 1448 / 1514 at MTU 1500. Acknowledgments take 66 bytes of the reverse path per two segments or per
+batch.
 """
 
 from __future__ import annotations
@@ -29,17 +29,17 @@ from typing import IO, Any
 
 from simdist.errors import InputError, RunError
 
-#: the link of a host, seen from inside
+#: Interface name inside each host's namespace.
 INTERFACE = "eth0"
-#: what Linux counts of an Ethernet frame besides the IP packet: addresses and type, no preamble, checksum or gap
+#: Ethernet overhead that Linux counts: addresses and type, but not preamble, checksum or gap.
 FRAME_BYTES = 14
-#: a full queue would drop packets; no sender's window comes near this
+#: Far larger than any sender's window, so that no packet is dropped.
 QUEUE_BYTES = 64 * 2**20
-#: the token bucket forgives timers that are this late (s); what it holds passes at once after a pause
+#: Timer lateness (s) that the token bucket absorbs. A larger value allows a larger burst after a pause.
 TIMER_SLACK = 100e-6
-#: Linux's own limit of a stream's packets in its host's queue (bytes)
+#: Linux's default limit on a stream's queued bytes.
 _LONG_BACKLOG = 4 * 2**20
-#: what two cores forward with ease on all links together; every piece costs the same time, whatever its size
+#: Total batch rate that two cores can sustain. Each batch costs the same CPU time regardless of its size.
 PIECES_PER_SECOND = 20_000
 
 _ROOT = Path(__file__).parents[3]
@@ -56,38 +56,36 @@ _NEEDS = {
 
 
 def frames_per_piece(rate_bits: float, count: int, mtu: int = 1500) -> int:
-    """Return how many frames the kernel hands on in one piece, so that one machine can play all the hosts."""
+    """Return the number of frames per batch that lets one machine emulate all hosts."""
     return math.ceil(count * rate_bits / 8 / (mtu + FRAME_BYTES) / PIECES_PER_SECOND)
 
 
 def burst_bytes(rate_bits: float, count: int, mtu: int = 1500) -> int:
-    """Return the size of the token bucket: a piece, and what flows while a timer is late, at least a frame."""
+    """Return the token bucket size: one batch, plus ``TIMER_SLACK`` of traffic (at least one frame)."""
     frame = mtu + FRAME_BYTES
     return frames_per_piece(rate_bits, count, mtu) * frame + max(frame, round(rate_bits / 8 * TIMER_SLACK))
 
 
 def backlog_bytes(rate_bits: float) -> int:
-    """Return the memory that a stream's packets may fill in its host's queue (``tcp_limit_output_bytes``).
+    """Return the limit on a stream's queued bytes (``tcp_limit_output_bytes``).
 
-    About four packets (each takes some 2.5 KB of memory), or three and what flows while timers are late. Short
-    queues with equally much of every stream are what hosts have whose system installs a fair queue (fq_codel, RFC
-    8290; this kernel may lack it). In one long queue, a stream's share would follow its window, and requests and
-    acknowledgements would wait behind whole messages.
+    The limit is about four packets of 2.5 KB each, or three plus the traffic during timer slack. Short queues
+    approximate fq_codel (RFC 8290), which the kernel may lack. In a long queue, a stream's share would depend on its
+    window, and control packets would wait behind whole messages.
     """
     return max(10240, 8192 + round(rate_bits / 8 * 3 * TIMER_SLACK))
 
 
 def own_tx_bytes() -> int:
-    """Return the bytes of all frames that the calling process's host has put on its link so far (takes some ms).
+    """Return the frame bytes that the calling host has sent so far. Takes a few milliseconds.
 
-    These are the bytes that the token bucket has let pass; the interface's own ``tx_bytes`` would count the headers of
-    a piece once.
+    This reads the token bucket's counter, because the interface's ``tx_bytes`` counts headers only once per batch.
     """
     return _tx_bytes(subprocess.run(_COUNTERS, capture_output=True, text=True, check=True, timeout=30).stdout)
 
 
 class Hosts:
-    """Hosts with one throttled link each (both directions) to a switch; a context manager.
+    """Context manager for hosts that each have a throttled full-duplex link to one switch.
 
     Example::
 
@@ -96,16 +94,15 @@ class Hosts:
 
     Args:
         count: number of hosts.
-        rate_bits: bit/s of each direction of each link, counted as Linux does: headers and 14 frame bytes included.
-        download_bits: bit/s from the switch to each host, where it differs.
-        delay: seconds that the switch holds every frame: the way from any host to any other (:mod:`.relay`).
-        cold: whether a connection that has rested forgets its window and starts slowly (RFC 5681, 4.1), as Linux
-            connections do by default after a retransmission timeout, some 200 ms.
-        fair: whether queues are short and streams share them equally; otherwise, with BBR (draft-ietf-ccwg-bbr) and
-            one long queue, shares follow windows.
-        mtu: bytes of the longest IP packet.
-        priority: real-time priority of what is launched, None for an ordinary one. With it, other work on the machine
-            hardly matters, since meanwhile the kernel's packet threads (ksoftirqd) are given one more.
+        rate_bits: bit/s per link and direction, including packet headers and 14 bytes per frame.
+        download_bits: bit/s from the switch to each host, if different.
+        delay: one-way delay between hosts in seconds (:mod:`.relay`).
+        cold: whether idle connections return to slow start (RFC 5681, 4.1), as they do by default in Linux after about
+            200 ms.
+        fair: whether to use short, evenly shared queues instead of BBR with one long queue.
+        mtu: maximum IP packet size in bytes.
+        priority: real-time priority of launched processes, or None for normal scheduling. The kernel's packet threads
+            (ksoftirqd) run one level higher, which shields measurements from other load.
 
     Raises:
         InputError: without Linux, root, iproute2 or the kernel's veth, bridge and tbf.
@@ -154,7 +151,7 @@ class Hosts:
         self._open.close()
 
     def set_rate(self, rate_bits: float) -> None:
-        """Change the rate of every link, both directions; connections made before keep the size of their pieces."""
+        """Change the rate of all links in both directions. Existing connections keep their batch size."""
         self.rate_bits = rate_bits
         shape = self._shape(rate_bits)
         for space in self._spaces:
@@ -169,7 +166,7 @@ class Hosts:
         _run(self._hub, ["tc", "-batch", "-"], ports)
 
     def _shape(self, rate_bits: float) -> str:
-        # pieces are made for the hosts' own links; a slower bucket must hold them, too, or it loses time with each
+        # Batches are sized for the uplink. A slower link's bucket must also hold one, or it loses throughput.
         pieces, own = (frames_per_piece(rate, self.count, self.mtu) for rate in (self.rate_bits, rate_bits))
         bucket = burst_bytes(rate_bits, self.count, self.mtu) + max(0, pieces - own) * (self.mtu + FRAME_BYTES)
         return f"root tbf rate {round(rate_bits)}bit burst {bucket} limit {QUEUE_BYTES}"
@@ -179,20 +176,19 @@ class Hosts:
         return f"10.77.{(host + 1) // 256}.{(host + 1) % 256}"
 
     def tx_bytes(self) -> tuple[int, ...]:
-        """Return the bytes of all frames that each host has put on its link so far."""
+        """Return the frame bytes that each host has sent so far."""
         return tuple(_tx_bytes(_run(space, _COUNTERS)) for space in self._spaces)
 
     def launch(
         self, script: Path, args: Sequence[str] = (), env: Mapping[str, str] | None = None, timeout: float = 300.0
     ) -> list[Any]:
-        """Run a Python script on every host, set up for ``init_process_group("gloo")``, and return what they print.
+        """Run a Python script on every host, ready for ``init_process_group("gloo")``, and return the outputs.
 
-        Each process finds ``RANK``, ``WORLD_SIZE``, ``MASTER_ADDR``, ``MASTER_PORT`` and ``GLOO_SOCKET_IFNAME`` in its
-        environment, can import this repository's packages, computes with one thread, and prints one JSON document as
-        the last line of its output.
+        Each single-threaded process gets ``RANK``, ``WORLD_SIZE``, ``MASTER_ADDR``, ``MASTER_PORT`` and
+        ``GLOO_SOCKET_IFNAME``, and can import this repository's packages. Its last output line must be JSON.
 
         Raises:
-            RunError: when a process fails, prints no JSON, or is not done after ``timeout`` seconds. All are ended.
+            RunError: if a process fails, prints no JSON or exceeds ``timeout`` seconds. All are then stopped.
         """
         with ExitStack() as stack:
             processes = []
@@ -222,7 +218,7 @@ class Hosts:
             return [_answer(host, out, err) for host, (out, err) in enumerate(files)]
 
     def _wire(self) -> None:
-        # a relay is a switch of its own
+        # The relay replaces the bridge.
         hub = [] if self.delay else ["link add switch type bridge mcast_snooping 0", "link set switch up"]
         for host, space in enumerate(self._spaces):
             port = f"port{host}"
@@ -231,7 +227,7 @@ class Hosts:
                 f"link set {port} mtu {self.mtu}" + ("" if self.delay else " master switch"),
                 f"link set {port} up",
             ]
-        # Else IPv6 announces itself now and then, on the measured links too.
+        # Disable IPv6, whose periodic announcements would add to the byte counts.
         quiet = "for file in /proc/sys/net/ipv6/conf/*/disable_ipv6; do echo 1 > $file; done"
         _run(self._hub, ["sh", "-c", quiet])
         _run(self._hub, ["ip", "-batch", "-"], "\n".join(hub) + "\n")
@@ -243,7 +239,7 @@ class Hosts:
                 f"address add {self.address(host)}/16 dev {INTERFACE}",
             ]
             control = "reno" if self._fair else "bbr"
-            # Reno fills the pipe without pacing of its own, and no connection learns from the one before.
+            # Use Reno, which does not pace, and do not reuse metrics from earlier connections.
             tcp = (
                 f"cd /proc/sys/net/ipv4; echo {control} > tcp_congestion_control; echo 1 > tcp_no_metrics_save; "
                 f"echo {int(self._cold)} > tcp_slow_start_after_idle; "
@@ -254,7 +250,7 @@ class Hosts:
 
     @contextmanager
     def _relay(self) -> Iterator[None]:
-        """Run the switch that delays; it ends with this process."""
+        """Run the delaying switch, which exits with this process."""
         first = [] if self._priority is None else ["chrt", "-r", str(self._priority + 1)]
         ports = [f"port{host}" for host in range(self.count)]
         command = [*_inside(self._hub), "setpriv", "--pdeathsig", "KILL", *first, sys.executable, str(_RELAY)]
@@ -282,13 +278,13 @@ def _check_machine() -> None:
 
 @contextmanager
 def _prompt_packets(priority: int) -> Iterator[None]:
-    """Let the kernel threads that forward packets run before all else; else they queue up with any other program."""
+    """Raise the priority of the kernel's packet threads so that other programs cannot delay them."""
     threads = []
     for name in Path("/proc").glob("[0-9]*/comm"):
-        with suppress(OSError):  # processes come and go
+        with suppress(OSError):  # the process may have exited
             if name.read_text().startswith("ksoftirqd/"):
                 threads.append(int(name.parent.name))
-    # This shell sets things right again when it reads the end of its input, also if this process is killed.
+    # This shell restores the priorities when its stdin closes, even if this process is killed.
     back = "read _; " + "; ".join(f"chrt --other --pid 0 {pid}" for pid in threads)
     with subprocess.Popen(["sh", "-c", back], stdin=subprocess.PIPE, start_new_session=True):
         for pid in threads:
@@ -298,10 +294,9 @@ def _prompt_packets(priority: int) -> Iterator[None]:
 
 @contextmanager
 def _awake() -> Iterator[None]:
-    """Keep every processor busy with work that gives way to anything else; it ends with this process.
+    """Keep every CPU awake with a lowest-priority busy loop that exits with this process.
 
-    A virtual processor that has fallen asleep takes its time to wake, and with short queues every packet waits for it:
-    streams took 20 to 50 % longer on an idle machine than on a busy one.
+    An idle virtual CPU wakes slowly, and with short queues that delays every packet (see ../README.md).
     """
     spin = f"while kill -0 {os.getpid()} 2>/dev/null; do :; done"
     with ExitStack() as undo:
@@ -313,7 +308,7 @@ def _awake() -> Iterator[None]:
 
 @contextmanager
 def _namespace() -> Iterator[int]:
-    """Make a network namespace and yield the open file that keeps it alive."""
+    """Create a network namespace and yield the file descriptor that keeps it alive."""
     maker = subprocess.Popen(
         ["unshare", "--net", "sh", "-c", "echo ready; read _"],
         stdin=subprocess.PIPE,

@@ -22,11 +22,11 @@ _SCRIPT = Path(__file__).with_name("on_host.py")
 
 
 def measure(file: Path, members: Collection[int] = MEMBERS, rates: Collection[int] = RATES) -> None:
-    """Measure the cases with these members and rates that the file does not hold yet, and add them to it.
+    """Measure the requested cases that are missing from the file, and append them.
 
     Raises:
-        InputError: where there can be no throttled links (see :class:`Hosts`).
-        RunError: when a process fails or hangs.
+        InputError: if this machine cannot throttle links (see :class:`Hosts`).
+        RunError: if a process fails or hangs.
     """
     known = {found.case for found in read(file)}
     wanted = [case for case in all_cases() if case.members in members and case.rate_bits in rates and case not in known]
@@ -37,9 +37,9 @@ def measure(file: Path, members: Collection[int] = MEMBERS, rates: Collection[in
 
 
 def measure_unsteady_again(file: Path) -> None:
-    """Measure each case whose repeats differ by more than :data:`STEADY` once more, and keep the steadier one.
+    """Remeasure cases whose repeats differ by more than :data:`STEADY`, and keep the steadier result.
 
-    What else the machine does comes and goes. The choice looks at repeats only, never at a prediction.
+    This filters out transient background load. The choice never depends on a prediction.
     """
     known = {found.case: found for found in read(file)}
     unsteady = [case for case in all_cases() if case in known and known[case].spread > STEADY]
@@ -53,10 +53,10 @@ def measure_unsteady_again(file: Path) -> None:
 
 
 def measured(cases: Sequence[Case]) -> list[Measurement]:
-    """Measure cases that have their number of hosts and their rate in common, in one go."""
+    """Measure cases with the same host count and rate in one launch."""
     [(count, rate)] = {(case.members, case.rate_bits) for case in cases}
     orders = json.dumps([(case.op, case.payload_bytes, case.repeats, LATE) for case in cases])
-    # A repeat may be as slow as twice the ideal link's; starting torch and connecting take the rest.
+    # Allow twice the ideal time per repeat, plus time to import torch and connect.
     timeout = 120 + sum(2 * (case.repeats + 2) * (case.least_seconds + 0.2) for case in cases)
     with Hosts(count, rate) as hosts:
         seen_by_host: list[list[Seen]] = hosts.launch(_SCRIPT, [orders], timeout=timeout)

@@ -1,8 +1,7 @@
-"""What every host runs: gloo's collectives, timed on the one clock that all processes of a machine share.
+"""Time gloo collectives on one emulated host, using the system-wide clock that all hosts share.
 
-Takes a JSON list of [op, payload_bytes, repeats, late], and optionally the seconds to rest before each repeat; prints a
-JSON list of what this host saw of each (see ``Seen``). ``late``: host 0 begins so many seconds after the others; if
-below zero, the others after host 0.
+The arguments are a JSON list of [op, payload_bytes, repeats, late] and, optionally, the idle seconds before each
+repeat. Host 0 starts ``late`` seconds after the others, or before them if negative. Prints a JSON list of ``Seen``.
 """
 
 from __future__ import annotations
@@ -20,19 +19,19 @@ import torch.distributed as dist
 
 from analysis.fidelity.real_links.links import own_tx_bytes
 
-#: repeats that are run before the measured ones: windows open, buffers grow
+#: Untimed repeats that let TCP windows and buffers grow.
 WARM_UP = 2
-#: what :mod:`.measure` takes for ``late`` (s). In a training step, too, hosts never begin at the same instant,
-#: and gloo's all-gather between two hosts takes half as long again if they do not (see ../README.md)
+#: The ``late`` value (s) used by :mod:`.measure`. Real ranks never start together, and skew makes gloo's two-host
+#: all-gather take 1.5 times as long (see docs/collectives.md).
 LATE = 0.003
-#: between agreeing on an instant and that instant (s), if not told: the last host must hear of it, and links fall idle
+#: Default lead time (s) before the agreed start, so that every host learns of it and the links drain.
 AHEAD = 0.03
 #: this script
 HERE = Path(__file__)
 
 
 class Seen(TypedDict):
-    """One host's view of a case: readings of the clock in seconds, and means over all repeats."""
+    """One host's measurements of a case: timestamps in seconds, and means over repeats."""
 
     starts: list[float]
     ends: list[float]
@@ -44,7 +43,7 @@ def main() -> None:
     cases: list[tuple[str, int, int, float]] = json.loads(sys.argv[1])
     ahead = float(sys.argv[2]) if len(sys.argv) > 2 else AHEAD
     dist.init_process_group("gloo")
-    gc.disable()  # a collection in the midst of a repeat would be measured too
+    gc.disable()  # garbage collection would distort the timings
     _seen(lambda: None, 3, 0.0, ahead)
     meeting = _seen(lambda: None, 3, 0.0, ahead)["tx_bytes"]
     found = []
@@ -66,14 +65,14 @@ def _seen(operation: Callable[[], object], repeats: int, late: float, ahead: flo
         operation()
         ends.append(time.perf_counter())
         busy += time.process_time() - used
-    _meet(0.0, ahead)  # what others still receive from here has gone by now
+    _meet(0.0, ahead)  # wait until all outgoing data has been sent
     each = WARM_UP + repeats
     sent = own_tx_bytes() - sent
     return {"starts": starts[WARM_UP:], "ends": ends[WARM_UP:], "tx_bytes": sent / each, "cpu_seconds": busy / each}
 
 
 def _meet(late: float, ahead: float) -> None:
-    """Wait for an instant that all hosts agree on: each proposes one, the latest is taken; some come late."""
+    """Wait until the latest start time that any host proposes, plus this host's delay."""
     instant = torch.tensor([time.perf_counter() + ahead], dtype=torch.float64)
     dist.all_reduce(instant, op=dist.ReduceOp.MAX)
     own = max(0.0, late if dist.get_rank() == 0 else -late)
@@ -98,7 +97,7 @@ def _operation(op: str, payload_bytes: int) -> Callable[[], object]:
 
 
 def _exchange(whole: torch.Tensor, other: torch.Tensor) -> None:
-    """Swap messages between two hosts, as most programs write it: send first."""
+    """Exchange messages between two hosts, posting the send first as most programs do."""
     peer = 1 - dist.get_rank()
     sending, receiving = dist.isend(whole, peer), dist.irecv(other, peer)
     for work in (receiving, sending):

@@ -1,11 +1,11 @@
-"""Simulated seconds and bytes of the measured cases: one number is calibrated, on point-to-point messages at one rate.
+"""Predict the time and bytes of the measured cases, calibrating only the per-message overhead.
 
-The network is a star whose links carry Ethernet frames of 1500-byte packets, the collectives are the profile ``gloo``.
-What the throttled links of this test bed do besides (see ../README.md) is derived from their settings:
+The model is an Ethernet star with MTU 1500 and the ``gloo`` profile. Two further effects are derived from the test
+bed's settings (see ../README.md).
 
-- *Acknowledgements.* A frame of 66 bytes goes back for every two segments, or for every piece of frames. In a ring of
-  three hosts or more it shares the link with what goes the other way; between two hosts that exchange, it rides on it.
-- *Head start.* A token bucket lets its contents pass at once after a pause.
+Acknowledgments take 66 bytes per two segments or per batch of frames. In a ring of three or more hosts they compete
+with data; between two hosts they are piggybacked. Token buckets give each link a head start, because they release a
+burst after a pause.
 """
 
 from __future__ import annotations
@@ -28,24 +28,22 @@ from simdist.timing.collective_times import CollectiveTimes
 from simdist.timing.planning import Planner
 from simdist.timing.segments import cut
 
-#: bytes of an Ethernet frame that Linux counts besides its packet, of a packet that are no payload, and of a packet
+#: Ethernet overhead as Linux counts it, TCP/IP header size and packet size, in bytes.
 FRAME_BYTES, HEADER_BYTES, MTU = 14, 52, 1500
-#: what gloo sends before a message's payload, and in its words "ready to send" and "ready to receive": six numbers
-#: (``Op.preamble`` in gloo/transport/tcp/pair.h)
+#: Size of gloo's message header and of each ready notification (``Op.preamble`` in gloo/transport/tcp/pair.h).
 PREAMBLE_BYTES = 48
-#: the one measured case that the model is told about
+#: The only case used for calibration.
 CALIBRATION = Case("send", 2, 65536, 100_000_000)
 
 
 class Prediction(NamedTuple):
-    """A measured case and what the simulator says of it.
+    """A measured case and its simulated result.
 
     Attributes:
         measured: the measurement.
-        seconds: simulated seconds.
-        sent_bytes: payload bytes that each host sends under the simulator's plan.
-        frame_bytes: bytes of the frames that each host sends: messages in segments with headers, what gloo says around
-            each message, and acknowledgements.
+        seconds: simulated time.
+        sent_bytes: simulated payload bytes sent per host.
+        frame_bytes: simulated wire bytes per host, including headers, gloo's control messages and acknowledgments.
     """
 
     measured: Measurement
@@ -59,7 +57,7 @@ class Prediction(NamedTuple):
 
     @property
     def error(self) -> float:
-        """Signed relative error of the seconds."""
+        """Signed relative error of the simulated time."""
         return self.seconds / self.measured_seconds - 1
 
     @property
@@ -69,10 +67,10 @@ class Prediction(NamedTuple):
 
 
 def predictions(measurements: Iterable[Measurement]) -> list[Prediction]:
-    """Predict every case but the one that calibrates.
+    """Predict every case except the calibration case.
 
     Raises:
-        InputError: if that one has not been measured.
+        InputError: if the calibration case has not been measured.
     """
     known = list(measurements)
     overhead = message_overhead(known)
@@ -80,10 +78,10 @@ def predictions(measurements: Iterable[Measurement]) -> list[Prediction]:
 
 
 def message_overhead(measurements: Iterable[Measurement]) -> float:
-    """Return the seconds that a message takes besides its bytes, from the one case that calibrates.
+    """Return the per-message overhead in seconds, derived from the calibration case.
 
     Raises:
-        InputError: if that one has not been measured.
+        InputError: if the calibration case has not been measured.
     """
     calibration = next((found for found in measurements if found.case == CALIBRATION), None)
     if calibration is None:
@@ -92,7 +90,7 @@ def message_overhead(measurements: Iterable[Measurement]) -> float:
 
 
 def predicted(measured: Measurement, overhead: float) -> Prediction:
-    """Predict one case, given the seconds that a message takes besides its bytes."""
+    """Predict one case, given the per-message overhead in seconds."""
     case = measured.case
     sent, frames = bytes_sent(_rounds(case), _in_flight(case), case.members, _ack_bytes(measured))
     return Prediction(measured, _seconds(measured, overhead), sent, frames)
@@ -101,17 +99,17 @@ def predicted(measured: Measurement, overhead: float) -> Prediction:
 def bytes_sent(
     rounds: Rounds, in_flight: int, members: int, ack_bytes: float
 ) -> tuple[tuple[int, ...], tuple[float, ...]]:
-    """Return the payload bytes that each member sends, and the bytes of its frames (see :class:`Prediction`).
+    """Return the payload bytes and frame bytes that each rank sends (see :class:`Prediction`).
 
     Args:
-        ack_bytes: of acknowledgements for each packet, where they do not ride on data.
+        ack_bytes: acknowledgment bytes per packet, when not piggybacked on data.
     """
     sent, frames = [0] * members, [0.0] * members
     for a_round, repeats in rounds:
         pairs = _pairs(a_round)
         for source, target, size in chain.from_iterable(cut(a_round, in_flight)):
             if size == 0:
-                continue  # the word that a receiver is ready, which is counted with its message
+                continue  # a ready notification, which is counted with its message
             sent[source] += size * repeats
             packets = math.ceil((size + PREAMBLE_BYTES) / (MTU - HEADER_BYTES))
             word = PREAMBLE_BYTES + HEADER_BYTES + FRAME_BYTES
@@ -144,17 +142,16 @@ def _seconds(measured: Measurement, overhead: float) -> float:
 
 
 def _ack_bytes(measured: Measurement) -> float:
-    """Return the bytes of acknowledgements per segment."""
+    """Return the acknowledgment bytes per segment."""
     return (HEADER_BYTES + FRAME_BYTES) / max(2, measured.frames_per_piece)
 
 
 def _head_start(measured: Measurement, overhead: float) -> float:
-    """Return the seconds by which full token buckets shorten a case.
+    """Return the seconds saved by token bucket bursts.
 
-    A link that has paused begins with what its bucket has gathered meanwhile, at most all it holds. Links pause before
-    their first bytes, and between the two phases of a reduction for two messages' latency: "ready to receive" and data.
-    On the longest way from host to host each generation of a broadcast's tree begins with a link of its own, and so
-    does each direction of an all-gather between two hosts.
+    An idle link accumulates tokens up to its bucket size. Links are idle before their first transfer, and for two
+    message latencies between the phases of a reduction. On the critical path, each level of a broadcast tree and each
+    direction of a two-host all-gather starts on an idle link.
     """
     case = measured.case
     full = measured.burst_bytes * 8 / case.rate_bits
@@ -183,7 +180,7 @@ def _plan(case: Case) -> Plan:
 
 
 def meets_acknowledgements(a_round: Round) -> bool:
-    """Whether a host sends to one and acknowledges to another on one link."""
+    """Return whether a host's data shares its link with acknowledgments to a different host."""
     pairs = _pairs(a_round)
     senders, receivers = ({pair[end] for pair in pairs} for end in (0, 1))
     return any((target, source) not in pairs for source, target in pairs if {source, target} & senders & receivers)

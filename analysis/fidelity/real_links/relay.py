@@ -1,10 +1,9 @@
-"""A switch that holds every frame for a while, where the kernel cannot delay packets (``sch_netem``) by itself.
+"""A user-space switch that delays frames, for kernels without ``sch_netem``.
 
-Run by :class:`analysis.fidelity.real_links.links.Hosts` inside the namespace of the ports, at real-time priority:
-``relay.py SECONDS PORT ...``. Each frame that a host puts on its port is read from it, kept for the given seconds,
-and written to the port of the host it is for. Shaping stays with the ports' token buckets, so delay comes between a
-sender's link and a receiver's, as on a long way. Frames travel with the kernel's own header for pieces and checksums
-left to the card (``struct virtio_net_hdr``), so that nothing about them changes. Prints ``ready`` once it listens.
+:class:`analysis.fidelity.real_links.links.Hosts` runs ``relay.py SECONDS PORT ...`` at real-time priority in the
+switch's namespace. The relay prints ``ready``, then forwards each frame to its destination port after the delay. The
+ports' token buckets still limit the rate. Frames keep their ``struct virtio_net_hdr``, which preserves segmentation and
+checksum offload.
 """
 
 from __future__ import annotations
@@ -19,9 +18,9 @@ _ALL = 0x0003  # ETH_P_ALL
 _PACKET = 263  # SOL_PACKET
 _IGNORE_OUTGOING, _VNET_HEADER = 23, 15
 _BUFFER = 64 * 2**20
-#: struct virtio_net_hdr; after it begins the frame with the address it is for, and the one it is from
+#: size of struct virtio_net_hdr; the destination and source MAC addresses follow
 _HEADER = 10
-#: a piece of frames with its header
+#: largest batch of frames, including its header
 _LONGEST = 2**16 + 64
 
 
@@ -53,7 +52,7 @@ def _port(name: str) -> socket.socket:
     port = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(_ALL))
     port.setsockopt(_PACKET, _VNET_HEADER, 1)
     port.setsockopt(_PACKET, _IGNORE_OUTGOING, 1)
-    for size in (33, 32):  # SO_RCVBUFFORCE, SO_SNDBUFFORCE: what waits for a slow link is charged to the sender
+    for size in (33, 32):  # SO_RCVBUFFORCE, SO_SNDBUFFORCE: queued frames count against the sender's buffer
         port.setsockopt(socket.SOL_SOCKET, size, _BUFFER)
     port.bind((name, 0))
     port.setblocking(False)

@@ -1,7 +1,7 @@
-"""``python -m analysis.fidelity.simgrid [--measure]``: our times of random flows against SimGrid's.
+"""Compare the completion times of random flows in simdist and SimGrid.
 
-Prints the committed table, and exits with 1 if it misses the target; ``--measure`` runs both simulators (some minutes)
-and writes the table anew.
+Prints the committed results and exits with status 1 if they miss the target. ``--measure`` reruns both simulators,
+which takes a few minutes, and overwrites the results.
 """
 
 from __future__ import annotations

@@ -1,13 +1,11 @@
-"""The same random flows through our network model and through SimGrid's, and how far their times are apart.
+"""Run the same random flows through simdist and SimGrid and compare their durations.
 
-SimGrid is set to its plain fluid model: CM02 without correction factors, without the window bound of TCP and without
-cross-traffic of acknowledgements. Routes and capacities are those of our :class:`simdist.network.Network`. Two
-differences remain, and both come from latency: SimGrid lets a flow wait for its latency before it takes bandwidth (we
-let the last byte wait), and shares a full link among its flows by the inverse of their latencies, as TCP does (we share
-equally). So the models are one where all latencies are equal or zero.
+SimGrid uses its plain fluid model: CM02 without correction factors, TCP window limit or acknowledgment traffic. Routes
+and capacities come from :class:`simdist.network.Network`. SimGrid applies latency before a transfer and shares links in
+inverse proportion to latency, whereas simdist applies it afterward and shares equally. The models therefore coincide
+when all routes have the same latency.
 
-SimGrid's default ``network/optim: Lazy`` is not exact when latencies are not zero: on a star with equal latencies,
-durations of 100 flows that start together are up to 13 % off. ``Full`` is, and is used.
+The comparison uses ``network/optim: Full``, because the default ``Lazy`` is inexact with nonzero latency.
 """
 
 from __future__ import annotations
@@ -46,7 +44,7 @@ LV08: dict[str, object] = {"network/model": "LV08"}
 
 
 class Flow(TypedDict):
-    """A message between two workers: bytes, and seconds at which it starts."""
+    """A message between two workers, with its size in bytes and start time in seconds."""
 
     source: int
     target: int
@@ -96,7 +94,7 @@ def random_flows(network: Network, count: int, spread: float, seed: int) -> list
 
 
 def play_here(network: Network, flows: list[Flow]) -> Played:
-    """Play flows with our simulator."""
+    """Simulate the flows with simdist."""
     begin = time.process_time()
     simulator = FlowSimulator(network.sharing)
     arrivals = [0.0] * len(flows)
@@ -115,9 +113,9 @@ def play_here(network: Network, flows: list[Flow]) -> Played:
 
 
 def play_there(network: Network, flows: list[Flow], settings: dict[str, object] = PLAIN) -> Played:
-    """Play flows with SimGrid, in a process of its own."""
+    """Simulate the flows with SimGrid in a subprocess."""
     pairs = sorted({(flow["source"], flow["target"]) for flow in flows})
-    pairs = sorted({*pairs, *((target, source) for source, target in pairs)})  # acknowledgements have a way back
+    pairs = sorted({*pairs, *((target, source) for source, target in pairs)})  # reverse routes for ACKs
     routes = [(source, target, network.route(source, target)) for source, target in pairs]
     case = {
         "settings": settings,

@@ -1,4 +1,4 @@
-"""Run by the Python that has SimGrid (``/usr/bin/python3``): plays flows with it; JSON on stdin, JSON on stdout.
+"""Simulate flows with SimGrid under the system Python, reading JSON from stdin and writing JSON to stdout.
 
 In: ``settings`` (SimGrid's ``network/...`` keys and others), ``capacities`` (bit/s of each link), ``workers`` (number),
 ``routes`` (``[source, target, [link, ...], latency in s]``; every pair that a flow takes) and ``flows``
@@ -14,15 +14,15 @@ import time
 from importlib import import_module
 from typing import Any
 
-# no dependency of ours: this file is for the system's Python, where Debian's python3-simgrid is
+# Not a project dependency: Debian's python3-simgrid provides it for the system Python.
 simgrid: Any = import_module("simgrid")
 
-#: bytes/s of the links that add the latency of a route and are never full
+#: Bytes/s of the auxiliary links that only add a route's latency.
 UNLIMITED = 1e18
 
 
 def platform(case: dict[str, Any]) -> list[Any]:
-    """Build the links and routes of a case as they are, with no routing of SimGrid's own; return the hosts."""
+    """Build a case's links and explicit routes, bypassing SimGrid's routing, and return the hosts."""
     zone = simgrid.NetZone.create_full_zone("zone")
     hosts = [zone.create_host(f"worker{worker}", 1e9) for worker in range(case["workers"])]
     links = [zone.create_link(f"link{index}", rate / 8) for index, rate in enumerate(case["capacities"])]

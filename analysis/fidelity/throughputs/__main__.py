@@ -1,8 +1,7 @@
-"""``python -m analysis.fidelity.throughputs``: published training throughputs against ``simdist plan``.
+"""Compare ``simdist plan`` with the published scaling of training throughput.
 
-A plan knows no kernels: what share of its peak a GPU reaches (``compute.mfu``) is taken from the run with the fewest
-GPUs. What is judged is how much slower the same work gets on more of them. Prints a table and writes
-``throughputs.csv``.
+``compute.mfu`` is calibrated on the run with the fewest GPUs, and the larger runs are predicted. Prints a table and
+writes ``throughputs.csv``.
 """
 
 from __future__ import annotations
@@ -23,17 +22,17 @@ from simdist.runs.planned import Planned, plan
 HERE = Path(__file__).parent
 #: MosaicML's models (MPT) are GPT-2 in other sizes, without learned positions
 MPT = {"workload.vocabulary": 50368, "workload.context": 2048, "workload.window": 2048}
-#: tries to find the share of the peak; time is nearly inverse to it
+#: Iterations of the MFU fit. Few are needed, because step time is almost inversely proportional to MFU.
 TRIES = 2
 
 
 class Judged(NamedTuple):
-    """A published throughput and what a plan says of it, in tokens per second and GPU.
+    """A published and a planned throughput, in tokens per second per GPU.
 
     Attributes:
-        first: GPUs of the run that compute is taken from.
-        exposed: communication that nothing hides, as a share of the planned step.
-        loss: of published throughput against the first run; below 0: slower.
+        first: GPU count of the calibration run.
+        exposed: exposed communication as a fraction of the planned step.
+        loss: relative change in published throughput from the calibration run; negative if slower.
     """
 
     series: str
@@ -51,7 +50,7 @@ class Judged(NamedTuple):
 
 
 def judged(series: Mapping[str, Any]) -> list[Judged]:
-    """Plan every run of a series but the first, which says how fast its GPUs compute."""
+    """Calibrate the MFU on the first run of a series and predict the others."""
     (first, reached), *others = ((int(gpus), float(tokens)) for gpus, tokens in series["tokens_a_second"].items())
     settings = {**(MPT if series["model"].startswith("gpt2") else {}), **series["settings"]}
     mfu = 0.4

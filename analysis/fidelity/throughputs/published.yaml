@@ -1,5 +1,5 @@
-# Published training throughputs: tokens per second and GPU by number of GPUs, 8 a server. The first number of each is
-# what compute is taken from; the others judge the network. `settings` go to `simdist plan`.
+# Published throughput (tokens per second per GPU) by GPU count, with 8 GPUs per server. The first entry of each series
+# calibrates the MFU and the others are predicted. `settings` are passed to `simdist plan`.
 
 - series: torchtitan, Llama 3.1 8B
   source: https://github.com/pytorch/torchtitan (benchmarks/llama3_h100_202412_torchtitan.md)

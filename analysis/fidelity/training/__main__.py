@@ -1,7 +1,7 @@
-"""``python -m analysis.fidelity.training`` predicts the committed measurements; ``--measure`` takes missing ones first.
+"""Compare simulated and measured training steps. ``--measure`` first takes missing measurements.
 
-Prints the table, writes it to ``training.csv`` and draws ``training.png``, all beside this file. Exit status: 0 all
-targets met, 1 one is missed, 2 this machine cannot measure, 3 a measurement failed.
+Prints a table and writes ``training.csv`` and ``training.png`` next to this file. The exit status is 1 if a target is
+missed, 2 if this machine cannot throttle links, and 3 if a measurement fails.
 """
 
 from __future__ import annotations

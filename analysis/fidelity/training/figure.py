@@ -1,4 +1,4 @@
-"""The figure: how far simulated steps are from measured ones."""
+"""Plot the error of simulated training steps."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ LOOKS = {"ddp": ("o", "0.0"), "powersgd": ("s", "0.6"), "fsdp": ("^", "0.35")}
 
 
 def draw(predictions: Sequence[Prediction], file: Path) -> None:
-    """Draw the signed error of every case over the links' rate, a panel for each number of hosts."""
+    """Plot signed error against link rate, with one panel per host count."""
     counts = sorted({p.case.members for p in predictions})
     figure, panels = plt.subplots(1, len(counts), figsize=(8, 3.2), sharey=True, layout="constrained", squeeze=False)
     for panel, members in zip(panels[0], counts, strict=True):

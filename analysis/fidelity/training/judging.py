@@ -1,4 +1,4 @@
-"""The table of predicted steps, and the targets that they are held to."""
+"""Tabulate the predicted training steps and check them against the accuracy targets."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from itertools import combinations, groupby
 
 from analysis.fidelity.training.predict import Prediction
 
-#: targets: median and worst |error| of seconds, and of bytes, where collectives are large (bytes)
+#: Targets for the median time error, worst time error and byte error, for payloads of at least ``LARGE`` bytes.
 MEDIAN, WORST, BYTES, LARGE = 0.03, 0.10, 0.015, 256 * 1024
 
 HEADINGS = (
@@ -27,7 +27,7 @@ HEADINGS = (
 
 
 def cells(p: Prediction) -> tuple[str, ...]:
-    """Return a case's row: measured times and bytes are per step and host, computing is a share of simulated time."""
+    """Return a case's table row. Times and bytes are per step and host; compute is a fraction of simulated time."""
     return (
         p.case.method,
         str(p.case.members),
@@ -44,7 +44,7 @@ def cells(p: Prediction) -> tuple[str, ...]:
 
 
 def text_table(predictions: Iterable[Prediction]) -> str:
-    """Return all rows, in columns."""
+    """Format all rows as an aligned text table."""
     rows = [HEADINGS, *map(cells, predictions)]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     return "\n".join("  ".join(cell.rjust(w) for cell, w in zip(row, widths, strict=True)) for row in rows)
@@ -76,7 +76,7 @@ def judge(predictions: Sequence[Prediction]) -> tuple[list[str], bool]:
 
 
 def order_kept(predictions: Sequence[Prediction]) -> bool:
-    """Whether simulated seconds put every two cases in the order in which they were measured: Kendall's tau is 1."""
+    """Return whether simulated and measured times rank all cases identically (Kendall's tau is 1)."""
     return all((a.seconds < b.seconds) == (a.case.seconds < b.case.seconds) for a, b in combinations(predictions, 2))
 
 

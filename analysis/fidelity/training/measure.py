@@ -1,8 +1,7 @@
-"""Measure real training steps on throttled links, and how much computing they hold: writes ``data/``.
+"""Measure training steps on throttled links, and their compute profiles, into ``data/``.
 
-Needs root and iproute2 (see :mod:`analysis.fidelity.real_links.links`) and about twenty minutes. Every case is launched
-twice, at different times, and once more where the two disagree. Launches that are in the file already are not repeated,
-so that an interrupted run goes on.
+Needs root, iproute2 and about 20 minutes (see :mod:`analysis.fidelity.real_links.links`). Each case is launched twice
+at different times, and a third time if the results disagree. Saved launches are skipped, so an interrupted run resumes.
 """
 
 from __future__ import annotations
@@ -29,12 +28,12 @@ MEMBERS = (2, 4)
 RATES = (20e6, 50e6, 100e6, 200e6, 500e6)
 #: DDP rebuilds its buckets in the second step, and the PowerSGD hook begins in the third
 WARMUP = 3
-#: measured steps; those of PowerSGD are short
+#: Timed steps per launch. PowerSGD gets more because its steps are short.
 STEPS = {"ddp": 5, "powersgd": 21, "fsdp": 5}
 PROFILE_STEPS = 30
-#: methods whose hook computes on gradients, and the same without it
+#: Method with a gradient hook -> the same method without it.
 WITHOUT_HOOK = {"powersgd": "ddp"}
-#: runs of every case; one more where their medians differ by more than this
+#: Launches per case, and the relative difference between their medians that triggers one more.
 LAUNCHES, AGREE = 2, 0.03
 
 
@@ -43,11 +42,11 @@ class Launch:
     """One run of a case.
 
     Attributes:
-        method: of :data:`analysis.fidelity.training.methods.METHODS`.
-        members: hosts, with one process each.
-        rate: bit/s of each link and direction.
-        seconds: of every step after the warm-up, until the last host has finished it.
-        tx_bytes: what a host sent per step by the kernel's counter, mean over hosts and steps.
+        method: a key of :data:`analysis.fidelity.training.methods.METHODS`.
+        members: number of hosts, each with one process.
+        rate: bit/s per link and direction.
+        seconds: duration of each step after warm-up, until the last host finishes.
+        tx_bytes: mean bytes sent per host and step, from the kernel's counters.
     """
 
     method: str
@@ -91,13 +90,13 @@ class Measured:
 
     @property
     def complete(self) -> bool:
-        """Whether nothing has to be launched any more."""
+        """Whether the case has all the launches it needs."""
         launched = len(self.launches)
         return launched > LAUNCHES or (launched == LAUNCHES and self.spread <= AGREE)
 
 
 def read_cases() -> list[Measured]:
-    """Return all cases with what the file has of them."""
+    """Return all cases with their saved launches."""
     launches: list[Launch] = []
     if STEPS_FILE.exists():
         with STEPS_FILE.open(newline="", encoding="utf-8") as file:
@@ -129,12 +128,12 @@ def _launch(row: dict[str, str]) -> Launch:
 
 
 def profile_file(method: str, members: int) -> Path:
-    """Return the file of the computing in a step of a case (see :mod:`simdist.timing.profiles`)."""
+    """Return the path of a case's compute profile."""
     return HERE / "data" / f"profile_{method}_{members}.yaml"
 
 
 def measure() -> None:
-    """Measure what is missing."""
+    """Take the missing measurements."""
     for members in MEMBERS:
         if not all(profile_file(method, members).exists() for method in STEPS):
             with Hosts(members, max(RATES)) as hosts:
@@ -176,9 +175,9 @@ def _append(launch: Launch) -> None:
 
 
 def _write_profiles(hosts: Hosts) -> None:
-    """Measure how long one host of several computes in a step, all of them on this machine's cores.
+    """Measure one host's compute time per step while all hosts share this machine's cores.
 
-    What a hook does to gradients, in the backward pass, goes with the optimizer, as simdist has it.
+    Time spent in a gradient hook is attributed to the optimizer, as it is in simdist.
     """
     crowding = max(1.0, hosts.count / len(os.sched_getaffinity(0)))
     parts: dict[str, dict[str, float]] = {}

@@ -1,6 +1,6 @@
-"""The methods under test as PyTorch programs: how each wraps the model, and who steps it.
+"""Standard PyTorch setups for the methods under test.
 
-``DDP + AdamW``, ``DDP + PowerSGD hook + AdamW`` and ``FSDP2 + AdamW``, as a user would write them.
+The methods are DDP, DDP with the PowerSGD hook, and FSDP2, all with AdamW.
 """
 
 from __future__ import annotations
@@ -20,25 +20,25 @@ from analysis.fidelity.training.model import BATCH, ByteGPT, loss, make_data
 LR = 1e-3
 #: PowerSGD's rank, and the steps before it begins (the hook needs two, as DDP rebuilds its buckets in between)
 RANK, START = 4, 2
-#: MiB: one bucket for all of the model. With several small ones the hook hung on 4 gloo processes, probably because
-#: threads run its chained reductions of different buckets in orders that differ between ranks
+#: Bucket size (MiB) that fits the whole model. With several small buckets the hook hangs on 4 gloo processes, probably
+#: because ranks issue its chained reductions in different orders.
 ONE_BUCKET = 25
 
 
 def ddp(module: ByteGPT, world: int) -> nn.Module:
-    """DDP with its default buckets: 1 MiB first, then 25 MiB."""
+    """Wrap the model in DDP with default buckets (1 MiB first, then 25 MiB)."""
     return DistributedDataParallel(module)
 
 
 def powersgd(module: ByteGPT, world: int) -> nn.Module:
-    """DDP with PyTorch's PowerSGD hook."""
+    """Wrap the model in DDP with PyTorch's PowerSGD hook."""
     model = DistributedDataParallel(module, bucket_cap_mb=ONE_BUCKET)
     model.register_comm_hook(PowerSGDState(None, RANK, START), powerSGD_hook)
     return model
 
 
 def fsdp(module: ByteGPT, world: int) -> nn.Module:
-    """``fully_shard`` on every block and on the rest."""
+    """Apply ``fully_shard`` to every block and to the root module."""
     mesh = init_device_mesh("cpu", (world,))
     for block in module.blocks:
         fully_shard(block, mesh=mesh)
@@ -51,7 +51,7 @@ METHODS: dict[str, Callable[[ByteGPT, int], nn.Module]] = {"ddp": ddp, "powersgd
 
 @dataclass
 class Training:
-    """A model under a method, with its optimizer and one fixed batch."""
+    """A wrapped model with its optimizer and one fixed batch."""
 
     model: nn.Module
     optimizer: torch.optim.Optimizer

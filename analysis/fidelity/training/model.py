@@ -1,4 +1,4 @@
-"""A byte-level GPT of 1.1 million parameters in plain PyTorch: trained for real, and by simdist as a user's module."""
+"""A 1.1M-parameter byte-level GPT in plain PyTorch, used by both the real and the simulated runs."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ WIDTH = 128
 HEADS = 4
 DEPTH = 5
 CONTEXT = 32
-#: sequences per worker and step: few, so that the network is what a step waits for
+#: Sequences per worker and step, kept small so that steps are network-bound.
 BATCH = 2
 
 
 class Block(nn.Module):
-    """Causal attention and a feed-forward layer, each on a normalised copy of the stream; an FSDP unit."""
+    """A pre-norm transformer block with causal attention; one FSDP unit."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -37,7 +37,7 @@ class Block(nn.Module):
 
 
 class ByteGPT(nn.Module):
-    """Bytes ``[batch, CONTEXT]`` to scores of the next byte ``[batch, CONTEXT, VOCABULARY]``."""
+    """Maps bytes ``[batch, CONTEXT]`` to next-byte logits ``[batch, CONTEXT, VOCABULARY]``."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -61,6 +61,6 @@ def loss(scores: Tensor, following: Tensor) -> Tensor:
 
 
 def make_data() -> TensorDataset:
-    """Random bytes: what they say does not change how long a step takes."""
+    """Return random bytes, since the content does not affect step time."""
     text = torch.randint(VOCABULARY, (256, CONTEXT + 1))
     return TensorDataset(text[:, :-1], text[:, 1:])

@@ -1,7 +1,7 @@
-"""What simdist says of the measured training steps: the same model, mesh, method and links, in simulated seconds.
+"""Simulate the measured training steps with the same model, mesh, method and links.
 
-Nothing is fitted to the steps. Links are set as :mod:`analysis.fidelity.real_links.predict` sets them, their one number
-calibrated on point-to-point messages; computing is the profile that was measured without a network.
+Nothing is fitted to the step times. The network model comes from :mod:`analysis.fidelity.real_links.predict`, and
+compute times from profiles measured without a network.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from simdist.workloads.workload import Task
 
 MODEL = Path(__file__).with_name("model.py")
 
-#: how a scenario says each method. On CPUs FSDP2 waits for every collective: torch has no streams there
+#: Scenario settings per method. FSDP2 has no overlap on CPUs, which lack streams.
 SETTINGS: dict[str, dict[str, Any]] = {
     "ddp": {"overlap": {"policy": "ddp"}},
     "powersgd": {
@@ -40,13 +40,13 @@ SETTINGS: dict[str, dict[str, Any]] = {
 
 @dataclass(frozen=True)
 class Prediction:
-    """A measured case and what simdist says of it.
+    """A measured case and its simulated result.
 
     Attributes:
-        seconds: simulated seconds of a step.
-        compute_seconds: computing of one worker in them.
+        seconds: simulated step time.
+        compute_seconds: one worker's compute time per step.
         largest_payload: bytes of the largest collective.
-        frame_bytes: what a host puts on its link in a step: full packets with their headers, and acknowledgements.
+        frame_bytes: wire bytes per host and step, including headers and acknowledgments.
     """
 
     case: Measured
@@ -57,7 +57,7 @@ class Prediction:
 
     @property
     def error(self) -> float:
-        """Signed relative error of the seconds."""
+        """Signed relative error of the simulated time."""
         return self.seconds / self.case.seconds - 1
 
     @property
@@ -67,7 +67,7 @@ class Prediction:
 
 
 def predict(case: Measured) -> Prediction:
-    """Price a step of a case."""
+    """Simulate one step of a case."""
     chosen = scenario(case.method, case.members, network(case.rate, case.members))
     mesh, step = chosen.mesh.shape, recorded(case.method, case.members)
     pricer = build_pricer(chosen)
@@ -84,7 +84,7 @@ def predict(case: Measured) -> Prediction:
 
 
 def scenario(method: str, members: int, links: Mapping[str, Any]) -> Scenario:
-    """Return the simulated twin of a case on links of given settings."""
+    """Return the scenario that mirrors a case, with the given link settings."""
     sharded = method == "fsdp"
     return Scenario.from_dict(
         {
@@ -99,7 +99,7 @@ def scenario(method: str, members: int, links: Mapping[str, Any]) -> Scenario:
             "mesh": {"replicas": 1 if sharded else members, "shards": members if sharded else 1},
             "optimizer": {"name": "adamw", "lr": LR},
             "network": links,
-            # what hooks compute is in the measured seconds
+            # The measured profile already includes the hooks' compute time.
             "compute": {"profile": str(profile_file(method, members)), "codec": "free"},
             **SETTINGS[method],
         }
@@ -121,10 +121,10 @@ def network(rate: float, members: int) -> dict[str, Any]:
 
 
 def acknowledgements(rate: float, members: int) -> float:
-    """Return the bytes of acknowledgements that a host's link carries per segment that the host sends.
+    """Return the acknowledgment bytes on a host's link per segment that it sends.
 
-    In a ring of three hosts or more a host acknowledges to one neighbour what it receives, as much as it sends to the
-    other; between two hosts acknowledgements ride on what goes the other way.
+    In a ring of three or more, a host acknowledges as much data to one neighbor as it sends to the other. Between two
+    hosts, acknowledgments are piggybacked on data.
     """
     if members == 2:
         return 0.0
@@ -133,19 +133,19 @@ def acknowledgements(rate: float, members: int) -> float:
 
 @cache
 def calibrated() -> float:
-    """Return the seconds that a message takes besides its bytes, from a measured point-to-point message."""
+    """Return the per-message overhead in seconds, calibrated on a measured point-to-point send."""
     return message_overhead(read(DATA / "measured.csv"))
 
 
 @cache
 def task() -> Task:
-    """Return the model with its data as simdist takes them."""
+    """Return the model and its data as a simdist task."""
     return build_task(scenario("ddp", MEMBERS[0], {}))
 
 
 @cache
 def recorded(method: str, members: int) -> StepOps:
-    """Train some simulated steps and return what the last one did; that does not depend on the links."""
+    """Train a few steps and return the operations of the last one, which do not depend on the network."""
     chosen = scenario(method, members, {})
     with build_engine(chosen, build_job(chosen, task())) as engine:
         *_, last = engine.steps(1, chosen.steps)

@@ -1,10 +1,9 @@
-"""How much computing a step is: one of several processes that train beside each other, without a network.
+"""Profile the compute time of a training step, as one of several concurrent processes without a network.
 
-``python profile_worker.py METHOD STEPS WARMUP``: the method's own code runs as in
-:mod:`analysis.fidelity.training.worker`, hooks and copies included, but collectives deliver nothing and take no time.
-Prints the median CPU seconds of a step's forward pass, backward pass (with what a method does to gradients) and
-optimizer. CPU seconds do not depend on who shares a core; how many processes share one is the caller's to say. But they
-depend on caches: processes pause between steps, as they do for the network, so that they take turns on a core.
+``python profile_worker.py METHOD STEPS WARMUP`` runs the same code as :mod:`analysis.fidelity.training.worker` with
+no-op collectives. It prints the median CPU seconds of the forward pass, backward pass (including hooks) and optimizer.
+The caller scales these by the number of processes per core. Processes pause between steps, as they would for the
+network, so that caches are not unrealistically warm.
 """
 
 from __future__ import annotations
@@ -27,12 +26,12 @@ from torch.testing._internal.distributed.fake_pg import FakeStore
 
 from analysis.fidelity.training.methods import Training
 
-#: seconds without computing in a step, about as long as the fastest measured network takes
+#: Idle seconds per step, about the communication time on the fastest measured network.
 PAUSE = 0.05
 
 
 class Delivered:
-    """A collective that is over at once."""
+    """A collective that completes immediately."""
 
     def __init__(self, result: list[Tensor]) -> None:
         self._future: torch.futures.Future[Any] = torch.futures.Future()
@@ -43,7 +42,7 @@ class Delivered:
 
 
 def deliver_nothing(method: str, training: Training) -> None:
-    """Stand in for what the fake process group lacks: reductions whose futures have a value."""
+    """Provide reductions whose futures have a value, which the fake process group lacks."""
     if method == "ddp":
         assert isinstance(training.model, DistributedDataParallel)
         training.model.register_comm_hook(None, lambda _, bucket: _done(bucket.buffer()))
@@ -58,7 +57,7 @@ def _done(value: Tensor) -> torch.futures.Future[Any]:
 
 def main(method: str, steps: int, warmup: int) -> None:
     rank, world = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
-    # nothing is gathered, so that parameters hold whatever was in memory; denormal numbers there would be slow
+    # No-op gathers leave parameters uninitialized, and any denormal values in them would be slow.
     torch.set_flush_denormal(True)
     dist.init_process_group("fake", store=FakeStore(), rank=rank, world_size=world)
     training = Training.of(method, rank, world)

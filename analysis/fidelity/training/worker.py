@@ -1,7 +1,7 @@
-"""One of the processes that train for real; run by :mod:`analysis.fidelity.training.measure` on every host.
+"""A real training process, launched on every host by :mod:`analysis.fidelity.training.measure`.
 
-``python worker.py METHOD STEPS WARMUP`` prints when each step ended (one clock for all hosts, which share a machine)
-and how many bytes this host sent in the steps after the warm-up.
+``python worker.py METHOD STEPS WARMUP`` prints each step's end time on the system-wide clock, and the bytes that this
+host sent after warm-up.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ def main(method: str, steps: int, warmup: int) -> None:
         training.step()
         ends.append(time.perf_counter())
     print(json.dumps({"ends": ends, "tx_bytes": own_tx_bytes() - sent}))
-    # a process that leaves first would cut the others' last messages short
+    # exiting early would cut off the other ranks' last messages
     dist.barrier()
     dist.destroy_process_group()
 

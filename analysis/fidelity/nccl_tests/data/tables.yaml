@@ -1,5 +1,5 @@
-# Published results of NVIDIA's nccl-tests: the machines, and the tables measured on each. Their rows are in rows.csv.
-# A key that is absent is unknown. README.md says what each key means.
+# Machines and runs of published nccl-tests results. The measurements are in rows.csv. README.md defines the keys; an
+# absent key means unknown.
 
 - machine: H100 cluster of xxrjun
   gpu: H100 SXM 80 GB
