@@ -24,6 +24,7 @@ BUT = ("python -m analysis.findings.studies large --quick", "python -m analysis.
 def reason(words: list[str]) -> str | None:
     """Return why a command is not run; None where it is."""
     command = " ".join(words)
-    if command.startswith(BUT):
+    is_example = command.startswith("python scenarios/") and "compression_at_scale" not in command
+    if is_example or command.startswith(BUT):
         return None
     return next((why for start, why in NOT_RUN.items() if command.startswith(start)), None)

@@ -18,8 +18,10 @@ from typing import Any
 import pytest
 from typer.main import get_command
 
+from simdist.commands import script
 from simdist.commands.cli import app
 from simdist.commands.completing import scenario_keys
+from simdist.registry import load_file
 from simdist.runs.going_on import check_keys
 from simdist.runs.model_plans import combinations
 from simdist.runs.sweeping import points
@@ -74,10 +76,26 @@ def validate_command(words: list[str]) -> None:
     elif program == "make":
         targets = re.findall(r"(?m)^([a-z-]+):", (ROOT / "Makefile").read_text(encoding="utf-8"))
         assert set(rest) <= set(targets), words
+    elif program == "python" and rest[0].startswith("scenarios/"):
+        _validate_simdist_command(_expand_scenario_command(rest))
     elif "python" in words:
         _validate_script_command(words[words.index("python") + 1 :])
     else:
         assert reason(words), f"no test knows the program of {words}: add what checks it, or a reason to not_run.py"
+
+
+def _expand_scenario_command(words: list[str]) -> list[str]:
+    """Return the ``simdist`` arguments that ``python scenarios/NAME.py ...`` dispatches to."""
+    load_file(Path(words[0]))  # otherwise the registry would cache runpy's temporary __main__ module
+    expanded: list[str] = []
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(sys, "argv", words)
+        patch.syspath_prepend(Path(words[0]).resolve().parent)
+        patch.setattr(script, "register_script", lambda file: None)
+        patch.setattr(script, "run_and_exit", lambda dispatch: dispatch())
+        patch.setattr(script, "app", lambda arguments, **_: expanded.extend(arguments))
+        runpy.run_path(words[0], run_name="__main__")
+    return expanded
 
 
 def _validate_simdist_command(words: list[str]) -> None:
@@ -135,7 +153,8 @@ def test_shell_block_is_valid(block: Block, desk: Path) -> None:
 @pytest.mark.parametrize("file", sorted(ROOT.glob("scenarios/*.py")), ids=lambda file: file.stem)
 def test_scenario_docstring_commands_are_valid(file: Path, desk: Path) -> None:
     head = ast.get_docstring(ast.parse(file.read_text(encoding="utf-8"))) or ""
-    blocks = [Block(file.name, 1, "sh", part) for part in head.split("\n\n") if part.strip().startswith("simdist ")]
+    parts = [part for part in head.split("\n\n") if part.strip().startswith(("simdist ", "python "))]
+    blocks = [Block(file.name, 1, "sh", part) for part in parts]
     assert blocks
     lay(desk, "README.md")
     for words in itertools.chain.from_iterable(map(commands, blocks)):
