@@ -28,6 +28,7 @@ NUMBERS: Sequence[tuple[str, str, Callable[[float], str]]] = (
     ("exposed_comm_seconds_per_step", "a step: exposed traffic", format_time),
     ("hidden_comm_seconds_per_step", "a step: hidden traffic", format_time),
     ("wall_seconds", "wall time", format_time),
+    ("bottleneck_bytes_per_step", "slow-link bytes per step", format_size),
     ("sent_bytes_total", "sent, all workers", format_size),
     ("sent_bytes_per_worker_per_step", "sent, per worker and step", format_size),
 )
@@ -50,6 +51,7 @@ def compare_command(one: Path, other: Path, names: tuple[str, str]) -> dict[str,
     first, second = _read(one), _read(other)
     settings = differing(first.scenario, second.scenario)
     numbers = {key: (first.summary.get(key), second.summary.get(key)) for key, _, _ in NUMBERS}
+    numbers["bottleneck_bytes_per_step"] = first.bottleneck_bytes_per_step, second.bottleneck_bytes_per_step
     purposes = dict.fromkeys([*first.bytes_by_purpose, *second.bytes_by_purpose])
     sent = {key: (first.bytes_by_purpose.get(key, 0.0), second.bytes_by_purpose.get(key, 0.0)) for key in purposes}
     hashes = {title: (_hash(first, key), _hash(second, key)) for title, key in HASHES}

@@ -165,6 +165,7 @@ def write(planned: Planned, folder: Path) -> None:
             "simulated_seconds": planned.times[-1].simulated_seconds,
             **mean_times(columns),
             "wall_seconds": None,
+            "bottleneck_bytes_per_step": planned.bottleneck_bytes_per_step,
             "sent_bytes_total": sent,
             "sent_bytes_per_worker_per_step": sent / workers / planned.steps,
             "params_sha256": None,

@@ -31,7 +31,7 @@ def tables(plans: Named, width: int = 120) -> list[Table]:
         here = slice(first, first + each)
         # names may fold, numbers may not
         shown = [Column(escape(name), justify="right", overflow="fold", min_width=9) for name, _ in plans[here]]
-        table = Table(Column("of a worker, per step", no_wrap=True), *shown)
+        table = Table(Column("per step", no_wrap=True), *shown)
         section = ""
         for cells in zip(*columns[here], strict=True):
             name, title, _ = cells[0]
@@ -49,6 +49,11 @@ def _cells(plan: Planned, plans: Named) -> Iterator[tuple[str, str, str]]:
     """Yield (section, quantity, text) of a plan: everything that any of the plans has."""
     every = [each for _, each in plans]
     time, memory = "simulated time", plan.memory
+    total, slow = math.fsum(plan.sent.values()), plan.bottleneck_bytes_per_step
+    if any(each.bottleneck_bytes_per_step is not None for each in every):
+        yield "traffic of all workers", "slow-link bytes", "-" if slow is None else _size(slow, format_size(0))
+    yield "traffic of all workers", "total bytes", _size(total * plan.scenario.workers, format_size(0))
+
     yield time, "step", format_time(plan.step_seconds)
     for other in dict.fromkeys(each.otherwise[0] for each in every if each.otherwise):
         seconds = dict([plan.otherwise] if plan.otherwise else []).get(other)
@@ -66,15 +71,13 @@ def _cells(plan: Planned, plans: Named) -> Iterator[tuple[str, str, str]]:
     yield time, f"{unit} a second, all workers", f"{trained / plan.step_seconds:,.0f}" if plan.step_seconds else "-"
 
     for purpose in dict.fromkeys(purpose for each in every for purpose in each.flops):
-        yield "FLOPs", _PURPOSES.get(purpose, purpose), format_flops(plan.flops.get(purpose, 0.0))
+        yield "FLOPs per worker", _PURPOSES.get(purpose, purpose), format_flops(plan.flops.get(purpose, 0.0))
 
     for axis in dict.fromkeys(axis for each in every for axis in each.collectives):
-        yield "collectives, what travels as one", f"over {axis}", f"{plan.collectives.get(axis, 0.0):.4g}"
+        yield "collectives after fusion", f"over {axis}", f"{plan.collectives.get(axis, 0.0):.4g}"
     for sent in dict.fromkeys(key for each in every for key in each.sent):
-        yield "bytes sent", ", ".join(filter(None, sent)), _size(plan.sent.get(sent))
-    total = math.fsum(plan.sent.values())
-    yield "bytes sent", "in all", _size(total)
-    yield "bytes sent", "by all workers", _size(total * plan.scenario.workers)
+        yield "bytes sent per worker", ", ".join(filter(None, sent)), _size(plan.sent.get(sent))
+    yield "bytes sent per worker", "all purposes", _size(total)
 
     for kind in dict.fromkeys(kind for each in every for kind, size in each.memory.held.items() if size):
         yield "memory", kind.replace("_", " "), _size(memory.held.get(kind))

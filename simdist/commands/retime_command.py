@@ -53,6 +53,8 @@ def retime_command(
     rows = _of_one(priced[0], varied) if len(priced) == 1 else _of_many(priced, varied)
     for table in varied_tables(rows, console.width):
         console.print(table)
+    if len(priced) == 1:
+        print("Bytes are per step, summed over all workers.")
     for line in dict.fromkeys(line for one in priced for line in one.notes):
         print(line)
     folder = out or path / "retimed"
@@ -69,19 +71,30 @@ def retime_command(
 def _of_one(priced: Repriced, varied: Mapping[str, Any]) -> Sequence[tuple[Texts, Texts]]:
     """Return a row for each network: where the time goes, and what was sent."""
     titles, rows = short_keys(list(varied)), []
+    links = {
+        key: f"{key.removeprefix('network.').removesuffix('_bandwidth')}-link bytes"
+        for _, summary in priced.rows
+        for key in summary.get("link_bytes_per_step", ())
+    }
     for changes, summary in priced.rows:
         seconds = summary["simulated_seconds"]
         numbers = {
             "simulated": format_time(seconds),
-            "a step": format_time(seconds / max(1, summary["steps"])),
+            "step": format_time(seconds / max(1, summary["steps"])),
+            **{title: _format_bytes(summary.get("link_bytes_per_step", {}).get(key)) for key, title in links.items()},
+            "slow-link bytes": _format_bytes(summary["bottleneck_bytes_per_step"]),
+            "total bytes": _format_bytes(summary["sent_bytes_total"] / max(1, summary["steps"])),
             **{
                 title: "-" if (found := summary[f"{column}_per_step"]) is None else format_time(found)
                 for title, column in zip(("computing", "exposed", "hidden"), SPLIT, strict=True)
             },
-            "sent": format_size(summary["sent_bytes_total"]),
         }
         rows.append(({title: value_label(changes[key]) for key, title in titles.items()}, numbers))
     return rows
+
+
+def _format_bytes(size: float | None) -> str:
+    return "-" if size is None else format_size(size)
 
 
 def _of_many(priced: Sequence[Repriced], varied: Mapping[str, Any]) -> Sequence[tuple[Texts, Texts]]:

@@ -5,14 +5,14 @@ from __future__ import annotations
 import hashlib
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import lru_cache
 
 from simdist.communication.descriptors import CollectiveOp, SendOp, StepOps
 from simdist.communication.plans import Plan
 from simdist.program import MeshShape
 
-#: columns of ``ledger.parquet`` (contract.md), and ``sent_bytes_total``, the sum over all members of all groups
+#: columns of ``ledger.parquet``; ``sent_bytes_total`` is the sum over all members of all groups
 COLUMNS = (
     "step",
     "op",
@@ -40,6 +40,9 @@ class Entry:
         sent_bytes_per_worker: mean over the members of a group, what one worker puts on its link; whole unless the
             payload does not divide into equal chunks.
         sent_bytes_total: exact sum over all members of all groups.
+        workers: sender and receiver of a message, or the members of a single group; empty for all groups of the axis.
+        plans: the collective algorithm of each group.
+        root: the member that a broadcast starts from.
     """
 
     op: str
@@ -53,6 +56,15 @@ class Entry:
     sent_bytes_total: int
     codec: str
     plan: str
+    # needed to route the bytes; neither stored nor hashed
+    workers: tuple[int, ...] = field(default=(), compare=False, repr=False)
+    plans: Sequence[Plan] = field(default=(), compare=False, repr=False)
+    root: int = field(default=0, compare=False, repr=False)
+
+    @property
+    def routing_key(self) -> tuple[object, ...]:
+        """Equal for live entries that send the same messages. Plans compare by identity, as hashing them is slow."""
+        return (self.op, self.axis, self.payload_bytes, self.root, self.workers, *map(id, self.plans))
 
 
 def one_plan(mesh: MeshShape, plan: Plan) -> Callable[[StepOps], Sequence[Sequence[Plan]]]:
@@ -81,8 +93,8 @@ class Ledger:
         self._sent = lru_cache(maxsize=4096)(lambda plan, *what: int(plan.total_sent(*what)))
         self._totals = lru_cache(maxsize=None)(lambda ops: sum(e.sent_bytes_total for e in self._entries(ops)))
 
-    def entry(self, op: CollectiveOp, plans: Sequence[Plan]) -> Entry:
-        """Book one collective on some groups of its axis, each with the plan that carried it out."""
+    def entry(self, op: CollectiveOp, plans: Sequence[Plan], workers: tuple[int, ...] = ()) -> Entry:
+        """Return the entry of a collective on all groups of its axis, or on the one group ``workers``."""
         size = self.mesh.size(op.axis)
         counts = Counter(plans)
         total = sum(n * self._sent(plan, op.op, op.payload_bytes, size, op.root) for plan, n in counts.items())
@@ -98,17 +110,24 @@ class Ledger:
             total,
             op.codec,
             " and ".join(dict.fromkeys(plan.name for plan in plans)),
+            workers,
+            plans,
+            op.root,
         )
 
     @staticmethod
-    def message(op: SendOp) -> Entry:
-        """Book one point-to-point message."""
-        sent = op.payload_bytes
-        return Entry("send", op.purpose, op.tensor, "", 2, 1, sent, float(sent), sent, op.codec, "direct")
+    def message(op: SendOp, sender: int = 0) -> Entry:
+        """Return the entry of a point-to-point message."""
+        sent, ends = op.payload_bytes, (sender, op.to)
+        return Entry("send", op.purpose, op.tensor, "", 2, 1, sent, float(sent), sent, op.codec, "direct", ends)
 
     def _step_entries(self, ops: StepOps) -> tuple[Entry, ...]:
         collectives = [op for wave in ops for op in wave if isinstance(op, CollectiveOp)]
         return tuple(self.entry(op, plans) for op, plans in zip(collectives, self._plans(ops), strict=True))
+
+    def list_entries(self, ops: StepOps) -> tuple[Entry, ...]:
+        """Return the entries of a lockstep step without recording them."""
+        return self._entries(ops)
 
     def add_step(self, step: int, ops: StepOps, times: Iterable[tuple[float, float]]) -> None:
         """Add the rows of one lock-step step; ``times`` are (start, end) of its collectives, in order."""
@@ -129,6 +148,15 @@ class Ledger:
     @property
     def total_bytes(self) -> int:
         return sum(entry.sent_bytes_total for _, entry, _, _ in self._rows)
+
+    def count_transfers(self) -> list[tuple[Entry, int]]:
+        """Group the rows that send the same messages; return one entry of each group and its number of rows."""
+        rows = Counter(id(entry) for _, entry, _, _ in self._rows)
+        groups: dict[tuple[object, ...], tuple[Entry, int]] = {}
+        for entry in {id(entry): entry for _, entry, _, _ in self._rows}.values():
+            key = entry.routing_key
+            groups[key] = entry, rows[id(entry)] + (groups[key][1] if key in groups else 0)
+        return list(groups.values())
 
     def columns(self) -> dict[str, list[object]]:
         """Return the table by column, in the order of :data:`COLUMNS`."""

@@ -52,6 +52,7 @@ class Network:
     Attributes:
         links: name of each capacity: an edge's attribute ``name``, else ``"host0->switch"``, ``"a<->b"`` for both
             directions; within hosts see :class:`~simdist.network.inside.Inside`.
+        link_of: the index in ``links`` of each directed edge of the graph.
         capacities: bit/s that payloads get of each, where nothing varies.
         sharing: max-min fair rates on these capacities.
         hosts: the host of each worker.
@@ -99,6 +100,7 @@ class Network:
         variation = settings.variation(names, bandwidths)
         self._inside = Inside(self.hosts, settings, len(names))
         self.links = (*names, *self._inside.links)
+        self.link_of = link_of
         stated = np.concatenate([bandwidths * settings.efficiency, self._inside.capacities])
         self.capacities = stated * (settings.speed or 1.0)
         self.sharing = Sharing(self.capacities, variation, self.links)

@@ -38,6 +38,8 @@ class Topology(PlacementSettings, LinkSettings, ABC):
     #: links have rates and delays of their own, of which ``bandwidth`` and ``latency`` are limits: those of another
     #: topology are not taken over when a scenario is changed to this one
     has_own_links: ClassVar[bool] = False
+    #: settings that replace ``bandwidth`` on some of its links, which still count as the slow links
+    bandwidth_overrides: ClassVar[tuple[str, ...]] = ("upload",)
 
     topology: str
     bandwidth: Rate = 1e9

@@ -37,6 +37,7 @@ class Wan(Topology):
         local_latency: of such a link.
     """
 
+    bandwidth_overrides = ("bandwidths",)
     topology: str = "wan"
     regions: Annotated[dict[str, PositiveInt], Field(min_length=1)]
     bandwidths: Matrix[Rate] | None = None

@@ -89,12 +89,35 @@ class Run:
     @cached_property
     def bottleneck_bytes_per_step(self) -> float | None:
         """Bytes that all workers together send over the slow links in an average step; None if unknown."""
-        return self.summary.get("bottleneck_bytes_per_step")
+        if "bottleneck_bytes_per_step" in self.summary:
+            return self.summary.get("bottleneck_bytes_per_step")
+        return None if self._recovered_bytes is None else float(self._recovered_bytes.mean())
+
+    @cached_property
+    def cumulative_bottleneck_bytes(self) -> Column | None:
+        """Slow-link bytes of all workers up to each step, shape [recorded steps]; None if unknown.
+
+        Where the steps cannot be recovered from ``program.json``, each has the run's average share of slow-link bytes.
+        """
+        slow, sent = self.bottleneck_bytes_per_step, self.steps["sent_bytes_total"]
+        if slow is None:
+            return None
+        share = slow / (self.total_bytes_per_step or 1.0)
+        if 0 < share < 1 and self._recovered_bytes is not None:
+            return np.cumsum(self._recovered_bytes)
+        return sent * share
+
+    @cached_property
+    def _recovered_bytes(self) -> Column | None:
+        from simdist.results.slow_links import recover_slow_link_bytes  # loads networkx, which most readers never need
+
+        return recover_slow_link_bytes(self.path, self.scenario, len(self.steps["step"]))
 
     @property
     def total_bytes_per_step(self) -> float:
         """Bytes that all workers together send in an average step, over any link."""
-        return float(self.summary.get("sent_bytes_total", self.steps["sent_bytes_total"][-1])) / len(self.steps["step"])
+        total = self.summary.get("sent_bytes_total", self.steps["sent_bytes_total"][-1])
+        return float(total / max(1, self.steps["step"][-1]))
 
     @property
     def compresses_free(self) -> bool:

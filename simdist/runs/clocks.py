@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from simdist.communication.plans import Collectives, collectives_named
+from simdist.network.network import Network
 from simdist.scenario.conditions import Timed
 from simdist.timing.codec_profiles import codec_times
 from simdist.timing.compute_model import ComputeModel
 from simdist.timing.event_clock import Timeline
+from simdist.timing.link_traffic import LinkTraffic
 from simdist.timing.pricing import StepPricer
 from simdist.timing.profiles import read_profile
 
@@ -30,6 +32,12 @@ def build_pricer(timed: Timed) -> StepPricer:
         build_compute(timed),
         timed.overlap,
     )
+
+
+def build_link_traffic(timed: Timed, network: Network, key: str = "bandwidth") -> LinkTraffic:
+    """Return a counter of the bytes on the links that ``network.<key>`` controls: by default the slow links."""
+    mesh = timed.mesh.shape
+    return LinkTraffic(timed.network, network, (mesh.replicas, mesh.shards), key)
 
 
 def build_compute(timed: Timed) -> ComputeModel:

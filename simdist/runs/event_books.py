@@ -63,9 +63,9 @@ class EventBooks(ABC):
         op = event.op
         if isinstance(op, CollectiveOp) and op.purpose != DIAGNOSTIC:
             assert event.plan is not None
-            self.transferred(event, step, self.ledger.entry(op, [event.plan]))
+            self.transferred(event, step, self.ledger.entry(op, [event.plan], event.members))
         elif isinstance(op, SendOp):
-            self.transferred(event, step, self.ledger.message(op))
+            self.transferred(event, step, self.ledger.message(op, event.members[0]))
 
     @abstractmethod
     def transferred(self, event: Event, step: int, entry: Entry) -> None:

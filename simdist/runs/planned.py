@@ -50,6 +50,7 @@ class Planned:
         passes: when each forward and backward pass of the first step runs, from begin to end, in order.
         notes: lines that a user should read beside the numbers.
         otherwise: another format for gradients, and the seconds of a step with it, where that decides.
+        bottleneck_bytes_per_step: bytes of all workers that cross the slow links; None if the network has none.
     """
 
     scenario: Scenario
@@ -64,6 +65,7 @@ class Planned:
     passes: Sequence[tuple[float, float]]
     notes: tuple[str, ...] = ()
     otherwise: tuple[str, float] | None = None
+    bottleneck_bytes_per_step: float | None = None
 
     def __repr__(self) -> str:
         sent = math.fsum(self.sent.values())
@@ -172,6 +174,7 @@ class Planned:
             "busy_seconds": self.busy,
             "collectives": self.collectives,
             "flops": self.flops,
+            "bottleneck_bytes_per_step": self.bottleneck_bytes_per_step,
             "sent_bytes_per_worker": math.fsum(self.sent.values()),
             "sent_bytes_total": math.fsum(self.sent.values()) * self.scenario.workers,
             "sent": [
@@ -204,8 +207,11 @@ def plan(scenario: Scenario) -> Planned:
         task = scenario.workload.build(scenario.seed, scenario.torch_dtype, META)
     job = build_job(scenario, fitted(scenario, task), planned=True)
     follow = of_one_for_all if scenario.schedule.uniform else of_each
-    recording, ops, times, ledger, passes, held, notes = follow(scenario, job)
+    recording, ops, times, ledger, passes, held, slow, notes = follow(scenario, job)
     memory = memory_of(scenario, task, job.layout(), held, ops)
     parameters = sum(math.prod(param.shape) for unit in task.units for param in unit.params)
     sizes = parameters, task.samples_per_step, task.counted
-    return Planned(scenario, *sizes, recording, ops, times, ledger, memory, passes, (*job.notes, *notes))
+    notes = (*job.notes, *notes)
+    return Planned(
+        scenario, *sizes, recording, ops, times, ledger, memory, passes, notes, bottleneck_bytes_per_step=slow
+    )

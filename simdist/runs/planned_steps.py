@@ -27,7 +27,7 @@ from simdist.machine.limits import FOLLOWED_STEPS
 from simdist.results.program_file import ProgramFile, Recording
 from simdist.results.step_columns import TIMES
 from simdist.runs.assembly import build_script, build_wiring
-from simdist.runs.clocks import build_pricer, build_timeline
+from simdist.runs.clocks import build_link_traffic, build_pricer, build_timeline
 from simdist.runs.event_books import ByStep
 from simdist.runs.event_record import Unpriced, free_timeline
 from simdist.schedules.schedule import schedules
@@ -76,6 +76,7 @@ class PlannedSteps(NamedTuple):
     ledger: Ledger
     passes: Sequence[tuple[float, float]]
     held: Mapping[str, float]
+    bottleneck_bytes_per_step: float | None
     notes: tuple[str, ...] = ()
 
 
@@ -98,7 +99,8 @@ def of_one_for_all(scenario: Scenario, job: Job) -> PlannedSteps:
         passes = passes or _passes(spans)
         ledger.add_step(step, one, collective_times(one, found))
         recording.add(one)
-    return PlannedSteps(recording, ops, times, ledger, passes, held)
+    slow = build_link_traffic(scenario, pricer.network).count_per_step(ledger.count_transfers(), len(ops))
+    return PlannedSteps(recording, ops, times, ledger, passes, held, slow)
 
 
 def _recorded(scenario: Scenario, job: Job) -> tuple[list[StepOps], dict[str, float]]:
@@ -177,7 +179,8 @@ def of_each(scenario: Scenario, job: Job) -> PlannedSteps:
     mesh, seed, workers = scenario.mesh.shape, scenario.seed, range(scenario.workers)
     FOLLOWED_STEPS.check(mesh.workers * scenario.steps * scenario.accumulate, "mesh, steps")
     script, recording, timeline = build_script(scenario, job), Transcript(mesh.workers), build_timeline(scenario)
-    ledger, rows = Ledger(mesh, build_pricer(scenario).plans), list[tuple[int, dict[str, Any]]]()
+    pricer = build_pricer(scenario)
+    ledger, rows = Ledger(mesh, pricer.plans), list[tuple[int, dict[str, Any]]]()
     books = _Books(ledger, timeline, mesh.workers, lambda sent, row: rows.append((sent, row)))
     engine = LocalEventEngine(script, mesh, build_wiring(scenario), seed, shape_worker)
     with shapes_suffice(scenario), nothing_drawn(), engine:
@@ -201,7 +204,8 @@ def of_each(scenario: Scenario, job: Job) -> PlannedSteps:
         "more; memory is the fullest one's, without messages under way"
     )
     fullest = max(held, key=lambda one: sum(one.values()))
-    return PlannedSteps(recording, ops, times, ledger, _passes(books.spans[1]), fullest, (note,))
+    slow = build_link_traffic(scenario, pricer.network).count_per_step(ledger.count_transfers(), len(ops))
+    return PlannedSteps(recording, ops, times, ledger, _passes(books.spans[1]), fullest, slow, (note,))
 
 
 def _passes(spans: Sequence[_Span]) -> list[tuple[float, float]]:

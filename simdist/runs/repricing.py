@@ -17,17 +17,18 @@ import numpy as np
 from numpy.typing import NDArray
 
 from simdist.communication.descriptors import CollectiveOp, StepOps
-from simdist.communication.ledger import Ledger
+from simdist.communication.ledger import Entry, Ledger
 from simdist.communication.transcript import Transcript
 from simdist.engines.step_replay import StepReplay
 from simdist.errors import InputError
+from simdist.network.network import Network
 from simdist.results.perfetto import PerfettoTrace
 from simdist.results.program_file import ProgramFile, read_program
 from simdist.results.reading import Summary, read_json
 from simdist.results.recorder import mean_times
 from simdist.results.retimed import LedgerTable, StepsTable
 from simdist.results.step_columns import TIMES
-from simdist.runs.clocks import build_pricer, build_timeline
+from simdist.runs.clocks import build_link_traffic, build_pricer, build_timeline
 from simdist.runs.event_books import ByStep
 from simdist.runs.recorded import before_prices, recorded_steps
 from simdist.runs.tracing import TraceDrawing
@@ -45,6 +46,8 @@ class Priced:
         table: the ledger; ``times`` are start and end of its rows, shape [2, rows].
         sha256: the ledger's hash.
         trace: the first steps, where they were drawn.
+        network: built from ``conditions``.
+        transfers: see :meth:`simdist.communication.ledger.Ledger.count_transfers`.
     """
 
     columns: dict[str, list[Any]]
@@ -52,6 +55,14 @@ class Priced:
     times: NDArray[np.float64]
     sha256: str
     trace: PerfettoTrace | None
+    conditions: Conditions
+    network: Network
+    transfers: Sequence[tuple[Entry, int]]
+
+    def count_link_bytes(self, key: str = "bandwidth") -> float | None:
+        """Return the bytes per step that cross the links of ``network.<key>``; None if it controls no link."""
+        traffic = build_link_traffic(self.conditions, self.network, key)
+        return traffic.count_per_step(self.transfers, len(self.columns["simulated_seconds"]))
 
 
 class RecordedRun(ABC):
@@ -101,6 +112,7 @@ class RecordedRun(ABC):
             **self.summary,
             "simulated_seconds": seconds[-1] if seconds else 0.0,
             **mean_times(priced.columns),
+            "bottleneck_bytes_per_step": priced.count_link_bytes(),
             "sent_bytes_total": (priced.columns["sent_bytes_total"] or [0])[-1],
             "sent_bytes_per_worker_per_step": sum(sent) / max(1, len(sent)),
             "ledger_sha256": priced.sha256,
@@ -129,6 +141,7 @@ class _Booked:
     table: LedgerTable
     sha256: str
     sent: list[int]
+    transfers: Sequence[tuple[Entry, int]]
 
 
 class RecordedSteps(RecordedRun):
@@ -151,7 +164,8 @@ class RecordedSteps(RecordedRun):
         columns["sent_bytes_total"] = list(accumulate(booked.sent))
         columns["sent_bytes_per_worker"] = [size / conditions.workers for size in booked.sent]
         trace = self._draw(pricer, times) if traced else None
-        return Priced(columns, booked.table, self._ledger_times(times), booked.sha256, trace)
+        spans = self._ledger_times(times)
+        return Priced(columns, booked.table, spans, booked.sha256, trace, conditions, pricer.network, booked.transfers)
 
     def seconds(self, conditions: Conditions) -> float:
         clock = LockstepClock(build_pricer(conditions))
@@ -176,7 +190,7 @@ class RecordedSteps(RecordedRun):
                 raise InputError(
                     f"{self.folder / 'program.json'} is damaged ({sum(sent):.1e} bytes sent); run the scenario again"
                 )
-            self._booked[plans] = _Booked(LedgerTable(ledger), ledger.sha256(), sent)
+            self._booked[plans] = _Booked(LedgerTable(ledger), ledger.sha256(), sent, ledger.count_transfers())
         return self._booked[plans]
 
     def _ledger_times(self, times: Sequence[StepTimes]) -> NDArray[np.float64]:
@@ -225,7 +239,16 @@ class RecordedTurns(RecordedRun):
         self.check(books.step)
         table = ledger.columns()
         times = np.array([table["start_seconds"], table["end_seconds"]], dtype=np.float64)
-        return Priced(columns, LedgerTable(ledger), times, ledger.sha256(), trace)
+        return Priced(
+            columns,
+            LedgerTable(ledger),
+            times,
+            ledger.sha256(),
+            trace,
+            conditions,
+            pricer.network,
+            ledger.count_transfers(),
+        )
 
     def seconds(self, conditions: Conditions) -> float:
         return float(self.price(conditions, traced=False).columns["simulated_seconds"][-1])

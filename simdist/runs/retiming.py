@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shutil
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -19,7 +19,7 @@ from simdist.runs.points import combined, in_place
 from simdist.runs.recorded import WITHOUT_PRICES, conditions_of, finite
 from simdist.runs.repricing import RecordedRun, read_recorded
 from simdist.scenario.conditions import Conditions
-from simdist.scenario.link_rates import check_delays, check_followed, unmoved, without_unit
+from simdist.scenario.link_rates import check_delays, check_followed, other_rates, unmoved, without_unit
 
 #: networks in one command that get a time line each: drawing one takes longer than pricing the run
 TRACED = 10
@@ -29,11 +29,14 @@ _WRITTEN = frozenset({"network.yaml", "steps.parquet", "ledger.parquet", "trace.
 PATIENCE = 60.0
 
 
-def write_retimed(recorded: RecordedRun, conditions: Conditions, folder: Path, traced: bool = True) -> dict[str, Any]:
+def write_retimed(
+    recorded: RecordedRun, conditions: Conditions, folder: Path, traced: bool = True, varied: Collection[str] = ()
+) -> dict[str, Any]:
     """Price a run under the network, compute and overlap of ``conditions`` and write the result to ``folder``.
 
     Args:
         traced: also write ``trace.json``.
+        varied: the changed keys; the summary also gets the bytes on the links of each rate among them.
 
     Returns:
         the summary, as ``summary.json`` has it.
@@ -43,6 +46,9 @@ def write_retimed(recorded: RecordedRun, conditions: Conditions, folder: Path, t
     """
     priced = recorded.price(conditions, traced)
     summary = recorded.summary_of(priced)
+    rates = [key for key, value in other_rates(conditions.network).items() if isinstance(value, float)]
+    if link_bytes := {f"network.{key}": priced.count_link_bytes(key) for key in rates if f"network.{key}" in varied}:
+        summary["link_bytes_per_step"] = link_bytes
     resolved = conditions.to_dict()
     try:
         folder.parent.mkdir(parents=True, exist_ok=True)
@@ -104,7 +110,10 @@ def reprice(
         if "network.latency" in over:
             check_delays([point.scenario for point in todo], saved.network.latency)
         traced = len(todo) <= TRACED
-        rows = [(point.changes, write_retimed(recorded, point.scenario, target / point.name, traced)) for point in todo]
+        rows = [
+            (point.changes, write_retimed(recorded, point.scenario, target / point.name, traced, over))
+            for point in todo
+        ]
         notes = []
         if moves and explained:
             taken = [(point.scenario, row["simulated_seconds"]) for point, (_, row) in zip(todo, rows, strict=True)]

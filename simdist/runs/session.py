@@ -14,6 +14,7 @@ from simdist.machine.arithmetic import OF_MACHINE, arithmetic, told_apart
 from simdist.results.perfetto import PerfettoTrace
 from simdist.results.recorder import Recorder, mean_times, params_sha256
 from simdist.results.step_columns import SPLIT
+from simdist.runs.clocks import build_link_traffic
 from simdist.runs.hooks import NOBODY
 from simdist.runs.watching import Watch
 from simdist.tracking.following import NOWHERE
@@ -50,6 +51,7 @@ class Session:
         self.scenario = scenario
         self.job = job
         self.pricer = pricer
+        self._slow_links = build_link_traffic(scenario, pricer.network)
         self.recorder = recorder
         self.progress = progress
         self.extra: dict[str, Any] = {}
@@ -152,12 +154,13 @@ class Session:
         """Write everything recorded so far, the summary last: its presence says that the folder is complete."""
         rows = self.recorder.steps
         measured = [row["val_loss"] for row in rows if row["val_loss"] is not None]
+        steps = rows[-1]["step"] if rows else 0
         summary = {
             "status": status,
             "name": self.scenario.name,
             "engine": self.scenario.engine.name,
             "workers": self.scenario.workers,
-            "steps": rows[-1]["step"] if rows else 0,
+            "steps": steps,
             "final_train_loss": _number(rows[-1]["train_loss"]) if rows else None,
             "final_train_loss_is": self.scenario.schedule.train_loss_is,
             "final_val_loss": _number(measured[-1]) if measured else None,
@@ -166,6 +169,7 @@ class Session:
             "simulated_seconds": rows[-1]["simulated_seconds"] if rows else 0.0,
             **mean_times({name: [row[name] for row in rows] for name in SPLIT}),
             "wall_seconds": self.wall_seconds,
+            "bottleneck_bytes_per_step": self._slow_links.count_per_step(self.ledger.count_transfers(), steps),
             "sent_bytes_total": self._sent,
             "sent_bytes_per_worker_per_step": self._sent / self.scenario.workers / len(rows) if rows else 0.0,
             "params_sha256": params_sha256(params) if params is not None else None,

@@ -36,11 +36,18 @@ class Direct(Plan):
             nothing = np.zeros_like(others)
             return (Phase(1, lambda _: Moves(nothing + root, others, nothing, nothing + payload_bytes)),)
         cut = cuts(payload_bytes, members)
-        source, target = np.nonzero(~np.eye(members, dtype=bool))
-        if op == "all_to_all":
+
+        def exchange(step: int) -> Moves:
+            source, target = np.nonzero(~np.eye(members, dtype=bool))
             buffer = source * payload_bytes
-            return (Phase(1, lambda _: Moves(source, target, buffer + cut[target], buffer + cut[target + 1])),)
-        scatter = Phase(1, lambda _: Moves(source, target, cut[target], cut[target + 1], adds=True))
+            return Moves(source, target, buffer + cut[target], buffer + cut[target + 1])
+
+        if op == "all_to_all":
+            return (Phase(1, exchange, exchange=np.diff(cut)),)
+        source, target = np.nonzero(~np.eye(members, dtype=bool))
+        scatter = Phase(
+            1, lambda _: Moves(source, target, cut[target], cut[target + 1], adds=True), exchange=np.diff(cut)
+        )
         gather = Phase(1, lambda _: Moves(source, target, cut[source], cut[source + 1]))
         return {"reduce_scatter": (scatter,), "all_gather": (gather,), "all_reduce": (scatter, gather)}[op]
 

@@ -8,7 +8,7 @@ cuts the payload.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from itertools import repeat
 from typing import NamedTuple, TypeAlias
@@ -19,6 +19,8 @@ import numpy.typing as npt
 #: whole numbers, one per move, chunk or member
 Column: TypeAlias = "npt.NDArray[np.int64]"
 Flags: TypeAlias = "npt.NDArray[np.bool_]"
+#: source member, target member and bytes of some messages
+Messages: TypeAlias = "tuple[Column, Column, Column]"
 
 #: One round: (source member, target member, bytes) of each message, all starting together.
 Round: TypeAlias = "tuple[tuple[int, int, int], ...]"
@@ -75,12 +77,27 @@ class Phase:
         alike: all steps send the same messages, so that one round stands for all.
         turn: how sizes go around from step to step, where they do: told so that a thousand steps need not be priced one
             by one. It says nothing that ``moves`` does not say.
+        totals: an optional closed form of :meth:`sum_messages`.
+        exchange: if every member sends each other member j ``exchange[j]`` bytes in total, these sizes; shape
+            [members]. Byte counts then need not list all pairs.
     """
 
     steps: int
     moves: Callable[[int], Moves]
     alike: bool = False
     turn: Turn | None = None
+    totals: Callable[[], Iterable[Messages]] | None = None
+    exchange: Column | None = None
+
+    def sum_messages(self) -> Iterator[Messages]:
+        """Yield batches of messages that add up to the bytes between each pair of members over all steps."""
+        if self.totals is not None:
+            yield from self.totals()
+        elif self.alike and self.steps:
+            source, target, size = self.moves(0).messages()
+            yield source, target, size * self.steps
+        else:
+            yield from (self.moves(step).messages() for step in range(self.steps))
 
     def rounds(self) -> Iterator[tuple[Round, int]]:
         """Spell the steps as rounds, each with the number of times that it is run."""

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from simdist.communication.plans.moves import Column, Moves, Phase, Turn
+from simdist.communication.plans.moves import Column, Messages, Moves, Phase, Turn
 
 
 def ring_reduce_scatter(who: Column, low: Column, high: Column, hop: int = 1) -> Phase:
@@ -32,7 +32,11 @@ def _around(who: Column, low: Column, high: Column, hop: int, late: int) -> Phas
         chunk = (place - hop * (step + late)) % n
         return Moves(who, target, low[chunk], high[chunk], adds=late == 1)
 
-    return Phase(n - 1, moves, alike=bool((sizes == sizes[0]).all()), turn=Turn(sizes, hop, late))
+    def totals() -> list[Messages]:
+        # each member forwards every chunk except the one that an n-th step would send
+        return [(who, target, sizes.sum() - sizes[(place - hop * (n - 1 + late)) % n])]
+
+    return Phase(n - 1, moves, alike=bool((sizes == sizes[0]).all()), turn=Turn(sizes, hop, late), totals=totals)
 
 
 def side_by_side(phases: Sequence[Phase]) -> Phase:
@@ -48,7 +52,12 @@ def side_by_side(phases: Sequence[Phase]) -> Phase:
         order = np.lexsort((start, target, source))
         return Moves(source[order], target[order], start[order], stop[order], parts[0].adds)
 
-    return Phase(phases[0].steps, moves, alike=all(phase.alike for phase in phases))
+    def totals() -> list[Messages]:
+        batches = [batch for phase in phases for batch in phase.sum_messages()]
+        source, target, size = map(np.concatenate, zip(*batches, strict=True))
+        return [(source, target, size)]
+
+    return Phase(phases[0].steps, moves, alike=all(phase.alike for phase in phases), totals=totals)
 
 
 def pairwise_exchange(payload_bytes: int, cut: Column) -> Phase:
@@ -61,7 +70,7 @@ def pairwise_exchange(payload_bytes: int, cut: Column) -> Phase:
         target = (member + 1 + step) % n
         return Moves(member, target, buffer + cut[target], buffer + cut[target + 1])
 
-    return Phase(n - 1, moves)
+    return Phase(n - 1, moves, exchange=np.diff(cut))
 
 
 def chain_broadcast(who: Column, cut: Column) -> Phase:
@@ -75,7 +84,10 @@ def chain_broadcast(who: Column, cut: Column) -> Phase:
         place = np.arange(max(0, step - pieces + 1), min(len(who) - 1, step + 1))
         return Moves(who[place], who[place + 1], cut[step - place], cut[step - place + 1])
 
-    return Phase(pieces + len(who) - 2, moves)
+    def totals() -> list[Messages]:
+        return [(who[:-1], who[1:], np.full(len(who) - 1, cut[-1] - cut[0]))]
+
+    return Phase(pieces + len(who) - 2, moves, totals=totals)
 
 
 def binomial_broadcast(who: Column, payload_bytes: int) -> Phase:

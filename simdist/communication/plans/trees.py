@@ -10,7 +10,7 @@ from itertools import pairwise
 import numpy as np
 import numpy.typing as npt
 
-from simdist.communication.plans.moves import Column, Flags, Moves, Phase, cuts
+from simdist.communication.plans.moves import Column, Flags, Messages, Moves, Phase, cuts
 from simdist.communication.plans.stream import Edges
 
 
@@ -121,12 +121,15 @@ def pipelined(edges: TreeEdges, payload_bytes: int, chunk: int) -> tuple[Phase, 
         tree, piece = edges.tree[busy], step - edges.delay[busy]
         return Moves(edges.source[busy], edges.target[busy], cut[tree, piece], cut[tree, piece + 1], edges.adds[busy])
 
+    def build_phase(first: int, stop: int, alike: bool = False) -> Phase:
+        def totals() -> list[Messages]:
+            before, after = (cut[edges.tree, np.clip(step - edges.delay, 0, pieces)] for step in (first, stop))
+            return [(edges.source, edges.target, after - before)]
+
+        return Phase(stop - first, lambda step: moves(first + step), alike, totals=totals)
+
     alike = pieces - 1 - longest
     if alike <= 0:
-        return (Phase(steps, moves),)
+        return (build_phase(0, steps),)
     drain = longest + alike
-    return (
-        Phase(longest, moves),
-        Phase(alike, lambda step: moves(longest + step), alike=True),
-        Phase(steps - drain, lambda step: moves(drain + step)),
-    )
+    return build_phase(0, longest), build_phase(longest, drain, alike=True), build_phase(drain, steps)

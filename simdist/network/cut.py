@@ -1,0 +1,99 @@
+"""The links whose rate a bandwidth setting controls, and the pairs of workers whose routes cross them."""
+
+from __future__ import annotations
+
+from typing import Any, TypeAlias
+
+import networkx as nx
+import numpy as np
+import numpy.typing as npt
+
+from simdist.network.network import Index, Network
+from simdist.network.topology import Topology
+
+Mask: TypeAlias = "npt.NDArray[np.bool_]"
+
+#: Close to 1, so that a setting that caps rates (topology ``file``) selects only the links that are at the cap.
+_PROBE_FACTOR = 0.9999
+
+
+def find_links(topology: Topology, network: Network, key: str = "bandwidth") -> frozenset[int]:
+    """Return the indices of the links that become slower when a rate setting is lowered.
+
+    Rebuilding the network with a lower rate needs no cooperation from a user-defined topology, and it separates links
+    that follow the setting from links that merely have the same rate.
+
+    Args:
+        topology: the settings that ``network`` was built from.
+        key: a field of the topology that holds a rate or a matrix of rates.
+    """
+    keys = (key, *topology.bandwidth_overrides) if key == "bandwidth" else (key,)
+    lowered = {name: _lower(getattr(topology, name, None)) for name in keys}
+    try:
+        probe = topology.model_copy(update={**lowered, "trace": None, "jitter": None}).network(network.workers)
+    except Exception:  # a user-defined topology may accept only certain rates, which must not fail its run
+        return frozenset()
+    if probe.links != network.links:
+        return frozenset()
+    return frozenset(np.flatnonzero(probe.capacities < network.capacities).tolist())
+
+
+def _lower(rate: Any) -> Any:
+    if isinstance(rate, tuple):
+        return tuple(map(_lower, rate))
+    return None if rate is None else rate * _PROBE_FACTOR
+
+
+class Cut:
+    """Decides which routes use at least one of the given links, with as few route lookups as possible.
+
+    Workers that are disconnected without these links must cross them. All other pairs are routed, once for each pair
+    of classes, where a class is a set of hosts with the same kind of access link to the same switch.
+
+    Args:
+        links: indices into ``network.links``.
+    """
+
+    def __init__(self, network: Network, links: frozenset[int]) -> None:
+        self._network, self._links = network, links
+        rest: nx.Graph[str] = nx.Graph()
+        rest.add_nodes_from(network.hosts)
+        rest.add_edges_from(edge for edge, link in network.link_of.items() if link not in links)
+        component_of = {node: index for index, nodes in enumerate(nx.connected_components(rest)) for node in nodes}
+        self._component = np.array([component_of[host] for host in network.hosts])
+        self._host = self._class = np.unique(network.hosts, return_inverse=True)[1]
+        if (ends := network.ends) is not None:
+            access = 4 * ends.site + 2 * np.isin(ends.up, list(links)) + np.isin(ends.down, list(links))
+            self._class = np.unique(access, return_inverse=True)[1]
+
+    def crosses(self, source: int, target: int) -> bool:
+        """Return whether the route from one worker to another uses one of the links."""
+        return not self._links.isdisjoint(self._network.route(source, target).links)
+
+    def separates(self, groups: Index) -> bool:
+        """Return whether no two members of any group are connected without the links; shape [groups, members]."""
+        return bool(np.diff(np.sort(self._component[groups])).all())
+
+    def mask_pairs(self, source: Index, target: Index) -> Mask:
+        """Return :meth:`crosses` for two arrays of workers of the same shape."""
+        mask: Mask = self._component[source] != self._component[target]
+        undecided = ~mask & (source != target)
+        source, target = source[undecided], target[undecided]
+        between_hosts = self._class[source] * self._network.workers + self._class[target]
+        kind = np.where(self._host[source] == self._host[target], -1 - self._host[source], between_hosts)
+        _, first, inverse = np.unique(kind, return_index=True, return_inverse=True)
+        samples = map(self.crosses, source[first].tolist(), target[first].tolist())
+        mask[undecided] = np.fromiter(samples, dtype=bool)[inverse]
+        return mask
+
+    def count_senders(self, group: Index) -> Index:
+        """Return for each member of a group how many of the others reach it across the links; shape [members]."""
+        component = self._component[group]
+        counts = np.zeros(len(group), dtype=np.intp)
+        for label in np.unique(component):
+            inside = np.flatnonzero(component == label)
+            # about a million pairs at a time, to bound memory
+            for targets in np.array_split(inside, 1 + len(inside) * len(inside) // 2**20):
+                mask = self.mask_pairs(*np.meshgrid(group[inside], group[targets]))
+                counts[targets] = len(group) - len(inside) + mask.sum(axis=1)
+        return counts

@@ -1,0 +1,88 @@
+"""Count the bytes of a ledger that cross the slow links, or the links of another bandwidth setting."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable
+
+import numpy as np
+
+from simdist.communication.ledger import Entry
+from simdist.communication.plans.moves import Phase
+from simdist.network.cut import Cut, find_links
+from simdist.network.network import Index, Network
+from simdist.network.topology import Topology
+from simdist.timing.events import Groups
+
+
+class LinkTraffic:
+    """Routes the messages of ledger entries and sums those that cross the links of one bandwidth setting.
+
+    A message counts once, however many of these links are on its route, so the sum never exceeds the bytes sent.
+
+    Args:
+        topology: the settings that ``network`` was built from.
+        mesh: (replicas, shards).
+        key: the rate setting that selects the links; ``bandwidth`` selects the slow links.
+    """
+
+    def __init__(self, topology: Topology, network: Network, mesh: tuple[int, int], key: str = "bandwidth") -> None:
+        links = find_links(topology, network, key)
+        self._cut = Cut(network, links) if links else None
+        self._groups = Groups(mesh)
+        self._senders: dict[bytes, Index] = {}
+        # holds the entries too, which keeps their keys valid
+        self._counts: dict[tuple[object, ...], tuple[Entry, int]] = {}
+
+    @property
+    def has_links(self) -> bool:
+        """Whether the setting controls any link."""
+        return self._cut is not None
+
+    def count(self, entry: Entry) -> int:
+        """Return the bytes of one ledger entry that cross the links."""
+        key = entry.routing_key
+        if key not in self._counts:
+            self._counts[key] = entry, 0 if self._cut is None else self._count_entry(self._cut, entry)
+        return self._counts[key][1]
+
+    def count_per_step(self, transfers: Iterable[tuple[Entry, int]], steps: int) -> float | None:
+        """Return the bytes of all workers in an average step, or None if the setting controls no link.
+
+        Args:
+            transfers: the result of :meth:`simdist.communication.ledger.Ledger.count_transfers`.
+        """
+        if not self.has_links:
+            return None
+        total = sum(rows * self.count(entry) for entry, rows in transfers)
+        return total / steps if steps else 0.0
+
+    def _count_entry(self, cut: Cut, entry: Entry) -> int:
+        if entry.op == "send":
+            return entry.sent_bytes_total if cut.crosses(*entry.workers) else 0
+        groups = np.array([entry.workers]) if entry.workers else self._groups.index[entry.axis]
+        if cut.separates(groups):
+            return entry.sent_bytes_total
+        # Like groups share one plan object, and hashing a plan is linear in the size of its group.
+        by_plan: dict[int, list[int]] = defaultdict(list)
+        for index, plan in enumerate(entry.plans):
+            by_plan[id(plan)].append(index)
+        return sum(
+            self._count_phase(cut, phase, groups[indices])
+            for indices in by_plan.values()
+            for phase in entry.plans[indices[0]].phases(entry.op, entry.payload_bytes, entry.group_size, entry.root)
+        )
+
+    def _count_phase(self, cut: Cut, phase: Phase, groups: Index) -> int:
+        if phase.exchange is not None:
+            return sum(int(self._count_senders(cut, group) @ phase.exchange) for group in groups)
+        return sum(
+            int(cut.mask_pairs(groups[:, source], groups[:, target]).sum(axis=0) @ size)
+            for source, target, size in phase.sum_messages()
+        )
+
+    def _count_senders(self, cut: Cut, group: Index) -> Index:
+        key = group.tobytes()
+        if key not in self._senders:
+            self._senders[key] = cut.count_senders(group)
+        return self._senders[key]
