@@ -54,14 +54,20 @@ def retime_command(
     for table in varied_tables(rows, console.width):
         console.print(table)
     if len(priced) == 1:
-        print("Bytes are per step, summed over all workers.")
+        print("Columns after 'simulated' are per step; bytes are summed over all workers.")
     for line in dict.fromkeys(line for one in priced for line in one.notes):
         print(line)
     folder = out or path / "retimed"
     print(f"Re-timings: {shown(folder) if len(priced) == 1 else f'retimed/ in each run of {shown(path)}'}")
     return {
         "runs": [
-            {"run": shown(one.run), "networks": [{"changes": changes, "summary": row} for changes, row in one.rows]}
+            {
+                "run": shown(one.run),
+                "networks": [
+                    {"changes": changes, "summary": row, "link_bytes_per_step": sizes}
+                    for (changes, row), sizes in zip(one.rows, one.link_bytes, strict=True)
+                ],
+            }
             for one in priced
         ],
         "notes": list(dict.fromkeys(line for one in priced for line in one.notes)),
@@ -73,15 +79,14 @@ def _of_one(priced: Repriced, varied: Mapping[str, Any]) -> Sequence[tuple[Texts
     titles, rows = short_keys(list(varied)), []
     links = {
         key: f"{key.removeprefix('network.').removesuffix('_bandwidth')}-link bytes"
-        for _, summary in priced.rows
-        for key in summary.get("link_bytes_per_step", ())
+        for key in varied
+        if any(key in sizes for sizes in priced.link_bytes)
     }
-    for changes, summary in priced.rows:
+    for (changes, summary), sizes in zip(priced.rows, priced.link_bytes, strict=True):
         seconds = summary["simulated_seconds"]
         numbers = {
             "simulated": format_time(seconds),
-            "step": format_time(seconds / max(1, summary["steps"])),
-            **{title: _format_bytes(summary.get("link_bytes_per_step", {}).get(key)) for key, title in links.items()},
+            **{title: _format_bytes(sizes.get(key)) for key, title in links.items()},
             "slow-link bytes": _format_bytes(summary["bottleneck_bytes_per_step"]),
             "total bytes": _format_bytes(summary["sent_bytes_total"] / max(1, summary["steps"])),
             **{

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shutil
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -17,7 +17,7 @@ from simdist.results.recorder import write_json
 from simdist.runs.going_on import SECONDS, check_keys
 from simdist.runs.points import combined, in_place
 from simdist.runs.recorded import WITHOUT_PRICES, conditions_of, finite
-from simdist.runs.repricing import RecordedRun, read_recorded
+from simdist.runs.repricing import Priced, RecordedRun, read_recorded
 from simdist.scenario.conditions import Conditions
 from simdist.scenario.link_rates import check_delays, check_followed, other_rates, unmoved, without_unit
 
@@ -29,14 +29,11 @@ _WRITTEN = frozenset({"network.yaml", "steps.parquet", "ledger.parquet", "trace.
 PATIENCE = 60.0
 
 
-def write_retimed(
-    recorded: RecordedRun, conditions: Conditions, folder: Path, traced: bool = True, varied: Collection[str] = ()
-) -> dict[str, Any]:
+def write_retimed(recorded: RecordedRun, conditions: Conditions, folder: Path, traced: bool = True) -> dict[str, Any]:
     """Price a run under the network, compute and overlap of ``conditions`` and write the result to ``folder``.
 
     Args:
         traced: also write ``trace.json``.
-        varied: the changed keys; the summary also gets the bytes on the links of each rate among them.
 
     Returns:
         the summary, as ``summary.json`` has it.
@@ -44,12 +41,12 @@ def write_retimed(
     Raises:
         InputError: when the network does not fit the workers, or ``folder`` holds something else.
     """
-    priced = recorded.price(conditions, traced)
+    return _write_priced(recorded, recorded.price(conditions, traced), folder)
+
+
+def _write_priced(recorded: RecordedRun, priced: Priced, folder: Path) -> dict[str, Any]:
     summary = recorded.summary_of(priced)
-    rates = [key for key, value in other_rates(conditions.network).items() if isinstance(value, float)]
-    if link_bytes := {f"network.{key}": priced.count_link_bytes(key) for key in rates if f"network.{key}" in varied}:
-        summary["link_bytes_per_step"] = link_bytes
-    resolved = conditions.to_dict()
+    resolved = priced.conditions.to_dict()
     try:
         folder.parent.mkdir(parents=True, exist_ok=True)
         with held(folder.parent, PATIENCE):  # two commands at once may well write the same
@@ -77,12 +74,14 @@ class Repriced:
         rows: what was changed for each network, and the summary there.
         folders: of each network.
         notes: lines on what decides these seconds.
+        link_bytes: for each network, bytes per step on the links of each changed rate other than ``network.bandwidth``.
     """
 
     run: Path
     rows: Sequence[tuple[Mapping[str, Any], Mapping[str, Any]]]
     folders: Sequence[Path]
     notes: Sequence[str] = ()
+    link_bytes: Sequence[Mapping[str, float | None]] = ()
 
 
 def reprice(
@@ -110,10 +109,13 @@ def reprice(
         if "network.latency" in over:
             check_delays([point.scenario for point in todo], saved.network.latency)
         traced = len(todo) <= TRACED
-        rows = [
-            (point.changes, write_retimed(recorded, point.scenario, target / point.name, traced, over))
-            for point in todo
-        ]
+        rows, link_bytes = [], []
+        for point in todo:
+            priced = recorded.price(point.scenario, traced)
+            rows.append((point.changes, _write_priced(recorded, priced, target / point.name)))
+            rates = other_rates(point.scenario.network)
+            changed = [key for key, rate in rates.items() if isinstance(rate, float) and f"network.{key}" in over]
+            link_bytes.append({f"network.{key}": priced.count_link_bytes(key) for key in changed})
         notes = []
         if moves and explained:
             taken = [(point.scenario, row["simulated_seconds"]) for point, (_, row) in zip(todo, rows, strict=True)]
@@ -125,7 +127,7 @@ def reprice(
         notes.append(f"{run.name}: {WITHOUT_PRICES}")
     if not traced:
         notes.append(f"No trace.json: {len(todo)} networks at once; up to {TRACED} get one each")
-    return Repriced(run, rows, [target / point.name for point in todo], tuple(dict.fromkeys(notes)))
+    return Repriced(run, rows, [target / point.name for point in todo], tuple(dict.fromkeys(notes)), link_bytes)
 
 
 def finished_runs(path: Path) -> list[Path]:

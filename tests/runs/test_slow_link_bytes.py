@@ -88,7 +88,8 @@ def test_retiming_another_rate_reports_its_links(call, train):
     assert "island-link bytes" in call("retime", "run", "--over", "network.island_bandwidth=1Mbit/s")[1]
     (summary,) = map(read_summary, (folder / "retimed").iterdir())
     assert summary[KEY] == 2 * MODEL
-    assert summary["link_bytes_per_step"] == {"network.island_bandwidth": summary["sent_bytes_total"] / 4}
+    (run,) = json.loads(call("retime", "run", "--set", "network.island_bandwidth=1Mbit/s", "--json")[1])["runs"]
+    assert run["networks"][0]["link_bytes_per_step"] == {"network.island_bandwidth": summary["sent_bytes_total"] / 4}
 
 
 def test_recovery_imports_no_user_code(train, tmp_path):
