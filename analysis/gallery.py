@@ -19,7 +19,7 @@ BANDWIDTHS = ["1Mbit/s", "10Mbit/s", "100Mbit/s", "1Gbit/s"]
 
 
 def main() -> None:
-    """Train what is not there yet, and draw."""
+    """Train any missing runs and draw the figures."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--out", type=Path, default=Path("runs/gallery"), help="a folder for the runs")
     out = parser.parse_args().out

@@ -43,7 +43,7 @@ def tuning(study: Path) -> Iterator[dict[str, Any]]:
 
 
 def losses(run: Run) -> pd.DataFrame:
-    """Return what one run's validations gave."""
+    """Return the validation losses of one run."""
     measured = np.isfinite(run.steps["val_loss"])
     columns = {"step": run.steps["step"][measured].astype(int), "val_loss": run.steps["val_loss"][measured]}
     return pd.DataFrame({"method": run.scenario["label"], "seed": run.scenario["seed"], **columns})
@@ -62,7 +62,7 @@ def parts(run: Run) -> pd.DataFrame:
 
 
 def seconds(run: Run) -> pd.DataFrame:
-    """Return a run's simulated time at every bandwidth that it was priced at."""
+    """Return a run's simulated time at every bandwidth that it was retimed at."""
     measured = np.isfinite(run.steps["val_loss"])
     tables = [
         pd.DataFrame(
@@ -75,19 +75,19 @@ def seconds(run: Run) -> pd.DataFrame:
             }
         )
         for one in sorted(run.retimed, key=lambda one: one.bandwidth)
-        # somebody may have priced it otherwise since, such as with overlap
+        # skip retimings under other conditions, such as overlap
         if all_but_bandwidth(one.conditions) == all_but_bandwidth(run.conditions)
     ]
     return pd.concat(tables)
 
 
 def whole(folder: Path) -> list[Run]:
-    """Return all runs that a study reports; where some did not come to their end, means would leave them out."""
+    """Return all reported runs of a study; exit if any is unfinished, as it would bias the means."""
     study = load_study(str(folder))
     done = {(str(run.scenario["label"]), run.seed): run for run in find_runs([folder / "runs"]) if run.finished}
     wanted = [(method, seed) for method in study.methods for seed in study.seeds]
     if missing := [f"{method} with seed {seed}" for method, seed in wanted if (method, seed) not in done]:
-        sys.exit(f"{folder}: got no finished run of {'; '.join(missing)}; expected all: the study's command goes on")
+        sys.exit(f"{folder}: got no finished run of {'; '.join(missing)}; rerun the study's command to resume it")
     return [done[one] for one in wanted]
 
 

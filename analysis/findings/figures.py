@@ -7,19 +7,19 @@ from pathlib import Path
 
 import numpy as np
 
-from analysis.findings.recompute import HERE, read
+from analysis.findings.recompute import HERE, LOW_RANK, read
 from simdist.results.comparison import compared
 from simdist.results.figures.comparison import DRAWN
 from simdist.results.figures.style import DPI
 from simdist.results.tables import Retiming, Run, conditions_of
 
 IMAGES = HERE.parents[1] / "docs" / "images"
-#: as scenarios/bandwidth_vs_convergence.py has them, which `make demo` draws
-METHODS = ("AdamW", "Muon", "Dion", "Orth-Dion, code's memory")
+#: the methods of scenarios/bandwidth_vs_convergence.py, which `make demo` draws
+METHODS = ("AdamW", "Muon", "Dion", LOW_RANK)
 
 
 def runs() -> Iterator[Run]:
-    """Yield the reported runs, as far as figures over bandwidths ask for them."""
+    """Yield the reported runs with the columns that the bandwidth figures need."""
     losses, seconds = read("large", "losses"), read("large", "seconds")
     for method in METHODS:
         for seed, curve in losses[losses.method == method].groupby("seed"):
@@ -37,7 +37,7 @@ def runs() -> Iterator[Run]:
 
 
 def main(folder: Path = IMAGES) -> None:
-    """Draw them."""
+    """Write the figures to a folder."""
     comparison = compared([*runs()])
     for name in ("time_vs_bandwidth", "best_method"):
         figure = DRAWN[name](comparison).figure

@@ -1,8 +1,8 @@
-"""What a step of the main job takes where traffic hides behind computing, as FSDP2 has it.
+"""Step times of the main job when communication overlaps compute, as in FSDP2.
 
     python -m analysis.findings.overlap    # a quarter of a minute; writes large/overlapped.csv
 
-Seconds do not depend on losses, so two steps of each method tell them, and may be compared with those of whole runs.
+Step time does not depend on the loss, so two steps of each method are enough.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from simdist.scenario.loading import override
 SHORT = {"steps": 2, "evaluation.every": 0, "lr_schedule.warmup": 1}
 
 
-def priced(*policies: str) -> pd.DataFrame:
+def simulate_steps(*policies: str) -> pd.DataFrame:
     """Return seconds until the second step of each method, under each policy at each bandwidth of the slow link."""
     study, rows = studies.large(), []
     networks = {"bandwidth": study.networks["network.bandwidth"]}
@@ -42,6 +42,6 @@ def priced(*policies: str) -> pd.DataFrame:
 
 
 if __name__ == "__main__":
-    priced("fsdp").drop(columns="policy").to_csv(
+    simulate_steps("fsdp").drop(columns="policy").to_csv(
         studies.HERE / "large" / "overlapped.csv", index=False, float_format="%.6g"
     )

@@ -1,18 +1,17 @@
-"""Every number of docs/findings.md, from the CSV files beside this one, with nothing of simdist.
+"""Recompute the study results in docs/findings.md from the committed CSV files, independently of simdist.
 
     python analysis/findings/recompute.py > analysis/findings/tables.md
     python analysis/findings/recompute.py small     # the tables of one study
 
-How (design.md says why):
+Methods (see design.md):
 
-- A *difference* of two methods is the mean over seeds, paired by seed. Its standard error adds that over seeds and that
-  over the eight parts of the validation text, squared; the interval is Student's with the degrees of freedom of Welch
-  and Satterthwaite. It is *decided* where p < 0.05 after Holm's correction for all pairs of its table, and where it is
-  larger than what rounding did: the largest change of a method's mean between two kinds of processor (small model),
-  or between two engines and meshes (large model).
-- A *time to a loss* is read from the curve of a run, linear between two measurements. Times have geometric means. The
-  first method is alone where its times beat every other's, seed by seed, with p < 0.05 after Holm's correction for the
-  others; else all that may be as fast are as bold as it is. Who does not get there with every seed is not in the race.
+- A *difference* between methods is a mean over paired seeds. Its standard error combines the errors over seeds and over
+  eighths of the validation text in quadrature; the t interval uses Welch-Satterthwaite degrees of freedom. It is
+  *significant* if p < 0.05 after Holm's correction within its table and it exceeds the rounding noise: the largest
+  change in a method's mean between two CPU kernel sets (small model) or two engines and meshes (large model).
+- *Time to a loss* is interpolated linearly between evaluations and averaged geometrically. Bold marks the fastest
+  method and all that are not significantly slower (paired t test, Holm's correction). A method is ranked only if every
+  seed reaches the loss.
 """
 
 from __future__ import annotations
@@ -31,7 +30,7 @@ import pandas as pd
 from scipy import stats
 
 HERE = Path(__file__).parent
-#: what tells apart the rows of a method, in tables that must be whole
+#: key columns of the tables that must have the same rows for every method
 ROWS = {
     "losses": ["seed", "step"],
     "parts": ["seed", "part"],
@@ -40,14 +39,14 @@ ROWS = {
 }
 LEVEL = 0.05
 STUDIES = ["large", "equal_time", "small", "ranks", "memory", "text"]
-#: studies whose runs stand in one table with another's
+#: studies that are compared with the runs of another study
 BESIDE = {"ranks": "small", "memory": "small", "equal_time": "large"}
 #: studies on the mesh, whose settings were chosen on one worker
 TUNED_BY = {"large": "alone", "equal_time": "shorter"}
-#: methods of question 1; the others of the small study tell the right factor from the memory
-LOW_RANK = "Orth-Dion, code's memory"
-CONTESTANTS = ["AdamW", "Muon", "Dion", "Orth-Dion", LOW_RANK]
-#: of the bandwidths that were priced, those that get a column
+#: methods of question 1; the small study also has ablations of the right factor and error feedback
+LOW_RANK, PAPER_EF = "Orth-Dion (momentum)", "Orth-Dion (paper EF)"
+CONTESTANTS = ["AdamW", "Muon", "Dion", PAPER_EF, LOW_RANK]
+#: simulated bandwidths that get a table column
 SHOWN = [mbit * 10**6 for mbit in (10, 30, 100, 300, 1000, 10000)]
 #: bandwidths of the slow link at which Muon is given the time that low rank takes
 EQUAL_AT = [10_000_000, 300_000_000]
@@ -61,17 +60,17 @@ def table(titles: Sequence[str], rows: Iterable[Sequence[Any]]) -> str:
 
 @cache
 def read(study: str, name: str) -> pd.DataFrame:
-    """Return one of a study's tables; a mean over what is left of it would be a wrong one."""
+    """Read one table of a study; exit if rows are missing, as they would bias the means."""
     path = HERE / study / f"{name}.csv"
     found = pd.read_csv(path)
     if name in ROWS:
-        # runs that are judged at their end alone may be of different lengths
+        # runs that are evaluated only at the end may differ in length
         once = name == "losses" and not found.duplicated(["method", "seed"]).any()
         rows = (found.assign(step="last") if once else found).set_index([*ROWS[name], "method"]).iloc[:, 0].unstack()
         if rows.isna().any(axis=None):
             method = rows.columns[rows.isna().any()][0]
             place = ", ".join(map("{} {}".format, ROWS[name], rows.index[rows[method].isna()][0]))
-            sys.exit(f"{path}: got nothing of {method} at {place}; expected what other methods have there")
+            sys.exit(f"{path}: no row for {method} at {place}; every method needs the same rows")
     return found
 
 
@@ -84,7 +83,7 @@ def final(study: str) -> pd.DataFrame:
 
 
 def parts(study: str) -> pd.DataFrame:
-    """Return the same by parts of the validation text, means over seeds: a row for each part."""
+    """Return final losses averaged over seeds, with a row for each part of the validation text."""
     return read(study, "parts").groupby(["part", "method"]).loss.mean().unstack()
 
 
@@ -98,7 +97,7 @@ def rounding(study: str) -> pd.DataFrame:
 
 
 def half(values: pd.Series, parts: pd.Series) -> tuple[float, float]:
-    """Return half the width of a mean's 95 % interval, and the p of its being 0."""
+    """Return the half-width of a mean's 95% interval and the p-value against a mean of zero."""
     squares = [(values.var() / len(values), len(values) - 1), (parts.var() / len(parts), len(parts) - 1)]
     error = math.sqrt(sum(square for square, _ in squares))
     freedom = error**4 / sum(square**2 / free for square, free in squares)
@@ -120,15 +119,15 @@ def mean(values: pd.Series) -> str:
 
 
 def endings(study: str) -> str:
-    """How each method ended, and with which settings."""
+    """Tabulate each method's final loss and tuned settings."""
     losses, tried, rows = final(study), read(TUNED_BY.get(study, study), "tuning"), []
     for method in losses.mean().sort_values().index:
         own = tried[tried.method == method]
         best = own[own.chosen].iloc[0]
-        told = ", ".join(f"{key} {value:g}" for key, value in json.loads(best.settings).items())
+        note = ", ".join(f"{key} {value:g}" for key, value in json.loads(best.settings).items())
         if isinstance(best.not_bracketed, str):
-            told += f" (not bracketed: {', '.join(best.not_bracketed.split())})"
-        rows.append([method, mean(losses[method]), told.replace("optimizer.", ""), own.settings.nunique()])
+            note += f" (not bracketed: {', '.join(best.not_bracketed.split())})"
+        rows.append([method, mean(losses[method]), note.replace("optimizer.", ""), own.settings.nunique()])
     return table(["method", "final validation loss", "chosen", "settings tried"], rows)
 
 
@@ -137,18 +136,18 @@ def pairs_of(study: str) -> list[tuple[str, str]]:
     if study == "equal_time":
         return list(itertools.product(final(study), ["Dion", LOW_RANK]))
     if study == "memory":
-        return list(itertools.product(final(study), ["Orth-Dion", "Dion"]))
+        return list(itertools.product(final(study), [PAPER_EF, "Dion"]))
     if study != "ranks":
         return list(itertools.combinations(final(study).mean().sort_values().index, 2))
     found = [("Adaptive rank", LOW_RANK), ("Adaptive rank", f"{LOW_RANK}, rank d/2"), ("Raw QR", LOW_RANK)]
     for rank in ("d/8", "d/2", "d"):
-        dion, paper, code = (f"{method}, rank {rank}" for method in ("Dion", "Orth-Dion", LOW_RANK))
+        dion, paper, code = (f"{method}, rank {rank}" for method in ("Dion", PAPER_EF, LOW_RANK))
         found += [(code, dion), *([(paper, dion)] if paper in final(study) else []), (dion, "Muon"), (code, "Muon")]
     return found
 
 
 def differences(study: str) -> str:
-    """Pairs of methods at the end of training."""
+    """Tabulate pairwise differences in final loss."""
     both = dict.fromkeys([study, BESIDE.get(study, study)])
     losses, text = (pd.concat(map(of, both), axis=1) for of in (final, parts))
     noise = rounding(study).mean().abs().max()
@@ -157,13 +156,13 @@ def differences(study: str) -> str:
     rows = []
     for (one, other), (width, _), chance in zip(pairs, found, holm([chance for _, chance in found]), strict=True):
         gap = float((losses[other] - losses[one]).mean())
-        told = "yes" if chance < LEVEL and gap > noise else "no"
-        rows.append([one, other, f"{gap:.3f} ± {width:.3f}", f"{noise:.3f}", f"{chance:.1g}", told])
-    return table(["lower", "higher", "by", "rounding", "p, after Holm", "decided"], rows)
+        note = "yes" if chance < LEVEL and gap > noise else "no"
+        rows.append([one, other, f"{gap:.3f} ± {width:.3f}", f"{noise:.3f}", f"{chance:.1g}", note])
+    return table(["lower", "higher", "by", "rounding", "p, after Holm", "significant"], rows)
 
 
 def equal_time() -> str:
-    """Where Muon ends in the time that low rank takes for the main job."""
+    """Tabulate Muon's final loss within the simulated time of the low-rank main job."""
     steps, seconds = read("equal_time", "losses").groupby("method").step.max(), step_seconds("large", "seconds")
     rows, whole = [], read("large", "losses").step.max()
     for bandwidth in EQUAL_AT:
@@ -172,14 +171,14 @@ def equal_time() -> str:
         cut = pd.Series([np.interp(steps[muon], run.step, run.val_loss) for _, run in curves])
         ends = [final("equal_time")[muon], cut, final("large")[LOW_RANK], final("large")["Dion"]]
         rows.append([rate(bandwidth), time, steps[muon], *map(mean, ends)])
-    return table(["slow link", "simulated", "Muon's steps", "Muon", "Muon, cut off", LOW_RANK, "Dion"], rows)
+    return table(["slow link", "simulated time", "Muon's steps", "Muon", "Muon, truncated", LOW_RANK, "Dion"], rows)
 
 
 # --- times to a loss ---------------------------------------------------------------------------------------------
 
 
 def step_seconds(study: str, prices: str) -> pd.DataFrame:
-    """Return what a step takes, a row for each method, a column for each bandwidth: all steps take the same."""
+    """Return the constant step time in seconds, [methods, bandwidths]."""
     seconds = read(study, prices)
     steps = (seconds.seconds / seconds.step).groupby([seconds.method, seconds.bandwidth])
     assert (steps.max() / steps.min()).max() < 1.0001
@@ -187,7 +186,7 @@ def step_seconds(study: str, prices: str) -> pd.DataFrame:
 
 
 def steps_until(study: str, target: float, methods: Sequence[str]) -> pd.DataFrame:
-    """Return steps until a loss, a row for each seed; no number where a run does not get there."""
+    """Return steps to a target loss, [seeds, methods]; NaN if a run never reaches it."""
     losses, found = read(study, "losses"), {}
     for (method, seed), run in losses[losses.method.isin(methods)].groupby(["method", "seed"]):
         steps, values = run.step.to_numpy(), run.val_loss.to_numpy()
@@ -201,7 +200,7 @@ def steps_until(study: str, target: float, methods: Sequence[str]) -> pd.DataFra
 
 
 def first(steps: pd.DataFrame, seconds: pd.Series) -> tuple[list[str], pd.Series]:
-    """Return who is first to a loss, with all that may be as fast, and the times of those that get there."""
+    """Return the fastest method and its statistical ties, and the times of all that reach the loss."""
     race = np.log((steps * seconds[steps.columns]).dropna(axis=1))
     order = list(race.mean().sort_values().index)
     if not order:
@@ -218,26 +217,26 @@ def targets(study: str, methods: Sequence[str]) -> list[float]:
 
 
 def rate(bandwidth: float) -> str:
-    """Return a bandwidth for people."""
+    """Format a bandwidth given in bit/s."""
     if bandwidth in (0, math.inf):
-        return f"{'more' if bandwidth else 'less'} than was priced"
+        return f"{'above' if bandwidth else 'below'} the simulated range"
     return f"{bandwidth / 1e9:g} Gbit/s" if bandwidth >= 1e9 else f"{bandwidth / 1e6:g} Mbit/s"
 
 
 def race(study: str, target: float, methods: Sequence[str], prices: str = "seconds") -> str:
-    """Seconds until a loss at each bandwidth; bold: the first, and all that may be as fast; –: not with every seed."""
+    """Tabulate seconds to a loss by bandwidth; a dash means that some seed never reaches it."""
     steps, seconds = steps_until(study, target, methods), step_seconds(study, prices)[SHOWN]
     found = {bandwidth: first(steps, seconds[bandwidth]) for bandwidth in seconds}
     rows = [[method] for method in methods]
     for row, (ahead, means) in itertools.product(rows, found.values()):
         text = f"{means[row[0]]:.3g} s" if row[0] in means else "–"
         row.append(f"**{text}**" if row[0] in ahead else text)
-    told = "" if prices == "seconds" else ", with overlap"
-    return table([f"to {target:.1f} nats per byte{told}", *map(rate, seconds)], rows)
+    note = "" if prices == "seconds" else ", with overlap"
+    return table([f"to {target:.1f} nats per byte{note}", *map(rate, seconds)], rows)
 
 
 def changes(study: str, one: str, other: str) -> str:
-    """Above which bandwidth ``other`` is first to a loss, for each seed by itself; log seconds are joined by lines."""
+    """Tabulate the range over seeds of the bandwidth at which ``other`` overtakes ``one`` (log-log interpolation)."""
     rows = []
     for target in targets(study, CONTESTANTS):
         steps = steps_until(study, target, [one, other]).dropna()
@@ -255,17 +254,17 @@ def changes(study: str, one: str, other: str) -> str:
 
 
 def sooner(study: str, one: str, other: str) -> str:
-    """Say after how many steps ``one`` has the loss that ``other`` ends with."""
+    """Describe how many fewer steps ``one`` needs to reach the final loss of ``other``."""
     found = np.array([steps_until(study, end, [one])[one][seed] for seed, end in final(study)[other].items()])
     if np.isnan(found).any():
-        return f"{one} gets to the loss that {other} ends with on {np.isfinite(found).sum()} seeds of {len(found)}."
+        return f"{one} reaches the final loss of {other} on {np.isfinite(found).sum()} seeds of {len(found)}."
     saved = 100 * (1 - found / read(study, "losses").step.max())
     width = stats.t.ppf(1 - LEVEL / 2, len(saved) - 1) * stats.sem(saved)
-    return f"{one} has the loss that {other} ends with after {saved.mean():.0f} ± {width:.0f} % fewer steps."
+    return f"{one} reaches the final loss of {other} in {saved.mean():.0f} ± {width:.0f} % fewer steps."
 
 
 def paragraphs(study: str) -> Iterator[str]:
-    """Yield all that is told of a study."""
+    """Yield the tables and remarks of a study."""
     yield from (endings(study), differences(study))
     if study == "equal_time":
         yield equal_time()
@@ -277,20 +276,22 @@ def paragraphs(study: str) -> Iterator[str]:
         width = stats.t.ppf(1 - LEVEL / 2, len(text) - 1) * text.sem()
         yield f"Another validation text may move all losses together by {width:.2f}."
     if study == "ranks":
-        yield f"The adaptive rank is {read(study, 'ranks')['rank'].mean():.1f} in the mean over matrices and steps."
+        yield f"The adaptive rank averages {read(study, 'ranks')['rank'].mean():.1f} over matrices and steps."
     if study == "large":
         gaps = [of("alone")["Dion"] - of("alone")[LOW_RANK] for of in (final, parts)]
         yield f"On one worker {LOW_RANK} ends {gaps[0].mean():.3f} ± {half(*gaps)[0]:.3f} below Dion."
         sent = read(study, "seconds").groupby("method").sent_bytes_per_worker.first()
-        yield table(["method", "sent by a worker in a step"], [[name, f"{x / 1e6:.2f} MB"] for name, x in sent.items()])
+        yield table(
+            ["method", "total bytes per worker per step"], [[name, f"{x / 1e6:.2f} MB"] for name, x in sent.items()]
+        )
         for prices, target in itertools.product(("seconds", "overlapped"), targets(study, CONTESTANTS)):
             yield race(study, target, CONTESTANTS, prices)
-        yield from (sooner(study, LOW_RANK, "Dion"), f"Muon passes {LOW_RANK}:", changes(study, LOW_RANK, "Muon"))
+        yield from (sooner(study, LOW_RANK, "Dion"), f"Muon overtakes {LOW_RANK}:", changes(study, LOW_RANK, "Muon"))
 
 
 def main(studies: Sequence[str]) -> None:
     """Print the tables."""
-    print("# What docs/findings.md is taken from\n\nPrinted by `python analysis/findings/recompute.py`.")
+    print("# Full tables for docs/findings.md\n\nPrinted by `python analysis/findings/recompute.py`.")
     for study in studies:
         print(f"\n## {study}", *paragraphs(study), sep="\n\n")
 

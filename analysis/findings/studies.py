@@ -1,10 +1,10 @@
-"""The studies behind docs/findings.md: each is one command, goes on where it was left, and has a quick form.
+"""The studies behind docs/findings.md. Each is one resumable command and has a quick version.
 
-    python -m analysis.findings.studies small --quick                   # minutes: shows the way, decides nothing
-    python -m analysis.findings.studies small --parallel 2              # the whole
-    python -m analysis.findings.studies small --parallel 2 --collect    # and its CSV files here are written anew
+    python -m analysis.findings.studies small --quick                   # minutes: a smoke test
+    python -m analysis.findings.studies small --parallel 2              # the full study
+    python -m analysis.findings.studies small --parallel 2 --collect    # also rewrite its CSV files
 
-A study starts from what an earlier one has chosen, as its ``tuning.csv`` here has it; design.md says what each is for.
+Each study starts from the settings in a preceding study's ``tuning.csv``; design.md describes them all.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ import pandas as pd
 
 import simdist
 from analysis.findings.collect import collect
-from analysis.findings.recompute import CONTESTANTS, EQUAL_AT, LOW_RANK, rate, step_seconds
+from analysis.findings.recompute import CONTESTANTS, EQUAL_AT, LOW_RANK, PAPER_EF, rate, step_seconds
 from scenarios import bandwidth_vs_convergence, optimizers_study
 from scenarios.optimizers_study import CODE, RATIOS, around
 from simdist import Scenario, StudySettings, TuningSettings
@@ -33,7 +33,7 @@ from simdist.scenario.loading import override
 HERE = Path(__file__).parent
 FIRST = optimizers_study.study()
 LR, AUXILIARY, DECAY = RATIOS
-#: closer where methods change places, as crossings are read between two of them
+#: denser near the crossovers, which are interpolated
 BANDWIDTHS = [f"{mbit}Mbit/s" for mbit in (10, 30, 100, 200, 300, 500, 1000, 1500, 2000, 3000, 5000, 10000)]
 MOMENTA = [0.0, 0.5, 0.75, 0.875, 0.9375, 0.96875]
 #: the libraries' own switches for the kernels of a processor without vector units; read when they are loaded
@@ -42,7 +42,7 @@ Methods = dict[str, dict[str, Any]]
 
 
 def chosen(study: str) -> Methods:
-    """Return what makes each contestant, with the settings that a study has chosen."""
+    """Return each method's overrides, including the settings that a study tuned."""
     return _with_tuning(study, {label: FIRST.methods[label] for label in CONTESTANTS})
 
 
@@ -58,29 +58,29 @@ def small() -> StudySettings:
 
 
 def ranks() -> StudySettings:
-    """Other ranks, a rank that adapts, and QR with the signs as they come."""
+    """Other ranks, adaptive rank, and QR without sign correction."""
     best, methods = chosen("small"), {}
     for name, share in {"d/8": 0.125, "d/2": 0.5, "d": 1.0}.items():
-        # at full rank the paper's memory holds nothing
-        for label in ["Dion", LOW_RANK, *(["Orth-Dion"] if share < 1 else [])]:
+        # at full rank the paper's error-feedback residual is zero
+        for label in ["Dion", LOW_RANK, *([PAPER_EF] if share < 1 else [])]:
             methods[f"{label}, rank {name}"] = {**best[label], "optimizer.rank_fraction": share}
     methods["Adaptive rank"] = {**best[LOW_RANK], "optimizer": AdaOrthDion(**CODE), "diagnostics.every": 10}
     methods["Raw QR"] = {**best[LOW_RANK], "optimizer.right_factor": "qr_raw"}
-    return _study("ranks", _alone(FIRST.base), methods, _anew(methods, (100,), 10, but=(AUXILIARY, DECAY)))
+    return _study("ranks", _alone(FIRST.base), methods, _retune(methods, (100,), 10, but=(AUXILIARY, DECAY)))
 
 
 def memory() -> StudySettings:
     """The paper's error feedback over its whole range, each ``beta`` with a learning rate of its own."""
-    best = chosen("small")["Orth-Dion"]
-    methods = {f"Orth-Dion, beta {beta:g}": {**best, "optimizer.beta": beta} for beta in (0.0, 0.3, 0.5, 0.8, 0.95)}
-    tuning = _anew(methods, (100, 101), 6, but=("optimizer.beta", AUXILIARY, DECAY))
+    best = chosen("small")[PAPER_EF]
+    methods = {f"{PAPER_EF}, beta {beta:g}": {**best, "optimizer.beta": beta} for beta in (0.0, 0.3, 0.5, 0.8, 0.95)}
+    tuning = _retune(methods, (100, 101), 6, but=("optimizer.beta", AUXILIARY, DECAY))
     return _study("memory", _alone(FIRST.base), methods, tuning)
 
 
 def text() -> StudySettings:
     """The King James Bible in place of source code."""
     base, methods = override(_alone(FIRST.base), {"workload.corpus": "kjv"}), chosen("small")
-    return _study("text", base, methods, _anew(methods, (100,), 12, but=(DECAY,)))
+    return _study("text", base, methods, _retune(methods, (100,), 12, but=(DECAY,)))
 
 
 def processor() -> StudySettings:
@@ -91,7 +91,7 @@ def processor() -> StudySettings:
 def alone() -> StudySettings:
     """The main job's model on one worker: its tuning, and runs that differ from ``large`` by rounding alone."""
     methods = chosen("small")
-    return _study("alone", _alone(_main_job()), methods, _anew(methods, (100,), 16), seeds=6)
+    return _study("alone", _alone(_main_job()), methods, _retune(methods, (100,), 16), seeds=6)
 
 
 def large() -> StudySettings:
@@ -102,7 +102,7 @@ def large() -> StudySettings:
 def shorter() -> StudySettings:
     """The tuning for ``equal_time``, on one worker."""
     methods = _in_equal_time()
-    return _study("shorter", _alone(_main_job()), methods, _anew(methods, (100,), 16), seeds=2)
+    return _study("shorter", _alone(_main_job()), methods, _retune(methods, (100,), 16), seeds=2)
 
 
 def equal_time() -> StudySettings:
@@ -126,14 +126,14 @@ def _main_job() -> Scenario:
 
 
 def _alone(base: Scenario) -> Scenario:
-    """The same training on one worker, which sees all examples and takes half as long; judged at its end only."""
+    """Return the same training on one worker with the global batch, evaluated only at the end."""
     one = {"mesh.replicas": 1, "mesh.shards": 1, "network": {"topology": "star"}, "engine.name": "inline"}
     batch = base.to_dict()["workload"]["batch"] * base.workers
     return override(base, {**one, "workload.batch": batch, "evaluation.every": 0})
 
 
-def _anew(methods: Methods, seeds: tuple[int, ...], trials: int, but: tuple[str, ...] = ()) -> TuningSettings:
-    """The keys that were tuned at first, each from its value in ``methods``."""
+def _retune(methods: Methods, seeds: tuple[int, ...], trials: int, but: tuple[str, ...] = ()) -> TuningSettings:
+    """Return tuning grids centered on the values in ``methods``, except for the keys in ``but``."""
     assert FIRST.tuning is not None
     tuned = {key for grids in FIRST.tuning.methods.values() for key in grids} - {*but}
     grids = {label: {key: _beside(key, own) for key in own if key in tuned} for label, own in methods.items()}
@@ -166,21 +166,21 @@ def _study(
     )
 
 
-#: in an order in which they can be made
+#: in dependency order
 STUDIES: dict[str, Callable[[], StudySettings]] = {
     study.__name__: study for study in (small, alone, large, shorter, equal_time, ranks, memory, text, processor)
 }
 
 
 def main() -> None:
-    """Carry out one study in ``runs/``, and report it."""
+    """Run one study and write its report."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
     parser.add_argument("study", choices=STUDIES)
     form = parser.add_mutually_exclusive_group()
-    form.add_argument("--quick", action="store_true", help="the small form")
-    form.add_argument("--collect", action="store_true", help="write the study's CSV files anew")
-    parser.add_argument("--parallel", type=int, help="so many runs at a time")
-    parser.add_argument("--out", help="a folder for the runs, or that of the study to go on with")
+    form.add_argument("--quick", action="store_true", help="run a reduced version")
+    form.add_argument("--collect", action="store_true", help="rewrite the study's CSV files")
+    parser.add_argument("--parallel", type=int, help="number of concurrent runs")
+    parser.add_argument("--out", help="output folder; an existing study is resumed")
     given = parser.parse_args()
     if STUDIES[given.study] is processor and not OLD_PROCESSOR.items() <= os.environ.items():
         os.execve(sys.executable, sys.orig_argv, {**os.environ, **OLD_PROCESSOR})

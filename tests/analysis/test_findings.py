@@ -23,8 +23,8 @@ from simdist.studies.reading import in_small
 
 ROOT = Path(__file__).parents[2]
 TABLES = (ROOT / "analysis" / "findings" / "tables.md").read_text(encoding="utf-8")
-#: what follows has its own sources
-PAGE = (ROOT / "docs" / "findings.md").read_text(encoding="utf-8").partition("\n## Bytes")[0]
+#: without the sections on mismatch and bytes, which have other sources
+PAGE = re.sub(r"(?s)## Geometric mismatch.*(?=## Limitations)", "", (ROOT / "docs" / "findings.md").read_text("utf-8"))
 
 
 def test_the_tables_are_those_of_the_csv_files(capsys: pytest.CaptureFixture[str]) -> None:
@@ -77,9 +77,9 @@ TINY: dict[str, Any] = {
 }
 
 
-def test_tables_are_what_the_runs_came_to_or_refused(tmp_path: Path) -> None:
+def test_collected_tables_match_the_runs_and_require_all_seeds(tmp_path: Path) -> None:
     done = simdist.study(checked(simdist.StudySettings, TINY), tmp_path / "study", progress=False)
-    # priced otherwise, too: none of the study's seconds
+    # retimed otherwise, too: none of the study's seconds
     done.retime({"overlap.policy": "fsdp"}, bandwidth=["1Mbit/s"])
     collect.collect(tmp_path / "study", tmp_path / "tables")
     losses, parts, seconds = (
@@ -100,7 +100,7 @@ def test_a_table_with_a_hole_gives_no_means(name: str, tmp_path: Path, monkeypat
     table = recompute.read("large", name)
     table.drop(index=table[table.method == "Muon"].index[-1]).to_csv(tmp_path / "large" / f"{name}.csv", index=False)
     monkeypatch.setattr(recompute, "HERE", tmp_path)
-    with pytest.raises(SystemExit, match="nothing of Muon at"):
+    with pytest.raises(SystemExit, match="Muon at"):
         recompute.read.__wrapped__("large", name)
 
 
@@ -119,8 +119,8 @@ def test_the_map_says_what_the_tables_say(target: float) -> None:
 
 @pytest.mark.slow
 def test_steps_still_take_what_the_tables_say() -> None:
-    priced = overlap.priced("none", "fsdp").astype({"bandwidth": int})
+    retimed = overlap.simulate_steps("none", "fsdp").astype({"bandwidth": int})
     for policy, name in (("none", "seconds"), ("fsdp", "overlapped")):
-        found = priced[priced.policy == policy].set_index(["method", "bandwidth"])
-        told = recompute.step_seconds("large", name).stack()
-        assert (found.seconds / found.step).to_dict() == pytest.approx(told.to_dict(), rel=1e-4)
+        found = retimed[retimed.policy == policy].set_index(["method", "bandwidth"])
+        expected = recompute.step_seconds("large", name).stack()
+        assert (found.seconds / found.step).to_dict() == pytest.approx(expected.to_dict(), rel=1e-4)
