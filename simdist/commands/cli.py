@@ -23,7 +23,7 @@ from simdist.machine.printing import print_patiently
 app = typer.Typer(
     name="simdist",
     help="A testbed for distributed training without a cluster: real training, counted bytes, simulated network time.",
-    epilog=example("simdist demo", "simdist init && simdist run scenario.py", "simdist COMMAND -h"),
+    epilog=example("simdist demo", "simdist init && simdist run scenario.py"),
     no_args_is_help=True,
     add_completion=False,
     pretty_exceptions_enable=False,

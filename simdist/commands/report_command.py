@@ -137,7 +137,7 @@ def _show(found: Sequence[Table], below_the_first: str = "", show_significance: 
                 significance = f"; significant: {decided}" if show_significance else ""
                 print(wrap(f"  {question}: {ahead}, {value}, {lead}{significance}", "    "))
         else:
-            first, *others = table.header
+            first, *others = table.headings
             rows = [({first: row[0]}, dict(zip(others, row[1:], strict=True))) for row in table.texts]
             for part in varied_tables(rows, console.width):
                 console.print(part)

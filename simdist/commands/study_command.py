@@ -40,12 +40,10 @@ def study_command(
     with LiveBoard(progress, apart=apart, brief=not verbose) as board:
 
         def begins(outlook: Outlook) -> None:
-            runs, (least, most) = outlook.runs, outlook.seconds
+            runs = " to ".join(dict.fromkeys(map(str, outlook.runs)))
+            duration = " to ".join(dict.fromkeys(time_left(seconds / (parallel or 1)) for seconds in outlook.seconds))
             several = f", {parallel} at a time" if parallel else ""
-            board.say(
-                f"{len(study.methods)} methods, {runs[0]} to {runs[1]} runs{several}: about "
-                f"{time_left(least / (parallel or 1))} to {time_left(most / (parallel or 1))}"
-            )
+            board.say(f"{len(study.methods)} methods, {runs} runs{several}: about {duration}")
 
         carry_out_study(
             study,

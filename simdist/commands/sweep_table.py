@@ -27,15 +27,15 @@ def print_sweep_table(outcomes: Sequence[Outcome], folder: Path, *, verbose: boo
         summary = outcome.summary
         sent, steps = summary.get("sent_bytes_total"), summary.get("steps")
         results = {
-            "slow-link bytes": _format(_read_slow_link_bytes(outcome, folder), format_size),
-            "total bytes": _format(sent / steps if steps and sent is not None else None, format_size),
+            "slow-link bytes": _format(_read_slow_link_bytes(outcome, folder), _format_bytes),
+            "total bytes": _format(sent / steps if steps and sent is not None else None, _format_bytes),
             "train loss": _format(summary.get("final_train_loss"), "{:.4f}".format),
             "val loss": _format(summary.get("final_val_loss"), "{:.4f}".format),
             "simulated": _format(summary.get("simulated_seconds"), format_time),
         }
         if verbose:
             results["wall"] = _format(summary.get("wall_seconds"), format_time)
-            results["sent in all steps"] = _format(sent, format_size)
+            results["sent in all steps"] = _format(sent, _format_bytes)
         if show_status:
             results["status"] = outcome.status
         rows.append(({title: texts[index] for title, texts in columns.items()}, results))
@@ -53,6 +53,10 @@ def _read_slow_link_bytes(outcome: Outcome, folder: Path) -> float | None:
         return read_run(folder / outcome.point.name).bottleneck_bytes_per_step
     except InputError:
         return None
+
+
+def _format_bytes(size: float) -> str:
+    return format_size(float(f"{size:.4g}"))
 
 
 def _format(value: float | None, formatter: Callable[[float], str]) -> str:

@@ -148,4 +148,4 @@ def _price(study: StudySettings, runs: Sequence[Path], board: Board) -> None:
     for note in notes:
         board.say(note)
     names = ", ".join(study.networks)
-    board.say(f"Priced {len(runs)} runs under every combination of {names}")
+    board.say(f"Retimed {len(runs)} runs over {names}")

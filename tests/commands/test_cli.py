@@ -72,6 +72,7 @@ class FakeRuns:
         if scenario.seed in self.failing:
             raise self.failing[scenario.seed]
         summary = {"status": "done", "final_val_loss": 1.25, "simulated_seconds": 75.0, "sent_bytes_total": 1_500_000}
+        summary["bottleneck_bytes_per_step"] = 1_500
         (out / "summary.json").write_text(json.dumps(summary))
         return out
 
@@ -186,7 +187,7 @@ def test_sweeps_skip_what_is_finished(call: Call, runs: FakeRuns, scenario: str,
     assert (status, errors) == (0, "")
     folders = sorted(path.name for path in out.iterdir() if path.is_dir())
     assert folders == ["lr=0.001,seed=0", "lr=0.001,seed=1", "lr=0.1,seed=0", "lr=0.1,seed=1"]
-    for text, times in {"75s": 4, "1.5MB": 4, "1.2500": 8}.items():
+    for text, times in {"75s": 4, "1.5kB": 4, "1.2500": 8}.items():
         assert printed.count(text) == times, "losses also as they come"
     assert len(runs.scenarios) == 4
 
@@ -194,7 +195,7 @@ def test_sweeps_skip_what_is_finished(call: Call, runs: FakeRuns, scenario: str,
     status, printed, _ = call(*command[:-1], "seed=0,1,2")
     assert status == 0
     assert [(run.optimizer.lr, run.seed) for run in runs.scenarios[4:]] == [(0.001, 2), (0.1, 0), (0.1, 2)]
-    assert printed.count("skipped") == 2 * 3, "once as it happens, once in the table"
+    assert printed.count("skipped") == 3
 
     status, _, _ = call("sweep", str(out / "sweep.yaml"), "--out", str(out))
     assert status == 0

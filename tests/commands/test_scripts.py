@@ -16,7 +16,7 @@ from simdist.results.tables import read_run
 from simdist.scenario.loading import override
 from simdist.studies.overrides import override_study
 from simdist.studies.reading import load_study
-from simdist.units import format_size
+from simdist.units import parse_size
 from tests.runs.resumed_runs import call
 
 __all__ = ["call"]  # a fixture
@@ -27,7 +27,7 @@ import simdist
 
 def scenario():
     return simdist.Scenario(
-        name="tiny", steps=2, workload="quadratic", optimizer={"name": "sgd", "lr": 0.01}, mesh={"replicas": 2}
+        name="tiny", steps=2, workload="teacher", optimizer={"name": "sgd", "lr": 0.01}, mesh={"replicas": 2}
     )
 """
 SWEEP = "def sweep():\n    return simdist.Sweep(name='tiny', base=scenario(), methods=%r)\n"
@@ -108,7 +108,8 @@ def test_sweep_table_leads_with_slow_link_bytes(python, capsys):
     run = read_run(Path("runs/tiny/half"))
     assert 0 < run.bottleneck_bytes_per_step < run.total_bytes_per_step
     row = next(line.split() for line in capsys.readouterr().out.splitlines() if line.startswith("half"))
-    assert row[1:3] == [format_size(run.bottleneck_bytes_per_step), format_size(run.total_bytes_per_step)]
+    expected = [run.bottleneck_bytes_per_step, run.total_bytes_per_step]
+    assert [*map(parse_size, row[1:3])] == pytest.approx(expected, rel=1e-3)
 
 
 def test_renamed_method_reuses_its_run(python):
@@ -146,7 +147,13 @@ def test_study_overrides_reach_every_method():
 @pytest.mark.slow
 def test_demo_prints_a_short_answer_and_shares_its_folder_with_the_script(call, python, monkeypatch, capsys):
     monkeypatch.delenv("COLUMNS", raising=False)
-    small = ["steps=4", "workload.width=16", "workload.depth=1", "workload.validation_batches=1"]
+    small = [
+        "steps=4",
+        "lr_schedule.warmup=0",
+        "workload.width=16",
+        "workload.depth=1",
+        "workload.validation_batches=1",
+    ]
     options = ["--engine=stacked", *(f"--set={one}" for one in small)]
     status, out, err = call("demo", *options)
     lines = [line for line in (err + out).splitlines() if line]

@@ -54,7 +54,7 @@ def test_a_study_is_one_command_and_its_folder_repeats_it(call: Call, tmp_path: 
     assert "2 methods, 6 to 12 runs: about " in printed
     folder = tmp_path / "runs" / "study-quick"
     assert (folder / "report.html").is_file()
-    status, printed, errors = call("study", folder, "--quiet")
+    status, printed, errors = call("study", folder, "--quiet", "--verbose", "--engine=stacked")
     assert status == 0, errors
     assert printed.count("finished before, skipped") == 2
     status, printed, _ = call("retime", folder, "--set=network.latency=9ms")

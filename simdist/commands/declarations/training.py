@@ -164,7 +164,7 @@ def sweep(
     track: TRACK = None,
     retime: Annotated[
         list[str] | None,
-        typer.Option("--retime", metavar="KEY=V1,V2,...", help="Then retime the runs at these values; repeatable."),
+        typer.Option("--retime", metavar="KEY=V1,V2,...", help="Then retime at these values; repeatable."),
     ] = None,
     report: Annotated[bool, typer.Option("--report/--no-report", help="Then write and summarize the report.")] = False,
     quiet: QUIET = False,
@@ -174,8 +174,7 @@ def sweep(
 ) -> dict[str, Any]:
     """Train every combination of the given values.
 
-    Finished points are skipped, so rerunning the command resumes the sweep. Points run sequentially, or in parallel
-    with --parallel (this machine) or --ray-address (a cluster).
+    Finished points are skipped, so rerunning the command resumes the sweep.
     """
     from simdist.files.trust import running_from
     from simdist.scenario.loading import load_sweep, parse_over, parse_set
