@@ -10,6 +10,8 @@ from matplotlib import pyplot
 
 import simdist
 from simdist.errors import InputError
+from simdist.optimizers import Dion
+from simdist.workloads import ByteGPT
 from tests.api.small import scenario
 
 
@@ -57,3 +59,19 @@ def test_bandwidths_are_those_that_runs_were_retimed_at(study: simdist.Study) ->
 
 def test_several_panels_need_a_figure_of_their_own(study: simdist.Study, tmp_path: Path) -> None:
     assert len(study.plot.pareto().figure.axes) > 1
+
+
+def test_a_rank_fraction_sweep_stays_below_the_bound_of_its_logged_ranks(tmp_path: Path) -> None:
+    workload = ByteGPT(width=16, depth=1, heads=1, context=8, validation_batches=1)
+    base = simdist.Scenario(
+        steps=2,
+        workload=workload,
+        mesh=simdist.MeshSettings(replicas=2),
+        optimizer=Dion(lr=0.01, rank_fraction=0.25),
+        diagnostics=simdist.DiagnosticsSettings(every=1),
+    )
+    runs = simdist.sweep(base, {"optimizer.rank_fraction": [0.25, 1.0]}, tmp_path / "sweep", progress=False)
+    nu, bound = (line.get_ydata() for line in runs.plot.nu_vs_rank().lines)
+    assert bound == pytest.approx([2, 4])
+    assert all((nu > 1) & (nu < bound))
+    assert [text.get_text() for text in runs.plot.loss_by_rank().texts] == ["r = d/4", "r = d"]

@@ -11,7 +11,7 @@ from matplotlib.figure import Figure
 from simdist.results.comparison import Comparison
 from simdist.results.figures.style import bar_names, new_figure, size_label, size_scale, stacked_bars, with_style
 from simdist.results.tables import Run
-from simdist.results.traffic import measure_traffic
+from simdist.results.traffic import get_slow_link_bytes
 
 _WORDS = {
     "param_gather": "parameter gather",
@@ -30,12 +30,13 @@ def traffic_name(purpose: str, axis: str) -> str:
     return f"{words} ({axis})" if axis else words
 
 
-def slow_link_shares(runs: Sequence[Run]) -> dict[Run, float]:
+def slow_link_shares(comparison: Comparison, runs: Sequence[Run]) -> dict[Run, float]:
     """Return the fraction of each run's bytes that crosses the slow links.
 
     The result is empty if any fraction is unknown or zero, in which case a logarithmic axis shows totals instead.
     """
-    shares = {run: slow / run.total_bytes_per_step for run in runs if (slow := run.bottleneck_bytes_per_step)}
+    sizes = {run: get_slow_link_bytes(run, comparison.timed.conditions) for run in runs}
+    shares = {run: size / run.total_bytes_per_step for run, size in sizes.items() if size}
     return shares if len(shares) == len(runs) else {}
 
 
@@ -49,7 +50,7 @@ def bytes_by_purpose(comparison: Comparison) -> Figure:
     total = {key: sum(table.get(key, 0.0) for table in tables) for table in tables for key in table}
     keys = sorted((key for key in total if total[key] > 0), key=lambda key: (-total[key], key))
     scale, unit = size_scale(max(sum(table.values()) for table in tables))
-    traffic = {kind: np.array([*sizes.values()]) for kind, sizes in measure_traffic(comparison.shown).items()}
+    traffic = {kind: np.array([*sizes.values()]) for kind, sizes in comparison.traffic.items()}
     slow = traffic.get("slow-link", traffic["total"])
     separate = not np.allclose(slow, traffic["total"])
     figure, [axes] = new_figure(1.35 + (0.56 if separate else 0.42) * len(tables) + 0.2 * ((len(keys) + 1) // 2))

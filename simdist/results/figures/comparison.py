@@ -10,7 +10,7 @@ from matplotlib.figure import Figure
 
 from simdist.results.comparison import MOST, OWN_NETWORK, Comparison
 from simdist.results.figures.best_method import best_by_target, best_by_workers
-from simdist.results.figures.bytes import bytes_by_purpose, slow_link_shares
+from simdist.results.figures.bytes import bytes_by_purpose
 from simdist.results.figures.diagnostics import drift_vs_steps, drifts, has_nu, nu_vs_steps
 from simdist.results.figures.loss import loss_vs_bytes, loss_vs_steps, loss_vs_time
 from simdist.results.figures.network import (
@@ -93,8 +93,6 @@ def _loss_vs_bytes(comparison: Comparison) -> Drawn:
     if silent := _silent(comparison):
         return Drawn("loss_vs_bytes", title, "", None, silent)
     caption = "Cumulative parameter, gradient and optimizer traffic."
-    if slow_link_shares(comparison.drawn):
-        caption += " Slow-link bytes are the running total multiplied by the slow-link share of the whole run."
     return Drawn("loss_vs_bytes", title, caption, loss_vs_bytes(comparison))
 
 
@@ -265,7 +263,7 @@ def _nu_vs_rank(comparison: Comparison) -> Drawn:
         "orthonormal right factor and at most √r for unit-norm columns (arXiv 2605.16341)."
     )
     if not nu_bounds(sweep):
-        caption += " The bound is not drawn because r depends on each matrix's shape; sweep optimizer.rank to see it."
+        caption += " The bound is not drawn because these runs did not log the rank of each matrix."
     return Drawn("nu_vs_rank", title, caption, nu_vs_rank(sweep))
 
 

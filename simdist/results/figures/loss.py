@@ -34,6 +34,7 @@ from simdist.results.measures import smoothing_window as window_of
 from simdist.results.methods import Method
 from simdist.results.reading import Column
 from simdist.results.tables import Run, Steps
+from simdist.results.traffic import accumulate_slow_link_bytes
 
 #: what a curve is drawn over
 Over = Callable[[Steps], Column]
@@ -70,8 +71,9 @@ def loss_vs_steps(comparison: Comparison) -> Figure:
 def loss_vs_bytes(comparison: Comparison) -> Figure:
     """Draw loss against cumulative slow-link bytes, or against total bytes if those are unknown."""
     kind = comparison.target.kind
-    shares = slow_link_shares(comparison.drawn)
-    own = {run: {**run.steps, "sent": run.steps["sent_bytes_total"] * shares.get(run, 1.0)} for run in comparison.drawn}
+    shares = slow_link_shares(comparison, comparison.drawn)
+    slow = {run: accumulate_slow_link_bytes(run, comparison.timed.conditions) for run in shares}
+    own = {run: {**run.steps, "sent": slow.get(run, run.steps["sent_bytes_total"])} for run in comparison.drawn}
     figure, [axes] = new_figure(3.9)
     _curves(axes, comparison, own, itemgetter("sent"))
     limits = loss_limits([*own.values()], kind)

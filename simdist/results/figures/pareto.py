@@ -29,7 +29,7 @@ def pareto(comparison: Comparison) -> Figure:
     places = comparison.places
     ends = {title: places[title] for title in dict.fromkeys((next(iter(places)), list(places)[-1]))}
     totals = {run: float(run.steps["sent_bytes_total"][-1]) for run in comparison.drawn}
-    shares = slow_link_shares(comparison.drawn)
+    shares = slow_link_shares(comparison, comparison.drawn)
     costs = {"Slow-link bytes,\nall workers": {run: totals[run] * shares[run] for run in shares}} if shares else {}
     if not (shares and np.allclose([*shares.values()], 1)):
         costs["Total bytes,\nall workers"] = totals

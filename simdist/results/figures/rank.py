@@ -96,7 +96,9 @@ def loss_by_rank(comparison: Comparison, sweep: OrderedSweep) -> Figure:
         name: {text: one for text, one in line.items() if has_loss_and_traffic(one)} for name, line in lines.items()
     }
     lines = {name: line for name, line in lines.items() if line}
-    shares = slow_link_shares([run for line in lines.values() for method in line.values() for run in method.curves])
+    shares = slow_link_shares(
+        comparison, [run for line in lines.values() for method in line.values() for run in method.curves]
+    )
     heights: dict[tuple[str, float], float] = {}
     for name, line in lines.items():
         sizes = [
