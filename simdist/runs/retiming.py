@@ -18,7 +18,6 @@ from simdist.runs.going_on import SECONDS, check_keys
 from simdist.runs.points import combined, in_place
 from simdist.runs.recorded import WITHOUT_PRICES, conditions_of, finite
 from simdist.runs.repricing import Priced, RecordedRun, read_recorded
-from simdist.scenario.conditions import Conditions
 from simdist.scenario.link_rates import check_delays, check_followed, other_rates, unmoved, without_unit
 
 #: networks in one command that get a time line each: drawing one takes longer than pricing the run
@@ -29,22 +28,12 @@ _WRITTEN = frozenset({"network.yaml", "steps.parquet", "ledger.parquet", "trace.
 PATIENCE = 60.0
 
 
-def write_retimed(recorded: RecordedRun, conditions: Conditions, folder: Path, traced: bool = True) -> dict[str, Any]:
-    """Price a run under the network, compute and overlap of ``conditions`` and write the result to ``folder``.
-
-    Args:
-        traced: also write ``trace.json``.
-
-    Returns:
-        the summary, as ``summary.json`` has it.
+def _write_priced(recorded: RecordedRun, priced: Priced, folder: Path) -> dict[str, Any]:
+    """Write a retiming to a folder and return its summary.
 
     Raises:
-        InputError: when the network does not fit the workers, or ``folder`` holds something else.
+        InputError: when ``folder`` holds something else.
     """
-    return _write_priced(recorded, recorded.price(conditions, traced), folder)
-
-
-def _write_priced(recorded: RecordedRun, priced: Priced, folder: Path) -> dict[str, Any]:
     summary = recorded.summary_of(priced)
     resolved = priced.conditions.to_dict()
     try:
