@@ -17,7 +17,7 @@ from simdist.scenario.loading import override
 from simdist.studies.overrides import override_study
 from simdist.studies.reading import load_study
 from simdist.units import parse_size
-from tests.runs.resumed_runs import call
+from tests.runs.resumed_runs import call, report_quickly
 
 __all__ = ["call"]  # a fixture
 
@@ -145,7 +145,7 @@ def test_study_overrides_reach_every_method():
 
 
 @pytest.mark.slow
-def test_demo_prints_a_short_answer_and_shares_its_folder_with_the_script(call, python, monkeypatch, capsys):
+def test_demo_prints_a_short_answer_and_shares_its_folder_with_the_script(python, monkeypatch, capsys):
     monkeypatch.delenv("COLUMNS", raising=False)
     small = [
         "steps=4",
@@ -155,7 +155,8 @@ def test_demo_prints_a_short_answer_and_shares_its_folder_with_the_script(call, 
         "workload.validation_batches=1",
     ]
     options = ["--engine=stacked", *(f"--set={one}" for one in small)]
-    status, out, err = call("demo", *options)
+    status = python("from simdist.commands.cli import app\napp()", "demo", *options)
+    out, err = capsys.readouterr()
     lines = [line for line in (err + out).splitlines() if line]
     assert status == 0
     assert len(set(lines)) == len(lines) <= 32
@@ -163,6 +164,7 @@ def test_demo_prints_a_short_answer_and_shares_its_folder_with_the_script(call, 
     page = Path(lines[-1].removeprefix("Report: "))
     assert (page.parent / "figures/time_vs_bandwidth.png").is_file()
     assert len(list_folders(page.parent / "Dion/retimed")) == 10
+    report_quickly(monkeypatch)
     assert python((ROOT / "scenarios/bandwidth_vs_convergence.py").read_text(), *options, "--json") == 0
     result = json.loads(capsys.readouterr().out)
     assert [point["status"] for point in result["points"]] == ["skipped"] * 4

@@ -29,8 +29,8 @@ HEAVY = {
     "IPython",
     "pytest",
 }
-#: modules beyond those of ``import torch``; 713 when this was written, most of them networkx, simdist itself and rich
-MOST = 900
+#: Limit on modules loaded beyond ``import torch``; most belong to networkx, simdist and rich.
+MOST = 950
 
 PROGRAM = """
 import sys

@@ -117,8 +117,8 @@ def test_notices_are_on_the_page_and_on_stderr(write_run, tmp_path: Path, capsys
     report_command([tmp_path / "x"], None)
     printed = capsys.readouterr()
     text = (tmp_path / "x" / "report.html").read_text()
-    assert "simdist: Trained on different data" in printed.err
-    assert f"simdist: Not finished, so not shown: {tmp_path / 'x' / 'stopped'}." in printed.err
+    assert "Note: Trained on different data" in printed.err
+    assert f"Note: Not finished, so not shown: {tmp_path / 'x' / 'stopped'}." in " ".join(printed.err.split())
     top = text[: text.index("<h2>")]
     assert re.findall(r'class="notice">(\w+)', top) == ["Trained", "Not"]
     assert data(compare([tmp_path / "x"]))["notices"][0].startswith("Trained on different data")
@@ -210,7 +210,7 @@ def test_without_a_final_loss_there_is_no_target(
     text = report([tmp_path]).read_text()
     why = "no run finished" if losses else "recorded no loss"
     assert why in text
-    assert f"left out, since there is no target loss: {why}." in text
+    assert f"there is no target loss: {why}." in text
     assert "nan" not in re.sub(r'src="[^"]*"', "", text)
 
 

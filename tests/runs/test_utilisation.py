@@ -368,7 +368,7 @@ def test_the_report_prints_draws_and_saves_the_tables(tmp_path: Path, capsys: py
     assert "SGD + asynchronous is not in the table of bandwidths" in printed
     assert "its workers took what arrived first" in printed
     page = (tmp_path / "sweep" / "report.html").read_text()
-    assert "SGD + asynchronous is left out" in page
+    assert "SGD + asynchronous is omitted" in page
     table = utilisations(find_runs([tmp_path / "sweep"]), {"network.latency": "1us"})
     (row,) = table.rows
     figures = tmp_path / "sweep" / "figures"
