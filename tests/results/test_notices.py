@@ -210,7 +210,7 @@ def test_without_a_final_loss_there_is_no_target(
     text = report([tmp_path]).read_text()
     why = "no run finished" if losses else "recorded no loss"
     assert why in text
-    assert f"there is no target loss: {why}." in text
+    assert re.search(rf"there is no target loss: [^.]*{why}\.", text)
     assert "nan" not in re.sub(r'src="[^"]*"', "", text)
 
 
