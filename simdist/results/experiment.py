@@ -90,7 +90,7 @@ def _describe_network(comparison: Comparison) -> str:
     if rates := timed.common or sorted(filter(None, map(bandwidth_of, conditions))):
         parts.append(" to ".join(dict.fromkeys(map(rate_label, (rates[0], rates[-1])))))
     latencies = [one.get("latency") for one in networks if rates and one.get("latencies") is None]
-    if latency := _list_values(format_time(value) for value in latencies if isinstance(value, int | float)):
+    if latency := _list_values(format_time(one) if isinstance(one, float) else str(one) for one in latencies if one):
         parts.append(f"latency {latency}")
     if inner := _list_values(said("network.bandwidth", one.get("island_bandwidth")) for one in networks):
         parts.append(f"{inner} within islands")

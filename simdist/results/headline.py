@@ -24,7 +24,9 @@ _MIN_LABEL_WIDTH = 12
 
 def state_conclusion(comparison: Comparison) -> str:
     """Return two sentences: which method reaches the target first at which bandwidth, then final loss and bytes."""
-    return f"{_describe_times(comparison)}. {_describe_losses(comparison)}; {_describe_bytes(comparison)}."
+    count = len(comparison.shown)
+    scope = f"Among the {count} methods shown: " if count < len(comparison.methods) else ""
+    return f"{scope}{_describe_times(comparison)}. {_describe_losses(comparison)}; {_describe_bytes(comparison)}."
 
 
 def build_headline_table(comparison: Comparison) -> Table:
@@ -41,7 +43,7 @@ def build_headline_table(comparison: Comparison) -> Table:
     ]
     title = f"Final {comparison.final_kind} loss and bytes per step"
     if target.exists and comparison.takes_time:
-        title = f"Final loss, bytes per step, and simulated time to {target.kind} loss {target.text}"
+        title = f"Final loss, bytes per step and simulated time to loss {target.text}"
         for at, place in enumerate(comparison.places):
             header.append("time" if place == OWN_NETWORK else place)
             logs = [[one[at] for one in comparison.log_times[method.label].values()] for method in comparison.shown]
@@ -96,29 +98,27 @@ def _describe_times(comparison: Comparison) -> str:
         best = min(means[label][at] for label in reaching)
         return [label for label in reaching if means[label][at] - best < TIE]
 
-    clauses: list[str] = []
-    for leaders, group in groupby(range(len(networks)), find_leaders):
-        span, remarks = [*group], []
-        others = [label for label in reaching if label not in leaders]
-        if others and not clauses:
-            other = _choose_reference(comparison, {label: means[label][0] for label in others})
-            gain = paired(*({seed: one[0] for seed, one in logs[label].items()} for label in (other, leaders[0]))).mean
-            if gain >= TIE:
-                where = f" at {networks[0]}" if len(span) > 1 else ""
-                remarks.append(f"{log_cell(interval([gain]), RATIO).text} as fast as {other}{where}")
-        if doubtful := [rivals for at in span if (rivals := _find_rivals(comparison, ranking.at(at), leaders))]:
-            rivals_text = _name_methods(comparison, [*dict.fromkeys(name for one in doubtful for name in one)])
-            always = "always " if len(doubtful) < len(span) else ""
-            remarks.append(f"the lead over {rivals_text} is not {always}significant")
-        if clauses:
-            verb = "leads" if len(leaders) == 1 else "tie"
-        else:
-            verb = f"reaches {goal} first" if len(leaders) == 1 else f"tie for the shortest time to {goal}"
-        clause = (
-            f"{_name_methods(comparison, leaders, not clauses)} {verb}{_describe_span([networks[i] for i in span])}"
+    regimes = [
+        (leaders, [networks[at] for at in span]) for leaders, span in groupby(range(len(networks)), find_leaders)
+    ]
+    leaders, span = regimes[0]
+    verb = "is fastest to" if len(leaders) == 1 else "tie for the shortest time to"
+    text = f"{_name_methods(comparison, leaders, True)} {verb} {goal}{_describe_span(span)}"
+    if others := {label: means[label][0] for label in reaching if label not in leaders}:
+        other = _choose_reference(comparison, others)
+        gain = paired(*({seed: one[0] for seed, one in logs[label].items()} for label in (other, leaders[0]))).mean
+        if gain >= TIE:
+            where = f" at {span[0]}" if len(span) > 1 else ""
+            text += f" ({log_cell(interval([gain]), RATIO).text} as fast as {other}{where})"
+    if len(regimes) > 1:  # only the two ends are named; the figure shows the bandwidths between them
+        leaders, span = regimes[-1]
+        text += (
+            f"; {_name_methods(comparison, leaders)} {'leads' if len(leaders) == 1 else 'tie'}{_describe_span(span)}"
         )
-        clauses.append(f"{clause} ({', but '.join(remarks)})" if remarks else clause)
-    return "; ".join(clauses)
+    if doubtful := sum(_is_doubtful(comparison, ranking.at(at), find_leaders(at)) for at in range(len(networks))):
+        where = f" at {doubtful} of {len(networks)} bandwidths" if doubtful < len(networks) else ""
+        text += f", but {'the leads are' if len(regimes) > 1 else 'the lead is'} not significant{where}"
+    return text
 
 
 def _describe_losses(comparison: Comparison) -> str:
@@ -130,8 +130,8 @@ def _describe_losses(comparison: Comparison) -> str:
     if len(comparison.shown) == 1:
         return f"The {loss} is {value}"
     leaders = [label for label, cell in cells.items() if cell.text == value]
-    if rivals := _find_rivals(comparison, verdict, leaders):
-        value += f", not significantly below {_name_methods(comparison, rivals)}"
+    if _is_doubtful(comparison, verdict, leaders):
+        value += ", not significant"
     verb = (
         "has the lowest" if len(leaders) == 1 else "share the lowest" if len(leaders) < len(cells) else "have the same"
     )
@@ -161,9 +161,9 @@ def _choose_reference(comparison: Comparison, others: dict[str, float]) -> str:
     return baseline.label if baseline and baseline.label in others else min(others, key=others.__getitem__)
 
 
-def _find_rivals(comparison: Comparison, verdict: Verdict | None, leaders: list[str]) -> list[str]:
-    """Return the methods that are not significantly behind; none for a single seed, which has its own caveat."""
-    return [name for name in verdict.level if name not in leaders] if verdict and comparison.seeds > 1 else []
+def _is_doubtful(comparison: Comparison, verdict: Verdict | None, leaders: list[str]) -> bool:
+    """Whether another method is not significantly behind; false for a single seed, which has its own caveat."""
+    return verdict is not None and comparison.seeds > 1 and not {*verdict.level} <= {*leaders}
 
 
 def _name_methods(comparison: Comparison, labels: list[str], starts_sentence: bool = False) -> str:

@@ -181,6 +181,8 @@ def choose_target(runs: Sequence[Run], loss: float | None = None) -> Target:
     worst = max(learned, key=lambda run: final_loss(run, kind))
     final = "final validation loss" if kind == "validation" else f"final training loss ({averaged([worst])})"
     rule = f"the highest {final} among these runs ({worst.label}), so every run reaches it"
+    if len(runs) == 1:
+        rule = f"the run's {final}"
     if len(learned) < len(ended):
         rule += "; runs whose loss did not improve are excluded"
     if len(ended) < len(runs):

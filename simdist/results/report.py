@@ -32,7 +32,7 @@ from simdist.units import format_rate, parse_rate
 __all__ = ["Comparison", "compare", "data", "folder_for", "report", "tables", "write_report"]
 
 #: the first of these figures that can be drawn goes on the first screen
-_LEAD_FIGURES = ("time_vs_bandwidth", "loss_by_rank", "loss_vs_time", "loss_vs_steps")
+_LEAD_FIGURES = ("time_vs_bandwidth", "nu_vs_rank", "loss_by_rank", "loss_vs_time", "loss_vs_steps")
 _OURS = '<meta name="generator" content="simdist report">'
 
 
@@ -189,7 +189,9 @@ def _template() -> jinja2.Template:
 
 
 def _title(comparison: Comparison) -> str:
-    methods = join_words([method.label for method in comparison.methods], limit=4)
+    methods = join_words([method.label for method in comparison.methods])
+    if len(comparison.methods) > 4:
+        methods = f"{len(comparison.methods)} methods"
     workers = sorted({int(run.summary.get("workers", 1)) for run in comparison.runs})
     each = " or ".join(f"{count:,}" for count in workers)
     return f"{methods} on {each} emulated worker{'s' if workers != [1] else ''}"

@@ -131,7 +131,7 @@ class UtilisationTable:
         while len(names) > 2 and columns[names[-2]] in (columns[names[-1]], columns[names[-3]]):
             del names[-2]
         rows = [[row.label, *(columns[name][at] for name in names)] for at, row in enumerate(shown)]
-        title = f"Throughput in {self.unit} per second, relative to the fastest run{self._under}"
+        title = f"Training throughput in {self.unit} per second, relative to the fastest run{self._under}"
         return Table("speeds", title, ["run", *names], rows)
 
     @property

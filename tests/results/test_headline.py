@@ -38,6 +38,7 @@ def seeds(optimizer, rates):
 @pytest.mark.parametrize(
     ("runs", "target", "expected"),
     [
+        ([{"optimizer": name} for name in "abcdefghi"], None, "Among the 8 methods shown"),
         ([{}], None, "18 s at 100 Mbit/s"),
         ([{"retimed": RATES}], None, "162 s at 10 Mbit/s"),
         ([{"sent": 0}], None, "no bytes"),
@@ -49,7 +50,7 @@ def seeds(optimizer, rates):
         ([{}, {"optimizer": "muon", "floor": 0.5}], 0.9, "Only Muon"),
         ([{}, {"optimizer": "muon", "bandwidth": 1e9}], None, "5× as fast as AdamW"),
         ([{"settings": {"label": "long name " * 20}, "retimed": RATES}], None, "long name"),
-        (seeds("adamw", [0.02, 0.03]) + seeds("muon", [0.032, 0.021]), None, "over AdamW is not significant"),
+        (seeds("adamw", [0.02, 0.03]) + seeds("muon", [0.032, 0.021]), None, "the lead is not significant"),
     ],
 )
 def test_any_input_gives_two_sentences_and_a_narrow_table(write_run, tmp_path, runs, target, expected):
@@ -66,13 +67,13 @@ def test_any_input_gives_two_sentences_and_a_narrow_table(write_run, tmp_path, r
 def test_experiment_lists_the_values_that_vary(write_run, tmp_path):
     for rank in (4, 8):
         settings = {"optimizer.rank": rank, "workload.width": 96, "workload.corpus": "/data/books.txt"}
-        write_run(f"rank{rank}", optimizer="dion", retimed=RATES, settings=settings)
+        write_run(f"rank{rank}", optimizer="dion", retimed=RATES, settings=settings, network={"latency": "2ms"})
     facts = describe_experiment(compare([tmp_path]))
-    assert facts.pop("Network").startswith("star, 10 Mbit/s to 10 Gbit/s")
     assert facts == {
         "Model": "byte_gpt (width 96)",
         "Data": "books.txt, 200 steps, 1 seed",
         "Mesh": "2 replicas × 4 shards (HSDP)",
+        "Network": "star, 10 Mbit/s to 10 Gbit/s, latency 2ms",
         "Rank": "4 or 8",
     }
 
