@@ -1,7 +1,8 @@
 """What matrix algorithms cost, whatever the device: operations by kind of work, numbers moved, kernels launched.
 
-Operations are those of LAPACK Working Note 41 and of Golub & Van Loan, *Matrix Computations* (4th ed.), sections 5.2
-and 8.6. Launches are fitted to what cuSOLVER takes for small matrices, 4 us each: a QR 1.5 for each column and eight
+FLOPs of decompositions come from :mod:`simdist.linalg.flops`.
+
+Launches are fitted to what cuSOLVER takes for small matrices, 4 us each: a QR 1.5 for each column and eight
 more, Cholesky one for four columns, an SVD twelve for each (docs/costs.md has the timings). QR and SVD are launched
 matrix by matrix (pytorch/pytorch#143281), products and Cholesky for a whole batch.
 """
@@ -12,6 +13,7 @@ import math
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
+from simdist.linalg.flops import count_cholesky, count_qr, count_svd, count_triangular_solve
 from simdist.work import NumberFormat, Work
 
 #: of a QR: for each, and for each of its columns
@@ -68,7 +70,7 @@ def newton_schulz(m: int, n: int, steps: int, matrices: float = 1, symmetric: bo
 
 def householder_qr(rows: int, columns: int, matrices: float = 1) -> Cost:
     """Return the cost of QR with Q formed: 2 m r^2 - 2/3 r^3 operations for R, and as many for Q."""
-    flops = 4.0 * rows * columns**2 - 4.0 / 3.0 * columns**3
+    flops = count_qr(rows, columns)
     return Cost(
         matrices * flops,
         matrices * 3 * rows * columns,
@@ -79,12 +81,14 @@ def householder_qr(rows: int, columns: int, matrices: float = 1) -> Cost:
 
 def cholesky(n: int, matrices: float = 1) -> Cost:
     """Return the cost of the Cholesky factor of an n x n matrix, n^3 / 3 operations."""
-    return Cost(matrices * n**3 / 3, matrices * 2 * n**2, "factorisation", math.ceil(n / 4))
+    return Cost(matrices * count_cholesky(n), matrices * 2 * n**2, "factorisation", math.ceil(n / 4))
 
 
 def triangular_solve(rows: int, columns: int, matrices: float = 1) -> Cost:
     """Return the cost of ``[rows, columns]`` times the inverse of a triangle."""
-    return Cost(matrices * rows * columns**2, matrices * (2 * rows * columns + columns**2), "solves")
+    return Cost(
+        matrices * count_triangular_solve(columns, rows), matrices * (2 * rows * columns + columns**2), "solves"
+    )
 
 
 def cholesky_qr(rows: int, columns: int, matrices: float = 1, passes: int = 1) -> tuple[Cost, ...]:
@@ -95,8 +99,7 @@ def cholesky_qr(rows: int, columns: int, matrices: float = 1, passes: int = 1) -
 
 def singular_vectors(m: int, n: int, matrices: float = 1) -> Cost:
     """Return the cost of a thin SVD with both factors, by a QR first: 6 l s^2 + 20 s^3 for sides s <= l."""
-    short, long = min(m, n), max(m, n)
-    flops = 6.0 * long * short**2 + 20.0 * short**3
+    short, flops = min(m, n), count_svd(m, n)
     return Cost(matrices * flops, matrices * 3 * m * n, "factorisation", math.ceil(matrices) * 12 * short)
 
 

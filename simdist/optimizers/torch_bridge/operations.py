@@ -1,9 +1,8 @@
 """Counting the operations of a piece of torch code while it runs, for optimizers whose formula we do not know.
 
-Matrix products and convolutions are counted as ``torch.utils.flop_counter`` does, decompositions by the leading terms
-of Golub & Van Loan, *Matrix Computations* (4th ed.; table 5.5.1, and sections 4.2, 5.2, 8.3 and 8.6), and everything
-that acts number by number as one operation per number (three for addcmul, addcdiv and lerp, two for ``x + alpha y``),
-roots and quotients included. Moving numbers is free.
+Matrix products and convolutions are counted as ``torch.utils.flop_counter`` does, decompositions by
+:mod:`simdist.linalg.flops`, and everything that acts number by number as one operation per number (three for
+addcmul, addcdiv and lerp, two for ``x + alpha y``), roots and quotients included. Moving numbers is free.
 """
 
 from __future__ import annotations
@@ -17,6 +16,7 @@ from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.flop_counter import flop_registry
 
+from simdist.linalg import flops
 from simdist.linalg.costs import Cost, summed
 from simdist.work import format_of
 
@@ -27,28 +27,22 @@ _REDUCTION = getattr(torch.Tag, "reduction", None)
 _FREE = {torch.ops.aten.clone, torch.ops.aten._to_copy}
 
 
-def _qr(m: int, n: int) -> float:
-    """R by Householder, and Q formed from it."""
-    k = min(m, n)
-    return 4.0 * m * n * k - 2.0 * (m + n) * k**2 + 4.0 * k**3 / 3
-
-
-def _svd(m: int, n: int) -> float:
-    """Both thin factors, by R-SVD."""
-    long, short = max(m, n), min(m, n)
-    return 6.0 * long * short**2 + 20.0 * short**3
-
-
-#: decompositions: operations of one m x n matrix, and kernels launched for each of its columns (docs/costs.md)
-_MATRIX: dict[Any, tuple[Callable[[int, int], float], float]] = {
-    torch.ops.aten.linalg_qr: (_qr, 1),
-    torch.ops.aten.linalg_householder_product: (lambda m, n: _qr(m, n) / 2, 0.5),
-    torch.ops.aten.geqrf: (lambda m, n: _qr(m, n) / 2, 0.5),
-    torch.ops.aten._linalg_svd: (_svd, 12),
-    torch.ops.aten._linalg_eigh: (lambda m, n: 9.0 * n**3, 3),
-    torch.ops.aten.linalg_cholesky_ex: (lambda m, n: n**3 / 3, 0.25),
-    torch.ops.aten.linalg_inv_ex: (lambda m, n: 2.0 * n**3, 0.5),
-    torch.ops.aten.linalg_lu_factor_ex: (lambda m, n: 2.0 * n**3 / 3, 0.25),
+#: decompositions: FLOPs of one m x n matrix from the call's arguments, and kernels launched per column (docs/costs.md)
+_MATRIX: dict[Any, tuple[Callable[[int, int, Mapping[str, Any]], float], float]] = {
+    torch.ops.aten.linalg_qr: (lambda m, n, given: flops.count_qr(m, n, given.get("mode", "reduced")), 1),
+    torch.ops.aten.linalg_householder_product: (
+        lambda m, n, given: flops.count_orgqr(m, n, given["tau"].shape[-1]),
+        0.5,
+    ),
+    torch.ops.aten.geqrf: (lambda m, n, _: flops.count_geqrf(m, n), 0.5),
+    torch.ops.aten._linalg_svd: (
+        lambda m, n, given: flops.count_svd(m, n, given.get("full_matrices", False), given.get("compute_uv", True)),
+        12,
+    ),
+    torch.ops.aten._linalg_eigh: (lambda m, n, given: flops.count_eigh(n, given.get("compute_v", True)), 3),
+    torch.ops.aten.linalg_cholesky_ex: (lambda m, n, _: flops.count_cholesky(n), 0.25),
+    torch.ops.aten.linalg_inv_ex: (lambda m, n, _: flops.count_inverse(n), 0.5),
+    torch.ops.aten.linalg_lu_factor_ex: (lambda m, n, _: flops.count_lu(m, n), 0.25),
 }
 
 
@@ -84,14 +78,18 @@ class Operations(TorchDispatchMode):
             # an optimizer may multiply in another format than its parameters'
             return Cost(float(flop_registry[packet](*args, **kwargs, out_val=out)), format=format_of(out.dtype))
         if packet in _MATRIX:
-            (*batch, m, n), (flops, launches) = args[0].shape, _MATRIX[packet]
+            (*batch, m, n), (formula, launches) = args[0].shape, _MATRIX[packet]
             count = math.prod(batch)
-            return Cost(count * flops(m, n), work="factorisation", kernels=math.ceil(count * launches * min(m, n)))
+            given = {spec.name: value for spec, value in zip(func._schema.arguments, args, strict=False)} | dict(kwargs)
+            return Cost(
+                count * formula(m, n, given), work="factorisation", kernels=math.ceil(count * launches * min(m, n))
+            )
         if packet is torch.ops.aten._linalg_solve_ex:
-            n, columns = args[0].shape[-1], _columns(args[1], args[0])
-            return Cost(2.0 * n**3 / 3 + 2.0 * n**2 * columns, work="factorisation", kernels=math.ceil(n / 4))
+            *batch, n, _ = args[0].shape
+            total = math.prod(batch) * flops.count_lu(n, n) + 2 * _count_solve(n, out[0])
+            return Cost(total, work="factorisation", kernels=math.ceil(n / 4))
         if packet is torch.ops.aten.linalg_solve_triangular:
-            return Cost(float(args[0].shape[-1] * args[1].numel()), work="solves")
+            return Cost(_count_solve(args[0].shape[-1], out), work="solves")
         # one for all tensors, as torch's foreach kernels are launched
         return Cost(self._by_number(func, packet.__name__, args, kwargs, out), work="elementwise")
 
@@ -117,5 +115,5 @@ class Operations(TorchDispatchMode):
         return x.numel() if counts else 0
 
 
-def _columns(right: Tensor, left: Tensor) -> int:
-    return right.shape[-1] if right.ndim == left.ndim else 1
+def _count_solve(n: int, solution: Tensor) -> float:
+    return flops.count_triangular_solve(n, solution.numel() // max(n, 1))

@@ -14,6 +14,17 @@ from functools import partial
 
 from torch import Tensor
 
+from simdist.linalg.flops import (
+    count_cholesky,
+    count_eigh,
+    count_geqrf,
+    count_inverse,
+    count_lu,
+    count_orgqr,
+    count_qr,
+    count_svd,
+    count_triangular_solve,
+)
 from simdist.workloads.flops.operation import Formula, Operation, first, multiply_adds, size
 
 
@@ -29,33 +40,14 @@ def _matrix(op: Operation, name: str) -> tuple[Tensor, int, int, int]:
     return x, size(x.shape[:-2]), m, n
 
 
-def _lu(m: int, n: int) -> float:
-    """GETRF."""
-    k = min(m, n)
-    return 2.0 * m * n * k - (m + n) * k**2 + 2.0 * k**3 / 3
-
-
-def _householder(m: int, n: int) -> float:
-    """GEQRF: the R of QR, and the reflections that make Q."""
-    long, short = max(m, n), min(m, n)
-    return 2.0 * long * short**2 - 2.0 * short**3 / 3
-
-
-def _columns_of_q(m: int, n: int, k: int) -> float:
-    """ORGQR: n columns of Q, ``m x m``, out of k reflections."""
-    return 4.0 * m * n * k - 2.0 * (m + n) * k**2 + 4.0 * k**3 / 3
-
-
 def _qr(op: Operation) -> float:
     x, count, m, n = _matrix(op, "A")
-    k, mode = min(m, n), op.given.get("mode", "reduced")
-    columns = {"r": 0.0, "reduced": _columns_of_q(m, k, k), "complete": _columns_of_q(m, m, k)}
-    return _real(count * (_householder(m, n) + columns[mode]), x)
+    return _real(count * count_qr(m, n, op.given.get("mode", "reduced")), x)
 
 
 def _householder_product(op: Operation) -> float:
     x, count, m, n = _matrix(op, "input")
-    return _real(count * _columns_of_q(m, n, op.given["tau"].shape[-1]), x)
+    return _real(count * count_orgqr(m, n, op.given["tau"].shape[-1]), x)
 
 
 def _applied_q(op: Operation) -> float:
@@ -66,29 +58,21 @@ def _applied_q(op: Operation) -> float:
     return _real(count * (4.0 * rows * n * k - 2.0 * n * k**2), c)
 
 
-def _singular_values(m: int, n: int, full: bool, vectors: bool) -> float:
-    """R-SVD."""
-    long, short = max(m, n), min(m, n)
-    if not vectors:
-        return 2.0 * long * short**2 + 2.0 * short**3
-    return 4.0 * long**2 * short + 22.0 * short**3 if full else 6.0 * long * short**2 + 20.0 * short**3
-
-
 def _svd(op: Operation) -> float:
     x, count, m, n = _matrix(op, "A")
     given = op.given
-    return _real(count * _singular_values(m, n, given.get("full_matrices", False), given.get("compute_uv", True)), x)
+    return _real(count * count_svd(m, n, given.get("full_matrices", False), given.get("compute_uv", True)), x)
 
 
 def _pseudoinverse(op: Operation) -> float:
     """By singular values, and a product of their vectors."""
     x, count, m, n = _matrix(op, "self")
-    return _real(count * (_singular_values(m, n, False, True) + 2.0 * m * n * min(m, n)), x)
+    return _real(count * (count_svd(m, n, False, True) + 2.0 * m * n * min(m, n)), x)
 
 
 def _eigh(op: Operation) -> float:
     x, count, _, n = _matrix(op, "A")
-    return _real(count * (9.0 if op.given.get("compute_v", True) else 4.0 / 3) * n**3, x)
+    return _real(count * count_eigh(n, op.given.get("compute_v", True)), x)
 
 
 def _least_squares(op: Operation) -> float:
@@ -96,7 +80,7 @@ def _least_squares(op: Operation) -> float:
     x, count, m, n = _matrix(op, "self")
     long, short = max(m, n), min(m, n)
     sides = first(op.out).numel() // n
-    return _real(count * _householder(m, n) + sides * (4.0 * long * short - 2.0 * short**2 + short**2), x)
+    return _real(count * count_geqrf(m, n) + sides * (4.0 * long * short - 2.0 * short**2 + short**2), x)
 
 
 def _square(op: Operation, name: str, cubes: float) -> float:
@@ -110,11 +94,11 @@ def _factored(op: Operation, name: str, factor: Callable[[int, int], float]) -> 
     return _real(count * factor(m, n), x)
 
 
-def _solved(op: Operation, name: str, squares: float, cubes: float = 0.0) -> float:
-    """So many times n^3 for each matrix, and n^2 for each right-hand side."""
+def _solved(op: Operation, name: str, triangles: int, lu: bool = False) -> float:
+    """Triangular solves for each right-hand side, after an LU factorization if ``lu``."""
     x, count, _, n = _matrix(op, name)
     sides = first(op.out).numel() // n if n else 0
-    return _real(count * cubes * n**3 + sides * squares * n**2, x)
+    return _real(lu * count * count_lu(n, n) + triangles * count_triangular_solve(n, sides), x)
 
 
 def _transform(op: Operation, real: bool, outwards: bool) -> float:
@@ -126,25 +110,25 @@ def _transform(op: Operation, real: bool, outwards: bool) -> float:
 
 LINEAR_ALGEBRA: dict[str, Formula] = {
     "linalg_qr": _qr,
-    "geqrf": partial(_factored, name="self", factor=_householder),
+    "geqrf": partial(_factored, name="self", factor=count_geqrf),
     "linalg_householder_product": _householder_product,
     "ormqr": _applied_q,
-    "linalg_lu": partial(_factored, name="A", factor=_lu),
-    "linalg_lu_factor_ex": partial(_factored, name="A", factor=_lu),
-    "_lu_with_info": partial(_factored, name="self", factor=_lu),
-    "_linalg_det": partial(_square, name="A", cubes=2 / 3),
-    "_linalg_slogdet": partial(_square, name="A", cubes=2 / 3),
-    "linalg_inv_ex": partial(_square, name="A", cubes=2.0),
-    "_linalg_solve_ex": partial(_solved, name="A", squares=2.0, cubes=2 / 3),
-    "linalg_lu_solve": partial(_solved, name="LU", squares=2.0),
-    "cholesky": partial(_square, name="self", cubes=1 / 3),
-    "linalg_cholesky_ex": partial(_square, name="self", cubes=1 / 3),
+    "linalg_lu": partial(_factored, name="A", factor=count_lu),
+    "linalg_lu_factor_ex": partial(_factored, name="A", factor=count_lu),
+    "_lu_with_info": partial(_factored, name="self", factor=count_lu),
+    "_linalg_det": partial(_factored, name="A", factor=count_lu),
+    "_linalg_slogdet": partial(_factored, name="A", factor=count_lu),
+    "linalg_inv_ex": partial(_factored, name="A", factor=lambda m, n: count_inverse(n)),
+    "_linalg_solve_ex": partial(_solved, name="A", triangles=2, lu=True),
+    "linalg_lu_solve": partial(_solved, name="LU", triangles=2),
+    "cholesky": partial(_factored, name="self", factor=lambda m, n: count_cholesky(n)),
+    "linalg_cholesky_ex": partial(_factored, name="self", factor=lambda m, n: count_cholesky(n)),
     "cholesky_inverse": partial(_square, name="self", cubes=2 / 3),
-    "cholesky_solve": partial(_solved, name="input2", squares=2.0),
-    "linalg_ldl_factor_ex": partial(_square, name="self", cubes=1 / 3),
-    "linalg_ldl_solve": partial(_solved, name="LD", squares=2.0),
-    "triangular_solve": partial(_solved, name="A", squares=1.0),
-    "linalg_solve_triangular": partial(_solved, name="self", squares=1.0),
+    "cholesky_solve": partial(_solved, name="input2", triangles=2),
+    "linalg_ldl_factor_ex": partial(_factored, name="self", factor=lambda m, n: count_cholesky(n)),
+    "linalg_ldl_solve": partial(_solved, name="LD", triangles=2),
+    "triangular_solve": partial(_solved, name="A", triangles=1),
+    "linalg_solve_triangular": partial(_solved, name="self", triangles=1),
     "linalg_lstsq": _least_squares,
     "_linalg_svd": _svd,
     "linalg_pinv": _pseudoinverse,
