@@ -12,6 +12,7 @@ from simdist.aggregation.compression import Compression, Link, compressions
 from simdist.linalg.costs import householder_qr
 from simdist.linalg.orthonormalize import orthonormalize
 from simdist.program.random import normal
+from simdist.program.rank_loss import report_rank_loss
 from simdist.settings import NaturalInt, PositiveFloat, PositiveInt
 from simdist.work import format_of
 
@@ -98,6 +99,9 @@ class PowerSGD(Compression):
         target = matrix + state.error if self.error_feedback else matrix
         await self._book(target, int(step) - self.start, link)
         left, right = await self._factors(target, state, int(step) - self.start, link)
+        directions = ((left != 0).any(-2) & (right != 0).any(-2)).sum(-1, keepdim=True)
+        nonzero = (matrix.amax((-2, -1)) > 0) | (matrix.amin((-2, -1)) < 0)
+        report_rank_loss(link.worker, [link.name], int(step), directions, self.rank, nonzero.unsqueeze(-1))
         approximation = left @ right.mT
         if link.real is not None:
             # a P of deficient rank is completed by directions that may point into padding rows

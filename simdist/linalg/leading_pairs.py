@@ -12,9 +12,11 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from simdist.linalg.deciding import decide
 from simdist.linalg.factors import reduced_q, wide
 from simdist.linalg.newton_schulz import frobenius_norm
 from simdist.linalg.orthonormalize import nonzero
+from simdist.linalg.tolerances import estimate_noise_floor
 
 
 def leading_pairs(x: Tensor, k: int) -> Tensor:
@@ -69,10 +71,17 @@ def krylov_leading_pairs(x: Tensor, k: int, start: Tensor, iterations: int) -> K
 def _leading(x: Tensor, k: int) -> tuple[Tensor, Tensor]:
     """Return ``U_k V_k^T`` and all right singular vectors ``[..., n, min(m, n)]``."""
     finite = torch.isfinite(x).all(dim=-1, keepdim=True).all(dim=-2, keepdim=True)
-    u, s, vt = torch.linalg.svd(torch.where(finite, x, torch.zeros_like(x)), full_matrices=False)
-    noise = max(x.shape[-2:]) * torch.finfo(x.dtype).eps * s[..., :1]
-    known = (s > noise)[..., :k]
+    matrix = torch.where(finite, x, torch.zeros_like(x))
+    u, s, vt = torch.linalg.svd(matrix, full_matrices=False)
+    m, n = x.shape[-2:]
+    known = (s > max(m, n) * torch.finfo(x.dtype).eps * s[..., :1])[..., :k]
     pairs = (u[..., :k] * known.unsqueeze(-2)) @ vt[..., :k, :]
+    # That is the SVD's worst-case error, 2e-4 at side 2,048 in float32. Smaller values may be real: float64 decides.
+    unsure = ~known.all(dim=-1)[..., None, None] & nonzero(matrix)
+    if x.dtype != torch.float64 and decide(unsure.any(), planned=False):
+        left, values, right = torch.linalg.svd(matrix.double(), full_matrices=False)
+        real = values[..., :k] > estimate_noise_floor(m, n, x.dtype) * values.norm(dim=-1, keepdim=True)
+        pairs = torch.where(unsure, ((left[..., :k] * real.unsqueeze(-2)) @ right[..., :k, :]).to(x.dtype), pairs)
     pairs = torch.where(finite, _zero_rows_stay(x, pairs), torch.full_like(x, torch.nan))
     return pairs, vt.mT
 

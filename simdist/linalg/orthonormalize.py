@@ -14,6 +14,9 @@ from torch import Tensor
 from simdist.linalg.deciding import decide
 from simdist.linalg.factors import reduced_q
 
+#: the smallest positive and the largest float16, at which the ``fp16`` codec saturates
+_FP16_MIN, _FP16_MAX = 2.0**-24, torch.finfo(torch.float16).max
+
 
 def orthonormalize(p: Tensor) -> Tensor:
     """Return orthonormal columns spanning those of each ``p`` (``[..., n, r]``, r <= n); all-zero matrices stay zero.
@@ -104,38 +107,49 @@ def precision_of(x: Tensor) -> Tensor:
     """
     precision = torch.full_like(x[..., :1, :1], torch.finfo(x.dtype).eps, dtype=torch.float64)
     for coarser in (torch.float32, torch.float16, torch.bfloat16):
-        held = (x.to(coarser).to(x.dtype) == x).all(dim=-1, keepdim=True).all(dim=-2, keepdim=True)
-        precision = torch.where(held, torch.full_like(precision, torch.finfo(coarser).eps), precision)
+        precision = torch.where(_is_representable(x, coarser), torch.finfo(coarser).eps, precision)
     return precision
 
 
-def triangle(gram: Tensor, length: int, noise: float, blocks: bool = False) -> Triangle:
+def _is_representable(x: Tensor, dtype: torch.dtype) -> Tensor:
+    """Return ``[..., 1, 1]``: whether ``dtype`` holds all entries of a matrix exactly."""
+    return (x.to(dtype).to(x.dtype) == x).all(dim=-1, keepdim=True).all(dim=-2, keepdim=True)
+
+
+def triangle(gram: Tensor, length: int, noise: float, blocks: bool = False, floor: Tensor | None = None) -> Triangle:
     """Factorise a Gram matrix ``W^T W`` (``[..., r, r]``) so that ``W R^-1`` has orthonormal columns.
 
     Columns are first scaled to norm one, as Cholesky's error depends on the *scaled* condition: norms of Dion's
     right factor differ by factors up to 7000 (card 1), which costs nothing here. Left out are columns that are zero,
     that are rounding noise beside the largest, or that depend on those before them: their direction would be noise
-    blown up to length one. Where a Gram matrix is not finite (its squares overflowed), all are left out.
+    blown up to length one. Where a Gram matrix overflowed, or saturated in float16, all are left out.
 
     Args:
         gram: symmetric positive semidefinite up to rounding, in the numbers that travelled.
         length: rows of W, that is, how many products were summed in float64 for each entry.
-        noise: columns of W shorter than this fraction of its Frobenius norm are rounding noise.
+        noise: a column that adds less than this fraction of W's Frobenius norm to those before it is rounding noise.
         blocks: the matrices are blocks of columns of one W, ``[..., blocks, r, r]``, whose norm counts.
+        floor: ``[..., r]``, the length that each column must add; replaces the one derived from ``noise``.
     """
     low_rank = gram.shape[-1]
     precision = precision_of(gram).squeeze(-1)
     gram = gram.double()
     finite = torch.isfinite(gram).all(dim=-1, keepdim=True).all(dim=-2, keepdim=True)
+    half = _is_representable(gram, torch.float16)
+    finite = finite & ~(half & (gram.amax(dim=(-2, -1), keepdim=True) == _FP16_MAX))
     gram = torch.where(finite, gram, torch.zeros_like(gram))
     squares = gram.diagonal(dim1=-2, dim2=-1)
-    big = squares > noise**2 * squares.sum(dim=(-2, -1) if blocks else -1, keepdim=True)
+    least = noise**2 * squares.sum(dim=(-2, -1) if blocks else -1, keepdim=True) if floor is None else floor.square()
+    big = squares > least
     weight = torch.where(big, squares, torch.ones_like(squares)).rsqrt() * big
     scaled = weight.unsqueeze(-1) * gram * weight.unsqueeze(-2)
     # columns left out become unit vectors: they neither break the factorisation nor touch the others
     scaled = scaled + torch.diag_embed((~big).double())
-    # a squared sine below this is rounding of the Gram matrix, not a direction
-    tolerance = low_rank * (precision + 10 * math.sqrt(length) * torch.finfo(torch.float64).eps)
+    # A squared sine below this is rounding, not a direction. The worst-case bound, r times the precision, would
+    # reject every column of a bfloat16 Gram matrix from r = 128 on.
+    rounding = precision + half.squeeze(-1) * _FP16_MIN * weight.square()
+    tolerance = min(low_rank, 4) * rounding + 10 * low_rank * math.sqrt(length) * torch.finfo(torch.float64).eps
+    tolerance = torch.maximum(tolerance, least * weight.square())
     lower, failed = torch.linalg.cholesky_ex(scaled)
     pivots = lower.diagonal(dim1=-2, dim2=-1).square()
     sound = (failed == 0) & (pivots > tolerance).all(dim=-1)
@@ -150,6 +164,37 @@ def triangle(gram: Tensor, length: int, noise: float, blocks: bool = False) -> T
     return Triangle(lower, (weight * keep).unsqueeze(-2), keep.unsqueeze(-2), dependent, precision.unsqueeze(-1))
 
 
+def stabilize(plain: Triangle, gram: Tensor, last: bool) -> Triangle:
+    """Return ``plain``, the factor of ``gram``, or a shifted one where a 16-bit Gram matrix is too coarse for it.
+
+    Such a matrix cannot separate close columns from dependent ones, and float16 also loses small and large ones.
+    Shifted Cholesky-QR (arXiv 1809.11085) keeps ``W R^-1`` bounded and improves its condition. Unless this pass is the
+    ``last``, all columns are kept, and the next pass decides which to leave out.
+    """
+    finite = torch.isfinite(gram).all(dim=-1, keepdim=True).all(dim=-2, keepdim=True)
+    shifts = finite & (plain.precision > torch.finfo(torch.float32).eps)
+    if not decide(shifts.any(), planned=False):
+        return plain
+    keep = plain.keep if last else plain.keep | shifts
+    inexact = torch.zeros_like(shifts)
+    # padding matrices are zero, which looks like 16 bits: they should not cost every step an SVD
+    if decide((shifts & plain.keep).any(), planned=False):
+        inexact = plain.loss > 1
+    shifts = shifts & (inexact | (keep != plain.keep).any(dim=-1, keepdim=True))
+    gram = torch.where(shifts, gram.double(), 0.0)
+    squares = gram.diagonal(dim1=-2, dim2=-1).unsqueeze(-2)
+    # columns whose squares underflowed are scaled up into float16's range
+    weight = torch.where(squares > 0, squares, _FP16_MIN / 64).rsqrt() * keep
+    scaled = among(keep & (squares > 0), weight.mT * gram * weight)
+    shift = plain.precision - 2 * torch.linalg.eigvalsh(scaled)[..., :1, None].clamp(max=0)
+    lower = torch.linalg.cholesky(scaled + shift * torch.eye(gram.shape[-1], dtype=gram.dtype, device=gram.device))
+    return plain._replace(
+        lower=torch.where(shifts, lower, plain.lower),
+        weight=torch.where(shifts, weight, plain.weight),
+        keep=keep,
+    )
+
+
 def _cholesky_without_dependent_columns(gram: Tensor, tolerance: Tensor) -> tuple[Tensor, Tensor]:
     """Cholesky column by column; a pivot at or below ``tolerance`` gets a unit column. Returns L and who is kept."""
     low_rank = gram.shape[-1]
@@ -158,7 +203,7 @@ def _cholesky_without_dependent_columns(gram: Tensor, tolerance: Tensor) -> tupl
     for j in range(low_rank):
         left = gram[..., :, j] - (lower @ lower[..., j, :].unsqueeze(-1)).squeeze(-1)
         pivot = left[..., j]
-        keep = pivot > tolerance.squeeze(-1)
+        keep = pivot > tolerance[..., j]
         column = left * torch.where(keep, pivot, torch.ones_like(pivot)).rsqrt().unsqueeze(-1)
         below = torch.arange(low_rank, device=gram.device) >= j
         unit = torch.arange(low_rank, device=gram.device) == j

@@ -33,29 +33,30 @@ class PositiveQR(NamedTuple):
 def positive_qr(w: Tensor, noise: float, blocks: bool = False) -> PositiveQR:
     """Return the QR of each ``w`` (``[..., m, r]``, r <= m) by Householder, with the signs of R's diagonal fixed.
 
-    Left out are columns shorter than ``noise`` times the Frobenius norm, and columns that depend on those before
-    them to within ``noise`` of their own length, or to within the number format in which they may have travelled
+    Left out are columns that add less than ``noise`` times the Frobenius norm to those before them, and columns that
+    depend on those before them to within the dtype in which they may have been sent
     (:func:`simdist.linalg.orthonormalize.precision_of`). Matrices that are not finite lose all columns. With ``blocks``
     the matrices are blocks of columns of one W, ``[..., blocks, m, r]``, whose norm counts.
     """
     one = (-3, -2, -1) if blocks else (-2, -1)
     finite = torch.isfinite(w).all(dim=-1, keepdim=True).all(dim=-2, keepdim=True)
     w = torch.where(finite, w, torch.zeros_like(w))
-    tolerance = (4 * precision_of(w)).clamp(min=noise)
+    tolerance = 2 * precision_of(w)
     w = w.double()
     largest = w.abs().amax(dim=one, keepdim=True)
     scale = torch.where(largest > 0, largest, torch.ones_like(largest))  # squares must neither overflow nor vanish
     columns = w / scale
     norms = torch.linalg.vector_norm(columns, dim=-2, keepdim=True)
-    big = (norms > noise * torch.linalg.vector_norm(norms, dim=one, keepdim=True)) & finite
+    floor = noise * torch.linalg.vector_norm(norms, dim=one, keepdim=True)
+    big, least = (norms > floor) & finite, torch.maximum(floor, tolerance * norms)
     q, upper = torch.linalg.qr(columns)
     diagonal = upper.diagonal(dim1=-2, dim2=-1).unsqueeze(-2)
     signs = torch.where(diagonal >= 0, 1.0, -1.0).to(q)
-    sound = (big & (diagonal.abs() > tolerance * norms)).all(dim=-1, keepdim=True)
+    sound = (big & (diagonal.abs() > least)).all(dim=-1, keepdim=True)
     q, upper, keep = q * signs, upper * signs.mT, big
     # The branch saves time and decides nothing: sound matrices take the same values either way.
     if not decide(sound.all(), planned=True):
-        careful = _one_by_one(columns, tolerance * norms, big)
+        careful = _one_by_one(columns, least, big)
         q, upper = torch.where(sound, q, careful.q), torch.where(sound, upper, careful.upper)
         keep = torch.where(sound, keep, careful.keep)
     return PositiveQR(torch.where(keep, q, torch.zeros_like(q)), among(keep, upper * scale), keep)

@@ -67,6 +67,9 @@ class Dion3(Submatrix):
         self, stack: Stack, orthogonal: Tensor, chosen: Tensor, state: Any, worker: Worker
     ) -> tuple[Tensor, Any]:
         normalised, row_squares = normalised_rows(orthogonal, state.row_squares, self.beta2)
-        before, after = await frobenius_norms([orthogonal, normalised], self.rescale == "exact", worker)
+        m, n = stack.shape
+        before, after = await frobenius_norms(
+            [orthogonal, normalised], self.rescale == "exact", worker, [min(m, n), m * n]
+        )
         direction = normalised * (before / after.clamp(min=EPS))
         return direction, state._replace(row_squares=torch.where(chosen, row_squares, state.row_squares))

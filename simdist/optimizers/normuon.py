@@ -82,8 +82,9 @@ class NorMuon(MuonBase):
 
     async def _factor(self, stack: Stack, o: Tensor, normalised: Tensor, worker: Worker) -> Tensor:
         """Return what Ohat is multiplied by to have its norm, ``[..., c, 1, 1]``."""
+        m, n = stack.shape
         if self.variant == "paper":
-            (norm,) = await frobenius_norms([normalised], exact=True, worker=worker)
+            (norm,) = await frobenius_norms([normalised], exact=True, worker=worker, expected=[m * n])
             return math.sqrt(min(stack.shape)) / norm.clamp(min=EPS)
-        norm, wanted = await frobenius_norms([normalised, o], self.rescale == "exact", worker)
+        norm, wanted = await frobenius_norms([normalised, o], self.rescale == "exact", worker, [m * n, min(m, n)])
         return wanted / norm.clamp(min=EPS)

@@ -14,6 +14,7 @@ from simdist.errors import DeadlockError, ProgramError
 from simdist.results.recorder import STEPS
 from simdist.runs.clocks import build_timeline
 from simdist.runs.event_books import ByArrival, ByStep, EventBooks
+from simdist.runs.rank_monitor import RankMonitor
 from simdist.scenario import NETWORK
 from simdist.timing.carrier import FreeCarrier
 from simdist.timing.compute_model import ComputeModel
@@ -51,6 +52,7 @@ class EventRecord:
     ) -> None:
         self.session = session
         session.clear()
+        self._ranks = RankMonitor(session.tell)
         scenario = session.scenario
         self.program = Transcript(scenario.workers)
         if checkpoint is not None:
@@ -117,7 +119,7 @@ class EventRecord:
             self._back.append({**row, **self.session.sent(sent)})
 
     def _add_diagnostics(self, step: int, row: dict[str, Any]) -> None:
-        self.session.recorder.diagnostics(step, [row])
+        self.session.recorder.diagnostics(step, self._ranks.consume_reports([row]))
 
     def _come_back(self, checkpoint: Checkpoint) -> None:
         """Play what was done until a checkpoint, which leads to the same clock, ledger and rows.

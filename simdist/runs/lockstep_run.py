@@ -14,6 +14,7 @@ from simdist.results.program_file import write_program
 from simdist.runs.assembly import build_engine
 from simdist.runs.checkpointing import Saver
 from simdist.runs.lockstep_record import LockstepRecord
+from simdist.runs.rank_monitor import RankMonitor
 from simdist.runs.recovering import recovering
 
 if TYPE_CHECKING:
@@ -55,6 +56,7 @@ def _train(
     """Run all steps after the last checkpoint."""
     last = session.scenario.steps
     checkpoint = saver.latest()
+    ranks = RankMonitor(session.tell)
     # the cluster may have become too small for as many actors; the states may need as many (stacked cohorts do)
     squeeze = bool(session.extra.get("recoveries"))
 
@@ -74,6 +76,7 @@ def _train(
             try:
                 while record.step < last and not session.stopped:
                     for outcome in engine.steps(record.step + 1, last, may_begin):
+                        outcome.observations = ranks.consume_reports(outcome.observations)
                         record.add(outcome)
                     ends = interruption.wanted or session.stopped
                     if saver.due(record.step) or (ends and 0 < record.step != saver.step):

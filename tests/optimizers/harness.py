@@ -17,6 +17,7 @@ from torch import Tensor
 from simdist.optimizers import Assignment, MeshShape, Rule, stacks
 from simdist.program import Axis, Label, Mesh, Worker
 from simdist.program.random import normal
+from simdist.program.rank_loss import RANK_LOSS
 from simdist.program.requests import AllGather, AllToAll, Compute, Reduce, ReduceScatter
 from simdist.program.worker import WorkerOps
 
@@ -105,7 +106,7 @@ class Driver:
                 except StopIteration as stop:
                     outcome.results.append(stop.value)
             if not waves:
-                outcome.observations = workers[0].observations
+                outcome.observations = [row for row in workers[0].observations if RANK_LOSS not in row]
                 return outcome
             assert not outcome.results, "workers out of step"
             columns = []

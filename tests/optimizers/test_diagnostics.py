@@ -41,6 +41,7 @@ NAMES = {
     "column_norm_ratio",
     "state_norm",
     "state_drift",
+    "rank",
 }
 
 

@@ -149,6 +149,10 @@ class AdaptiveRank(RankController, LowRank):
         per_matrix: Tensor = (size * ratio.sqrt()[..., None, None]).to(state.basis.dtype)
         return per_matrix
 
+    def get_rank(self, state: Any) -> Tensor:
+        rank: Tensor = state.rank
+        return rank
+
     def noted(self, stack: Stack, state: Any) -> dict[str, Tensor]:
         return {"rank": state.rank}
 

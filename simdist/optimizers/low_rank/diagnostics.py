@@ -23,6 +23,7 @@ async def observe_low_rank(stack: Stack, worker: Worker, seen: Seen, buffer: Ten
     With D = U Vbar^T, P the projector on span(U), KF_r(M) the sum of the r largest singular values of M, and angles
     taken between spaces on the side of U:
 
+    - ``rank``: r of this step;
     - ``nu``: ||Vbar||_op = ||D||_op; 1 for orthonormal factors, in [1, sqrt r] for unit columns;
     - ``delta``: KF_r(M) - <M, D>, what the power step leaves on the table; not negative where nu <= 1;
     - ``kf_ratio``: <M, D> / (nu KF_r(M)), at most 1: D's share of the best step of its own length;
@@ -77,6 +78,7 @@ async def observe_low_rank(stack: Stack, worker: Worker, seen: Seen, buffer: Ten
         "column_norm_ratio": torch.where(some.any(dim=-1), lengths.amax(dim=-1) / shortest, 0.0),
         "state_norm": state.norm,
         "state_drift": state.drift,
+        "rank": torch.full_like(nu, vbar.shape[-1]),
         **more,
     }
     for i, name in enumerate(stack.names):

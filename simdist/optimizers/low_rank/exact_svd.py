@@ -21,6 +21,7 @@ from torch import Tensor
 from torch.nn.functional import pad
 
 from simdist.linalg.costs import Cost, singular_vectors
+from simdist.linalg.tolerances import find_storage_noise
 from simdist.optimizers.low_rank.sharded_qr import StackShape
 
 
@@ -73,7 +74,8 @@ def _pairs(whole: Tensor, low_rank: int, noise: float, m: int) -> tuple[Tensor, 
     finite = torch.isfinite(matrix).all(dim=-1, keepdim=True).all(dim=-2, keepdim=True)
     u, values, vt = torch.linalg.svd(torch.where(finite, matrix, torch.zeros_like(matrix)), full_matrices=False)
     values = values[..., None, :low_rank]
-    keep = values > noise * torch.linalg.vector_norm(values, dim=-1, keepdim=True)
+    norm = torch.linalg.vector_norm(values, dim=-1, keepdim=True)
+    keep = (values > noise * norm) & ~find_storage_noise(values, norm, m, whole.shape[-1], whole.dtype)
     nothing = torch.where(finite, 0.0, torch.nan).to(matrix)
     right = torch.where(keep, u[..., :low_rank], nothing).to(whole.dtype)
     left = torch.where(keep, vt.mT[..., :low_rank], nothing).to(whole.dtype)

@@ -52,6 +52,7 @@ from simdist.optimizers.rule import MeshShape, Stack
 from simdist.optimizers.spectral import Spectral, update_scale
 from simdist.program import Worker
 from simdist.program.random import normal
+from simdist.program.rank_loss import report_rank_loss
 from simdist.settings import NaturalInt, PositiveInt, Share
 
 #: which of a matrix' sides U's orthonormal columns run along; of a square one ``longer`` and ``shorter`` are its rows
@@ -225,6 +226,10 @@ class LowRank(Spectral):
         m, n = reversed(stack.shape) if stack.turned else stack.shape
         return update_scale(self.scale, m, n, state.basis.shape[-1])
 
+    def get_rank(self, state: Any) -> int | Tensor:
+        """Return the rank of the step that starts from ``state``, a number or ``[..., c]``."""
+        return int(state.basis.shape[-1])
+
     def noted(self, stack: Stack, state: Any) -> dict[str, Tensor]:
         """Return more columns for the diagnostics, ``[..., c]`` each; ``state`` is that of the step."""
         return {}
@@ -244,8 +249,11 @@ class LowRank(Spectral):
         state = state._replace(buffer=state.buffer.to(x.dtype), basis=state.basis.to(x.dtype))
         gathered = grad + state.buffer
         kept = grad if self.keeps_gradient or worker.measures else None
+        # two reductions, as a comparison would allocate a mask of the gradient's size
+        nonzero = (grad.amax(dim=(-2, -1)) > 0) | (grad.amin(dim=(-2, -1)) < 0)
         del grad
         u, w, factor = await self._factors(stack, gathered, state, worker)
+        report_rank_loss(worker, stack.names, int(state.step), factor.count_directions(), self.get_rank(state), nonzero)
         # of error feedback and of the update; what they are added to is passed over in any case
         await book(worker, "factors", self.multiplies_in(x), *[replace(self._product(stack, state), numbers=0.0)] * 2)
 

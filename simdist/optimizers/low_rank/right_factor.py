@@ -38,11 +38,20 @@ class Factor(NamedTuple):
     """``update``: Vbar of the step, zero where there is nothing to go by; ``basis``: the V of the next step.
 
     ``squares``: squared column norms of the whole W, ``[..., c, 1, r]``, where they are known without asking.
+    ``keep``: ``[..., c, 1 or rows, r]``, False for columns left out; None if those are the zero columns of W.
     """
 
     update: Tensor
     basis: Tensor
     squares: Tensor | None = None
+    keep: Tensor | None = None
+
+    def count_directions(self) -> Tensor:
+        """Return ``[..., c]``: how many columns of the whole Vbar are nonzero."""
+        if self.keep is not None:
+            return self.keep.any(dim=-2).sum(dim=-1)
+        local = (self.update != 0).any(dim=-2)
+        return (local if self.squares is None else local | (self.squares.squeeze(-2) > 0)).sum(dim=-1)
 
 
 class RightFactorSettings(Settings):
@@ -169,12 +178,15 @@ async def _from_qr(w: Tensor, v: Tensor, setting: Setting) -> Factor:
 
     if setting.choice.orthonormalization == "all_to_all":
         update, keep = await by_owners(w, make, setting.place)
-        return Factor(update, torch.where(keep, update, v))
+        return Factor(update, torch.where(keep, update, v), keep=keep)
     found = await gram_qr(w, setting.choice.gram_passes, setting.place)
     update = make(PositiveQR(found.q, found.upper, found.keep)).to(w.dtype)
     # A column of W that is no more than noise says nothing: it moves no parameter, and the basis keeps its old one.
     return Factor(
-        torch.where(found.keep, update, torch.zeros_like(update)), torch.where(found.keep, update, v), found.squares
+        torch.where(found.keep, update, torch.zeros_like(update)),
+        torch.where(found.keep, update, v),
+        found.squares,
+        found.keep,
     )
 
 
@@ -197,12 +209,15 @@ def _from_qr_cost(rows: int, r: int, setting: Setting) -> tuple[Cost, ...]:
 
 async def _colnorm(w: Tensor, v: Tensor, setting: Setting) -> Factor:
     """Dion's column normalisation, w_j / (||w_j|| + 1e-8); unit columns, but not orthogonal ones."""
-    squares = statistic(w.double().square().sum(dim=-2, keepdim=True), like=w)
-    squares = await setting.place.shards.sum(squares, part="norms", wire="statistics")
+    shards, local = setting.place.shards, statistic(w.double().square().sum(dim=-2, keepdim=True), like=w)
+    squares = await shards.sum(local, part="norms", wire="statistics")
     finite = torch.isfinite(squares).all(dim=-1, keepdim=True)
-    scaled = torch.where(finite, w / (squares.sqrt() + 1e-8).to(w.dtype), torch.zeros_like(w))
-    known = finite & (squares > 0).any(dim=-1, keepdim=True)
-    return Factor(scaled, torch.where(known, scaled, v), squares)
+    # A sum that underflowed or saturated on the wire would blow its column up: extrapolate from this shard instead.
+    lost = (squares < local / 2) | (squares == torch.finfo(torch.float16).max)
+    usable = torch.where(lost, local * shards.size, squares)
+    scaled = torch.where(finite, w / (usable.sqrt() + 1e-8).to(w.dtype), torch.zeros_like(w))
+    known = finite & (usable > 0).any(dim=-1, keepdim=True)
+    return Factor(scaled, torch.where(known, scaled, v), squares, finite & (usable > 0))
 
 
 async def _block_qr(w: Tensor, v: Tensor, setting: Setting) -> Factor:
@@ -224,7 +239,7 @@ async def _block_qr(w: Tensor, v: Tensor, setting: Setting) -> Factor:
         return await _householder(w, v, setting, blocks, joined)
     found = await gram_qr(blocks(w), choice.gram_passes, setting.place, blocks=True)
     update, keep = joined(found.q).to(w.dtype), joined(found.keep)
-    return Factor(update, torch.where(keep, update, v), joined(found.squares))
+    return Factor(update, torch.where(keep, update, v), joined(found.squares), keep)
 
 
 async def _qr_raw(w: Tensor, v: Tensor, setting: Setting) -> Factor:
@@ -247,7 +262,7 @@ async def _householder(
 async def _exact_svd(m: Tensor, v: Tensor, setting: Setting) -> tuple[Tensor, Factor]:
     owners = setting.choice.orthonormalization == "all_to_all"
     pairs = await exact_svd(m, v.shape[-1], owners, setting.place)
-    return pairs.left, Factor(pairs.right, torch.where(pairs.keep, pairs.right, v), pairs.squares)
+    return pairs.left, Factor(pairs.right, torch.where(pairs.keep, pairs.right, v), pairs.squares, pairs.keep)
 
 
 def _block_cost(rows: int, r: int, setting: Setting) -> tuple[Cost, ...]:

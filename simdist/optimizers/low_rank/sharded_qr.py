@@ -22,8 +22,9 @@ from torch.nn.functional import pad
 
 from simdist.linalg.costs import cholesky_qr, householder_qr
 from simdist.linalg.deciding import decide
-from simdist.linalg.orthonormalize import Triangle, among, triangle
+from simdist.linalg.orthonormalize import among, stabilize, triangle
 from simdist.linalg.positive_qr import PositiveQR, positive_qr
+from simdist.linalg.tolerances import estimate_noise_floor, find_storage_noise
 from simdist.optimizers.booking import book
 from simdist.program import Axis, Worker
 
@@ -46,8 +47,8 @@ class StackShape(NamedTuple):
         return self.worker.mesh.shards
 
     def noise(self, w: Tensor) -> float:
-        """Rounding of products of n terms in ``w``'s dtype, relative, with a margin."""
-        return 4 * math.sqrt(self.n) * torch.finfo(w.dtype).eps
+        """Return the fraction of a matrix's Frobenius norm below which a direction of ``w`` is rounding error."""
+        return estimate_noise_floor(self.m, self.n, w.dtype)
 
 
 class ShardedQR(NamedTuple):
@@ -73,33 +74,48 @@ async def gram_qr(w: Tensor, passes: GramPasses, place: StackShape, blocks: bool
     Bytes then follow the data. Rounding differs between engines, so that they may decide differently on the very edge.
     With ``blocks`` W comes as blocks of columns, ``[..., c, blocks, rows, r]``, each with a QR of its own.
     """
-    first, squares = await _pass(w.double(), w, place, blocks, "gram")
+    gram, noise = await _reduce_gram(w.double(), w, place, "gram"), place.noise(w)
+    squares = gram.diagonal(dim1=-2, dim2=-1).unsqueeze(-2)
+    norm = squares.squeeze(-2).double().sum(dim=(-2, -1) if blocks else -1, keepdim=True).sqrt().nan_to_num(0.0, 0.0)
+    first = triangle(gram, place.m, noise, blocks)
+    if passes == "auto" and decide(first.dependent.any(), planned=False):
+        return await _gathered(w, squares, place, blocks)
+    again = decide((first.loss > ORTHOGONALITY).any(), planned=False) if passes == "auto" else passes == 2
+    first = stabilize(first, gram, last=not again)
     q, upper, keep = first.solve(w), first.upper, first.keep
-    again = passes == 2
-    if passes == "auto":
-        if decide(first.dependent.any(), planned=False):
-            return await _gathered(w, squares, place, blocks)
-        again = decide((first.loss > ORTHOGONALITY).any(), planned=False)
-        if again:
-            count = place.matrices * (w.shape[-3] if blocks else 1)
-            await book(place.worker, "right factor", w.dtype, *cholesky_qr(w.shape[-2], w.shape[-1], count))
+    if again and passes == "auto":
+        count = place.matrices * (w.shape[-3] if blocks else 1)
+        await book(place.worker, "right factor", w.dtype, *cholesky_qr(w.shape[-2], w.shape[-1], count))
     if again:
         part = "gram" if passes == 2 else "gram again"
-        second, _ = await _pass(q, w, place, blocks, part)
+        # W's noise floor, in the units of the columns after the first pass
+        floor = noise * norm / upper.diagonal(dim1=-2, dim2=-1)
+        second = triangle(await _reduce_gram(q, w, place, part), place.m, noise, blocks, floor)
         q, upper, keep = second.solve(q), second.upper @ upper, keep & second.keep
-    return ShardedQR(torch.where(keep, q, torch.zeros_like(q)), among(keep, upper), keep, squares)
+    return ShardedQR(*_drop_noise(PositiveQR(q, upper, keep), w.dtype, place, blocks), squares)
 
 
-async def _pass(q: Tensor, w: Tensor, place: StackShape, blocks: bool, part: str) -> tuple[Triangle, Tensor]:
-    gram = await place.shards.sum(statistic(q.mT @ q, like=w), part=part, wire="statistics")
-    return triangle(gram, place.m, place.noise(w), blocks), gram.diagonal(dim1=-2, dim2=-1).unsqueeze(-2)
+def _drop_noise(qr: PositiveQR, dtype: torch.dtype, place: StackShape, blocks: bool = False) -> PositiveQR:
+    """Return the QR without the columns left out, and without those that are due to storing W in 16 bits."""
+    q, upper, keep = qr
+    if dtype.itemsize < torch.float32.itemsize:
+        kept, start = upper * keep, -3 if blocks else -2
+        lengths = kept.diagonal(dim1=-2, dim2=-1).flatten(start + 1)
+        norm = kept.flatten(start).norm(dim=-1, keepdim=True)
+        keep = keep & ~find_storage_noise(lengths, norm, place.m, place.n, dtype).reshape(keep.shape)
+    return PositiveQR(torch.where(keep, q, torch.zeros_like(q)), among(keep, upper), keep)
+
+
+async def _reduce_gram(q: Tensor, w: Tensor, place: StackShape, part: str) -> Tensor:
+    gram: Tensor = await place.shards.sum(statistic(q.mT @ q, like=w), part=part, wire="statistics")
+    return gram
 
 
 async def _gathered(w: Tensor, squares: Tensor, place: StackShape, blocks: bool) -> ShardedQR:
     count = place.matrices * (w.shape[-3] if blocks else 1)
     await book(place.worker, "right factor", w.dtype, householder_qr(place.m, w.shape[-1], count))
     whole = await place.shards.all_gather(w, dim=-2, part="W")
-    result = positive_qr(whole[..., : place.m, :], place.noise(w), blocks)
+    result = _drop_noise(positive_qr(whole[..., : place.m, :], place.noise(w), blocks), w.dtype, place, blocks)
     q = place.shards.share(pad(result.q, (0, 0, 0, whole.shape[-2] - place.m)), dim=-2)
     return ShardedQR(q, result.upper, result.keep, squares)
 
@@ -112,7 +128,7 @@ async def by_owners(w: Tensor, make: Callable[[PositiveQR], Tensor], place: Stac
     """
     shards, low_rank = place.shards, w.shape[-1]
     whole = await shards.all_to_all(w, split_dim=-3, concat_dim=-2, part="W")
-    qr = positive_qr(whole[..., : place.m, :], place.noise(w))
+    qr = _drop_noise(positive_qr(whole[..., : place.m, :], place.noise(w)), w.dtype, place)
     # No factor made here has an entry above sqrt(r), so that larger ones can say which columns were left out.
     bound = math.sqrt(low_rank)
     marked = torch.where(qr.keep, make(qr), 2 * bound).to(w.dtype)

@@ -1,0 +1,43 @@
+"""Thresholds below which a direction of a matrix is rounding error (docs/precision.md).
+
+Independent errors of relative size e in the entries of an m x n matrix have a spectral norm of about
+``e (m^-1/2 + n^-1/2)`` times its Frobenius norm, so both thresholds fall with size.
+"""
+
+from __future__ import annotations
+
+import torch
+from torch import Tensor
+
+#: how far above the rounding error all other directions must lie for a matrix to count as rank-deficient
+_GAP = 4
+
+
+def estimate_noise_floor(m: int, n: int, dtype: torch.dtype) -> float:
+    """Return the error of matmuls and factorizations along one direction, relative to the Frobenius norm.
+
+    They accumulate in float32 or wider, whatever ``dtype`` stores their results.
+
+    >>> [f"{estimate_noise_floor(side, side, torch.bfloat16):.1e}" for side in (256, 2048)]
+    ['4.8e-07', '3.2e-07']
+    """
+    return (2 + 16 * _compute_spread(m, n)) * torch.finfo(torch.promote_types(dtype, torch.float32)).eps
+
+
+def find_storage_noise(lengths: Tensor, norm: Tensor, m: int, n: int, dtype: torch.dtype) -> Tensor:
+    """Return a mask of the directions that a rank-deficient matrix has only because it was rounded to ``dtype``.
+
+    A spectrum that decays smoothly through the rounding error has no numerical rank. Its weak directions are still
+    partly right, so none is masked unless a gap separates them from the others.
+
+    Args:
+        lengths: ``[..., r]``, singular values or the diagonal of R.
+        norm: ``[..., 1]``, the Frobenius norm.
+    """
+    floor = 0.6 * _compute_spread(m, n) * torch.finfo(dtype).eps * norm
+    weak = lengths <= floor
+    return weak & (weak | (lengths > _GAP * floor)).all(dim=-1, keepdim=True)
+
+
+def _compute_spread(m: int, n: int) -> float:
+    return float(m**-0.5 + n**-0.5)

@@ -1,0 +1,45 @@
+"""The warning for low-rank updates that persistently lose most of their rank."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from simdist.program.rank_loss import RANK_LOSS
+
+#: consecutive updates of one matrix after which a loss of rank counts as persistent
+PATIENCE = 5
+
+
+class RankMonitor:
+    """Collects the reports of :func:`simdist.program.rank_loss.report_rank_loss` and warns once.
+
+    Args:
+        warn: prints a line.
+    """
+
+    def __init__(self, warn: Callable[[str], None]) -> None:
+        self._warn = warn
+        self._warned = False
+        #: matrix -> the first and the last step of its current streak
+        self._streaks: dict[str, tuple[int, int]] = {}
+
+    def consume_reports(self, rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
+        """Process the reports among a step's observations and return the other rows."""
+        for row in rows:
+            if RANK_LOSS in row and not self._warned:
+                self._extend_streak(row["matrix"], row["update"], row["kept"], row["rank"])
+        return [row for row in rows if RANK_LOSS not in row]
+
+    def _extend_streak(self, matrix: str, step: int, kept: int, rank: int) -> None:
+        first, last = self._streaks.get(matrix, (step, step))
+        if step > last + 1:
+            first = step
+        self._streaks[matrix] = first, step
+        if step - first + 1 >= PATIENCE:
+            self._warned = True
+            self._warn(
+                f"warning: updates of {matrix!r} lost most of their rank for {PATIENCE} steps in a row ({kept} of "
+                f"{rank} directions left) although its gradient is nonzero. If the gradient has low rank, lower the "
+                "rank; otherwise use float32 for dtype, wire.factors and wire.statistics (docs/precision.md)."
+            )
