@@ -166,7 +166,7 @@ def test_low_rank_methods_at_rank_128(method):
         ("orth_dion", 2048, 512, 2, ["float32", "statistics bf16"]),
         ("orth_dion", 256, 64, 1, ["bfloat16"]),
         ("orth_dion", 512, 512, 0.5, ["factors bf16", "statistics fp16"]),
-        ("all_to_all", 512, 512, 2, ["float32"]),
+        ("all_to_all", 256, 64, 3, ["float32"]),
         ("exact_svd", 512, 512, 2, ["float32"]),
         ("muon svd", 512, 512, 2, ["float32"]),
         ("powersgd", 2048, 128, 2, ["float32", "factors bf16"]),
