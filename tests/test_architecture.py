@@ -40,7 +40,7 @@ ROOMS = {
     "exchange": "program codecs",
     "aggregation": "program linalg codecs exchange",
     "optimizers": "program linalg codecs exchange",
-    "workloads": "program files machine",
+    "workloads": "program linalg files machine",
     "parallelism": "program optimizers aggregation workloads",
     "schedules": "program optimizers parallelism workloads",
     # the world side
