@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 from pathlib import Path
 
 # before torch and numpy are imported, which read these once (hence E402); 2 test processes share 2 cores
@@ -53,6 +54,12 @@ def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> 
     if item.path in _on_ray and (nextitem is None or nextitem.path not in _on_ray):
         from tests.ray import shared
 
+        shared.end()
+
+
+def pytest_sessionfinish() -> None:
+    """Stop the shared Ray if the session ended early, before interpreter shutdown makes that impossible."""
+    if shared := sys.modules.get("tests.ray.shared"):
         shared.end()
 
 

@@ -162,7 +162,7 @@ def _names(labels: Sequence[str], choices: Sequence[Settings]) -> list[str]:
         members = [at for at, other in enumerate(labels) if other == label]
         if label and len(members) == 1:
             continue
-        for at, words in zip(members, _worded([choices[at] for at in members]), strict=True):
+        for at, words in zip(members, _worded([choices[at] for at in members], bool(label)), strict=True):
             names[at] = ", ".join(filter(None, [label, words]))
     # what no words tell apart is at least counted
     return [
@@ -170,7 +170,7 @@ def _names(labels: Sequence[str], choices: Sequence[Settings]) -> list[str]:
     ]
 
 
-def _worded(choices: Sequence[Settings]) -> list[str]:
+def _worded(choices: Sequence[Settings], labeled: bool) -> list[str]:
     heads = [_heads(one) for one in choices]
     every = {key: [head.get(key, "") for head in heads] for key in dict.fromkeys(key for head in heads for key in head)}
     chosen = {key: texts for key, texts in every.items() if len(set(texts)) > 1}
@@ -186,17 +186,17 @@ def _worded(choices: Sequence[Settings]) -> list[str]:
         if telling(best)[0] <= max(1, _distinct(list(chosen.values()))):
             break
         chosen[best] = others.pop(best)
-    return [_joined({key: texts[at] for key, texts in chosen.items()}, one) for at, one in enumerate(choices)]
+    return [_joined({key: texts[at] for key, texts in chosen.items()}, one, labeled) for at, one in enumerate(choices)]
 
 
-def _joined(words: Mapping[str, str], choice: Settings) -> str:
+def _joined(words: Mapping[str, str], choice: Settings, labeled: bool) -> str:
     """Put words in order: the optimizer with its own, what was added to it, then the circumstances."""
     parts: dict[str, list[str]] = {}
     for key, text in words.items():
         if text:
             parts.setdefault(_section(key), []).append(text)
     name = proper(str(choice.get("optimizer.name", "")))
-    if name and "optimizer" in parts and "optimizer" not in words:
+    if name and not labeled and "optimizer" in parts and "optimizer" not in words:
         parts["optimizer"].insert(0, name)
     own = [" ".join(texts) for key, texts in parts.items() if key.partition(".")[0] not in _CIRCUMSTANCES]
     around = [" ".join(texts) for key, texts in parts.items() if key.partition(".")[0] in _CIRCUMSTANCES]

@@ -39,6 +39,12 @@ def measure_traffic(
 
 
 def accumulate_slow_link_bytes(run: Run, conditions: Mapping[str, Any] | None) -> Column:
-    """Return cumulative slow-link bytes [steps], assuming that their share of all bytes is the same in every step."""
+    """Return cumulative slow-link bytes, shape [steps].
+
+    Exact on the run's own topology. A retiming on another topology stores only the mean per step, so every step gets
+    the same share of its total.
+    """
     slow = get_slow_link_bytes(run, conditions)
+    if slow == run.bottleneck_bytes_per_step and (exact := run.cumulative_bottleneck_bytes) is not None:
+        return exact
     return run.steps["sent_bytes_total"] * (slow / run.total_bytes_per_step if slow else 0.0)

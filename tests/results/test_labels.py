@@ -112,3 +112,8 @@ def test_commands_of_a_report_hold_for_any_folder(write_run, tmp_path: Path) -> 
         assert shlex.split(line)[0] == "simdist"
     first = shlex.split(_commands(compare([folder]), tmp_path)[0])
     assert (tmp_path / first[2]).is_file()
+
+
+def test_label_replaces_the_optimizer_name() -> None:
+    scenarios = [{"label": "Mine", "optimizer": {"name": "dion", "rank": rank}} for rank in (4, 8)]
+    assert named(*scenarios) == ["Mine, rank 4", "Mine, rank 8"]

@@ -6,6 +6,7 @@ import pytest
 
 from simdist.files.yaml_text import dump
 from simdist.results.tables import read_run
+from simdist.results.traffic import accumulate_slow_link_bytes
 from tests.runs.resumed_runs import call
 
 __all__ = ["call"]  # fixture
@@ -58,7 +59,7 @@ def test_closed_form(call, train, case):
     changes, cumulative = CASES[case]
     folder, expected = train(**changes), cumulative[-1] * MODEL / 4
     assert read_summary(folder)[KEY] == expected
-    assert read_run(folder).cumulative_bottleneck_bytes.tolist() == [MODEL * size for size in cumulative]
+    assert accumulate_slow_link_bytes(read_run(folder), None).tolist() == [MODEL * size for size in cumulative]
 
     (plan,) = json.loads(call("plan", "s.yaml", "--set", "steps=4", "--json")[1])["plans"].values()
     assert plan[KEY] == expected
