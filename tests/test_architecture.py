@@ -28,6 +28,9 @@ SCRIPTS = sorted(
 #: the ground floor: what every room may import
 GROUND = {"errors", "units", "settings", "registry", "choosing", "work"}
 
+#: Outside the layers: any package may import it and it may import any package, but never in a cycle at import time.
+COMPAT = "compat"
+
 #: room -> the rooms that it may import, besides the ground floor. One line per room, and no circle (see below)
 ROOMS = {
     # underneath: the machine, and what users bring
@@ -203,7 +206,7 @@ def loaded_by(module: str) -> dict[str, str]:
 
 
 def test_the_tables_speak_of_files_that_exist() -> None:
-    assert {room_of(file) for file in FILES} == {*ROOMS, *GROUND, "__init__", "__main__"}, (
+    assert {room_of(file) for file in FILES} == {*ROOMS, *GROUND, COMPAT, "__init__", "__main__"}, (
         "a room needs a line in ROOMS"
     )
     patterns = [pattern for door in DOORS.values() for pattern in door]
@@ -229,6 +232,8 @@ def test_who_imports_whom() -> None:
             if found.module.split(".")[0] != "simdist" or file in ("simdist/__init__.py", "simdist/__main__.py"):
                 continue
             module = found.module.removeprefix("simdist").removeprefix(".")
+            if room == COMPAT or within(module, {COMPAT}):
+                continue
             allowed = {"__version__", "files"} | GROUND if room in GROUND else {room, *GROUND, *ROOMS[room].split()}
             if module and not within(module, allowed):
                 wrong.append(f"{file}:{found.line}: {room} may not import {found.module}")
@@ -236,9 +241,14 @@ def test_who_imports_whom() -> None:
 
 
 def test_modules_have_no_circle() -> None:
-    """Nor inside a room, nor for annotations."""
+    """Nor inside a room, nor for annotations. For simdist.compat, only imports that run at import time count."""
+
+    def counts(file: str, found: Import) -> bool:
+        compat = room_of(file) == COMPAT or within(found.module, {f"simdist.{COMPAT}"})
+        return found.module in MODULES and not (compat and (found.late or found.typing_only))
+
     waiting = {
-        module: {found.module for found in imports_of(file) if found.module in MODULES} - {module}
+        module: {found.module for found in imports_of(file) if counts(file, found)} - {module}
         for module, file in MODULES.items()
         if module not in NAME_THEIR_CALLER
     }
