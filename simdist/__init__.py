@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from simdist.studies.settings import TuningSettings as TuningSettings
     from simdist.timing.devices import ComputeSettings as ComputeSettings
 
-__version__ = "0.1.0"
+__version__ = "0.2.0"
 
 #: The module that defines each public name.
 _PLACES = {

@@ -1,6 +1,6 @@
 # Kubernetes with the KubeRay operator: a cluster is made for one run, and goes when that is over.
 #
-#   docker build --file analysis/cluster/Dockerfile --tag REGISTRY/simdist:0.1.0 . && docker push REGISTRY/simdist:0.1.0
+#   docker build --file analysis/cluster/Dockerfile --tag REGISTRY/simdist:0.2.0 . && docker push REGISTRY/simdist:0.2.0
 #   kubectl apply --filename analysis/cluster/rayjob.yaml
 #   kubectl logs --follow --selector job-name=simdist-quickstart
 #
@@ -32,7 +32,7 @@ spec:
           serviceAccountName: simdist
           containers:
             - name: ray-head
-              image: registry.example.org/simdist:0.1.0
+              image: registry.example.org/simdist:0.2.0
               ports:
                 - {containerPort: 6379, name: gcs-server}
                 - {containerPort: 8265, name: dashboard}
@@ -50,7 +50,7 @@ spec:
           spec:
             containers:
               - name: ray-worker
-                image: registry.example.org/simdist:0.1.0
+                image: registry.example.org/simdist:0.2.0
                 resources:
                   requests: {cpu: "2", memory: 4Gi}
                   limits: {cpu: "2", memory: 4Gi}
