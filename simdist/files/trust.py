@@ -102,7 +102,7 @@ def running_from(source: str | Path, asked: Any = (), trusted: bool = False) -> 
         InputError: naming all the code that was held back.
     """
     file = Path(source)
-    if trusted or not (file.is_dir() or file.suffix in (".yaml", ".yml")):
+    if trusted or not (file.is_dir() or file.suffix.lower() in (".yaml", ".yml")):
         yield
         return
     gate = Gate(_named_in(asked), tuple(map(_around, _both(file))))
