@@ -8,6 +8,8 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from simdist.credentials import redact, redact_data
+
 #: what pip calls this project: ``simdist`` on PyPI is another one
 DISTRIBUTION = "simdist-testbed"
 
@@ -25,6 +27,9 @@ class SimdistError(Exception):
     """Base class: a message for people (what was got, what was expected, what to write instead)."""
 
     exit_status = 3
+
+    def __init__(self, *args: object) -> None:
+        super().__init__(*redact_data(args))
 
 
 class InputError(SimdistError, ValueError):
@@ -98,4 +103,4 @@ def command(*words: str | Path) -> str:
     """
     # a path that begins like an option would be taken for one
     plain = [f"./{word}" if isinstance(word, Path) and str(word).startswith("-") else str(word) for word in words]
-    return shlex.join(["simdist", *plain])
+    return shlex.join(["simdist", *map(redact, plain)])

@@ -11,6 +11,7 @@ from typing import Any, TypeVar, cast
 
 import typer
 
+from simdist.credentials import redact, redact_data
 from simdist.errors import InputError, RunError, SimdistError, contained
 from simdist.machine.printing import check_answer
 
@@ -56,20 +57,20 @@ def as_json(data: Any) -> str:
     """
     from pydantic_core import to_json
 
-    return to_json(data, indent=2, inf_nan_mode="null", fallback=_plain).decode()
+    return to_json(redact_data(data), indent=2, inf_nan_mode="null", fallback=_plain).decode()
 
 
 def _plain(value: Any) -> Any:
-    return value.item() if hasattr(value, "item") else str(value)
+    return value.item() if hasattr(value, "item") else redact(str(value))
 
 
 def report_error(error: BaseException) -> int:
     """Print one message on stderr and return the exit status."""
     debug = options["debug"]
     if debug and not isinstance(error, KeyboardInterrupt):
-        traceback.print_exception(error)
+        typer.echo(redact("".join(traceback.format_exception(error))), err=True, nl=False)
     if isinstance(error, KeyboardInterrupt):
-        text = str(error) or "interrupted"
+        text = redact(str(error)) or "interrupted"
         typer.echo(f"{text[:1].upper()}{text[1:]}", err=True)
         return 130
     if isinstance(error, SimdistError):
@@ -97,7 +98,8 @@ def report_error(error: BaseException) -> int:
 
 
 def _shortened(text: str) -> str:
-    """Return a message without the middle of lines that quote a file's worth of text."""
+    """Return a redacted message without the middle of lines that quote a file's worth of text."""
     return "\n".join(
-        line if len(line) <= 2 * _QUOTED else f"{line[:_QUOTED]} [...] {line[-_QUOTED:]}" for line in text.split("\n")
+        line if len(line) <= 2 * _QUOTED else f"{line[:_QUOTED]} [...] {line[-_QUOTED:]}"
+        for line in redact(text).split("\n")
     )

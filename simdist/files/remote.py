@@ -9,6 +9,7 @@ from __future__ import annotations
 import hashlib
 import json
 import re
+import shlex
 import uuid
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
@@ -16,6 +17,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
+from simdist.credentials import MASK, URLS_VARIABLE, is_redacted, redact, redact_secrets, remember, restore_data
 from simdist.errors import InputError, RunError, SimdistError, suggest
 from simdist.files.trust import admit_url
 from simdist.machine.own_folders import own_folder
@@ -55,7 +57,25 @@ def joined(url: str, name: str) -> str:
     >>> joined("s3://bucket/sweep/", "seed=0")
     's3://bucket/sweep/seed=0'
     """
-    return f"{url}{name}" if url.endswith("/") else f"{url}/{name}"
+    path, mark, query = url.partition("?")
+    return f"{path.removesuffix('/')}/{name}{mark}{query}"
+
+
+def get_basename(url: str) -> str:
+    """Return the last part of a URL's path, without credentials or query."""
+    return redact(url).partition("?")[0].rstrip("/").rpartition("/")[2].removeprefix(f"{MASK}@")
+
+
+def require_credentials(data: object) -> None:
+    """Raise InputError if a string or nested plain data has a redacted URL."""
+    if isinstance(data, Mapping | list | tuple):
+        for item in data.values() if isinstance(data, Mapping) else data:
+            require_credentials(item)
+    elif isinstance(data, str) and is_redacted(data):
+        raise InputError(
+            f"the credentials in {data!r} were redacted; expected the full URL. Fill in each {MASK} below, then repeat "
+            f"the command (separate several URLs with spaces):\n  export {URLS_VARIABLE}={shlex.quote(data)}"
+        )
 
 
 @dataclass(frozen=True)
@@ -94,14 +114,20 @@ class UrlFolder:
         self.store.pipe_file(self.path(NOTE), (json.dumps(note, indent=1) + "\n").encode())
 
 
-def place(url: str) -> UrlFolder:
+def place(url: str, below: str = ".") -> UrlFolder:
     """Return the folder at a URL; nothing is asked for yet, but for what opening the store itself needs.
 
+    Args:
+        below: a path relative to the URL, which cannot be appended to a chained URL or to one with a query.
+
     Raises:
-        InputError: for an unknown protocol, or one whose package is missing.
+        InputError: for an unknown protocol, a missing package or missing credentials.
     """
     from fsspec.core import url_to_fs
 
+    url = restore_data(url)
+    require_credentials(url)
+    remember(url)
     protocol = re.split("::|://", url, maxsplit=1)[0]
     # other stores have no folders that could be missing
     options = {"auto_mkdir": True} if protocol in ("file", "local") else {}
@@ -109,27 +135,27 @@ def place(url: str) -> UrlFolder:
         store, root = url_to_fs(url, **options)
     except ImportError as error:
         raise InputError(
-            f"got the URL {url!r}, which needs a package that is not installed ({_first_line(error)}); expected it "
+            f"got the URL {url!r}, which needs a package that is not installed ({_first_line(error, url)}); expected it "
             "beside simdist: pip install s3fs for s3://, gcsfs for gs://, adlfs for abfs://"
-        ) from error
+        ) from _safe_cause(error, url)
     except ValueError as error:
         from fsspec.registry import known_implementations
 
         known = ", ".join(f"{name}://" for name in _USUAL)
         raise InputError(
-            f"got the URL {url!r} ({_first_line(error)}); expected a protocol that fsspec knows, such as {known}."
+            f"got the URL {url!r} ({_first_line(error, url)}); expected a protocol that fsspec knows, such as {known}."
             f"{suggest(protocol, known_implementations)}"
-        ) from error
+        ) from _safe_cause(error, url)
     except Exception as error:  # whatever opening a connection raises, which each store does in its own way
         raise InputError(
-            f"got the URL {url!r}, which cannot be opened ({_first_line(error)}); expected a store that answers"
-        ) from error
+            f"got the URL {url!r}, which cannot be opened ({_first_line(error, url)}); expected a store that answers"
+        ) from _safe_cause(error, url)
     root = root.rstrip("/")
     if not root:
         raise InputError(
             f"got the URL {url!r}, which names no folder; expected one, such as {joined(url, 'results')!r}"
         )
-    return UrlFolder(url, store, root)
+    return UrlFolder(url, store, root if below == "." else f"{root}/{below}")
 
 
 @contextmanager
@@ -165,24 +191,25 @@ def _at(url: str, doing: str, kind: type[SimdistError]) -> Iterator[None]:
     except Exception as error:  # botocore, gcsfs, ... each have their own base classes
         what = "no permission" if isinstance(error, PermissionError) else type(error).__name__
         raise kind(
-            f"{url!r} could not be {doing} ({what}: {_first_line(error)}); "
+            f"{url!r} could not be {doing} ({what}: {_first_line(error, url)}); "
             "expected a place that may be read and written with the credentials of this machine"
-        ) from error
+        ) from _safe_cause(error, url)
 
 
-def push(folder: Path, url: str, *, mirror: bool = True) -> list[str]:
+def push(folder: Path, url: str, *, mirror: bool = True, below: str = ".") -> list[str]:
     """Make the folder at a URL what the local one is, and return the files that travelled.
 
     Hidden files (drafts) stay here.
 
     Args:
         mirror: whether files that an earlier push brought and that are gone here are removed there.
+        below: see :func:`place`.
 
     Raises:
         InputError: for a URL that cannot be used.
         RunError: when something could not be written; another push goes on from there.
     """
-    there = place(url)
+    there = place(url, below)
     with _at(url, "written", RunError):
         before = there.note()
         sizes = there.files() if before else {}
@@ -210,29 +237,30 @@ def push(folder: Path, url: str, *, mirror: bool = True) -> list[str]:
     return changed
 
 
-def push_file(file: Path, url: str) -> None:
+def push_file(file: Path, url: str, *, below: str = ".") -> None:
     """Bring one file to a URL.
 
     Raises:
         InputError: for a URL that cannot be used.
         RunError: when it could not be written.
     """
-    there = place(url)
+    there = place(url, below)
     with _at(url, "written", RunError):
         there.store.put_file(str(file), there.root)
 
 
-def pull(url: str, folder: Path, wanted: Callable[[str], bool] = lambda name: True) -> list[str]:
+def pull(url: str, folder: Path, wanted: Callable[[str], bool] = lambda name: True, *, below: str = ".") -> list[str]:
     """Fetch the folder at a URL into a local one, and return the files that travelled.
 
     Args:
         folder: made where it is missing; files that are the same already stay as they are.
         wanted: says of a file, by its path relative to the folder, whether it is needed.
+        below: see :func:`place`.
 
     Raises:
         InputError: for a URL that cannot be used or read, or with nothing there.
     """
-    there = place(url)
+    there = place(url, below)
     with _at(url, "read", InputError):
         names = [name for name in there.files() if name.rpartition("/")[2] not in (NOTE, OWNER)]
         if not names:
@@ -332,6 +360,11 @@ def _describe(path: Path) -> list[int | str]:
     return [size, digest.hexdigest()]
 
 
-def _first_line(error: BaseException) -> str:
-    lines = str(error).strip().splitlines()
+def _safe_cause(error: Exception, url: str) -> Exception | None:
+    """Return the exception to chain, or None if a traceback could reveal credentials through it."""
+    return error if redact(url) == restore_data(url) else None
+
+
+def _first_line(error: BaseException, url: str) -> str:
+    lines = redact_secrets(str(error), restore_data(url)).strip().splitlines()
     return lines[0] if lines else type(error).__name__

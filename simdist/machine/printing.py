@@ -13,6 +13,7 @@ import select
 import sys
 from typing import Any
 
+from simdist.credentials import redact
 from simdist.errors import RunError
 
 #: descriptors behind which there was no room
@@ -47,6 +48,14 @@ class _Patient(io.RawIOBase):
         return os.isatty(self._descriptor)
 
 
+class _RedactingStream(io.TextIOWrapper):
+    """Masks credentials in URLs, including those in usage errors and third-party logs."""
+
+    def write(self, text: str, /) -> int:
+        super().write(redact(text))
+        return len(text)
+
+
 def print_patiently() -> None:
     """Let standard output and error outlive their readers, from here to the end of the process."""
     for descriptor in (0, 1, 2):
@@ -76,7 +85,7 @@ def _patient(stream: Any, descriptor: int) -> io.TextIOWrapper:
     encoding = getattr(stream, "encoding", None) or "utf-8"
     raw = _Patient(descriptor)
     # a table's lines are no reason to fail where the terminal's encoding has none
-    return io.TextIOWrapper(
+    return _RedactingStream(
         io.BufferedWriter(raw), encoding, errors="backslashreplace", line_buffering=descriptor == 2 or raw.isatty()
     )
 

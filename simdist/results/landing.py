@@ -6,14 +6,16 @@ each run of a sweep, and at the end, however that comes.
 
 from __future__ import annotations
 
+import re
 import shutil
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Literal
 
+from simdist.credentials import redact
 from simdist.errors import InputError, RunError, SimdistError
-from simdist.files.remote import check_taken, claim_url, is_url, joined, pull, push, push_file, take
+from simdist.files.remote import check_taken, claim_url, get_basename, is_url, pull, push, push_file, take
 from simdist.machine.own_folders import keep, own_folder
 from simdist.results.folder import kind_of
 from simdist.results.reading import Summary, read_json
@@ -47,7 +49,11 @@ class Landing:
 
     def shown(self, text: str | Path) -> str:
         """Return a text that speaks of the URL in place of the folder in front of it."""
-        return str(text) if self.url is None else str(text).replace(str(self.folder), self.url.rstrip("/"))
+        if self.url is None:
+            return str(text)
+        path, mark, query = redact(self.url).partition("?")
+        local_path = re.escape(str(self.folder)) + r"((?:/[\w.,=+/-]*\w)?)"
+        return re.sub(local_path, lambda match: f"{path.rstrip('/')}{match[1]}{mark}{query}", str(text))
 
     def publish(self, changed: Path) -> None:
         """Bring to the URL what is complete, while work goes on; what cannot travel now is told, and travels later.
@@ -80,11 +86,10 @@ class Landing:
             check_taken(self.url)
         for name in sorted(self._due):
             here = self.folder / name
-            there = self.url if name == "." else joined(self.url, name)
             if here.is_dir():
-                push(here, there, mirror=mirror)
+                push(here, self.url, mirror=mirror, below=name)
             elif here.is_file():
-                push_file(here, there)
+                push_file(here, self.url, below=name)
             self._due.discard(name)
 
     def everything(self) -> None:
@@ -125,7 +130,7 @@ def landing(
         pull(out, folder, lambda name: name.rpartition("/")[2] in _MARKS)
         for point in folder.glob("*/scenario.yaml"):
             if not _finished(point.parent):
-                pull(joined(out, point.parent.name), point.parent)
+                pull(out, point.parent, below=point.parent.name)
 
     with _staged(out, tell, prepare, mirror=True, wholly=kind == "run") as place:
         yield place
@@ -199,7 +204,7 @@ def _staged(
     """Hold a local folder in front of a URL and push it at the end; it is kept where something could not travel."""
     with own_folder() as above:
         # tables name a run by its folder
-        place = Landing(above / (url.rstrip("/").rpartition("/")[2] or "results"), url, tell)
+        place = Landing(above / (get_basename(url) or "results"), url, tell)
 
         def land() -> str:
             """Push; return what went wrong, or nothing."""

@@ -13,6 +13,7 @@ from queue import SimpleQueue
 from threading import Thread
 from typing import Any
 
+from simdist.credentials import redact, redact_data
 from simdist.tracking.tracker import About, Tracker, about, numbers_of
 
 #: seconds without any progress after which a tool is not waited for any more
@@ -59,7 +60,7 @@ class Following:
         """Take all rows, and what ``summary.json`` says; a run without a step is not brought anywhere."""
         self.show(rows)
         if self._shown:
-            self._jobs.put(lambda tracker: tracker.end(dict(summary)))
+            self._jobs.put(lambda tracker: tracker.end(redact_data(summary)))
 
     def _work(self) -> None:
         while (job := self._jobs.get()) is not None:
@@ -67,7 +68,7 @@ class Following:
                 try:
                     job(tracker)
                 except BaseException as error:  # whatever a tool raises: sys.exit() would end the thread without a word
-                    told = str(error).strip().partition("\n")[0]
+                    told = redact(str(error)).strip().partition("\n")[0]
                     self._give_up(name, f"{type(error).__name__}: {told}" if told else type(error).__name__)
 
     def _give_up(self, name: str, why: str) -> None:

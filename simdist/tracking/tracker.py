@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, ClassVar
 
+from simdist.credentials import redact_data
 from simdist.errors import InputError, installing
 from simdist.registry import Registry
 from simdist.results.differing import flat
@@ -57,7 +58,7 @@ def about(folder: Path, scenario: Mapping[str, Any]) -> About:
     # a trial of a tuning is a setting's folder with a run for each seed
     point = ",".join(folder.resolve().relative_to(above[0]).parts) if above else ""
     name = point or scenario.get("label") or folder.resolve().name
-    return About(name, above[-1].name if above else "", folder, scenario)
+    return About(name, above[-1].name if above else "", folder, redact_data(scenario))
 
 
 class Tracker(ABC):
