@@ -114,7 +114,7 @@ class Kind:
             raise problem(self.title, self.key, name, str(error)) from error
         rest = {key: each for key, each in rest.items() if each is not None or key not in chosen.former}
         for key in rest:
-            if key not in chosen.model_fields:
+            if key not in chosen.model_fields and key not in chosen.deprecated_keys:
                 raise problem(self.title, str(key), rest[key], unknown_key(str(key), chosen))
         if chosen.model_fields[self.key].is_required():
             rest[self.key] = name

@@ -40,6 +40,8 @@ class Settings(BaseModel):
 
     model_config = ConfigDict(frozen=True, extra="forbid", allow_inf_nan=False, validate_default=True)
     former: ClassVar[Mapping[str, str]] = {}
+    #: deprecated key to its current name; :class:`simdist.compat.keys.KeyAliases` translates them
+    deprecated_keys: ClassVar[Mapping[str, str]] = {}
 
     def as_text(self) -> str | None:
         """Return how a scenario writes it, where that is one text; None: by its keys."""

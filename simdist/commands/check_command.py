@@ -33,7 +33,7 @@ def check_command(path: str, overrides: Sequence[str], trusted: bool = False) ->
     Raises:
         InputError: for whatever would stop a run before its first step.
     """
-    if trusted or Path(path).suffix == ".py":
+    if trusted or Path(path).suffix.lower() == ".py":
         return _checked(path, overrides)
     with reading(parse_set(overrides)) as gate:
         try:

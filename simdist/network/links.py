@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, ClassVar, Literal
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Literal
 
 from pydantic import model_validator
 
+from simdist.compat.keys import LinkAliases
 from simdist.network.flows import Window
 from simdist.network.trace import Trace
 from simdist.network.traced import traced
 from simdist.network.variation import Jitter, Outage, Outages, Together, Variation
-from simdist.settings import NaturalInt, PositiveFloat, PositiveInt, Settings
+from simdist.settings import NaturalInt, PositiveFloat, PositiveInt
 from simdist.units import Bytes, Rate, Seconds
 
 if TYPE_CHECKING:
@@ -28,7 +29,7 @@ FAR = 1e-3
 _ETHERNET = 1500
 
 
-class LinkSettings(Settings):
+class LinkSettings(LinkAliases):
     """Properties that all links of a network share (keys of ``network.*``).
 
     Attributes:
@@ -56,12 +57,6 @@ class LinkSettings(Settings):
         outages: times at which links are down.
     """
 
-    former: ClassVar[Mapping[str, str]] = {
-        "host_bandwidth": "got a key that does not say whose bandwidth it is; expected host_bandwidth_per_worker, for "
-        "links that each worker has to itself (NVLink), or host_bandwidth_shared, for what all workers of a host "
-        "share, as this key meant. Servers whose GPUs have a network card each are topology 'rail-optimised', with "
-        "workers_per_host 1"
-    }
     speed: PositiveFloat | None = None
     duplex: Literal["full", "half"] = "full"
     mtu: PositiveInt | None = None

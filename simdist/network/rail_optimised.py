@@ -5,6 +5,7 @@ from __future__ import annotations
 import networkx as nx
 from pydantic import model_validator
 
+from simdist.compat.deprecation import warn_caller
 from simdist.network.topology import Topology, add_link, runs, topologies
 from simdist.settings import PositiveInt
 from simdist.units import Rate, Seconds
@@ -41,10 +42,9 @@ class RailOptimised(Topology):
     @model_validator(mode="after")
     def _a_host_is_one_gpu(self) -> RailOptimised:
         if self.workers_per_host > 1:
-            raise ValueError(
-                f"got workers_per_host {self.workers_per_host} with topology {self.topology!r}, whose hosts are single "
-                "GPUs; expected workers_per_host: 1, as server_size says how many a server has, or a topology such as "
-                "'star', where the workers of a host share its link"
+            warn_caller(
+                f"network.workers_per_host puts {self.workers_per_host} workers on each GPU of topology "
+                f"{self.topology!r}; set network.server_size for the number of GPUs in a server"
             )
         return self
 

@@ -8,6 +8,8 @@ from typing import Annotated, ClassVar, Literal
 import networkx as nx
 from pydantic import AfterValidator, model_validator
 
+from simdist.compat.deprecation import warn_caller
+from simdist.compat.keys import translate_collectives
 from simdist.errors import InputError
 from simdist.network.links import LinkSettings
 from simdist.network.network import Network
@@ -47,7 +49,7 @@ class Topology(PlacementSettings, LinkSettings, ABC):
     latency: Seconds = 50e-6
     routing: RoutingPolicy = "shortest"
     ecmp_seed: NaturalInt = 0
-    collectives: Annotated[str, AfterValidator(absolute)] = "ring"
+    collectives: Annotated[str, AfterValidator(absolute), AfterValidator(translate_collectives)] = "ring"
     mode: Literal["simulated", "paced"] = "simulated"
 
     @model_validator(mode="after")
@@ -64,10 +66,9 @@ class Topology(PlacementSettings, LinkSettings, ABC):
         inside = ("host_bandwidth_per_worker", "host_bandwidth_shared", "host_latency")
         given = [key for key in inside if getattr(self, key)]
         if given and self.workers_per_host == 1 and isinstance(self.placement, str):
-            raise ValueError(
-                f"got {given[0]} with workers_per_host 1, so that no two workers share a host and it would act on "
-                "nothing; expected workers_per_host, such as 8, on a topology such as 'star', or for servers whose "
-                "GPUs have a network card each 'rail-optimised' with its server_bandwidth"
+            warn_caller(
+                f"network.{given[0]} has no effect because no two workers share a host; set "
+                "network.workers_per_host, or use topology 'rail-optimised' with server_bandwidth"
             )
         return self
 

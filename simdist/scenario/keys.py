@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from simdist.compat.keys import DOTTED_KEYS
 from simdist.errors import InputError
 from simdist.network.topology import Topology
 
@@ -31,12 +32,12 @@ _SECTION_OF = {f"{section}.{choice}": section for section, (choice, _) in CHOICE
 
 def full_key(key: str, value: Any) -> str:
     """Read ``optimizer=muon`` as ``optimizer.name=muon``."""
-    return f"{key}.{CHOICES[key][0]}" if key in CHOICES and isinstance(value, str) else key
+    return f"{key}.{CHOICES[key][0]}" if key in CHOICES and isinstance(value, str) else DOTTED_KEYS.get(key, key)
 
 
 def check_apart(fixed: Mapping[str, Any], over: Mapping[str, Sequence[Any]]) -> None:
     """Raise InputError for a key that is both fixed and varied, itself or with its section, or varied by two names."""
-    given = {full_key(key, value): f"--set {key}" for key, value in fixed.items()}
+    given = {leaf: f"--set {key}" for key, value in fixed.items() for leaf in _list_leaves(key, value)}
     seen: dict[str, str] = {}
     for key, values in over.items():
         name = full_key(key, next((value for value in values if not isinstance(value, str)), ""))
@@ -67,6 +68,13 @@ def check_methods(
                 raise InputError(
                     f"got both {option} and {key} of method {label!r}, which speak of the same; expected one of them"
                 )
+
+
+def _list_leaves(key: str, value: Any) -> list[str]:
+    """Return the dotted keys that a value sets. The other keys of a section can still be varied."""
+    if not isinstance(value, Mapping) or not value:
+        return [full_key(key, value)]
+    return [leaf for name, inner in value.items() for leaf in _list_leaves(f"{key}.{name}", inner)]
 
 
 def _overlap(one: str, other: str) -> bool:

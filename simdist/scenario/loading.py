@@ -101,7 +101,7 @@ def varied(sweep: Sweep, fixed: Mapping[str, Any], over: Mapping[str, list[Any]]
 
 def _read(path: str, prefer: str) -> Scenario | Sweep:
     file = _file_of(path)
-    if file.suffix == ".py":
+    if file.suffix.lower() == ".py":
         return _from_python(file, prefer)
     data = read_data(path)
     if is_study(data):
@@ -127,7 +127,7 @@ def _file_of(path: str) -> Path:
                 else ""
             )
         )
-    if file.suffix not in (".py", ".yaml", ".yml"):
+    if file.suffix.lower() not in (".py", ".yaml", ".yml"):
         raise InputError(f"got the scenario {path!r}; expected a Python file (.py) or a YAML file (.yaml)")
     return file
 

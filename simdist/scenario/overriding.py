@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from pydantic import BaseModel
 
 from simdist.choosing import plain
+from simdist.compat.keys import DOTTED_KEYS, rename_keys
 from simdist.errors import InputError, SimdistError
 from simdist.files.yaml_text import parse
 from simdist.network.rail_optimised import RailOptimised
@@ -90,6 +91,7 @@ def override(scenario: S, changes: Mapping[str, Any]) -> S:
     """
     if not changes:
         return scenario
+    changes = rename_keys(changes, DOTTED_KEYS)
     places = {key: value for key, value in changes.items() if key.rpartition(".")[2].isdecimal()}
     if 0 < len(places) < len(changes):  # their list may be a default of what the other keys choose
         return override(override(scenario, {key: changes[key] for key in changes if key not in places}), places)

@@ -7,6 +7,7 @@ same checks; :meth:`Scenario.to_dict` gives plain data that repeats the run.
 from __future__ import annotations
 
 import math
+import unicodedata
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal
 
@@ -22,6 +23,7 @@ from pydantic import (
 from simdist.choosing import Kind, plain
 from simdist.codecs import Cast, native
 from simdist.codecs.setting import known_codec
+from simdist.compat.scenarios import pin_release_behavior, pin_sweep_behavior
 from simdist.engines.settings import EngineSettings
 from simdist.errors import InputError
 from simdist.files.yaml_text import dump
@@ -66,6 +68,11 @@ SCHEDULE = Kind(schedules, Schedule, "simdist.schedules", default="every_step")
 KINDS = (WORKLOAD, OPTIMIZER, SCHEDULE, NETWORK, COMPRESSION, ATTACK, OVERLAP, STRAGGLERS)
 
 
+def _normalize_spaces(value: str) -> str:
+    """Replace Unicode spaces, which pasted text often contains, with plain ones, and drop zero-width ones."""
+    return "".join(" " if unicodedata.category(c) == "Zs" else c for c in value if c not in "\u200b\u2060\ufeff")
+
+
 def _names_a_folder(value: str) -> str:
     if not value.strip(" .") or any(c in '/\\:*?"<>|' or not c.isprintable() for c in value):
         raise ValueError(f"got {value!r}; expected a name that can be part of a folder's name, such as 'orth-dion'")
@@ -73,7 +80,11 @@ def _names_a_folder(value: str) -> str:
 
 
 def _fits_a_table(value: str) -> str:
-    if not any(map(str.isalnum, value)) or not value.isprintable() or len(value) > _LONGEST_LABEL:
+    if hidden := next((c for c in value if not c.isprintable()), None):
+        raise ValueError(
+            f"got {shown(value)} with the unprintable character U+{ord(hidden):04X}; expected a name in one line"
+        )
+    if not any(map(str.isalnum, value)) or len(value) > _LONGEST_LABEL:
         raise ValueError(
             f"got {shown(value)}; expected a name in one line, at most {_LONGEST_LABEL} characters, such as 'top-1 %'"
         )
@@ -81,8 +92,8 @@ def _fits_a_table(value: str) -> str:
 
 
 _LONGEST_LABEL = 60
-FolderName = Annotated[str, AfterValidator(_names_a_folder)]
-Label = Annotated[str, AfterValidator(_fits_a_table)]
+FolderName = Annotated[str, AfterValidator(_normalize_spaces), AfterValidator(_names_a_folder)]
+Label = Annotated[str, AfterValidator(_normalize_spaces), AfterValidator(_fits_a_table)]
 
 
 def _as_word(value: Any) -> Any:
@@ -156,6 +167,8 @@ class Scenario(Settings):
     evaluation: EvaluationSettings = Field(default_factory=EvaluationSettings)
     diagnostics: DiagnosticsSettings = Field(default_factory=DiagnosticsSettings)
     checkpoint: CheckpointSettings = Field(default_factory=CheckpointSettings)
+
+    _upgrade = model_validator(mode="before")(pin_release_behavior)
 
     @model_validator(mode="after")
     def _axes_agree(self) -> Scenario:
@@ -304,6 +317,8 @@ class Sweep(Settings):
     methods: dict[Label, dict[str, Any]] = Field(default_factory=dict)
     over: dict[str, list[Any]] = Field(default_factory=dict)
     fixed: dict[str, Any] = Field(default_factory=dict)
+
+    _upgrade = model_validator(mode="before")(pin_sweep_behavior)
 
     @field_validator("over")
     @classmethod

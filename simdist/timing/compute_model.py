@@ -147,5 +147,6 @@ def check_units(profile: Profile, units: Iterable[str], source: str) -> None:
 def _measured_as(op: ComputeOp, profile: Profile) -> tuple[str, str | None] | None:
     """Return the entry of a profile that an operation belongs to; None: to no one."""
     own = (op.purpose, op.tensor if op.purpose in PASSES else op.method)
-    rest = (op.purpose, None)
+    # an optimizer entry without a name covers everything outside the passes
+    rest = (op.purpose if op.purpose in PASSES else OPTIMIZER, None)
     return own if own in profile else rest if rest in profile else None

@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from simdist.compat.deprecation import warn_deprecated
 from simdist.errors import InputError, suggest
 from simdist.files.text import read_text
 from simdist.files.yaml_text import parse
@@ -45,7 +46,8 @@ class ProfileFile:
             left = [unit for unit in every if {(purpose, unit), (purpose, None)}.isdisjoint(self.seconds)]
             if left:
                 found.append(purpose if left == every else f"{purpose} of {', '.join(left)}")
-        return found if (OPTIMIZER, optimizer) in self.seconds else [*found, f"the update of {optimizer}"]
+        measured = (OPTIMIZER, optimizer) in self.seconds or (OPTIMIZER, None) in self.seconds
+        return found if measured else [*found, f"the update of {optimizer}"]
 
 
 def read_profile(path: str) -> ProfileFile:
@@ -63,11 +65,6 @@ def read_profile(path: str) -> ProfileFile:
     for purpose, value in data.items():
         if purpose not in known:
             raise InputError(f"{path}, {purpose}: got an unknown key; {_EXPECTED}.{suggest(str(purpose), known)}")
-        if purpose == OPTIMIZER and not isinstance(value, Mapping):
-            raise InputError(
-                f"{path}, {purpose}: got {value!r} without the name of the optimizer that was measured; expected "
-                f"{purpose}: {{adamw: 1.5ms}}, or another optimizer.name"
-            )
         if isinstance(value, Mapping):
             kind = (
                 "optimizer names with seconds each" if purpose == OPTIMIZER else "seconds, or units with seconds each"
@@ -78,6 +75,8 @@ def read_profile(path: str) -> ProfileFile:
                 seconds[purpose, str(name)] = _seconds(each, f"{path}, {purpose}.{name}")
         else:
             seconds[purpose, None] = _seconds(value, f"{path}, {purpose}")
+            if purpose == OPTIMIZER:
+                warn_deprecated(f"`optimizer: {value}` in {path}", f"`optimizer: {{OPTIMIZER_NAME: {value}}}`")
     return ProfileFile(path, seconds)
 
 

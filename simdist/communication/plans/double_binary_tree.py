@@ -14,12 +14,13 @@ from simdist.communication.plans.ring import Ring
 from simdist.communication.plans.steps import from_root
 from simdist.communication.plans.stream import Floats, Stream
 from simdist.communication.plans.trees import TreeEdges, depths, pipelined, spanned, tree_pair, up_and_down
+from simdist.compat.keys import TreeAliases
 from simdist.settings import PositiveInt
 from simdist.units import Bytes
 
 
 @collectives.register("double_binary_tree")
-class DoubleBinaryTree(Plan):
+class DoubleBinaryTree(Plan, TreeAliases):
     """Two complementary trees, pipelined: about the ring's bytes for an all-reduce, in steps that grow with log2 n.
 
     Each half of the payload is summed up its tree and handed down again, in pieces of ``chunk``: a member sends a piece

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from functools import lru_cache
 from typing import ClassVar, Literal
 
@@ -20,6 +20,7 @@ from simdist.communication.plans.plan import Collectives, GroupShape, Plan, chec
 from simdist.communication.plans.ring import Ring, Rings
 from simdist.communication.plans.steps import tree_depth
 from simdist.communication.plans.stream import Edges, Floats, Stream
+from simdist.compat.keys import NcclAliases
 
 #: partners of each member that an all-to-all is priced by, and what spreads them
 _SHIFTS, _GOLDEN = 63, (5**0.5 - 1) / 2
@@ -27,7 +28,7 @@ PROTOCOLS = {"simple": (SIMPLE,), "ll128": (LL128,), "ll": (LL,)}
 
 
 @collectives.register("nccl")
-class Nccl(Collectives):
+class Nccl(Collectives, NcclAliases):
     """What NCCL does, by its own model of latency and bandwidth (:mod:`simdist.communication.plans.nccl_model`).
 
     ============== ======================================================================================
@@ -53,9 +54,6 @@ class Nccl(Collectives):
     """
 
     name: ClassVar[str] = "nccl"
-    former: ClassVar[Mapping[str, str]] = {
-        "bandwidth": "got the former setting bandwidth; expected it left out, as NCCL sees the simulated network"
-    }
 
     gpu: Gpu = "h100"
     cpu: Cpu = "intel"
