@@ -16,6 +16,7 @@ from pathlib import Path
 from simdist.results.comparison import Comparison, compare
 from simdist.results.figures.comparison import draw_all, save
 from simdist.results.headline import format_headline_table, state_conclusion
+from simdist.results.markdown import escape_markdown
 from simdist.results.report import data, tables
 from simdist.results.tabular import Cell, Table
 
@@ -49,7 +50,7 @@ def main(arguments: list[str] | None = None) -> None:
 def print_details(comparison: Comparison, all_tables: list[Table]) -> None:
     """Print the tables as Markdown, the range of the geometric mismatch nu, and the target loss."""
     for table in all_tables:
-        print(f"{table.title}:\n\n{table.markdown()}\n")
+        print(f"{escape_markdown(table.title)}:\n\n{table.markdown()}\n")
     for label, run in comparison.first_seeds.items():
         if "nu" in run.diagnostics:
             means = [run.diagnostics["nu"][run.diagnostics["step"] == s].mean() for s in set(run.diagnostics["step"])]

@@ -13,7 +13,6 @@ gathers and gradient reduction across shards, which are the same for every metho
 from __future__ import annotations
 
 import argparse
-import csv
 import itertools
 import json
 import math
@@ -27,6 +26,7 @@ from pathlib import Path
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
+from simdist.results.csv_writer import write_csv
 from simdist.results.figures.style import (
     legend_above,
     line_styles,
@@ -36,6 +36,7 @@ from simdist.results.figures.style import (
     save,
     with_style,
 )
+from simdist.results.markdown import markdown
 from simdist.results.tables import find_runs
 
 HERE = Path(__file__).resolve().parent
@@ -288,21 +289,20 @@ def main(arguments: list[str] | None = None) -> None:
 
     given.out.mkdir(parents=True, exist_ok=True)
     save(draw(cases, ranks), given.out / "byte_crossovers")
-    with (given.out / "byte_crossovers.csv").open("w", encoding="utf-8", newline="") as file:
-        writer = csv.writer(file)
-        writer.writerow(["mesh", "m", "n", "method", "rank", "sent_bytes_per_worker_and_step"])
-        for case, (name, form), r in itertools.product(cases, METHODS.items(), ranks):
-            writer.writerow([case.mesh, m, n, name, r, f"{form(case, r):.1f}"])
-    print(f"| {m} x {n}, bf16 factors and gradients | cross-over | rank |\n| --- | --- | ---: |")
-    for case in cases:
-        for _, title, rank in marks(case):
-            print(f"| {case.mesh} | {title} | {rank:g} |")
+    write_csv(
+        given.out / "byte_crossovers.csv",
+        ["mesh", "m", "n", "method", "rank", "sent_bytes_per_worker_and_step"],
+        (
+            [case.mesh, m, n, name, r, f"{form(case, r):.1f}"]
+            for case, (name, form), r in itertools.product(cases, METHODS.items(), ranks)
+        ),
+    )
+    crossovers = [(case.mesh, title, f"{rank:g}") for case in cases for _, title, rank in marks(case)]
+    print(markdown([f"{m} x {n}, bf16 factors and gradients", "crossover", "rank"], crossovers, align="ll"))
     if given.check:
         rows = check()
-        with (given.out / "check.csv").open("w", encoding="utf-8", newline="") as file:
-            writer = csv.writer(file)
-            writer.writerow(["replicas_x_shards", "method", "rank", "closed_form_bytes", "ledger_bytes"])
-            writer.writerows(rows)
+        header = ["replicas_x_shards", "method", "rank", "closed_form_bytes", "ledger_bytes"]
+        write_csv(given.out / "check.csv", header, rows)
         print(f"\n{len(rows)} one-step runs: closed form and ledger agree.")
 
 

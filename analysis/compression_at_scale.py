@@ -9,12 +9,12 @@ scenarios/compression_at_scale.py. Writes ``step_time_vs_bandwidth`` (PNG, SVG a
 from __future__ import annotations
 
 import argparse
-import csv
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from matplotlib.figure import Figure
 
+from simdist.results.csv_writer import write_csv
 from simdist.results.figures.comparison import save
 from simdist.results.figures.style import (
     bandwidth_axis,
@@ -26,6 +26,7 @@ from simdist.results.figures.style import (
     with_style,
 )
 from simdist.results.labels import rate_label
+from simdist.results.markdown import markdown
 from simdist.results.naming import places
 from simdist.results.tables import Run, find_runs
 
@@ -93,17 +94,14 @@ def main(arguments: list[str] | None = None) -> None:
         for size, times in sorted(by_size.items())
         for rate, seconds in sorted(times.items())
     ]
-    with stem.with_suffix(".csv").open("w", encoding="utf-8", newline="") as file:
-        writer = csv.writer(file)
-        writer.writerow(["method", "workers", "bandwidth_bit_per_second", "step_seconds"])
-        writer.writerows(rows)
+    write_csv(stem.with_suffix(".csv"), ["method", "workers", "bandwidth_bit_per_second", "step_seconds"], rows)
     rates = sorted({rate for _, _, rate, _ in rows})
-    print("| method | workers | " + " | ".join(rate_label(rate) for rate in rates) + " |")
-    print("| --- | ---: |" + " ---: |" * len(rates))
-    for name, by_size in found.items():
-        for size, times in sorted(by_size.items()):
-            cells = [f"{times[rate]:.3g}" if rate in times else "" for rate in rates]
-            print(f"| {name} | {size:,} | " + " | ".join(cells) + " |")
+    cells = [
+        [name, f"{size:,}", *(f"{times[rate]:.3g}" if rate in times else "" for rate in rates)]
+        for name, by_size in found.items()
+        for size, times in sorted(by_size.items())
+    ]
+    print(markdown(["method", "workers", *map(rate_label, rates)], cells))
 
 
 if __name__ == "__main__":

@@ -29,6 +29,8 @@ import numpy as np
 import pandas as pd
 from scipy import stats
 
+from simdist.results.markdown import markdown
+
 HERE = Path(__file__).parent
 #: key columns of the tables that must have the same rows for every method
 ROWS = {
@@ -54,8 +56,7 @@ EQUAL_AT = [10_000_000, 300_000_000]
 
 def table(titles: Sequence[str], rows: Iterable[Sequence[Any]]) -> str:
     """Return a Markdown table."""
-    lines = [titles, ["---"] + ["---:"] * (len(titles) - 1), *rows]
-    return "\n".join("| " + " | ".join(map(str, line)) + " |" for line in lines)
+    return markdown(titles, rows, literal=False)
 
 
 @cache

@@ -135,8 +135,8 @@ def place(url: str, below: str = ".") -> UrlFolder:
         store, root = url_to_fs(url, **options)
     except ImportError as error:
         raise InputError(
-            f"got the URL {url!r}, which needs a package that is not installed ({_first_line(error, url)}); expected it "
-            "beside simdist: pip install s3fs for s3://, gcsfs for gs://, adlfs for abfs://"
+            f"got the URL {url!r}, which needs a package that is not installed ({_first_line(error, url)}); "
+            "expected it beside simdist: pip install s3fs for s3://, gcsfs for gs://, adlfs for abfs://"
         ) from _safe_cause(error, url)
     except ValueError as error:
         from fsspec.registry import known_implementations

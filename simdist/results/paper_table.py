@@ -7,8 +7,9 @@ from collections.abc import Sequence
 
 from simdist.results.comparison import Comparison
 from simdist.results.intervals import interval
+from simdist.results.latex import escape_latex, format_latex_row, format_latex_table
 from simdist.results.ranking import Verdict, rank
-from simdist.results.tabular import SIGNS, SIZES, TIMES, escaped, mean_cell, one_unit, short
+from simdist.results.tabular import SIZES, TIMES, mean_cell, one_unit, short
 
 
 def paper_table(comparison: Comparison) -> str:
@@ -43,51 +44,30 @@ def paper_table(comparison: Comparison) -> str:
     if seeds > 1:
         caption += f"; means over {seeds} seeds, ± their 95 % interval"
     bold = [
-        [
-            "textbf:--rwrap;" if best and best.behind and method.label not in best.behind else ""
-            for _, _, best in columns
-        ]
-        for method in shown
+        [bool(best and best.behind and method.label not in best.behind) for _, _, best in columns] for method in shown
     ]
     if any(map(any, bold)):
         caption += ". Bold: best, or not significantly worse"
     if any("–" in texts for _, texts, _ in columns):
         caption += ". –: not reached with every seed"
-    return _latex(
-        [titles for titles, _, _ in columns],
-        [*zip(*(texts for _, texts, _ in columns), strict=True)],
-        bold,
-        caption,
-        first_time,
-    )
+    body = []
+    for row, flags in enumerate(bold):
+        cells = [escape_latex(texts[row]) for _, texts, _ in columns]
+        body.append(
+            format_latex_row(rf"\textbf{{{cell}}}" if flag else cell for cell, flag in zip(cells, flags, strict=True))
+        )
+    head = _format_head([titles for titles, _, _ in columns], first_time)
+    return format_latex_table("paper", f"{caption}.", len(columns), head, body, compact=True)
 
 
-def _latex(
-    titles: Sequence[tuple[str, str]],
-    rows: Sequence[Sequence[str]],
-    look: Sequence[Sequence[str]],
-    caption: str,
-    first_time: int,
-) -> str:
-    import pandas
-
-    header = pandas.MultiIndex.from_tuples(titles)
-    looks = pandas.DataFrame(look, columns=header)
-    style = pandas.DataFrame(rows, columns=header).style.apply(lambda _: looks, axis=None).hide(axis=0)
-    text = style.format(escape="latex").format_index(escape="latex", axis=1).to_latex(
-        hrules=True,
-        caption=escaped(f"{caption}."),
-        label="tab:paper",
-        position="tb",
-        position_float="centering",
-        column_format=f"@{{}}l{'r' * (len(titles) - 1)}@{{}}",
-        multicol_align="c",
-    )  # fmt: skip
-    # a paper's column is narrow: rates stand above their units
-    for _, place in titles[first_time:]:
-        stacked = place.replace(" ", r"\\")
-        text = text.replace(f"& {place} ", rf"& \shortstack[r]{{{stacked}}} ", 1)
-    if len(titles) > first_time + 1:  # several networks share the title above theirs
-        text = text.replace("} \\\\\n", f"}} \\\\\n\\cmidrule(l){{{first_time + 1}-{len(titles)}}}\n", 1)
-    text = text.replace(r"\begin{tabular}", "\\footnotesize\n\\setlength{\\tabcolsep}{3pt}\n\\begin{tabular}")
-    return str(text).translate(SIGNS)
+def _format_head(titles: Sequence[tuple[str, str]], first_time: int) -> list[str]:
+    """Return the two heading rows. The columns from ``first_time`` on share their upper heading."""
+    upper, lower = ([escape_latex(title[line]) for title in titles] for line in (0, 1))
+    # A paper's column is narrow, so rates are stacked above their units.
+    stacks = [r"\\".join(map(escape_latex, place.split())) for _, place in titles[first_time:]]
+    lower[first_time:] = [rf"\shortstack[r]{{{stack}}}" for stack in stacks]
+    rules = []
+    if len(stacks) > 1:
+        upper[first_time:] = [rf"\multicolumn{{{len(stacks)}}}{{c}}{{{upper[first_time]}}}"]
+        rules.append(rf"\cmidrule(l){{{first_time + 1}-{len(titles)}}}")
+    return [format_latex_row(upper), *rules, format_latex_row(lower)]

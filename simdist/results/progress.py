@@ -115,7 +115,7 @@ def print_summary(folder: Path, summary: Mapping[str, Any], free: bool = False) 
     table.add_row("bytes per worker", f"{format_size(summary['sent_bytes_per_worker_per_step'])} per step")
     table.add_row("parameters sha256", str(summary["params_sha256"])[:16])
     table.add_row("ledger sha256", str(summary["ledger_sha256"])[:16])
-    Console().print(table)
+    Console(markup=False, emoji=False).print(table)
 
 
 def _split(summary: Mapping[str, Any]) -> str:

@@ -12,6 +12,7 @@ from typing import Any
 
 import jinja2
 
+from simdist.credentials import redact_data
 from simdist.errors import InputError, command
 from simdist.results.baseline_table import baseline_table
 from simdist.results.compared_tables import method_table, setting_table, time_tables, tuning_table, winners
@@ -22,6 +23,7 @@ from simdist.results.explorer import REPLACED, explorer
 from simdist.results.figures.comparison import Drawn, draw_all, save
 from simdist.results.headline import build_headline_table, state_conclusion
 from simdist.results.labels import join_words, settings_that_differ
+from simdist.results.markdown import escape_markdown
 from simdist.results.run_table import run_table
 from simdist.results.tables import Run, bandwidth_of
 from simdist.results.tabular import Table
@@ -69,7 +71,7 @@ def write_report(comparison: Comparison, folder: Path, used: UtilisationTable | 
         if used.rows:
             used.write(folder / "figures")
         images = {drawn.name: _embedded(drawn, folder / "figures") for drawn in figures if drawn.figure is not None}
-        texts = [f"{table.title}:\n\n{table.markdown()}\n" for table in tables(comparison, used)]
+        texts = [f"{escape_markdown(table.title)}:\n\n{table.markdown()}\n" for table in tables(comparison, used)]
         (folder / "figures").mkdir(exist_ok=True)
         (folder / "figures" / "tables.md").write_text("\n".join(texts), encoding="utf-8")
         with aside(page) as draft:
@@ -167,7 +169,7 @@ def _render(
         used=used,
         differ=_differ(comparison.runs),
         commands=_commands(comparison, folder),
-        environment=_flat_text(comparison.runs[0].environment),
+        environment=_flat_text(redact_data(comparison.runs[0].environment)),
         notices=comparison.notices(folder),
         cautions=comparison.cautions,
         losses=_meanings(comparison.runs),

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import math
-import re
 from collections.abc import Container, Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
+from simdist.results.csv_writer import format_csv
 from simdist.results.intervals import Interval
+from simdist.results.latex import escape_latex, format_latex_row, format_latex_table
 from simdist.results.markdown import markdown
 
 #: headings for columns whose names in JSON and CSV are fixed
@@ -97,19 +98,14 @@ class Table:
 
     def csv(self) -> str:
         """Return its numbers, with the ends of intervals in columns of their own."""
-        import pandas
-
-        text: str = pandas.DataFrame(self.records(), columns=None if self.rows else self.header).to_csv(index=False)
-        return text
+        records = self.records()
+        header = list(dict.fromkeys(name for record in records for name in record)) or self.header
+        return format_csv(header, ([record.get(name) for name in header] for record in records))
 
     def latex(self) -> str:
         """Return a ``table`` for the package booktabs."""
-        import pandas
-
-        look = {"escape": True, "caption": escaped(self.title), "label": f"tab:{self.name}", "position": "htbp"}
-        columns = "l" + "r" * (len(self.header) - 1)
-        text = pandas.DataFrame(self.texts, columns=self.headings).to_latex(index=False, column_format=columns, **look)
-        return str(text).translate(SIGNS)
+        head, *body = (format_latex_row(map(escape_latex, row)) for row in (self.headings, *self.texts))
+        return format_latex_table(self.name, self.title, len(self.header), [head], body)
 
 
 def _record(cells: Iterable[tuple[str, Cell | str]], intervals: set[str]) -> dict[str, Any]:
@@ -124,15 +120,6 @@ def _record(cells: Iterable[tuple[str, Cell | str]], intervals: set[str]) -> dic
         if cell.decided is not None:
             found[f"{title} (decided)"] = cell.decided
     return found
-
-
-#: what older LaTeX has no letter for
-SIGNS = str.maketrans({"±": r"$\pm$", "×": r"$\times$", "–": "--", "µ": r"$\mu$"})
-
-
-def escaped(text: str) -> str:
-    """Escape what pandas leaves in a caption as it is."""
-    return re.sub(r"([%&#_$])", r"\\\1", text)
 
 
 # --- cells -------------------------------------------------------------------------------------------------------

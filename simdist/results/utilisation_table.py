@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-import csv
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
+from simdist.results.csv_writer import write_csv
 from simdist.results.labels import rate_label
-from simdist.results.markdown import markdown
+from simdist.results.markdown import escape_markdown, markdown
 from simdist.results.tabular import Table
 from simdist.units import format_time
 
@@ -168,28 +168,21 @@ class UtilisationTable:
             for row in self.over_bandwidth
             for target, rate in row.needed.items()
         ]
-        _write(folder / "utilisation.csv", ["run", "compute_utilisation", "bandwidth_bit_per_second"], needed)
+        write_csv(folder / "utilisation.csv", ["run", "compute_utilisation", "bandwidth_bit_per_second"], needed)
         steps = [
             [row.label, "inf" if math.isinf(rate) else f"{rate:.6g}", f"{seconds:.6g}", f"{row.useful / seconds:.6g}"]
             for row in self.over_bandwidth
             for rate, seconds in {**row.curve, math.inf: row.free}.items()
         ]
         header = ["run", "bandwidth_bit_per_second", "step_seconds", "compute_utilisation"]
-        _write(folder / "step_vs_bandwidth.csv", header, steps)
+        write_csv(folder / "step_vs_bandwidth.csv", header, steps)
         # rows say by themselves under which settings they are, so that those of several reports make one table
-        under = "".join(f", `{each}`" for each in self.under)
-        texts = [
-            f"{table.title}:\n\n{markdown(table.headings, [[name + under, *cells] for name, *cells in table.texts])}\n"
-            for table in self.tables()
-        ]
+        under = "".join(f", {each}" for each in self.under)
+        texts = []
+        for table in self.tables():
+            rows = [[name + under, *cells] for name, *cells in table.texts]
+            texts.append(f"{escape_markdown(table.title)}:\n\n{markdown(table.headings, rows)}\n")
         (folder / "bandwidths.md").write_text("\n".join(texts), encoding="utf-8")
-
-
-def _write(path: Path, header: Sequence[str], rows: Sequence[Sequence[object]]) -> None:
-    with path.open("w", encoding="utf-8", newline="") as file:
-        writer = csv.writer(file, lineterminator="\n")
-        writer.writerow(header)
-        writer.writerows(rows)
 
 
 def _against_the_fastest(rows: Sequence[Utilisation], seconds: Sequence[float]) -> list[str]:

@@ -25,8 +25,8 @@ def varied_tables(rows: Sequence[tuple[Texts, Texts]], width: int) -> list[Table
         width: columns of the terminal.
     """
     from rich.box import SIMPLE_HEAD
-    from rich.markup import escape
     from rich.table import Column, Table
+    from rich.text import Text
 
     named, found = ({title: _width(title, [row[i][title] for row in rows]) for title in rows[0][i]} for i in (0, 1))
     while sum(named.values()) + GAP * (len(named) - 1) > width and max(named.values()) > 1:
@@ -40,10 +40,10 @@ def varied_tables(rows: Sequence[tuple[Texts, Texts]], width: int) -> list[Table
     look: dict[str, Any] = {"box": SIMPLE_HEAD, "show_edge": False, "pad_edge": False, "padding": (0, GAP - 1, 0, 0)}
     tables = []
     for part in parts:
-        varied = (Column(escape(title), overflow="fold", min_width=size) for title, size in named.items())
-        table = Table(*varied, *(Column(title, no_wrap=True, justify="right") for title in part), **look)
+        varied = (Column(Text(title), overflow="fold", min_width=size) for title, size in named.items())
+        table = Table(*varied, *(Column(Text(title), no_wrap=True, justify="right") for title in part), **look)
         for values, results in rows:
-            table.add_row(*map(escape, values.values()), *(escape(results[title]) for title in part))
+            table.add_row(*map(Text, values.values()), *(Text(results[title]) for title in part))
         tables.append(table)
     return tables
 

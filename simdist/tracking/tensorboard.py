@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, ClassVar
 
+from simdist.results.markdown import markdown
 from simdist.tracking.tracker import About, Tracker, trackers
 
 
@@ -33,8 +34,7 @@ class TensorBoard(Tracker):
     def end(self, summary: Mapping[str, Any]) -> None:
         from tensorboard.plugins.text.summary_v2 import text_pb
 
-        table = "\n".join(["| | |", "| --- | --- |", *(f"| {key} | {value} |" for key, value in summary.items())])
-        self._add(text_pb("summary", table))
+        self._add(text_pb("summary", markdown(["", ""], summary.items(), align="ll")))
         self._file.close()
 
     def _add(self, content: Any) -> None:

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from analysis.fidelity.measure_codecs import main as measure_codecs
-from analysis.fidelity.published.__main__ import TABLES, markdown, published
+from analysis.fidelity.published.__main__ import TABLES, format_table, published
 from simdist.aggregation import compressions
 from simdist.codecs import codec_named, codecs
 from simdist.timing.codec_profiles import codec_times
@@ -17,17 +17,17 @@ from simdist.timing.codec_profiles import codec_times
 PAGE = Path(__file__).parents[2] / "docs/costs.md"
 
 
-def test_prices_are_near_what_was_measured() -> None:
+def test_estimates_are_near_what_was_measured() -> None:
     rows = published()
     assert sum(not row.fitted for row in rows) >= 7
     for row in rows:
-        assert 1 / 3 < row.priced / row.published < (2.2 if row.fitted else 3), row
+        assert 1 / 3 < row.estimated / row.published < (2.2 if row.fitted else 3), row
 
 
 @pytest.mark.parametrize("table", TABLES, ids=lambda table: str(table.__name__))
 def test_the_page_has_the_tables_that_the_code_makes(table: Callable[[], Iterator[Sequence[str]]]) -> None:
     """``python -m analysis.fidelity.published`` prints them."""
-    assert markdown(table()) in PAGE.read_text("utf-8")
+    assert format_table(table()) in PAGE.read_text("utf-8")
 
 
 def test_everything_that_encodes_is_on_the_page() -> None:

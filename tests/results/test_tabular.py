@@ -35,7 +35,7 @@ def test_latex_gets_rules_of_booktabs_and_no_sign_that_means_something() -> None
     text = TABLE.latex()
     assert [rule in text for rule in ("\\toprule", "\\midrule", "\\bottomrule")] == [True] * 3
     assert r"a\_b, top-1 \% & 1.10 $\pm$ 0.25 & 1 s \\" in text
-    assert r"\#2 | c" in text
+    assert r"\#2 \textbar{} c" in text
     assert r"\caption{Loss \& 95 \%}" in text
     assert not re.search(r"(?<!\\)%", text)
 

@@ -377,7 +377,7 @@ def test_the_report_prints_draws_and_saves_the_tables(tmp_path: Path, capsys: py
         assert f"<summary>{shown.title}</summary>" in page
         (cells,) = shown.texts
         assert all(f">{text}</td>" in page for text in cells)
-        assert f"| AdamW, `network.latency=1us` | {' | '.join(cells[1:])} |" in told
+        assert f"| AdamW, network.latency=1us | {' | '.join(cells[1:])} |" in told
     assert (figures / "computing_vs_bandwidth.png").exists()
     with (figures / "utilisation.csv").open() as file:
         lines = list(csv.DictReader(file))

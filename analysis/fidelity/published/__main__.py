@@ -22,6 +22,7 @@ from simdist.aggregation import compressions
 from simdist.codecs import codec_named, codecs
 from simdist.errors import SimdistError
 from simdist.files.yaml_text import parse
+from simdist.results.markdown import markdown
 from simdist.timing.devices import ComputeSettings
 from simdist.units import parse_time
 
@@ -35,7 +36,7 @@ GROUPS = ((2, "h100"), (64, "h100"), (2, "cpu-core"))
 _ISSUE = re.compile(r"([\w-]+/[\w-]+)#(\d+)")
 
 
-class Judged(NamedTuple):
+class KernelTime(NamedTuple):
     """A published kernel time and simdist's estimate."""
 
     what: str
@@ -43,44 +44,47 @@ class Judged(NamedTuple):
     source: str
     fitted: bool
     published: float
-    priced: float
+    estimated: float
 
 
-def judged(row: Mapping[str, Any]) -> Judged:
+def estimate_kernel(row: Mapping[str, Any]) -> KernelTime:
     """Estimate the time of one entry in ``kernels.yaml``."""
     compute, dtype = ComputeSettings(**row["compute"]), getattr(torch, row.get("dtype", "float32"))
     if "codec" in row:
-        size, priced = f"{row['numbers']:,}", codec_seconds(row["codec"], row["numbers"], dtype, compute)[0]
+        size, estimated = f"{row['numbers']:,}", codec_seconds(row["codec"], row["numbers"], dtype, compute)[0]
     else:
-        size, priced = " x ".join(map(str, row["sizes"])), matrix_seconds(row["matrix"], row["sizes"], dtype, compute)
-    return Judged(row["what"], size, row["source"], row.get("fitted", False), parse_time(row["seconds"]), priced)
+        size, estimated = (
+            " x ".join(map(str, row["sizes"])),
+            matrix_seconds(row["matrix"], row["sizes"], dtype, compute),
+        )
+    return KernelTime(row["what"], size, row["source"], row.get("fitted", False), parse_time(row["seconds"]), estimated)
 
 
-def published() -> list[Judged]:
+def published() -> list[KernelTime]:
     """Estimate the time of every published kernel."""
-    return [judged(row) for row in parse((HERE / "kernels.yaml").read_text("utf-8"), "kernels.yaml")]
+    return [estimate_kernel(row) for row in parse((HERE / "kernels.yaml").read_text("utf-8"), "kernels.yaml")]
 
 
 def kernel_table() -> Iterator[Sequence[str]]:
     """Yield the rows of published kernels, the header first."""
-    yield "kernel", "numbers", "measured", "priced", "ratio", "", "source"
+    yield "kernel", "size", "measured", "estimated", "ratio", "role", "source"
     for one in published():
-        ratio = f"{one.priced / one.published:.2f}"
-        role = "fitted" if one.fitted else "judged"
+        ratio = f"{one.estimated / one.published:.2f}"
+        role = "fitted" if one.fitted else "held out"
         source = _ISSUE.sub(r"[\g<0>](https://github.com/\1/issues/\2)", one.source)
-        yield one.what, one.size, shown(one.published), shown(one.priced), ratio, role, source
+        yield one.what, one.size, shown(one.published), shown(one.estimated), ratio, role, source
 
 
 def hook_table() -> Iterator[Sequence[str]]:
     """Yield rows that compare torch's measured single-core times with the ``cpu-core`` estimates."""
-    yield "torch on one core", "measured", "priced", "ratio"
+    yield "torch on one core", "measured", "estimated", "ratio"
     with (HERE / "here.csv").open(newline="", encoding="ascii") as file:
         for row in csv.DictReader(file):
-            took, priced = float(row["median_seconds"]), float(row["priced_seconds"])
-            yield row["torch"], shown(took), shown(priced), f"{priced / took:.2f}"
+            took, estimated = float(row["median_seconds"]), float(row["priced_seconds"])
+            yield row["torch"], shown(took), shown(estimated), f"{estimated / took:.2f}"
 
 
-def price_list() -> Iterator[Sequence[str]]:
+def codec_table() -> Iterator[Sequence[str]]:
     """Yield the estimated encode and decode times of a float32 message for every lossy codec."""
     yield "codec", *(f"{device}, {size}" for device, size in SHOWN)
     for name in codecs.names():
@@ -89,9 +93,9 @@ def price_list() -> Iterator[Sequence[str]]:
             yield f"`{name}`", *(f"{shown(encode)} + {shown(decode)}" for encode, decode in pairs)
 
 
-def compression_list() -> Iterator[Sequence[str]]:
+def compression_table() -> Iterator[Sequence[str]]:
     """Yield each compressor's estimated time for one matrix gradient, including encoding and decoding."""
-    yield f"compression of {SIDE} x {SIDE} numbers", *(f"{n} replicas, {device}" for n, device in GROUPS)
+    yield f"compressor, {SIDE} x {SIDE} matrix", *(f"{n} replicas, {device}" for n, device in GROUPS)
     for name in compressions.names():
         seconds = (compression_seconds({"name": name}, n, device) for n, device in GROUPS)
         yield f"`{name}`", *map(shown, seconds)
@@ -105,14 +109,13 @@ def shown(seconds: float) -> str:
     return f"{seconds / 1e-6:.2g} us"
 
 
-def markdown(rows: Iterator[Sequence[str]]) -> str:
+def format_table(rows: Iterator[Sequence[str]]) -> str:
     """Return a Markdown table with right-aligned values."""
     header, *others = rows
-    lines = [header, ["---", *["--:"] * (len(header) - 1)], *others]
-    return "\n".join(f"| {' | '.join(line)} |" for line in lines)
+    return markdown(header, others, literal=False)
 
 
-TABLES = (kernel_table, hook_table, price_list, compression_list)
+TABLES = (kernel_table, hook_table, codec_table, compression_table)
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -125,7 +128,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
             from analysis.fidelity.published.hooks import measure
 
             measure(HERE / "here.csv")
-        print(*(markdown(table()) for table in TABLES), sep="\n\n")
+        print(*(format_table(table()) for table in TABLES), sep="\n\n")
     except SimdistError as error:
         print(f"error: {error}", file=sys.stderr)
         return error.exit_status
