@@ -26,7 +26,7 @@ def main(arguments: list[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
     parser.add_argument("runs", nargs="+", type=Path, help="run or sweep folders")
     parser.add_argument("--out", type=Path, default=Path("figures"), help="folder for figures and data")
-    parser.add_argument("--target", type=float, help="loss to time the methods to (default: the worst final loss)")
+    parser.add_argument("--target", type=float, help="target loss (default: the worst final loss)")
     parser.add_argument("--verbose", action="store_true", help="also print every table as Markdown")
     given = parser.parse_args(arguments)
 
@@ -68,7 +68,7 @@ def sent(comparison: Comparison) -> Table:
         for label, run in comparison.first_seeds.items()
         for (purpose, axis), size in run.bytes_by_purpose.items()
     ]
-    return Table("sent", "Sent per worker and step", ["method", "purpose", "axis", "kB"], rows)
+    return Table("sent", "Bytes per worker per step", ["method", "purpose", "axis", "kB"], rows)
 
 
 if __name__ == "__main__":

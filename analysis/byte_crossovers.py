@@ -274,10 +274,10 @@ def _one_step(out: Path, replicas: int, shards: int, sections: Sequence[dict[str
 def main(arguments: list[str] | None = None) -> None:
     """Write the figure and its data, print the crossovers, and with ``--check`` validate the formulas."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
-    parser.add_argument("--out", type=Path, default=HERE / "byte_crossovers", help="folder for figure and numbers")
-    parser.add_argument("--rows", type=int, default=4096, help="m of the matrix")
-    parser.add_argument("--columns", type=int, default=4096, help="n of the matrix")
-    parser.add_argument("--shards", type=int, default=8, help="F, also the number of workers of DDP")
+    parser.add_argument("--out", type=Path, default=HERE / "byte_crossovers", help="folder for the figure and data")
+    parser.add_argument("--rows", type=int, default=4096, help="matrix rows (m)")
+    parser.add_argument("--columns", type=int, default=4096, help="matrix columns (n)")
+    parser.add_argument("--shards", type=int, default=8, help="number of shards (F), and of DDP workers")
     parser.add_argument("--check", action="store_true", help="compare with the ledgers of real one-step runs")
     given = parser.parse_args(arguments)
 

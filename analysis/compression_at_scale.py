@@ -79,13 +79,13 @@ def figure_of(found: Curves) -> Figure:
 def main(arguments: list[str] | None = None) -> None:
     """Write the figure and its data to ``--out``, and print a table."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
-    parser.add_argument("plans", nargs="+", type=Path, help="folders of `simdist plan --out`, with re-timings")
-    parser.add_argument("--out", type=Path, default=Path("figures"), help="folder for the figure and its numbers")
+    parser.add_argument("plans", nargs="+", type=Path, help="folders of `simdist plan --out`, with retimings")
+    parser.add_argument("--out", type=Path, default=Path("figures"), help="folder for the figure and data")
     given = parser.parse_args(arguments)
 
     found = curves(find_runs(given.plans))
     if not any(times for by_size in found.values() for times in by_size.values()):
-        parser.error("these plans have no re-timings: simdist retime PLAN --over network.bandwidth=...")
+        parser.error("these plans have no retimings: simdist retime PLAN --over network.bandwidth=...")
     stem = given.out / "step_time_vs_bandwidth"
     save(figure_of(found), stem)
     rows = [

@@ -18,16 +18,16 @@ WORST = 0.10
 #: Known exceptions: (experiment, operation, hosts, payload or method, Mbit/s) -> cause.
 KNOWN = {
     ("real_links", "broadcast", "8", "256 KiB", "500"): "three copies of a dozen pieces each share a link unevenly",
-    ("real_links", "all_gather", "4", "256 KiB", "500"): "4 ms long, and the processors are busy for 96 % of it",
-    ("real_links", "all_gather", "3", "256 KiB", "500"): "4 ms long, and the processors are busy for 67 % of it",
+    ("real_links", "all_gather", "4", "256 KiB", "500"): "4 ms long, at 96% CPU utilization",
+    ("real_links", "all_gather", "3", "256 KiB", "500"): "4 ms long, at 67% CPU utilization",
     (
         "real_links",
         "all_reduce",
         "2",
         "256 KiB",
         "500",
-    ): "5 ms long; a message's overhead also holds a call's start",
-    ("training", "step", "4", "fsdp", "500"): "CPU-bound: gloo's own work on bytes is not in the compute profile",
+    ): "5 ms long; the per-message overhead includes call startup",
+    ("training", "step", "4", "fsdp", "500"): "CPU-bound: gloo's per-byte cost is not in the compute profile",
 }
 Case = tuple[str, str, str, str, str]
 

@@ -51,12 +51,12 @@ def _median(work: Callable[[], Any], repeats: int, device: str) -> float:
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command line and return its exit status."""
-    parser = argparse.ArgumentParser(description="Measure what codecs take to encode and decode.")
+    parser = argparse.ArgumentParser(description="Measure the encode and decode times of codecs.")
     parser.add_argument("codecs", nargs="+", metavar="CODEC", help="as in wire.grads")
     parser.add_argument("--out", type=Path, required=True)
     parser.add_argument("--numbers", default="1e5,1e6,1e7", help="sizes of messages")
     parser.add_argument("--repeats", type=int, default=10)
-    parser.add_argument("--beside", default="cpu-core", help="the device whose price is printed (simdist list devices)")
+    parser.add_argument("--beside", default="cpu-core", help="device to compare with (simdist list devices)")
     options = parser.parse_args(arguments)
     device = "cuda" if torch.cuda.is_available() else "cpu"
     torch.set_num_threads(1)
@@ -71,7 +71,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
                 priced = codec_seconds(name, numbers, torch.float32, compute)
                 for way, took, price in zip(ways, seconds, priced, strict=True):
                     ways[way][float(numbers)] = round(took, 9)
-                    print(f"{codec.label}, {way} {numbers:,}: {took:.3g} s; on {options.beside} priced {price:.3g} s")
+                    print(f"{codec.label}, {way} {numbers:,}: {took:.3g} s; {options.beside} estimate: {price:.3g} s")
     except SimdistError as error:
         print(f"error: {error}", file=sys.stderr)
         return error.exit_status

@@ -33,7 +33,7 @@ def test_a_bandwidth_is_read_in_bytes_a_second() -> None:
     [
         ("4484.9,239.41", "4448.9,239.41", "got 4448.9 us and 239.41 GB/s; expected 241.35"),
         ("239.41,448.90", "239.41,484.90", "got a bus bandwidth of 484.90 GB/s; expected 448.89"),
-        (LINE, LINE + LINE, "expected them to rise"),
+        (LINE, LINE + LINE, "expected increasing sizes"),
         (
             "nccl-tests-309-2-servers,65536",
             "nccl-tests-309-2-server,65536",

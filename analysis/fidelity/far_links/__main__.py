@@ -20,13 +20,13 @@ from simdist.errors import SimdistError
 #: Target median time error per group, for payloads of at least ``LARGE`` bytes.
 MEDIAN, LARGE = 0.05, 256 * KIB
 #: Groups known to miss the target, with the cause.
-KNOWN = {"begun together": "whether words cross within some 0.1 ms is chance"}
+KNOWN = {"begun together": "control messages race within about 0.1 ms"}
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command line and return its exit status."""
     parser = argparse.ArgumentParser(prog="python -m analysis.fidelity.far_links", description=__doc__)
-    parser.add_argument("--measure", action="store_true", help="measure what is not measured yet (root)")
+    parser.add_argument("--measure", action="store_true", help="measure the missing cases (requires root)")
     options = parser.parse_args(arguments)
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # clean up as on Ctrl-C
     try:
@@ -45,7 +45,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     draw(parts(found), DATA / "far_links")
     print("\n".join(table(found)))
     beyond = [part for part, some in parts(found) if median([one for one in some if _large(one)]) > MEDIAN]
-    print(f"\n{len(beyond)} parts whose median error from {LARGE // KIB} KiB on is beyond {MEDIAN:.0%}")
+    print(f"\n{len(beyond)} groups whose median error at {LARGE // KIB} KiB and above exceeds {MEDIAN:.0%}")
     for part in beyond:
         print(f"  {part}: {KNOWN.get(part, 'NOT KNOWN')}")
     return 1 if set(beyond) - KNOWN.keys() else 0

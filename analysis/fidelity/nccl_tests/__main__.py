@@ -33,7 +33,7 @@ BANDS = (
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command line and return its exit status."""
     parser = argparse.ArgumentParser(prog="python -m analysis.fidelity.nccl_tests", description=__doc__)
-    parser.add_argument("--measure", action="store_true", help="for make fidelity-measure: there is nothing to measure")
+    parser.add_argument("--measure", action="store_true", help="no effect; accepted for make fidelity-measure")
     parser.parse_args(arguments)
     try:
         tables = read()
@@ -46,7 +46,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
     draw(found, DATA / "nccl_tests")
     print("\n".join(summary(found)))
-    print("\nno judges:")
+    print("\nexcluded from the evaluation:")
     for table in tables:
         if reason := why_not(table):
             print(f"  {table.name}: {reason}")

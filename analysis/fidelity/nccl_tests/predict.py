@@ -55,7 +55,7 @@ def why_not(table: Table) -> str | None:
     if not table.is_judge:
         return str(table.facts["problem"])
     if table.facts.get("sharp"):
-        return "sums in the network's switches (SHARP) are not modelled"
+        return "in-network reduction (SHARP) is not modeled"
     if table.servers > 1 and _cards(table) is None:
         return "cards unknown"
     return None

@@ -111,16 +111,16 @@ def read(folder: Path = DATA) -> list[Table]:
                     f"{name}: got operation {entry['operation']!r}; expected one of {', '.join(BUS_FACTOR)}"
                 )
             if not 1 <= entry["gpus"] <= machine["gpus"]:
-                raise InputError(f"{name}: got {entry['gpus']} GPUs a server; expected 1 to {machine['gpus']}")
+                raise InputError(f"{name}: got {entry['gpus']} GPUs per server; expected 1 to {machine['gpus']}")
             if name not in lines:
-                raise InputError(f"{name}: no rows in rows.csv (or the table stands twice in tables.yaml)")
+                raise InputError(f"{name}: no rows in rows.csv (or the table appears twice in tables.yaml)")
             facts = common | {
                 key: value for key, value in entry.items() if key not in ("table", "operation", "servers", "gpus")
             }
             factor = BUS_FACTOR[entry["operation"]](entry["servers"] * entry["gpus"])
             rows = tuple(_row(line, factor) for line in lines.pop(name))
             if any(after.size_bytes <= before.size_bytes for before, after in pairwise(rows)):
-                raise InputError(f"{name}: got sizes {[row.size_bytes for row in rows]}; expected them to rise")
+                raise InputError(f"{name}: got sizes {[row.size_bytes for row in rows]}; expected increasing sizes")
             tables.append(
                 Table(name, entry["operation"], entry["servers"], entry["gpus"], machine["gpus"], facts, rows)
             )
@@ -145,7 +145,7 @@ def _row(line: Mapping[str, str], factor: float) -> Row:
     )
     if out_of_place is None:
         raise InputError(
-            f"{where}: got no bus bandwidth out of place; expected one (where it was not said, write it there)"
+            f"{where}: the out-of-place bus bandwidth is missing; use that column if the source does not specify"
         )
     return Row(size, out_of_place, in_place)
 

@@ -121,7 +121,7 @@ TABLES = (kernel_table, hook_table, codec_table, compression_table)
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command line and return its exit status."""
     parser = argparse.ArgumentParser(prog="python -m analysis.fidelity.published", description=__doc__)
-    parser.add_argument("--measure", action="store_true", help="time torch's communication hooks here, too")
+    parser.add_argument("--measure", action="store_true", help="also time torch's communication hooks")
     options = parser.parse_args(arguments)
     try:
         if options.measure and not (HERE / "here.csv").exists():

@@ -18,7 +18,7 @@ from simdist.errors import SimdistError
 from simdist.results.figures.style import save
 
 Found = Sequence[tuple[Table, Sequence[Priced]]]
-KINDS = ("all", "only the number of GPUs differs", "batch, model or optimizer differ, too", "the network decides")
+KINDS = ("all", "only the number of GPUs differs", "batch, model or optimizer also differ", "network-bound")
 
 
 def kind(one: Priced) -> str:
@@ -75,8 +75,8 @@ def shown(seconds: float) -> str:
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command line and return its exit status."""
     parser = argparse.ArgumentParser(prog="python -m analysis.fidelity.published_runs", description=__doc__)
-    parser.add_argument("--only", default="", help="part of the titles of the tables to price")
-    parser.add_argument("--measure", action="store_true", help="for make fidelity-measure: there is nothing to measure")
+    parser.add_argument("--only", default="", help="simulate only tables whose title contains this text")
+    parser.add_argument("--measure", action="store_true", help="no effect; accepted for make fidelity-measure")
     options = parser.parse_args(arguments)
     try:
         found = [(table, price(table)) for table in tables() if options.only in table.title]

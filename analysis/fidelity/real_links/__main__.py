@@ -29,7 +29,7 @@ MEASURED = DATA / "measured.csv"
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command line and return its exit status."""
     parser = argparse.ArgumentParser(prog="python -m analysis.fidelity.real_links", description=__doc__)
-    parser.add_argument("--measure", action="store_true", help="measure what is not measured yet (root)")
+    parser.add_argument("--measure", action="store_true", help="measure the missing cases (requires root)")
     parser.add_argument("--members", type=int, nargs="+", choices=MEMBERS, default=MEMBERS, help="measure only these")
     parser.add_argument(
         "--mbit", type=int, nargs="+", default=[rate // 10**6 for rate in RATES], help="and these rates"

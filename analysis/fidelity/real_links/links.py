@@ -258,7 +258,7 @@ class Hosts:
         assert relay.stdout is not None
         try:
             if relay.stdout.readline() != b"ready\n":
-                raise InputError("the kernel refused packet sockets (CONFIG_PACKET), which delay frames")
+                raise InputError("the kernel denied packet sockets (CONFIG_PACKET), which delay frames")
             yield
         finally:
             _end(relay)
@@ -321,7 +321,7 @@ def _namespace() -> Iterator[int]:
     assert maker.stderr is not None
     with maker:
         if maker.stdout.readline() != "ready\n":
-            raise InputError(f"the kernel refused a network namespace: {maker.stderr.read().strip()}")
+            raise InputError(f"could not create a network namespace: {maker.stderr.read().strip()}")
         space = os.open(f"/proc/{maker.pid}/ns/net", os.O_RDONLY)
     try:
         yield space
@@ -341,7 +341,7 @@ def _run(space: int, command: Sequence[str], text: str = "") -> str:
     done = subprocess.run([*_inside(space), *command], input=text, capture_output=True, text=True, timeout=30)
     if done.returncode != 0:
         raise InputError(
-            f"the kernel refused a throttled link: {shlex.join(command)}: {done.stderr.strip()}; expected veth, bridge "
+            f"could not create a throttled link: {shlex.join(command)}: {done.stderr.strip()}; expected veth, bridge "
             "and sch_tbf (CONFIG_VETH, CONFIG_BRIDGE, CONFIG_NET_SCH_TBF)"
         )
     return done.stdout
@@ -359,7 +359,7 @@ def _wait(processes: Sequence[subprocess.Popen[bytes]], errors: Sequence[IO[str]
                 raise RunError(f"host {host} failed with status {process.returncode}:\n{_tail(errors[host])}")
         if time.monotonic() > deadline:
             late = [host for host, process in enumerate(processes) if process.poll() is None]
-            raise RunError(f"hosts {late} were not done after {timeout} s:\n{_tail(errors[late[0]])}")
+            raise RunError(f"hosts {late} timed out after {timeout} s:\n{_tail(errors[late[0]])}")
         time.sleep(0.02)
 
 

@@ -85,7 +85,7 @@ def message_overhead(measurements: Iterable[Measurement]) -> float:
     """
     calibration = next((found for found in measurements if found.case == CALIBRATION), None)
     if calibration is None:
-        raise InputError(f"got measurements without {CALIBRATION}, which calibrates; write --measure to take it")
+        raise InputError(f"the calibration case {CALIBRATION} is missing; run with --measure")
     return statistics.median(calibration.seconds) - _seconds(calibration, 0.0)
 
 

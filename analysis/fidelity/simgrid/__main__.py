@@ -79,8 +79,8 @@ def summary(rows: list[dict[str, str]]) -> tuple[list[str], bool]:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description="Our times of random flows against SimGrid's.")
-    parser.add_argument("--measure", action="store_true", help="run both simulators and write the table anew")
+    parser = argparse.ArgumentParser(description="Compare the completion times of random flows with SimGrid's.")
+    parser.add_argument("--measure", action="store_true", help="run both simulators and regenerate the table")
     if parser.parse_args().measure:
         if reason := why_not():
             print(f"{reason}; without --measure the committed table is shown", file=sys.stderr)

@@ -75,7 +75,7 @@ def _planned(model: str, settings: Mapping[str, Any], gpus: int, mfu: float) -> 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command line and return its exit status."""
     parser = argparse.ArgumentParser(prog="python -m analysis.fidelity.throughputs", description=__doc__)
-    parser.add_argument("--measure", action="store_true", help="for make fidelity-measure: there is nothing to measure")
+    parser.add_argument("--measure", action="store_true", help="no effect; accepted for make fidelity-measure")
     parser.parse_args(arguments)
     try:
         published = parse((HERE / "published.yaml").read_text("utf-8"), "published.yaml")

@@ -22,7 +22,7 @@ HERE = Path(__file__).parent
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m analysis.fidelity.training", description=__doc__)
-    parser.add_argument("--measure", action="store_true", help="measure what is missing first: root, twenty minutes")
+    parser.add_argument("--measure", action="store_true", help="measure the missing cases (root, 20 minutes)")
     if parser.parse_args().measure:
         try:
             measure()

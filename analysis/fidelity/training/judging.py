@@ -58,20 +58,18 @@ def judge(predictions: Sequence[Prediction]) -> tuple[list[str], bool]:
     heaviest = max(large, key=lambda p: abs(p.byte_error))
     kept = [order_kept(list(group)) for _, group in groupby(predictions, key=lambda p: (p.case.members, p.case.rate))]
     targets = [
-        ("median |error| of seconds", statistics.median(abs(p.error) for p in large), MEDIAN, ""),
-        ("worst |error| of seconds", abs(slowest.error), WORST, _place(slowest)),
-        ("worst |error| of bytes", abs(heaviest.byte_error), BYTES, _place(heaviest)),
+        ("median |error| in time", statistics.median(abs(p.error) for p in large), MEDIAN, ""),
+        ("worst |error| in time", abs(slowest.error), WORST, _place(slowest)),
+        ("worst |error| in bytes", abs(heaviest.byte_error), BYTES, _place(heaviest)),
     ]
     lines = [
         f"{what}: {value:.1%}{where} (aim: at most {aim:.1%}){'' if value <= aim else '  MISSED'}"
         for what, value, aim, where in targets
     ]
-    lines.append(
-        f"order of methods by time: kept in {sum(kept)} of {len(kept)} networks{'' if all(kept) else '  MISSED'}"
-    )
+    lines.append(f"ranking by time: preserved in {sum(kept)} of {len(kept)} networks{'' if all(kept) else '  MISSED'}")
     if small:
         median = statistics.median(abs(p.error) for p in small)
-        lines.append(f"without an aim, collectives below 256 KiB: median |error| of seconds {median:.1%}")
+        lines.append(f"collectives below 256 KiB (no target): median |error| in time {median:.1%}")
     return lines, all(value <= aim for _, value, aim, _ in targets) and all(kept)
 
 
