@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 NOTE = ".simdist-files.json"
 #: at the URL: which command writes there, by a word that only it knows
 OWNER = ".simdist-owner"
-#: URL -> that word, for what this process has taken
+#: redacted URL -> that word, for what this process has taken
 _taken: dict[str, str] = {}
 SUMMARY = "summary.json"
 #: what a checkpoint's reader looks for first
@@ -313,8 +313,8 @@ def take(url: str) -> None:
     """
     there = place(url)
     with _at(url, "used", InputError):
-        _taken[url] = uuid.uuid4().hex
-        there.store.pipe_file(there.path(OWNER), _taken[url].encode())
+        _taken[redact(url)] = uuid.uuid4().hex
+        there.store.pipe_file(there.path(OWNER), _taken[redact(url)].encode())
 
 
 def check_taken(url: str) -> None:
@@ -323,7 +323,7 @@ def check_taken(url: str) -> None:
     Raises:
         RunError: when another command has.
     """
-    if url not in _taken:
+    if redact(url) not in _taken:
         return
     there = place(url)
     with _at(url, "read", RunError):
@@ -332,7 +332,7 @@ def check_taken(url: str) -> None:
             now = there.store.cat_file(there.path(OWNER))
         except FileNotFoundError:  # somebody has tidied up there
             return
-        if now != _taken[url].encode():
+        if now != _taken[redact(url)].encode():
             raise RunError(f"{url!r} was taken by another command meanwhile; expected a place for each")
 
 
