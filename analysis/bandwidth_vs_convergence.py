@@ -19,6 +19,7 @@ from simdist.results.headline import format_headline_table, state_conclusion
 from simdist.results.markdown import escape_markdown
 from simdist.results.report import data, tables
 from simdist.results.tabular import Cell, Table
+from simdist.results.time_to_target import write_time_to_target
 
 
 def main(arguments: list[str] | None = None) -> None:
@@ -36,6 +37,7 @@ def main(arguments: list[str] | None = None) -> None:
         if drawn.figure is not None:
             save(drawn.figure, given.out / drawn.name)
     (given.out / "tables.json").write_text(json.dumps(data(comparison), indent=2) + "\n", encoding="utf-8")
+    write_time_to_target(comparison, given.out)
     all_tables = [*tables(comparison), sent(comparison)]
     for table in all_tables:
         (given.out / f"{table.name}.csv").write_text(table.csv(), encoding="utf-8")

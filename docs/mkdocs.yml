@@ -46,6 +46,7 @@ nav:
       - docs/tutorial.md
       - docs/scenarios.md
       - docs/faq.md
+      - docs/upgrading.md
   - Guides:
       - docs/python.md
       - docs/how_to/workload.md

@@ -9,6 +9,7 @@ from typing import Annotated, Any
 from pydantic import AfterValidator, BeforeValidator
 
 from simdist.codecs.codec import Codec, codec_named, codecs
+from simdist.compat.deprecation import warn_caller
 from simdist.registry import MAIN, absolute, called
 from simdist.settings import Taking
 
@@ -43,9 +44,9 @@ CodecName = Annotated[Taking[str], BeforeValidator(_as_text), AfterValidator(_ab
 def _remembered(name: str) -> str:
     codec = codec_named(name)
     if codec.memory == "harmful":
-        raise ValueError(
-            f"got codec {codec.label!r} where what it leaves out is remembered, which would grow without bound; "
-            f"expected a codec that makes nothing larger, such as {codec.name!r} with its defaults"
+        warn_caller(
+            f"codec {codec.label!r} makes the error feedback buffer grow without bound, so training is likely to "
+            f"diverge; use a contractive codec, such as {codec.name!r} with its defaults"
         )
     return name
 

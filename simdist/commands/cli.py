@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import sys
+import warnings
 from collections.abc import Callable
 from typing import Annotated, Any, NoReturn
 
@@ -74,9 +75,19 @@ def main() -> None:
     run_and_exit(app)
 
 
+def _format_warning(
+    message: Warning | str, category: type[Warning], filename: str, lineno: int, line: str | None = None
+) -> str:
+    """Format a warning as one line. The location is left out if the cause is a command-line option or a YAML file."""
+    from_command = not {"typer", "click"}.isdisjoint(filename.split(os.sep))
+    where = "" if from_command else f" ({filename}:{lineno})"
+    return f"simdist: {category.__name__}: {message}{where}\n"
+
+
 def run_and_exit(command: Callable[[], object]) -> NoReturn:
     """Run a command with signal handlers installed, then exit with its status."""
     print_patiently()
+    warnings.formatwarning = _format_warning
     hear()
     try:
         command()

@@ -44,7 +44,7 @@ def plan_command(model: str, changes: Sequence[str], over: Sequence[str], out: P
     else:
         plans = _planned_into(points, out)
     console = Console()
-    console.print(headline(list(plans.values())), highlight=False)
+    console.print(headline(list(plans.values())), highlight=False, markup=False, emoji=False)
     for note in dict.fromkeys(note for one in plans.values() for note in one.notes):
         console.print(f"note: {note}", highlight=False, markup=False)
     labels = [one.scenario.label for one in plans.values()]

@@ -22,15 +22,15 @@ _TITLES, _COLUMN = 34, 13
 
 def tables(plans: Named, width: int = 120) -> list[Table]:
     """Return tables of some plans, each with its name, for a terminal of this many columns."""
-    from rich.markup import escape
     from rich.table import Column, Table
+    from rich.text import Text
 
     each = max(1, (width - _TITLES) // _COLUMN)
     columns, found = [list(_cells(plan, plans)) for _, plan in plans], []
     for first in range(0, len(plans), each):
         here = slice(first, first + each)
         # names may fold, numbers may not
-        shown = [Column(escape(name), justify="right", overflow="fold", min_width=9) for name, _ in plans[here]]
+        shown = [Column(Text(name), justify="right", overflow="fold", min_width=9) for name, _ in plans[here]]
         table = Table(Column("per step", no_wrap=True), *shown)
         section = ""
         for cells in zip(*columns[here], strict=True):

@@ -10,6 +10,7 @@ from simdist.choosing import Kind
 from simdist.codecs import codecs
 from simdist.commands.listing import WRITTEN, written_anew
 from simdist.registry import summary_of
+from simdist.results.markdown import markdown
 from simdist.scenario import ATTACK, COMPRESSION, NETWORK, OPTIMIZER, OVERLAP, SCHEDULE, WORKLOAD, Scenario
 from simdist.scenario.describing import Key, keys_of
 from simdist.timing.devices import STRAGGLERS
@@ -87,8 +88,7 @@ def _table(keys: Iterable[Key]) -> str:
 
 def _markdown(header: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
     """Lay out a table of texts, all to the left."""
-    lines = [header, ["---"] * len(header), *rows]
-    return "\n".join("| " + " | ".join(cell.replace("|", "\\|") for cell in line) + " |" for line in lines)
+    return markdown(header, rows, align="l" * len(header), literal=False)
 
 
 if __name__ == "__main__":

@@ -8,8 +8,9 @@ from pathlib import Path
 from typing import Any
 
 from rich.console import Console
-from rich.markup import escape
+from rich.text import Text
 
+from simdist.compat.recordings import MISSING_COSTS_NOTE
 from simdist.errors import InputError, suggest
 from simdist.machine.terminal import get_width, wrap
 from simdist.results.comparison import Comparison, compare
@@ -20,7 +21,6 @@ from simdist.results.report import data, folder_for, shortened, tables, write_re
 from simdist.results.tabular import Table
 from simdist.results.utilisation_table import UtilisationTable
 from simdist.results.varied_tables import varied_tables
-from simdist.runs.recorded import WITHOUT_PRICES
 from simdist.runs.utilisation import utilisations_of
 from simdist.scenario.overriding import parse_set
 
@@ -125,13 +125,13 @@ def _print_details(found: Sequence[Table], used: UtilisationTable, comparison: C
     for label, reason in used.left_out.items():
         print(f"{label} is not in the table of bandwidths: {reason}")
     for label in used.earlier:
-        print(f"{label}: {WITHOUT_PRICES}")
+        print(f"{label}: {MISSING_COSTS_NOTE}")
 
 
 def _show(found: Sequence[Table], below_the_first: str = "", show_significance: bool = True) -> None:
     console = Console(width=get_width())
     for table in found:
-        console.print(f"\n[bold]{escape(table.title)}[/bold]", highlight=False)
+        console.print(Text(f"\n{table.title}", "bold"))
         if table.name == "winners":  # sentences fit any width
             for question, ahead, value, lead, decided in table.texts:
                 significance = f"; significant: {decided}" if show_significance else ""

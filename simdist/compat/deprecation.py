@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 import warnings
 
-_LIBRARIES = ("simdist", "pydantic", "importlib")
+_LIBRARIES = ("simdist", "pydantic", "importlib", "contextlib", "functools")
 
 
 def warn_caller(message: str, category: type[Warning] = UserWarning) -> None:

@@ -27,9 +27,9 @@ _UNLIMITED_WINDOW = 10**12
 
 
 def infer_release(data: Mapping[str, Any]) -> str | None:
-    """Return "b096ffa" for a scenario saved by that release, or None for a later or hand-written one."""
+    """Return "b096ffa" for a scenario saved with that release's methods, or None for a later or hand-written one."""
     saved = all(isinstance(data.get(name), Mapping) and keys <= data[name].keys() for name, keys in _SAVED_KEYS.items())
-    return "b096ffa" if saved and "accumulate_sync" not in data else None
+    return "b096ffa" if saved and "attack" not in data and "matrix_batches" not in data["mesh"] else None
 
 
 def translate_keys(data: Mapping[str, Any], warn: bool = False) -> dict[str, Any]:
@@ -63,7 +63,7 @@ def pin_release_behavior(data: Any) -> Any:
     every_step = sections.get("schedule", {}).get("name") == "every_step"
     if every_step and mesh.get("replicas", 1) != 1 and optimizer.get("name") in _FACTOR_OPTIMIZERS:
         mesh.setdefault("gradient_sync", "by_unit")
-    return {**data, **sections, "accumulate_sync": "last"}
+    return {**data, **sections, "attack": None}  # the new key marks the scenario as upgraded
 
 
 def pin_sweep_behavior(data: Any) -> Any:
@@ -86,9 +86,12 @@ def _pin_section(key: str, saved: Mapping[str, Any]) -> dict[str, Any]:
         section.setdefault("left_side", "columns")
     elif key == "optimizer" and name == "onebit_adam":
         section.setdefault("bias_correction", True)
+    elif key == "optimizer" and name == "normuon" and section.get("kernel") == "svd":
+        section.pop("coefficients", None)  # unused by this kernel, which accepts only the current default
     elif key == "workload" and name in ("byte_gpt", "decoder", "digits", "module"):
         batches, batch = section.get("validation_batches"), section.get("batch")
-        if isinstance(batches, int) and isinstance(batch, int):  # validation used the training batch size
+        # Until `repeat` was added, validation used the training batch size.
+        if "repeat" not in section and isinstance(batches, int) and isinstance(batch, int):
             section["validation_batches"] = -(-batches * batch // _VALIDATION_BATCH)
         if str(section.get("corpus")).startswith("file:"):
             section.setdefault("parts", "joined")

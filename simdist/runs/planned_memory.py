@@ -23,6 +23,7 @@ import torch
 
 from simdist.codecs import Cast, codec_named
 from simdist.communication.descriptors import CollectiveOp, StepOps
+from simdist.compat.plan_fields import summarize_memory
 from simdist.parallelism.memory import Moment, Residence, Widths
 from simdist.scenario import torch_dtype
 from simdist.timing.compute_model import OPTIMIZER
@@ -99,6 +100,7 @@ class PeakMemory:
         """Return every part, the sums and the verdict, for ``plan.json``."""
         peak = self.peak()
         return {
+            **summarize_memory(sum(self.held.values()), self.moments, self.known),
             **{f"{kind}_bytes": size for kind, size in self.held.items()},
             "peak": {"in": peak.what, "of": peak.unit, **{f"{kind}_bytes": size for kind, size in peak.parts.items()}},
             "activations_known": self.known,

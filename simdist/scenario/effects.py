@@ -35,18 +35,18 @@ def effects_of(scenario: Scenario, job: Job, planned: bool = False) -> list[str]
         planned: nothing will be trained: there are no losses, and maybe no data.
 
     Raises:
-        InputError: for settings that would change nothing, or that the model or the schedule makes impossible.
+        InputError: for settings that the model or the schedule makes impossible.
     """
     task = job.task
     moving = [param for unit in task.units for param in unit.params if param.moves]
-    _check_examples(scenario, task)
     _check_buffers(scenario, task)
-    _check_chunk(scenario, task)
     _check_clipping(scenario.schedule.averages("shards", job))
     _check_groups(scenario, moving)
-    _check_decay(scenario, job, moving)
     return [
         *task.notes,
+        *_note_repeats(scenario, task),
+        *_note_chunk(scenario, task),
+        *_note_decay(scenario, job, moving),
         *_cycles(scenario, planned),
         *_warmup(scenario),
         *_rule(scenario.optimizer, moving),
@@ -63,17 +63,16 @@ def effects_of(scenario: Scenario, job: Job, planned: bool = False) -> list[str]
     ]
 
 
-def _check_examples(scenario: Scenario, task: Task) -> None:
+def _note_repeats(scenario: Scenario, task: Task) -> Iterator[str]:
     batch = getattr(scenario.workload, "batch", None)
     if task.examples is None or batch is None:
         return
     wanted = scenario.workers * scenario.accumulate * batch
     if task.examples < wanted:
         micros = f" x {scenario.accumulate} micro-batches" if scenario.accumulate > 1 else ""
-        raise InputError(
-            f"workload.batch: got {batch} for {scenario.workers} workers{micros}, {wanted} examples a step, of which "
-            f"the training data has {task.examples}; expected at most as many, or workload.repeat: true, which lets a "
-            "step have examples twice"
+        yield (
+            f"workload.batch: {batch} x {scenario.workers} workers{micros} is {wanted} examples per step, but the "
+            f"training data has {task.examples}, so a step repeats examples (workload.repeat: true hides this note)"
         )
 
 
@@ -86,12 +85,12 @@ def _check_buffers(scenario: Scenario, task: Task) -> None:
         )
 
 
-def _check_chunk(scenario: Scenario, task: Task) -> None:
+def _note_chunk(scenario: Scenario, task: Task) -> Iterator[str]:
     chunk = scenario.engine.chunk
     if chunk is not None and not (task.joins or task.vectorises):
-        raise InputError(
-            f"engine.chunk: got {chunk} with a model whose workers are differentiated one by one; expected null, or "
-            "workload.joins: true where the loss is a mean over equal examples"
+        yield (
+            f"engine.chunk: {chunk} has no effect because this model runs one worker at a time; set workload.joins: "
+            "true if the loss is a mean over equally weighted examples"
         )
 
 
@@ -117,14 +116,13 @@ def _check_groups(scenario: Scenario, moving: list[ParamSpec]) -> None:
             )
 
 
-def _check_decay(scenario: Scenario, job: Job, moving: list[ParamSpec]) -> None:
+def _note_decay(scenario: Scenario, job: Job, moving: list[ParamSpec]) -> Iterator[str]:
     rule = scenario.optimizer
     auxiliary = getattr(rule, "auxiliary", None)
     if auxiliary is not None and auxiliary.weight_decay > 0:
-        raise InputError(
-            f"optimizer.auxiliary.weight_decay: got {auxiliary.weight_decay:g}, which applies to nothing: weight decay "
-            "is for hidden matrices, and these are the optimizer's own; expected 0, or weight_decay_groups with the "
-            "names of the parameters that shall decay"
+        yield (
+            f"optimizer.auxiliary.weight_decay: {auxiliary.weight_decay:g} has no effect on embeddings, heads or "
+            "vectors because only hidden matrices decay; name other parameters in weight_decay_groups"
         )
     # a class's own default was not asked for
     usual = type(rule).model_fields["weight_decay"].default
@@ -133,10 +131,9 @@ def _check_decay(scenario: Scenario, job: Job, moving: list[ParamSpec]) -> None:
         and rule.weight_decay != usual
         and not any(param.role == "matrix" and job.decay_of(param.name) is None for param in moving)
     ):
-        raise InputError(
-            f"optimizer.weight_decay: got {rule.matrix_decay:g}, which applies to nothing: it is for hidden matrices, "
-            f"and {_no_matrix(moving)}; expected 0, workload.roles that say which are matrices, or weight_decay_groups "
-            "with the names of the parameters that shall decay"
+        yield (
+            f"optimizer.weight_decay: {rule.matrix_decay:g} has no effect because it applies to hidden matrices and "
+            f"{_no_matrix(moving)}; see workload.roles and weight_decay_groups"
         )
 
 
@@ -188,10 +185,7 @@ def _rule(rule: Rule, moving: list[ParamSpec]) -> list[str]:
     )
     given = [key for key in changed(rule) if key not in _PLAIN]
     if given:
-        raise InputError(
-            f"{line}, so that optimizer.{', optimizer.'.join(given)} would change nothing; expected workload.roles "
-            f"that say which are matrices, or optimizer.name {rule.rule_for(moving[0].role).name}"
-        )
+        line += f", which ignores optimizer.{', optimizer.'.join(given)}; mark matrices in workload.roles"
     return [line]
 
 

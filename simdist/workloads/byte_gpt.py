@@ -49,7 +49,7 @@ class ByteGPT(Workload):
         parts: whether their names say what is to train on: ``auto``, ``named``, ``joined`` (docs/data.md).
         field: of files of rows (Parquet, ``.jsonl``, a saved data set of Hugging Face), where the text is.
         validation_batches: fixed batches of 8 sequences each, evenly spaced over the held-out tenth.
-        repeat: whether a step may draw more examples than there are.
+        repeat: hides the note that a step draws more examples than the training data has.
     """
 
     loss_unit: ClassVar[str] = "nats per byte"

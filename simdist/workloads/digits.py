@@ -38,7 +38,7 @@ class Digits(Workload):
         depth: square layers between the first and the last one.
         batch: images per worker and step.
         validation_batches: fixed batches of 8 images each, at most as many as the held-out fifth gives (digits: 44).
-        repeat: whether a step may draw more examples than there are.
+        repeat: hides the note that a step draws more examples than the training data has.
     """
 
     loss_unit: ClassVar[str] = "nats per image"

@@ -77,7 +77,7 @@ class ModuleWorkload(Workload):
             null: part of ``dataset`` is held out, and its examples are made as those in training are (augmented).
         validation_fraction: part of the dataset that is held out, the same for every seed.
         validation_batches: fixed batches of 8 examples, at most as many as there are to judge on.
-        repeat: whether a step may draw more examples than there are.
+        repeat: hides the note that a step draws more examples than the training data has.
     """
 
     name: str = "module"

@@ -55,7 +55,7 @@ class Transformers(Workload):
         joins: your word that engines may join workers' batches in one pass: so it is without dropout. Saves time on
             ``stacked``. It is held against separate losses in steps 1, 2, 4, 8, ...
         validation_batches: fixed batches of 8 sequences each of the held-out tenth.
-        repeat: whether a step may draw more examples than there are.
+        repeat: hides the note that a step draws more examples than the training data has.
     """
 
     loss_unit: ClassVar[str] = "nats per token"

@@ -146,7 +146,7 @@ def test_nvlink_s_figures_give_what_the_topology_of_such_servers_gives() -> None
 
 def test_what_acts_within_hosts_needs_hosts_of_several_workers() -> None:
     for key in ("host_bandwidth_per_worker", "host_bandwidth_shared", "host_latency"):
-        with pytest.raises(ValidationError, match=f"got {key} with workers_per_host 1.*'rail-optimised'"):
+        with pytest.warns(UserWarning, match=f"{key}.*workers_per_host"):
             Star(**{key: 1.0})
         Star(**{key: 1.0}, placement=[0, 0, 1])
 

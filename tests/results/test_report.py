@@ -97,6 +97,11 @@ def test_analysis_script_writes_figures_and_tables(write_run, tmp_path: Path) ->
     # same curve for both: all 200 steps, 0.02 s + 3.2e6 bits / 10 Mbit/s each
     assert times["Dion"]["10 Mbit/s"] == pytest.approx(200 * 0.34)
     assert (out / "time_vs_bandwidth.png").exists()
+    to_target = json.loads((out / "time_to_target.json").read_text())
+    assert to_target["seconds_to_target"]["Dion"]["10000000"] == pytest.approx(200 * 0.34)
+    assert to_target["bytes_to_target_per_worker"]["Dion"] == pytest.approx(200 * 4e5)
+    assert to_target["fastest"][0]["run"] == "Dion"
+    assert "\nDion,10000000," in (out / "time_to_target.csv").read_text()
     with (out / "times.csv").open() as file:
         assert {row["method"]: float(row["10 Mbit/s"]) for row in csv.DictReader(file)} == {
             name: pytest.approx(row["10 Mbit/s"]) for name, row in times.items()

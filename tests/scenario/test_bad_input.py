@@ -105,7 +105,7 @@ def test_the_scenario_itself_is_good(call: Call, scenario: str) -> None:
         (["optimizer=[1, 2]"], ["optimizer: got [1, 2]"]),
         (["mesh.reshard_after_forward=maybe"], ["mesh.reshard_after_forward: got 'maybe'; expected true or false"]),
         (["name=a/b"], ["name: got 'a/b'"]),
-        (['label="a\\nb"'], ["label: got 'a\\nb'; expected a name in one line"]),
+        (['label="a\\nb"'], ["label: got 'a\\nb'", "U+000A"]),
         # what fits together
         (["optimizer.rank=17"], ["optimizer.rank 17", "expected at most 16", "optimizer.rank_fraction"]),
         (["mesh.workers=8"], ["mesh: got workers 8 with 1 replicas x 4 shards", "expected workers 4"]),

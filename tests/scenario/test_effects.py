@@ -47,25 +47,28 @@ def test_a_rule_that_acts_on_nothing_says_so_in_one_line() -> None:
     assert line == "muon: no parameter has the role matrix (1 head, 1 vector); all 2 go to auxiliary adamw"
 
 
+DECAY = {"name": "adamw", "lr": 0.01, "weight_decay": 0.9}
+
+
+@pytest.mark.parametrize(
+    ("changes", "pattern"),
+    [
+        ({"workload": module("make_wide_only"), "optimizer": {"name": "muon", "lr": 0.02, "mu": 0.7}}, "optimizer.mu"),
+        ({"workload": module("make_wide_only"), "optimizer": DECAY}, "optimizer.weight_decay: 0.9"),
+        ({"optimizer": DECAY, "weight_decay_groups": {"*": 0.1}}, "optimizer.weight_decay: 0.9"),
+        ({"optimizer": {"name": "muon", "lr": 0.01, "auxiliary": DECAY}}, "optimizer.auxiliary.weight_decay: 0.9"),
+        ({"workload": module("make_net", batch=90)}, "workload.batch: 90 .* 72"),
+        ({"workload": module("make_net", batch=20), "accumulate": 2, "mesh": {"shards": 2}}, "batch: 20 .* 80 "),
+        ({"workload": module("make_net"), "engine": {"name": "stacked", "chunk": 2}}, "engine.chunk: 2"),
+    ],
+)
+def test_ineffective_settings_get_a_note(changes, pattern):
+    assert sum(bool(re.search(pattern, line)) for line in notes(**changes)) == 1
+
+
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
-        (
-            {"workload": module("make_wide_only"), "optimizer": {"name": "muon", "lr": 0.02, "mu": 0.7}},
-            r"so that optimizer.mu would change nothing; expected workload.roles .* or optimizer.name adamw",
-        ),
-        (
-            {"workload": module("make_wide_only"), "optimizer": {"name": "adamw", "lr": 0.01, "weight_decay": 0.9}},
-            r"optimizer.weight_decay: got 0.9, which applies to nothing: .* no parameter has the role matrix",
-        ),
-        (
-            {"optimizer": {"name": "adamw", "lr": 0.01, "weight_decay": 0.9}, "weight_decay_groups": {"*": 0.1}},
-            r"got 0.9, which applies to nothing: .* weight_decay_groups decide for all of them",
-        ),
-        (
-            {"optimizer": {"name": "muon", "lr": 0.01, "auxiliary": {"lr": 0.1, "weight_decay": 0.9}}},
-            r"optimizer.auxiliary.weight_decay: got 0.9, which applies to nothing",
-        ),
         (
             {"weight_decay_groups": {"head*": 0.1}},
             r"weight_decay_groups: got .head.*, which matches no trained",
@@ -76,20 +79,8 @@ def test_a_rule_that_acts_on_nothing_says_so_in_one_line() -> None:
         ),
         ({"precision": {"param_dtype": "float32"}}, r"param_dtype: got 'float32', which is the run's dtype"),
         (
-            {"workload": module("make_net", batch=90)},
-            r"workload.batch: got 90 for 1 workers, 90 examples a step, of which the training data has 72; .*repeat",
-        ),
-        (
-            {"workload": module("make_net", batch=20), "accumulate": 2, "mesh": {"shards": 2}},
-            r"got 20 for 2 workers x 2 micro-batches, 80 examples a step",
-        ),
-        (
             {"workload": module("make_batch_norm"), "schedule": {"name": "async_server"}, "mesh": {"replicas": 3}},
             r"schedule.name: got 'async_server' with a model whose buffer '1.num_batches_tracked' training changes",
-        ),
-        (
-            {"workload": module("make_net"), "engine": {"name": "stacked", "chunk": 2}},
-            r"engine.chunk: got 2 with a model whose workers are differentiated one by one",
         ),
     ],
 )
@@ -208,8 +199,8 @@ def test_codecs_that_need_a_memory_say_so_on_the_wire(codec: str, expected: str 
         {"optimizer": {"name": "ef21_muon", "lr": 0.1, "codec": "randk(rescale=True)"}},
     ],
 )
-def test_a_memory_refuses_codecs_that_blow_errors_up(changes: dict[str, Any]) -> None:
-    with pytest.raises(InputError, match=r"codec.*: got codec 'randk\(.*rescale=True\)' where .* grow without bound"):
+def test_error_feedback_warns_about_expansive_codecs(changes: dict[str, Any]) -> None:
+    with pytest.warns(UserWarning, match=r"randk\(.*rescale=True\)"):
         scenario(**changes)
 
 

@@ -27,15 +27,6 @@ LINK = {"bandwidth": "1Gbit/s", "latency": "1ms"}
         (["network.duplex=hlaf"], ["network.duplex: got 'hlaf'", "Did you mean 'half'?"]),
         (["network.topology=ring", "network.upload=1Mbit/s"], ["got upload with topology 'ring'", "'star'"]),
         (["network.host_bandwidth_shared=0"], ["network.host_bandwidth_shared: got 0"]),
-        (
-            ["network.host_bandwidth=3.6Tbit/s", "network.workers_per_host=4"],
-            ["network.host_bandwidth: got a key that does not", "host_bandwidth_per_worker", "rail-optimised"],
-        ),
-        (
-            ["network.topology=rail-optimised", "network.workers_per_host=4"],
-            ["got workers_per_host 4 with topology 'rail-optimised'", "server_size", "'star'"],
-        ),
-        (["network.host_bandwidth_per_worker=3.6Tbit/s"], ["with workers_per_host 1", "rail-optimised"]),
         (["network.message_overhead=-1us"], ["network.message_overhead: got '-1us'"]),
         # bandwidth that varies
         (["network.jitter.sigma=0.1"], ["network.jitter.every: got nothing"]),
