@@ -12,14 +12,16 @@ from typing import TYPE_CHECKING, Any, overload
 from simdist.api.frames import frame_of, read_frame, stacked
 from simdist.api.plots import Plots
 from simdist.choosing import plain
+from simdist.compat.deprecation import warn_caller
+from simdist.compat.numerics import NumericsWarning
 from simdist.errors import InputError
 from simdist.files.trust import reading, running_from
 from simdist.results.compared_tables import method_table
 from simdist.results.labels import settings_that_differ
 from simdist.results.naming import labels, places
-from simdist.results.reading import Summary, read_json, read_steps, read_yaml
+from simdist.results.notices import describe_revisions
 from simdist.results.tables import Run as Record
-from simdist.results.tables import find_runs
+from simdist.results.tables import align_runs, find_runs, read_retimed_run
 from simdist.runs.going_on import SECONDS
 from simdist.scenario import KINDS, Scenario
 from simdist.units import format_size, format_time, parse_rate, parse_time
@@ -84,7 +86,7 @@ class Run:
             InputError: where that is code which came along with the folder (SECURITY.md).
         """
         with running_from(self._trained, trusted=self._asked):
-            return Scenario.from_dict(self.record.scenario)
+            return Scenario.from_dict(self.record.saved)
 
     @property
     def parameters(self) -> Mapping[str, Tensor]:
@@ -147,8 +149,11 @@ class Study(Sequence[Run]):
     def __init__(self, runs: Sequence[Run]) -> None:
         if not runs:
             raise InputError("got no runs; expected at least one")
-        scenarios = [run.record.scenario for run in runs]
+        records = align_runs([run.record for run in runs])
+        scenarios = [record.scenario for record in records]
         names = labels(scenarios, [run.folder.resolve().name for run in runs])
+        for notice in describe_revisions([replace(one, label=name) for one, name in zip(records, names, strict=True)]):
+            warn_caller(notice, NumericsWarning)
         self._runs = tuple(runs)
         # the network that a run was priced under is no part of what trained; it has columns of its own
         trained = places([{key: one[key] for key in one if key not in SECONDS} for one in scenarios])
@@ -269,15 +274,7 @@ def retime(runs: Run | Study | str | Path, settings: Mapping[str, Any] | None = 
 
 def _priced(run: Run, folder: Path) -> Run:
     """Return a run as it was priced in a folder."""
-    record = replace(
-        run.record,
-        path=folder,
-        scenario={**run.record.scenario, **read_yaml(folder / "network.yaml")},
-        summary=read_json(folder / "summary.json", Summary),
-        steps=read_steps(folder / "steps.parquet"),
-        retimed=(),
-        outdated=(),
-    )
+    record = read_retimed_run(run.record, folder)
     return Run(record, run._parameters, run._trained, asked=run._asked)
 
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from simdist.errors import InputError
 from simdist.results.comparison import Comparison, compare, compared
-from simdist.results.tables import Run
+from simdist.results.tables import Run, align_runs
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -34,7 +34,7 @@ class Plots:
     @cached_property
     def comparison(self) -> Comparison:
         """The runs by their methods, each under its own network."""
-        return compared([replace(run, retimed=()) for run in self._runs])
+        return compared([replace(run, retimed=()) for run in align_runs(self._runs)])
 
     def loss_vs_steps(self, ax: Axes | None = None) -> Axes:
         """Loss by step."""

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from simdist.api.outcomes import Run, Study
+from simdist.compat.reruns import warn_of_rerun
 from simdist.errors import InputError, RunError
 from simdist.files.remote import is_url
 from simdist.files.trust import running_from
@@ -202,6 +203,8 @@ def working(what: str, source: object, asked: Any, trust: bool) -> Iterator[None
     refuse_in_imports(f"simdist.{what}()")
     begin_anew()
     with running_from(source, asked, trust) if isinstance(source, str | Path) else nullcontext():
+        if isinstance(source, str | Path) and what != "resume":  # a resumed run reports its own change of revision
+            warn_of_rerun(source)
         yield
 
 

@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 from rich.console import Console
 
+from simdist.compat.numerics import infer_revision
 from simdist.errors import InputError
 from simdist.results.differing import differing
-from simdist.results.reading import Summary, read_json, read_steps, read_yaml
-from simdist.results.tables import Run, read_run
+from simdist.results.notices import describe_revisions
+from simdist.results.tables import Run, align_runs, read_retimed_run, read_run
 from simdist.results.varied_tables import varied_tables
 from simdist.units import format_size, format_time
 
@@ -48,7 +50,8 @@ def compare_command(one: Path, other: Path, names: tuple[str, str]) -> dict[str,
     Raises:
         InputError: for a folder that is no run with results.
     """
-    first, second = _read(one), _read(other)
+    first, second = align_runs([replace(_read(one), label="A"), replace(_read(other), label="B")])
+    notices = describe_revisions([first, second])
     settings = differing(first.scenario, second.scenario)
     numbers = {key: (first.summary.get(key), second.summary.get(key)) for key, _, _ in NUMBERS}
     numbers["bottleneck_bytes_per_step"] = first.bottleneck_bytes_per_step, second.bottleneck_bytes_per_step
@@ -61,6 +64,8 @@ def compare_command(one: Path, other: Path, names: tuple[str, str]) -> dict[str,
     console = Console()
     for letter, name in zip("AB", names, strict=True):
         print(f"{letter}: {name}")
+    for notice in notices:
+        print(f"Note: {notice}")
     if settings:
         print("\nSettings that differ")
         texts: list[tuple[dict[str, str], dict[str, str]]] = [
@@ -93,6 +98,8 @@ def compare_command(one: Path, other: Path, names: tuple[str, str]) -> dict[str,
         ],
         "hashes": {title: {"a": a, "b": b, "same": a == b} for title, (a, b) in hashes.items()},
         "losses_differ_from_step": parted,
+        "numerics_revisions": [infer_revision(run.training_environment) for run in (first, second)],
+        "notices": notices,
         "machine": {key: list(pair) for key, pair in machines.items()},
     }
 
@@ -100,8 +107,7 @@ def compare_command(one: Path, other: Path, names: tuple[str, str]) -> dict[str,
 def _read(folder: Path) -> Run:
     """Read a run, or one of its re-timings as the run that it would have been there."""
     if (folder / "network.yaml").is_file() and (folder.parents[1] / "scenario.yaml").is_file():
-        scenario = {**read_yaml(folder.parents[1] / "scenario.yaml"), **read_yaml(folder / "network.yaml")}
-        return Run(folder, scenario, read_json(folder / "summary.json", Summary), read_steps(folder / "steps.parquet"))
+        return read_retimed_run(read_run(folder.parents[1]), folder)
     if not (folder / "scenario.yaml").is_file():
         below = sorted(path.parent.name for path in folder.glob("[!.]*/scenario.yaml"))
         instead = f"one of the runs in it, such as {str(folder / below[0])!r}" if below else "one that simdist wrote"

@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from simdist.results.labels import modernize_label
+from simdist.compat.labels import modernize_label
 from simdist.results.measures import Target, loss_curve, reached
 from simdist.results.methods import Method
 from simdist.results.tuning import Tuning, small_study

@@ -8,9 +8,10 @@ from collections.abc import Iterator, Sequence
 
 import numpy as np
 
+from simdist.compat.labels import modernize_label
 from simdist.results.comparison import OWN_NETWORK, Comparison
 from simdist.results.intervals import Interval, interval
-from simdist.results.labels import join_words, modernize_label, rate_label
+from simdist.results.labels import join_words, rate_label
 from simdist.results.measures import Target, averaged, final_loss
 from simdist.results.methods import Method
 from simdist.results.naming import setting_words

@@ -11,8 +11,9 @@ from pathlib import Path
 
 import numpy as np
 
+from simdist.compat.labels import modernize_label
 from simdist.results.cautions import cautions
-from simdist.results.labels import modernize_label, rate_label
+from simdist.results.labels import rate_label
 from simdist.results.measures import LossKind, Target, choose_target, reached, sent_per_worker
 from simdist.results.methods import Method, lower_target, methods
 from simdist.results.notices import notices

@@ -6,6 +6,8 @@ import json
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+from simdist.credentials import redact_data
+
 
 def flat(data: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
     """Return nested plain data by dotted keys.
@@ -15,7 +17,9 @@ def flat(data: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
     """
     found: dict[str, Any] = {}
     for key, value in data.items():
-        found |= flat(value, f"{prefix}{key}.") if isinstance(value, Mapping) else {f"{prefix}{key}": value}
+        found |= (
+            flat(value, f"{prefix}{key}.") if isinstance(value, Mapping) else {f"{prefix}{key}": redact_data(value)}
+        )
     return found
 
 

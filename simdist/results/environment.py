@@ -1,6 +1,9 @@
 """``environment.json``: what a run depends on besides its scenario, and where that changed on the way.
 
 ====================== =================================================================================================
+``format_version``     of the folder (:mod:`simdist.compat.folder_format`)
+``numerics_revision``  of the first step (:mod:`simdist.compat.numerics`)
+``numerics_changes``   one item per resume under another revision: ``after_step`` and ``revision``
 ``seed``               of the scenario
 ``scenario_sha256``    of the content of ``scenario.yaml``: a run whose scenario was changed since is not re-timed
 ``data_sha256``        of the training data

@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
+from simdist.compat.folder_format import check_folder
 from simdist.errors import InputError, RunError
 from simdist.results.disk import WRITING, discard
 
@@ -200,10 +201,11 @@ def held(path: Path, patience: float = 0.0) -> Iterator[int]:
         patience: seconds to wait for another process that holds it; for what is done in a moment.
 
     Raises:
-        InputError: when another process holds it, or it is gone.
+        InputError: when another process holds it, it is gone, or it has a newer format.
     """
     descriptor = _locked(path, time.monotonic() + patience)
     try:
+        check_folder(path)
         yield descriptor
     finally:
         os.close(descriptor)

@@ -12,6 +12,7 @@ from simdist.results.compared_tables import Row, until
 from simdist.results.comparison import OWN_NETWORK, Comparison
 from simdist.results.intervals import interval, paired
 from simdist.results.labels import join_words
+from simdist.results.notices import describe_revisions
 from simdist.results.ranking import Verdict, rank
 from simdist.results.tabular import RATIO, TIE, TIMES, Cell, Table, log_cell, mean_cell, one_unit, size
 from simdist.results.timings import log_seconds
@@ -26,6 +27,8 @@ def state_conclusion(comparison: Comparison) -> str:
     """Return two sentences: which method reaches the target first at which bandwidth, then final loss and bytes."""
     count = len(comparison.shown)
     scope = f"Among the {count} methods shown: " if count < len(comparison.methods) else ""
+    if describe_revisions(comparison.runs):
+        scope = f"These runs mix numerics revisions, so this comparison is unreliable. {scope}"
     return f"{scope}{_describe_times(comparison)}. {_describe_losses(comparison)}; {_describe_bytes(comparison)}."
 
 

@@ -70,33 +70,10 @@ _PHRASES = {
 }
 #: ``codec(fraction=0.01, values=bf16)``
 _CODEC = re.compile(r"([^()]*)(?:\((.*)\))?", re.DOTALL)
-#: labels found in stored run folders, and how they are displayed
-_RENAMED = {
-    "Orth-Dion, code's memory": "Orth-Dion (momentum)",
-    "Orth-Dion, paper's memory": "Orth-Dion (paper EF)",
-    "Polar, code's memory": "Polar (momentum)",
-    "Unit columns, paper's memory": "Unit columns (paper EF)",
-}
 LABEL_DEFINITIONS = {
     "Orth-Dion (momentum)": "keeps a momentum buffer as Dion does (error_feedback: code)",
     "Orth-Dion (paper EF)": "keeps only the residual, as the paper's error feedback does (error_feedback: paper)",
 }
-
-
-def modernize_label(label: str) -> str:
-    """Return the display name of a stored label.
-
-    >>> modernize_label("Orth-Dion, code's memory, rank d/8"), modernize_label("Muon")
-    ('Orth-Dion (momentum), rank d/8', 'Muon')
-    """
-    for stored, displayed in _RENAMED.items():
-        label = label.replace(stored, displayed)
-    return label
-
-
-def modernize_scenario(scenario: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Return a saved scenario with the display name in place of its label."""
-    return {**scenario, "label": modernize_label(scenario["label"])} if scenario.get("label") else scenario
 
 
 def join_words(words: Sequence[str], conjunction: str = "and", limit: int | None = None) -> str:

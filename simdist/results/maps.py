@@ -12,8 +12,8 @@ from itertools import groupby
 
 import numpy as np
 
+from simdist.compat.labels import modernize_scenario
 from simdist.results.comparison import Comparison
-from simdist.results.labels import modernize_scenario
 from simdist.results.measures import LossKind, Target, choose_target, final_loss, loss_curve
 from simdist.results.methods import Method
 from simdist.results.naming import places

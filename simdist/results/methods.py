@@ -12,10 +12,11 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any
 
+from simdist.compat.labels import modernize_scenario
 from simdist.errors import InputError
 from simdist.results.differing import canonical
 from simdist.results.intervals import Interval, interval, over_first
-from simdist.results.labels import modernize_scenario, said
+from simdist.results.labels import said
 from simdist.results.measures import LossKind, Target, final_loss, loss_kind
 from simdist.results.naming import Place, places, setting_words
 from simdist.results.tables import Run

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from functools import partial
 
+from simdist.compat.numerics import infer_revision, list_corrections
 from simdist.machine.arithmetic import TITLES
 from simdist.results.environment import arithmetic_of
 from simdist.results.tables import Run
@@ -23,7 +24,7 @@ def notices(runs: Sequence[Run], without_result: Sequence[str] = ()) -> list[str
     Args:
         without_result: names of run folders below the same paths that hold no result.
     """
-    found = []
+    found = describe_revisions(runs)
     trained = [run for run in runs if run.summary.get("engine") != "plan"]
     if split := _split(trained, lambda run: str(run.environment.get("data_sha256") or _UNKNOWN)[:12]):
         found.append(f"Trained on different data (data_sha256 {split}): their losses are not comparable.")
@@ -56,6 +57,27 @@ def notices(runs: Sequence[Run], without_result: Sequence[str] = ()) -> list[str
         found.append(f"Ended early: {_names(cut)}. These results are partial and do not set the target.")
     if without_result:
         found.append(f"Not finished, so not shown: {_listed(without_result)}.")
+    return found
+
+
+def describe_revisions(runs: Sequence[Run]) -> list[str]:
+    """Return a paragraph if the runs differ in numerics revision, and one if any changed revision when resumed.
+
+    An older run counts only if a later correction can affect its scenario.
+    """
+    trained = [run for run in runs if run.summary.get("engine") != "plan" and run.training_environment]
+    revisions = {run: infer_revision(run.training_environment) for run in trained}
+    newest = max(revisions.values(), default=0)
+    missed = {run: list_corrections(run.scenario, revision, newest) for run, revision in revisions.items()}
+    found = []
+    if reasons := dict.fromkeys(reason for some in missed.values() for reason in some):
+        named = [run for run in trained if missed[run] or revisions[run] == newest]
+        found.append(
+            f"Not comparable across numerics revisions ({_split(named, lambda run: f'revision {revisions[run]}')}): "
+            f"{'; '.join(reasons)}. Rerun the older runs before relying on a ranking or average."
+        )
+    if resumed := [run for run in trained if run.training_environment.get("numerics_changes")]:
+        found.append(f"Resumed under another numerics revision (environment.json lists the steps): {_names(resumed)}.")
     return found
 
 

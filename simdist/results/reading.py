@@ -21,6 +21,7 @@ import pyarrow.parquet
 from numpy.typing import NDArray
 from pydantic import ConfigDict, Field, ValidationError
 
+from simdist.compat.folder_format import check_format
 from simdist.errors import InputError
 from simdist.files.yaml_text import parse
 from simdist.results.step_columns import COLUMNS
@@ -75,9 +76,19 @@ class CodeChange(Saved):
     files: list[str]
 
 
+class NumericsChange(Saved):
+    """An item of ``numerics_changes``."""
+
+    after_step: Count
+    revision: Count
+
+
 class Environment(Saved):
     """``environment.json``."""
 
+    format_version: Count = 0
+    numerics_revision: Count = 0
+    numerics_changes: list[NumericsChange] = Field(default_factory=list)
     data_sha256: str | None = None
     scenario_sha256: str = ""
     arithmetic: dict[str, Any] = Field(default_factory=dict)
@@ -122,6 +133,8 @@ def read_json(path: Path, model: type[Saved]) -> dict[str, Any]:
         found = json.loads(text)
     except (ValueError, RecursionError) as error:
         raise damaged(path, error) from error
+    if isinstance(found, dict):
+        check_format(path, found)
     return _checked(path, found, model)
 
 

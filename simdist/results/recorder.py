@@ -16,6 +16,9 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from simdist.communication.ledger import Ledger
+from simdist.compat.folder_format import FORMAT_VERSION
+from simdist.compat.numerics import NUMERICS_REVISION, record_revision
+from simdist.credentials import redact_data
 from simdist.errors import InputError, RunError
 from simdist.files.yaml_text import parse
 from simdist.machine.arithmetic import Node
@@ -76,7 +79,12 @@ class Recorder:
             scenario_yaml: the resolved scenario, as ``scenario.yaml`` stores it.
             environment: seed, data hash, arithmetic; versions and host are added here.
         """
-        self._environment = {**environment, **describe_machine()}
+        self._environment = {
+            "format_version": FORMAT_VERSION,
+            "numerics_revision": NUMERICS_REVISION,
+            **environment,
+            **describe_machine(),
+        }
         self._scenario = scenario_yaml
         self._place = self.folder.stat()
         self._write_beginning()
@@ -122,9 +130,10 @@ class Recorder:
             )
         if self._further:
             (self.folder / "summary.json").unlink(missing_ok=True)
-        self._environment = environment
+        environment, revised = record_revision(environment, _parse_scenario(self._scenario), after_step)
+        self._environment = environment | {"format_version": FORMAT_VERSION}
         self._write_beginning()
-        return news
+        return revised + news
 
     def code_changed(self, after_step: int, files: Sequence[str]) -> None:
         """Note which of the user's files are others for the steps after one; :meth:`computing` writes it down."""
@@ -151,11 +160,17 @@ class Recorder:
         """The entries of ``environment.json`` on arithmetic, for ``summary.json``."""
         return {key: self._environment[key] for key in ("arithmetic", "arithmetic_changes") if key in self._environment}
 
+    @property
+    def revisions(self) -> dict[str, Any]:
+        """Format version and numerics revisions, for ``summary.json``, from which retimings inherit them."""
+        keys = ("format_version", "numerics_revision", "numerics_changes")
+        return {key: self._environment[key] for key in keys if key in self._environment}
+
     def _write_beginning(self) -> None:
         """Write the scenario, and the environment with its hash: whoever reads the run sees if it was changed."""
         with aside(self.folder / "scenario.yaml") as draft:
             draft.write_text(self._scenario, encoding="utf-8")
-        self._environment["scenario_sha256"] = _content_sha256(self._scenario)
+        self._environment["scenario_sha256"] = sha256_of(_parse_scenario(self._scenario))
         write_json(self.folder / "environment.json", self._environment)
 
     @property
@@ -209,9 +224,9 @@ class Recorder:
 
 
 @lru_cache(maxsize=1)
-def _content_sha256(scenario_yaml: str) -> str:
+def _parse_scenario(scenario_yaml: str) -> Any:
     """Cached, as a run writes its beginning twice."""
-    return sha256_of(parse(scenario_yaml, "the scenario"))
+    return parse(scenario_yaml, "the scenario")
 
 
 def write_steps(path: Path, rows: list[dict[str, Any]]) -> None:
@@ -264,7 +279,7 @@ def _mean(values: Sequence[float | None]) -> float | None:
 def write_json(path: Path, data: Mapping[str, Any]) -> None:
     """Write a JSON file whole or not at all."""
     with aside(path) as draft:
-        draft.write_text(json.dumps(data, indent=1) + "\n", encoding="utf-8")
+        draft.write_text(json.dumps(redact_data(data), indent=1) + "\n", encoding="utf-8")
 
 
 def params_sha256(params: Mapping[str, torch.Tensor]) -> str:

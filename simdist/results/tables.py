@@ -17,6 +17,9 @@ from typing import Any, Literal, TypeAlias
 import numpy as np
 import pyarrow
 
+from simdist.compat.folder_format import check_folder
+from simdist.compat.scenarios import upgrade_stored_scenario
+from simdist.compat.stored_scenarios import align_conditions, align_scenario, upgrade_scenario
 from simdist.errors import InputError
 from simdist.results.asked_order import asked_order
 from simdist.results.naming import labels
@@ -65,12 +68,13 @@ class Run:
 
     Attributes:
         path: the folder.
-        scenario: the resolved scenario as saved.
+        scenario: the resolved scenario in current keys, for comparison with other runs.
         summary: ``summary.json``.
         steps: columns of ``steps.parquet``, each of shape [recorded steps].
         retimed: under networks of one bandwidth, by that, then by folder name.
         outdated: folders of re-timings of what the run was before it went further.
         label: short name among the runs it was read with, for people.
+        original: the scenario as stored; None: the same as ``scenario``.
     """
 
     path: Path
@@ -80,6 +84,12 @@ class Run:
     retimed: tuple[Retiming, ...] = ()
     outdated: tuple[Path, ...] = ()
     label: str = ""
+    original: Mapping[str, Any] | None = None
+
+    @property
+    def saved(self) -> Mapping[str, Any]:
+        """The scenario as stored."""
+        return self.original or self.scenario
 
     @property
     def conditions(self) -> Mapping[str, Any]:
@@ -111,7 +121,7 @@ class Run:
     def _recovered_bytes(self) -> Column | None:
         from simdist.results.slow_links import recover_slow_link_bytes  # loads networkx, which most readers never need
 
-        return recover_slow_link_bytes(self.path, self.scenario, len(self.steps["step"]))
+        return recover_slow_link_bytes(self.path, upgrade_stored_scenario(self.saved), len(self.steps["step"]))
 
     @property
     def total_bytes_per_step(self) -> float:
@@ -154,10 +164,17 @@ class Run:
         path = self.path / "environment.json"
         return read_json(path, Environment) if path.exists() else {}
 
+    @cached_property
+    def training_environment(self) -> dict[str, Any]:
+        """:attr:`environment` of the run that computed the losses, also if this is one of its retimings."""
+        path = self.path.parent.parent / "environment.json"
+        retimed = (self.path / "network.yaml").is_file() and path.exists()
+        return read_json(path, Environment) if retimed else self.environment
+
     @property
     def changed_since(self) -> bool:
         """Whether ``scenario.yaml`` is another than the run was written with; earlier versions did not note it."""
-        return self.environment.get("scenario_sha256") not in (None, sha256_of(self.scenario))
+        return self.environment.get("scenario_sha256") not in (None, sha256_of(self.saved))
 
     @cached_property
     def diagnostics(self) -> dict[str, Column]:
@@ -225,11 +242,42 @@ def find_runs(paths: Sequence[Path]) -> list[Run]:
     for (_, above), alike in groupby(folders.values(), key=lambda one: (one[0], one[1].parent)):
         place = asked_order(above)
         runs += sorted([read_run(folder) for _, folder in alike], key=lambda run: place(run.scenario))
+    runs = align_runs(runs)
     names = labels([run.scenario for run in runs], [run.path.resolve().name for run in runs])
     return [
         replace(run, label=label if run.finished else f"{label} ({run.status})")
         for run, label in zip(runs, names, strict=True)
     ]
+
+
+def align_runs(runs: Sequence[Run]) -> list[Run]:
+    """Return the runs without those differences in their settings that only reflect which release stored them."""
+    current = [run.scenario for run in runs if run.scenario == run.saved]
+    aligned = list(runs)
+    for at, run in enumerate(runs):
+        if current and run.scenario != run.saved:
+            scenario = align_scenario(run.saved, *current)
+            aligned[at] = replace(run, scenario=scenario, retimed=_align_retimings(run.retimed, run.saved, scenario))
+    return aligned
+
+
+def _align_retimings(
+    retimed: Sequence[Retiming], saved: Mapping[str, Any], scenario: Mapping[str, Any]
+) -> tuple[Retiming, ...]:
+    return tuple(replace(one, conditions=align_conditions(one.conditions, saved, scenario)) for one in retimed)
+
+
+def read_retimed_run(run: Run, folder: Path) -> Run:
+    """Return a run with the network, times and summary of one of its retimings."""
+    conditions = read_yaml(folder / "network.yaml")
+    return Run(
+        folder,
+        {**run.scenario, **align_conditions(conditions, run.saved, run.scenario)},
+        read_json(folder / "summary.json", Summary),
+        read_steps(folder / "steps.parquet"),
+        label=run.label,
+        original={**run.saved, **conditions},
+    )
 
 
 def unfinished(paths: Sequence[Path]) -> list[Path]:
@@ -239,7 +287,9 @@ def unfinished(paths: Sequence[Path]) -> list[Path]:
 
 def read_run(folder: Path) -> Run:
     """Read one run folder and its re-timings (the ledger and the diagnostics wait until somebody asks)."""
-    scenario = read_yaml(folder / "scenario.yaml")
+    check_folder(folder)
+    saved = read_yaml(folder / "scenario.yaml")
+    scenario = upgrade_scenario(saved)
     summary = read_json(folder / "summary.json", Summary)
     steps = read_steps(folder / "steps.parquet")
     if summary.get("steps", steps["step"][-1]) != steps["step"][-1]:
@@ -249,7 +299,8 @@ def read_run(folder: Path) -> Run:
     retimed = [retiming for retiming in found if retiming is not None]
     retimed.sort(key=lambda retiming: (retiming.bandwidth, retiming.path.name))
     fitting = tuple(one for one in retimed if _is_of(one, summary, steps))
-    return Run(folder, scenario, summary, steps, fitting, tuple(one.path for one in retimed if one not in fitting))
+    outdated = tuple(one.path for one in retimed if one not in fitting)
+    return Run(folder, scenario, summary, steps, _align_retimings(fitting, saved, scenario), outdated, original=saved)
 
 
 def _read_retiming(folder: Path) -> Retiming | None:

@@ -100,7 +100,7 @@ def _sweep(model: str | Scenario | Sweep) -> Sweep:
     if ".py:" in model:
         name = model.rpartition(":")[2] or "module"
         return Sweep(base=Scenario.from_dict({**BASE, "name": name, "workload": ModuleShapes(model=model)}))
-    if not Path(model).exists() and Path(model).suffix not in (".py", ".yaml", ".yml"):
+    if not Path(model).exists() and Path(model).suffix.lower() not in (".py", ".yaml", ".yml"):
         raise InputError(
             f"got the model {model!r}; expected one of {', '.join(presets.names())}, a scenario file, or "
             f"path/to/file.py:function that returns an nn.Module.{suggest(model, presets.names())}"

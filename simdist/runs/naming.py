@@ -14,6 +14,7 @@ from typing import Any
 from pydantic import BaseModel
 
 from simdist.choosing import plain
+from simdist.credentials import redact_data
 from simdist.errors import InputError
 
 #: the key whose values are names already
@@ -34,7 +35,7 @@ def short_keys(keys: Sequence[str]) -> dict[str, str]:
 
 def value_label(value: Any) -> str:
     """Return a value as a short text for names and tables; a section shows its name and the keys that were given."""
-    value = _given(value)
+    value = redact_data(_given(value))
     if isinstance(value, Mapping):
         name = [str(value[key]) for key in _CHOICES if key in value]
         rest = [_setting(str(key), value_label(item)) for key, item in value.items() if key not in _CHOICES]
@@ -98,7 +99,7 @@ def _with_hash(text: str, whole: str, value: Any, digits: int = 6) -> str:
     name = _fit_for_folders(text)[:_LONGEST].strip("-.")
     if name == whole.replace("/", "-"):
         return name
-    return f"{name}-{hashlib.sha256(repr(_plain(value)).encode()).hexdigest()[:digits]}"
+    return f"{name}-{hashlib.sha256(repr(redact_data(_plain(value))).encode()).hexdigest()[:digits]}"
 
 
 def _fit_for_folders(text: str) -> str:

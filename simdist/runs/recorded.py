@@ -10,17 +10,16 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from simdist.communication.descriptors import CollectiveOp, ComputeOp, StepOps
-from simdist.communication.plans import collectives
+from simdist.communication.descriptors import CollectiveOp, StepOps
+from simdist.compat.scenarios import upgrade_stored_scenario
 from simdist.errors import InputError
-from simdist.registry import absolute, called
+from simdist.registry import absolute
 from simdist.results.program_file import ProgramFile, read_program
 from simdist.results.reading import Environment, read_json, read_yaml, sha256_of
 from simdist.runs.going_on import SECONDS
 from simdist.scenario.conditions import Conditions
 from simdist.scenario.explaining import checked
 from simdist.scenario.keys import CHOICES
-from simdist.timing.compute_model import OPTIMIZER
 
 
 def conditions_of(run: Path, given: Mapping[str, Iterable[Any]] | None = None) -> Conditions:
@@ -35,42 +34,19 @@ def conditions_of(run: Path, given: Mapping[str, Iterable[Any]] | None = None) -
             that may not be loaded (:mod:`simdist.files.trust`).
     """
     file = run / "scenario.yaml"
-    data = read_yaml(file)
     noted = read_json(run / "environment.json", Environment).get("scenario_sha256")
+    data = read_yaml(file)
     if noted not in (None, sha256_of(data)):
         raise InputError(
             f"{file} was changed after the run (environment.json has another scenario_sha256), so that its times would "
             "not be those of what was recorded; expected it as the run wrote it. Put it back and change settings by "
             "`simdist retime --set network.KEY=VALUE`, or run the changed scenario in a new folder"
         )
-    kept = _as_now({key: data[key] for key in ("mesh", *SECONDS) if key in data})
+    data = upgrade_stored_scenario(data, warn=True)
+    kept = {key: data[key] for key in ("mesh", *SECONDS) if key in data}
     for key, values in (given or {}).items():
         _forget(kept, key, values)
     return checked(Conditions, kept, str(file))
-
-
-def _as_now(data: dict[str, Any]) -> dict[str, Any]:
-    """Return what an earlier version recorded in the keys of today."""
-    network = data.get("network")
-    if not isinstance(network, Mapping):
-        return data
-    now = dict(network)
-    if now.get("host_bandwidth") is not None:  # it takes the same seconds
-        now["host_bandwidth_shared"] = now.pop("host_bandwidth")
-    if isinstance(now.get("collectives"), str):
-        now["collectives"] = _without_former(now["collectives"])
-    return {**data, "network": now}
-
-
-def _without_former(text: str) -> str:
-    """Drop settings that a plan or profile no longer has, as it reads from the network what they said."""
-    name, given = called("collectives", text)
-    kind = dict(collectives.items()).get(name)
-    former = {} if kind is None else kind.former
-    if not former.keys() & given.keys():
-        return text
-    left = ", ".join(f"{key}={value}" for key, value in given.items() if key not in former)
-    return f"{name}({left})" if left else name
 
 
 def _forget(data: dict[str, Any], key: str, values: Iterable[Any]) -> None:
@@ -99,20 +75,6 @@ def finite(run: Path) -> Iterator[None]:
             f"{run / 'scenario.yaml'} or program.json: got settings or steps that lead to times no number can hold "
             f"({error}); expected smaller ones"
         ) from error
-
-
-def before_prices(program: Iterable[StepOps]) -> bool:
-    """Return whether steps were recorded when only operations were counted: no update names its optimizer."""
-    ops = [op for step in set(program) for wave in step for op in wave if isinstance(op, ComputeOp)]
-    updates = [op for op in ops if op.purpose == OPTIMIZER]
-    return bool(updates) and not any(op.method for op in updates)
-
-
-#: what is said of such recordings
-WITHOUT_PRICES = (
-    "recorded before encoding, decoding and compressing had a price: here they take next to no time, and updates the "
-    "time of matrix products; run it again for their own (docs/costs.md)"
-)
 
 
 def recorded_steps(run: Path, conditions: Conditions) -> list[StepOps]:

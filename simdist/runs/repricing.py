@@ -19,6 +19,7 @@ from numpy.typing import NDArray
 from simdist.communication.descriptors import CollectiveOp, StepOps
 from simdist.communication.ledger import Entry, Ledger
 from simdist.communication.transcript import Transcript
+from simdist.compat.recordings import lacks_costs
 from simdist.engines.step_replay import StepReplay
 from simdist.errors import InputError
 from simdist.network.network import Network
@@ -30,7 +31,7 @@ from simdist.results.retimed import LedgerTable, StepsTable
 from simdist.results.step_columns import TIMES
 from simdist.runs.clocks import build_link_traffic, build_pricer, build_timeline
 from simdist.runs.event_books import ByStep
-from simdist.runs.recorded import before_prices, recorded_steps
+from simdist.runs.recorded import recorded_steps
 from simdist.runs.tracing import TraceDrawing
 from simdist.scenario.conditions import Conditions
 from simdist.timing.clock import LockstepClock, StepTimes, collective_times
@@ -71,7 +72,7 @@ class RecordedRun(ABC):
     Attributes:
         steps: its ``steps.parquet``.
         summary: its ``summary.json``.
-        without_prices: see :func:`simdist.runs.recorded.before_prices`.
+        without_prices: see :func:`simdist.compat.recordings.lacks_costs`.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -151,7 +152,7 @@ class RecordedSteps(RecordedRun):
         super().__init__(folder)
         self._program = recorded_steps(folder, conditions)
         self._structures = list(dict.fromkeys(self._program))
-        self.without_prices = before_prices(self._structures)
+        self.without_prices = lacks_costs(self._structures)
         self._booked: dict[tuple[object, ...], _Booked] = {}
         self.check(len(self._program))
 

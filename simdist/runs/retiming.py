@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from simdist.compat.recordings import MISSING_COSTS_NOTE
 from simdist.errors import InputError
 from simdist.files.yaml_text import dump
 from simdist.results.disk import WRITING, folder_aside
@@ -16,7 +17,7 @@ from simdist.results.reading import Summary, read_json
 from simdist.results.recorder import write_json
 from simdist.runs.going_on import SECONDS, check_keys
 from simdist.runs.points import combined, in_place
-from simdist.runs.recorded import WITHOUT_PRICES, conditions_of, finite
+from simdist.runs.recorded import conditions_of, finite
 from simdist.runs.repricing import Priced, RecordedRun, read_recorded
 from simdist.scenario.link_rates import check_delays, check_followed, other_rates, unmoved, without_unit
 
@@ -113,7 +114,7 @@ def reprice(
     if saved.compute.compresses_free and "compute.codec" not in over:
         notes.append("Encoding, decoding and compressing are taken as free (compute.codec)")
     if recorded.without_prices:
-        notes.append(f"{run.name}: {WITHOUT_PRICES}")
+        notes.append(f"{run.name}: {MISSING_COSTS_NOTE}")
     if not traced:
         notes.append(f"No trace.json: {len(todo)} networks at once; up to {TRACED} get one each")
     return Repriced(run, rows, [target / point.name for point in todo], tuple(dict.fromkeys(notes)), link_bytes)

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 from simdist.engines.engine import peak_rss_bytes
 from simdist.errors import Diverged, InputError, ProgramError, RunError, SimdistError, command, contained
+from simdist.files.remote import require_credentials
 from simdist.machine.arithmetic import arithmetic
 from simdist.machine.out_of_memory import is_out_of_memory, wanted, what_helps
 from simdist.ray.address import refuse_client
@@ -58,6 +59,7 @@ def run(
     """
     if ray_address is not None:
         refuse_client(ray_address)  # what can be told before a folder is made
+    require_credentials(scenario.to_dict())
     task = build_task(scenario)
     job = build_job(scenario, task)
     pricer = build_pricer(scenario)  # a network that does not fit is refused before a folder is made

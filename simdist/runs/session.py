@@ -176,6 +176,7 @@ class Session:
             "ledger_sha256": self.ledger.sha256(),
             "peak_rss_bytes": peak_rss,
             **self.recorder.arithmetic,
+            **self.recorder.revisions,
             **self.extra,
         }
         self.recorder.write(self.ledger, summary, self.trace)

@@ -9,6 +9,9 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Literal, Protocol
 
+from simdist.compat.reruns import warn_of_reuse
+from simdist.compat.stored_scenarios import align_scenario
+from simdist.credentials import redact_data
 from simdist.errors import InputError, SimdistError
 from simdist.files.yaml_text import dump
 from simdist.results.differing import as_named
@@ -135,7 +138,7 @@ def unlike_saved(folder: Path, wanted: Mapping[str, Any], free: Collection[str] 
     except InputError as error:
         return str(error)
     noted, code = environment.get("scenario_sha256"), environment.get("own_code", {})
-    was, now = as_named(saved, free), as_named(wanted, free)
+    was, now = as_named(align_scenario(saved, wanted, defaults=True), free), as_named(wanted, free)
     # keys that a file lacks as it was written came later than the version that wrote it
     keys = was if noted in (None, sha256_of(saved)) else dict.fromkeys([*was, *now])
     # A section that was null or empty has no keys in the saved scenario, so setting it would go unnoticed.
@@ -184,7 +187,8 @@ def match_renamed(wanted: Sequence[Point], sweep: Sweep, out: Path) -> dict[str,
             # unlike_saved() skips keys that the file lacks, which may be all that distinguishes two methods.
             shared = {key: settings[key] for key in ignored & settings.keys()}
             with suppress(InputError):
-                if checked(Scenario, {**saved, **shared}).to_dict() == settings:
+                stored = checked(Scenario, {**align_scenario(saved, settings), **shared}).to_dict()
+                if redact_data(stored) == redact_data(settings):
                     renamed[point.name] = replace(point, name=folder.name)
                     break
     return renamed
@@ -234,6 +238,7 @@ def run_sweep(
             for point in everything
             if finished(out / point.name, point.scenario.to_dict(), or_diverged=or_diverged)
         }
+        warn_of_reuse(out)
         with claim.beginning(), aside(out / "sweep.yaml") as draft:
             draft.write_text(sweep.to_yaml(), encoding="utf-8")
         publish(out / "sweep.yaml")

@@ -14,6 +14,7 @@ from dataclasses import replace
 from typing import Any
 
 from simdist.communication.descriptors import StepOps
+from simdist.compat.recordings import lacks_costs
 from simdist.errors import InputError
 from simdist.files.trust import reading
 from simdist.results.comparison import Comparison
@@ -21,7 +22,7 @@ from simdist.results.tables import Run
 from simdist.results.utilisation_table import LONGER, TARGETS, Utilisation, UtilisationTable
 from simdist.runs.clocks import build_compute, build_pricer
 from simdist.runs.going_on import check_keys
-from simdist.runs.recorded import before_prices, conditions_of, finite, recorded_steps
+from simdist.runs.recorded import conditions_of, finite, recorded_steps
 from simdist.scenario.conditions import Conditions
 from simdist.scenario.link_rates import deciding, followed
 from simdist.scenario.overriding import override
@@ -81,7 +82,7 @@ def utilisations(runs: Sequence[Run], changes: Mapping[str, Any] | None = None) 
                 continue
             workload, samples = _trained_on(run.scenario, scenario.workers)
             trained.add(workload)
-            if before_prices(program):
+            if lacks_costs(program):
                 earlier.append(run.label)
             rows.append(replace(known[key], label=run.label, samples=samples))
     if changes and not rows and left_out:

@@ -6,14 +6,14 @@ import shlex
 from collections.abc import Sequence
 from pathlib import Path
 
+from simdist.compat.folder_format import find_run_folders
 from simdist.errors import InputError
 from simdist.results.folder import kind_of, vacant
 from simdist.results.reading import SavedScenario, read_json, read_yaml
 from simdist.results.tables import TUNING
 from simdist.results.tuning import TuningFile
-from simdist.runs.sweeping import unlike_saved
 from simdist.studies.settings import StudySettings, TuningSettings
-from simdist.studies.tuning import OF_TRIALS, Candidate
+from simdist.studies.tuning import Candidate, describe_mismatch, find_method
 
 
 def check_earlier(study: StudySettings, methods: Sequence[Candidate], out: Path) -> None:
@@ -23,21 +23,28 @@ def check_earlier(study: StudySettings, methods: Sequence[Candidate], out: Path)
         InputError: naming all others at once, of which nothing is changed.
     """
     tuning = study.tuning or TuningSettings()
-    known = {method.label: method for method in methods}
     stale: list[Path] = []
     strange: list[Path] = []
     why = ""
     runs = sorted(file.parent for file in (*out.glob("tuning/*/*/scenario.yaml"), *out.glob("runs/*/scenario.yaml")))
+    results = [read_yaml(run / "scenario.yaml") for run in runs if run.parent == out / "runs" and not vacant(run)]
+    taken = {(saved.get("label"), saved.get("seed")) for saved in results}
     for run in runs:
         if vacant(run):  # killed while it was being made: the next run takes its place
             continue
         saved = read_yaml(run / "scenario.yaml", SavedScenario)
-        method, reported = known.get(str(saved.get("label"))), run.parent == out / "runs"
+        reported = run.parent == out / "runs"
+        method = find_method(run, methods, tuning, trial=not reported)
+        if (
+            method is not None
+            and reported
+            and method.label != saved.get("label")
+            and (method.label, saved.get("seed")) in taken
+        ):
+            method = None  # that method has runs of its own, so this one was removed, not renamed
         if method is None or (reported and saved.get("seed") not in study.seeds):
             strange += [run] if reported else []  # nobody reads the trials of a method that is gone
-        elif unlike := unlike_saved(
-            run, method.scenario.to_dict(), ("seed", *tuning.grids(method.label), *(() if reported else OF_TRIALS))
-        ):
+        elif unlike := describe_mismatch(run, method, tuning, trial=not reported):
             stale, why = [*stale, run if reported else run.parent], why or unlike
     if stale:
         raise InputError(
@@ -64,6 +71,11 @@ def check_chosen(tuning: TuningSettings, methods: Sequence[Candidate], out: Path
         earlier = TuningFile.model_validate(read_json(out / TUNING, TuningFile)).methods
     except InputError:  # damaged: it is made anew from the trials
         return
+    for label in earlier.keys() - now.keys():
+        folders = {trial.folder for trial in earlier[label].trials}
+        run = next((run for run in find_run_folders(out) if run.parent.name in folders), None)
+        if run and (renamed := find_method(run, methods, tuning, trial=True)) and renamed.label not in earlier:
+            now[label] = now[renamed.label]
     chosen = [(label, key) for label, one in earlier.items() for key in one.chosen]
     lost = [f"{key} of {label}" for label, key in chosen if key not in now.get(label, ())]
     if lost:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from simdist.choosing import plain
+from simdist.credentials import restore_data
 from simdist.errors import InputError
 from simdist.files.text import read_text
 from simdist.files.yaml_text import parse
@@ -27,7 +28,7 @@ def load_study(path: str, *, quick: bool = False) -> StudySettings:
         InputError: for whatever is wrong with the file.
     """
     file = Path(path) / FILE if Path(path).is_dir() else Path(path)
-    if not file.exists() or file.suffix not in (".py", ".yaml", ".yml"):
+    if not file.exists() or (file.suffix != ".py" and file.suffix.lower() not in (".yaml", ".yml")):
         raise InputError(
             f"got the study {path!r}; expected a Python file with study(), a YAML file, or a study's folder"
         )
@@ -38,7 +39,9 @@ def load_study(path: str, *, quick: bool = False) -> StudySettings:
                 f"got {type(study).__name__} from {name}() of {str(file)!r}; expected a simdist.StudySettings"
             )
     else:
-        study = checked(StudySettings, parse(read_text(file, "the study", "YAML text"), str(file)), str(file))
+        study = checked(
+            StudySettings, restore_data(parse(read_text(file, "the study", "YAML text"), str(file))), str(file)
+        )
     return in_small(study) if quick else study
 
 

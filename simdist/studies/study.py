@@ -14,12 +14,14 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from simdist.compat.folder_format import find_run_folders
 from simdist.errors import InputError, RunError
 from simdist.results.disk import aside
 from simdist.results.folder import claimed, vacant
 from simdist.runs.carrying_out import carrying_out
+from simdist.runs.points import in_place
 from simdist.runs.retiming import reprice
-from simdist.runs.sweeping import Outcome, finished, points, run_sweep
+from simdist.runs.sweeping import Outcome, finished, match_renamed, points, run_sweep
 from simdist.runs.watching import Board
 from simdist.scenario import Scenario, Sweep
 from simdist.studies.checking import check_study
@@ -120,7 +122,12 @@ def _check_settled(sweep: Sweep, out: Path) -> None:
     """Raise InputError for runs of settings that were chosen before, naming them all."""
     stale: list[str] = []
     why = ""
-    for point in points(sweep):
+    wanted = in_place(points(sweep), out)
+    names = {point.name for point in (*wanted, *match_renamed(wanted, sweep, out).values())}
+    for run in find_run_folders(out):
+        if run.name not in names and not vacant(run):
+            stale, why = [*stale, str(run)], f"got {str(run)!r}, which holds a renamed method with other tuned values"
+    for point in wanted:
         try:
             finished(out / point.name, point.scenario.to_dict(), or_diverged=True)
         except InputError as error:

@@ -12,19 +12,21 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 from simdist.choosing import plain
+from simdist.compat.folder_format import find_run_folders
+from simdist.compat.reruns import warn_of_reuse
 from simdist.errors import InputError, RunError
-from simdist.results.differing import flat
-from simdist.results.folder import claimed
-from simdist.results.reading import read_steps
+from simdist.results.differing import as_named, canonical, flat
+from simdist.results.folder import claimed, kind_of
+from simdist.results.reading import read_steps, read_yaml
 from simdist.results.recorder import write_json
 from simdist.runs.assembly import build_job, build_task
 from simdist.runs.naming import LABEL, folder_name, value_label
-from simdist.runs.sweeping import CarryOut, Point, finished, read_summary, run_points
+from simdist.runs.sweeping import CarryOut, Point, finished, read_summary, relabel, run_points, unlike_saved
 from simdist.runs.watching import Board
 from simdist.scenario import KINDS, Scenario, check_fits
 from simdist.scenario.loading import override
@@ -44,15 +46,18 @@ class Candidate:
     Attributes:
         scenario: with the method's own keys, and some value of those that are searched for.
         search: for the others; None: there are none.
+        stored: existing trial folders, which may be named after a former label, by their canonical tuned values.
     """
 
     label: str
     scenario: Scenario
     search: Search | None
+    stored: dict[str, str] = field(default_factory=dict)
 
     def folder(self, trial: Trial) -> str:
         """Return the name of a trial's folder."""
-        return folder_name({LABEL: self.label, **trial.changes})
+        name = folder_name({LABEL: self.label, **trial.changes})
+        return name if name in self.stored.values() else self.stored.get(canonical(trial.changes), name)
 
     def point(self, trial: Trial, seed: int) -> Point:
         """Return the run of a trial on one seed."""
@@ -157,6 +162,8 @@ def tune(
     board.restart(open_end=True)
     searches = {one.label: (one, one.search) for one in methods if one.search is not None}
     with claimed(out, "tuning", several=True) as claim:
+        warn_of_reuse(out)
+        _adopt_trials(methods, tuning, out)
         with claim.beginning():
             _write(out, searches, tuning)
         for one, _ in searches.values():
@@ -177,6 +184,37 @@ def tune(
                     board.say(_told(label, search, tuning.trials))
             _write(out, searches, tuning)
     return {label: search.found for label, (_, search) in searches.items() if search.found is not None}
+
+
+def find_method(run: Path, methods: Sequence[Candidate], tuning: TuningSettings, *, trial: bool) -> Candidate | None:
+    """Return the method of a stored run: the one with its label, or else one that differs only in label."""
+    label = read_yaml(run / "scenario.yaml").get(LABEL)
+    if labeled := [method for method in methods if method.label == label]:
+        return labeled[0]
+    possible = [method for method in methods if method.search or not trial]
+    # A method with fewer tuned keys is the more specific match.
+    possible.sort(key=lambda method: len(tuning.grids(method.label)))
+    return next((method for method in possible if not describe_mismatch(run, method, tuning, trial=trial)), None)
+
+
+def describe_mismatch(run: Path, method: Candidate, tuning: TuningSettings, *, trial: bool) -> str:
+    """Describe how a stored run differs from a method, apart from seed and tuned values; empty if it does not."""
+    free = ("seed", *tuning.grids(method.label), *(OF_TRIALS if trial else ()))
+    return unlike_saved(run, method.scenario.to_dict(), free)
+
+
+def _adopt_trials(methods: Sequence[Candidate], tuning: TuningSettings, out: Path) -> None:
+    """Assign stored trials to methods by their settings, so that renaming a method does not repeat its tuning."""
+    for run in find_run_folders(out):
+        if kind_of(run) != "run" or run.is_symlink() or run.parent.is_symlink():
+            continue
+        method = find_method(run, methods, tuning, trial=True)
+        if method is not None and not describe_mismatch(run, method, tuning, trial=True):
+            keys = tuning.grids(method.label)
+            values = as_named(read_yaml(run / "scenario.yaml"), keys)
+            if keys.keys() <= values.keys():
+                method.stored.setdefault(canonical({key: values[key] for key in keys}), run.parent.name)
+                relabel(run, method.label)
 
 
 def _carried_out(

@@ -1,0 +1,60 @@
+"""The format version of run folders, stored as ``format_version`` in ``environment.json``.
+
+Formats 1 (commit b096ffa) and 2 (commit 2592e72) did not store it. A sweep, study or tuning has no version of its own,
+because different releases may have added its runs.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from simdist.errors import InputError
+
+#: Increase this when an earlier release would misread a new folder.
+FORMAT_VERSION = 3
+
+
+class NewerFormatError(InputError):
+    """A folder is intact, but needs a later release of simdist."""
+
+
+def infer_format(environment: Mapping[str, Any]) -> int:
+    """Return the format of a folder, given the contents of its ``environment.json``."""
+    return int(environment.get("format_version", 2 if "scenario_sha256" in environment else 1))
+
+
+def check_format(file: Path, contents: Mapping[str, Any]) -> None:
+    """Raise :class:`NewerFormatError` if a JSON file declares a format that this release cannot read."""
+    version = contents.get("format_version")
+    if isinstance(version, int) and version > FORMAT_VERSION:
+        raise NewerFormatError(
+            f"{file}: got format_version {version}; expected at most {FORMAT_VERSION}. A newer simdist wrote this "
+            "folder: upgrade simdist to open it"
+        )
+
+
+def find_run_folders(folder: Path) -> list[Path]:
+    """Return a run folder itself, or the runs of a sweep, study or tuning."""
+    layouts = {
+        "environment.json": [""],
+        "sweep.yaml": ["[!.]*/"],
+        "tuning.json": ["[!.]*/*/"],
+        "study.yaml": ["runs/[!.]*/", "tuning/[!.]*/*/"],
+    }
+    patterns = [pattern for mark, below in layouts.items() if (folder / mark).is_file() for pattern in below]
+    return sorted(file.parent for one in patterns for file in folder.glob(f"{one}environment.json") if file.is_file())
+
+
+def check_folder(folder: Path) -> None:
+    """Raise :class:`NewerFormatError` if any run in a folder has a newer format."""
+    for run in find_run_folders(folder):
+        file = run / "environment.json"
+        try:
+            contents = json.loads(file.read_bytes())
+        except (OSError, ValueError, RecursionError):  # the reader of that run reports the damage
+            continue
+        if isinstance(contents, dict):
+            check_format(file, contents)

@@ -1,0 +1,130 @@
+"""Numerics revisions: changes to simdist that give the same scenario different losses.
+
+``environment.json`` stores the revision of a run's first step as ``numerics_revision``, and the steps at which it was
+resumed under another as ``numerics_changes``. To add a revision, append to ``CORRECTIONS``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, NamedTuple
+
+from simdist.compat.folder_format import infer_format
+
+_EXACT = (None, "fp32", "fp64")
+_COLUMN_NORMALIZED = ("dion", "adadion_v1", "adadion_v2", "adadion_v3")
+
+
+class NumericsWarning(UserWarning):
+    """Stored results come from another numerics revision than those they are compared with."""
+
+
+class Correction(NamedTuple):
+    """A change, the first revision that has it, and a predicate on the resolved scenarios that it can affect."""
+
+    revision: int
+    description: str
+    affects: Callable[[Mapping[str, Any]], bool]
+
+
+def _iter_sections(data: Mapping[str, Any]) -> Iterator[Mapping[str, Any]]:
+    """Yield all nested sections, since optimizers also occur inside schedules and other optimizers."""
+    for value in data.values():
+        if isinstance(value, Mapping):
+            yield value
+            yield from _iter_sections(value)
+
+
+def _get_shard_codec(scenario: Mapping[str, Any], payload: str) -> Any:
+    """Return the codec of a payload between shards; None without sharding, where nothing is encoded."""
+    mesh, wire = scenario.get("mesh"), scenario.get("wire")
+    sharded = isinstance(mesh, Mapping) and mesh.get("shards") != 1
+    return wire.get(payload) if sharded and isinstance(wire, Mapping) else None
+
+
+def _orthonormalizes_in_low_precision(scenario: Mapping[str, Any]) -> bool:
+    for optimizer in _iter_sections(scenario):
+        factor = optimizer.get("right_factor")
+        if factor in (None, "colnorm", "qr_raw"):
+            continue
+        # Cholesky-QR sends Gram matrices. The codec of factors matters only where the matrix itself is gathered.
+        gathers = factor == "exact_svd" or optimizer.get("orthonormalization") == "all_to_all"
+        payloads = ["factors" if gathers else "statistics"]
+        if optimizer.get("gram_passes") == "auto":
+            payloads.append("factors")
+        if scenario.get("dtype") == "bfloat16" or any(_get_shard_codec(scenario, p) not in _EXACT for p in payloads):
+            return True
+    return False
+
+
+def _uses_svd(scenario: Mapping[str, Any]) -> bool:
+    return scenario.get("dtype") != "float64" and any(
+        section.get("kernel") == "svd" or section.get("name") == "numuon" for section in _iter_sections(scenario)
+    )
+
+
+def _sends_norms_in_narrow_range(scenario: Mapping[str, Any]) -> bool:
+    return _get_shard_codec(scenario, "statistics") not in (*_EXACT, "bf16") and any(
+        section.get("name") in _COLUMN_NORMALIZED
+        or section.get("right_factor") == "colnorm"
+        or (section.get("name") in ("normuon", "dion3") and section.get("rescale") == "exact")
+        or (section.get("name"), section.get("variant")) == ("normuon", "paper")
+        for section in _iter_sections(scenario)
+    )
+
+
+CORRECTIONS = (
+    Correction(2, "batch order, validation windows and the timing model changed", lambda scenario: True),
+    Correction(3, "Orth-Dion keeps its rank in low precision", _orthonormalizes_in_low_precision),
+    Correction(3, "SVD-based updates keep small singular values", _uses_svd),
+    Correction(3, "norms sent as fp16 or quantized statistics stay in range", _sends_norms_in_narrow_range),
+)
+NUMERICS_REVISION = CORRECTIONS[-1].revision
+
+
+def infer_initial_revision(environment: Mapping[str, Any]) -> int:
+    """Return the revision of a run's first step. Each format that did not store it had one revision."""
+    return int(environment.get("numerics_revision", infer_format(environment)))
+
+
+def infer_revision(environment: Mapping[str, Any]) -> int:
+    """Return the revision of a run's latest steps, given the contents of its ``environment.json``."""
+    changes = environment.get("numerics_changes")
+    return int(changes[-1]["revision"]) if changes else infer_initial_revision(environment)
+
+
+def list_corrections(scenario: Mapping[str, Any], since: int, until: int = NUMERICS_REVISION) -> list[str]:
+    """Describe the changes between two revisions that can affect a resolved scenario."""
+    low, high = sorted((since, until))
+    found = [one.description for one in CORRECTIONS if low < one.revision <= high and one.affects(scenario)]
+    if high > max(low, NUMERICS_REVISION):
+        found.append("a newer simdist made changes that this one does not know")
+    return found
+
+
+def record_revision(
+    environment: Mapping[str, Any], scenario: Mapping[str, Any], after_step: int
+) -> tuple[dict[str, Any], list[str]]:
+    """Return the environment of a run that this release computes from a step on, and a warning if its numerics change.
+
+    Args:
+        after_step: the step of the checkpoint, or 0 if the run starts from the beginning.
+    """
+    updated = dict(environment)
+    warned = infer_revision(environment) == NUMERICS_REVISION
+    changes = [one for one in updated.pop("numerics_changes", []) if one["after_step"] < after_step]
+    previous = infer_revision({**updated, "numerics_changes": changes})
+    corrections = list_corrections(scenario, previous)
+    if corrections and after_step:
+        changes.append({"after_step": after_step, "revision": NUMERICS_REVISION})
+    if changes:
+        updated |= {"numerics_revision": infer_initial_revision(environment), "numerics_changes": changes}
+    else:
+        updated["numerics_revision"] = NUMERICS_REVISION
+    if warned or not corrections:
+        return updated, []
+    warning = (
+        f"this run used numerics revision {previous} and continues with revision {NUMERICS_REVISION} "
+        f"({'; '.join(corrections)}). Losses from step {after_step + 1} on can differ from an uninterrupted run's"
+    )
+    return updated, [warning]

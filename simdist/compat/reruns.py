@@ -1,0 +1,77 @@
+"""Warnings for commands that repeat or extend results of another numerics revision."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from pathlib import Path
+
+from simdist.compat.deprecation import warn_caller
+from simdist.compat.folder_format import check_folder, find_run_folders
+from simdist.compat.numerics import NUMERICS_REVISION, NumericsWarning, infer_initial_revision, list_corrections
+from simdist.compat.scenarios import infer_release
+from simdist.errors import InputError
+from simdist.results.folder import kind_of
+from simdist.results.reading import Environment, Saved, read_json, read_yaml
+
+
+def warn_of_rerun(source: str | Path) -> None:
+    """Warn if a stored scenario, sweep or study can now give other losses than it did.
+
+    Args:
+        source: what a training command was given: a folder, a YAML file or a Python file.
+
+    Raises:
+        NewerFormatError: if a later release stored it.
+    """
+    path = Path(source)
+    folder = path.parent if path.name in ("scenario.yaml", "sweep.yaml", "study.yaml") else path
+    check_folder(folder)
+    runs = find_run_folders(folder)
+    if revisions := _describe(_find_affected(runs).values() if runs else _inspect_copy(path)):
+        warn_caller(f"{source} was stored under {revisions}. New losses can differ from the old ones", NumericsWarning)
+
+
+def warn_of_reuse(folder: Path) -> None:
+    """Warn if a sweep or tuning holds runs that this release would compute differently."""
+    if affected := _find_affected(find_run_folders(folder)):
+        names = [str(run.relative_to(folder)) for run in affected]
+        listed = ", ".join(names[:3]) + (f" and {len(names) - 3} more" if len(names) > 3 else "")
+        warn_caller(
+            f"{folder} holds runs ({listed}) of {_describe(affected.values())}. They are kept, but are not "
+            "comparable with new runs. Choose another --out to train all of them under one revision",
+            NumericsWarning,
+        )
+
+
+def _find_affected(runs: Iterable[Path]) -> dict[Path, tuple[int, list[str]]]:
+    """Return the revision and the missing corrections of each run that lacks any."""
+    affected = {}
+    for run in runs:
+        try:
+            revision = infer_initial_revision(read_json(run / "environment.json", Environment))
+            if revision == NUMERICS_REVISION or kind_of(run) != "run":
+                continue
+            if corrections := list_corrections(read_yaml(run / "scenario.yaml"), revision):
+                affected[run] = revision, corrections
+        except InputError:  # the command reports damage if it needs this run
+            continue
+    return affected
+
+
+def _inspect_copy(file: Path) -> list[tuple[int, list[str]]]:
+    """Inspect a YAML file outside its folder, where only the first release can be recognized, by its keys."""
+    try:
+        data = read_yaml(file, Saved) if file.suffix.lower() in (".yaml", ".yml") else {}
+    except InputError:  # the scenario loader reports it
+        return []
+    scenario = data.get("base", data)
+    return [(1, list_corrections(scenario, 1))] if isinstance(scenario, dict) and infer_release(scenario) else []
+
+
+def _describe(affected: Iterable[tuple[int, list[str]]]) -> str:
+    ordered = sorted(affected)
+    revisions = " and ".join(dict.fromkeys(str(revision) for revision, _ in ordered))
+    reasons = "; ".join(dict.fromkeys(reason for _, corrections in ordered for reason in corrections))
+    return (
+        f"numerics revision {revisions}; this simdist has revision {NUMERICS_REVISION} ({reasons})" if ordered else ""
+    )
