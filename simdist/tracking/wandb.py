@@ -3,10 +3,23 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
+import sys
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any, ClassVar
 
+from simdist.credentials import redact_data
 from simdist.tracking.tracker import PROJECT, About, Tracker, ended_well, trackers
+
+
+@contextmanager
+def _redact_argv() -> Iterator[None]:
+    """Hide credentials from W&B, which records ``sys.argv`` when a run starts."""
+    original, sys.argv = sys.argv, redact_data(sys.argv)
+    try:
+        yield
+    finally:
+        sys.argv = original
 
 
 @trackers.register("wandb")
@@ -15,6 +28,7 @@ class WandB(Tracker):
 
     package: ClassVar[str] = "wandb"
 
+    @_redact_argv()
     def begin(self, run: About) -> None:
         import wandb
 

@@ -350,7 +350,7 @@ def test_speeds_of_other_models_are_not_compared(tmp_path: Path) -> None:
 def test_what_never_means_is_said_where_it_stands() -> None:
     met, missed = row("met", 1.0, 1e9), replace(row("missed", 1.0, 1e9), needed={0.5: None})
     assert UtilisationTable([met], {}).tables()[0].note == ""
-    assert "whatever the bandwidth, latency" in UtilisationTable([met, missed], {}).tables()[0].note
+    assert "never: latency" in UtilisationTable([met, missed], {}).tables()[0].note
 
 
 # -- the command -------------------------------------------------------------------------------------------------------

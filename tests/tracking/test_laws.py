@@ -28,6 +28,7 @@ def _local_stores(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
                 patch.delenv(name)
         patch.chdir(tmp_path_factory.mktemp("tools"))
         patch.setenv("TRACKIO_DIR", "trackio")
+        patch.setenv("WANDB_ERROR_REPORTING", "false")
         yield
 
 
@@ -64,3 +65,13 @@ def test_a_tool_has_what_the_run_folder_has(name: str, way: str, tmp_path: Path)
         assert got.pop("relative", row["simulated_seconds"]) == pytest.approx(row["simulated_seconds"], abs=1e-3)
         assert got == pytest.approx(numbers_of(row), rel=1e-6)
     assert (seen.name, seen.lr, seen.sha256) == ("first", 0.01, run.summary["params_sha256"])
+
+
+@pytest.mark.slow
+def test_wandb_records_no_credentials_from_the_command_line(tmp_path, monkeypatch):
+    pytest.importorskip("wandb")
+    monkeypatch.setattr("sys.argv", ["simdist", "run", "--out", "login://me:hunter2@host/run"])
+    simdist.run(scenario(), tmp_path / "run", track=["wandb"], progress=False)
+    recorded = b"".join(file.read_bytes() for file in Path("wandb").rglob("*") if file.is_file())
+    assert b"login://***@host/run" in recorded
+    assert b"hunter2" not in recorded
