@@ -10,7 +10,7 @@
 
 A checkpoint is written to a hidden folder, brought to the disk, and renamed. So a run that is killed at any moment
 leaves whole checkpoints; should the disk lose bytes later on, sizes and hashes tell. A torn checkpoint is passed over
-for the one before. One that is whole but of another run, or of another version of this format, ends the attempt: there
+for the one before. One that is whole but of another run, or of an unknown format, ends the attempt: there
 is progress in it that a new start would throw away.
 """
 
@@ -24,12 +24,14 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from simdist.compat.checkpoint_manifests import OLD_FORMATS, upgrade_manifest
+from simdist.credentials import redact_data
 from simdist.errors import InputError
 from simdist.results.disk import WRITING, discard, folder_aside, sync, write_whole
 from simdist.results.program_file import Recording, read_program, write_program
 from simdist.results.recorder import read_rows, write_diagnostics, write_steps
 
-#: what this code writes and reads
+#: the format that is written; :mod:`simdist.compat` migrates earlier ones
 FORMAT = 4
 FOLDER = "checkpoints"
 _MANIFEST = "manifest.json"
@@ -65,6 +67,7 @@ class Checkpoint:
         clock: state of the virtual clock.
         wall_seconds: how long the run had taken.
         blocks: workers (first, end) and bytes of every block.
+        format: the version in which it was written.
     """
 
     folder: Path
@@ -75,6 +78,7 @@ class Checkpoint:
     wall_seconds: float
     blocks: list[tuple[range, bytes]]
     recorded: Recorded
+    format: int = FORMAT
 
     def priced_otherwise(self) -> InputError:
         """Return the error of a run whose steps so far take other times than they did."""
@@ -150,7 +154,7 @@ class Checkpoints:
             manifest = {
                 "format": FORMAT,
                 "step": step,
-                "scenario": self._scenario,
+                "scenario": redact_data(self._scenario),
                 "code": self._code,
                 "clock": clock,
                 "wall_seconds": wall_seconds,
@@ -174,7 +178,7 @@ class Checkpoints:
             tell: hears why a later one is passed over.
 
         Raises:
-            InputError: when another version of simdist wrote it.
+            InputError: if its format is unknown.
         """
         folder = None
         for folder in reversed(self._found()):
@@ -213,7 +217,7 @@ class Checkpoints:
                 self._readable(data)
         except InputError as error:
             raise Torn(f"it is whole, but {error}") from error
-        told = {key: manifest[key] for key in ("step", "scenario", "code", "clock", "wall_seconds")}
+        told = {key: manifest[key] for key in ("step", "scenario", "code", "clock", "wall_seconds", "format")}
         return Checkpoint(folder, blocks=blocks, recorded=recorded, **told)
 
 
@@ -229,13 +233,16 @@ def _manifest(folder: Path) -> dict[str, Any]:
         raise Torn(f"it is torn: {_MANIFEST} is missing")
     try:
         manifest: Any = json.loads(path.read_text(encoding="utf-8"))
-        if (format := manifest["format"]) == FORMAT:
+        if (format := manifest["format"]) in (*OLD_FORMATS, FORMAT):
+            manifest = upgrade_manifest(manifest, folder)
             for key, kind in _KINDS.items():
                 if not isinstance(manifest[key], kind):
                     raise TypeError(f"{key} is {type(manifest[key]).__name__}, expected {kind.__name__}")
+    except InputError:
+        raise
     except (ValueError, KeyError, TypeError) as error:
         raise Torn(f"it is torn: {_MANIFEST} is damaged ({type(error).__name__}: {error})") from error
-    if format != FORMAT:
+    if format not in (*OLD_FORMATS, FORMAT):
         raise InputError(
             f"got the checkpoint {str(folder)!r} of format {format!r}, expected {FORMAT}: another version of simdist "
             "wrote it. Nothing was changed; resume with the version in environment.json, or run the scenario anew"

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, Protocol
 
+from simdist.compat.checkpoint_manifests import OLD_FORMATS, record_migration, upgrade_saved_scenario
+from simdist.compat.checkpoint_states import upgrade_states
 from simdist.engines.block_state import SavedPart, plain_data
 from simdist.errors import InputError, ProgramError, RunError, command
 from simdist.registry import loaded_files
@@ -79,7 +82,8 @@ class Saver:
         found = self._checkpoints.latest(self._tell)
         self.other_code = []
         if found is not None:
-            if other := changed(found.scenario, self._scenario, found.step, found.code, self._code):
+            saved = upgrade_saved_scenario(found, self._scenario.to_dict())
+            if other := changed(saved, self._scenario, found.step, found.code, self._code):
                 raise InputError(
                     f"got {str(self._run)!r}, whose {found.step} steps so far are another run's: {'; '.join(other)}. "
                     f"Nothing was changed; expected it as it was (in {found.folder / 'manifest.json'}), or a new run: "
@@ -140,8 +144,18 @@ class Saver:
             InputError: when times come out otherwise than they were, or the engine cannot take the states.
         """
         record.refill(checkpoint.recorded)
-        self.check_times(checkpoint, record)
-        engine.restore(saved_parts(checkpoint), checkpoint.step)
+        parts, notes = upgrade_states(checkpoint, engine, record.session.job)
+        engine.restore(parts, checkpoint.step)
+        if checkpoint.format not in OLD_FORMATS:
+            self.check_times(checkpoint, record)
+            return
+        before, now = (
+            rows[-1]["simulated_seconds"] for rows in (checkpoint.recorded.steps, record.session.recorder.steps)
+        )
+        if not math.isclose(before, now):
+            notes.append(f"the completed steps were retimed from {before:.6g} to {now:.6g} simulated seconds")
+        for note in record_migration(checkpoint, notes):
+            self._tell(f"warning: checkpoint format {checkpoint.format}: {note}")
 
     def check_times(self, checkpoint: Checkpoint, record: Record) -> None:
         """Make sure that the steps so far take what they took, unless they are priced otherwise on purpose.

@@ -5,10 +5,10 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from simdist.compat.checkpoint_states import upgrade_states
 from simdist.errors import InputError
 from simdist.results.checkpoints import Checkpoints
 from simdist.runs.assembly import build_engine, build_job, build_task
-from simdist.runs.checkpointing import saved_parts
 from simdist.runs.sweeping import read_summary
 from simdist.scenario.overriding import override
 
@@ -41,6 +41,8 @@ def kept_parameters(folder: Path, scenario: Scenario) -> dict[str, Tensor]:
         )
     if not scenario.engine.stacked:  # saved worker by worker, whoever held them
         scenario = override(scenario, {"engine.name": "inline"})
-    with build_engine(scenario, build_job(scenario, build_task(scenario))) as engine:
-        engine.restore(saved_parts(found), found.step)
+    job = build_job(scenario, build_task(scenario))
+    with build_engine(scenario, job) as engine:
+        parts, _ = upgrade_states(found, engine, job)
+        engine.restore(parts, found.step)
         return engine.parameters()

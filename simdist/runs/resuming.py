@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from simdist.compat.resumed_inputs import CORPUS_NOTE, find_former_defaults, matches_old_corpus_hash
 from simdist.errors import InputError
+from simdist.files.remote import require_credentials
 from simdist.results.checkpoints import Checkpoints
 from simdist.results.folder import held, kind_of
 from simdist.results.reading import Environment, read_json
@@ -92,15 +95,21 @@ def go_on(
             )
     if ray_address is not None and scenario.engine.name != "ray":
         raise InputError(f"--ray-address: got it with engine {scenario.engine.name!r}; expected --engine ray")
+    if former := find_former_defaults(folder, scenario.to_dict()):
+        scenario = override(scenario, former)
+    require_credentials(scenario.to_dict())
     task = build_task(scenario)
     environment = read_json(folder / "environment.json", Environment)
     recorded = environment.get("data_sha256")
-    if recorded != task.data_hash:
+    if recorded != task.data_hash and not matches_old_corpus_hash(scenario.to_dict()["workload"], recorded):
         raise InputError(
             f"got {str(folder)!r}, whose data have changed since it began (sha256 {str(recorded)[:16]}, now "
             f"{task.data_hash[:16]}); expected the same files, or a new run"
         )
     job, pricer = build_job(scenario, task), build_pricer(scenario)
+    if recorded != task.data_hash:
+        job = replace(job, notes=(*job.notes, CORPUS_NOTE))
+        environment = {**environment, "data_sha256": task.data_hash, "original_data_sha256": recorded}
     recorder = Recorder(folder)
     # a run that begins anew may do so by another seed
     environment = {**environment, "seed": scenario.seed, "notes": list(job.notes)}

@@ -1,0 +1,89 @@
+"""Manifests of checkpoint formats 1 to 3, and the record of their migration.
+
+Formats 1 and 2 store a hash of the scenario instead of the scenario itself, which is recovered from the run's
+``scenario.yaml``. Resuming rewrites that file, so ``checkpoints/migration.json`` keeps the original.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from simdist.compat.scenarios import infer_release, upgrade_stored_scenario
+from simdist.errors import InputError
+from simdist.results.disk import aside, sync
+from simdist.results.reading import read_yaml
+
+if TYPE_CHECKING:
+    from simdist.results.checkpoints import Checkpoint
+
+OLD_FORMATS = (1, 2, 3)
+_RECORD = "migration.json"
+
+
+def upgrade_manifest(manifest: dict[str, Any], folder: Path) -> dict[str, Any]:
+    """Return the manifest of the checkpoint in ``folder`` with every key of the current format.
+
+    Raises:
+        InputError: if the scenario that wrote the checkpoint cannot be recovered.
+    """
+    if manifest["format"] not in (1, 2):
+        return manifest
+    run = folder.parents[1]
+    path = run / "scenario.yaml"
+    environment = _read_object(run / "environment.json")
+    data_hash = environment.get("original_data_sha256", environment.get("data_sha256"))
+    scenario = read_original_scenario(run)
+    if scenario is not None and _hash_scenario(scenario, data_hash) == manifest["identity"]:
+        return {**manifest, "scenario": scenario, "code": {}}
+    raise InputError(
+        f"The checkpoint {str(folder)!r} (format {manifest['format']}) does not match {path}. Nothing was changed. "
+        "Restore that file, and use `simdist resume --set KEY=VALUE` to change settings"
+    )
+
+
+def read_original_scenario(run: Path) -> dict[str, Any] | None:
+    """Return the scenario under which a run wrote checkpoints of an old format, or None if it wrote none."""
+    if not (run / "checkpoints").is_dir():
+        return None
+    scenario = _read_object(run / "checkpoints" / _RECORD).get("scenario") or read_yaml(run / "scenario.yaml")
+    return scenario if isinstance(scenario, dict) and infer_release(scenario) else None
+
+
+def upgrade_saved_scenario(checkpoint: Checkpoint, current: dict[str, Any]) -> dict[str, Any]:
+    """Return a checkpoint's scenario for comparison with ``current``, which supplies keys that did not exist yet."""
+    saved = upgrade_stored_scenario(checkpoint.scenario)
+    return _fill_missing(saved, current) if checkpoint.format in OLD_FORMATS else saved
+
+
+def _fill_missing(saved: dict[str, Any], current: dict[str, Any]) -> dict[str, Any]:
+    nested = [key for key in saved if isinstance(saved[key], dict) and isinstance(current.get(key), dict)]
+    return current | saved | {key: _fill_missing(saved[key], current[key]) for key in nested}
+
+
+def record_migration(checkpoint: Checkpoint, notes: list[str]) -> list[str]:
+    """Record that a run resumes from an old checkpoint, and return the notes that were not recorded before."""
+    path = checkpoint.folder.with_name(_RECORD)
+    reported = _read_object(path).get("notes", [])
+    record = {"format": checkpoint.format, "step": checkpoint.step, "notes": notes, "scenario": checkpoint.scenario}
+    with aside(path) as draft:
+        draft.write_text(json.dumps(record, indent=1) + "\n", encoding="utf-8")
+        sync(draft)
+    return [note for note in notes if note not in reported]
+
+
+def _hash_scenario(scenario: dict[str, Any], data_hash: str | None) -> str:
+    settings = {key: value for key, value in scenario.items() if key not in ("engine", "checkpoint")}
+    text = json.dumps({"scenario": settings, "data": data_hash}, sort_keys=True, default=str)
+    return hashlib.sha256(text.encode()).hexdigest()
+
+
+def _read_object(path: Path) -> dict[str, Any]:
+    """Return the JSON object in a file, or an empty one if the file is missing or damaged."""
+    try:
+        data = json.loads(path.read_text(encoding="utf-8"))
+    except (OSError, ValueError):
+        return {}
+    return data if isinstance(data, dict) else {}

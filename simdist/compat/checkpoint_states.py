@@ -1,0 +1,157 @@
+"""Migrate the worker states of checkpoint formats 1 to 3, in memory. Only lockstep runs wrote these formats."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch import Tensor
+
+from simdist.aggregation.powersgd import PowerSGD
+from simdist.compat.checkpoint_layouts import list_saved_stacks
+from simdist.compat.checkpoint_manifests import OLD_FORMATS
+from simdist.engines.block_state import SavedBlock, SavedPart, dealt_out
+from simdist.errors import InputError
+from simdist.parallelism.replica import WorkerState
+
+if TYPE_CHECKING:
+    from simdist.engines.engine import Engine
+    from simdist.optimizers.by_parameter import Assignment
+    from simdist.parallelism.job import Job
+    from simdist.results.checkpoints import Checkpoint
+
+
+def upgrade_states(checkpoint: Checkpoint, engine: Engine, job: Job) -> tuple[list[SavedPart], list[str]]:
+    """Return a checkpoint's blocks in the current format, and notes on state that had to be reinitialized.
+
+    Args:
+        engine: started, before its first step. Its initial states supply the fields that the checkpoint lacks.
+
+    Raises:
+        InputError: if the saved parameters do not fit the model.
+    """
+    if checkpoint.format not in OLD_FORMATS:
+        return [SavedPart(*block) for block in checkpoint.blocks], []
+    migration = _StateMigration(checkpoint, job)
+    parts = []
+    for workers, data in engine.save():
+        initial = SavedBlock.from_bytes(data)
+        overlapping = [block for held, block in checkpoint.blocks if set(held) & set(workers)]
+        saved = dealt_out(overlapping, workers, initial.form)
+        states = [migration.upgrade(old, new) for old, new in zip(saved, initial.states, strict=True)]
+        parts.append(SavedPart(workers, replace(initial, states=states).to_bytes()))
+    if not migration.reset:
+        return parts, []
+    return parts, [
+        f"this version optimizes or groups {', '.join(sorted(migration.reset))} differently: the trained values are "
+        "kept, but their optimizer or compression state is reinitialized"
+    ]
+
+
+class _StateMigration:
+    """Maps saved stacks to current ones by parameter name.
+
+    Attributes:
+        reset: parameters whose optimizer or compression state could not be carried over.
+    """
+
+    def __init__(self, checkpoint: Checkpoint, job: Job) -> None:
+        self._folder, self._job = checkpoint.folder, job
+        self._saved = list_saved_stacks(checkpoint, job)
+        self._source = {name: index for index, stack in enumerate(self._saved) for name in stack.parameters}
+        self._layout = job.layout()
+        self.reset: set[str] = set()
+
+    def upgrade(self, state: Any, initial: Any) -> Any:
+        """Return the state of a worker or cohort, as plain data, in the form of its initial state."""
+        if not isinstance(initial, dict) or tuple(initial) != WorkerState._fields:
+            return state  # a custom schedule defines its own state
+        values = self._unstack(state["params"])
+        stacks = zip(self._layout.assignments, initial["params"], initial["rules"], strict=True)
+        self.reset |= {key.partition("/")[2] for key in state["memories"].keys() ^ initial["memories"].keys()}
+        return {
+            "params": self._restack(values, initial["params"]),
+            "still": {name: values.get(name, x) for name, x in initial["still"].items()},
+            "rules": [self._upgrade_optimizer(stack, x, state["rules"], fresh) for stack, x, fresh in stacks],
+            "memories": {
+                key: self._upgrade_compression(key, state["memories"].get(key, fresh), fresh)
+                for key, fresh in initial["memories"].items()
+            },
+            "buffers": {name: state.get("buffers", {}).get(name, x) for name, x in initial["buffers"].items()},
+            "averages": initial["averages"] and self._restack(self._unstack(state["averages"]), initial["averages"]),
+        }
+
+    def _unstack(self, tensors: list[Tensor]) -> dict[str, Tensor]:
+        shapes = [(a.stack.count, a.stack.rows, *a.stack.shape[1:]) for a in self._saved]
+        if len(shapes) != len(tensors) or any(x.shape[-len(s) :] != s for x, s in zip(tensors, shapes, strict=True)):
+            raise InputError(
+                f"The checkpoint {str(self._folder)!r} holds stacks of shapes {[tuple(x.shape) for x in tensors]}; "
+                f"expected {shapes}. Nothing was changed. Resume with the model that wrote it"
+            )
+        return {name: x for a, stack in zip(self._saved, tensors, strict=True) for name, x in a.parted(stack).items()}
+
+    def _restack(self, values: dict[str, Tensor], initial: list[Tensor]) -> list[Tensor]:
+        # Format 1 flattened every parameter to at most two dimensions.
+        like = self._layout.unstack(initial)
+        return self._layout.stack({name: _unflatten(values[name], x) for name, x in like.items()})
+
+    def _upgrade_optimizer(self, stack: Assignment, params: Tensor, saved: list[Any], initial: Any) -> Any:
+        sources = [(self._saved[self._source[name]], saved[self._source[name]]) for name in stack.parameters]
+        dim = params.ndim - len(stack.stack.shape) - 1
+        if all(type(old.rule) is type(stack.rule) and old.shape == stack.shape for old, _ in sources):
+            sources = [(old, _expand_counter(state, initial, dim, old.stack.count)) for old, state in sources]
+            if sources[0][0].parameters == stack.parameters:
+                return sources[0][1]
+            if isinstance(initial, dict) and not stack.whole:
+                state = {key: _regroup_field(stack, sources, key, x, dim) for key, x in initial.items()}
+                if all(x is not None for x in state.values()):
+                    return state
+        self.reset.update(stack.parameters)
+        return initial
+
+    def _upgrade_compression(self, key: str, state: Any, initial: Any) -> Any:
+        method = getattr(self._job.compressions, key.partition("/")[0])
+        if not (isinstance(method, PowerSGD) and method.alternate):
+            return state
+        if state["step"] <= method.start:
+            return {**initial, "step": state["step"]}
+        # Odd and even steps have swapped factors; shifting the counter keeps the run alternating.
+        return {**state, "step": state["step"] + 1}
+
+
+def _unflatten(x: Tensor, like: Tensor) -> Tensor:
+    return x.unflatten(-1, like.shape[x.ndim - 1 :])
+
+
+def _expand_counter(state: Any, initial: Any, dim: int, count: int) -> Any:
+    """Give each of a stack's ``count`` parameters its own step counter, where the optimizer now keeps one each."""
+    step = state.get("step") if isinstance(state, dict) else None
+    if not isinstance(step, Tensor) or step.ndim or not initial["step"].ndim:
+        return state
+    shape = list(initial["step"].shape)
+    shape[dim] = count
+    return {**state, "step": step.expand(shape).clone()}
+
+
+def _regroup_field(
+    stack: Assignment, sources: list[tuple[Assignment, Any]], key: str, initial: Any, dim: int
+) -> Tensor | None:
+    """Gather one field of optimizer state from each parameter's saved stack; None if it is not stored per parameter.
+
+    Args:
+        dim: the dimension that indexes parameters.
+    """
+    if not isinstance(initial, Tensor):
+        return None
+    if initial.ndim <= dim:
+        counter: Tensor = sources[0][1][key]
+        return counter
+    if initial.numel() == 0:
+        return initial
+    if initial.shape[dim] != stack.stack.count or any(s[key].shape[dim] != old.stack.count for old, s in sources):
+        return None
+    pairs = zip(stack.parameters, sources, strict=True)
+    slices = [state[key].select(dim, old.parameters.index(name)) for name, (old, state) in pairs]
+    slices += initial.unbind(dim)[len(slices) :]
+    return torch.stack(slices, dim) if len({x.shape for x in slices}) == 1 else None

@@ -1,0 +1,121 @@
+"""Write interrupted runs with an earlier version of simdist, and the losses that it reaches without interruption.
+
+    mkdir OLD && git archive COMMIT simdist | tar -x -C OLD
+    PYTHONPATH=OLD:. python tests/compat/make_interrupted.py tests/compat/fixtures/COMMIT/interrupted [CASE ...]
+
+Without cases, this writes every one that the version supports. Except for ``corpus``, gradients have no noise, so
+losses do not depend on how a version draws batches.
+"""
+
+import importlib
+import json
+import shutil
+import signal
+import sys
+from contextlib import suppress
+from pathlib import Path
+from unittest.mock import patch
+
+import pandas as pd
+
+import simdist
+from simdist.errors import InputError
+from simdist.results.recorder import Recorder
+
+INTERRUPT_AT = 3
+BASE = {
+    "steps": 7,
+    "workload": {"name": "teacher", "rows": 12, "columns": 8, "noise": 0.0, "heterogeneity": 0.1},
+    "optimizer": {"name": "adamw", "lr": 0.02},
+    "mesh": {"replicas": 2},
+    "engine": {"name": "inline"},
+}
+OPTIMIZERS = {
+    **{
+        name: {}
+        for name in ("adamw", "sgd", "lion", "signum", "muon", "muon_bp", "normuon", "numuon", "dion2", "dion3")
+    },
+    **{name: {"rank": 4} for name in ("dion", "orth_dion", "ada_orth_dion", "adadion_v1", "adadion_v2", "adadion_v3")},
+    "ef21_muon": {"rank": 4},
+    "onebit_adam": {"warmup_steps": 2},
+    "torch.optim:RMSprop": {},
+}
+COMPRESSIONS = {"majority_vote": {}, "error_feedback": {}, "demo": {}, "ef21": {}, "powersgd": {"rank": 1}}
+MESHES = {"ddp": {"replicas": 2}, "fsdp": {"shards": 2}}
+TEXT = {"name": "byte_gpt", "width": 4, "heads": 1, "depth": 1, "context": 4, "batch": 2, "validation_batches": 1} | {
+    "corpus": "file:tests/compat/fixtures/corpus"
+}
+MODULE = {"name": "module", "batch": 2, "validation_batches": 1} | {
+    key: f"tests.compat.reordered_model:{name}"
+    for key, name in {"model": "Model", "loss": "compute_loss", "dataset": "make_dataset"}.items()
+}
+CASES = {
+    **{
+        f"{name.rpartition(':')[2]}-{kind}": {"optimizer": {"name": name, "lr": 0.02, **keys}, "mesh": mesh}
+        for name, keys in OPTIMIZERS.items()
+        for kind, mesh in MESHES.items()
+    },
+    **{
+        f"{name}-{kind}": {"compression": {axis: {"name": name, **keys} for axis in mesh}, "mesh": mesh}
+        for name, keys in COMPRESSIONS.items()
+        for kind, mesh in MESHES.items()
+    },
+    "powersgd-alternate": {"compression": {"replicas": {"name": "powersgd", "rank": 1, "alternate": True}}},
+    "powersgd-threshold": {"compression": {"replicas": {"name": "powersgd", "rank": 3, "alternate": True}}},
+    "adadion_v3-narrow": {"optimizer": {"name": "adadion_v3", "lr": 0.02, "rank": 10}},
+    "dion-fraction": {"optimizer": {"name": "dion", "lr": 0.02, "rank_fraction": 0.3}},
+    **{
+        f"module-{name}": {"workload": MODULE, "optimizer": {"name": name, "lr": 0.02}, "mesh": {"shards": 2}}
+        for name in ("adamw", "muon")
+    },
+    "corpus": {"workload": TEXT, "mesh": {"replicas": 1}},
+    "stacked": {"engine": {"name": "stacked"}, "mesh": {"replicas": 2, "shards": 2}},
+    "diloco": {"schedule": {"name": "diloco", "every": 2}},
+    "gossip": {"schedule": {"name": "gossip"}},
+    "async_server": {"schedule": {"name": "async_server"}, "mesh": {"replicas": 3}},
+}
+
+
+def write_case(folder, settings):
+    """Write one interrupted run, with the uninterrupted run's training losses in ``losses.json``."""
+    nested = Path(simdist.__file__).with_name("runs").is_dir()
+    run = importlib.import_module("simdist.runs.running" if nested else "simdist.running").run
+    scenario = simdist.Scenario.from_dict({**BASE, **settings})
+    losses = pd.read_parquet(run(scenario, folder, False) / "steps.parquet").train_loss.tolist()
+    shutil.rmtree(folder)
+    record_step = Recorder.step
+
+    def interrupt(recorder, row):
+        record_step(recorder, row)
+        if row["step"] == INTERRUPT_AT:
+            signal.raise_signal(signal.SIGINT)
+
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    with (
+        patch.object(Recorder, "step", interrupt),
+        patch("platform.node", lambda: "host"),
+        patch("socket.gethostname", lambda: "host"),
+        patch("platform.platform", lambda: "Linux"),
+        patch("sys.argv", ["make_interrupted.py"]),
+        suppress(KeyboardInterrupt),
+    ):
+        run(scenario, folder, False)
+    (folder / "losses.json").write_text(json.dumps(losses) + "\n")
+    summary = folder / "summary.json"
+    summary.write_text(summary.read_text().replace(str(folder.resolve()), folder.name))
+    for name in ("trace.json", ".lock"):
+        (folder / name).unlink(missing_ok=True)
+
+
+def main(out, *names):
+    for name in names or CASES:
+        try:
+            write_case(Path(out, name), CASES[name])
+        except InputError as error:
+            if names:
+                raise
+            print(f"skipped {name}: {error}")
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

@@ -1,0 +1,140 @@
+"""Interrupted runs of every checkpoint format resume. ``make_interrupted.py`` writes the fixtures."""
+
+import hashlib
+import json
+import shutil
+from pathlib import Path
+
+import pandas as pd
+import pytest
+
+from simdist import Scenario
+from simdist.engines.block_state import SavedBlock
+from simdist.errors import InputError
+from simdist.results.checkpoints import FORMAT
+from simdist.runs.resuming import go_on, resume
+from simdist.runs.sweeping import unlike_saved
+from tests.compat.make_interrupted import BASE, CASES, INTERRUPT_AT
+
+pytestmark = pytest.mark.filterwarnings("ignore:.*deprecated:FutureWarning")
+
+FIXTURES = Path(__file__).with_name("fixtures")
+CHECKPOINT = f"checkpoints/step-{INTERRUPT_AT:08d}"
+CHECKPOINTED = [
+    "b096ffa/dion-ddp",
+    "b096ffa/module-adamw",
+    "b096ffa/powersgd-alternate",
+    "2577bf4/orth_dion-fsdp",
+    "2836d68/dion-ddp",
+    "2592e72/diloco",
+    "2592e72/async_server",
+    "2592e72/gossip",
+]
+
+
+def copy_run(case, parent):
+    commit, name = case.split("/")
+    return shutil.copytree(FIXTURES / commit / "interrupted" / name, parent / name)
+
+
+def read_json(path):
+    return json.loads(path.read_text())
+
+
+def read_files(folder):
+    return {path: path.read_bytes() for path in folder.rglob("[!.]*") if path.is_file()}
+
+
+def assert_original_losses(run, steps=None):
+    """Compare with the uninterrupted run of the version that wrote the folder."""
+    losses = pd.read_parquet(run / "steps.parquet").train_loss.tolist()
+    assert len(losses) == BASE["steps"]
+    assert losses[:steps] == pytest.approx(read_json(run / "losses.json")[:steps], rel=1e-5)
+
+
+@pytest.mark.parametrize("case", CHECKPOINTED)
+def test_resume_continues_from_saved_state(case, tmp_path):
+    run = copy_run(case, tmp_path)
+    original = read_files(run / CHECKPOINT)
+    resume(run, {}, False)
+    assert_original_losses(run)
+    assert read_files(run / CHECKPOINT) == original
+    # Steps that were trained again would have new wall times.
+    before, after = (pd.read_parquet(path / "steps.parquet").wall_seconds.tolist() for path in (run / CHECKPOINT, run))
+    assert after[:INTERRUPT_AT] == before
+
+
+def test_event_driven_run_without_checkpoint_restarts(tmp_path):
+    run = copy_run("b096ffa/async_server", tmp_path)
+    assert not (run / "checkpoints").exists()
+    resume(run, {}, False)
+    assert_original_losses(run)
+
+
+@pytest.mark.parametrize("every", [None, 5])
+def test_second_resume_does_not_warn_again(every, tmp_path, capsys):
+    run = copy_run("b096ffa/dion-ddp", tmp_path)
+    resume(run, {"steps": 5, "checkpoint.every": every}, False)
+    assert capsys.readouterr().err.count("numerics revision") == 1
+    formats = [read_json(path)["format"] for path in sorted(run.glob("checkpoints/*/manifest.json"))]
+    assert formats == ([1, FORMAT] if every else [1])
+    resume(run, {"steps": 7}, False)
+    output = capsys.readouterr().err
+    assert "numerics revision" not in output
+    assert "checkpoint format" not in output
+    assert [one["after_step"] for one in read_json(run / "environment.json")["numerics_changes"]] == [INTERRUPT_AT]
+    assert_original_losses(run)
+
+
+def test_changed_optimizer_keeps_parameters_and_is_recorded(tmp_path, capsys):
+    run = copy_run("b096ffa/adadion_v3-narrow", tmp_path)
+    resume(run, {}, False)
+    assert_original_losses(run, INTERRUPT_AT + 1)
+    assert "matrices.0" in capsys.readouterr().err
+    assert "matrices.0" in read_json(run / "checkpoints/migration.json")["notes"][0]
+
+
+def test_blocks_of_several_actors(tmp_path):
+    run = copy_run("b096ffa/module-adamw", tmp_path)
+    folder = run / CHECKPOINT
+    manifest = read_json(folder / "manifest.json") | {"workers": [[0, 1], [1, 2]]}
+    for index, state in enumerate(SavedBlock.from_bytes((folder / "block-0.pt").read_bytes()).states):
+        data = SavedBlock(range(index, index + 1), "workers", [state]).to_bytes()
+        (folder / f"block-{index}.pt").write_bytes(data)
+        manifest["files"][f"block-{index}.pt"] = [len(data), hashlib.sha256(data).hexdigest()]
+    (folder / "manifest.json").write_text(json.dumps(manifest))
+    resume(run, {}, False)
+    assert_original_losses(run)
+
+
+@pytest.mark.parametrize("case", ["b096ffa/dion-ddp", "2836d68/dion-ddp"])
+def test_edited_scenario_is_rejected_without_changes(case, tmp_path):
+    run = copy_run(case, tmp_path)
+    path = run / "scenario.yaml"
+    path.write_text(path.read_text().replace("lr: 0.02", "lr: 0.03"))
+    original = read_files(run)
+    with pytest.raises(InputError, match=r"scenario\.yaml|optimizer\.lr"):
+        resume(run, {}, False)
+    assert read_files(run) == original
+
+
+def test_sweep_point_keeps_former_defaults(tmp_path):
+    run = copy_run("b096ffa/dion-ddp", tmp_path)
+    scenario = Scenario.from_dict(BASE | CASES["dion-ddp"])
+    go_on(run, scenario, progress=False)
+    assert_original_losses(run)
+    assert not unlike_saved(run, scenario.to_dict())
+
+
+def test_reordered_corpus_resumes_unless_edited(tmp_path, monkeypatch, capsys):
+    run = copy_run("b096ffa/corpus", tmp_path)
+    corpus = shutil.copytree(FIXTURES / "corpus", tmp_path / "tests/compat/fixtures/corpus")
+    monkeypatch.chdir(tmp_path)
+    (corpus / "e.txt").write_text("more text")
+    with pytest.raises(InputError, match="sha256"):
+        resume(run, {}, False)
+    (corpus / "e.txt").unlink()
+    for steps in (5, 7):
+        resume(run, {"steps": steps}, False)
+    assert capsys.readouterr().err.count("validation split") == 1
+    assert_original_losses(run, INTERRUPT_AT)
