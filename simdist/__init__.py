@@ -10,7 +10,7 @@ from __future__ import annotations
 import importlib
 from typing import TYPE_CHECKING, Any
 
-from simdist.files import old_paths
+from simdist.compat.imports import install_import_hook
 
 if TYPE_CHECKING:
     from simdist.api.outcomes import Run as Run
@@ -72,8 +72,6 @@ _PLACE_OF = {name: place for place, names in _PLACES.items() for name in names}
 
 __all__ = [*_PLACE_OF, "__version__"]
 
-old_paths.keep()
-
 
 def __getattr__(name: str) -> Any:
     # lazily, so that `simdist --help` does not wait for torch
@@ -84,3 +82,6 @@ def __getattr__(name: str) -> Any:
 
 def __dir__() -> list[str]:
     return sorted({*globals(), *_PLACE_OF})
+
+
+install_import_hook()

@@ -26,7 +26,7 @@ SCRIPTS = sorted(
 )
 
 #: the ground floor: what every room may import
-GROUND = {"errors", "units", "settings", "registry", "choosing", "work"}
+GROUND = {"credentials", "errors", "units", "settings", "registry", "choosing", "work"}
 
 #: Outside the layers: any package may import it and it may import any package, but never in a cycle at import time.
 COMPAT = "compat"
@@ -129,7 +129,7 @@ WALL_TIME = (
 
 #: the only file that suspends, and the files that may call it; everything else asks through its mesh and worker
 SUSPENDS = "simdist/program/ask.py"
-MAY_ASK = ("simdist/program/mesh.py", "simdist/program/worker.py")
+MAY_ASK = ("simdist/program/mesh.py", "simdist/program/worker.py", "simdist/compat/programs.py")
 
 #: put the global streams, which third-party optimizers and users draw from, under keyed seeds, and find users' own ones
 SEEDS = (

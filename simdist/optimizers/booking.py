@@ -10,7 +10,7 @@ from torch import Tensor
 from simdist.linalg.costs import Cost
 from simdist.optimizers.by_parameter import Assignment
 from simdist.program import Worker
-from simdist.program.purity import pure
+from simdist.program.purity import isolate_inputs, pure
 from simdist.work import format_of
 
 
@@ -41,7 +41,8 @@ async def updated(a: Assignment, x: Tensor, grad: Tensor, state: Any, lr: float,
     Raises:
         ProgramError: see :func:`simdist.program.purity.pure`.
     """
-    with pure(f"optimizer {a.rule.name!r}", (x, grad, state), "parameters, a gradient or its state"):
+    (x, grad, state), shared = isolate_inputs(a.rule, (x, grad, state))
+    with pure(f"optimizer {a.rule.name!r}", shared, "parameters, a gradient or its state"):
         new, later = await a.rule.update(a.stack, x, grad, state, lr, worker)
     moved = (1 - a.stack.padding) * (3 * worker.ops.own_bytes(new) + 2 * a.rule.state_bytes(later, worker))
     flops = a.rule.operations * (1 - a.stack.padding) * a.stack.local_numel

@@ -10,6 +10,7 @@ from typing import Any, Protocol, TypeAlias
 import torch
 from torch import Tensor
 
+from simdist.compat.signatures import accept_old_arguments, init_assignment
 from simdist.linalg.deciding import decide
 from simdist.optimizers.rule import MeshShape, Rule, Stack
 from simdist.program import Worker
@@ -33,6 +34,7 @@ class Parameter(Protocol):
 DecayOf: TypeAlias = Callable[[str], "float | None"]
 
 
+@accept_old_arguments(init_assignment)
 @dataclass(frozen=True)
 class Assignment:
     """Parameters of equal shape, and the rule that updates them (the optimizer itself, or its auxiliary rule).

@@ -16,6 +16,7 @@ import torch
 from pydantic import AfterValidator
 from torch import Tensor
 
+from simdist.compat.signatures import accept_old_arguments, init_stack
 from simdist.program import MeshShape, Worker
 from simdist.program.state import tensors_of
 from simdist.registry import Registry
@@ -32,6 +33,7 @@ def _below_one(value: float) -> float:
 Decay = Annotated[Fraction, AfterValidator(_below_one)]
 
 
+@accept_old_arguments(init_stack)
 @dataclass(frozen=True)
 class Stack:
     """Parameters of equal shape and role that one rule updates together.
@@ -41,7 +43,7 @@ class Stack:
         shape: full unsharded shape of one of them, (m, n) for matrices, (m,) for vectors.
         rows: rows of one worker's shard, ceil(m / shards); missing rows of the last shards are zeros and stay so.
         count: length of the stack; beyond ``len(names)`` come all-zero dummies whose bytes are real (card 0).
-        decay: weight decay that applies; 0: none.
+        decay: weight decay that applies; 0: none; True: the rule's own.
         keys: name of the matrix at each place, None for none. Where shards hold other matrices each, those of all
             shards, ``shards x count``; else as ``names``.
         title: for the ledger's ``tensor`` column.
@@ -176,7 +178,8 @@ class Rule(Settings, ABC):
 
     def decayed(self, stack: Stack, x: Tensor, lr: float) -> Tensor:
         """Return ``(1 - lr wd) x`` where weight decay applies, else ``x``: decoupled, by the unscaled rate (card 0)."""
-        return x * (1.0 - lr * stack.decay) if stack.decay > 0 else x
+        decay = self.weight_decay if stack.decay is True else stack.decay
+        return x * (1.0 - lr * decay) if decay > 0 else x
 
     @abstractmethod
     def init(self, stack: Stack, x: Tensor, worker: Worker) -> Any:

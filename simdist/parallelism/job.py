@@ -9,6 +9,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Literal, TypeAlias
 
 from simdist.aggregation.attacks import Attack
+from simdist.compat.signatures import accept_old_arguments, init_job
 from simdist.optimizers.learning_rate import LearningRate
 from simdist.optimizers.rule import Rule
 from simdist.parallelism.layout import GradientSync, Layout
@@ -25,6 +26,7 @@ if TYPE_CHECKING:
     from simdist.workloads.workload import Task
 
 
+@accept_old_arguments(init_job)
 @dataclass(frozen=True)
 class Job:
     """One training job.

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypeAlias
 import torch
 from torch import Tensor
 
+from simdist.compat.members import LegacyLayout, adapt_shards
 from simdist.errors import InputError
 from simdist.optimizers.by_parameter import Assignment, DecayOf, stacks
 from simdist.optimizers.rule import Rule
@@ -34,7 +35,7 @@ Values = dict[str, Tensor]
 GradientSync: TypeAlias = Literal["by_unit", "once"]
 
 
-class Layout:
+class Layout(LegacyLayout):
     """The parameters of a model on a mesh: units for the wire, stacks for the rules.
 
     Args:
@@ -116,6 +117,8 @@ class Layout:
             unit.differentiated,
             unit.root,
             unit.again,
+            unit.forward_flops,
+            unit.backward_flops,
         )
 
     def _piece(self, param: ParamSpec) -> Piece:
@@ -131,7 +134,7 @@ class Layout:
             for piece in unit.pieces:
                 chunks = piece.chunks(worker.ops.alike(full[piece.name]), self.mesh.shards)
                 local[piece.name] = piece.local(worker.mesh.shards.share(chunks, -2).squeeze(-2))
-        return local
+        return adapt_shards(self, local, worker)
 
     def stack(self, local: Values) -> list[Tensor]:
         """Stack this worker's rows for the rules, ``[..., count, rows, ...]``, with all-zero dummies at the end."""
@@ -179,7 +182,7 @@ class Layout:
             return mesh.replicas.mean_request(None, wire=wire)
         return "own"
 
-    async def scatter(self, buffer: tuple[Piece, ...], packed: Any, worker: Worker) -> Any:
+    async def scatter_flat(self, buffer: tuple[Piece, ...], packed: Any, worker: Worker) -> Any:
         """Reduce-scatter one buffer over shards: this worker's rows, flat, perhaps not computed yet."""
         return await worker.mesh.shards.reduce_scatter(packed, -1, mean=True, wire=buffer[0].wire)
 

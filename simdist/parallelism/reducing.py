@@ -17,11 +17,12 @@ from torch import Tensor
 
 from simdist.aggregation import Aggregation, Link
 from simdist.aggregation.attacks import Attack
+from simdist.compat.members import LegacyReduction
 from simdist.parallelism.layout import Layout, Values
 from simdist.parallelism.unit_layout import Piece
 from simdist.program import Worker, together
 from simdist.program.audit import audit
-from simdist.program.purity import pure
+from simdist.program.purity import isolate_inputs, pure
 from simdist.program.worker import Use
 
 #: state of every compressed (axis, parameter)
@@ -48,7 +49,7 @@ class Compressions:
 
 
 @dataclass(frozen=True)
-class Reduction:
+class Reduction(LegacyReduction):
     """The gradients' way from the workers to the rules.
 
     Attributes:
@@ -115,7 +116,7 @@ class Reduction:
             wrong = await self.attack.on(packed, worker, buffer[0].name, step)
             packed = torch.where(real > 0, wrong, 0)
         if not any(self.compressed(axis, piece) for piece in buffer for axis in ("shards", "replicas")):
-            return partial(self._plain, buffer, await self.layout.scatter(buffer, packed, worker), worker)
+            return partial(self._plain, buffer, await self.layout.scatter_flat(buffer, packed, worker), worker)
         new: Memories = {}
         by_shards = [p for p in buffer if self.compressed("shards", p)]
         values: Values = {}
@@ -125,9 +126,9 @@ class Reduction:
             values |= await self._compress("shards", {p: slices[p] for p in by_shards}, memories, new, worker, step)
             if plain:
                 flat = torch.cat([slices[p].flatten(-len(p.shape)) for p in plain], -1).flatten(-2)
-                values |= self.layout.cut(plain, await self.layout.scatter(plain, flat, worker), worker)
+                values |= self.layout.cut(plain, await self.layout.scatter_flat(plain, flat, worker), worker)
         else:
-            values |= self.layout.cut(plain, await self.layout.scatter(plain, packed, worker), worker)
+            values |= self.layout.cut(plain, await self.layout.scatter_flat(plain, packed, worker), worker)
         return partial(self._compressed, buffer, values, memories, new, worker, step)
 
     async def over_replicas(
@@ -210,7 +211,8 @@ class Reduction:
         method, named = self._method(axis), {piece.name: x for piece, x in gradients.items()}
         states = {name: memories[f"{axis}/{name}"] for name in named}
         links = {piece.name: self._link(axis, piece, worker, step, x) for piece, x in gradients.items()}
-        with pure(f"compression {method.name!r}", (named, states), "a gradient or its memory"):
+        (named, states), shared = isolate_inputs(method, (named, states))
+        with pure(f"compression {method.name!r}", shared, "a gradient or its memory"):
             means, states = await method.combine(named, states, links)
         new |= {f"{axis}/{name}": state for name, state in states.items()}
         return {piece.name: self._without_padding(piece, means[piece.name], worker) for piece in gradients}

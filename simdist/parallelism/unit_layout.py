@@ -8,6 +8,7 @@ from math import prod
 import torch
 from torch import Tensor
 
+from simdist.compat.signatures import accept_old_arguments, init_unit_layout
 from simdist.program.labels import Wire
 from simdist.work import Again
 
@@ -55,6 +56,7 @@ class Piece:
         return rows
 
 
+@accept_old_arguments(init_unit_layout)
 @dataclass(frozen=True)
 class UnitLayout:
     """One FSDP unit: what travels together.
@@ -77,6 +79,8 @@ class UnitLayout:
     differentiated: bool
     root: bool
     again: Again
+    forward_flops: float = 0.0
+    backward_flops: float = 0.0
 
     @property
     def numel(self) -> int:

@@ -51,13 +51,3 @@ class Program(ABC):
         Here all of its state under one name. ``state`` is a single worker's, not a cohort's.
         """
         return {"state": float(sum(worker.ops.own_bytes(x) for x in tensors_of(state)))}
-
-
-def __getattr__(name: str) -> Any:
-    if name in ("LockstepProgram", "IrregularProgram"):
-        raise ImportError(
-            f"simdist.program.program has no {name} any more; expected Program, with start(), step() and parameters(). "
-            "Write uniform = False in its schedule where workers ask for different things, and timeless = False where "
-            "it matters to them what arrives first"
-        )
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

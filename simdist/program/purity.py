@@ -4,12 +4,44 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any
+from copy import copy
+from typing import Any, TypeVar
 
 import torch
 
 from simdist.errors import ProgramError
 from simdist.program.state import tensors_of
+
+T = TypeVar("T")
+
+#: :func:`pure` recognizes a plan by a meta tensor.
+_PLAN_MARKER = torch.empty(0, device="meta")
+
+
+def isolate_inputs(method: object, inputs: T) -> tuple[T, Any]:
+    """Return the inputs to pass to an optimizer or compression, and the tensors that must stay unchanged.
+
+    A user's class gets copies, which it may modify in place: other workers, moving averages and checkpoints still read
+    the originals. Built-in classes return new tensors and need no copies.
+    """
+    if type(method).__module__.startswith("simdist."):
+        return inputs, inputs
+    if any(x.is_meta for x in tensors_of(inputs)):
+        # A plan has no values to protect, and would count copies as the method's memory.
+        return inputs, _PLAN_MARKER
+    return _clone(inputs), inputs
+
+
+def _clone(value: Any) -> Any:
+    if isinstance(value, torch.Tensor):
+        return value.clone()
+    if isinstance(value, dict):
+        result = copy(value)
+        result.update({key: _clone(item) for key, item in value.items()})
+        return result
+    if isinstance(value, tuple) and hasattr(value, "_make"):
+        return value._make(map(_clone, value))
+    return type(value)(map(_clone, value)) if type(value) in (list, tuple) else value
 
 
 @contextmanager

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 import torch
 
+from simdist.compat.programs import adapt_program
 from simdist.engines.blocks import split_into_blocks
 from simdist.engines.engine import OWN_THREADS, Engine, LocalEngine, set_threads
 from simdist.engines.event_block import Script
@@ -68,6 +69,11 @@ def build_job(scenario: Scenario, task: Task, planned: bool = False) -> Job:
     Raises:
         InputError: for settings that would change nothing, or that the model makes impossible.
     """
+    if scenario.checkpoint.every is not None and not scenario.schedule.resumable:
+        raise InputError(
+            f"checkpoint.every: got {scenario.checkpoint.every}, but schedule {scenario.schedule.name!r} cannot be "
+            "checkpointed; expected null, or a schedule that sets uniform and timeless instead of lockstep"
+        )
     job = Job(
         task=task,
         rule=scenario.optimizer,
@@ -181,7 +187,7 @@ def blocks_of(scenario: Scenario) -> list[range]:
 
 def build_program(scenario: Scenario, job: Job) -> Program:
     """Return what every worker runs, as the schedule says."""
-    return scenario.schedule.program(job)
+    return adapt_program(scenario.schedule.program(job))
 
 
 def build_script(scenario: Scenario, job: Job) -> Script:

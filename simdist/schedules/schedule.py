@@ -6,6 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Hashable
 from typing import TYPE_CHECKING, Any, ClassVar
 
+from simdist.compat.members import translate_lockstep
 from simdist.errors import InputError
 from simdist.registry import Registry
 from simdist.settings import Settings
@@ -39,6 +40,10 @@ class Schedule(Settings, ABC):
     uniform: ClassVar[bool] = True
     #: no value depends on simulated time: every receive names whose message it takes, and its tag
     timeless: ClassVar[bool] = True
+    #: False if the program keeps state outside its state value: it gets no checkpoints and restarts from step 1
+    resumable: ClassVar[bool] = True
+    #: deprecated: sets the three flags above at once
+    lockstep: ClassVar[bool] = True
 
     #: True when gradients are averaged over the axes of the mesh, where they may be compressed
     compresses: ClassVar[bool] = False
@@ -54,11 +59,7 @@ class Schedule(Settings, ABC):
     @classmethod
     def __pydantic_init_subclass__(cls, **kwargs: Any) -> None:
         super().__pydantic_init_subclass__(**kwargs)
-        if "lockstep" in cls.__dict__:
-            raise InputError(
-                f"{cls.__name__}: got lockstep, which no schedule has any more; expected uniform = False where workers "
-                "ask for different things, and timeless = False where it matters to them what arrives first"
-            )
+        translate_lockstep(cls)
         if cls.uniform and not cls.timeless:
             raise InputError(
                 f"{cls.__name__}: got timeless = False beside uniform = True; expected uniform = False as well, as "

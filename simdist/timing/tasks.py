@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from functools import cached_property
 
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, ReceiveOp, SendOp, StepOps, WaveOps
+from simdist.compat.members import LegacyGraphBuilder
 from simdist.timing.events import DIAGNOSTIC
 from simdist.timing.items import Item, Place
 
@@ -103,7 +104,7 @@ class StepGraph:
         return tuple(map(tuple, found))
 
 
-class GraphBuilder:
+class GraphBuilder(LegacyGraphBuilder):
     """Collects tasks wave by wave."""
 
     def __init__(self, step: StepOps) -> None:

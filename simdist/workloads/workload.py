@@ -16,6 +16,9 @@ from typing import Any, ClassVar, Literal, NamedTuple, TypeAlias
 import torch
 from torch import Tensor
 
+from simdist.compat.activations import derive_footprints
+from simdist.compat.members import LegacyTask, LegacyUnit
+from simdist.compat.signatures import accept_old_arguments, init_unit
 from simdist.program.objective import Differentiate, Draw, MicroBatch
 from simdist.program.stretch import Stretch
 from simdist.registry import Registry
@@ -55,8 +58,9 @@ class ParamSpec:
         return self.trained and self.reached
 
 
+@accept_old_arguments(init_unit)
 @dataclass(frozen=True)
-class Unit:
+class Unit(LegacyUnit):
     """Parameters that FSDP gathers together, and the FLOPs of one worker's batch through them.
 
     Attributes:
@@ -100,7 +104,7 @@ class Footprint(NamedTuple):
     gradients: float
 
 
-class Task(ABC):
+class Task(LegacyTask, ABC):
     """A workload with its data loaded, on one device and in one dtype.
 
     Attributes:
@@ -188,7 +192,7 @@ class Task(ABC):
             dtype: in which the passes work.
             checkpointing: what every unit but the root keeps for its backward pass.
         """
-        return None
+        return derive_footprints(self.units, dtype.itemsize, checkpointing != "none")
 
     def around(self, draw: Draw) -> AbstractContextManager[object]:
         """Return the context of a forward and backward pass: where models draw random numbers, keyed by ``draw``."""

@@ -70,8 +70,9 @@ class Faulty(Rule):
 
 
 @pytest.mark.parametrize("written_to", ["parameters", "gradient", "state"])
-def test_a_rule_that_writes_to_what_it_was_given_is_refused(written_to: str) -> None:
-    """Gossip and averages over the steps still read the parameters, and came to other numbers."""
+def test_builtin_optimizer_may_not_modify_its_inputs(written_to: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Only users' classes receive copies."""
+    monkeypatch.setattr("simdist.optimizers.booking.isolate_inputs", lambda method, inputs: (inputs, inputs))
     with pytest.raises(ProgramError, match=r"in place; expected new tensors: write x - lr \* grad"):
         steps_of(scenario((1, 2), optimizer=Faulty(lr=0.1, fault=written_to)), CPU, 1)
 

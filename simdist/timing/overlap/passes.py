@@ -7,6 +7,8 @@ from dataclasses import dataclass, field
 from typing import TypeAlias
 
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, StepOps, WaveOps
+from simdist.compat.members import LegacyPassOverlap
+from simdist.compat.signatures import accept_old_arguments, init_pass
 from simdist.timing.compute_model import PASSES
 from simdist.timing.overlap.policy import Overlap
 from simdist.timing.tasks import GraphBuilder, StepGraph, side_by_side
@@ -15,6 +17,7 @@ from simdist.timing.tasks import GraphBuilder, StepGraph, side_by_side
 HOOKS = "compression"
 
 
+@accept_old_arguments(init_pass)
 @dataclass
 class RecordedPass:
     """One unit's forward or backward pass, as numbers of waves.
@@ -42,7 +45,7 @@ class Rest:
 Section: TypeAlias = "list[RecordedPass] | Rest"
 
 
-class PassOverlap(Overlap):
+class PassOverlap(Overlap, LegacyPassOverlap):
     """A policy for the passes of a step; all else stays in order, one wave after the other."""
 
     def graph(self, step: StepOps) -> StepGraph:

@@ -5,12 +5,13 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 
 from simdist.communication.descriptors import StepOps
+from simdist.compat.members import LegacyOverlap
 from simdist.registry import Registry
 from simdist.settings import Settings
 from simdist.timing.tasks import StepGraph
 
 
-class Overlap(Settings, ABC):
+class Overlap(Settings, LegacyOverlap, ABC):
     """How a framework schedules a step; values and bytes do not depend on it, so it may change in a re-timing.
 
     Attributes:

@@ -1,0 +1,51 @@
+"""``Unit.activations`` of release b096ffa, and its translation to the footprints that plans use."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from math import prod
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from simdist.workloads.workload import Footprint, Unit
+
+
+@dataclass(frozen=True)
+class Activations:
+    """Tensors that a unit saves for its backward pass, for one worker's batch.
+
+    Attributes:
+        numbers: floating-point elements saved inside the unit.
+        inputs: elements of its input, which activation checkpointing keeps.
+        bytes_besides: bytes of saved masks and indices.
+    """
+
+    numbers: float
+    inputs: float
+    bytes_besides: float = 0.0
+
+    def times(self, count: float) -> Activations:
+        """Return the activations of a batch ``count`` times as large."""
+        return Activations(self.numbers * count, self.inputs * count, self.bytes_besides * count)
+
+
+def derive_footprints(units: Sequence[Unit], itemsize: int, checkpointed: bool) -> list[Footprint] | None:
+    """Return the footprint of each forward segment, or None unless all units declare their activations."""
+    from simdist.parallelism.passes import one_after_the_other
+    from simdist.workloads.workload import Footprint
+
+    if any(unit.activations is None for unit in units):
+        return None
+    by_name = {unit.name: unit for unit in units}
+    footprints = []
+    for segment in one_after_the_other(units):
+        unit = by_name[segment.unit]
+        inputs = unit.activations.inputs * itemsize
+        total = inputs + unit.activations.numbers * itemsize + unit.activations.bytes_besides
+        kept = inputs if checkpointed and not unit.root else total
+        gradients = sum(prod(param.shape) for param in unit.params) * itemsize
+        # The root has two segments; its memory is counted in the last.
+        sizes = (total, kept, 0.0, total - kept + gradients, gradients) if segment.ends else (0.0,) * 5
+        footprints.append(Footprint(*sizes))
+    return footprints

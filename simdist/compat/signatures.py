@@ -1,0 +1,91 @@
+"""Translation of calls that use the signatures of release b096ffa."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from functools import wraps
+from typing import Any, TypeVar
+
+Class = TypeVar("Class", bound=type)
+
+
+def accept_keyword(cls: type, method: str, old: str, new: str) -> None:
+    """Let a method that ``cls`` defines take its argument ``new`` by the keyword ``old`` too."""
+    function = vars(cls).get(method)
+    if not inspect.isfunction(function) or new not in inspect.signature(function).parameters:
+        return
+
+    @wraps(function)
+    def translated(*args: Any, **kwargs: Any) -> Any:
+        if old in kwargs:
+            kwargs[new] = kwargs.pop(old)
+        return function(*args, **kwargs)
+
+    setattr(cls, method, translated)
+
+
+def accept_old_arguments(adapter: Callable[..., None]) -> Callable[[Class], Class]:
+    """Return a class decorator that routes construction through ``adapter(init, self, *args, **kwargs)``."""
+
+    def decorate(cls: Any) -> Any:
+        init = cls.__init__
+        cls.__init__ = wraps(init)(lambda *args, **kwargs: adapter(init, *args, **kwargs))
+        return cls
+
+    return decorate
+
+
+def _name_arguments(names: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
+    return dict(zip(names.split(), args, strict=False)) | kwargs
+
+
+def init_stack(init: Any, self: Any, *args: Any, **kwargs: Any) -> None:
+    """Accept ``Stack(names, shape, rows, count, mesh, decay)``."""
+    if len(args) + len(kwargs) == 6:
+        args, kwargs = (), vars(self.of(*args, **kwargs))
+    init(self, *args, **kwargs)
+
+
+def init_assignment(init: Any, self: Any, *args: Any, **kwargs: Any) -> None:
+    """Accept ``Assignment(stack, rule)``."""
+    if len(args) + len(kwargs) == 2:
+        kwargs = _name_arguments("stack rule", args, kwargs)
+        args = (kwargs["stack"].names, kwargs["stack"].shape)
+    init(self, *args, **kwargs)
+
+
+def init_job(init: Any, self: Any, *args: Any, **kwargs: Any) -> None:
+    """Accept ``vectors_apart`` and the arguments after it in their old positions."""
+    if len(args) > 7 and isinstance(args[7], bool):
+        args, kwargs = (
+            args[:7],
+            _name_arguments("vectors_apart evaluate_every measure_every compressions", args[7:], kwargs),
+        )
+    init(self, *args, **kwargs)
+
+
+def init_unit_layout(init: Any, self: Any, *args: Any, **kwargs: Any) -> None:
+    """Accept ``UnitLayout(name, pieces, groups, buffers, forward_flops, backward_flops, regather)``."""
+    if len(args) + len(kwargs) == 7:
+        from simdist.work import NOTHING_SPARED
+
+        kwargs = _name_arguments("name pieces groups buffers forward_flops backward_flops regather", args, kwargs)
+        args, kwargs = (), {"differentiated": True, "root": False, "again": NOTHING_SPARED, **kwargs}
+    init(self, *args, **kwargs)
+
+
+def init_unit(init: Any, self: Any, *args: Any, activations: Any = None, **kwargs: Any) -> None:
+    """Accept ``activations`` by keyword or as the sixth argument."""
+    if len(args) == 6 and not isinstance(args[5], int):
+        args, activations = args[:5], args[5]
+    init(self, *args, **kwargs)
+    if activations is not None:
+        object.__setattr__(self, "activations", activations)
+
+
+def init_pass(init: Any, self: Any, *args: Any, **kwargs: Any) -> None:
+    """Accept ``Pass(gathers, compute, reductions)``."""
+    if len(args) == 3 and isinstance(args[2], list):
+        args = (*args[:2], False, args[2])
+    init(self, *args, **kwargs)
