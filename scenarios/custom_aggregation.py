@@ -7,9 +7,7 @@ import torch
 
 import simdist
 from simdist import CompressionSettings, MeshSettings, Scenario, Sweep
-from simdist.aggregation.aggregation import Tensors
-from simdist.aggregation.attacks import SignFlip
-from simdist.aggregation.members import Comparing, Members
+from simdist.aggregation import Comparing, Members, SignFlip, Tensors
 from simdist.optimizers import AdamW
 from simdist.workloads import ByteGPT
 

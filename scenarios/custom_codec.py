@@ -21,8 +21,7 @@ from simdist import (
     Sweep,
 )
 from simdist.aggregation import ErrorFeedback
-from simdist.codecs import Codec, Noise, Payload
-from simdist.codecs.bits import pack, unpack
+from simdist.codecs import Codec, Noise, Payload, pack, unpack
 from simdist.network import Star
 from simdist.optimizers import AdamW
 from simdist.workloads import ByteGPT

@@ -13,11 +13,8 @@ import simdist
 from simdist import ComputeSettings, MeshSettings, Scenario
 from simdist.network import Star
 from simdist.optimizers import SGD, AdamW
-from simdist.parallelism.outer import Anchored, Outer
-from simdist.parallelism.replica import Replica
 from simdist.program import MeshShape, Worker
-from simdist.program.program import Program, Report
-from simdist.schedules import Job, Schedule
+from simdist.schedules import Anchored, Job, Outer, Program, Replica, Report, Schedule
 from simdist.workloads import ByteGPT
 
 

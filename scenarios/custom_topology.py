@@ -12,12 +12,9 @@ import numpy as np
 
 import simdist
 from simdist import ComputeSettings, MeshSettings, Scenario
-from simdist.communication.plans import Plan, Ring
-from simdist.communication.plans.moves import Moves, Phase
-from simdist.network import Topology
-from simdist.network.topology import add_link
+from simdist.communication.plans import Moves, Phase, Plan, Ring
+from simdist.network import Rate, Topology, add_link
 from simdist.optimizers import AdamW
-from simdist.units import Rate
 from simdist.workloads import ByteGPT
 
 

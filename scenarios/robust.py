@@ -9,7 +9,7 @@ small model on high-latency links.
 
 import simdist
 from simdist import ComputeSettings, EngineSettings, EvaluationSettings, MeshSettings, Scenario, Sweep
-from simdist.aggregation.attacks import SignFlip
+from simdist.aggregation import SignFlip
 from simdist.network import Star
 from simdist.optimizers import AdamW
 from simdist.schedules import LearningRate

@@ -1,6 +1,7 @@
 """Gradient compressions and robust rules by name. A new one: a file here, and its import below."""
 
-from simdist.aggregation.aggregation import Aggregation, compressions
+from simdist.aggregation.aggregation import Aggregation, Tensors, compressions
+from simdist.aggregation.attacks import SignFlip
 from simdist.aggregation.centred_clipping import CentredClipping
 from simdist.aggregation.compression import Compression
 from simdist.aggregation.coordinatewise import MeanAroundMedian, Median, TrimmedMean
@@ -11,6 +12,7 @@ from simdist.aggregation.geometric_median import GeometricMedian
 from simdist.aggregation.krum import Krum
 from simdist.aggregation.link import Link
 from simdist.aggregation.majority_vote import MajorityVote
+from simdist.aggregation.members import Comparing, Members
 from simdist.aggregation.powersgd import PowerSGD
 from simdist.aggregation.sparseloco import SparseLoCo
 
@@ -18,6 +20,7 @@ __all__ = [
     "EF21",
     "Aggregation",
     "CentredClipping",
+    "Comparing",
     "Compression",
     "DeMo",
     "ErrorFeedback",
@@ -27,8 +30,11 @@ __all__ = [
     "MajorityVote",
     "MeanAroundMedian",
     "Median",
+    "Members",
     "PowerSGD",
+    "SignFlip",
     "SparseLoCo",
+    "Tensors",
     "TrimmedMean",
     "compressions",
 ]

@@ -8,6 +8,7 @@ from simdist.codecs import shifted_lattice as shifted_lattice
 from simdist.codecs import sign as sign
 from simdist.codecs import sparse as sparse
 from simdist.codecs import sparseloco as sparseloco
+from simdist.codecs.bits import pack, unpack
 from simdist.codecs.casts import native
 from simdist.codecs.codec import (
     Cast,
@@ -37,7 +38,9 @@ __all__ = [
     "encoding",
     "from_bytes",
     "native",
+    "pack",
     "payload_bytes",
     "silent",
     "to_bytes",
+    "unpack",
 ]

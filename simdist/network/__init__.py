@@ -13,11 +13,12 @@ from simdist.network.random_geometric import RandomGeometric
 from simdist.network.ring import Ring
 from simdist.network.sharing import Sharing, max_min_rates
 from simdist.network.star import Star
-from simdist.network.topology import Topology, topologies
+from simdist.network.topology import Topology, add_link, topologies
 from simdist.network.torus import Torus
 from simdist.network.tree import Tree
 from simdist.network.two_level import TwoLevel
 from simdist.network.wan import Wan
+from simdist.units import Rate
 
 __all__ = [
     "Dragonfly",
@@ -30,6 +31,7 @@ __all__ = [
     "Network",
     "RailOptimised",
     "RandomGeometric",
+    "Rate",
     "Ring",
     "Route",
     "Sharing",
@@ -39,6 +41,7 @@ __all__ = [
     "Tree",
     "TwoLevel",
     "Wan",
+    "add_link",
     "drain",
     "max_min_rates",
     "topologies",

@@ -2,10 +2,27 @@
 
 from simdist.optimizers.learning_rate import LearningRate
 from simdist.parallelism.job import Job
+from simdist.parallelism.outer import Anchored, Outer
+from simdist.parallelism.replica import Replica
+from simdist.program.program import Program, Report
 from simdist.schedules.async_server import AsyncServer
 from simdist.schedules.diloco import DiLoCo
 from simdist.schedules.every_step import EveryStep
 from simdist.schedules.gossip import Gossip
 from simdist.schedules.schedule import Schedule, schedules
 
-__all__ = ["AsyncServer", "DiLoCo", "EveryStep", "Gossip", "Job", "LearningRate", "Schedule", "schedules"]
+__all__ = [
+    "Anchored",
+    "AsyncServer",
+    "DiLoCo",
+    "EveryStep",
+    "Gossip",
+    "Job",
+    "LearningRate",
+    "Outer",
+    "Program",
+    "Replica",
+    "Report",
+    "Schedule",
+    "schedules",
+]

@@ -12,7 +12,7 @@ from simdist.communication.plans.direct import Direct
 from simdist.communication.plans.double_binary_tree import DoubleBinaryTree
 from simdist.communication.plans.gloo import Gloo
 from simdist.communication.plans.halving_doubling import HalvingDoubling
-from simdist.communication.plans.moves import Round, Rounds, chunk_sizes
+from simdist.communication.plans.moves import Moves, Phase, Round, Rounds, chunk_sizes
 from simdist.communication.plans.mpi import Mpi
 from simdist.communication.plans.nccl import Nccl
 from simdist.communication.plans.pairwise import Pairwise
@@ -38,10 +38,12 @@ __all__ = [
     "Gloo",
     "GroupShape",
     "HalvingDoubling",
+    "Moves",
     "Mpi",
     "Nccl",
     "Pairwise",
     "ParameterServer",
+    "Phase",
     "Plan",
     "RecursiveDoubling",
     "Ring",
