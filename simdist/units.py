@@ -15,20 +15,70 @@ from pydantic import BeforeValidator, PlainSerializer
 
 from simdist.settings import Taking
 
-_DECIMAL = {"": 1.0, "k": 1e3, "K": 1e3, "M": 1e6, "G": 1e9, "T": 1e12}
-_BINARY = {"Ki": 2.0**10, "Mi": 2.0**20, "Gi": 2.0**30, "Ti": 2.0**40}
-_TIMES = {"s": 1.0, "ms": 1e-3, "us": 1e-6, "µs": 1e-6, "ns": 1e-9, "min": 60.0, "h": 3600.0}
+_PREFIXES = {
+    "": 1.0,
+    "k": 1e3,
+    "m": 1e6,
+    "g": 1e9,
+    "t": 1e12,
+    "ki": 2.0**10,
+    "mi": 2.0**20,
+    "gi": 2.0**30,
+    "ti": 2.0**40,
+}
+#: Seconds per unit, by lowercase name.
+TIME_UNITS = {
+    **dict.fromkeys(("s", "sec", "secs", "second", "seconds"), 1.0),
+    **dict.fromkeys(("ms", "msec", "millis", "millisecond", "milliseconds"), 1e-3),
+    **dict.fromkeys(("us", "µs", "usec", "microsecond", "microseconds"), 1e-6),
+    **dict.fromkeys(("ns", "nsec", "nanosecond", "nanoseconds"), 1e-9),
+    **dict.fromkeys(("min", "minute", "minutes"), 60.0),
+    **dict.fromkeys(("h", "hour", "hours"), 3600.0),
+}
 #: what is below or beyond is a slip, and its sums and quotients leave the numbers that a clock can tell apart
 _RATES = (1e-12, 1e30)
 _SECONDS = (0.0, 1e15)
 _MOST_BYTES = 2**63 - 1
 #: what makers say of the NVLink of a V100, A100, H100 and B200, B/s: both directions together
 _BOTH_WAYS = (300e9, 600e9, 900e9, 1800e9)
-_NUMBER = r"\s*([0-9]*\.?[0-9]+(?:[eE][+-]?[0-9]+)?)\s*"
-_RATE = re.compile(_NUMBER + r"([kKMGT]?)(?:bit/s|bps|b/s)\s*$")
-_BYTE_RATE = re.compile(_NUMBER + r"((?:[KMGT]i|[kKMGT])?)(?:B/s|Byte/s|byte/s|Bps)\s*$")
-_SIZE = re.compile(_NUMBER + r"((?:[KMGT]i|[kKMGT])?)(?:B|bytes?)\s*$")
-_TIME = re.compile(_NUMBER + r"(s|ms|us|µs|ns|min|h)\s*$")
+_NUMBER = r"\+?((?:[0-9]+(?:\.[0-9]*)?|\.[0-9]+)(?:[eE][+-]?[0-9]+)?)\s*"
+# Case matters only in a lone b (bits) or B (bytes).
+_RATE = re.compile(_NUMBER + r"(?ai:([kmgt]?)(?:bits?|(?-i:b))(?:/s(?:ec)?|ps))$")
+_BYTE_RATE = re.compile(_NUMBER + r"(?ai:((?:[kmgt]i?)?)(?:bytes?|(?-i:B))(?:/s(?:ec)?|ps))$")
+_SIZE = re.compile(_NUMBER + r"(?ai:((?:[kmgt]i?)?)(?:bytes?|(?-i:B)))$")
+_TIME = re.compile(_NUMBER + f"(?ai:({'|'.join(TIME_UNITS)}))$")
+
+#: Unicode's space separators (category Zs) other than the ASCII space.
+UNICODE_SPACES = "\xa0\u1680\u202f\u205f\u3000" + "".join(map(chr, range(0x2000, 0x200B)))
+# NFKC would go too far: it turns 10 with a superscript 6 into 106.
+_LOOKALIKES = str.maketrans(
+    dict.fromkeys(UNICODE_SPACES, " ")
+    | dict.fromkeys("\u200b\u200e\u200f\u2060\ufeff", "")
+    | {chr(code + 0xFEE0): chr(code) for code in range(0x21, 0x7F)}
+    | {"\u2212": "-", "\u2019": "'", "\u03bc": "µ", "\u039c": "µ"}
+)
+_DIGIT_GROUPS = re.compile(r"[-+]?[1-9][0-9]{0,2}(?:[ '][0-9]{3})+(?![0-9])")
+
+
+def normalize_characters(text: str) -> str:
+    """Replace Unicode spaces, full-width forms and typographic signs by plain ones, and drop invisible marks."""
+    return text if text.isascii() else text.translate(_LOOKALIKES)
+
+
+def normalize_number(text: str) -> str:
+    """Normalize the characters of a quantity, and remove spaces or apostrophes between its thousands.
+
+    >>> normalize_number("1 250.5 Mbit/s")
+    '1250.5 Mbit/s'
+    """
+    text = normalize_characters(text).strip()
+    groups = _DIGIT_GROUPS.match(text)
+    return groups[0].replace(" ", "").replace("'", "") + text[groups.end() :] if groups else text
+
+
+def _separator_hint(text: str) -> str:
+    found = re.search(r"[0-9][,'_\s][0-9]", text)
+    return ": use a decimal point and no thousands separators" if found else ""
 
 
 def _number(value: Any, kind: str, example: str) -> float | None:
@@ -65,20 +115,20 @@ def parse_rate(value: Any) -> float:
     """
     example = '"100Mbit/s" or "10Gbit/s" (a plain number means bit/s)'
     plain = _number(value, "rate", example)
-    if plain is None and (match := _RATE.match(value)):
-        plain = float(match[1]) * _DECIMAL[match[2]]
+    if plain is None and (match := _RATE.match(normalize_number(value))):
+        plain = float(match[1]) * _PREFIXES[match[2].lower()]
     if plain is not None:
         return _within(plain, _RATES, value, "rate", "bit/s")
-    if match := _BYTE_RATE.match(value):
-        size = float(match[1]) * {**_DECIMAL, **_BINARY}[match[2]]
+    if match := _BYTE_RATE.match(normalize_number(value)):
+        size = float(match[1]) * _PREFIXES[match[2].lower()]
         meant = f"{format_rate(size * 8)!r} if you meant bytes"
         if size in _BOTH_WAYS:  # as a link between GPUs is sold; rates here are of one direction
             meant = f"{format_rate(size * 4)!r} for NVLink, whose {format_size(size)}/s count both directions"
         raise ValueError(
             f"got {value!r}, which counts bytes; rates here are in bits, each direction: write {meant}, "
-            f"{value.strip().replace('Byte', 'B').replace('byte', 'B').replace('B', 'bit', 1)!r} if you meant bits"
+            f"'{match[1]}{match[2][:1]}bit/s' if you meant bits"
         )
-    raise ValueError(f"got {value!r}; expected a rate in bits per second such as {example}")
+    raise ValueError(f"got {value!r}; expected a rate in bits per second such as {example}{_separator_hint(value)}")
 
 
 def parse_size(value: Any) -> int:
@@ -90,10 +140,10 @@ def parse_size(value: Any) -> int:
     example = '"4MiB" or "64kB" (a plain number means bytes)'
     plain = _number(value, "size", example)
     if plain is None:
-        match = _SIZE.match(value)
+        match = _SIZE.match(normalize_number(value))
         if match is None:
-            raise ValueError(f"got {value!r}; expected a size in bytes such as {example}")
-        plain = float(match[1]) * {**_DECIMAL, **_BINARY}[match[2]]
+            raise ValueError(f"got {value!r}; expected a size in bytes such as {example}{_separator_hint(value)}")
+        plain = float(match[1]) * _PREFIXES[match[2].lower()]
     if abs(plain) > _MOST_BYTES:
         raise ValueError(f"got {value!r}; expected at most {_MOST_BYTES} bytes")
     if plain != int(plain):
@@ -110,10 +160,10 @@ def parse_time(value: Any) -> float:
     example = '"5ms" or "1.5s" (a plain number means seconds)'
     plain = _number(value, "time", example)
     if plain is None:
-        match = _TIME.match(value)
+        match = _TIME.match(normalize_number(value))
         if match is None:
-            raise ValueError(f"got {value!r}; expected a time such as {example}")
-        plain = float(match[1]) * _TIMES[match[2]]
+            raise ValueError(f"got {value!r}; expected a time such as {example}{_separator_hint(value)}")
+        plain = float(match[1]) * TIME_UNITS[match[2].lower()]
     return _within(plain, _SECONDS, value, "time", "seconds")
 
 

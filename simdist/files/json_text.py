@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import unicodedata
 from collections import Counter
 from typing import Any
 
@@ -30,13 +31,35 @@ def parse_json(text: str, where: str) -> Any:
     except RecursionError:
         raise deep from None
     except ValueError as error:
-        raise InputError(f"{where}: got text that is not valid JSON ({error}); expected JSON") from None
+        raise InputError(
+            f"{where}: got text that is not valid JSON ({explain_json_error(error)}); expected JSON"
+        ) from None
     level = [data]
     for _ in range(DEEPEST):
         level = [one for item in level if isinstance(item, (list, dict)) for one in _inside(item)]
     if level:
         raise deep
     return data
+
+
+def explain_json_error(error: Exception) -> str:
+    """Return the decoder's message, preceded by the cause if it is a common editing mistake."""
+    if not isinstance(error, json.JSONDecodeError):
+        return str(error)
+    before, rest = error.doc[: error.pos].rstrip()[-1:], error.doc[error.pos : error.pos + 2]
+    if not rest:
+        cause = "it is cut off" if before else "it is empty"
+    elif before == "," and rest[0] in "]}":
+        cause = "remove the trailing comma"
+    elif rest.startswith(("//", "/*", "#")):
+        cause = "remove the comment"
+    elif rest[0] == "'":
+        cause = "use double quotes"
+    elif not rest[0].isascii():
+        cause = f"replace U+{ord(rest[0]):04X} {unicodedata.name(rest[0], '')}"
+    else:
+        return str(error)
+    return f"{cause}: {error}"
 
 
 def _inside(item: list[Any] | dict[str, Any]) -> Any:

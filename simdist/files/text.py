@@ -2,15 +2,23 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 from simdist.errors import InputError
 from simdist.files.kinds import HEAD, byte_order_mark, kind_of
+from simdist.files.size_limits import YAML_LIMIT, SizeLimit
 from simdist.machine.limits import check_memory
 from simdist.units import format_size
 
 
-def read_text(path: Path, what: str, kind: str) -> str:
+def strip_code_fence(text: str) -> str:
+    """Remove a Markdown code fence around a whole text, keeping the line numbers."""
+    opening = re.match(r"(\s*)```\w*[ \t]*(?=[\r\n])", text)
+    return opening[1] + text[opening.end() :].rstrip().removesuffix("```") if opening else text
+
+
+def read_text(path: Path, what: str, kind: str, limit: SizeLimit = YAML_LIMIT) -> str:
     """Return the text of a file, without byte order mark and with ``\\n`` at the end of every line.
 
     Windows' programs begin UTF-8 with a mark, and Excel's "Unicode text" is UTF-16 with one. Another encoding says
@@ -20,9 +28,10 @@ def read_text(path: Path, what: str, kind: str) -> str:
         path: the file.
         what: the key that names it, for messages.
         kind: what it should be, such as ``CSV file``.
+        limit: the largest size accepted.
 
     Raises:
-        InputError: for a file that is missing or cannot be read, is compressed or binary, or is in another encoding.
+        InputError: for a file that is missing, unreadable, too large, compressed, binary or in another encoding.
     """
     got = f"got {what} {str(path)!r}, which cannot be read"
     if not path.exists():
@@ -32,6 +41,7 @@ def read_text(path: Path, what: str, kind: str) -> str:
     size = path.stat().st_size
     # its bytes, its text, and its lines
     check_memory(4 * size, f"{what} {str(path)!r} of {format_size(size)}", f"a smaller {kind}")
+    limit.check(path, what)
     try:
         data = path.read_bytes()
     except OSError as error:
@@ -54,4 +64,4 @@ def read_text(path: Path, what: str, kind: str) -> str:
             f"{got}: it is no {kind} (byte 0x{byte:02x} in line {line} is no {encoding.upper()}); expected a text in "
             "UTF-8: save it anew in that encoding"
         ) from error
-    return text.replace("\r\n", "\n").replace("\r", "\n")
+    return strip_code_fence(text.replace("\r\n", "\n").replace("\r", "\n") if "\r" in text else text)

@@ -16,8 +16,10 @@ from typing import Any, NamedTuple
 
 import yaml
 
+from simdist.credentials import redact_data
 from simdist.errors import InputError
 from simdist.files.json_text import DEEPEST, LONGEST_NUMBER
+from simdist.units import UNICODE_SPACES
 
 #: values that aliases may stand for in all, beyond one each: a profile of links that a thousand lines share
 MOST_ALIASED = 100_000
@@ -130,6 +132,25 @@ class _Loader(yaml.SafeLoader):
         return float(text.lower().replace(".inf", "inf").replace(".nan", "nan"))
 
 
+class _SpaceTolerantLoader(_Loader):
+    """Accept Unicode spaces, and tabs outside block indentation, wherever YAML expects a space.
+
+    The scanner finds the structure with ``peek`` and copies values with ``prefix``, so values keep their characters.
+    """
+
+    def __init__(self, text: str) -> None:
+        indents = re.finditer(r"^ *(\t)[ \t]*[^\s#]", text, re.MULTILINE)
+        self._indenting_tabs = {indent.start(1) for indent in indents}
+        super().__init__(text)
+
+    def peek(self, index: int = 0) -> str:
+        position = self.pointer + index
+        character: str = self.buffer[position]
+        if character == "\t" and (self.flow_level or position not in self._indenting_tabs):
+            return " "
+        return " " if character in UNICODE_SPACES else character
+
+
 class _Dumper(yaml.SafeDumper):
     # keeps YAML 1.1's rules beside ours: a text that either would misread is quoted
 
@@ -161,14 +182,17 @@ def parse(text: str, where: str) -> Any:
     {'lr': 0.001, 'name': 'no', 'at': '10:30'}
     """
     text = text.removeprefix("\ufeff")  # a byte order mark is no text
+    loader = _SpaceTolerantLoader if re.search(f"[\t{UNICODE_SPACES}]", text) else _Loader
     try:
-        return yaml.load(text, Loader=_Loader)
+        return yaml.load(text, Loader=loader)
     except _Refused as error:
         raise InputError(f"{where}, line {error.line}: got {error.got}; expected {error.expected}") from None
     except yaml.MarkedYAMLError as error:
         mark = error.problem_mark
         line = f", line {mark.line + 1}" if mark else ""
         problem = " ".join(part for part in (error.context, error.problem) if part)
+        if mark and text[mark.index : mark.index + 1] == "\t":
+            problem = "the line is indented with a tab: use spaces"
         raise InputError(f"{where}{line}: got text that is not valid YAML ({problem}); expected 'key: value'") from None
     except yaml.YAMLError as error:
         raise InputError(f"{where}: got text that is not valid YAML ({error}); expected 'key: value'") from None
@@ -177,8 +201,10 @@ def parse(text: str, where: str) -> Any:
 def dump(data: Any) -> str:
     """Write plain data as YAML that :func:`parse` reads back exactly, keys in the given order.
 
+    Credentials in URLs are masked, because the text ends up in run folders and terminal output.
+
     >>> parse(dump({"name": "1e5", "lr": 1e-05}), "a test")
     {'name': '1e5', 'lr': 1e-05}
     """
-    text: str = yaml.dump(data, Dumper=_Dumper, sort_keys=False, allow_unicode=True, width=10_000)
+    text: str = yaml.dump(redact_data(data), Dumper=_Dumper, sort_keys=False, allow_unicode=True, width=10_000)
     return text

@@ -9,6 +9,7 @@ import networkx as nx
 from pydantic import BeforeValidator
 
 from simdist.errors import InputError, suggest
+from simdist.files.keys import fold
 from simdist.network.graph_files import read_graph
 from simdist.network.graph_links import Defaults, bandwidth_of, check_plain, latency_of, place_of
 from simdist.network.topology import Topology, topologies
@@ -93,9 +94,11 @@ class FromFile(Topology):
                         "expected one"
                     )
                 placed[host] = str(node)
-        nodes = set(map(str, graph))
+        nodes = {str(node): str(node) for node in graph}
+        folded = {fold(node): node for node in nodes}
         for host in range(count):
-            named = (name for name in (f"host{host}", f"worker{host}") if name in nodes)
+            names = (f"host{host}", f"worker{host}")
+            named = (known[name] for known in (nodes, folded) for name in names if name in known)
             if placed.setdefault(host, next(named, "")) == "":
                 raise InputError(
                     f"got no node for host {host} of {count} in {self.path}; expected one called 'host{host}' or "
@@ -216,7 +219,7 @@ def _hosts(value: Any, where: str) -> list[int]:
         return []
     parts = value if isinstance(value, list) else str(value).split(",")
     try:
-        hosts = [int(part) for part in parts]
+        hosts = [int(str(part).removesuffix(".0")) for part in parts]
     except (TypeError, ValueError):
         hosts = [-1]
     if min(hosts, default=0) < 0:

@@ -16,7 +16,9 @@ import networkx as nx
 
 from simdist.errors import InputError, suggest
 from simdist.files.json_text import parse_json
+from simdist.files.keys import drop_remarks, find_key, fold, respell_keys
 from simdist.files.kinds import HEAD, kind_of
+from simdist.files.size_limits import GRAPH_LIMIT
 from simdist.files.text import read_text
 from simdist.files.yaml_text import parse
 
@@ -47,11 +49,18 @@ def read_graph(path: Path) -> nx.Graph[Any]:
 def _read(path: Path, changed: int, size: int) -> nx.Graph[Any]:
     """Read a file once for as long as it stays as it is: one network asks for hosts, clusters and links in turn."""
     graph = _READERS[path.suffix.lower()](path)
+    for _, node in graph.nodes(data=True):
+        node.update(respell_keys(node, ("worker", "cluster", "label", "Latitude", "Longitude")))
+    for *_, link in graph.edges(data=True):
+        link.update(respell_keys(link, ("bandwidth", "latency", "duplex")))
+        if isinstance(link.get("duplex"), str):
+            link["duplex"] = fold(link["duplex"])
     nx.freeze(graph)
     return graph
 
 
 def _read_graphml(path: Path) -> nx.Graph[Any]:
+    GRAPH_LIMIT.check(path, "network.path")
     try:
         tree = ElementTree.parse(path)
         links = [element for element in tree.iter() if _tag(element) == "edge"]
@@ -89,15 +98,17 @@ def _read_json(path: Path) -> nx.Graph[Any]:
 
     Written out because networkx renamed the ``links`` key to ``edges``; both are taken.
     """
-    text = read_text(path, "network.path", "JSON file")
+    text = read_text(path, "network.path", "JSON file", GRAPH_LIMIT)
     try:
-        data = parse_json(text, str(path))
+        data = respell_keys(parse_json(text, str(path)), ("nodes", "edges", "links", "directed", "multigraph"))
         _check_words(data, path)
         graph = _empty(data.get("directed", False), data.get("multigraph", False))
-        for node in data["nodes"]:
+        for item in data["nodes"]:
+            node = respell_keys(item, ("id",))
             attributes = {key: value for key, value in node.items() if key != "id"}
             _add_once(graph, _name(node["id"], f"{path}, nodes"), path, **attributes)
-        for edge in data["edges"] if "edges" in data else data["links"]:
+        for item in data["edges"] if "edges" in data else data["links"]:
+            edge = respell_keys(item, ("source", "target"))
             # ``key`` tells parallel links apart, which a place in the list does as well
             attributes = {key: edge[key] for key in edge if key not in ("source", "target", "key")}
             _join(graph, edge["source"], edge["target"], attributes, path)
@@ -154,7 +165,9 @@ def _empty(directed: bool, multigraph: bool) -> nx.Graph[Any]:
 
 def _section(data: Any, known: tuple[str, ...], needed: tuple[str, ...], where: str) -> Mapping[str, Any]:
     if not isinstance(data, Mapping):
-        raise InputError(f"{where}: got {data!r}; expected a section with {', '.join(known)}")
+        got = "nothing" if data is None else repr(data)
+        raise InputError(f"{where}: got {got}; expected a section with {', '.join(known)}")
+    data = respell_keys(drop_remarks(data), known)
     for key in data:
         if key not in known:
             hint = suggest(str(key), known)
@@ -162,7 +175,7 @@ def _section(data: Any, known: tuple[str, ...], needed: tuple[str, ...], where: 
     for key in needed:
         if key not in data:
             raise InputError(f"{where}: got no {key!r}; expected a section with {', '.join(known)}")
-    return data
+    return dict(data)
 
 
 def _names(names: Any, where: str) -> list[str]:
@@ -178,7 +191,7 @@ def _name(name: Any, where: str) -> str:
     return str(name)
 
 
-def _add_once(graph: nx.Graph[Any], name: str, path: Path, **attributes: Any) -> None:
+def _add_once(graph: nx.Graph[Any], name: str, path: Path, /, **attributes: Any) -> None:
     if name in graph:
         raise InputError(f"got {name!r} twice among the nodes of {path}; expected another name for each")
     graph.add_node(name, **attributes)
@@ -193,6 +206,7 @@ def _unknown_end(end: Any, nodes: Iterable[Any], path: Path) -> InputError:
 
 def _join(graph: nx.Graph[Any], one: Any, other: Any, attributes: Mapping[str, Any], path: Path) -> None:
     one, other = (_name(end, f"{path}, links") for end in (one, other))
+    one, other = (find_key(end, graph) or end for end in (one, other))
     for end in (one, other):
         if end not in graph:
             raise _unknown_end(end, graph, path)

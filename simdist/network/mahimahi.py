@@ -8,9 +8,11 @@ fall. After the last time the trace begins again: that time is the zero of the n
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
 from fractions import Fraction
 from typing import NamedTuple
+
+import numpy as np
+import numpy.typing as npt
 
 from simdist.errors import InputError
 from simdist.files.table import Sheet
@@ -30,27 +32,26 @@ class Rates(NamedTuple):
     period: float
 
 
-def rates_of(sheet: Sheet, width: float) -> Rates:
+def rates_of(times: npt.NDArray[np.int64], path: str, width: float) -> Rates:
     """Return the rates of a trace, averaged over bins of ``width`` seconds (whole milliseconds; the last one shorter).
 
     A packet counts in the bin that its time lies in, those at the last time in the first one, as they are the zero of
     the next round. So a round carries the bits of all its packets: the sum of rate x bin is 12,000 times their number.
 
     Raises:
-        InputError: for a line that is no whole number, or less than the line before; a trace without lines, or that
-            lasts no time; bins of no whole number of milliseconds.
+        InputError: for a trace that is empty or lasts no time, or bins of no whole number of milliseconds.
     """
     bin_ms = Fraction(str(width)) * 1000
     if bin_ms.denominator != 1:
         raise InputError(
             f"got network.trace.bin {width:g} s; expected a whole number of milliseconds, as a mahimahi trace has them"
         )
-    times = _milliseconds(sheet)
-    end = times[-1] if times else 0
+    end = int(times[-1]) if len(times) else 0
     if end == 0:
-        got = "whose last time is 0 ms" if times else "without a line"
-        raise InputError(f"got the mahimahi trace {sheet.path}, {got}; expected milliseconds up to one above zero")
-    packets = Counter((time % end) // int(bin_ms) for time in times)
+        got = "whose last time is 0 ms" if len(times) else "without a line"
+        raise InputError(f"got the mahimahi trace {path}, {got}; expected milliseconds up to one above zero")
+    bins, counts = np.unique((times % end) // min(int(bin_ms), end), return_counts=True)
+    packets = Counter(dict(zip(bins.tolist(), counts.tolist(), strict=True)))
     rates = Rates([], [], end / 1000)
     # rates change where there are packets and after them, however long it is quiet in between
     for number in sorted({0, *packets, *(one + 1 for one in packets)}):
@@ -65,12 +66,28 @@ def rates_of(sheet: Sheet, width: float) -> Rates:
     return rates
 
 
-def _milliseconds(sheet: Sheet) -> Sequence[int]:
+def parse_bare_times(text: str) -> npt.NDArray[np.int64] | None:
+    """Return the milliseconds of a valid trace made of digits and line feeds only; None for any other text.
+
+    With one line per packet, ten minutes at 100 Mbit/s are five million lines: too many to read as a table.
+    """
+    if not text[:1].isdigit() or any(part.encode().translate(None, b"0123456789\n") for part in (text[:100], text)):
+        return None
+    times = np.fromstring(text, np.int64, sep="\n")
+    return times if times[-1] < 10**_DIGITS and (times[1:] >= times[:-1]).all() else None
+
+
+def parse_times(sheet: Sheet) -> npt.NDArray[np.int64]:
+    """Return the milliseconds in a table of one column.
+
+    Raises:
+        InputError: for a line that is not an integer, or is less than the previous one.
+    """
     times: list[int] = []
-    for line in sheet.lines:
-        (text, *more) = line.cells
+    for line, cells in enumerate(sheet.rows):
+        (text, *more) = cells
         if more or not (text.isascii() and text.isdigit() and len(text) <= _DIGITS):
-            got = " ".join(line.cells)
+            got = " ".join(cells)
             raise InputError(
                 f"{sheet.where(line)}: got {got!r}; expected a whole number of milliseconds in each line, as in a "
                 "mahimahi trace"
@@ -81,4 +98,4 @@ def _milliseconds(sheet: Sheet) -> Sequence[int]:
                 "mahimahi trace"
             )
         times.append(int(text))
-    return times
+    return np.array(times, np.int64)

@@ -4,15 +4,20 @@ from __future__ import annotations
 
 import math
 from collections import Counter
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from decimal import Decimal
+from functools import lru_cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal, NamedTuple, TypeAlias
 
+import numpy as np
+
 from simdist.errors import InputError
-from simdist.files.table import Sheet, read_sheet
+from simdist.files.table import Row, Sheet, parse_sheet, read_table_text
 from simdist.network import mahimahi
-from simdist.network.trace_columns import Column, Kind, column, is_plain, rate_unit, time_scale
+from simdist.network.arrays import Floats
+from simdist.network.trace_columns import Column, column, explain_heading, is_plain, rate_unit, time_scale
 
 if TYPE_CHECKING:
     from simdist.network.trace import Trace
@@ -50,10 +55,11 @@ class Series:
 
 
 class Recording(NamedTuple):
-    """A trace as it was read, and the period (s) after which it begins again, None where it does not."""
+    """A parsed trace, its period in seconds (None if it does not repeat), and notes on ignored parts of the file."""
 
     series: list[Series]
     period: float | None
+    notes: tuple[str, ...] = ()
 
 
 def read_recording(trace: Trace) -> Recording:
@@ -63,13 +69,31 @@ def read_recording(trace: Trace) -> Recording:
         InputError: for a file that cannot be read, is no such table, leaves a gap or a link down for ever, or does not
             fit what the settings say about it.
     """
-    sheet = read_sheet(Path(trace.path), "network.trace", trace.decimal)
-    format = _format_of(sheet) if trace.format == "auto" else trace.format
+    return _parse(trace, read_table_text(Path(trace.path), "network.trace"))
+
+
+@lru_cache(maxsize=1)
+def _parse(trace: Trace, text: str) -> Recording:
+    """Parse a trace once, although validation, the run and every retiming build the network again."""
+    times = mahimahi.parse_bare_times(text) if trace.format in ("auto", "mahimahi") else None
+    if times is None:
+        is_header = _is_header if trace.format in ("auto", "csv") else None
+        sheet = parse_sheet(text, Path(trace.path), "network.trace", trace.decimal, is_header)
+        format = _format_of(sheet) if trace.format == "auto" else trace.format
+        if format != "mahimahi":
+            return _parse_table(trace, sheet, format)
+        times = mahimahi.parse_times(sheet)
+    _check_settings(trace, "mahimahi")
+    rates = mahimahi.rates_of(times, trace.path, mahimahi.BIN if trace.bin is None else trace.bin)
+    return Recording([Series("*", True, 0.0, rates.times, rates.rates)], rates.period)
+
+
+def _parse_table(trace: Trace, sheet: Sheet, format: Format) -> Recording:
     _check_settings(trace, format)
-    if format == "mahimahi":
-        rates = mahimahi.rates_of(sheet, mahimahi.BIN if trace.bin is None else trace.bin)
-        return Recording([Series("*", True, 0.0, rates.times, rates.rates)], rates.period)
-    series = _series(trace, sheet, _headed(sheet) if format == "csv" else _headless(trace, sheet))
+    columns = _headed(sheet) if format == "csv" else dict(enumerate(_headless(trace, sheet)))
+    time, value, *link = (_scaled(trace, sheet, one) for one in columns.values())
+    sheet = sheet.select(list(columns), _EXPECTED, None if format == "csv" else (time.heading, value.heading))
+    series = _series(trace, sheet, time, value, by_link=bool(link))
     for one in series:
         comes_up = any(one.values) if trace.period is not None else one.values[-1] > 0
         if not comes_up:
@@ -77,7 +101,7 @@ def read_recording(trace: Trace) -> Recording:
                 f"{one.last}: got a trace that leaves {one.link!r} down for ever; expected a last row above zero, or "
                 "network.trace.period and some row above zero"
             )
-    return Recording(series, trace.period)
+    return Recording(series, trace.period, sheet.notes)
 
 
 def _format_of(sheet: Sheet) -> Format:
@@ -102,63 +126,79 @@ def _check_settings(trace: Trace, format: Format) -> None:
         )
 
 
-def _headed(sheet: Sheet) -> list[Column]:
-    """Return what the columns of a table with headings are."""
-    columns = [column(heading) for heading in sheet.headings]
-    kinds = Counter(one.kind for one in columns if one is not None)
-    values = [kind for kind in kinds if kind in ("bandwidth", "factor")]
-    if None in columns or kinds["time"] != 1 or len(values) != 1 or max(kinds.values()) > 1:
-        raise InputError(
-            f"{sheet.path}, line 1: got the columns {', '.join(sheet.headings) or 'none'}; {_EXPECTED}, or other names "
-            "for them that docs/data.md lists, such as time_ms and throughput_mbps"
-        )
-    return [one for one in columns if one is not None]
+def _is_header(row: Row) -> bool:
+    kinds = {one.kind for one in map(column, row) if one is not None}
+    return "time" in kinds and not kinds.isdisjoint(("bandwidth", "factor"))
+
+
+def _headed(sheet: Sheet) -> dict[int, Column]:
+    """Return the time, value and optional link columns, in this order, by their index."""
+    columns = {index: one for index, one in enumerate(map(column, sheet.headings)) if one is not None}
+    roles = ("time", "bandwidth or factor", "link")
+    role_of = {index: one.kind if one.kind in roles else roles[1] for index, one in columns.items()}
+    counts = Counter(role_of.values())
+    for role in roles:
+        if counts[role] > 1 or (not counts[role] and role != "link"):
+            hints = "".join(f". {hint}" for hint in map(explain_heading, sheet.headings) if hint and not counts[role])
+            cause = f"{counts[role] or 'no'} {role} column{'s' * bool(counts[role])}" if sheet.rows else "an empty file"
+            raise InputError(
+                f"{sheet.where(0)}: got the columns {', '.join(sheet.headings) or 'none'} ({cause}); {_EXPECTED}, or "
+                f"other names for them that docs/data.md lists, such as time_ms and throughput_mbps{hints}"
+            )
+    return {index: columns[index] for role in roles for index in columns if role_of[index] == role}
 
 
 def _headless(trace: Trace, sheet: Sheet) -> list[Column]:
     """Return what the columns of a table of mere numbers are."""
     if len(sheet.headings) != 2:
         raise InputError(
-            f"{sheet.path}, line 1: got {len(sheet.headings)} columns without headings; expected two, times and "
+            f"{sheet.where(0)}: got {len(sheet.headings)} columns without headings; expected two, times and "
             "bandwidths, or a line of headings before them"
         )
-    if trace.unit is None and is_plain(sheet.number(sheet.headings[1], sheet.where(sheet.lines[0]))):
+    if trace.unit is None and is_plain(sheet.number(sheet.headings[1], sheet.where(0))):
         raise InputError(
-            f"{sheet.path}, line 1: got numbers without headings; expected network.trace.unit, which says what the "
+            f"{sheet.where(0)}: got numbers without headings; expected network.trace.unit, which says what the "
             "bandwidths count (Mbit/s in Pensieve's traces), or a line of headings before them"
         )
     return [Column("time", "time"), Column("bandwidth", "bandwidth")]
 
 
-def _series(trace: Trace, sheet: Sheet, columns: list[Column]) -> list[Series]:
-    names = tuple(one.heading for one in columns)
-    columns = [_scaled(trace, sheet, one) for one in columns]
-    place: dict[Kind, Column] = {one.kind: one for one in columns}
-    time, value, link = place["time"], place.get("factor", place.get("bandwidth", columns[-1])), place.get("link")
-    plain = Counter[Kind]()
-    series: dict[str, Series] = {}
-    zero: Decimal | None = None
-    for where, cells in sheet.rows(_EXPECTED, None if names == sheet.headings else names):
-        found: dict[Kind, Decimal] = {}
-        for one in (time, value):
-            cell = sheet.number(cells[one.heading], where)
-            plain[one.kind] += is_plain(cell)
-            found[one.kind] = _number(one, cell, where)
-        zero = _zero(trace, found["time"], where) if zero is None else zero
-        name = "*" if link is None else cells[link.heading]
-        so_far = series.setdefault(name, Series(name, value.kind == "bandwidth"))
-        if value.kind == "bandwidth" and value.scale is None and is_plain(cell):
-            so_far.assumed = max(so_far.assumed, float(found[value.kind]))
-        _append(so_far, float(found["time"] - zero), float(found[value.kind]), where, trace.period)
-    if not series:
+def _series(trace: Trace, sheet: Sheet, time: Column, value: Column, by_link: bool) -> list[Series]:
+    """Group rows of (time, value) or (time, value, link) by link."""
+    if not sheet.rows:
         raise InputError(f"got {sheet.path} without a row; {_EXPECTED}, and a row at 0 seconds")
-    for key, one in (("unit", value), ("time_unit", time)):
-        if getattr(trace, key) is not None and plain[one.kind] == 0:
+    time_cells, value_cells = sheet.numbers(0), sheet.numbers(1)
+    zero = _zero(trace, _number(time, time_cells[0], sheet.where(0)), sheet.where(0))
+    times, values = _parse_column(sheet, time, time_cells, zero), _parse_column(sheet, value, value_cells, Decimal(0))
+    assumed = np.zeros_like(values)
+    if value.kind == "bandwidth" and value.scale is None:
+        assumed = np.where([cell[-1].isalpha() for cell in value_cells], 0.0, values)
+    groups: dict[str, list[int]] = {}
+    for index, row in enumerate(sheet.rows):
+        groups.setdefault(row[2] if by_link else "*", []).append(index)
+    series = []
+    for link, indices in groups.items():
+        rows = np.array(indices)
+        _check_times(sheet, link, indices, times[rows], trace.period)
+        absolute, highest, last = value.kind == "bandwidth", float(assumed[rows].max()), sheet.where(indices[-1])
+        series.append(Series(link, absolute, highest, times[rows].tolist(), values[rows].tolist(), last))
+    for key, one, cells in (("unit", value, value_cells), ("time_unit", time, time_cells)):
+        if getattr(trace, key) is not None and not any(map(is_plain, cells)):
             raise InputError(
                 f"got network.trace.{key} {getattr(trace, key)!r} with {sheet.path}, where all values under "
                 f"{one.heading!r} carry their units; expected no {key}"
             )
-    return list(series.values())
+    return series
+
+
+def _parse_column(sheet: Sheet, one: Column, cells: list[str], origin: Decimal) -> Floats:
+    """Return a column in bit/s, seconds or factors, minus ``origin``."""
+    with suppress(ValueError, ArithmeticError):
+        values = np.array(one.values(cells, origin))
+        if values.min() >= 0 and values.max() < math.inf and (one.kind != "factor" or values.max() <= _MOST_SHARE):
+            return values
+    # Convert cell by cell to name the invalid one.
+    return np.array([float(_number(one, cell, sheet.where(row)) - origin) for row, cell in enumerate(cells)])
 
 
 def _scaled(trace: Trace, sheet: Sheet, one: Column) -> Column:
@@ -185,21 +225,24 @@ def _zero(trace: Trace, first: Decimal, where: str) -> Decimal:
     return first if trace.from_first_row or first >= _DATES else Decimal(0)
 
 
-def _append(series: Series, seconds: float, value: float, where: str, period: float | None) -> None:
-    if not series.times and seconds != 0:
+def _check_times(sheet: Sheet, link: str, rows: list[int], times: Floats, period: float | None) -> None:
+    """Check that the times of one link start at zero, increase and stay within the period."""
+    if times[0] != 0:
         raise InputError(
-            f"{where}: got {seconds:g} seconds in the first row for {series.link!r}, which leaves a gap before it; "
-            "expected 0, or network.trace.from_first_row: true to count from the first row of the file"
+            f"{sheet.where(rows[0])}: got {times[0]:g} seconds in the first row for {link!r}, which leaves a gap "
+            "before it; expected 0, or network.trace.from_first_row: true to count from the first row of the file"
         )
-    if series.times and seconds <= series.times[-1]:
+    if (unordered := times[1:] <= times[:-1]).any():
+        at = int(unordered.argmax()) + 1
         raise InputError(
-            f"{where}: got {seconds:g} seconds after {series.times[-1]:g} for {series.link!r}; expected times that grow"
+            f"{sheet.where(rows[at])}: got {times[at]:g} seconds after {times[at - 1]:g} for {link!r}; expected times "
+            "that grow"
         )
-    if period is not None and seconds >= period:
-        raise InputError(f"{where}: got {seconds:g} seconds; expected less than network.trace.period {period:g}")
-    series.times.append(seconds)
-    series.values.append(value)
-    series.last = where
+    if period is not None and times[-1] >= period:
+        at = int(times.searchsorted(period))
+        raise InputError(
+            f"{sheet.where(rows[at])}: got {times[at]:g} seconds; expected less than network.trace.period {period:g}"
+        )
 
 
 def _number(one: Column, cell: str, where: str) -> Decimal:
@@ -211,7 +254,7 @@ def _number(one: Column, cell: str, where: str) -> Decimal:
         raise InputError(f"{where}: {one.heading}: got {cell!r}; expected zero or more")
     if one.kind == "factor" and value > _MOST_SHARE:
         raise InputError(
-            f"{where}: {one.heading}: got {cell!r}, which is {cell} times the link's own bandwidth; expected a share "
-            "of it, such as 0.8 for 80 %, or a larger network.bandwidth"
+            f"{where}: {one.heading}: got {cell!r}, which is {float(value):g} times the link's own bandwidth; "
+            "expected a share of it, such as 0.8 for 80 %, or a larger network.bandwidth"
         )
     return value

@@ -32,7 +32,7 @@ def traced(trace: Trace, links: Sequence[str], bandwidths: Floats) -> Variation:
 
 class _Traced(Variation):
     def __init__(self, path: str, recording: Recording, links: Sequence[str], bandwidths: Floats) -> None:
-        series, self._period = recording
+        series, self._period = recording.series, recording.period
         self._series = series
         self._times = sorted({time for one in series for time in one.times})
         self._count = len(links)

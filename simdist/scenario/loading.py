@@ -13,6 +13,7 @@ from typing import Any, Literal
 
 from pydantic import ValidationError
 
+from simdist.compat.folder_format import check_folder
 from simdist.credentials import restore_data
 from simdist.errors import InputError, SimdistError, command, contained
 from simdist.files.text import read_text
@@ -140,6 +141,8 @@ def read_data(path: str) -> dict[str, Any]:
         InputError: for a file that is missing, or holds something else.
     """
     file = _file_of(path)
+    if file.name in ("scenario.yaml", "sweep.yaml", "study.yaml"):
+        check_folder(file.parent)
     data = restore_data(parse(read_text(file, "the scenario", "YAML text"), str(file)))
     if not isinstance(data, dict):
         raise InputError(f"{file}: got {data!r}; expected the sections of a scenario, such as 'optimizer:'")

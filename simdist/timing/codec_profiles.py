@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from simdist.errors import InputError, suggest
+from simdist.files.keys import drop_remarks, respell_keys
 from simdist.files.text import read_text
 from simdist.files.yaml_text import parse
 from simdist.timing.codec_times import FREE, CodecTimes, Points
@@ -41,14 +42,14 @@ def codec_times(chosen: str) -> CodecTimes | None:
     if chosen in WORDS:
         return FREE if chosen == FREE_OF_CHARGE else None
     data = parse(read_text(Path(chosen), "compute.codec", "YAML or JSON file, or the word priced or free"), chosen)
-    if not isinstance(data, Mapping) or not data:
+    if not isinstance(data, Mapping) or not drop_remarks(data):
         raise InputError(f"{chosen}: got {data!r}; {_EXPECTED}")
     measured: dict[tuple[str, str], Points] = {}
-    for codec, ways in data.items():
+    for codec, ways in drop_remarks(data).items():
         name = _label(str(codec), chosen)
         if not isinstance(ways, Mapping) or not ways:
             raise InputError(f"{chosen}, {codec}: got {ways!r}; {_EXPECTED}")
-        for way, times in ways.items():
+        for way, times in respell_keys(drop_remarks(ways), _WAYS).items():
             if way not in _WAYS:
                 raise InputError(
                     f"{chosen}, {codec}: got an unknown key {way!r}; {_EXPECTED}.{suggest(str(way), _WAYS)}"
@@ -66,7 +67,7 @@ def _label(codec: str, chosen: str) -> str:
 
     name = codec.partition("(")[0]
     if name not in codecs.names():
-        meant = get_close_matches(name, codecs.names(), 1, _NEARLY)
+        meant = get_close_matches(name.lower(), codecs.names(), 1, _NEARLY)
         if meant or ":" in name:
             hint = f"Did you mean {meant[0]!r}?" if meant else "Expected its `name`, as the ledger has it, not a path."
             raise InputError(f"{chosen}, {codec}: got an unknown codec. {hint}")

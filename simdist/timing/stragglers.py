@@ -9,17 +9,17 @@ than others are ``compute.speeds``.
 from __future__ import annotations
 
 import math
-import re
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
-from typing import Annotated, NamedTuple, TypeAlias
+from typing import Annotated, TypeAlias, TypeVar
 
 import numpy as np
 from pydantic import AfterValidator
 
 from simdist.errors import InputError
-from simdist.files.table import Sign, read_sheet
+from simdist.files.keys import fold
+from simdist.files.table import Sheet, Sign, read_sheet
 from simdist.network.lognormal import lognormal
 from simdist.registry import Registry
 from simdist.settings import AbsolutePath, Fraction, NaturalFloat, NaturalInt, Settings
@@ -44,6 +44,10 @@ class Stragglers(Settings, ABC):
         Raises:
             InputError: when a file cannot be read, or does not fit so many workers.
         """
+
+    def input_notes(self) -> tuple[str, ...]:
+        """Return messages about the parts of an input file that are ignored."""
+        return ()
 
 
 stragglers: Registry[type[Stragglers]] = Registry("straggler model")
@@ -121,20 +125,27 @@ class Trace(Stragglers):
     repeat: bool = False
     decimal: Sign | None = None
 
+    def input_notes(self) -> tuple[str, ...]:
+        return _read_table(Path(self.path), self.decimal).notes
+
     def slowness(self, workers: int) -> Slowness:
         recorded: dict[int, dict[int, float]] = {}
-        for row in _rows(Path(self.path), self.decimal):
-            if row.worker >= workers:
+        sheet = _read_table(Path(self.path), self.decimal)
+        steps = _parse_column(sheet, 0, lambda cell: _whole(cell, 1))
+        indices = _parse_column(sheet, 1, lambda cell: _whole(cell, 0))
+        factors = _parse_column(sheet, 2, _above_zero)
+        for row, (step, worker, factor) in enumerate(zip(steps, indices, factors, strict=True)):
+            if worker >= workers:
                 raise InputError(
-                    f"{row.where}: got worker {row.worker} with {workers} workers; "
+                    f"{sheet.where(row)}: got worker {worker} with {workers} workers; "
                     f"expected worker indices from 0 to {workers - 1}"
                 )
-            in_step = recorded.setdefault(row.step, {})
-            if row.worker in in_step:
+            in_step = recorded.setdefault(step, {})
+            if worker in in_step:
                 raise InputError(
-                    f"{row.where}: got worker {row.worker} in step {row.step} twice; expected one row for each"
+                    f"{sheet.where(row)}: got worker {worker} in step {step} twice; expected one row for each"
                 )
-            in_step[row.worker] = row.slowness
+            in_step[worker] = factor
         if not recorded:
             raise InputError(f"got {self.path} without a row; {_EXPECTED}")
         period = max(recorded)
@@ -148,44 +159,46 @@ class Trace(Stragglers):
 
 _COLUMNS = ("step", "worker", "slowness")
 _EXPECTED = f"expected a line of headings, {','.join(_COLUMNS)}, and rows such as 3,0,1.5"
+_Number = TypeVar("_Number", int, float)
 
 
-class _Row(NamedTuple):
-    where: str
-    step: int
-    worker: int
-    slowness: float
+def _read_table(path: Path, decimal: Sign | None) -> Sheet:
+    """Return the rows of (step, worker, slowness)."""
+    sheet = read_sheet(path, "compute.stragglers", decimal, lambda row: set(map(fold, row)).issuperset(_COLUMNS))
+    headings = list(map(fold, sheet.headings))
+    if any(headings.count(name) != 1 for name in _COLUMNS):
+        got = ", ".join(sheet.headings) or "none (an empty file)"
+        raise InputError(f"{sheet.where(0)}: got the columns {got}; {_EXPECTED}")
+    return sheet.select([headings.index(name) for name in _COLUMNS], _EXPECTED)
 
 
-def _rows(path: Path, decimal: Sign | None) -> Iterator[_Row]:
-    sheet = read_sheet(path, "compute.stragglers", decimal)
-    headings = tuple(heading.lower() for heading in sheet.headings)
-    if sorted(headings) != sorted(_COLUMNS):
-        raise InputError(f"{path}, line 1: got the columns {', '.join(sheet.headings) or 'none'}; {_EXPECTED}")
-    for where, cells in sheet.rows(_EXPECTED):
-        of = {heading.lower(): sheet.number(cell, where) for heading, cell in cells.items()}
-        yield _Row(
-            where,
-            _whole(of["step"], 1, f"{where}: step"),
-            _whole(of["worker"], 0, f"{where}: worker"),
-            _above_zero(of["slowness"], f"{where}: slowness"),
-        )
+def _parse_column(sheet: Sheet, column: int, parse: Callable[[str], _Number]) -> list[_Number]:
+    cells = sheet.numbers(column)
+    parsed = {}
+    for cell in dict.fromkeys(cells):
+        try:
+            parsed[cell] = parse(cell)
+        except ValueError as error:
+            raise InputError(f"{sheet.where(cells.index(cell))}: {_COLUMNS[column]}: got {cell!r}; {error}") from None
+    return [parsed[cell] for cell in cells]
 
 
-def _whole(text: str, least: int, where: str) -> int:
-    # pandas writes a column of whole numbers as 1.0 where one is missing
-    found = re.fullmatch(r"([0-9]+)(?:\.0*)?", text)
-    value = least - 1 if found is None else int(found[1])
-    if value < least:
-        raise InputError(f"{where}: got {text!r}; expected a whole number from {least} on")
-    return value
-
-
-def _above_zero(text: str, where: str) -> float:
+def _float_or_nan(text: str) -> float:
     try:
-        value = float(text)
+        return float(text)
     except ValueError:
-        value = math.nan
+        return math.nan
+
+
+def _whole(text: str, least: int) -> int:
+    value = _float_or_nan(text)  # pandas writes 1.0 and numpy.savetxt 1.0e+00.
+    if not (value.is_integer() and value >= least):
+        raise ValueError(f"expected a whole number from {least} on")
+    return int(value)
+
+
+def _above_zero(text: str) -> float:
+    value = _float_or_nan(text)
     if not 0 < value < math.inf:
-        raise InputError(f"{where}: got {text!r}; expected a number above zero, such as 1.5 for half as long again")
+        raise ValueError("expected a number above zero, such as 1.5 for half as long again")
     return value

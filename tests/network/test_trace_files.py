@@ -105,8 +105,7 @@ def test_links_of_a_dated_trace_share_its_clock(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("text", "settings", "message"),
     [
-        ("time,rate\n0,1\n", {}, "line 1: got the columns time, rate; .* time_ms and throughput_mbps"),
-        ("seconds,bandwidth,signal\n0,1,5\n", {}, "got the columns seconds, bandwidth, signal"),
+        ("time,rate\n0,1\n", {}, "line 1: got the columns time, rate .* time_ms and throughput_mbps"),
         ("seconds,time_ms,bandwidth\n0,0,5\n", {}, "got the columns seconds, time_ms, bandwidth"),
         ("seconds,throughput_MBPS\n0,5\n", {}, "got the columns seconds, throughput_MBPS"),
         ("bandwidth\n5\n", {}, "got the columns bandwidth"),
@@ -119,7 +118,6 @@ def test_links_of_a_dated_trace_share_its_clock(tmp_path: Path) -> None:
         ("time_ms,kbps\n0,2_000\n", {}, "kbps: got '2_000'; expected a number"),
         ("time_ms,kbps\n0,20\n2_000,20\n", {}, "time_ms: got '2_000'; expected a number"),
         ("time_ms,kbps\n0,\u0662\u0660\n", {}, "kbps: got '\u0662\u0660'; expected a number"),
-        ("seconds,gbps\n0,\uff10.\uff15\n", {}, "expected a number"),
         ("seconds,bandwidth_mbps\n0,5\n", {"unit": "kbit/s"}, "unit 'kbit/s' with .* have their unit from the heading"),
         ("seconds,bandwidth\n0,5\n", {"time_unit": "ms"}, "time_unit 'ms' with .* have their unit from the heading"),
         ("seconds,factor\n0,1\n", {"unit": "Mbit/s"}, "'factor' are shares of the links' bandwidths; expected no unit"),

@@ -119,14 +119,14 @@ def test_times_move_from_change_to_change(gaps: list[float], now: float, again: 
 @pytest.mark.parametrize(
     ("lines", "settings", "message"),
     [
-        ([], {}, "line 1: got the columns none; expected the columns seconds and bandwidth"),
+        ([], {}, "line 1: got the columns none .*empty"),
         (["time,rate", "0,1"], {}, "line 1: got the columns time, rate"),
         (["seconds,bandwidth,factor", "0,1,1"], {}, "line 1: got the columns seconds, bandwidth, factor"),
         (["seconds,bandwidth"], {}, "without a row"),
         (["seconds,bandwidth", "1,5"], {}, r"line 2: got 1 seconds in the first row for '\*', which leaves a gap"),
-        (["seconds,bandwidth", "0,5", "2,"], {}, "line 3: got 2 columns and another number of values"),
-        (["seconds,bandwidth", "0,5", "2"], {}, "line 3: got 2 columns and another number of values"),
-        (["seconds,bandwidth", "0,5", "2,5,6"], {}, "line 3: got 2 columns and another number of values"),
+        (["seconds,bandwidth", "0,5", "2,"], {}, "line 3: bandwidth: .*empty"),
+        (["seconds,bandwidth", "0,5", "2"], {}, "line 3: got 2 columns"),
+        (["seconds,bandwidth", "0,5", "2,5,6"], {}, "line 3: got 2 columns"),
         (["seconds,bandwidth", "0,5", "0,6"], {}, "line 3: got 0 seconds after 0 .* expected times that grow"),
         (["seconds,bandwidth", "0,5", "3,5", "2,6"], {}, "line 4: got 2 seconds after 3"),
         (["seconds,bandwidth", "0,-5"], {}, "line 2: bandwidth: got '-5'; expected zero or more"),

@@ -44,6 +44,7 @@ def keys(scenario: str) -> list[str]:
 
 
 @pytest.mark.parametrize("value", HOSTILE, ids=lambda value: f"{value[:12]}-{len(value)}")
+@pytest.mark.filterwarnings("ignore:network.host_.* has no effect:UserWarning")
 def test_every_key_takes_a_value_or_refuses_it(scenario: str, keys: list[str], value: str) -> None:
     """Nothing is built here: the next test runs what was taken."""
     assert len(keys) > 80

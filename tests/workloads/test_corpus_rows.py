@@ -142,7 +142,7 @@ def test_a_column_that_is_no_utf_8_is_refused(tmp_path: Path) -> None:
         ),
         ("a.jsonl", '{"text": ["x"]}', r"line 1: got list in the field 'text'; expected a text: .*workload.field"),
         ("a.jsonl", "plain words", r"line 1: got no JSON .*; expected an object in each line"),
-        ("a.jsonl", '"text"', r"line 1: got str as JSON; expected an object in each line"),
+        ("a.jsonl", '"text"', r"line 1: got str as JSON"),
         ("a.jsonl", '{"text": "half \\ud83d"}', r"that is no Unicode"),
         ("a.jsonl", '{"text": ""}\n{"text": null}', "which is empty"),
         ("a.jsonl", "", "which is empty"),

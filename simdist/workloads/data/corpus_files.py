@@ -3,7 +3,7 @@
 =================  ====================================================================================================
 ``format``         what is read
 =================  ====================================================================================================
-``auto``           texts, also those in rows (Parquet, Arrow, ``.jsonl``); or files that say themselves that they hold
+``auto``           texts, also those in rows (Parquet, Arrow, JSON); or files that say themselves that they hold
                    tokens (``.npy``, shards with llm.c's header)
 ``text``           texts only, as they are
 ``rows``           the texts in files of rows only
@@ -23,6 +23,7 @@ from __future__ import annotations
 import lzma
 import re
 import zlib
+from collections.abc import Iterable
 from fnmatch import fnmatch
 from pathlib import Path
 from typing import Literal, NamedTuple, TypeAlias
@@ -30,7 +31,7 @@ from typing import Literal, NamedTuple, TypeAlias
 import numpy as np
 
 from simdist.errors import InputError, suggest
-from simdist.files.rows import begins_with_lines, has_lines, is_table, texts_of_lines, texts_of_table
+from simdist.files.rows import begins_with_rows, has_lines, is_table, texts_of_json, texts_of_table
 from simdist.machine.limits import check_memory
 from simdist.units import format_size
 from simdist.workloads.data.file_lists import LeftOut, Listing, Member, files_at, mixing
@@ -59,6 +60,7 @@ FIELD = "text"
 _FORMATS = ("auto", "text", "rows", "tokens", "bytes", *RAW, *COMPRESSIONS)
 #: suffixes of raw token files in a folder
 _RAW_SUFFIXES = (".bin", ".npy")
+_STRUCTURED = re.compile(r"\.(json|csv|tsv)(\.(gz|bz2|xz))?$", re.IGNORECASE)
 #: one of several files, as Hugging Face's ``datasets`` calls them
 _SHARD = re.compile(r"(.*)-\d{5}-of-(\d{5})")
 
@@ -114,16 +116,16 @@ def read_files(path: Path, spec: str, format: str, parts: Parts = "auto", field:
         raise InputError(f"got corpus {spec!r}, but there is no such file or folder; expected file:PATH")
     if listing.alone and not listing.members:
         raise InputError(f"got corpus {spec!r}, which cannot be read ({listing.left_out}); expected a file of text")
-    if field != FIELD and not any(_has_rows(one.path, format, listing.whole) for one in listing.members):
+    if field != FIELD and not any(_has_rows(one.path, format, field, listing.whole) for one in listing.members):
         raise InputError(
             f"got workload.field {field!r} with corpus {spec!r}, which has no rows; expected field: {FIELD}, or files "
-            "of Parquet, Arrow or lines of JSON (workload.format: rows, where names do not say it)"
+            "of Parquet, Arrow or JSON rows (workload.format: rows, where names do not say it)"
         )
     if listing.alone:
         return _alone(listing.members[0], spec, format, field)
     texts, tokens = _sorted_out(listing, spec, format, field)
     if texts and tokens:
-        other = "rows" if _has_rows(texts[0].member.path, format, listing.whole) else "text"
+        other = "rows" if _has_rows(texts[0].member.path, format, field, listing.whole) else "text"
         raise InputError(
             f"got corpus {spec!r} with texts ({texts[0].member.name}, ...) and token files ({tokens[0].member.name}, "
             f"...); expected workload.format: tokens or {other}, whichever you mean"
@@ -131,16 +133,36 @@ def read_files(path: Path, spec: str, format: str, parts: Parts = "auto", field:
     # no text is lost for being empty, and none is left if all are
     if not any(len(one.data) for one in (*texts, *tokens)):
         raise _nothing_left(spec, format, listing.left_out)
-    return _joined(texts or tokens, "bytes" if texts else "tokens", spec, parts, listing.left_out)
+    files = _joined(texts or tokens, "bytes" if texts else "tokens", spec, parts, listing.left_out)
+    skipped = {name for names in listing.left_out.names.values() for name in names}
+    used = (one.member for one in texts if one.member.name not in skipped)
+    unparsed = (
+        one for one in used if _STRUCTURED.search(one.name) and not _has_rows(one.path, format, field, listing.whole)
+    )
+    return files._replace(notes=files.notes + _note_unparsed(unparsed, spec, format))
+
+
+def _note_unparsed(members: Iterable[Member], spec: str, format: str) -> tuple[str, ...]:
+    """Warn about JSON or CSV files that are trained on verbatim, unless the format asks for that."""
+    names = tuple(sorted(one.name for one in members if _STRUCTURED.search(one.name)))
+    if not names or format in ("text", "bytes"):
+        return ()
+    note = (
+        f"corpus {spec!r}: {_some(names)} read as plain text, including keys and punctuation; to train on one field, "
+        "set workload.field and use a JSON array of rows, JSON Lines or Parquet"
+    )
+    return (note,)
 
 
 def _alone(member: Member, spec: str, format: str, field: str) -> Files:
     try:
-        called = format == "auto" and member.path.suffix == ".npy"
+        called = format == "auto" and member.path.suffix.lower() == ".npy"
         if format in RAW or format == "tokens" or called or (format == "auto" and is_token_file(member.path)):
             tokens = read_raw(member.path, format) if format in RAW else read_tokens(member.path)
             return Files(tokens, None, "tokens", _beside(member, spec))
-        return Files(_text(member.path, format, field, _has_rows(member.path, format, whole=False)), None, "bytes", ())
+        rows = _has_rows(member.path, format, field, whole=False)
+        notes = () if rows else _note_unparsed([member], spec, format)
+        return Files(_text(member.path, format, field, rows), None, "bytes", notes)
     except NoText as error:
         raise InputError(
             f"got corpus {spec!r}, which is no text ({error}); expected {_way_out(error.reason)}"
@@ -149,13 +171,12 @@ def _alone(member: Member, spec: str, format: str, field: str) -> Files:
         raise InputError(f"got corpus {spec!r}, which cannot be read ({error.strerror}); expected a text") from error
 
 
-def _has_rows(path: Path, format: str, whole: bool) -> bool:
+def _has_rows(path: Path, format: str, field: str, whole: bool) -> bool:
     """Whether the texts of a file are in its rows; ``whole``: its folder was named, not the file or a pattern."""
-    if format not in _FORMATS:  # an encoding
-        return has_lines(path.name)
+    encoded = format not in _FORMATS
     if format == "rows" and not whole:
         return True
-    if format not in ("auto", "rows", *COMPRESSIONS):
+    if not encoded and format not in ("auto", "rows", *COMPRESSIONS):
         return False
     name, opening = (path.stem, COMPRESSIONS[format][0]) if format in COMPRESSIONS else (path.name, open)
     if has_lines(name):
@@ -163,8 +184,8 @@ def _has_rows(path: Path, format: str, whole: bool) -> bool:
     try:
         if name.lower().endswith(".json"):
             with opening(path, "rb") as file:
-                return begins_with_lines(file)
-        return format not in COMPRESSIONS and is_table(path)
+                return begins_with_rows(file, format if encoded else "utf-8", field if whole else None)
+        return format in ("auto", "rows") and is_table(path)
     except (OSError, EOFError, ValueError, zlib.error, lzma.LZMAError):
         return False  # whoever reads it learns why
 
@@ -174,7 +195,7 @@ def _text(path: Path, format: str, field: str, rows: bool) -> Bytes:
     if rows and format not in COMPRESSIONS and is_table(path):
         return np.frombuffer(texts_of_table(path, field), np.uint8)
     data = read_bytes(path, "text" if format in ("auto", "rows") else format)
-    return np.frombuffer(texts_of_lines(data.tobytes(), path, field), np.uint8) if rows else data
+    return np.frombuffer(texts_of_json(data.tobytes(), path, field), np.uint8) if rows else data
 
 
 def _way_out(reason: str) -> str:
@@ -221,7 +242,7 @@ def _sorted_out(listing: Listing, spec: str, format: str, field: str) -> tuple[l
     for member in listing.members:
         try:
             if format in RAW:
-                if listing.whole and member.path.suffix not in _RAW_SUFFIXES:
+                if listing.whole and member.path.suffix.lower() not in _RAW_SUFFIXES:
                     listing.left_out.add("not called .bin or .npy", member.name)
                 else:
                     tokens.append(_Read(member, read_raw(member.path, format)))
@@ -229,7 +250,7 @@ def _sorted_out(listing: Listing, spec: str, format: str, field: str) -> tuple[l
                 tokens.append(_Read(member, read_tokens(member.path)))
             elif format == "tokens":
                 listing.left_out.add("without a header of tokens", member.name)
-            elif _has_rows(member.path, format, listing.whole):
+            elif _has_rows(member.path, format, field, listing.whole):
                 if fnmatch(member.path.name, "cache-*.arrow"):  # what `map` and its like made of the data beside it
                     listing.left_out.add("caches of Hugging Face's datasets", member.name)
                     continue
@@ -281,7 +302,7 @@ def _beside_rows(texts: list[_Read], rows: list[_Read], spec: str, left_out: Lef
         InputError: where there are others, which may be data as well.
     """
     for one in texts:
-        if not (is_about(one.member.name) or one.member.path.suffix == ".json"):
+        if not (is_about(one.member.name) or one.member.path.suffix.lower() == ".json"):
             raise InputError(
                 f"got corpus {spec!r} with files of rows ({rows[0].member.name}, ...) and texts ({one.member.name}, "
                 "...); expected workload.format: rows or text, whichever you mean"
@@ -298,7 +319,7 @@ def _check_hiding(listing: Listing, spec: str, hiding: LeftOut, read: int, rows:
     """
     sizes = {one.name: one.path.stat().st_size for one in listing.members}
     names = [name for names in hiding.names.values() for name in names]
-    called = [name for name in names if name.endswith(_RAW_SUFFIXES) and part_of(name)]
+    called = [name for name in names if name.lower().endswith(_RAW_SUFFIXES) and part_of(name)]
     if called or sum(sizes[name] for name in names) >= read:
         reason = max(hiding.names, key=lambda reason: sum(sizes[name] for name in hiding.names[reason]))
         there = "rows" if rows else "text"

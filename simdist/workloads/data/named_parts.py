@@ -128,11 +128,13 @@ def _is_beside(name: str) -> bool:
 
 
 def _sorted(names: Sequence[str], parts: dict[str, frozenset[Part]]) -> ByName | None:
-    training, kinds = frozenset[Part]({"training"}), {splitext(name)[1] for name in parts}
+    training, kinds = frozenset[Part]({"training"}), {splitext(name)[1].lower() for name in parts}
     if training not in parts.values():
         # ``trainval`` is both, where the two are not there by themselves
         parts = {name: training if "training" in one else one for name, one in parts.items()}
-    silent = tuple(name for name in names if name not in parts and splitext(name)[1] in kinds and not _is_beside(name))
+    silent = tuple(
+        name for name in names if name not in parts and splitext(name)[1].lower() in kinds and not _is_beside(name)
+    )
     if training not in parts.values():
         # ``wiki.txt`` beside ``wiki.valid.txt`` and ``wiki.test.txt``
         parts, silent = parts | dict.fromkeys(silent, training), ()

@@ -121,7 +121,7 @@ def _shard(path: Path, head: bytes) -> Tokens:
 
 def _array(path: Path, head: bytes) -> Tokens:
     if not head.startswith(_NUMPY):
-        if path.suffix == ".npy":
+        if path.suffix.lower() == ".npy":
             raise InputError(
                 f"got token file {str(path)!r}, which is no NumPy array file, though it is called so; expected one, or "
                 "workload.format: uint16 or uint32 for the raw numbers that OLMo and Dolma write"

@@ -1,0 +1,39 @@
+"""Match the keys of a user's file regardless of letter case and surrounding spaces."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping
+from typing import Any
+
+from simdist.units import normalize_characters
+
+_REMARKS = frozenset({"comment", "comments", "description", "note", "notes", "remark", "remarks"})
+
+
+def fold(key: object) -> str:
+    """Return the form in which keys are compared."""
+    return normalize_characters(str(key)).strip().casefold()
+
+
+def find_key(name: str, keys: Collection[Any]) -> str | None:
+    """Return ``name`` if it is among ``keys``, else the only key that is another spelling of it, else None.
+
+    >>> find_key("text", ["ID", "Text "]), find_key("text", ["Text", "TEXT"])
+    ('Text ', None)
+    """
+    if name in keys:
+        return name
+    folded = fold(name)
+    matches = [key for key in keys if fold(key) == folded]
+    return matches[0] if len(matches) == 1 else None
+
+
+def respell_keys(data: Mapping[Any, Any], known: Iterable[str]) -> dict[Any, Any]:
+    """Return ``data`` with the ``known`` keys in their standard spelling. No entry overwrites another."""
+    missing = {name.casefold(): name for name in known if name not in data}
+    return {missing.pop(fold(key), key) if missing else key: value for key, value in data.items()}
+
+
+def drop_remarks(data: Mapping[Any, Any]) -> dict[Any, Any]:
+    """Return ``data`` without free-text annotations such as ``description``."""
+    return {key: value for key, value in data.items() if fold(key) not in _REMARKS}
