@@ -15,7 +15,7 @@ from simdist.errors import InputError
 from simdist.files.yaml_text import dump
 from simdist.network import RailOptimised, Star
 from simdist.runs.planned import plan
-from simdist.runs.points import points
+from simdist.runs.sweeping import points
 from simdist.scenario.loading import load, load_sweep, override, read_data
 from simdist.timing.compute_model import ComputeModel
 from simdist.timing.profiles import read_profile
@@ -156,7 +156,7 @@ def test_saved_sections_keep_their_meaning(path, changes, expected):
 def test_plan_has_the_released_memory_fields():
     memory = plan(Scenario.from_dict(BASE)).to_dict()["memory"]
     assert (memory["gradients_bytes"], memory["unsharded_bytes"]) == (400, 1600)  # as in b096ffa
-    workload = {"name": "byte_gpt", "layers": 2}
+    workload = {"name": "byte_gpt", "depth": 2}
     memory = plan(Scenario.from_dict({**BASE, "workload": workload})).to_dict()["memory"]
     assert memory["total_bytes"] == memory["in_use_bytes"]["none"]
     assert memory["total_with_checkpointing_bytes"] == memory["in_use_bytes"]["full"]

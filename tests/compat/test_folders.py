@@ -1,0 +1,187 @@
+"""Finished folders of every release load, report, retime, compare and extend. ``make_folders.py`` writes them."""
+
+import json
+import shutil
+from contextlib import nullcontext
+from pathlib import Path
+
+import pandas
+import pytest
+
+import simdist
+from simdist.compat.folder_format import FORMAT_VERSION, infer_format
+from simdist.compat.numerics import NUMERICS_REVISION, NumericsWarning, infer_revision
+from simdist.results.comparison import compare
+from simdist.results.headline import state_conclusion
+from tests.compat.make_folders import COMMANDS, FIXTURES, STUDY, write_inputs
+from tests.runs import resumed_runs
+
+call = resumed_runs.call
+REVISIONS = {"b096ffa": 1, "2592e72": 2}
+FOLDERS = [(release, path.name) for release in REVISIONS for path in sorted((FIXTURES / release / "folders").iterdir())]
+each_release = pytest.mark.parametrize("release", REVISIONS)
+second_release = pytest.mark.parametrize("release", ["2592e72"])
+
+
+@pytest.fixture
+def cli(call, release, tmp_path):
+    """Run a command that must succeed in a copy of a release's folders, and return its JSON output."""
+    shutil.copytree(FIXTURES / release / "folders", tmp_path, dirs_exist_ok=True)
+    write_inputs(tmp_path)
+
+    def run(command):
+        status, out, errors = call(*command.split(), "--json")
+        assert status == 0, errors
+        return json.loads(out)
+
+    return run
+
+
+def expect_warning(release):
+    """Expect a warning for the first release only; pytest turns unexpected ones into errors."""
+    return pytest.warns(NumericsWarning, match="revision 1") if release == "b096ffa" else nullcontext()
+
+
+def snapshot(folder, pattern="*"):
+    return {file: file.read_bytes() for file in Path(folder).rglob(pattern) if file.is_file()}
+
+
+@pytest.mark.parametrize(("release", "kind"), FOLDERS)
+def test_load_retime_and_report(cli, release, kind):
+    loaded = simdist.load(kind)
+    for run in [loaded] if isinstance(loaded, simdist.Run) else loaded:
+        stored = pandas.read_parquet(run.folder / "steps.parquet")
+        assert run.steps[stored.columns].equals(stored)
+        assert run.scenario.optimizer.lr == run.record.saved["optimizer"]["lr"]
+        assert infer_format(run.record.environment) == infer_revision(run.record.environment) == REVISIONS[release]
+        if kind != "events":  # an asynchronous run's losses depend on its network
+            [slower] = run.retime(bandwidth="1Mbit/s")
+            assert slower.summary["simulated_seconds"] > run.summary["simulated_seconds"]
+            assert slower.summary["sent_bytes_total"] == run.summary["sent_bytes_total"]
+    assert Path(cli(f"report {kind}")["report"]).is_file()
+    assert not compare([Path(kind)]).notices()
+
+
+@each_release
+def test_old_and_new_retimings_differ_only_in_bandwidth(cli):
+    cli("retime run --set=network.bandwidth=1Mbit/s")
+    first, second = Path("run/retimed").iterdir()
+    result = cli(f"compare {first} {second}")
+    assert (list(result["settings"]), result["notices"]) == (["network.bandwidth"], [])
+    assert len(compare([Path("run")]).timed.panels()) == 3
+
+
+@each_release
+@pytest.mark.parametrize("kind", ["run", "events", "plan"])
+def test_new_defaults_are_not_differences(cli, release, kind):
+    cli(COMMANDS[kind].replace("--out=", "--out=new_"))
+    result = cli(f"compare {kind} new_{kind}")
+    assert result["settings"] == {}
+    assert result["numerics_revisions"] == [REVISIONS[release], NUMERICS_REVISION]
+    assert bool(result["notices"]) == (release == "b096ffa" and kind != "plan")
+
+
+@each_release
+def test_new_key_with_another_value_is_a_difference(cli, call):
+    cli("run tiny.yaml --quiet --set=accumulate=2 --out=new")
+    assert cli("compare run new")["settings"] == {"accumulate": [1, 2]}
+    status, _, errors = call(*COMMANDS["sweep"].split(), "--set=accumulate=2")
+    assert status == 2
+    assert "accumulate" in errors
+
+
+@each_release
+@pytest.mark.parametrize("source", ["run", "run/scenario.yaml", "copy.yaml"])
+def test_rerun_warns_if_losses_change(cli, release, source):
+    shutil.copy("run/scenario.yaml", "copy.yaml")
+    with expect_warning(release):
+        cli(f"run {source} --quiet --out=new")
+    with expect_warning(release):
+        losses = simdist.run(source, progress=False).steps.train_loss
+    if release == "2592e72":  # no warning, so the losses must be the stored ones
+        assert list(losses) == pytest.approx(list(simdist.load("run").steps.train_loss), rel=1e-5)
+    assert cli("compare run new")["settings"] == {}
+
+
+@each_release
+@pytest.mark.parametrize("source", ["tiny.yaml", "sweep"])
+def test_repeat_and_extend_sweep(cli, release, source):
+    before = snapshot("sweep", "seed=*/*")
+    for seeds in ("0,1", "0,1,2"):
+        with expect_warning(release):
+            cli(f"sweep {source} --quiet --out=sweep --over=seed={seeds}")
+    assert before.items() < snapshot("sweep").items()
+    cli("retime sweep --over=network.bandwidth=1Mbit/s,10Mbit/s")
+    comparison = compare([Path("sweep")])
+    assert [len(method.runs) for method in comparison.methods] == [3]
+    assert len(comparison.timed.panels()) == 3
+    for text in (state_conclusion(comparison), " ".join(comparison.notices())):
+        assert ("numerics revisions" in text) == (release == "b096ffa")
+    with expect_warning(release):
+        assert len(simdist.load("sweep").methods) == 1
+
+
+@second_release
+def test_extend_tuning_with_corrected_numerics(cli):
+    before = snapshot("tuning", "summary.json")
+    with pytest.warns(NumericsWarning, match="revision 2.*low precision"):
+        cli(COMMANDS["tuning"].replace("trials=2", "trials=3") + " --set=label=renamed")
+    after = snapshot("tuning", "summary.json")
+    assert before.items() < after.items()
+    assert len(after) == 3
+    assert "numerics revisions" in compare([Path("tuning")]).notices()[0]
+
+
+def rename_methods():
+    text = json.dumps(STUDY).replace('"Orth-Dion"', '"Paper"').replace("Orth-Dion, code's memory", "Code")
+    Path("tiny_study.yaml").write_text(text)
+
+
+@second_release
+@pytest.mark.parametrize("labels", [["Orth-Dion", "Orth-Dion (momentum)"], ["Paper", "Code"]])
+def test_repeat_and_extend_study(cli, labels):
+    if "Paper" in labels:
+        rename_methods()
+    before = snapshot("study", "summary.json")
+    cli(COMMANDS["study"])
+    assert snapshot("study", "summary.json") == before
+    cli(COMMANDS["study"] + " --set=seeds=[0,1]")
+    assert len(snapshot("study", "summary.json").items() - before.items()) == 2
+    methods = compare([Path("study")]).methods
+    assert [(method.label, len(method.runs)) for method in methods] == [(label, 2) for label in labels]
+
+
+@second_release
+def test_renamed_method_with_outdated_tuned_values_is_rejected(cli, call):
+    rename_methods()
+    status, _, errors = call(*COMMANDS["study"].split(), "--set=tuning.trials=3")
+    assert status == 2
+    assert "runs/Orth-Dion,seed=0" in errors
+
+
+@second_release
+@pytest.mark.parametrize(
+    "command",
+    [
+        *(COMMANDS[kind] for kind in ("retiming", "sweep", "study", "tuning")),
+        *("report sweep", "compare run events", "resume run", "run run", "study study", "check run", "plan plan"),
+    ],
+)
+def test_newer_format_is_rejected_unchanged(cli, call, command):
+    for file in Path().rglob("environment.json"):
+        file.write_text(json.dumps({"format_version": FORMAT_VERSION + 1}))
+        file.with_name("scenario.yaml").write_text("steps: {unknown: layout}")
+    before = snapshot(".")
+    status, _, errors = call(*command.split())
+    assert status == 2
+    assert f"format_version {FORMAT_VERSION + 1}" in errors
+    assert snapshot(".") == before
+
+
+@second_release
+def test_new_folders_record_format_and_revision(cli):
+    cli("run tiny.yaml --quiet --out=new")
+    cli("retime new --set=network.bandwidth=1Mbit/s --out=moved")
+    for file in ("new/environment.json", "moved/bandwidth=1Mbit-s/summary.json"):
+        stored = json.loads(Path(file).read_text())
+        assert (stored["format_version"], stored["numerics_revision"]) == (FORMAT_VERSION, NUMERICS_REVISION)
