@@ -43,10 +43,11 @@ def upgrade_states(checkpoint: Checkpoint, engine: Engine, job: Job) -> tuple[li
         parts.append(SavedPart(workers, replace(initial, states=states).to_bytes()))
     if not migration.reset:
         return parts, []
-    return parts, [
+    note = (
         f"this version optimizes or groups {', '.join(sorted(migration.reset))} differently: the trained values are "
         "kept, but their optimizer or compression state is reinitialized"
-    ]
+    )
+    return parts, [note]
 
 
 class _StateMigration:
@@ -121,7 +122,7 @@ class _StateMigration:
 
 
 def _unflatten(x: Tensor, like: Tensor) -> Tensor:
-    return x.unflatten(-1, like.shape[x.ndim - 1 :])
+    return x.reshape(*x.shape[:-1], *like.shape[x.ndim - 1 :])
 
 
 def _expand_counter(state: Any, initial: Any, dim: int, count: int) -> Any:

@@ -78,7 +78,7 @@ def init_unit_layout(init: Any, self: Any, *args: Any, **kwargs: Any) -> None:
 def init_unit(init: Any, self: Any, *args: Any, activations: Any = None, **kwargs: Any) -> None:
     """Accept ``activations`` by keyword or as the sixth argument."""
     if len(args) == 6 and not isinstance(args[5], int):
-        args, activations = args[:5], args[5]
+        args, activations = args[:-1], args[-1]
     init(self, *args, **kwargs)
     if activations is not None:
         object.__setattr__(self, "activations", activations)

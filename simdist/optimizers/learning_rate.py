@@ -25,8 +25,9 @@ class LearningRate(Settings):
     def at(self, step: int, steps: int, lr: float) -> float:
         """Return the learning rate of ``step`` (0 to ``steps`` - 1) where ``lr`` is the full rate.
 
-        >>> [LearningRate(warmup=2, shape="linear").at(step, 6, 1.0) for step in range(6)]
-        [0.5, 1.0, 1.0, 0.75, 0.5, 0.25]
+        Examples:
+            >>> [LearningRate(warmup=2, shape="linear").at(step, 6, 1.0) for step in range(6)]
+            [0.5, 1.0, 1.0, 0.75, 0.5, 0.25]
         """
         if step < self.warmup:
             return lr * (step + 1) / self.warmup

@@ -58,7 +58,8 @@ def _run(
             with interruption.awaited():
                 while not session.stopped and record.turn():
                     ends = interruption.wanted or session.stopped
-                    if saver.due(record.step) or (ends and 0 < record.step != saver.step):
+                    due = saver.due(record.step) or (ends and 0 < record.step != saver.step)
+                    if due and scenario.schedule.resumable:
                         saver.save(engine.save(record.parcels), record)
                     if interruption.wanted:
                         raise KeyboardInterrupt

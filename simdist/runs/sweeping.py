@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, Literal, Protocol
 
 from simdist.compat.reruns import warn_of_reuse
+from simdist.compat.resumed_inputs import align_point
 from simdist.compat.stored_scenarios import align_scenario
 from simdist.credentials import redact_data
 from simdist.errors import InputError, SimdistError
@@ -138,7 +139,7 @@ def unlike_saved(folder: Path, wanted: Mapping[str, Any], free: Collection[str] 
     except InputError as error:
         return str(error)
     noted, code = environment.get("scenario_sha256"), environment.get("own_code", {})
-    was, now = as_named(align_scenario(saved, wanted, defaults=True), free), as_named(wanted, free)
+    was, now = as_named(align_point(folder, saved, wanted), free), as_named(wanted, free)
     # keys that a file lacks as it was written came later than the version that wrote it
     keys = was if noted in (None, sha256_of(saved)) else dict.fromkeys([*was, *now])
     # A section that was null or empty has no keys in the saved scenario, so setting it would go unnoticed.

@@ -16,6 +16,7 @@ import pytest
 
 import simdist.runs
 from simdist.commands.cli import app
+from simdist.compat.numerics import NUMERICS_REVISION
 from simdist.errors import InputError, RunError
 from simdist.files.yaml_text import parse
 from simdist.network import topologies
@@ -68,7 +69,7 @@ class FakeRuns:
         out = out or Path("default")
         out.mkdir(parents=True, exist_ok=True)
         (out / "scenario.yaml").write_text(scenario.to_yaml())
-        (out / "environment.json").write_text("{}")
+        (out / "environment.json").write_text(json.dumps({"numerics_revision": NUMERICS_REVISION}))
         if scenario.seed in self.failing:
             raise self.failing[scenario.seed]
         summary = {"status": "done", "final_val_loss": 1.25, "simulated_seconds": 75.0, "sent_bytes_total": 1_500_000}

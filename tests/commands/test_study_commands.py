@@ -41,7 +41,10 @@ def test_tune_prints_what_it_has_tried(call: Call, tmp_path: Path) -> None:
     assert "done" not in errors.replace("chosen", ""), "all was there"
 
     chosen = (tmp_path / "runs" / "mine-tuning" / "tuning.json").read_bytes()
-    for other in (["--over=optimizer.momentum=0.1,0.4"], ["--over=optimizer.lr=0.1,0.4", "--set=label=other"]):
+    for other in (
+        ["--over=optimizer.momentum=0.1,0.4"],
+        ["--over=optimizer.lr=0.1,0.4", "--set=label=other", "--set=steps=3"],
+    ):
         status, _, errors = call("tune", "mine.yaml", *other, "--seeds=5", "--trials=3", "--out=runs/mine-tuning")
         assert (status, "which says what was chosen for optimizer.lr of mine" in errors) == (2, True), errors
     assert (tmp_path / "runs" / "mine-tuning" / "tuning.json").read_bytes() == chosen

@@ -83,8 +83,8 @@ def test_rules_send_the_golden_numbers_of_card_20(monkeypatch: pytest.MonkeyPatc
     base, all_to_all, gather, full = 1032192, 258048, 1032192, 147456
     # what is sent does not depend on what a kernel answers, and these are slow
     monkeypatch.setattr(left_factor, "orthonormalize", lambda p: p)
-    kept = torch.ones((), dtype=torch.bool)
-    monkeypatch.setattr(sharded_qr, "positive_qr", lambda w, noise: right_factor.PositiveQR(w, w, kept))
+    kept = torch.ones((1, r), dtype=torch.bool)
+    monkeypatch.setattr(sharded_qr, "positive_qr", lambda w, noise: right_factor.PositiveQR(w, w[..., :r, :], kept))
     monkeypatch.setattr(muon, "newton_schulz", lambda x, *_: x)
     parameters, constant = [Parameter(f"p{i}", (m, n)) for i in range(8)], torch.ones(m, n)
 

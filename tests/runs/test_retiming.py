@@ -230,7 +230,7 @@ def test_what_had_no_price_when_it_was_recorded_is_said(
     for folder, says in ((new, False), (old, True)):
         for command in (
             ["retime", folder, "--over", "network.latency=1us"],
-            ["report", folder, "--out", tmp_path / "r"],
+            ["report", folder, "--verbose", "--out", tmp_path / "r"],
         ):
             capsys.readouterr()
             assert simdist(*command) == 0
@@ -274,6 +274,7 @@ def test_bad_keys(
 
 
 @pytest.mark.parametrize("rate", [None, "3Mbit/s"])
+@pytest.mark.filterwarnings("ignore:host_bandwidth is deprecated:FutureWarning")
 def test_runs_of_before_hosts_had_two_bandwidths_take_the_same_seconds(
     folders: Folders, tmp_path: Path, rate: str | None
 ) -> None:
@@ -290,6 +291,7 @@ def test_runs_of_before_hosts_had_two_bandwidths_take_the_same_seconds(
     same(retimed, full)
 
 
+@pytest.mark.filterwarnings("ignore:nccl.* is deprecated:FutureWarning")
 def test_runs_of_before_nccl_saw_the_network_can_be_re_timed(folders: Folders, tmp_path: Path) -> None:
     full = folders.run(scenario("adamw", {**STAR, "collectives": "nccl(gpu=a100)"}))
     old = shutil.copytree(full, tmp_path / "old")

@@ -10,7 +10,7 @@ import sys
 from collections.abc import Iterator, Sequence
 from statistics import mean, median
 
-from analysis.fidelity.published.__main__ import markdown
+from analysis.fidelity.published.__main__ import format_table
 from analysis.fidelity.published_runs.figure import BOUND, errors
 from analysis.fidelity.published_runs.pricing import GUESSES, Priced, order, price
 from analysis.fidelity.published_runs.rows import HERE, Table, tables
@@ -36,7 +36,7 @@ def steps(found: Found) -> Iterator[str]:
             errors = ["sets the computing", "", ""] if one.fitted else [f"{one.error(guess):+.1%}" for guess in GUESSES]
             ours = shown(one.guessed[GUESSES[0]])
             rows.append((one.run, shown(one.seconds), ours, errors[0], f"{one.exposed:.1%}", *errors[1:]))
-        yield f"**{table.title}** ({table.source}; {table.date})\n\n{markdown(iter(rows))}"
+        yield f"**{table.title}** ({table.source}; {table.date})\n\n{format_table(iter(rows))}"
 
 
 def together(found: Found) -> Iterator[Sequence[str]]:
@@ -81,7 +81,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     try:
         found = [(table, price(table)) for table in tables() if options.only in table.title]
         print(*steps(found), sep="\n\n", end="\n\n")
-        print(markdown(together(found)), markdown(memory(found)), sep="\n\n")
+        print(format_table(together(found)), format_table(memory(found)), sep="\n\n")
         if not options.only:
             save(errors([one for _, priced in found for one in priced if not one.fitted]), HERE / "errors")
     except SimdistError as error:

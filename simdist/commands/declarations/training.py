@@ -92,7 +92,10 @@ def run(
     from simdist.scenario.loading import load_scenario, parse_set
 
     overrides = collect_overrides(changes, engine)
+    from simdist.compat.reruns import warn_of_rerun
+
     with running_from(scenario, [parse_set(overrides), track], trust):
+        warn_of_rerun(scenario)
         resolved = load_scenario(scenario, overrides)
         _check_ray_address(resolved, ray_address)
         from simdist.results.landing import landing
@@ -181,7 +184,10 @@ def sweep(
 
     overrides = collect_overrides(changes, engine)
     networks = parse_over(retime or [], "--retime")
+    from simdist.compat.reruns import warn_of_rerun
+
     with running_from(scenario, [parse_set(overrides), parse_over(over or []), networks, track], trust):
+        warn_of_rerun(scenario)
         wanted = load_sweep(scenario, overrides, over or [])
         from simdist.commands.sweep_command import sweep_command
 
@@ -227,7 +233,10 @@ def tune(
     from simdist.scenario.loading import load, parse_over, parse_set
 
     overrides = collect_overrides(changes, engine)
+    from simdist.compat.reruns import warn_of_rerun
+
     with running_from(scenario, [parse_set(overrides), parse_over(over or []), track], trust):
+        warn_of_rerun(scenario)
         return tune_command(
             load(scenario, overrides),
             {"over": parse_over(over or []), "seeds": seeds.split(","), "trials": trials, "metric": metric},
@@ -268,7 +277,10 @@ def study(
     from simdist.studies.reading import home_of, load_study
 
     overrides = parse_set(collect_overrides(changes, engine))
+    from simdist.compat.reruns import warn_of_rerun
+
     with running_from(file, [overrides, track], trust):
+        warn_of_rerun(file)
         wanted = override_study(load_study(file, quick=quick), overrides)
         home = out or home_of(file, quick=quick)
         return study_command(
