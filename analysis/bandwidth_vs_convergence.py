@@ -13,13 +13,13 @@ import sys
 import textwrap
 from pathlib import Path
 
-from simdist.results.comparison import Comparison, compare
+from simdist.results.compare.comparison import Comparison, compare
+from simdist.results.compare.time_to_target import write_time_to_target
 from simdist.results.figures.comparison import draw_all, save
-from simdist.results.headline import format_headline_table, state_conclusion
-from simdist.results.markdown import escape_markdown
-from simdist.results.report import data, tables
-from simdist.results.tabular import Cell, Table
-from simdist.results.time_to_target import write_time_to_target
+from simdist.results.formats.markdown import escape_markdown
+from simdist.results.reporting.headline import format_headline_table, state_conclusion
+from simdist.results.reporting.html_report import data, tables
+from simdist.results.summary_tables.base import Cell, Table
 
 
 def main(arguments: list[str] | None = None) -> None:

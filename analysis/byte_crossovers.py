@@ -26,7 +26,6 @@ from pathlib import Path
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from simdist.results.csv_writer import write_csv
 from simdist.results.figures.style import (
     legend_above,
     line_styles,
@@ -36,8 +35,9 @@ from simdist.results.figures.style import (
     save,
     with_style,
 )
-from simdist.results.markdown import markdown
-from simdist.results.tables import find_runs
+from simdist.results.formats.csv_writer import write_csv
+from simdist.results.formats.markdown import markdown
+from simdist.results.io.run_reader import find_runs
 
 HERE = Path(__file__).resolve().parent
 #: Background that keeps labels readable where lines cross them.

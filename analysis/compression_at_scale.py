@@ -14,7 +14,8 @@ from pathlib import Path
 
 from matplotlib.figure import Figure
 
-from simdist.results.csv_writer import write_csv
+from simdist.results.compare.grouping import places
+from simdist.results.compare.labels import rate_label
 from simdist.results.figures.comparison import save
 from simdist.results.figures.style import (
     bandwidth_axis,
@@ -25,10 +26,9 @@ from simdist.results.figures.style import (
     plain_number,
     with_style,
 )
-from simdist.results.labels import rate_label
-from simdist.results.markdown import markdown
-from simdist.results.naming import places
-from simdist.results.tables import Run, find_runs
+from simdist.results.formats.csv_writer import write_csv
+from simdist.results.formats.markdown import markdown
+from simdist.results.io.run_reader import Run, find_runs
 
 #: method -> workers -> bandwidth in bit/s -> seconds of a step
 Curves = Mapping[str, Mapping[int, Mapping[float, float]]]

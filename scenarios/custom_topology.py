@@ -12,7 +12,7 @@ import numpy as np
 
 import simdist
 from simdist import ComputeSettings, MeshSettings, Scenario
-from simdist.communication.plans import Moves, Phase, Plan, Ring
+from simdist.communication.algorithms import Moves, Phase, Plan, Ring
 from simdist.network import Rate, Topology, add_link
 from simdist.optimizers import AdamW
 from simdist.workloads import ByteGPT

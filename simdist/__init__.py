@@ -13,20 +13,20 @@ from typing import TYPE_CHECKING, Any
 from simdist.compat.imports import install_import_hook
 
 if TYPE_CHECKING:
-    from simdist.api.outcomes import Run as Run
-    from simdist.api.outcomes import Study as Study
-    from simdist.api.outcomes import retime as retime
+    from simdist.api.loading import export as export
+    from simdist.api.loading import load as load
+    from simdist.api.loading import report as report
     from simdist.api.planning import plan as plan
-    from simdist.api.reading import export as export
-    from simdist.api.reading import load as load
-    from simdist.api.reading import report as report
-    from simdist.api.studying import Tuned as Tuned
-    from simdist.api.studying import study as study
-    from simdist.api.studying import tune as tune
+    from simdist.api.results import Run as Run
+    from simdist.api.results import Study as Study
+    from simdist.api.results import retime as retime
+    from simdist.api.studies import Tuned as Tuned
+    from simdist.api.studies import study as study
+    from simdist.api.studies import tune as tune
     from simdist.api.training import resume as resume
     from simdist.api.training import run as run
     from simdist.api.training import sweep as sweep
-    from simdist.commands.script import main as main
+    from simdist.commands.script_entry import main as main
     from simdist.engines.settings import EngineSettings as EngineSettings
     from simdist.optimizers.learning_rate import LearningRate as LearningRate
     from simdist.scenario import CheckpointSettings as CheckpointSettings
@@ -40,18 +40,18 @@ if TYPE_CHECKING:
     from simdist.scenario import WireSettings as WireSettings
     from simdist.studies.settings import StudySettings as StudySettings
     from simdist.studies.settings import TuningSettings as TuningSettings
-    from simdist.timing.devices import ComputeSettings as ComputeSettings
+    from simdist.timing.compute.settings import ComputeSettings as ComputeSettings
 
 __version__ = "0.2.0"
 
 #: The module that defines each public name.
 _PLACES = {
-    "simdist.api.outcomes": ("Run", "Study", "retime"),
+    "simdist.api.results": ("Run", "Study", "retime"),
     "simdist.api.planning": ("plan",),
-    "simdist.api.reading": ("export", "load", "report"),
-    "simdist.api.studying": ("Tuned", "study", "tune"),
+    "simdist.api.loading": ("export", "load", "report"),
+    "simdist.api.studies": ("Tuned", "study", "tune"),
     "simdist.api.training": ("resume", "run", "sweep"),
-    "simdist.commands.script": ("main",),
+    "simdist.commands.script_entry": ("main",),
     "simdist.engines.settings": ("EngineSettings",),
     "simdist.optimizers.learning_rate": ("LearningRate",),
     "simdist.scenario": (
@@ -66,7 +66,7 @@ _PLACES = {
         "WireSettings",
     ),
     "simdist.studies.settings": ("StudySettings", "TuningSettings"),
-    "simdist.timing.devices": ("ComputeSettings",),
+    "simdist.timing.compute.settings": ("ComputeSettings",),
 }
 _PLACE_OF = {name: place for place, names in _PLACES.items() for name in names}
 

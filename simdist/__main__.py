@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 
-from simdist.machine.interrupting import hear, hear_no_more, leave
+from simdist.machine.signals import hear, hear_no_more, leave
 
 
 def main() -> None:

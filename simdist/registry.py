@@ -20,8 +20,8 @@ from types import ModuleType
 from typing import Any, Generic, TypeVar, cast
 
 from simdist.errors import InputError, contained, installing, suggest
-from simdist.files.neighbours import PREFIX, module_name, with_neighbours
-from simdist.files.trust import admit
+from simdist.files.import_trust import admit
+from simdist.files.sibling_imports import PREFIX, module_name, with_neighbours
 from simdist.settings import whole_path
 
 T = TypeVar("T")
@@ -67,7 +67,7 @@ def load_file(path: Path) -> ModuleType:
     """Import a Python file as a module, once per path.
 
     Raises:
-        InputError: when the file is missing, raises while it is imported, or may not be (:mod:`simdist.files.trust`).
+        InputError: when the file is missing, raises while it is imported, or may not be (:mod:`simdist.files.import_trust`).
     """
     path = Path(whole_path(str(path)))
     admit(str(path), str(path))

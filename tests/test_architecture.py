@@ -26,7 +26,7 @@ SCRIPTS = sorted(
 )
 
 #: the ground floor: what every room may import
-GROUND = {"credentials", "errors", "units", "settings", "registry", "choosing", "work"}
+GROUND = {"credentials", "errors", "units", "settings", "registry", "named_config", "compute_types"}
 
 #: Outside the layers: any package may import it and it may import any package, but never in a cycle at import time.
 COMPAT = "compat"
@@ -75,18 +75,18 @@ DOORS: dict[str, tuple[str, ...]] = {
     "ray": ("simdist/ray/*.py",),
     "networkx": ("simdist/network/*.py", "scenarios/custom_topology.py"),
     "matplotlib": ("simdist/results/figures/*.py", "simdist/commands/plan_figure.py", "analysis/*.py"),
-    "pyarrow": ("simdist/results/*.py", "simdist/files/rows.py"),
-    "pandas": ("simdist/results/*.py", "simdist/api/frames.py"),
+    "pyarrow": ("simdist/results/*.py", "simdist/files/record_readers.py"),
+    "pandas": ("simdist/results/*.py", "simdist/api/dataframes.py"),
     "fsspec": ("simdist/files/remote.py",),
     "tensorboard": ("simdist/tracking/tensorboard.py",),
     "wandb": ("simdist/tracking/wandb.py",),
     "mlflow": ("simdist/tracking/mlflow.py",),
     "trackio": ("simdist/tracking/trackio.py",),
-    "jinja2": ("simdist/results/report*.py",),
+    "jinja2": ("simdist/results/reporting/html_report.py",),
     "sklearn": ("simdist/workloads/digits.py",),
     "transformers": ("simdist/workloads/hugging_face.py",),
-    "yaml": ("simdist/files/yaml_text.py",),
-    "typer": tuple(f"simdist/commands/{name}.py" for name in ("cli", "declarations/*", "answering", "options")),
+    "yaml": ("simdist/files/yaml_io.py",),
+    "typer": tuple(f"simdist/commands/{name}.py" for name in ("cli", "declarations/*", "output", "options")),
     "torch.distributed": (),  # blocks have an exchange of their own
 }
 
@@ -94,7 +94,7 @@ DOORS: dict[str, tuple[str, ...]] = {
 JUDGES = ("analysis/fidelity/*.py", "analysis/benchmarks/*.py", "analysis/findings/*.py", "analysis/gallery.py")
 
 #: names who calls it: a trial its task, and the package, for type checkers, all that it offers
-NAME_THEIR_CALLER = ("simdist.workloads.own_module.trial", "simdist")
+NAME_THEIR_CALLER = ("simdist.workloads.module_adapter.probe", "simdist")
 
 #: bytes, seconds and what is read of a run need no tensors: nothing that these import, however far away, loads torch
 NO_TORCH = ("communication", "network", "timing", "results", "tracking", "machine", "files")
@@ -115,30 +115,32 @@ ROUGH = re.compile(
 
 #: the clock is simulated: only the driver of a run and what waits for other processes, or people, read a real one
 WALL_TIME = (
-    "simdist/machine/busy.py",
-    "simdist/machine/interrupting.py",
-    "simdist/runs/assembly.py",
+    "simdist/machine/cpu_load.py",
+    "simdist/machine/signals.py",
+    "simdist/runs/builders.py",
     "simdist/runs/session.py",
     "simdist/runs/checkpointing.py",
-    "simdist/results/folder.py",
-    "simdist/runs/event_run.py",
+    "simdist/results/io/output_folder.py",
+    "simdist/runs/event/driver.py",
     "simdist/ray/*.py",
-    "simdist/engines/meeting.py",
+    "simdist/engines/ipc/rendezvous.py",
     "simdist/commands/watch_command.py",
 )
 
 #: the only file that suspends, and the files that may call it; everything else asks through its mesh and worker
-SUSPENDS = "simdist/program/ask.py"
+SUSPENDS = "simdist/program/suspend.py"
 MAY_ASK = ("simdist/program/mesh.py", "simdist/program/worker.py", "simdist/compat/programs.py")
 
 #: put the global streams, which third-party optimizers and users draw from, under keyed seeds, and find users' own ones
 SEEDS = (
-    "simdist/optimizers/torch_bridge/stepping.py",
-    "simdist/workloads/drawing.py",
-    "simdist/workloads/own_generators.py",
+    "simdist/optimizers/torch_bridge/functional_step.py",
+    "simdist/workloads/rng.py",
+    "simdist/workloads/user_rng_check.py",
 )
 
 LONGEST = 400
+#: One line per entry, so they grow with every rename.
+ALIAS_TABLES = ("simdist/compat/moved_modules.py", "simdist/compat/renamed_names.py")
 
 
 @dataclass(frozen=True)
@@ -382,7 +384,7 @@ def test_files_are_short_and_public_things_documented() -> None:
     for file in FILES:
         tree = tree_of(file)
         length = len((ROOT / file).read_text("utf-8").splitlines())
-        if length > LONGEST:
+        if length > LONGEST and file not in ALIAS_TABLES:
             wrong.append(f"{file}: {length} lines; more than {LONGEST} hold more than one idea")
         if not ast.get_docstring(tree):
             wrong.append(f"{file}: no docstring")

@@ -16,7 +16,7 @@ import pytest
 
 from simdist import __version__
 from simdist.errors import DISTRIBUTION
-from simdist.files.yaml_text import parse
+from simdist.files.yaml_io import parse
 
 ROOT = Path(__file__).parents[1]
 

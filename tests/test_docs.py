@@ -12,11 +12,11 @@ import yaml
 
 from simdist.codecs import codecs
 from simdist.commands.catalogue import named
-from simdist.commands.completing import scenario_keys
-from simdist.commands.listing import WRITTEN, written_anew
+from simdist.commands.list_command import WRITTEN, written_anew
 from simdist.commands.reference import CHOSEN, IDLE, reference
+from simdist.commands.shell_completion import scenario_keys
 from simdist.scenario import COMPRESSION, OPTIMIZER, Scenario
-from simdist.scenario.describing import keys_of
+from simdist.scenario.schema_docs import keys_of
 from tests.pages.blocks import PAGES
 
 ROOT = Path(__file__).parents[1]

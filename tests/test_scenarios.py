@@ -15,11 +15,11 @@ from typing import Any
 import pytest
 
 from simdist.commands.cli import app
-from simdist.files.yaml_text import parse
-from simdist.runs.sweeping import points
+from simdist.files.yaml_io import parse
+from simdist.runs.sweep.runner import points
 from simdist.scenario import Scenario, Sweep
 from simdist.scenario.loading import load, load_scenario
-from simdist.studies.reading import load_study
+from simdist.studies.loading import load_study
 from simdist.studies.tuning import candidates
 
 HERE = Path(__file__).resolve().parent.parent / "scenarios"

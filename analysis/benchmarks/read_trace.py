@@ -23,8 +23,8 @@ import numpy as np
 import pandas as pd
 
 from simdist.errors import InputError
-from simdist.network.trace import Trace
-from simdist.network.trace_files import read_recording
+from simdist.network.traces.config import Trace
+from simdist.network.traces.reader import read_recording
 from simdist.scenario.loading import read_data
 
 TARGET_SECONDS = 1.0

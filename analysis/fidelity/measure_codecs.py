@@ -22,8 +22,8 @@ import torch
 from analysis.fidelity.published.pricing import codec_seconds
 from simdist.codecs import Codec, codec_named
 from simdist.errors import SimdistError
-from simdist.files.yaml_text import dump
-from simdist.timing.devices import ComputeSettings
+from simdist.files.yaml_io import dump
+from simdist.timing.compute.settings import ComputeSettings
 
 
 def measure(codec: Codec, numbers: int, repeats: int, device: str) -> tuple[float, float]:

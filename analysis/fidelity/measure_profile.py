@@ -17,8 +17,8 @@ from pathlib import Path
 
 import torch
 
-from simdist.files.yaml_text import dump
-from simdist.runs.assembly import build_task
+from simdist.files.yaml_io import dump
+from simdist.runs.builders import build_task
 from simdist.scenario.loading import load_scenario
 from simdist.workloads.workload import Task
 

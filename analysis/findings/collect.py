@@ -21,10 +21,10 @@ import numpy as np
 import pandas as pd
 import torch
 
-from simdist.api import outcomes as api
-from simdist.results.tables import Run, find_runs
-from simdist.results.timings import all_but_bandwidth
-from simdist.studies.reading import load_study
+from simdist.api import results as api
+from simdist.results.compare.timings import all_but_bandwidth
+from simdist.results.io.run_reader import Run, find_runs
+from simdist.studies.loading import load_study
 
 
 def tuning(study: Path) -> Iterator[dict[str, Any]]:

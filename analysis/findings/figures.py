@@ -8,10 +8,10 @@ from pathlib import Path
 import numpy as np
 
 from analysis.findings.recompute import HERE, LOW_RANK, read
-from simdist.results.comparison import compared
+from simdist.results.compare.comparison import compared
 from simdist.results.figures.comparison import DRAWN
 from simdist.results.figures.style import DPI
-from simdist.results.tables import Retiming, Run, conditions_of
+from simdist.results.io.run_reader import Retiming, Run, conditions_of
 
 IMAGES = HERE.parents[1] / "docs" / "images"
 #: the methods of scenarios/bandwidth_vs_convergence.py, which `make demo` draws

@@ -14,7 +14,7 @@ import pandas as pd
 
 import simdist
 from analysis.findings import studies
-from simdist.results.tables import bandwidth_of
+from simdist.results.io.run_reader import bandwidth_of
 from simdist.scenario.loading import override
 
 SHORT = {"steps": 2, "evaluation.every": 0, "lr_schedule.warmup": 1}

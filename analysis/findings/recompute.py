@@ -29,7 +29,7 @@ import numpy as np
 import pandas as pd
 from scipy import stats
 
-from simdist.results.markdown import markdown
+from simdist.results.formats.markdown import markdown
 
 HERE = Path(__file__).parent
 #: key columns of the tables that must have the same rows for every method

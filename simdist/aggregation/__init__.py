@@ -4,15 +4,15 @@ from simdist.aggregation.aggregation import Aggregation, Tensors, compressions
 from simdist.aggregation.attacks import SignFlip
 from simdist.aggregation.centred_clipping import CentredClipping
 from simdist.aggregation.compression import Compression
+from simdist.aggregation.context import Link
 from simdist.aggregation.coordinatewise import MeanAroundMedian, Median, TrimmedMean
 from simdist.aggregation.demo import DeMo
 from simdist.aggregation.ef21 import EF21
 from simdist.aggregation.error_feedback import ErrorFeedback
+from simdist.aggregation.gathered_gradients import Comparing, Members
 from simdist.aggregation.geometric_median import GeometricMedian
 from simdist.aggregation.krum import Krum
-from simdist.aggregation.link import Link
 from simdist.aggregation.majority_vote import MajorityVote
-from simdist.aggregation.members import Comparing, Members
 from simdist.aggregation.powersgd import PowerSGD
 from simdist.aggregation.sparseloco import SparseLoCo
 

@@ -13,7 +13,7 @@ from typing import Any, ClassVar, Literal, TypeAlias
 
 from torch import Tensor
 
-from simdist.aggregation.link import Link
+from simdist.aggregation.context import Link
 from simdist.errors import InputError
 from simdist.registry import Registry
 from simdist.settings import Settings

@@ -13,7 +13,7 @@ from typing import Any
 from torch import Tensor
 
 from simdist.aggregation.aggregation import Aggregation, Combined, Links, Tensors, compressions
-from simdist.aggregation.link import Link
+from simdist.aggregation.context import Link
 from simdist.program import together
 
 #: optimizers that add nothing of their own, for :meth:`Aggregation.completed_by`

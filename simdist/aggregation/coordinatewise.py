@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 from simdist.aggregation.aggregation import Links, Tensors, compressions
-from simdist.aggregation.link import Link
+from simdist.aggregation.context import Link
 from simdist.aggregation.robust import Outvoting, Robust
 from simdist.exchange import average, cut, uncut
 from simdist.program import together

@@ -9,11 +9,11 @@ from torch import Tensor
 
 from simdist.aggregation.blocks import Blocks
 from simdist.aggregation.compression import PLAIN_SIGNS, Compression, Link, compressions
-from simdist.codecs.setting import known_codec
+from simdist.codecs.config import known_codec
+from simdist.compute_types import format_of
 from simdist.exchange import average, gathered, senders_mean
 from simdist.linalg.dct import dct, idct
 from simdist.settings import Fraction, PositiveInt
-from simdist.work import format_of
 
 
 class Momentum(NamedTuple):

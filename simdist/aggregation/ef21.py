@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from simdist.aggregation.compression import PLAIN_SGD, Compression, Link, compressions
-from simdist.codecs.setting import RememberedCodec, known_codec
+from simdist.codecs.config import RememberedCodec, known_codec
 from simdist.exchange import as_it_is, exact_mean
 from simdist.settings import Share
 

@@ -9,7 +9,7 @@ from torch import Tensor
 
 from simdist.aggregation.compression import PLAIN_SGD, Compression, Link, compressions
 from simdist.codecs import Codec
-from simdist.codecs.setting import RememberedCodec, known_codec
+from simdist.codecs.config import RememberedCodec, known_codec
 from simdist.exchange import average, cut, dealt, exact_mean, gathered, summed, two_shot
 from simdist.settings import Fraction
 

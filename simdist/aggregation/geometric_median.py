@@ -5,7 +5,7 @@ from __future__ import annotations
 import torch
 
 from simdist.aggregation.aggregation import Tensors, compressions
-from simdist.aggregation.members import Comparing, Members
+from simdist.aggregation.gathered_gradients import Comparing, Members
 from simdist.aggregation.robust import only_finite
 from simdist.settings import PositiveFloat, PositiveInt
 

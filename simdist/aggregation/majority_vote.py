@@ -10,10 +10,10 @@ from torch import Tensor
 
 from simdist.aggregation.compression import PLAIN_SGD, PLAIN_SIGNS, Compression, Link, compressions
 from simdist.codecs import Messages
-from simdist.codecs.bits import pack, unpack
+from simdist.codecs.bit_packing import pack, unpack
+from simdist.compute_types import CodingCost
 from simdist.exchange import cut, encoded, total, uncut
 from simdist.settings import Fraction
-from simdist.work import CodingCost
 
 
 class Momentum(NamedTuple):

@@ -9,12 +9,12 @@ import torch
 from torch import Tensor
 
 from simdist.aggregation.compression import Compression, Link, compressions
+from simdist.compute_types import format_of
 from simdist.linalg.costs import householder_qr
 from simdist.linalg.orthonormalize import orthonormalize
 from simdist.program.random import normal
-from simdist.program.rank_loss import report_rank_loss
+from simdist.program.rank_collapse import report_rank_loss
 from simdist.settings import NaturalInt, PositiveFloat, PositiveInt
-from simdist.work import format_of
 
 
 class Factors(NamedTuple):

@@ -11,7 +11,7 @@ from torch import Tensor
 
 from simdist.aggregation.aggregation import Aggregation, Combined, Links, Tensors
 from simdist.aggregation.compression import PLAIN_SGD
-from simdist.aggregation.link import Link
+from simdist.aggregation.context import Link
 from simdist.errors import InputError
 from simdist.program import together
 from simdist.settings import Fraction, NaturalInt

@@ -10,7 +10,7 @@ from torch import Tensor
 
 from simdist.aggregation.blocks import Blocks
 from simdist.aggregation.compression import PLAIN_SGD, Compression, Link, compressions
-from simdist.codecs.setting import known_codec
+from simdist.codecs.config import known_codec
 from simdist.exchange import average, gathered, senders_mean
 from simdist.settings import Fraction, PositiveInt
 

@@ -6,9 +6,9 @@ from collections.abc import Mapping
 from typing import Any
 
 from simdist.errors import InputError
-from simdist.runs.model_plans import combinations
-from simdist.runs.planned import Planned
-from simdist.runs.planned import plan as planned
+from simdist.runs.estimate.core import Planned
+from simdist.runs.estimate.core import plan as planned
+from simdist.runs.estimate.model_scenarios import combinations
 from simdist.scenario import Scenario
 
 

@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from simdist.errors import InputError
-from simdist.results.comparison import Comparison, compare, compared
-from simdist.results.tables import Run, align_runs
+from simdist.results.compare.comparison import Comparison, compare, compared
+from simdist.results.io.run_reader import Run, align_runs
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

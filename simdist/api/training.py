@@ -7,23 +7,23 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeAlias
 
-from simdist.api.outcomes import Run, Study
+from simdist.api.results import Run, Study
 from simdist.compat.reruns import warn_of_rerun
 from simdist.errors import InputError, RunError
+from simdist.files.import_trust import running_from
 from simdist.files.remote import is_url
-from simdist.files.trust import running_from
-from simdist.machine.interrupting import begin_anew
+from simdist.machine.signals import begin_anew
 from simdist.registry import refuse_in_imports
-from simdist.results.folder import new_folder
+from simdist.results.io.output_folder import new_folder
+from simdist.results.io.run_reader import read_run
+from simdist.results.io.schemas import read_yaml
 from simdist.results.progress import Progress
-from simdist.results.reading import read_yaml
-from simdist.results.tables import read_run
-from simdist.runs.hooks import Hooks, OnStep
-from simdist.runs.live_board import LiveBoard
-from simdist.runs.watching import Board
+from simdist.runs.callbacks import Hooks, OnStep
+from simdist.runs.observers import Board
+from simdist.runs.sweep.progress import LiveBoard
 from simdist.scenario import Scenario, Sweep
-from simdist.scenario.explaining import checked
 from simdist.scenario.loading import load, load_scenario, override, varied
+from simdist.scenario.validation_errors import checked
 from simdist.settings import Settings
 
 if TYPE_CHECKING:
@@ -71,11 +71,11 @@ def run(
     with working("run", scenario, changes, trust):
         found = scenario if isinstance(scenario, Scenario) else load_scenario(str(scenario))
         wanted = override(found, changes)
-        from simdist.runs import running
+        from simdist.runs import runner
 
         ended: dict[str, Tensor] = {}
         with Progress(wanted.name, wanted.steps, progress) as bar:
-            folder = running.run(
+            folder = runner.run(
                 wanted, folder_of(out), bar, ray_address=ray_address, hooks=Hooks(on_step, ended.update, track)
             )
     return Run(read_run(folder), ended or None, asked=True)
@@ -108,12 +108,12 @@ def resume(
     folder = run.folder if isinstance(run, Run) else Path(run)
     changes = {**(settings or {}), **({} if steps is None else {"steps": steps})}
     with working("resume", folder, changes, trust):
-        from simdist.runs import resuming
+        from simdist.runs.resume import resume as resume_run
 
         ended: dict[str, Tensor] = {}
         last = steps or read_yaml(folder / "scenario.yaml").get("steps", 1)
         with Progress(folder.name, last, progress) as bar:
-            went_on = resuming.resume(folder, changes, bar, ray_address, hooks=Hooks(on_step, ended.update, track))
+            went_on = resume_run(folder, changes, bar, ray_address, hooks=Hooks(on_step, ended.update, track))
     if isinstance(run, Run) and not went_on:
         return run
     return Run(read_run(folder), ended or None, asked=True)
@@ -165,17 +165,17 @@ def sweep(
         wanted = varied(found, changes, values)
         if not wanted.over and not wanted.methods:
             raise InputError("got nothing to vary; expected over={KEY: [VALUE, ...]}, or methods={NAME: {KEY: VALUE}}")
-        from simdist.runs import sweeping
-        from simdist.runs.carrying_out import carrying_out
-        from simdist.tracking.exporting import Exporter
+        from simdist.runs.sweep.runner import points, run_sweep
+        from simdist.runs.sweep.launcher import carrying_out
+        from simdist.tracking.exporter import Exporter
 
         folder = folder_of(out) or new_folder(Path("runs") / wanted.name)
-        scenarios = [point.scenario for point in sweeping.points(wanted)]
+        scenarios = [point.scenario for point in points(wanted)]
         with (
             carrying_out(scenarios, parallel=parallel, ray_address=ray_address) as carry_out,
             shown(progress) as board,
         ):
-            outcomes = sweeping.run_sweep(wanted, folder, carry_out, board=board, publish=Exporter(track, board.news))
+            outcomes = run_sweep(wanted, folder, carry_out, board=board, publish=Exporter(track, board.news))
     if failed := [outcome for outcome in outcomes if not outcome.summary.get("steps")]:
         named = "\n".join(f"  {outcome.point.name}: {outcome.message}" for outcome in failed)
         raise RunError(

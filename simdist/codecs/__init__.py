@@ -8,7 +8,7 @@ from simdist.codecs import shifted_lattice as shifted_lattice
 from simdist.codecs import sign as sign
 from simdist.codecs import sparse as sparse
 from simdist.codecs import sparseloco as sparseloco
-from simdist.codecs.bits import pack, unpack
+from simdist.codecs.bit_packing import pack, unpack
 from simdist.codecs.casts import native
 from simdist.codecs.codec import (
     Cast,
@@ -23,7 +23,7 @@ from simdist.codecs.codec import (
     payload_bytes,
     silent,
 )
-from simdist.codecs.packed import Packed, from_bytes, to_bytes
+from simdist.codecs.raw_bytes import Packed, from_bytes, to_bytes
 
 __all__ = [
     "Cast",

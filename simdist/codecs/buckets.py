@@ -9,7 +9,7 @@ from torch import Tensor
 from torch.nn.functional import pad
 
 from simdist.codecs.codec import Messages, Noise
-from simdist.work import CodingCost
+from simdist.compute_types import CodingCost
 
 ScaleFormat = Literal["fp32", "bf16"]
 Rounding = Literal["stochastic", "nearest"]

@@ -17,10 +17,10 @@ import torch
 from pydantic import ValidationError
 from torch import Tensor
 
+from simdist.compute_types import CodingCost
 from simdist.errors import InputError
 from simdist.registry import Registry, called, name_of
 from simdist.settings import Settings, first_problem
-from simdist.work import CodingCost
 
 Payload: TypeAlias = "tuple[Tensor, ...]"
 

@@ -10,8 +10,8 @@ from torch import Tensor
 
 from simdist.codecs.buckets import Rounding, cut, joined, peak_cost, quotient, rounded, scale_for
 from simdist.codecs.codec import Codec, Messages, Noise, Payload, codecs
+from simdist.compute_types import CodingCost
 from simdist.settings import PositiveInt
-from simdist.work import CodingCost
 
 
 class Float8(Codec, ABC):

@@ -8,12 +8,12 @@ from typing import ClassVar, Literal
 import torch
 from torch import Tensor
 
-from simdist.codecs.bits import pack, unpack
+from simdist.codecs.bit_packing import pack, unpack
 from simdist.codecs.buckets import Rounding, ScaleFormat, cut, joined, peak_cost, quotient, rounded, scale_for
 from simdist.codecs.codec import Codec, Messages, Noise, Payload, codecs
-from simdist.codecs.sums import tree_sum
+from simdist.codecs.deterministic_sum import tree_sum
+from simdist.compute_types import CodingCost
 from simdist.settings import PositiveInt
-from simdist.work import CodingCost
 
 
 class Integers(Codec, ABC):

@@ -9,7 +9,7 @@ from torch import Tensor
 
 from simdist.codecs.buckets import Rounding, peak_cost
 from simdist.codecs.codec import Codec, Messages, Noise, Payload, codecs
-from simdist.work import CodingCost
+from simdist.compute_types import CodingCost
 
 #: code c from 1 to TOP is the power 2^(highest - TOP + c); 0 is zero
 _TOP = 127

@@ -9,11 +9,11 @@ import torch
 from pydantic import AfterValidator
 from torch import Tensor
 
-from simdist.codecs.bits import pack, unpack
+from simdist.codecs.bit_packing import pack, unpack
 from simdist.codecs.buckets import ScaleFormat, cut, joined, peak_cost, quotient, scale_for
 from simdist.codecs.codec import Codec, Messages, Noise, Payload, codecs
+from simdist.compute_types import CodingCost
 from simdist.settings import PositiveInt
-from simdist.work import CodingCost
 
 
 def _width(bits: int) -> int:

@@ -7,10 +7,10 @@ from typing import ClassVar, Literal
 import torch
 from torch import Tensor
 
-from simdist.codecs.bits import pack, unpack
+from simdist.codecs.bit_packing import pack, unpack
 from simdist.codecs.codec import Codec, Messages, Noise, Payload, codecs
-from simdist.codecs.sums import tree_sum
-from simdist.work import CodingCost
+from simdist.codecs.deterministic_sum import tree_sum
+from simdist.compute_types import CodingCost
 
 
 @codecs.register("sign")

@@ -11,11 +11,11 @@ from pydantic import model_validator
 from torch import Tensor
 from typing_extensions import Self
 
-from simdist.codecs.bits import pack, unpack
+from simdist.codecs.bit_packing import pack, unpack
 from simdist.codecs.codec import Codec, Messages, Noise, Payload, codecs
-from simdist.codecs.selection import SECTOR, Chunks, largest, placing_cost, selection_cost
+from simdist.codecs.topk_selection import SECTOR, Chunks, largest, placing_cost, selection_cost
+from simdist.compute_types import CodingCost
 from simdist.settings import PositiveInt, Share
-from simdist.work import CodingCost
 
 ValueFormat = Literal["fp32", "bf16", "fp16", "fp64"]
 

@@ -9,12 +9,12 @@ from pydantic import AfterValidator, model_validator
 from torch import Tensor
 from typing_extensions import Self
 
-from simdist.codecs.bits import pack, unpack
+from simdist.codecs.bit_packing import pack, unpack
 from simdist.codecs.codec import Codec, Messages, Noise, Payload, codecs
-from simdist.codecs.selection import Chunks, placing_cost, selection_cost
-from simdist.codecs.sums import tree_sum
+from simdist.codecs.deterministic_sum import tree_sum
+from simdist.codecs.topk_selection import Chunks, placing_cost, selection_cost
+from simdist.compute_types import CodingCost
 from simdist.settings import PositiveInt
-from simdist.work import CodingCost
 
 #: 2 bits a value, and the number whose bin is around the mean
 _BINS = 4

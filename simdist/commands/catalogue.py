@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from simdist.choosing import Kind
 from simdist.codecs import codecs
-from simdist.communication.plans import collectives
+from simdist.communication.algorithms import collectives
+from simdist.named_config import Kind
 from simdist.registry import summary_of
 from simdist.scenario import ATTACK, COMPRESSION, NETWORK, OPTIMIZER, OVERLAP, SCHEDULE, WORKLOAD, Scenario
-from simdist.scenario.describing import keys_of
+from simdist.scenario.schema_docs import keys_of
 from simdist.settings import Settings
-from simdist.timing.device_sheets import CUSTOM, devices
-from simdist.timing.devices import STRAGGLERS
+from simdist.timing.compute.device_specs import CUSTOM, devices
+from simdist.timing.compute.settings import STRAGGLERS
 from simdist.tracking import trackers
 
 Rows = list[tuple[str, str]]

@@ -8,16 +8,16 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from simdist.errors import InputError
-from simdist.files.trust import reading
-from simdist.files.yaml_text import dump
-from simdist.runs.assembly import build_job, build_task
-from simdist.runs.naming import value_label
-from simdist.runs.sweeping import points
+from simdist.files.import_trust import reading
+from simdist.files.yaml_io import dump
+from simdist.runs.builders import build_job, build_task
+from simdist.runs.sweep.naming import value_label
+from simdist.runs.sweep.runner import points
 from simdist.scenario import Scenario, Sweep
 from simdist.scenario.loading import load, parse_set, read_data
-from simdist.studies.checking import check_study
-from simdist.studies.reading import described, in_small
+from simdist.studies.loading import described, in_small
 from simdist.studies.settings import StudySettings, TuningSettings
+from simdist.studies.validation import check_study
 
 if TYPE_CHECKING:
     from simdist.schedules import Job

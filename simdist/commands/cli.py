@@ -13,13 +13,13 @@ from typing import Annotated, Any, NoReturn
 
 import typer
 
-from simdist.commands.answering import answers, options, report_error
 from simdist.commands.declarations import analysis, setup, training
 from simdist.commands.options import COMPLETION, VERSION, example
+from simdist.commands.output import answers, options, report_error
 from simdist.errors import InputError
-from simdist.machine.interrupting import hear, hear_no_more, leave
-from simdist.machine.own_folders import remove_abandoned
-from simdist.machine.printing import print_patiently
+from simdist.machine.safe_stdio import print_patiently
+from simdist.machine.signals import hear, hear_no_more, leave
+from simdist.machine.tempdirs import remove_abandoned
 
 app = typer.Typer(
     name="simdist",

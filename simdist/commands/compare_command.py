@@ -13,10 +13,10 @@ from rich.console import Console
 
 from simdist.compat.numerics import infer_revision
 from simdist.errors import InputError
-from simdist.results.differing import differing
-from simdist.results.notices import describe_revisions
-from simdist.results.tables import Run, align_runs, read_retimed_run, read_run
-from simdist.results.varied_tables import varied_tables
+from simdist.results.compare.warnings import describe_revisions
+from simdist.results.config_diff import differing
+from simdist.results.io.run_reader import Run, align_runs, read_retimed_run, read_run
+from simdist.results.summary_tables.sweep import varied_tables
 from simdist.units import format_size, format_time
 
 #: rows of the table of numbers: key of ``summary.json``, title, how a value is written

@@ -14,11 +14,11 @@ from typing import Any
 
 from simdist.errors import DISTRIBUTION, InputError, SimdistError
 from simdist.machine.limits import machine_memory
-from simdist.machine.own_folders import own_folder
-from simdist.results.reading import Summary, read_json
-from simdist.results.tables import read_run
-from simdist.runs import running
-from simdist.runs.assembly import build_task
+from simdist.machine.tempdirs import own_folder
+from simdist.results.io.run_reader import read_run
+from simdist.results.io.schemas import Summary, read_json
+from simdist.runs import runner
+from simdist.runs.builders import build_task
 from simdist.scenario import Scenario
 from simdist.units import format_size
 
@@ -129,7 +129,7 @@ def _trial() -> tuple[str, str, str]:
     scenario = Scenario.from_dict(TRIAL)
     try:
         with own_folder() as above:
-            run = read_run(running.run(scenario, out=above / "run", progress=False))
+            run = read_run(runner.run(scenario, out=above / "run", progress=False))
             summary = read_json(run.path / "summary.json", Summary)
     except SimdistError as error:
         return "self-test", "failed", f"self-test: {error}"

@@ -5,8 +5,8 @@ from __future__ import annotations
 from contextlib import ExitStack
 from typing import Any
 
-from simdist.results.landing import fetched
-from simdist.tracking.exporting import export
+from simdist.results.io.staging import fetched
+from simdist.tracking.exporter import export
 
 
 def export_command(paths: list[str], to: list[str]) -> dict[str, Any]:

@@ -8,7 +8,7 @@ from typing import Annotated
 import typer
 
 from simdist import __version__
-from simdist.commands.answering import report_error
+from simdist.commands.output import report_error
 from simdist.errors import InputError
 
 
@@ -68,7 +68,7 @@ def _print_version(wanted: bool) -> None:
 
 def _print_completion(context: typer.Context, shell: str | None) -> None:
     if shell is not None:
-        from simdist.commands.completing import completion
+        from simdist.commands.shell_completion import completion
 
         try:
             typer.echo(completion(shell, context.command))

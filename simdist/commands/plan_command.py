@@ -6,21 +6,21 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from simdist.commands.plan_gradients import planner, step_seconds, summed_in
+from simdist.commands.plan_reduce_dtype import planner, step_seconds, summed_in
 from simdist.commands.plan_tables import tables
 from simdist.errors import InputError
-from simdist.results.disk import aside, folder_aside
-from simdist.results.folder import claimed, kind_of, unusable, vacant
-from simdist.results.program_file import write_program
-from simdist.results.recorder import Recorder, mean_times, write_json
-from simdist.results.step_columns import TIMES
-from simdist.runs.model_plans import combinations
-from simdist.runs.naming import value_label
-from simdist.runs.planned import Planned
+from simdist.results.io.atomic import aside, folder_aside
+from simdist.results.io.output_folder import claimed, kind_of, unusable, vacant
+from simdist.results.io.program_file import write_program
+from simdist.results.io.recorder import Recorder, mean_times, write_json
+from simdist.results.io.step_columns import TIMES
+from simdist.runs.estimate.core import Planned
+from simdist.runs.estimate.model_scenarios import combinations
+from simdist.runs.sweep.naming import value_label
 from simdist.scenario import Scenario, Sweep
 from simdist.scenario.link_rates import other_rates, unmoved
 from simdist.scenario.loading import parse_over, parse_set
-from simdist.studies.reading import described
+from simdist.studies.loading import described
 from simdist.studies.settings import StudySettings
 from simdist.units import format_rate, format_time
 

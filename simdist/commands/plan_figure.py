@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from simdist.results.figures.memory import Fullness, memory_over_step
-from simdist.runs.planned import Planned
-from simdist.runs.planned_memory import AT_PEAK
-from simdist.timing.compute_model import OPTIMIZER, PASSES
+from simdist.runs.estimate.core import Planned
+from simdist.runs.estimate.memory import AT_PEAK
+from simdist.timing.compute.model import OPTIMIZER, PASSES
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure

@@ -6,13 +6,13 @@ import math
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, TypeAlias
 
-from simdist.runs.planned_memory import AT_PEAK
+from simdist.runs.estimate.memory import AT_PEAK
 from simdist.units import format_size, format_time
 
 if TYPE_CHECKING:
     from rich.table import Table
 
-    from simdist.runs.planned import Planned
+    from simdist.runs.estimate.core import Planned
 
 Named: TypeAlias = "Sequence[tuple[str, Planned]]"
 

@@ -6,14 +6,14 @@ import sys
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 
-from simdist.choosing import Kind
 from simdist.codecs import codecs
-from simdist.commands.listing import WRITTEN, written_anew
+from simdist.commands.list_command import WRITTEN, written_anew
+from simdist.named_config import Kind
 from simdist.registry import summary_of
-from simdist.results.markdown import markdown
+from simdist.results.formats.markdown import markdown
 from simdist.scenario import ATTACK, COMPRESSION, NETWORK, OPTIMIZER, OVERLAP, SCHEDULE, WORKLOAD, Scenario
-from simdist.scenario.describing import Key, keys_of
-from simdist.timing.devices import STRAGGLERS
+from simdist.scenario.schema_docs import Key, keys_of
+from simdist.timing.compute.settings import STRAGGLERS
 
 #: what is chosen by name: title, where it stands in a scenario, kind
 CHOSEN: tuple[tuple[str, str, Kind], ...] = (

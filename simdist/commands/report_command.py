@@ -13,16 +13,16 @@ from rich.text import Text
 from simdist.compat.recordings import MISSING_COSTS_NOTE
 from simdist.errors import InputError, suggest
 from simdist.machine.terminal import get_width, wrap
-from simdist.results.comparison import Comparison, compare
-from simdist.results.experiment import define_labels, describe_experiment
-from simdist.results.headline import format_headline_table, state_conclusion
-from simdist.results.paper_table import paper_table
-from simdist.results.report import data, folder_for, shortened, tables, write_report
-from simdist.results.tabular import Table
-from simdist.results.utilisation_table import UtilisationTable
-from simdist.results.varied_tables import varied_tables
-from simdist.runs.utilisation import utilisations_of
-from simdist.scenario.overriding import parse_set
+from simdist.results.compare.comparison import Comparison, compare
+from simdist.results.reporting.experiment_summary import define_labels, describe_experiment
+from simdist.results.reporting.headline import format_headline_table, state_conclusion
+from simdist.results.reporting.html_report import data, folder_for, shortened, tables, write_report
+from simdist.results.summary_tables.base import Table
+from simdist.results.summary_tables.paper import paper_table
+from simdist.results.summary_tables.sweep import varied_tables
+from simdist.results.summary_tables.utilization import UtilisationTable
+from simdist.runs.retime.utilization import utilisations_of
+from simdist.scenario.overrides import parse_set
 
 #: Tables printed by ``--verbose``.
 PRINTED = ("winners", "baseline", "methods", "bandwidth_needed")

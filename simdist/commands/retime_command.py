@@ -9,15 +9,15 @@ from typing import Any
 from rich.console import Console
 
 from simdist.errors import InputError
-from simdist.files.trust import reading
-from simdist.results.differing import flat
-from simdist.results.step_columns import SPLIT
-from simdist.results.varied_tables import Texts, varied_tables
-from simdist.runs.going_on import check_keys
-from simdist.runs.naming import short_keys, value_label
-from simdist.runs.retiming import Repriced, finished_runs, reprice
-from simdist.scenario.keys import check_apart
-from simdist.scenario.overriding import parse_over, parse_set
+from simdist.files.import_trust import reading
+from simdist.results.config_diff import flat
+from simdist.results.io.step_columns import SPLIT
+from simdist.results.summary_tables.sweep import Texts, varied_tables
+from simdist.runs.resume_validation import check_keys
+from simdist.runs.retime.runner import Repriced, finished_runs, reprice
+from simdist.runs.sweep.naming import short_keys, value_label
+from simdist.scenario.dotted_keys import check_apart
+from simdist.scenario.overrides import parse_over, parse_set
 from simdist.units import format_size, format_time
 
 

@@ -7,11 +7,11 @@ from pathlib import Path
 from typing import Any
 
 from simdist.commands.report_command import report_command
-from simdist.runs.live_board import LiveBoard, time_left
-from simdist.studies.rehearsing import Outlook
+from simdist.runs.sweep.progress import LiveBoard, time_left
+from simdist.studies.preflight import Outlook
 from simdist.studies.settings import StudySettings
 from simdist.studies.study import carry_out_study
-from simdist.tracking.exporting import Exporter
+from simdist.tracking.exporter import Exporter
 
 
 def study_command(

@@ -9,16 +9,16 @@ from typing import Any
 from simdist.commands.sweep_table import print_sweep_table
 from simdist.errors import InputError, RunError
 from simdist.machine.terminal import print_notice, wrap
-from simdist.results.landing import fetched, landing
-from simdist.runs import sweeping
-from simdist.runs.carrying_out import carrying_out
-from simdist.runs.going_on import check_keys
-from simdist.runs.live_board import LiveBoard
-from simdist.runs.points import combined
-from simdist.runs.retiming import reprice
-from simdist.runs.watching import Board
+from simdist.results.io.staging import fetched, landing
+from simdist.runs.observers import Board
+from simdist.runs.resume_validation import check_keys
+from simdist.runs.retime.runner import reprice
+from simdist.runs.sweep import runner
+from simdist.runs.sweep.grid import combined
+from simdist.runs.sweep.launcher import carrying_out
+from simdist.runs.sweep.progress import LiveBoard
 from simdist.scenario import Scenario, Sweep
-from simdist.tracking.exporting import Exporter
+from simdist.tracking.exporter import Exporter
 
 
 def sweep_command(
@@ -51,7 +51,7 @@ def sweep_command(
         InputError: if a setting is invalid, the folder holds other results, or a cluster or tracker is unavailable.
         RunError: if any point failed.
     """
-    points = sweeping.points(sweep)
+    points = runner.points(sweep)
     scenarios = [point.scenario for point in points]
     networks = _count_networks(scenarios, retime) if retime else 0
     out = out if out is not None else str(Path("runs") / sweep.name)
@@ -69,7 +69,7 @@ def sweep_command(
             if report:
                 engines = ", ".join(dict.fromkeys(scenario.engine.name for scenario in scenarios))
                 board.say(f"Training {sweep.name} (runs: {len(points)}, engine: {engines})")
-            outcomes = sweeping.run_sweep(sweep, place.here, carry_out, board=board, publish=publish)
+            outcomes = runner.run_sweep(sweep, place.here, carry_out, board=board, publish=publish)
         failed = [outcome for outcome in outcomes if outcome.status == "failed"]
         if failed or verbose or not report:
             print_sweep_table(outcomes, place.here, verbose=verbose)
@@ -85,8 +85,8 @@ def sweep_command(
         return result
     # For a URL, the copy above held only the metadata of runs that had already finished.
     with fetched(out, print_notice) as place:
-        for point in sweeping.match_renamed(points, sweep, place.here).values():
-            sweeping.relabel(place.here / point.name, point.scenario.label)
+        for point in runner.match_renamed(points, sweep, place.here).values():
+            runner.relabel(place.here / point.name, point.scenario.label)
         if retime:
             board.say(f"Retiming each run under {networks} network{'s' if networks > 1 else ''}")
             _retime_points([outcome.point for outcome in outcomes], place.here, retime, board)
@@ -108,7 +108,7 @@ def _count_networks(scenarios: Sequence[Scenario], retime: Mapping[str, list[Any
 
 
 def _retime_points(
-    points: Sequence[sweeping.Point], folder: Path, networks: Mapping[str, list[Any]], board: Board
+    points: Sequence[runner.Point], folder: Path, networks: Mapping[str, list[Any]], board: Board
 ) -> None:
     notes: list[str] = []
     for point in points:

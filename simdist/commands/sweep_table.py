@@ -9,10 +9,10 @@ from rich.console import Console
 
 from simdist.errors import InputError
 from simdist.machine.terminal import get_width, wrap
-from simdist.results.tables import read_run
-from simdist.results.varied_tables import varied_tables
-from simdist.runs.naming import LABEL, short_keys, told_apart
-from simdist.runs.sweeping import Outcome
+from simdist.results.io.run_reader import read_run
+from simdist.results.summary_tables.sweep import varied_tables
+from simdist.runs.sweep.naming import LABEL, short_keys, told_apart
+from simdist.runs.sweep.runner import Outcome
 from simdist.units import format_size, format_time
 
 

@@ -10,17 +10,17 @@ from typing import Any
 from rich.console import Console
 
 from simdist.errors import InputError, command
-from simdist.results.reading import read_json
-from simdist.results.tuning import TuningFile
-from simdist.results.varied_tables import varied_tables
-from simdist.runs.live_board import LiveBoard
-from simdist.runs.naming import value_label
+from simdist.results.io.schemas import read_json
+from simdist.results.io.tuning_file import TuningFile
+from simdist.results.summary_tables.sweep import varied_tables
+from simdist.runs.sweep.naming import value_label
+from simdist.runs.sweep.progress import LiveBoard
 from simdist.scenario import Scenario, Sweep
-from simdist.scenario.explaining import checked
+from simdist.scenario.validation_errors import checked
 from simdist.studies.settings import TuningSettings
 from simdist.studies.study import carry_out_tuning
 from simdist.studies.tuning import FILE
-from simdist.tracking.exporting import Exporter
+from simdist.tracking.exporter import Exporter
 
 
 def tune_command(

@@ -16,8 +16,8 @@ from rich.table import Table
 from rich.text import Text
 
 from simdist.errors import InputError
-from simdist.results.looking_on import Look, expected, look
-from simdist.runs.live_board import time_left
+from simdist.results.live_status import Look, expected, look
+from simdist.runs.sweep.progress import time_left
 from simdist.units import format_size, format_time
 
 #: seconds between two looks

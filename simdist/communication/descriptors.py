@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TypeAlias
 
-from simdist.work import Gradient
+from simdist.compute_types import Gradient
 
 
 @dataclass(frozen=True)
@@ -23,7 +23,7 @@ class ComputeOp:
             for what a collective or message says of itself.
         tensor: the FSDP unit or parameter that it is for.
         what: the operation, for people; of ``encode`` and ``decode`` the codec.
-        work: its kind, which decides the rate that a device reaches (:mod:`simdist.work`).
+        work: its kind, which decides the rate that a device reaches (:mod:`simdist.compute_types`).
         format: number format of matrix products, such as ``bfloat16``; "": the fastest of the device.
         kernels: how many are launched.
         method: name of the run's optimizer, of whose update it is a part; "": of none.

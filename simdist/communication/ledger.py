@@ -8,8 +8,8 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
 
+from simdist.communication.algorithms import Plan
 from simdist.communication.descriptors import CollectiveOp, SendOp, StepOps
-from simdist.communication.plans import Plan
 from simdist.program import MeshShape
 
 #: columns of ``ledger.parquet``; ``sent_bytes_total`` is the sum over all members of all groups

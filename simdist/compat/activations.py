@@ -32,7 +32,7 @@ class Activations:
 
 def derive_footprints(units: Sequence[Unit], itemsize: int, checkpointed: bool) -> list[Footprint] | None:
     """Return the footprint of each forward segment, or None unless all units declare their activations."""
-    from simdist.parallelism.passes import one_after_the_other
+    from simdist.parallelism.pass_order import one_after_the_other
     from simdist.workloads.workload import Footprint
 
     if any(unit.activations is None for unit in units):

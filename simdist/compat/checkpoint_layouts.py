@@ -10,15 +10,15 @@ from typing import TYPE_CHECKING, Any
 
 from torch import nn
 
-from simdist.optimizers.by_parameter import Assignment, _assignment
+from simdist.optimizers.param_groups import Assignment, _assignment
 from simdist.workloads.module import ModuleTask
-from simdist.workloads.own_module.layout import held_shape, unit_names, unit_of
+from simdist.workloads.module_adapter.layout import held_shape, unit_names, unit_of
 from simdist.workloads.workload import ParamSpec, Role
 
 if TYPE_CHECKING:
-    from simdist.optimizers.rule import Rule
+    from simdist.optimizers.base import Rule
     from simdist.parallelism.job import Job
-    from simdist.results.checkpoints import Checkpoint
+    from simdist.results.io.checkpoints import Checkpoint
 
 
 def list_saved_stacks(checkpoint: Checkpoint, job: Job) -> list[Assignment]:

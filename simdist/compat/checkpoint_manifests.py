@@ -13,11 +13,11 @@ from typing import TYPE_CHECKING, Any
 
 from simdist.compat.scenarios import infer_release, upgrade_stored_scenario
 from simdist.errors import InputError
-from simdist.results.disk import aside, sync
-from simdist.results.reading import read_yaml
+from simdist.results.io.atomic import aside, sync
+from simdist.results.io.schemas import read_yaml
 
 if TYPE_CHECKING:
-    from simdist.results.checkpoints import Checkpoint
+    from simdist.results.io.checkpoints import Checkpoint
 
 OLD_FORMATS = (1, 2, 3)
 _RECORD = "migration.json"

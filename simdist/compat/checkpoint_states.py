@@ -11,15 +11,15 @@ from torch import Tensor
 from simdist.aggregation.powersgd import PowerSGD
 from simdist.compat.checkpoint_layouts import list_saved_stacks
 from simdist.compat.checkpoint_manifests import OLD_FORMATS
-from simdist.engines.block_state import SavedBlock, SavedPart, dealt_out
+from simdist.engines.checkpoint_state import SavedBlock, SavedPart, dealt_out
 from simdist.errors import InputError
 from simdist.parallelism.replica import WorkerState
 
 if TYPE_CHECKING:
     from simdist.engines.engine import Engine
-    from simdist.optimizers.by_parameter import Assignment
+    from simdist.optimizers.param_groups import Assignment
     from simdist.parallelism.job import Job
-    from simdist.results.checkpoints import Checkpoint
+    from simdist.results.io.checkpoints import Checkpoint
 
 
 def upgrade_states(checkpoint: Checkpoint, engine: Engine, job: Job) -> tuple[list[SavedPart], list[str]]:

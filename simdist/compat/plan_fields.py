@@ -6,8 +6,8 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from simdist.parallelism.memory import Moment
-    from simdist.work import Checkpointing
+    from simdist.compute_types import Checkpointing
+    from simdist.parallelism.memory_model import Moment
 
 
 def summarize_memory(

@@ -13,10 +13,10 @@ from typing import Any, cast
 from torch import Tensor
 
 from simdist.errors import ProgramError
-from simdist.program.ask import ask_wave
 from simdist.program.objective import Draw, MicroBatch, Objective
 from simdist.program.program import Program, Report
 from simdist.program.requests import Wave
+from simdist.program.suspend import ask_wave
 from simdist.program.worker import Gradients, Worker, WorkerOps
 
 Loss = Callable[[dict[str, Tensor], Any], Tensor]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from simdist.communication.descriptors import ComputeOp, StepOps
-from simdist.timing.compute_model import OPTIMIZER
+from simdist.timing.compute.model import OPTIMIZER
 
 MISSING_COSTS_NOTE = (
     "recorded before encoding, decoding and compressing had a price: here they take next to no time, and updates the "

@@ -2,7 +2,7 @@
 
 RENAMED_NAMES: dict[str, dict[str, str]] = {
     "simdist.aggregation.demo": {"largest_divisor": "simdist.aggregation.blocks:largest_divisor"},
-    "simdist.codecs.bits": {"packed_bytes": "simdist.compat.formulas:count_packed_bytes"},
+    "simdist.codecs.bit_packing": {"packed_bytes": "simdist.compat.formulas:count_packed_bytes"},
     "simdist.commands.cli": {
         "ENGINE": "simdist.commands.options:ENGINE",
         "OUT": "simdist.commands.options:OUT",
@@ -29,65 +29,65 @@ RENAMED_NAMES: dict[str, dict[str, str]] = {
         "export": "simdist.commands.declarations.analysis:export",
         "watch": "simdist.commands.declarations.analysis:watch",
     },
-    "simdist.commands.listing": {
+    "simdist.commands.list_command": {
         "LISTS": "simdist.commands.catalogue:LISTS",
         "Rows": "simdist.commands.catalogue:Rows",
         "check_scenario": "simdist.commands.check_command:check_scenario",
         "check_sweep": "simdist.commands.check_command:check_sweep",
     },
-    "simdist.commands.plan_command": {"BASE": "simdist.runs.model_plans:BASE"},
-    "simdist.engines.collectives": {"Part": "JointRequest"},
+    "simdist.commands.plan_command": {"BASE": "simdist.runs.estimate.model_scenarios:BASE"},
+    "simdist.engines.block_collectives": {"Part": "JointRequest"},
     "simdist.exchange": {"Route": "MeanChannel"},
     "simdist.exchange.channel": {"Route": "MeanChannel"},
-    "simdist.linalg.leading_pairs": {
+    "simdist.linalg.truncated_svd": {
         "krylov_flops": "simdist.compat.formulas:count_krylov_flops",
         "leading_pairs_flops": "simdist.compat.formulas:count_truncated_svd_flops",
     },
     "simdist.linalg.newton_schulz": {"newton_schulz_flops": "simdist.compat.formulas:count_newton_schulz_flops"},
     "simdist.optimizers.low_rank": {
-        "LowRank": "simdist.optimizers.low_rank.power_step:LowRank",
-        "LowRankState": "simdist.optimizers.low_rank.power_step:LowRankState",
-        "Seen": "simdist.optimizers.low_rank.seen:Seen",
+        "LowRank": "simdist.optimizers.low_rank.power_iteration:LowRank",
+        "LowRankState": "simdist.optimizers.low_rank.power_iteration:LowRankState",
+        "Seen": "simdist.optimizers.low_rank.intermediates:Seen",
     },
     "simdist.program.program": {
         "IrregularProgram": "simdist.compat.programs:IrregularProgram",
         "LockstepProgram": "simdist.compat.programs:LockstepProgram",
     },
-    "simdist.program.requests": {"Wire": "simdist.program.labels:Wire"},
+    "simdist.program.requests": {"Wire": "simdist.program.transfer_labels:Wire"},
     "simdist.program.worker": {"Loss": "simdist.compat.programs:Loss", "Params": "simdist.program.objective:Params"},
-    "simdist.ray.tasks": {"PIECE": "simdist.ray.travel:PIECE"},
-    "simdist.results.measures": {
-        "Region": "simdist.results.ranking:Region",
-        "Timings": "simdist.results.timings:Timings",
-        "all_but_bandwidth": "simdist.results.timings:all_but_bandwidth",
-        "crossovers": "simdist.results.ranking:crossovers",
-        "fastest": "simdist.results.ranking:fastest",
-        "timings": "simdist.results.timings:timings",
+    "simdist.ray.tasks": {"PIECE": "simdist.ray.file_transfer:PIECE"},
+    "simdist.results.compare.loss_metrics": {
+        "Region": "simdist.results.compare.ranking:Region",
+        "Timings": "simdist.results.compare.timings:Timings",
+        "all_but_bandwidth": "simdist.results.compare.timings:all_but_bandwidth",
+        "crossovers": "simdist.results.compare.ranking:crossovers",
+        "fastest": "simdist.results.compare.ranking:fastest",
+        "timings": "simdist.results.compare.timings:timings",
     },
-    "simdist.results.perfetto": {"Trace": "PerfettoTrace"},
-    "simdist.results.recorder": {"PACKAGES": "simdist.results.environment:PACKAGES"},
-    "simdist.results.tables": {
-        "rate_label": "simdist.results.labels:rate_label",
-        "settings_that_differ": "simdist.results.labels:settings_that_differ",
+    "simdist.results.io.perfetto": {"Trace": "PerfettoTrace"},
+    "simdist.results.io.recorder": {"PACKAGES": "simdist.results.io.environment:PACKAGES"},
+    "simdist.results.io.run_reader": {
+        "rate_label": "simdist.results.compare.labels:rate_label",
+        "settings_that_differ": "simdist.results.compare.labels:settings_that_differ",
     },
-    "simdist.runs.assembly": {
-        "build_collectives": "simdist.runs.clocks:build_collectives",
-        "build_compute": "simdist.runs.clocks:build_compute",
-        "build_timeline": "simdist.runs.clocks:build_timeline",
+    "simdist.runs.builders": {
+        "build_collectives": "simdist.runs.clock_builders:build_collectives",
+        "build_compute": "simdist.runs.clock_builders:build_compute",
+        "build_timeline": "simdist.runs.clock_builders:build_timeline",
     },
-    "simdist.runs.event_run": {"run_irregular": "run_events"},
-    "simdist.runs.retiming": {"retime_command": "simdist.commands.retime_command:retime_command"},
-    "simdist.runs.sweeping": {
-        "short_keys": "simdist.runs.naming:short_keys",
-        "value_label": "simdist.runs.naming:value_label",
+    "simdist.runs.event.driver": {"run_irregular": "run_events"},
+    "simdist.runs.retime.runner": {"retime_command": "simdist.commands.retime_command:retime_command"},
+    "simdist.runs.sweep.runner": {
+        "short_keys": "simdist.runs.sweep.naming:short_keys",
+        "value_label": "simdist.runs.sweep.naming:value_label",
     },
-    "simdist.runs.utilisation": {"report_command": "simdist.commands.report_command:report_command"},
+    "simdist.runs.retime.utilization": {"report_command": "simdist.commands.report_command:report_command"},
     "simdist.scenario": {
         "Compressed": "simdist.scenario.sections:Compressed",
         "FolderName": "simdist.scenario.scenario:FolderName",
     },
-    "simdist.scenario.loading": {"CHOICES": "simdist.scenario.keys:CHOICES"},
-    "simdist.schedules.diloco": {"DiLoCoState": "simdist.parallelism.outer:Anchored"},
+    "simdist.scenario.loading": {"CHOICES": "simdist.scenario.dotted_keys:CHOICES"},
+    "simdist.schedules.diloco": {"DiLoCoState": "simdist.parallelism.outer_optimizer:Anchored"},
     "simdist.timing.overlap.passes": {"Pass": "RecordedPass"},
     "simdist.workloads.workload": {"Activations": "simdist.compat.activations:Activations"},
 }

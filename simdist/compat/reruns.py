@@ -10,8 +10,8 @@ from simdist.compat.folder_format import check_folder, find_run_folders
 from simdist.compat.numerics import NUMERICS_REVISION, NumericsWarning, infer_initial_revision, list_corrections
 from simdist.compat.scenarios import infer_release
 from simdist.errors import InputError
-from simdist.results.folder import kind_of
-from simdist.results.reading import Environment, Saved, read_json, read_yaml
+from simdist.results.io.output_folder import kind_of
+from simdist.results.io.schemas import Environment, Saved, read_json, read_yaml
 
 
 def warn_of_rerun(source: str | Path) -> None:

@@ -12,7 +12,7 @@ from typing import Any
 from simdist.compat.checkpoint_manifests import read_original_scenario
 from simdist.compat.scenarios import upgrade_stored_scenario
 from simdist.compat.stored_scenarios import _adopt, align_scenario
-from simdist.results.differing import flat
+from simdist.results.config_diff import flat
 
 CORPUS_NOTE = (
     "warning: the corpus files are unchanged, but this version orders or decodes them differently. The validation "

@@ -12,13 +12,13 @@ import torch
 from torch import Tensor
 from typing_extensions import Self
 
-from simdist.engines.block_state import SavedPart
+from simdist.engines.checkpoint_state import SavedPart
+from simdist.engines.codec_selection import Wiring
+from simdist.engines.cohort.stacked import StackedResolver, cohort
 from simdist.engines.inline import inline_worker
-from simdist.engines.stacked import StackedResolver, cohort
-from simdist.engines.transport import Alone
-from simdist.engines.wave_loop import BlockResolver, Hold, LockstepBlock, Resolver, StepOutcome
-from simdist.engines.wire import Wiring
-from simdist.machine.arithmetic import Node, arithmetic, versions
+from simdist.engines.ipc.base import Alone
+from simdist.engines.lockstep import BlockResolver, Hold, LockstepBlock, Resolver, StepOutcome
+from simdist.machine.numerics_fingerprint import Node, arithmetic, versions
 from simdist.program import MeshShape, Worker
 from simdist.program.program import Program
 
@@ -80,7 +80,7 @@ class Engine(Holder):
         """Yield the states of all workers, block by block, as they are after the last step that was run.
 
         Raises:
-            ProgramError: for a program whose state is no plain data (see :mod:`simdist.program.state`).
+            ProgramError: for a program whose state is no plain data (see :mod:`simdist.program.state_serialization`).
         """
 
     @abstractmethod

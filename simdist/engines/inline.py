@@ -7,8 +7,8 @@ from typing import Any
 
 from torch import Tensor
 
-from simdist.engines.backward import Found, backward, judged
-from simdist.engines.semantics import chunk
+from simdist.engines.collective_ops import chunk
+from simdist.engines.forward_backward import Found, backward, judged
 from simdist.program import Axis, Mesh, MeshShape, Worker
 from simdist.program.objective import Judge, Objective, Params
 from simdist.program.worker import Pack, Use, WorkerOps

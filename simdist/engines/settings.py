@@ -6,7 +6,7 @@ from typing import Literal
 
 from pydantic import model_validator
 
-from simdist.engines.meeting import port_range
+from simdist.engines.ipc.rendezvous import port_range
 from simdist.machine.limits import THREADS
 from simdist.settings import NaturalInt, PositiveInt, Settings
 

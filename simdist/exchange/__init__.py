@@ -1,8 +1,9 @@
 """Encoded messages among the members of an axis: what algorithms that compress for themselves send each other."""
 
 from simdist.exchange.channel import Channel, MeanChannel, over_replicas
+from simdist.exchange.codec_rng import common_noise, receiver_noise, sender_noise
 from simdist.exchange.costs import adding, coded, encoded
-from simdist.exchange.messages import (
+from simdist.exchange.encoded_collectives import (
     as_it_is,
     average,
     clean_slice,
@@ -17,7 +18,6 @@ from simdist.exchange.messages import (
     two_shot,
     uncut,
 )
-from simdist.exchange.noise import common_noise, receiver_noise, sender_noise
 
 __all__ = [
     "Channel",

@@ -7,8 +7,8 @@ from dataclasses import replace
 import torch
 
 from simdist.codecs import Codec, Messages, decoding, encoding
+from simdist.compute_types import CodingCost
 from simdist.program import Axis
-from simdist.work import CodingCost
 
 
 def encoded(axis: Axis, encoding: str, encode: CodingCost | None = None, decode: CodingCost | None = None) -> Axis:

@@ -19,8 +19,8 @@ from typing import TYPE_CHECKING, Literal
 
 from simdist.credentials import MASK, URLS_VARIABLE, is_redacted, redact, redact_secrets, remember, restore_data
 from simdist.errors import InputError, RunError, SimdistError, suggest
-from simdist.files.trust import admit_url
-from simdist.machine.own_folders import own_folder
+from simdist.files.import_trust import admit_url
+from simdist.machine.tempdirs import own_folder
 
 if TYPE_CHECKING:
     from fsspec import AbstractFileSystem

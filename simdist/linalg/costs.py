@@ -13,8 +13,8 @@ import math
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
+from simdist.compute_types import NumberFormat, Work
 from simdist.linalg.flops import count_cholesky, count_qr, count_svd, count_triangular_solve
-from simdist.work import NumberFormat, Work
 
 #: of a QR: for each, and for each of its columns
 _QR_KERNELS, _QR_COLUMN = 8, 1.5

@@ -11,8 +11,8 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from simdist.linalg.deciding import decide
-from simdist.linalg.factors import reduced_q
+from simdist.linalg.control_flow import decide
+from simdist.linalg.upcast import reduced_q
 
 #: the smallest positive and the largest float16, at which the ``fp16`` codec saturates
 _FP16_MIN, _FP16_MAX = 2.0**-24, torch.finfo(torch.float16).max

@@ -12,7 +12,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from simdist.linalg.deciding import decide
+from simdist.linalg.control_flow import decide
 from simdist.linalg.orthonormalize import among, precision_of
 
 

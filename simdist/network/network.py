@@ -13,12 +13,12 @@ import numpy as np
 import numpy.typing as npt
 
 from simdist.errors import InputError, suggest
-from simdist.network.arrays import Floats
-from simdist.network.flows import Route
-from simdist.network.inside import Inside
-from simdist.network.links import FAR, LinkSettings
+from simdist.network.array_types import Floats
+from simdist.network.flow_simulator import Route
+from simdist.network.intra_host import Inside
+from simdist.network.link_settings import FAR, LinkSettings
+from simdist.network.max_min_fairness import Sharing
 from simdist.network.routing import Routes, RoutingPolicy
-from simdist.network.sharing import Sharing
 
 _HERE = Route((), 0.0)
 
@@ -47,11 +47,11 @@ class Network:
     """Routes and capacities of a graph, seen from the workers.
 
     A capacity belongs to one direction of a link, or to both directions of a half-duplex link, or to what the workers
-    of one host exchange (:class:`simdist.network.inside.Inside`). Without a limit they exchange over no link.
+    of one host exchange (:class:`simdist.network.intra_host.Inside`). Without a limit they exchange over no link.
 
     Attributes:
         links: name of each capacity: an edge's attribute ``name``, else ``"host0->switch"``, ``"a<->b"`` for both
-            directions; within hosts see :class:`~simdist.network.inside.Inside`.
+            directions; within hosts see :class:`~simdist.network.intra_host.Inside`.
         link_of: the index in ``links`` of each directed edge of the graph.
         capacities: bit/s that payloads get of each, where nothing varies.
         sharing: max-min fair rates on these capacities.

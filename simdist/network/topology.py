@@ -11,7 +11,7 @@ from pydantic import AfterValidator, model_validator
 from simdist.compat.deprecation import warn_caller
 from simdist.compat.keys import translate_collectives
 from simdist.errors import InputError
-from simdist.network.links import LinkSettings
+from simdist.network.link_settings import LinkSettings
 from simdist.network.network import Network
 from simdist.network.placement import PlacementSettings
 from simdist.network.routing import RoutingPolicy

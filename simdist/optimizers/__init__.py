@@ -4,7 +4,7 @@ from simdist.optimizers.ada_orth_dion import AdaOrthDion
 from simdist.optimizers.adadion import AdaDionV1, AdaDionV2
 from simdist.optimizers.adadion_v3 import AdaDionV3
 from simdist.optimizers.adamw import AdamW
-from simdist.optimizers.by_parameter import Assignment, stacks
+from simdist.optimizers.base import MeshShape, Rule, Stack, optimizers
 from simdist.optimizers.dion import Dion
 from simdist.optimizers.dion2 import Dion2
 from simdist.optimizers.dion3 import Dion3
@@ -17,7 +17,7 @@ from simdist.optimizers.normuon import NorMuon
 from simdist.optimizers.numuon import NuMuon
 from simdist.optimizers.onebit_adam import OneBitAdam
 from simdist.optimizers.orth_dion import OrthDion
-from simdist.optimizers.rule import MeshShape, Rule, Stack, optimizers
+from simdist.optimizers.param_groups import Assignment, stacks
 from simdist.optimizers.sgd import SGD
 from simdist.optimizers.signum import Signum
 

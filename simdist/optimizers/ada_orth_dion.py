@@ -8,10 +8,10 @@ from pydantic import model_validator
 from torch import Tensor
 
 from simdist.linalg.orthonormalize import orthonormalize
+from simdist.optimizers.base import optimizers
 from simdist.optimizers.low_rank.adaptive_rank import AdaptiveRank
-from simdist.optimizers.low_rank.power_step import Variant
+from simdist.optimizers.low_rank.power_iteration import Variant
 from simdist.optimizers.low_rank.right_factor import RightFactorSettings
-from simdist.optimizers.rule import optimizers
 from simdist.optimizers.spectral import Scale
 from simdist.settings import Fraction
 

@@ -12,10 +12,10 @@ from typing import ClassVar, Literal
 import torch
 from torch import Tensor
 
+from simdist.optimizers.base import Decay, optimizers
 from simdist.optimizers.low_rank.adaptive_rank import AdaptiveRank
-from simdist.optimizers.low_rank.power_step import LeftSide, Variant
+from simdist.optimizers.low_rank.power_iteration import LeftSide, Variant
 from simdist.optimizers.low_rank.right_factor import RightFactorSettings
-from simdist.optimizers.rule import Decay, optimizers
 from simdist.optimizers.spectral import Scale
 from simdist.settings import PositiveInt, Share
 

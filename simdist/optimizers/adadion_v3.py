@@ -11,14 +11,14 @@ from simdist.linalg.costs import product
 from simdist.linalg.orthonormalize import orthonormalize
 from simdist.optimizers.adadion import UNIT_COLUMNS
 from simdist.optimizers.adamw import AdamW
-from simdist.optimizers.booking import book
+from simdist.optimizers.base import Decay, Rule, Stack, optimizers
+from simdist.optimizers.cost_accounting import book
 from simdist.optimizers.low_rank.adaptive_rank import AdaptiveRank, AdaptiveState, Change, joint_squares, norms_cost
+from simdist.optimizers.low_rank.intermediates import Seen
 from simdist.optimizers.low_rank.mode_persistence import SHORT, Modes, cleared_shares, matched
-from simdist.optimizers.low_rank.power_step import LeftSide, Variant
+from simdist.optimizers.low_rank.power_iteration import LeftSide, Variant
 from simdist.optimizers.low_rank.rank_controller import active_columns
-from simdist.optimizers.low_rank.seen import Seen
 from simdist.optimizers.low_rank.sharded_qr import statistic
-from simdist.optimizers.rule import Decay, Rule, Stack, optimizers
 from simdist.optimizers.spectral import Scale
 from simdist.program import Worker
 from simdist.settings import PositiveFloat, PositiveInt, Share

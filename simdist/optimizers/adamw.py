@@ -7,7 +7,7 @@ from typing import Any, ClassVar, NamedTuple
 import torch
 from torch import Tensor
 
-from simdist.optimizers.rule import Decay, Rule, Stack, optimizers
+from simdist.optimizers.base import Decay, Rule, Stack, optimizers
 from simdist.program import Worker
 from simdist.settings import PositiveFloat
 

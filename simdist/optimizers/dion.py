@@ -6,9 +6,9 @@ from typing import ClassVar, Literal
 
 from torch import Tensor
 
-from simdist.optimizers.low_rank.power_step import LeftSide, LowRank, Variant
+from simdist.optimizers.base import Decay, optimizers
+from simdist.optimizers.low_rank.power_iteration import LeftSide, LowRank, Variant
 from simdist.optimizers.low_rank.right_factor import RightFactorSettings
-from simdist.optimizers.rule import Decay, optimizers
 from simdist.optimizers.spectral import Scale
 
 

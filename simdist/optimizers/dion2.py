@@ -7,7 +7,7 @@ from typing import Any, Literal, NamedTuple
 import torch
 from torch import Tensor
 
-from simdist.optimizers.rule import Decay, Stack, optimizers
+from simdist.optimizers.base import Decay, Stack, optimizers
 from simdist.optimizers.submatrix import Submatrix
 from simdist.program import Worker
 

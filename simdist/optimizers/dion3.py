@@ -17,8 +17,8 @@ from typing import Any, ClassVar, Literal, NamedTuple
 import torch
 from torch import Tensor
 
+from simdist.optimizers.base import Decay, Stack, optimizers
 from simdist.optimizers.row_norms import EPS, frobenius_norms, normalised_rows
-from simdist.optimizers.rule import Decay, Stack, optimizers
 from simdist.optimizers.submatrix import Submatrix
 from simdist.program import Worker
 

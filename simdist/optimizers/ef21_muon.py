@@ -9,7 +9,7 @@ Replica j keeps a momentum M_j of its own and an estimate G_j of it that everybo
 The paper's order begins with the step and its server sends W; here a worker's step begins with its gradient at W, which
 is the same cycle, and there is no server: every replica computes G, X and W from what was gathered, with the same bits.
 C acts on this worker's rows of one matrix, padding included, so that other numbers of shards compute other values; NS
-acts on whole matrices in a form of :mod:`simdist.optimizers.whole_matrices`. One replica sends nothing, but C still
+acts on whole matrices in a form of :mod:`simdist.optimizers.matrix_gather`. One replica sends nothing, but C still
 acts: that is the formula with n = 1.
 
 Sent per worker and real matrix in place of the gradient's all-reduce over R replicas, s bytes of one encoded message:
@@ -35,16 +35,16 @@ from pydantic import model_validator
 from torch import Tensor
 
 from simdist.codecs import Codec
-from simdist.codecs.setting import RememberedCodec, known_codec
+from simdist.codecs.config import RememberedCodec, known_codec
 from simdist.errors import InputError
 from simdist.exchange import Channel, as_it_is, average, common_noise, exact_mean, gathered, over_replicas
 from simdist.linalg.costs import Cost
-from simdist.optimizers.booking import book
+from simdist.optimizers.base import MeshShape, Stack, optimizers
+from simdist.optimizers.cost_accounting import book
+from simdist.optimizers.ef21_muon_diagnostics import observe_estimates
 from simdist.optimizers.ef21_muon_low_rank import first_basis, gathered_low_rank, low_rank_cost, stacked
-from simdist.optimizers.ef21_muon_measures import observe_estimates
 from simdist.optimizers.muon import MuonBase
 from simdist.optimizers.padding import real_rows
-from simdist.optimizers.rule import MeshShape, Stack, optimizers
 from simdist.optimizers.spectral import update_scale
 from simdist.program import Worker, together
 from simdist.settings import PositiveInt

@@ -14,7 +14,7 @@ from simdist.codecs import Codec
 from simdist.exchange import average, gathered, over_replicas
 from simdist.linalg.costs import Cost, householder_qr, product
 from simdist.linalg.orthonormalize import orthonormalize
-from simdist.optimizers.rule import Stack
+from simdist.optimizers.base import Stack
 from simdist.program import Worker, together
 from simdist.program.random import normal
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from simdist.optimizers.adamw import AdamW, AdamWBase
-from simdist.optimizers.rule import Rule, optimizers
+from simdist.optimizers.base import Rule, optimizers
 
 
 @optimizers.register("grouped_adamw")

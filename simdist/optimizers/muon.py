@@ -1,6 +1,6 @@
 """Muon (Jordan et al. 2024): momentum, orthogonalised by Newton-Schulz on whole matrices (card 5).
 
-The distributed forms and their bytes are those of :mod:`simdist.optimizers.whole_matrices`. :class:`MuonBase` holds
+The distributed forms and their bytes are those of :mod:`simdist.optimizers.matrix_gather`. :class:`MuonBase` holds
 what Muon's relatives share: the momentum, the orthogonalisation, and the form.
 """
 
@@ -17,12 +17,12 @@ from torch import Tensor
 from simdist.errors import InputError
 from simdist.linalg import costs
 from simdist.linalg.costs import product, singular_vectors
-from simdist.linalg.leading_pairs import polar
 from simdist.linalg.newton_schulz import CoefficientSet, newton_schulz
-from simdist.optimizers.booking import book
-from simdist.optimizers.rule import Decay, MeshShape, Stack, optimizers
+from simdist.linalg.truncated_svd import polar
+from simdist.optimizers.base import Decay, MeshShape, Stack, optimizers
+from simdist.optimizers.cost_accounting import book
+from simdist.optimizers.matrix_gather import Form, check_form, collect, dealt, hand_back, stack_multiple
 from simdist.optimizers.spectral import Scale, Spectral, update_scale
-from simdist.optimizers.whole_matrices import Form, check_form, collect, dealt, hand_back, stack_multiple
 from simdist.program import Worker
 from simdist.settings import Repeats
 
@@ -46,7 +46,7 @@ class MuonBase(Spectral, ABC):
         ns_dtype: precision of the iteration; ``bfloat16`` is that of the references.
         symmetric_kernels: the iteration takes the time of kernels that compute only half of a symmetric product, as two
             of a step's three are (``use_triton`` in microsoft/dion, modded-nanogpt); values are the same.
-        form: who orthogonalises what (see :mod:`simdist.optimizers.whole_matrices`).
+        form: who orthogonalises what (see :mod:`simdist.optimizers.matrix_gather`).
     """
 
     mu: Decay = 0.95

@@ -1,7 +1,7 @@
 """MuonBP (Khaled et al., arXiv 2510.16981; card 5): Muon on each worker's own rows, and in full every so many steps.
 
 A block step orthogonalises the rows that a worker holds as a matrix of their own and sends nothing; a full step is
-Muon's, with the bytes of its form (:mod:`simdist.optimizers.whole_matrices`). Over ``period`` steps that is Muon's
+Muon's, with the bytes of its form (:mod:`simdist.optimizers.matrix_gather`). Over ``period`` steps that is Muon's
 traffic divided by ``period``. How many blocks there are is the mesh's number of shards: the rule computes other values
 on other meshes, and without shards both kinds of step are full in value.
 
@@ -18,8 +18,8 @@ from typing import Any, Literal, NamedTuple
 import torch
 from torch import Tensor
 
+from simdist.optimizers.base import Stack, optimizers
 from simdist.optimizers.muon import MuonBase
-from simdist.optimizers.rule import Stack, optimizers
 from simdist.optimizers.spectral import Scale, update_scale
 from simdist.program import Worker
 from simdist.settings import PositiveFloat, PositiveInt

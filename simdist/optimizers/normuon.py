@@ -21,9 +21,9 @@ import torch
 from pydantic import model_validator
 from torch import Tensor
 
+from simdist.optimizers.base import Decay, Stack, optimizers
 from simdist.optimizers.muon import MuonBase
 from simdist.optimizers.row_norms import EPS, frobenius_norms, normalised_rows
-from simdist.optimizers.rule import Decay, Stack, optimizers
 from simdist.optimizers.spectral import update_scale
 from simdist.program import Worker
 

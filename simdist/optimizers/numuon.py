@@ -4,7 +4,7 @@
 the linear-minimisation answer over ``{||D||_op <= 1, ||D||_* <= k}``, k = ``ceil(rho(t) min(m, n))``. With k the
 shorter side it is Muon by exact polar factors, and with k = r the ideal that Orth-Dion follows (card 1).
 
-Traffic is that of Muon's forms (:mod:`simdist.optimizers.whole_matrices`); the warm basis of Krylov stays with the
+Traffic is that of Muon's forms (:mod:`simdist.optimizers.matrix_gather`); the warm basis of Krylov stays with the
 owner and never travels.
 
 Not confirmed for us: update scale, where weight decay enters, the values of rho(t), block size, iterations and warm
@@ -22,20 +22,20 @@ from torch import Tensor
 
 from simdist.linalg import costs
 from simdist.linalg.costs import product, singular_vectors
-from simdist.linalg.leading_pairs import krylov_leading_pairs, leading_pairs
 from simdist.linalg.orthonormalize import nonzero
-from simdist.optimizers.booking import book
+from simdist.linalg.truncated_svd import krylov_leading_pairs, leading_pairs
+from simdist.optimizers.base import Decay, MeshShape, Stack, optimizers
+from simdist.optimizers.cost_accounting import book
 from simdist.optimizers.low_rank.rank_schedule import RankSchedule, pairs_of
-from simdist.optimizers.rule import Decay, MeshShape, Stack, optimizers
+from simdist.optimizers.matrix_gather import Form, check_form, collect, dealt, hand_back, stack_multiple
 from simdist.optimizers.spectral import Scale, Spectral, update_scale
-from simdist.optimizers.whole_matrices import Form, check_form, collect, dealt, hand_back, stack_multiple
 from simdist.program import Worker
 from simdist.program.random import normal
 from simdist.settings import NaturalInt, Settings
 
 
 class KrylovSettings(Settings):
-    """Randomised block Krylov in place of the SVD: see :func:`simdist.linalg.leading_pairs.krylov_leading_pairs`.
+    """Randomised block Krylov in place of the SVD: see :func:`simdist.linalg.truncated_svd.krylov_leading_pairs`.
 
     Attributes:
         iterations: blocks after the first.
@@ -71,7 +71,7 @@ class NuMuon(Spectral):
         rank_schedule: fraction of the shorter side that is kept, over the steps of the run.
         krylov: settings of randomised block Krylov; None takes the exact SVD.
         scale: factor on the learning rate (card 0); ``rank_comp`` takes the k of the step.
-        form: who works on what (see :mod:`simdist.optimizers.whole_matrices`).
+        form: who works on what (see :mod:`simdist.optimizers.matrix_gather`).
     """
 
     name: str = "numuon"

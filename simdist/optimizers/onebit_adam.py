@@ -27,13 +27,13 @@ from typing import Any, ClassVar, NamedTuple
 import torch
 from torch import Tensor
 
-from simdist.codecs.setting import RememberedCodec, known_codec
+from simdist.codecs.config import RememberedCodec, known_codec
 from simdist.exchange import over_replicas, two_shot
 from simdist.linalg.costs import Cost
-from simdist.optimizers.booking import book
-from simdist.optimizers.rule import Decay, MeshShape, Rule, Stack, optimizers
+from simdist.optimizers.base import Decay, MeshShape, Rule, Stack, optimizers
+from simdist.optimizers.cost_accounting import book
 from simdist.program import Worker, together
-from simdist.program.audit import audit
+from simdist.program.replica_drift import audit
 from simdist.settings import PositiveFloat, PositiveInt
 
 
@@ -140,7 +140,7 @@ class OneBitAdam(Rule):
         return OneBitAdamState(mean, state.square, step, message - own, sum_error)
 
     async def _observe(self, stack: Stack, state: OneBitAdamState, worker: Worker) -> None:
-        """Note ``state_norm`` and ``state_drift`` (:func:`simdist.program.audit.audit`) of the errors e_j."""
+        """Note ``state_norm`` and ``state_drift`` (:func:`simdist.program.replica_drift.audit`) of the errors e_j."""
         found = await audit(worker, state.error, dims=len(stack.shape))
         for i, name in enumerate(stack.names):
             worker.observe(matrix=name, state_norm=found.norm[..., i], state_drift=found.drift[..., i])

@@ -7,9 +7,9 @@ from typing import Literal
 from torch import Tensor
 
 from simdist.linalg.orthonormalize import orthonormalize
-from simdist.optimizers.low_rank.power_step import LowRank, Variant
+from simdist.optimizers.base import optimizers
+from simdist.optimizers.low_rank.power_iteration import LowRank, Variant
 from simdist.optimizers.low_rank.right_factor import RightFactorSettings
-from simdist.optimizers.rule import optimizers
 from simdist.optimizers.spectral import Scale
 from simdist.settings import Fraction
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
-from simdist.optimizers.rule import Stack
+from simdist.optimizers.base import Stack
 from simdist.program import Worker
 
 

@@ -8,7 +8,7 @@ import torch
 from pydantic import model_validator
 from torch import Tensor
 
-from simdist.optimizers.rule import Decay, Rule, Stack, optimizers
+from simdist.optimizers.base import Decay, Rule, Stack, optimizers
 from simdist.program import Worker
 
 

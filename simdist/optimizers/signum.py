@@ -12,8 +12,8 @@ from typing import Any, ClassVar, Literal, NamedTuple
 import torch
 from torch import Tensor
 
+from simdist.optimizers.base import Decay, Rule, Stack, optimizers
 from simdist.optimizers.padding import real_rows
-from simdist.optimizers.rule import Decay, Rule, Stack, optimizers
 from simdist.program import Worker
 
 

@@ -9,7 +9,7 @@ from typing import Any, ClassVar, Literal
 from pydantic import model_validator
 
 from simdist.optimizers.adamw import AdamW
-from simdist.optimizers.rule import Rule
+from simdist.optimizers.base import Rule
 
 Scale = Literal["none", "spectral", "spectral_clipped", "rms", "dmin_dmax", "rank_comp"]
 

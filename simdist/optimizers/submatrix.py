@@ -30,10 +30,10 @@ from torch import Tensor
 
 from simdist.linalg import costs
 from simdist.linalg.newton_schulz import CoefficientSet, newton_schulz
-from simdist.optimizers.booking import book
-from simdist.optimizers.rule import MeshShape, Stack
+from simdist.optimizers.base import MeshShape, Stack
+from simdist.optimizers.cost_accounting import book
+from simdist.optimizers.matrix_gather import Form, check_form, collect, hand_back, stack_multiple
 from simdist.optimizers.spectral import Scale, Spectral, update_scale
-from simdist.optimizers.whole_matrices import Form, check_form, collect, hand_back, stack_multiple
 from simdist.program import Worker
 from simdist.settings import Repeats, Share
 
@@ -57,7 +57,7 @@ class Submatrix(Spectral):
         ns_steps: Newton-Schulz steps.
         ns_dtype: precision of the iteration; ``bfloat16`` is that of the references.
         symmetric_kernels: that of :class:`simdist.optimizers.muon.MuonBase`.
-        form: who orthogonalises what (see :mod:`simdist.optimizers.whole_matrices`).
+        form: who orthogonalises what (see :mod:`simdist.optimizers.matrix_gather`).
     """
 
     fraction: Share = 0.25

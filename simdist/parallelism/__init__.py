@@ -1,10 +1,10 @@
 """Where parameters live and how gradients reach the rule: sharding as FSDP2 does it."""
 
-from simdist.parallelism.buffers import synchronised
-from simdist.parallelism.clipping import clipped
+from simdist.parallelism.buffer_sync import synchronised
+from simdist.parallelism.grad_clipping import clipped
+from simdist.parallelism.grad_reduction import Compressions, Reduction
 from simdist.parallelism.layout import GradientSync, Layout, Values
 from simdist.parallelism.precision import Precision
-from simdist.parallelism.reducing import Compressions, Reduction
 from simdist.parallelism.unit_layout import Piece, UnitLayout
 
 __all__ = [

@@ -10,14 +10,14 @@ from typing import TYPE_CHECKING, Literal, TypeAlias
 
 from simdist.aggregation.attacks import Attack
 from simdist.compat.signatures import accept_old_arguments, init_job
+from simdist.compute_types import Checkpointing, NumberFormat
+from simdist.optimizers.base import Rule
 from simdist.optimizers.learning_rate import LearningRate
-from simdist.optimizers.rule import Rule
+from simdist.parallelism.grad_reduction import Compressions, Reduction
 from simdist.parallelism.layout import GradientSync, Layout
 from simdist.parallelism.precision import Precision
-from simdist.parallelism.reducing import Compressions, Reduction
 from simdist.program import MeshShape
 from simdist.program.objective import Draw, MicroBatch, Objective
-from simdist.work import Checkpointing, NumberFormat
 
 #: which model is judged where replicas differ: their mean, each by itself, or both
 Judged: TypeAlias = Literal["mean", "each", "both"]

@@ -17,14 +17,14 @@ from torch import Tensor
 
 from simdist.compat.members import LegacyLayout, adapt_shards
 from simdist.errors import InputError
-from simdist.optimizers.by_parameter import Assignment, DecayOf, stacks
-from simdist.optimizers.rule import Rule
-from simdist.parallelism.gradients import gradients_of
-from simdist.parallelism.passes import one_after_the_other, passes_of
+from simdist.optimizers.base import Rule
+from simdist.optimizers.param_groups import Assignment, DecayOf, stacks
+from simdist.parallelism.grad_readiness import gradients_of
+from simdist.parallelism.pass_order import one_after_the_other, passes_of
 from simdist.parallelism.unit_layout import Piece, UnitLayout
 from simdist.program import MeshShape, Worker, together
-from simdist.program.labels import Wire
-from simdist.program.stretch import Stretch
+from simdist.program.forward_segment import Stretch
+from simdist.program.transfer_labels import Wire
 from simdist.program.worker import Use
 
 if TYPE_CHECKING:
@@ -45,7 +45,7 @@ class Layout(LegacyLayout):
         decay_of: weight decay by parameter name.
         skips: see :attr:`simdist.workloads.workload.Task.skips`.
         gradient_sync: see the scenario's mesh.
-        batched: whether rules get their matrices in batches (:func:`simdist.optimizers.by_parameter.stacks`).
+        batched: whether rules get their matrices in batches (:func:`simdist.optimizers.param_groups.stacks`).
 
     Attributes:
         assignments: the parameters that move, in stacks, and their rules.

@@ -14,18 +14,18 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from simdist.optimizers.booking import updated
-from simdist.optimizers.by_parameter import Assignment, sat_out
-from simdist.parallelism.buffers import synchronised
-from simdist.parallelism.clipping import clipped
+from simdist.optimizers.cost_accounting import updated
+from simdist.optimizers.param_groups import Assignment, sat_out
+from simdist.parallelism.buffer_sync import synchronised
+from simdist.parallelism.grad_clipping import clipped
+from simdist.parallelism.grad_reduction import Crossing, Memories
 from simdist.parallelism.job import Job
 from simdist.parallelism.layout import Values
-from simdist.parallelism.passes import compute_backward, compute_forward
-from simdist.parallelism.reducing import Crossing, Memories
+from simdist.parallelism.pass_order import compute_backward, compute_forward
 from simdist.parallelism.unit_layout import Piece
 from simdist.program import Worker, together
 from simdist.program.program import Report
-from simdist.program.state import tensors_of
+from simdist.program.state_serialization import tensors_of
 from simdist.program.worker import Gradients
 
 #: ``AsyncRuntime(all_tasks, max_concurrent_tasks=3)`` in microsoft/dion 0a059a4, dion/dion.py

@@ -9,8 +9,8 @@ import torch
 from torch import Tensor
 
 from simdist.compat.signatures import accept_old_arguments, init_unit_layout
-from simdist.program.labels import Wire
-from simdist.work import Again
+from simdist.compute_types import Again
+from simdist.program.transfer_labels import Wire
 
 
 @dataclass(frozen=True)

@@ -14,11 +14,11 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Any
 
+from simdist.compute_types import Gradient
 from simdist.errors import ProgramError
-from simdist.program.ask import ask
-from simdist.program.labels import DIAGNOSTIC, Label, Wire, label_of
 from simdist.program.requests import AllGather, AllToAll, Broadcast, Reduce, ReduceScatter
-from simdist.work import Gradient
+from simdist.program.suspend import ask
+from simdist.program.transfer_labels import DIAGNOSTIC, Label, Wire, label_of
 
 
 @dataclass(frozen=True)

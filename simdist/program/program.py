@@ -7,7 +7,7 @@ from typing import Any
 
 from torch import Tensor
 
-from simdist.program.state import tensors_of
+from simdist.program.state_serialization import tensors_of
 from simdist.program.worker import Worker
 
 Report = dict[str, Any]

@@ -10,8 +10,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any, Protocol, TypeAlias
 
-from simdist.program.labels import Label
-from simdist.work import Gradient, NumberFormat, Work
+from simdist.compute_types import Gradient, NumberFormat, Work
+from simdist.program.transfer_labels import Label
 
 
 class AxisLike(Protocol):

@@ -8,12 +8,12 @@ from dataclasses import dataclass, field, replace
 from math import inf
 from typing import TYPE_CHECKING, Any, Literal, Protocol, SupportsIndex, TypeAlias
 
+from simdist.compute_types import FORMATS, WORKS, NumberFormat, Work
 from simdist.errors import ProgramError
-from simdist.program.ask import ask, ask_wave
-from simdist.program.labels import Wire, label_of
 from simdist.program.mesh import Axis, Mesh
 from simdist.program.requests import Collective, Compute, Message, Receive, Reduce, ReduceScatter, Send, Sleep, Wave
-from simdist.work import FORMATS, WORKS, NumberFormat, Work
+from simdist.program.suspend import ask, ask_wave
+from simdist.program.transfer_labels import Wire, label_of
 
 if TYPE_CHECKING:  # who only reads what a worker asked for, bytes and seconds, needs no torch
     from torch import Tensor

@@ -9,14 +9,14 @@ from collections.abc import Sequence
 from typing import Any
 
 from simdist.engines.engine import peak_rss_bytes
-from simdist.engines.meeting import Unreachable
+from simdist.engines.ipc.rendezvous import Unreachable
 from simdist.errors import InputError, ProgramError, RunError, SimdistError, WorkersLost
-from simdist.machine.arithmetic import Node, versions
+from simdist.machine.numerics_fingerprint import Node, versions
 from simdist.machine.out_of_memory import is_out_of_memory, wanted
 from simdist.ray.cluster import connect, disconnect, first_line, given
-from simdist.ray.losses import is_loss, lost_touch, not_taken_over, oldest, refusal, what_happened
-from simdist.ray.nodes import describe, unlike
-from simdist.ray.places import Places, sharing_a_replica, warn_if_crowded
+from simdist.ray.failures import is_loss, lost_touch, not_taken_over, oldest, refusal, what_happened
+from simdist.ray.node_checks import describe, unlike
+from simdist.ray.placement import Places, sharing_a_replica, warn_if_crowded
 
 #: Seconds for an actor to start (a cluster's node may first have to unpack what travels to it), and for the news that
 #: an actor died when its peers have lost touch with it.
@@ -58,7 +58,7 @@ class ActorGroup:
         address: of a running Ray cluster; None starts an embedded one and shuts it down at the end.
         threads: of each actor.
         helps: what to do about too little memory, for messages (see :func:`simdist.machine.out_of_memory.what_helps`).
-        squeeze: share what CPUs there are rather than refuse (see :class:`simdist.ray.places.Places`).
+        squeeze: share what CPUs there are rather than refuse (see :class:`simdist.ray.placement.Places`).
         shards: workers of a replica, which talk most and are best on one node.
     """
 

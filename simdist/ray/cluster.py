@@ -13,7 +13,7 @@ import torch
 from simdist.errors import InputError
 from simdist.ray.address import find_head
 from simdist.ray.embedded import end_ray, on_loopback, signals_left_alone, start_embedded
-from simdist.ray.shipping import package_whole, runtime_env
+from simdist.ray.runtime_env import package_whole, runtime_env
 
 
 def cores() -> int:
@@ -39,7 +39,7 @@ def connect(address: str | None, actors: int) -> bool:
 
     The embedded one has as many CPU slots as there are actors, so that more actors than cores share the cores instead
     of waiting for ever (see :mod:`simdist.ray.embedded`). To a cluster this package and the working
-    directory travel along (see :mod:`simdist.ray.shipping`).
+    directory travel along (see :mod:`simdist.ray.runtime_env`).
 
     Raises:
         InputError: when no Ray head answers at the address, or the working directory cannot travel.

@@ -17,7 +17,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from simdist.machine.own_folders import own_folder
+from simdist.machine.tempdirs import own_folder
 from simdist.ray.fork_server import fork_server
 from simdist.ray.isolation import disable_api_server, ensure_auth_token
 

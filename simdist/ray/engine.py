@@ -15,17 +15,17 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from simdist.engines.block_state import SavedPart
+from simdist.engines.checkpoint_state import SavedPart
+from simdist.engines.codec_selection import Wiring
+from simdist.engines.cohort.stacked_block import StackedBlockResolver, block_cohort, part_of_mesh
 from simdist.engines.engine import Engine, MayBegin, peak_rss_bytes, set_threads
 from simdist.engines.inline import inline_worker
-from simdist.engines.meeting import SECRET, Door, chosen_address, meet, open_door, refuse_shared_addresses
-from simdist.engines.socket_transport import SocketExchange
-from simdist.engines.stacked_block import StackedBlockResolver, block_cohort, part_of_mesh
-from simdist.engines.transport import Alone, Exchange
-from simdist.engines.wave_loop import BlockResolver, Hold, LockstepBlock, Resolver, StepOutcome
-from simdist.engines.wire import Wiring
+from simdist.engines.ipc.base import Alone, Exchange
+from simdist.engines.ipc.rendezvous import SECRET, Door, chosen_address, meet, open_door, refuse_shared_addresses
+from simdist.engines.ipc.socket_transport import SocketExchange
+from simdist.engines.lockstep import BlockResolver, Hold, LockstepBlock, Resolver, StepOutcome
 from simdist.errors import SimdistError
-from simdist.machine.arithmetic import Node
+from simdist.machine.numerics_fingerprint import Node
 from simdist.machine.out_of_memory import what_helps
 from simdist.program import MeshShape, Worker
 from simdist.program.program import Program
@@ -163,7 +163,7 @@ class RayEngine(Engine):
         make_wiring: the same for codecs, which may be in files of the node's.
         make_hold: makes each actor's pacing, for paced runs.
         blocks, device, threads, address, squeeze: see :class:`simdist.ray.actors.ActorGroup`.
-        ports: at which actors take connections of each other (see :func:`simdist.engines.meeting.port_range`).
+        ports: at which actors take connections of each other (see :func:`simdist.engines.ipc.rendezvous.port_range`).
     """
 
     def __init__(

@@ -13,14 +13,14 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from simdist.engines.block_state import SavedPart
+from simdist.engines.checkpoint_state import SavedPart
+from simdist.engines.codec_selection import Wiring
 from simdist.engines.engine import peak_rss_bytes, set_threads
-from simdist.engines.event_block import Asked, Delivery, Script, block_of
-from simdist.engines.event_engine import EventEngine
-from simdist.engines.event_state import Parcels
-from simdist.engines.wire import Wiring
+from simdist.engines.event.block import Asked, Delivery, Script, block_of
+from simdist.engines.event.checkpoint_state import Parcels
+from simdist.engines.event.engine import EventEngine
 from simdist.errors import SimdistError
-from simdist.machine.arithmetic import Node
+from simdist.machine.numerics_fingerprint import Node
 from simdist.machine.out_of_memory import what_helps
 from simdist.program import MeshShape
 from simdist.ray.actors import Actor, ActorGroup, Failure

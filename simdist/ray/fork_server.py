@@ -28,7 +28,7 @@ from simdist.ray.fork_client import OFFERED
 CLIENT = Path(__file__).with_name("fork_client.py")
 
 #: what every actor imports; nothing that starts a thread, as pyarrow does, which results are written with
-MODULES = ("simdist.runs.assembly", "simdist.ray.engine")
+MODULES = ("simdist.runs.builders", "simdist.ray.engine")
 
 #: for who asks to say what is wanted
 ASK_SECONDS = 5

@@ -21,14 +21,14 @@ from pathlib import Path
 from typing import Any
 
 from simdist.errors import InputError, RunError
-from simdist.machine.arithmetic import versions
-from simdist.machine.own_folders import own_folder
+from simdist.machine.numerics_fingerprint import versions
+from simdist.machine.tempdirs import own_folder
+from simdist.ray.autoscaler import GROW_SECONDS, Growth
 from simdist.ray.cluster import first_line
-from simdist.ray.growing import GROW_SECONDS, Growth
-from simdist.ray.losses import is_loss, not_taken_over, what_happened
-from simdist.ray.nodes import describe, unlike
-from simdist.ray.places import PATIENCE_SECONDS
-from simdist.ray.travel import Arrival, Piece, pieces_of, travelling, write
+from simdist.ray.failures import is_loss, not_taken_over, what_happened
+from simdist.ray.file_transfer import Arrival, Piece, pieces_of, travelling, write
+from simdist.ray.node_checks import describe, unlike
+from simdist.ray.placement import PATIENCE_SECONDS
 
 #: new tries of a call whose task was lost
 RETRIES = 3

@@ -9,19 +9,19 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from simdist.compat.checkpoint_manifests import OLD_FORMATS, record_migration, upgrade_saved_scenario
 from simdist.compat.checkpoint_states import upgrade_states
-from simdist.engines.block_state import SavedPart, plain_data
+from simdist.engines.checkpoint_state import SavedPart, plain_data
 from simdist.errors import InputError, ProgramError, RunError, command
 from simdist.registry import loaded_files
-from simdist.results.checkpoints import Checkpoint, Checkpoints, Recorded
-from simdist.results.disk import is_full
-from simdist.runs.going_on import SECONDS, changed
+from simdist.results.io.atomic import is_full
+from simdist.results.io.checkpoints import Checkpoint, Checkpoints, Recorded
+from simdist.runs.resume_validation import SECONDS, changed
 
 if TYPE_CHECKING:
     from pathlib import Path
 
     from simdist.engines.engine import Engine
-    from simdist.results.program_file import Recording
-    from simdist.runs.lockstep_record import LockstepRecord
+    from simdist.results.io.program_file import Recording
+    from simdist.runs.lockstep.record import LockstepRecord
     from simdist.runs.session import Session
     from simdist.scenario import Scenario
 

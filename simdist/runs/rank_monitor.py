@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from simdist.program.rank_loss import RANK_LOSS
+from simdist.program.rank_collapse import RANK_LOSS
 
 #: consecutive updates of one matrix after which a loss of rank counts as persistent
 PATIENCE = 5
 
 
 class RankMonitor:
-    """Collects the reports of :func:`simdist.program.rank_loss.report_rank_loss` and warns once.
+    """Collects the reports of :func:`simdist.program.rank_collapse.report_rank_loss` and warns once.
 
     Args:
         warn: prints a line.

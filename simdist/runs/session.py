@@ -10,14 +10,14 @@ from typing import TYPE_CHECKING, Any
 
 from simdist.communication.ledger import Ledger
 from simdist.errors import Diverged, command
-from simdist.machine.arithmetic import OF_MACHINE, arithmetic, told_apart
-from simdist.results.perfetto import PerfettoTrace
-from simdist.results.recorder import Recorder, mean_times, params_sha256
-from simdist.results.step_columns import SPLIT
-from simdist.runs.clocks import build_link_traffic
-from simdist.runs.hooks import NOBODY
-from simdist.runs.watching import Watch
-from simdist.tracking.following import NOWHERE
+from simdist.machine.numerics_fingerprint import OF_MACHINE, arithmetic, told_apart
+from simdist.results.io.perfetto import PerfettoTrace
+from simdist.results.io.recorder import Recorder, mean_times, params_sha256
+from simdist.results.io.step_columns import SPLIT
+from simdist.runs.callbacks import NOBODY
+from simdist.runs.clock_builders import build_link_traffic
+from simdist.runs.observers import Watch
+from simdist.tracking.async_logger import NOWHERE
 
 if TYPE_CHECKING:
     import torch
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from simdist.engines.engine import Holder
     from simdist.scenario import Scenario
     from simdist.schedules import Job
-    from simdist.timing.pricing import StepPricer
+    from simdist.timing.step_time import StepPricer
 
 
 #: called with a run folder when something in it is complete

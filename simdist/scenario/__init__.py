@@ -6,8 +6,7 @@ import importlib
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from simdist.optimizers.setting import OPTIMIZER
-    from simdist.scenario.conditions import NETWORK, OVERLAP, Conditions, MeshSettings
+    from simdist.optimizers.config import OPTIMIZER
     from simdist.scenario.scenario import (
         KINDS,
         SCHEDULE,
@@ -28,6 +27,7 @@ if TYPE_CHECKING:
         PrecisionSettings,
         WireSettings,
     )
+    from simdist.scenario.timing_config import NETWORK, OVERLAP, Conditions, MeshSettings
 
 __all__ = [
     "ATTACK",
@@ -55,8 +55,8 @@ __all__ = [
 
 #: where the names above are from, if not from ``scenario``
 _PLACES = {
-    **dict.fromkeys(("NETWORK", "OVERLAP", "Conditions", "MeshSettings"), "simdist.scenario.conditions"),
-    "OPTIMIZER": "simdist.optimizers.setting",
+    **dict.fromkeys(("NETWORK", "OVERLAP", "Conditions", "MeshSettings"), "simdist.scenario.timing_config"),
+    "OPTIMIZER": "simdist.optimizers.config",
 }
 
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 from pydantic import BaseModel
 
 from simdist.errors import InputError
-from simdist.scenario.overriding import S, override
+from simdist.scenario.overrides import S, override
 from simdist.settings import AbsolutePath
 from simdist.units import Rate, format_rate, format_time
 

@@ -16,13 +16,13 @@ from pydantic import ValidationError
 from simdist.compat.folder_format import check_folder
 from simdist.credentials import restore_data
 from simdist.errors import InputError, SimdistError, command, contained
-from simdist.files.text import read_text
-from simdist.files.yaml_text import parse
+from simdist.files.text_reader import read_text
+from simdist.files.yaml_io import parse
 from simdist.registry import load_file
-from simdist.scenario.explaining import checked, explain, prefixed
-from simdist.scenario.keys import check_apart, check_methods
-from simdist.scenario.overriding import override, parse_over, parse_set
+from simdist.scenario.dotted_keys import check_apart, check_methods
+from simdist.scenario.overrides import override, parse_over, parse_set
 from simdist.scenario.scenario import Scenario, Sweep
+from simdist.scenario.validation_errors import checked, explain, prefixed
 
 __all__ = [
     "load",

@@ -20,27 +20,19 @@ from pydantic import (
     model_validator,
 )
 
-from simdist.choosing import Kind, plain
 from simdist.codecs import Cast, native
-from simdist.codecs.setting import known_codec
+from simdist.codecs.config import known_codec
 from simdist.compat.scenarios import pin_release_behavior, pin_sweep_behavior
+from simdist.compute_types import Checkpointing, NumberFormat, format_of
 from simdist.engines.settings import EngineSettings
 from simdist.errors import InputError
-from simdist.files.yaml_text import dump
+from simdist.files.yaml_io import dump
 from simdist.machine.limits import POINTS
-from simdist.optimizers.by_parameter import check
+from simdist.named_config import Kind, plain
+from simdist.optimizers.config import OPTIMIZER, OptimizerSetting
 from simdist.optimizers.learning_rate import LearningRate
-from simdist.optimizers.setting import OPTIMIZER, OptimizerSetting
-from simdist.scenario.conditions import (
-    NETWORK,
-    OVERLAP,
-    MeshSettings,
-    NetworkSetting,
-    OverlapSetting,
-    check_together,
-)
-from simdist.scenario.explaining import checked, shown
-from simdist.scenario.keys import check_apart, check_methods
+from simdist.optimizers.param_groups import check
+from simdist.scenario.dotted_keys import check_apart, check_methods
 from simdist.scenario.sections import (
     ATTACK,
     COMPRESSION,
@@ -53,10 +45,18 @@ from simdist.scenario.sections import (
     WireSettings,
     check_number,
 )
+from simdist.scenario.timing_config import (
+    NETWORK,
+    OVERLAP,
+    MeshSettings,
+    NetworkSetting,
+    OverlapSetting,
+    check_together,
+)
+from simdist.scenario.validation_errors import checked, shown
 from simdist.schedules.schedule import Schedule, schedules
 from simdist.settings import NaturalFloat, NaturalInt, PositiveFloat, PositiveInt, Settings, Taking
-from simdist.timing.devices import STRAGGLERS, ComputeSettings
-from simdist.work import Checkpointing, NumberFormat, format_of
+from simdist.timing.compute.settings import STRAGGLERS, ComputeSettings
 from simdist.workloads.workload import Unit, Workload, workloads
 
 if TYPE_CHECKING:

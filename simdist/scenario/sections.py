@@ -9,10 +9,10 @@ from pydantic import BeforeValidator, Field, SerializeAsAny, ValidationInfo, fie
 
 from simdist.aggregation.aggregation import Aggregation, compressions
 from simdist.aggregation.attacks import Attack, attacks
-from simdist.choosing import Kind
-from simdist.codecs.setting import CodecName as Codec
+from simdist.codecs.config import CodecName as Codec
 from simdist.errors import InputError
-from simdist.scenario.conditions import MeshSettings
+from simdist.named_config import Kind
+from simdist.scenario.timing_config import MeshSettings
 from simdist.settings import NaturalInt, PositiveFloat, PositiveInt, Settings, Taking
 from simdist.units import Seconds
 

@@ -2,7 +2,7 @@
 
 from simdist.optimizers.learning_rate import LearningRate
 from simdist.parallelism.job import Job
-from simdist.parallelism.outer import Anchored, Outer
+from simdist.parallelism.outer_optimizer import Anchored, Outer
 from simdist.parallelism.replica import Replica
 from simdist.program.program import Program, Report
 from simdist.schedules.async_server import AsyncServer

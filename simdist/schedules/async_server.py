@@ -8,12 +8,12 @@ import torch
 from torch import Tensor
 
 from simdist.errors import InputError
-from simdist.optimizers.booking import updated
-from simdist.optimizers.by_parameter import Assignment, sat_out
-from simdist.optimizers.rule import MeshShape
+from simdist.optimizers.base import MeshShape
+from simdist.optimizers.cost_accounting import updated
+from simdist.optimizers.param_groups import Assignment, sat_out
 from simdist.parallelism import Layout
 from simdist.parallelism.job import Job
-from simdist.parallelism.passes import compute_backward, compute_forward
+from simdist.parallelism.pass_order import compute_backward, compute_forward
 from simdist.program import Worker, together
 from simdist.program.program import Program, Report
 from simdist.schedules.schedule import Schedule, schedules

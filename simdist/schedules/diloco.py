@@ -10,10 +10,10 @@ from pydantic import Field, field_validator
 from torch import Tensor
 
 from simdist.optimizers import SGD, MeshShape
-from simdist.optimizers.rule import Rule
-from simdist.optimizers.setting import OptimizerSetting
+from simdist.optimizers.base import Rule
+from simdist.optimizers.config import OptimizerSetting
 from simdist.parallelism.job import Job
-from simdist.parallelism.outer import Anchored, Outer
+from simdist.parallelism.outer_optimizer import Anchored, Outer
 from simdist.parallelism.replica import TRAINS, Replica
 from simdist.program import Worker
 from simdist.program.program import Program, Report

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from simdist.choosing import plain
 from simdist.errors import InputError
+from simdist.named_config import plain
 from simdist.scenario import KINDS, Sweep
-from simdist.scenario.explaining import checked
-from simdist.scenario.keys import check_apart
+from simdist.scenario.dotted_keys import check_apart
 from simdist.scenario.loading import varied
+from simdist.scenario.validation_errors import checked
 from simdist.studies.settings import StudySettings, TuningSettings
 
 _STUDY_KEYS = ("name", "seeds", "target", "tuning", "networks")

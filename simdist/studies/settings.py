@@ -7,9 +7,9 @@ from typing import Annotated, Any, Literal, TypeAlias
 
 from pydantic import AfterValidator, Field, field_validator, model_validator
 
-from simdist.choosing import plain
-from simdist.files.yaml_text import dump
-from simdist.runs.going_on import check_keys
+from simdist.files.yaml_io import dump
+from simdist.named_config import plain
+from simdist.runs.resume_validation import check_keys
 from simdist.scenario import KINDS, Scenario, Sweep
 from simdist.scenario.scenario import FolderName, Label
 from simdist.settings import NaturalInt, PositiveFloat, PositiveInt, Settings

@@ -16,21 +16,21 @@ from typing import Any
 
 from simdist.compat.folder_format import find_run_folders
 from simdist.errors import InputError, RunError
-from simdist.results.disk import aside
-from simdist.results.folder import claimed, vacant
-from simdist.runs.carrying_out import carrying_out
-from simdist.runs.points import in_place
-from simdist.runs.retiming import reprice
-from simdist.runs.sweeping import Outcome, finished, match_renamed, points, run_sweep
-from simdist.runs.watching import Board
+from simdist.results.io.atomic import aside
+from simdist.results.io.output_folder import claimed, vacant
+from simdist.runs.observers import Board
+from simdist.runs.retime.runner import reprice
+from simdist.runs.sweep.grid import in_place
+from simdist.runs.sweep.launcher import carrying_out
+from simdist.runs.sweep.runner import Outcome, finished, match_renamed, points, run_sweep
 from simdist.scenario import Scenario, Sweep
-from simdist.studies.checking import check_study
-from simdist.studies.earlier import check_chosen, check_earlier
-from simdist.studies.reading import FILE
-from simdist.studies.rehearsing import Outlook, rehearse
+from simdist.studies.early_stopping import StopDiverged
+from simdist.studies.loading import FILE
+from simdist.studies.preflight import Outlook, rehearse
 from simdist.studies.settings import StudySettings, TuningSettings
-from simdist.studies.stopping import StopDiverged
+from simdist.studies.stale_results import check_chosen, check_earlier
 from simdist.studies.tuning import Candidate, candidates, tune
+from simdist.studies.validation import check_study
 
 
 def carry_out_study(
@@ -47,7 +47,7 @@ def carry_out_study(
 
     Args:
         out: a new folder, or that of the study to go on with.
-        parallel, ray_address: see :func:`simdist.runs.carrying_out.carrying_out`.
+        parallel, ray_address: see :func:`simdist.runs.sweep.launcher.carrying_out`.
         board: hears how it goes.
         publish: called with the folder of each run that has ended, trials too.
         begins: hears what a new study will take, after all of it was checked.

@@ -16,18 +16,18 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from simdist.choosing import plain
 from simdist.compat.folder_format import find_run_folders
 from simdist.compat.reruns import warn_of_reuse
 from simdist.errors import InputError, RunError
-from simdist.results.differing import as_named, canonical, flat
-from simdist.results.folder import claimed, kind_of
-from simdist.results.reading import read_steps, read_yaml
-from simdist.results.recorder import write_json
-from simdist.runs.assembly import build_job, build_task
-from simdist.runs.naming import LABEL, folder_name, value_label
-from simdist.runs.sweeping import CarryOut, Point, finished, read_summary, relabel, run_points, unlike_saved
-from simdist.runs.watching import Board
+from simdist.named_config import plain
+from simdist.results.config_diff import as_named, canonical, flat
+from simdist.results.io.output_folder import claimed, kind_of
+from simdist.results.io.recorder import write_json
+from simdist.results.io.schemas import read_steps, read_yaml
+from simdist.runs.builders import build_job, build_task
+from simdist.runs.observers import Board
+from simdist.runs.sweep.naming import LABEL, folder_name, value_label
+from simdist.runs.sweep.runner import CarryOut, Point, finished, read_summary, relabel, run_points, unlike_saved
 from simdist.scenario import KINDS, Scenario, check_fits
 from simdist.scenario.loading import override
 from simdist.studies.grid import Grid
@@ -146,7 +146,7 @@ def tune(
     Args:
         methods: as :func:`candidates` returns them; their searches go side by side.
         out: a new folder, or that of a tuning to go on with.
-        carry_out: runs the trials, best with :class:`simdist.studies.stopping.StopDiverged` for its rule.
+        carry_out: runs the trials, best with :class:`simdist.studies.early_stopping.StopDiverged` for its rule.
         board: hears how they go.
         publish: called with the folder of each trial's run that has ended.
         after: steps of the runs that follow the tuning, for the time that is left.

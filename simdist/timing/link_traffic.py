@@ -7,12 +7,12 @@ from collections.abc import Iterable
 
 import numpy as np
 
+from simdist.communication.algorithms.transfers import Phase
 from simdist.communication.ledger import Entry
-from simdist.communication.plans.moves import Phase
-from simdist.network.cut import Cut, find_links
+from simdist.network.bottleneck_links import Cut, find_links
 from simdist.network.network import Index, Network
 from simdist.network.topology import Topology
-from simdist.timing.events import Groups
+from simdist.timing.event.types import Groups
 
 
 class LinkTraffic:

@@ -11,7 +11,7 @@ from collections.abc import Callable
 
 from simdist.communication.descriptors import StepOps
 from simdist.errors import InputError
-from simdist.timing.pricing import StepPricer, StepTiming
+from simdist.timing.step_time import StepPricer, StepTiming
 from simdist.units import format_time
 
 #: seconds of one wait above which the user is told, so that it is no hang to him

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, ClassVar
 
-from simdist.results.markdown import markdown
+from simdist.results.formats.markdown import markdown
 from simdist.tracking.tracker import About, Tracker, trackers
 
 

@@ -12,9 +12,9 @@ from typing import Any, ClassVar
 from simdist.credentials import redact_data
 from simdist.errors import InputError, installing
 from simdist.registry import Registry
-from simdist.results.differing import flat
-from simdist.results.folder import kind_of
-from simdist.results.step_columns import COLUMNS
+from simdist.results.config_diff import flat
+from simdist.results.io.output_folder import kind_of
+from simdist.results.io.step_columns import COLUMNS
 
 #: what runs are filed under in tools that have projects, unless the user's own settings of the tool say another
 PROJECT = "simdist"

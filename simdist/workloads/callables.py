@@ -8,7 +8,7 @@ from typing import Annotated, Any
 from pydantic import BeforeValidator
 
 from simdist.errors import InputError, contained
-from simdist.files.trust import admit
+from simdist.files.import_trust import admit
 from simdist.registry import Registry, absolute, name_of
 from simdist.settings import Taking
 
@@ -20,7 +20,7 @@ def path_of(thing: Any) -> str:
 
     Raises:
         InputError: for anything that cannot be found again by name (a lambda, an inner function, a partial), or may
-            not be imported (:mod:`simdist.files.trust`).
+            not be imported (:mod:`simdist.files.import_trust`).
     """
     if isinstance(thing, str):
         where, colon, name = thing.rpartition(":")

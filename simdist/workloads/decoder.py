@@ -16,14 +16,14 @@ from pydantic import AfterValidator, model_validator
 from torch import Tensor
 from typing_extensions import Self
 
+from simdist.compute_types import Checkpointing
 from simdist.program.random import normal
 from simdist.settings import PositiveFloat, PositiveInt
-from simdist.work import Checkpointing
 from simdist.workloads import decoder_blocks as parts
+from simdist.workloads.activation_memory import footprint_of
 from simdist.workloads.data.corpus import Parts, check_format, check_spec, load_corpus
 from simdist.workloads.data.windows import Windows
 from simdist.workloads.flops import PassCost, cost_of
-from simdist.workloads.footprint import footprint_of
 from simdist.workloads.workload import Footprint, ParamSpec, Role, Size, Task, Unit, Workload, workloads
 
 #: standard deviation of first weights, as in GPT-2

@@ -12,8 +12,8 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from simdist.errors import InputError, installing
+from simdist.program.forward_segment import Stretch
 from simdist.program.random import normal
-from simdist.program.stretch import Stretch
 from simdist.settings import AbsolutePath, NaturalInt, PositiveInt
 from simdist.workloads.data.idx import SIDE, read_images
 from simdist.workloads.data.split import Examples

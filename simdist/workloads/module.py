@@ -14,26 +14,26 @@ from torch import Tensor, nn
 from torch.utils._pytree import tree_map
 from torch.utils.data import default_collate
 
+from simdist.compute_types import Checkpointing
 from simdist.errors import RunError
 from simdist.program.objective import Differentiate, Draw, MicroBatch, Passed
 from simdist.settings import PositiveFloat, PositiveInt
-from simdist.work import Checkpointing
 from simdist.workloads.callables import Reference, call, resolve
 from simdist.workloads.data.dataset_items import beginning
 from simdist.workloads.data.datasets import Data
 from simdist.workloads.data.windows import VALIDATION_BATCH
-from simdist.workloads.drawing import Drawing, generator_state, keyed
-from simdist.workloads.own_module.calls import Calling
-from simdist.workloads.own_module.checks import brought, check_built
-from simdist.workloads.own_module.counting import counted
-from simdist.workloads.own_module.footprints import module_footprints
-from simdist.workloads.own_module.layout import Held, RoleSetting, param_specs, unit_names
-from simdist.workloads.own_module.roles import all_differentiated, used_as
-from simdist.workloads.own_module.settings import Batches, ModuleSettings
-from simdist.workloads.own_module.state import State
-from simdist.workloads.own_module.trial import PROBES, changed_parameter, own_generator, trained_in, tried
-from simdist.workloads.own_module.units import measured_units
-from simdist.workloads.own_module.values import ModuleValues, extends
+from simdist.workloads.module_adapter.activation_memory import module_footprints
+from simdist.workloads.module_adapter.checks import brought, check_built
+from simdist.workloads.module_adapter.forward_call import Calling
+from simdist.workloads.module_adapter.fsdp_units import measured_units
+from simdist.workloads.module_adapter.hidden_state import State
+from simdist.workloads.module_adapter.layout import Held, RoleSetting, param_specs, unit_names
+from simdist.workloads.module_adapter.param_roles import all_differentiated, used_as
+from simdist.workloads.module_adapter.param_swap import ModuleValues, extends
+from simdist.workloads.module_adapter.probe import PROBES, changed_parameter, own_generator, trained_in, tried
+from simdist.workloads.module_adapter.settings import Batches, ModuleSettings
+from simdist.workloads.module_adapter.throughput_unit import counted
+from simdist.workloads.rng import Drawing, generator_state, keyed
 from simdist.workloads.workload import Footprint, Task, Workload, workloads
 
 #: part of a dataset that is held out where nothing is said

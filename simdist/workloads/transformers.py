@@ -17,10 +17,10 @@ from simdist.settings import PositiveInt
 from simdist.workloads import hugging_face
 from simdist.workloads.data.corpus import Corpus, Parts, check_format, check_spec, load_corpus, tokenised
 from simdist.workloads.data.windows import Windows
-from simdist.workloads.drawing import keyed
 from simdist.workloads.module import ModuleTask
-from simdist.workloads.own_module.checks import brought, check_built
-from simdist.workloads.own_module.layout import RoleSetting
+from simdist.workloads.module_adapter.checks import brought, check_built
+from simdist.workloads.module_adapter.layout import RoleSetting
+from simdist.workloads.rng import keyed
 from simdist.workloads.workload import Size, Workload, workloads
 
 BYTES = "bytes"

@@ -19,11 +19,11 @@ from torch import Tensor
 from simdist.compat.activations import derive_footprints
 from simdist.compat.members import LegacyTask, LegacyUnit
 from simdist.compat.signatures import accept_old_arguments, init_unit
+from simdist.compute_types import NOTHING_SPARED, Again, Checkpointing, Gradient
+from simdist.program.forward_segment import Stretch
 from simdist.program.objective import Differentiate, Draw, MicroBatch
-from simdist.program.stretch import Stretch
 from simdist.registry import Registry
 from simdist.settings import Settings
-from simdist.work import NOTHING_SPARED, Again, Checkpointing, Gradient
 
 Role = Literal["matrix", "embedding", "head", "vector"]
 

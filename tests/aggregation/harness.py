@@ -14,10 +14,10 @@ from torch import Tensor
 from simdist.aggregation import Compression
 from simdist.aggregation.attacks import Attack
 from simdist.communication.descriptors import CollectiveOp, StepOps
+from simdist.engines.codec_selection import Wiring
 from simdist.engines.engine import LocalEngine
-from simdist.engines.wire import Wiring
 from simdist.optimizers import SGD
-from simdist.optimizers.rule import Rule
+from simdist.optimizers.base import Rule
 from simdist.parallelism import Compressions, Layout, Reduction
 from simdist.program import MeshShape, Worker
 from simdist.program.program import Program

@@ -32,11 +32,11 @@ from simdist.aggregation import (
     TrimmedMean,
     compressions,
 )
+from simdist.communication.algorithms import Ring
 from simdist.communication.descriptors import CollectiveOp
 from simdist.communication.ledger import Ledger, one_plan
-from simdist.communication.plans import Ring
+from simdist.engines.codec_selection import Wiring
 from simdist.engines.inline import inline_worker
-from simdist.engines.wire import Wiring
 from simdist.program import MeshShape
 from simdist.program.requests import AllGather, AllToAll, Compute, Reduce
 from tests.aggregation.harness import HSDP, KINDS, LR, SHAPES, feed, random_gradient

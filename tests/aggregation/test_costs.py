@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from simdist.codecs import codec_named
-from simdist.runs.running import run
+from simdist.runs.runner import run
 from simdist.scenario import Scenario
 from tests.aggregation.catalogue import CATALOGUE
 

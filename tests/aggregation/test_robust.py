@@ -20,9 +20,9 @@ from simdist.aggregation import (
 from simdist.errors import InputError
 from simdist.parallelism import Compressions
 from simdist.program import MeshShape
-from tests.aggregation import robust_judges as judges
+from tests.aggregation import robust_references as judges
 from tests.aggregation.harness import SHAPES, Fed, Gradient, feed, random_gradient
-from tests.aggregation.robust_judges import Judge
+from tests.aggregation.robust_references import Judge
 
 SEVEN = MeshShape(7, 1)
 

@@ -12,10 +12,10 @@ import torch
 
 from simdist.aggregation import DeMo, compressions
 from simdist.communication.descriptors import CollectiveOp
-from simdist.engines.wave_loop import StepOutcome
+from simdist.engines.lockstep import StepOutcome
 from simdist.errors import InputError
-from simdist.runs.assembly import build_engine, build_job, build_task
-from simdist.runs.running import run
+from simdist.runs.builders import build_engine, build_job, build_task
+from simdist.runs.runner import run
 from simdist.scenario import Scenario
 from simdist.scenario.loading import load_scenario, override, parse_set
 from simdist.schedules.every_step import WorkerState

@@ -34,8 +34,8 @@ from analysis.benchmarks.sides import federated_data
 from analysis.benchmarks.sides.dense_orth_dion import DenseOrthDion
 from analysis.benchmarks.sides.plain_loop import backward, leaves_of
 from simdist.engines.engine import LocalEngine
-from simdist.program.state import tensors_of
-from simdist.runs.assembly import build_engine, build_job, build_task
+from simdist.program.state_serialization import tensors_of
+from simdist.runs.builders import build_engine, build_job, build_task
 from simdist.scenario.loading import load_scenario
 
 SILENT = measuring.Sampler(1, lambda text: None)

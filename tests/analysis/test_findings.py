@@ -14,12 +14,12 @@ import pytest
 import simdist
 from analysis.findings import collect, figures, overlap, recompute, studies
 from scenarios import bandwidth_vs_convergence
-from simdist.results.comparison import compared
-from simdist.results.maps import target_map
-from simdist.scenario.explaining import checked
+from simdist.results.compare.best_method import target_map
+from simdist.results.compare.comparison import compared
 from simdist.scenario.loading import override
-from simdist.studies.checking import check_study
-from simdist.studies.reading import in_small
+from simdist.scenario.validation_errors import checked
+from simdist.studies.loading import in_small
+from simdist.studies.validation import check_study
 
 ROOT = Path(__file__).parents[2]
 TABLES = (ROOT / "analysis" / "findings" / "tables.md").read_text(encoding="utf-8")

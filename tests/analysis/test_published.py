@@ -12,7 +12,7 @@ from analysis.fidelity.measure_codecs import main as measure_codecs
 from analysis.fidelity.published.__main__ import TABLES, format_table, published
 from simdist.aggregation import compressions
 from simdist.codecs import codec_named, codecs
-from simdist.timing.codec_profiles import codec_times
+from simdist.timing.compute.codec_profiles import codec_times
 
 PAGE = Path(__file__).parents[2] / "docs/costs.md"
 

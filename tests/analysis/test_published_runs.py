@@ -10,8 +10,8 @@ import pytest
 from analysis.fidelity.published_runs.__main__ import main
 from analysis.fidelity.published_runs.pricing import GUESSES, price
 from analysis.fidelity.published_runs.rows import Table, table_of, tables
-from simdist.runs.model_plans import combinations
-from simdist.runs.planned import plan
+from simdist.runs.estimate.core import plan
+from simdist.runs.estimate.model_scenarios import combinations
 
 TABLES = list(tables())
 

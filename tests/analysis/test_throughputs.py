@@ -7,9 +7,9 @@ import csv
 import pytest
 
 from analysis.fidelity.throughputs.__main__ import HERE, judged
-from simdist.files.yaml_text import parse
-from simdist.runs.model_plans import combinations
-from simdist.runs.planned import plan
+from simdist.files.yaml_io import parse
+from simdist.runs.estimate.core import plan
+from simdist.runs.estimate.model_scenarios import combinations
 
 SMALL = {"workload.width": 256, "workload.depth": 2, "workload.heads": 4, "workload.hidden": 1024, "workload.batch": 64}
 

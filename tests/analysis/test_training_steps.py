@@ -11,7 +11,7 @@ from analysis.fidelity.training import measure
 from analysis.fidelity.training.judging import HEADINGS, cells, judge, order_kept
 from analysis.fidelity.training.measure import AGREE, LAUNCHES, STEPS, Launch, Measured, profile_file, read_cases
 from analysis.fidelity.training.predict import Prediction
-from simdist.timing.profiles import read_profile
+from simdist.timing.compute.profiles import read_profile
 
 
 def launch(seconds: float, **changes: object) -> Launch:

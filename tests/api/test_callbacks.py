@@ -11,7 +11,7 @@ from pandas.testing import assert_frame_equal
 
 import simdist
 from simdist.engines.engine import LocalEngine
-from simdist.engines.wave_loop import StepOutcome
+from simdist.engines.lockstep import StepOutcome
 from simdist.errors import InputError, RunError
 from tests.api.small import scenario
 
@@ -32,7 +32,7 @@ def test_a_run_that_was_stopped_goes_on_to_the_same_bits(
     engine: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if engine not in ("inline", "stacked"):
-        monkeypatch.setattr("simdist.runs.assembly.LocalEngine", Ahead)
+        monkeypatch.setattr("simdist.runs.builders.LocalEngine", Ahead)
         engine = "inline"
     chosen = scenario(engine={"name": engine})
     whole = simdist.run(chosen, tmp_path / "whole", progress=False)

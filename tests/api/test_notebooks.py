@@ -15,8 +15,8 @@ import pytest
 
 import simdist
 from simdist.errors import InputError
-from simdist.files.neighbours import PREFIX
-from simdist.ray.shipping import Luggage
+from simdist.files.sibling_imports import PREFIX
+from simdist.ray.runtime_env import Luggage
 from simdist.registry import arrive
 from tests.api.small import scenario
 

@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from simdist.codecs.buckets import ScaleFormat, cut, joined, scale_for
-from simdist.codecs.sums import tree_sum
+from simdist.codecs.deterministic_sum import tree_sum
 from tests.codecs.noises import spread
 
 

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from simdist.codecs import codec_named, payload_bytes
-from simdist.codecs.selection import Chunks, largest
+from simdist.codecs.topk_selection import Chunks, largest
 from tests.codecs.noises import seeded, spread
 
 

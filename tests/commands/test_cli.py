@@ -18,12 +18,12 @@ import simdist.runs
 from simdist.commands.cli import app
 from simdist.compat.numerics import NUMERICS_REVISION
 from simdist.errors import InputError, RunError
-from simdist.files.yaml_text import parse
+from simdist.files.yaml_io import parse
 from simdist.network import topologies
 from simdist.optimizers import AdamW, OrthDion, optimizers
-from simdist.runs import sweeping
-from simdist.runs.hooks import NOBODY, Hooks
-from simdist.runs.points import in_place
+from simdist.runs.callbacks import NOBODY, Hooks
+from simdist.runs.sweep import runner
+from simdist.runs.sweep.grid import in_place
 from simdist.scenario import Scenario, Sweep
 from simdist.scenario.loading import load_scenario
 
@@ -46,7 +46,7 @@ def call(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) ->
 
 
 class FakeRuns:
-    """Stands in for :mod:`simdist.runs.running`: writes what a run folder needs, and fails where it is told to."""
+    """Stands in for :mod:`simdist.runs.runner`: writes what a run folder needs, and fails where it is told to."""
 
     def __init__(self) -> None:
         self.scenarios: list[Scenario] = []
@@ -85,7 +85,7 @@ class FakeRuns:
 @pytest.fixture
 def runs(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> FakeRuns:
     fake = FakeRuns()
-    for name, function in (("running", "run"), ("resuming", "go_on")):
+    for name, function in (("runner", "run"), ("resume", "go_on")):
         module = types.ModuleType(f"simdist.runs.{name}")
         setattr(module, function, getattr(fake, function))
         monkeypatch.setitem(sys.modules, module.__name__, module)
@@ -239,7 +239,7 @@ def test_points_have_readable_names(scenario: str) -> None:
         "network.bandwidth": ["10Mbit/s", 1e9],
         "wire.params": ["bf16"],
     }
-    found = sweeping.points(Sweep(base=base, over=over))
+    found = runner.points(Sweep(base=base, over=over))
     assert [point.name for point in found] == [
         "optimizer=orth_dion-lr0.02-rank4,bandwidth=10Mbit-s,params=bf16",
         "optimizer=orth_dion-lr0.02-rank4,bandwidth=1e+09,params=bf16",
@@ -256,7 +256,7 @@ def test_names_are_short_and_last(scenario: str, tmp_path: Path) -> None:
     """A folder of before names were short keeps its own."""
     long = {"name": "orth_dion", "lr": 0.16, "weight_decay": 0.1, "rank": 4, "auxiliary": {"name": "adamw", "lr": 0.1}}
     sweep = Sweep(base=load_scenario(scenario), over={"optimizer": [long, {**long, "rank": 8}], "seed": [0]})
-    found = sweeping.points(sweep)
+    found = runner.points(sweep)
     names = [point.name for point in found]
     assert re.fullmatch(r"optimizer=orth_dion-lr0\.16-\w{6},seed=0", names[0])
     assert names[0] != names[1]
@@ -268,7 +268,7 @@ def test_names_are_short_and_last(scenario: str, tmp_path: Path) -> None:
 def test_names_that_cannot_be_folders_still_differ(scenario: str) -> None:
     base = load_scenario(scenario)
     files = ["file:/a b/c", "file:/a-b/c", "file:/" + "long/" * 60 + "1", "file:/" + "long/" * 60 + "2"]
-    names = [point.name for point in sweeping.points(Sweep(base=base, over={"workload.corpus": files}))]
+    names = [point.name for point in runner.points(Sweep(base=base, over={"workload.corpus": files}))]
     assert len(set(names)) == 4
     assert all(len(name) < 120 and "/" not in name and " " not in name for name in names)
 

@@ -17,8 +17,8 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from simdist.files.yaml_text import dump, parse
-from simdist.runs.running import run
+from simdist.files.yaml_io import dump, parse
+from simdist.runs.runner import run
 from simdist.scenario import Scenario
 from tests.runs.resumed_runs import report_quickly
 from tests.scenario.test_bad_input import Call

@@ -16,11 +16,11 @@ import torch
 from simdist.commands.cli import app
 from simdist.communication.descriptors import ComputeOp
 from simdist.network import RailOptimised
-from simdist.parallelism.memory import Moment
-from simdist.results.recorder import read_rows
-from simdist.runs.model_plans import combinations
-from simdist.runs.planned import Planned, plan
-from simdist.runs.planned_memory import SPARE, working_format
+from simdist.parallelism.memory_model import Moment
+from simdist.results.io.recorder import read_rows
+from simdist.runs.estimate.core import Planned, plan
+from simdist.runs.estimate.memory import SPARE, working_format
+from simdist.runs.estimate.model_scenarios import combinations
 from simdist.scenario import Scenario, Sweep
 from simdist.scenario.loading import load_scenario, override
 

@@ -10,12 +10,12 @@ from pathlib import Path
 import pytest
 
 from simdist import registry
-from simdist.commands import script
+from simdist.commands import script_entry
 from simdist.errors import InputError
-from simdist.results.tables import read_run
+from simdist.results.io.run_reader import read_run
 from simdist.scenario.loading import override
+from simdist.studies.loading import load_study
 from simdist.studies.overrides import override_study
-from simdist.studies.reading import load_study
 from simdist.units import parse_size
 from tests.runs.resumed_runs import call, report_quickly
 
@@ -47,7 +47,7 @@ def list_folders(folder):
 def python(tmp_path, monkeypatch):
     """Run source code as a script in this process and return its exit status."""
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(script, "run_and_exit", lambda command: command())
+    monkeypatch.setattr(script_entry, "run_and_exit", lambda command: command())
     monkeypatch.setattr(registry, "_script_folders", set())
 
     def run(source, *args):

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from simdist.files.yaml_text import dump, parse
+from simdist.files.yaml_io import dump, parse
 from tests.runs.resumed_runs import Call, call
 from tests.studies.test_study import SCENARIO, STUDY
 

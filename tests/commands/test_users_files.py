@@ -12,8 +12,8 @@ import pytest
 
 from simdist.commands.cli import app
 from simdist.scenario.loading import load_scenario
-from simdist.timing.profiles import read_profile
-from simdist.timing.stragglers import Trace
+from simdist.timing.compute.profiles import read_profile
+from simdist.timing.compute.stragglers import Trace
 from tests.scenario.test_bad_input import Call, expect
 from tests.scenario.test_bad_input import call as call
 from tests.scenario.test_bad_input import scenario as scenario

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from simdist.commands import watch_command
-from simdist.results.looking_on import note
+from simdist.results.live_status import note
 from tests.runs.resumed_runs import Call
 from tests.runs.resumed_runs import call as call
 

@@ -6,10 +6,10 @@ from dataclasses import replace
 
 import pytest
 
+from simdist.communication.algorithms import Direct, Plan, Ring
+from simdist.communication.algorithms.base import OPS
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, SendOp, SleepOp, StepOps
 from simdist.communication.ledger import COLUMNS, Ledger, one_plan
-from simdist.communication.plans import Direct, Plan, Ring
-from simdist.communication.plans.plan import OPS
 from simdist.program import MeshShape
 
 GATHER = CollectiveOp("all_gather", "shards", "param_gather", "blocks.0", "bf16", 1200)

@@ -17,10 +17,10 @@ from pathlib import Path
 from unittest.mock import patch
 
 import pandas as pd
+from simdist.results.recorder import Recorder
 
 import simdist
 from simdist.errors import InputError
-from simdist.results.recorder import Recorder
 
 INTERRUPT_AT = 3
 BASE = {

@@ -9,11 +9,11 @@ import pandas as pd
 import pytest
 
 from simdist import Scenario
-from simdist.engines.block_state import SavedBlock
+from simdist.engines.checkpoint_state import SavedBlock
 from simdist.errors import InputError
-from simdist.results.checkpoints import FORMAT
-from simdist.runs.resuming import go_on, resume
-from simdist.runs.sweeping import unlike_saved
+from simdist.results.io.checkpoints import FORMAT
+from simdist.runs.resume import go_on, resume
+from simdist.runs.sweep.runner import unlike_saved
 from tests.compat.make_interrupted import BASE, CASES, INTERRUPT_AT
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*deprecated:FutureWarning")

@@ -11,8 +11,8 @@ import pytest
 import simdist
 from simdist.compat.folder_format import FORMAT_VERSION, infer_format
 from simdist.compat.numerics import NUMERICS_REVISION, NumericsWarning, infer_revision
-from simdist.results.comparison import compare
-from simdist.results.headline import state_conclusion
+from simdist.results.compare.comparison import compare
+from simdist.results.reporting.headline import state_conclusion
 from tests.compat.make_folders import COMMANDS, FIXTURES, STUDY, write_inputs
 from tests.runs import resumed_runs
 

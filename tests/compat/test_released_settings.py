@@ -7,18 +7,18 @@ import pytest
 
 import simdist
 from simdist import Scenario
+from simdist.communication.algorithms import collectives_named
+from simdist.communication.algorithms.double_binary_tree import DoubleBinaryTree
 from simdist.communication.descriptors import ComputeOp
-from simdist.communication.plans import collectives_named
-from simdist.communication.plans.double_binary_tree import DoubleBinaryTree
 from simdist.compat.scenarios import upgrade_stored_scenario
 from simdist.errors import InputError
-from simdist.files.yaml_text import dump
+from simdist.files.yaml_io import dump
 from simdist.network import RailOptimised, Star
-from simdist.runs.planned import plan
-from simdist.runs.sweeping import points
+from simdist.runs.estimate.core import plan
+from simdist.runs.sweep.runner import points
 from simdist.scenario.loading import load, load_sweep, override, read_data
-from simdist.timing.compute_model import ComputeModel
-from simdist.timing.profiles import read_profile
+from simdist.timing.compute.model import ComputeModel
+from simdist.timing.compute.profiles import read_profile
 from tests.compat.settings_snapshot import REQUIRED, find_settings, import_modules, take_snapshot
 
 FIXTURES = Path(__file__).parent / "fixtures"

@@ -7,7 +7,7 @@ from typing import Any
 
 from torch import Tensor
 
-from simdist.engines.wire import Wiring
+from simdist.engines.codec_selection import Wiring
 from simdist.program import Worker
 from simdist.program.program import Program
 

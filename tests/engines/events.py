@@ -8,12 +8,12 @@ from typing import Any
 from torch import Tensor
 
 from simdist.communication.descriptors import WaveOps
-from simdist.communication.transcript import Reported, Transcript
-from simdist.engines.event_loop import EventLoop
-from simdist.runs.assembly import build_event_engine, build_job, build_task
-from simdist.runs.clocks import build_timeline
+from simdist.communication.event_log import Reported, Transcript
+from simdist.engines.event.loop import EventLoop
+from simdist.runs.builders import build_event_engine, build_job, build_task
+from simdist.runs.clock_builders import build_timeline
 from simdist.scenario import Scenario
-from simdist.timing.events import Event
+from simdist.timing.event.types import Event
 
 
 @dataclass

@@ -13,11 +13,11 @@ from torch import Tensor
 
 from simdist.communication.descriptors import CollectiveOp
 from simdist.communication.ledger import Ledger
-from simdist.engines.wave_loop import StepOutcome
+from simdist.engines.lockstep import StepOutcome
 from simdist.optimizers import optimizers
-from simdist.results.recorder import params_sha256
-from simdist.runs.assembly import build_engine, build_job, build_task
-from simdist.runs.clocks import build_pricer
+from simdist.results.io.recorder import params_sha256
+from simdist.runs.builders import build_engine, build_job, build_task
+from simdist.runs.clock_builders import build_pricer
 from simdist.scenario import Scenario
 from tests.engines.needs import NEEDS
 

@@ -8,8 +8,8 @@ from typing import Any
 
 from torch import Tensor
 
-from simdist.engines.agreement import Topic
-from simdist.engines.transport import Exchange, Like
+from simdist.engines.ipc.base import Exchange, Like
+from simdist.engines.ipc.desync_check import Topic
 
 #: a test that waits longer for a message has failed
 SECONDS = 200

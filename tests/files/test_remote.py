@@ -14,7 +14,7 @@ from fsspec.implementations.memory import MemoryFileSystem
 
 from simdist.errors import InputError, RunError
 from simdist.files.remote import NOTE, OWNER, claim_url, is_url, local_files, pull, push
-from simdist.results.landing import fetched, landing
+from simdist.results.io.staging import fetched, landing
 
 
 class Journal(MemoryFileSystem):

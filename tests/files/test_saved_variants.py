@@ -10,18 +10,18 @@ import pyarrow.parquet as pq
 import pytest
 
 from simdist.errors import InputError
-from simdist.files.json_text import parse_json
+from simdist.files.json_reader import parse_json
 from simdist.files.size_limits import GRAPH_LIMIT, MAX_TABLE_ROWS, TABLE_LIMIT, YAML_LIMIT
-from simdist.files.text import read_text
-from simdist.files.yaml_text import dump, parse
-from simdist.network.from_file import FromFile
-from simdist.network.trace import Trace
-from simdist.network.trace_columns import column
-from simdist.network.trace_files import read_recording
+from simdist.files.text_reader import read_text
+from simdist.files.yaml_io import dump, parse
+from simdist.network.builtin_topologies.from_file import FromFile
+from simdist.network.traces.columns import column
+from simdist.network.traces.config import Trace
+from simdist.network.traces.reader import read_recording
 from simdist.scenario.loading import read_data
-from simdist.studies.reading import load_study
-from simdist.timing import stragglers
-from simdist.timing.profiles import read_profile
+from simdist.studies.loading import load_study
+from simdist.timing.compute import stragglers
+from simdist.timing.compute.profiles import read_profile
 from simdist.units import parse_rate, parse_size, parse_time
 from simdist.workloads.data.corpus_files import read_files
 

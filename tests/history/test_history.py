@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 
-from simdist.machine.arithmetic import arithmetic, differences
-from simdist.runs.running import run
+from simdist.machine.numerics_fingerprint import arithmetic, differences
+from simdist.runs.runner import run
 from simdist.scenario import Scenario
 
 RECORDS = Path(__file__).parent

@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from simdist.linalg.costs import householder_qr, singular_vectors
-from simdist.optimizers.torch_bridge.operations import Operations
+from simdist.optimizers.torch_bridge.flop_counter import Operations
 
 CASES = {
     "qr": (torch.linalg.qr, 3_844_779),

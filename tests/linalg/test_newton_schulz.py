@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 import torch
 
-from simdist.linalg.leading_pairs import polar
 from simdist.linalg.newton_schulz import COEFFICIENTS, frobenius_norm, newton_schulz
+from simdist.linalg.truncated_svd import polar
 from simdist.program.random import normal
 
 #: singular values for a Gaussian 256 x 512 after five steps, measured for card 5

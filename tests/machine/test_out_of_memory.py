@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from simdist.errors import RunError
-from simdist.runs.running import run
+from simdist.runs.runner import run
 from simdist.scenario import Scenario
 
 GREEDY = """

@@ -7,13 +7,13 @@ from torch import Tensor, nn
 
 from simdist.optimizers import AdamW
 from simdist.program.objective import Draw
-from simdist.runs.assembly import build_task
+from simdist.runs.builders import build_task
 from simdist.scenario import Scenario
 from simdist.workloads.callables import resolve
-from simdist.workloads.drawing import keyed
 from simdist.workloads.module import ModuleTask, ModuleWorkload
-from simdist.workloads.own_module.calls import Calling
-from simdist.workloads.own_module.trial import trained_in
+from simdist.workloads.module_adapter.forward_call import Calling
+from simdist.workloads.module_adapter.probe import trained_in
+from simdist.workloads.rng import keyed
 from simdist.workloads.workload import Task
 
 

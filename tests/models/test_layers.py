@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 import torch
 
-from simdist.engines.shapes import META
+from simdist.engines.meta import META
 from simdist.errors import InputError
-from simdist.runs.assembly import build_engine, build_job, build_task
-from simdist.runs.planned import plan
+from simdist.runs.builders import build_engine, build_job, build_task
+from simdist.runs.estimate.core import plan
 from simdist.scenario import Scenario
 from simdist.workloads.workload import Task
 from tests.models import layers

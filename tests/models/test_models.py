@@ -11,9 +11,9 @@ from torch import Tensor
 
 from simdist.communication.descriptors import CollectiveOp
 from simdist.communication.ledger import Ledger
-from simdist.runs.assembly import build_engine, build_job, build_task
-from simdist.runs.clocks import build_pricer
-from simdist.runs.planned import plan
+from simdist.runs.builders import build_engine, build_job, build_task
+from simdist.runs.clock_builders import build_pricer
+from simdist.runs.estimate.core import plan
 from simdist.scenario import Scenario
 from simdist.workloads.module import ModuleTask
 from simdist.workloads.workload import Task

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from simdist.files.yaml_text import dump
+from simdist.files.yaml_io import dump
 from tests.models.catalogue import MODELS
 from tests.runs.resumed_runs import Call, call, cut, same_run, summary
 

@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from simdist.errors import InputError
-from simdist.runs.assembly import build_engine, build_job, build_task
+from simdist.runs.builders import build_engine, build_job, build_task
 from simdist.scenario import Scenario
 from simdist.workloads.workload import Task
 from tests.models import whole

@@ -10,9 +10,9 @@ import numpy as np
 from hypothesis import strategies as st
 
 from simdist.network import FlowSimulator, Route, Sharing
-from simdist.network.arrays import Floats, Links
-from simdist.network.flows import Window
-from simdist.network.variation import Jitter, Outage, Outages, Together, Variation
+from simdist.network.array_types import Floats, Links
+from simdist.network.bandwidth_variation import Jitter, Outage, Outages, Together, Variation
+from simdist.network.flow_simulator import Window
 
 
 @dataclass(frozen=True)

@@ -18,8 +18,8 @@ DRAWS = """
 import hashlib, math, sys
 import numpy as np
 from simdist.network.lognormal import exp, log, lognormal
-from simdist.network.variation import Jitter
-from simdist.timing.stragglers import Lognormal
+from simdist.network.bandwidth_variation import Jitter
+from simdist.timing.compute.stragglers import Lognormal
 
 places = np.random.default_rng(0).random(100_000)
 slowness = Lognormal(sigma=0.5).slowness(1000)

@@ -11,9 +11,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from simdist.network import Network, Route, Sharing, drain, max_min_rates
-from simdist.network.arrays import Floats
-from simdist.network.flows import Window
-from simdist.network.variation import Outage, Outages, Variation
+from simdist.network.array_types import Floats
+from simdist.network.bandwidth_variation import Outage, Outages, Variation
+from simdist.network.flow_simulator import Window
 from tests.network.catalogue import Sample, each_sample
 from tests.network.flow_cases import Case, cases, simulate, variations, watched
 

@@ -33,10 +33,10 @@ from simdist.optimizers import (
     OrthDion,
     Signum,
 )
+from simdist.optimizers.base import Rule
 from simdist.optimizers.low_rank.rank_schedule import RankSchedule
 from simdist.optimizers.numuon import KrylovSettings
-from simdist.optimizers.rule import Rule
-from simdist.optimizers.torch_bridge.rule import torch_rule
+from simdist.optimizers.torch_bridge.adapter import torch_rule
 from tests.optimizers import byte_forms as forms
 from tests.optimizers.byte_forms import Form
 from tests.optimizers.byte_forms_adaptive import adaptive

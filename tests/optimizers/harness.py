@@ -17,7 +17,7 @@ from torch import Tensor
 from simdist.optimizers import Assignment, MeshShape, Rule, stacks
 from simdist.program import Axis, Label, Mesh, Worker
 from simdist.program.random import normal
-from simdist.program.rank_loss import RANK_LOSS
+from simdist.program.rank_collapse import RANK_LOSS
 from simdist.program.requests import AllGather, AllToAll, Compute, Reduce, ReduceScatter
 from simdist.program.worker import WorkerOps
 

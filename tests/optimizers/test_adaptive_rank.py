@@ -12,10 +12,10 @@ import torch
 from torch import Tensor
 
 from simdist.optimizers import AdaDionV1, AdaDionV2, AdaDionV3, AdaOrthDion, Dion, MeshShape, OrthDion, Stack
+from simdist.optimizers.base import Rule
 from simdist.optimizers.low_rank.adaptive_rank import AdaptiveRank
-from simdist.optimizers.rule import Rule
 from simdist.program.random import normal
-from tests.optimizers import judges_adaptive as judges
+from tests.optimizers import references_adaptive as judges
 from tests.optimizers.harness import (
     DRIVERS,
     MESHES,

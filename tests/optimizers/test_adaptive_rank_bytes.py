@@ -12,7 +12,7 @@ from simdist.errors import InputError
 from simdist.optimizers import AdaDionV1, AdaDionV2, AdaDionV3, AdaOrthDion, MeshShape, stacks
 from simdist.optimizers.low_rank.adaptive_rank import AdaptiveRank
 from simdist.program.random import normal
-from tests.optimizers import judges_adaptive as judges
+from tests.optimizers import references_adaptive as judges
 from tests.optimizers.harness import (
     Cohort,
     Coroutines,

@@ -11,7 +11,7 @@ from torch import Tensor
 from simdist.optimizers.low_rank.mode_persistence import cleared_shares, matched
 from simdist.optimizers.low_rank.rank_controller import RankController, Ranks, active_columns, effective_rank
 from simdist.program.random import normal
-from tests.optimizers import judges_adaptive as judges
+from tests.optimizers import references_adaptive as judges
 
 
 def ranks_of(*rank: int) -> Ranks:

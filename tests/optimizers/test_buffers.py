@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from simdist.optimizers import Dion, MeshShape, OrthDion
-from simdist.optimizers.low_rank.power_step import LowRank
+from simdist.optimizers.low_rank.power_iteration import LowRank
 from tests.optimizers.byte_forms import ring
 from tests.optimizers.harness import (
     Cohort,

@@ -10,8 +10,8 @@ import torch
 from torch import Tensor
 
 from simdist.optimizers import Dion, MeshShape, Muon, OrthDion, muon
+from simdist.optimizers.base import Rule
 from simdist.optimizers.low_rank import left_factor, right_factor, sharded_qr
-from simdist.optimizers.rule import Rule
 from simdist.program import Worker
 from simdist.program.requests import AllGather, Reduce, ReduceScatter
 from tests.optimizers import byte_forms as forms

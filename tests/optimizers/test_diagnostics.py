@@ -10,9 +10,9 @@ import torch
 from torch import Tensor
 
 from simdist.optimizers import Dion, MeshShape, OrthDion
-from simdist.optimizers.low_rank.power_step import LowRank
+from simdist.optimizers.low_rank.power_iteration import LowRank
 from simdist.program.random import normal
-from tests.optimizers import judges
+from tests.optimizers import references
 from tests.optimizers.harness import (
     Coroutines,
     Driver,
@@ -61,7 +61,7 @@ def dense(parameter: Parameter, mesh: MeshShape, r: int, right_factor: str, beta
     """What is said of M = G + R with averaged gradients: the effective matrix on every mesh."""
     mean = mean_gradient(random_gradient(PARAMETERS), mesh)
     grads = [mean(parameter.name, step) for step in range(3)]
-    trace = judges.orth_dion(
+    trace = references.orth_dion(
         first_value(parameter),
         grads,
         torch.linalg.qr(normal((parameter.shape[0], r), 0, f"V/{parameter.name}"))[0],

@@ -14,7 +14,7 @@ from simdist.linalg.newton_schulz import COEFFICIENTS
 from simdist.optimizers import Dion2, Dion3, MeshShape, stacks
 from simdist.optimizers.spectral import update_scale
 from simdist.optimizers.submatrix import Submatrix
-from tests.optimizers import judges_others
+from tests.optimizers import references_others
 from tests.optimizers.byte_forms_submatrix import submatrix
 from tests.optimizers.harness import (
     MESHES,
@@ -29,7 +29,7 @@ from tests.optimizers.harness import (
     random_gradient,
     train,
 )
-from tests.optimizers.judges_others import Choice, Followed
+from tests.optimizers.references_others import Choice, Followed
 
 PARAMETERS = [Parameter("a", (10, 7)), Parameter("b", (10, 7)), Parameter("c", (5, 9)), Parameter("d", (6, 6))]
 GRADIENT = random_gradient(PARAMETERS)
@@ -64,10 +64,10 @@ def judged(rule: Submatrix, parameter: Parameter, mesh: MeshShape, steps: int = 
     x, scale = first_value(parameter), update_scale(rule.scale, m, n, min(m, n, taken))
     usual: dict[str, Any] = {"lr": rule.lr, "weight_decay": rule.weight_decay, "scale": scale}
     if isinstance(rule, Dion2):
-        return judges_others.dion2(x, grads, choice, ef=rule.ef_decay, **usual)
+        return references_others.dion2(x, grads, choice, ef=rule.ef_decay, **usual)
     assert isinstance(rule, Dion3)
     rescaled = m if rule.rescale == "exact" else rows
-    return judges_others.dion3(x, grads, choice, mu=rule.mu, beta2=rule.beta2, rescaled=rescaled, **usual)
+    return references_others.dion3(x, grads, choice, mu=rule.mu, beta2=rule.beta2, rescaled=rescaled, **usual)
 
 
 def momentum_of(outcome: Outcome, name: str) -> Tensor:

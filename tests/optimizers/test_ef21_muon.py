@@ -16,7 +16,7 @@ from simdist.optimizers import Assignment, EF21Muon, MeshShape, Muon, stacks
 from simdist.optimizers.spectral import update_scale
 from simdist.program import Worker
 from simdist.program.random import normal
-from tests.optimizers import judges_compressed as judges
+from tests.optimizers import references_compressed as judges
 from tests.optimizers.byte_forms import muon_owner
 from tests.optimizers.harness import (
     DRIVERS,
@@ -29,7 +29,7 @@ from tests.optimizers.harness import (
     random_gradient,
     train,
 )
-from tests.optimizers.law_runs import EVERYWHERE
+from tests.optimizers.invariant_runs import EVERYWHERE
 from tests.optimizers.test_engines import Real
 
 PARAMETERS = [Parameter("a", (10, 7)), Parameter("b", (10, 7)), Parameter("c", (10, 7)), Parameter("d", (6, 9))]

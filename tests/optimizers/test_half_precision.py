@@ -9,7 +9,7 @@ import torch
 
 from simdist.codecs import codecs
 from simdist.optimizers import optimizers
-from simdist.runs.assembly import build_engine, build_job, build_task
+from simdist.runs.builders import build_engine, build_job, build_task
 from simdist.scenario import Scenario
 from tests.aggregation.catalogue import CATALOGUE
 from tests.engines.needs import NEEDS

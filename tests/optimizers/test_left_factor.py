@@ -12,7 +12,7 @@ from torch import Tensor
 from simdist.linalg.orthonormalize import orthonormalize
 from simdist.optimizers import AdaDionV2, AdaDionV3, Dion, MeshShape, OrthDion
 from simdist.optimizers.low_rank.left_factor import left_factor_cost, make_left_factor
-from simdist.optimizers.low_rank.power_step import LeftSide, LowRank
+from simdist.optimizers.low_rank.power_iteration import LeftSide, LowRank
 from simdist.program.random import normal
 from tests.optimizers.harness import DRIVERS, Cohort, Driver, Parameter, first_value, random_gradient, train
 

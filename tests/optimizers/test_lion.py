@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from simdist.optimizers import Lion, MeshShape
-from tests.optimizers import judges_others
+from tests.optimizers import references_others
 from tests.optimizers.harness import (
     DRIVERS,
     Driver,
@@ -26,7 +26,7 @@ PARAMETERS = [Parameter("a", (10, 7)), Parameter("b", (10, 7)), Parameter("e", (
 @pytest.mark.parametrize("betas", [(0.9, 0.99), (0.95, 0.8)])
 def test_agrees_with_the_dense_judge(driver: Driver, mesh: MeshShape, betas: tuple[float, float]) -> None:
     outcome = agrees(
-        lambda p, grads: judges_others.lion(
+        lambda p, grads: references_others.lion(
             first_value(p), grads, lr=0.1, weight_decay=0.5 * (p.role == "matrix"), b1=betas[0], b2=betas[1]
         ),
         *(driver, mesh, Lion(lr=0.1, betas=betas, weight_decay=0.5), PARAMETERS),

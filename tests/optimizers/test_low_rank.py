@@ -11,9 +11,9 @@ from torch import Tensor
 
 from simdist.errors import InputError
 from simdist.optimizers import Dion, MeshShape, OrthDion, stacks
-from simdist.optimizers.rule import Rule
+from simdist.optimizers.base import Rule
 from simdist.program.random import normal
-from tests.optimizers import judges
+from tests.optimizers import references
 from tests.optimizers.harness import (
     MESHES,
     Cohort,
@@ -52,7 +52,9 @@ def test_dion_agrees_with_the_dense_judge(driver: Driver, mesh: MeshShape, rank:
         # as microsoft/dion decides: by the shards, and else so that the longer side is orthonormal
         transposed = mesh.shards > 1 or m < n
         v = normal((m if transposed else n, rank), 0, f"V/{parameter.name}")
-        return judges.dion(first_value(parameter), grads, v, lr=0.05, weight_decay=0.1, mu=0.9, transposed=transposed)
+        return references.dion(
+            first_value(parameter), grads, v, lr=0.05, weight_decay=0.1, mu=0.9, transposed=transposed
+        )
 
     agrees(judge, driver, mesh, rule, PARAMETERS)
 
@@ -179,7 +181,7 @@ def test_bad_ranks_are_refused_with_advice() -> None:
 def test_the_left_factors_of_successive_steps_turn() -> None:
     """The judge's random stream really exercises the power step: the subspace changes from step to step."""
     gradient = random_gradient(PARAMETERS)
-    trace = judges.orth_dion(
+    trace = references.orth_dion(
         first_value(PARAMETERS[0]),
         [gradient("a", step, 0) for step in range(5)],
         torch.linalg.qr(normal((10, 2), 0, "V/a"))[0],

@@ -12,7 +12,7 @@ from simdist.errors import InputError
 from simdist.linalg.newton_schulz import COEFFICIENTS
 from simdist.optimizers import MeshShape, Muon, stacks
 from simdist.optimizers.spectral import update_scale
-from tests.optimizers import judges, judges_muon
+from tests.optimizers import references, references_muon
 from tests.optimizers.harness import (
     DRIVERS,
     Coroutines,
@@ -24,7 +24,7 @@ from tests.optimizers.harness import (
     random_gradient,
     train,
 )
-from tests.optimizers.judges_muon import PARAMETERS
+from tests.optimizers.references_muon import PARAMETERS
 
 RULES = [
     Muon(lr=0.1),
@@ -42,7 +42,7 @@ needs_torch_muon = pytest.mark.skipif(not hasattr(torch.optim, "Muon"), reason="
 def test_agrees_with_the_dense_judge(driver: Driver, mesh: MeshShape, rule: Muon, form: str) -> None:
     table = COEFFICIENTS[rule.coefficients]
     agrees(
-        lambda p, grads: judges.muon(
+        lambda p, grads: references.muon(
             first_value(p),
             grads,
             lr=rule.lr,
@@ -115,8 +115,8 @@ def test_the_exact_kernel_takes_the_polar_factor(driver: Driver, mesh: MeshShape
 
     def judge(parameter: Parameter, grads: list[torch.Tensor]) -> torch.Tensor:
         x, scale = first_value(parameter), update_scale("rms", *parameter.shape, 1)
-        for direction in judges_muon.directions(grads, 0.8, ema=True, nesterov=True):
-            x = (1 - 0.1 * 0.1) * x - 0.1 * scale * judges_muon.polar(direction)
+        for direction in references_muon.directions(grads, 0.8, ema=True, nesterov=True):
+            x = (1 - 0.1 * 0.1) * x - 0.1 * scale * references_muon.polar(direction)
         return x
 
     agrees(judge, driver, mesh, rule, PARAMETERS, steps=3)

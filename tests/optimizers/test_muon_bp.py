@@ -9,7 +9,7 @@ import torch
 
 from simdist.optimizers import MeshShape, Muon, MuonBP
 from simdist.optimizers.spectral import update_scale
-from tests.optimizers import judges_muon
+from tests.optimizers import references_muon
 from tests.optimizers.harness import (
     Cohort,
     Coroutines,
@@ -21,7 +21,7 @@ from tests.optimizers.harness import (
     random_gradient,
     train,
 )
-from tests.optimizers.judges_muon import PARAMETERS, iterated
+from tests.optimizers.references_muon import PARAMETERS, iterated
 
 
 @everywhere
@@ -35,10 +35,10 @@ from tests.optimizers.judges_muon import PARAMETERS, iterated
 )
 def test_agrees_with_the_dense_judge(driver: Driver, mesh: MeshShape, rule: MuonBP) -> None:
     agrees(
-        lambda p, grads: judges_muon.muon_bp(
+        lambda p, grads: references_muon.muon_bp(
             first_value(p),
             grads,
-            iterated if rule.kernel == "newton_schulz" else judges_muon.polar,
+            iterated if rule.kernel == "newton_schulz" else references_muon.polar,
             lr=0.1,
             block_lr=rule.block_lr or 0.1,
             weight_decay=0.2,

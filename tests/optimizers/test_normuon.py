@@ -10,7 +10,7 @@ from pydantic import ValidationError
 
 from simdist.optimizers import MeshShape, Muon, NorMuon
 from simdist.optimizers.spectral import update_scale
-from tests.optimizers import judges_muon
+from tests.optimizers import references_muon
 from tests.optimizers.harness import (
     Cohort,
     Coroutines,
@@ -22,7 +22,7 @@ from tests.optimizers.harness import (
     random_gradient,
     train,
 )
-from tests.optimizers.judges_muon import PARAMETERS, iterated
+from tests.optimizers.references_muon import PARAMETERS, iterated
 
 
 @everywhere
@@ -33,7 +33,7 @@ def test_agrees_with_the_dense_judge(driver: Driver, mesh: MeshShape, form: str,
 
     def judge(parameter: Parameter, grads: list[torch.Tensor]) -> torch.Tensor:
         m, n = parameter.shape
-        return judges_muon.normuon(
+        return references_muon.normuon(
             first_value(parameter),
             grads,
             iterated,
@@ -55,7 +55,7 @@ def test_the_paper_variant_agrees_with_its_own_judge(driver: Driver, mesh: MeshS
     )
     same = {"lr": 0.1, "weight_decay": 0.2, "mu": 0.8, "beta2": 0.7}
     agrees(
-        lambda p, grads: judges_muon.normuon_paper(first_value(p), grads, judges_muon.polar, **same),
+        lambda p, grads: references_muon.normuon_paper(first_value(p), grads, references_muon.polar, **same),
         *(driver, mesh, rule, PARAMETERS),
         steps=3,
     )

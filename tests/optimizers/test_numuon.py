@@ -11,7 +11,7 @@ from simdist.optimizers.low_rank.rank_schedule import RankSchedule, pairs_of
 from simdist.optimizers.numuon import KrylovSettings
 from simdist.optimizers.spectral import update_scale
 from simdist.program.random import normal
-from tests.optimizers import judges_muon
+from tests.optimizers import references_muon
 from tests.optimizers.harness import (
     Cohort,
     Coroutines,
@@ -23,7 +23,7 @@ from tests.optimizers.harness import (
     random_gradient,
     train,
 )
-from tests.optimizers.judges_muon import PARAMETERS
+from tests.optimizers.references_muon import PARAMETERS
 
 FALLING = RankSchedule(shape="piecewise", start=0.6, pieces=((2, 0.3),))
 LOW = RankSchedule(shape="piecewise", start=0.4, pieces=((2, 0.2),))
@@ -51,7 +51,7 @@ class JudgedPairs:
     def __call__(self, m: torch.Tensor, k: int, step: int) -> torch.Tensor:
         krylov = self.rule.krylov
         if krylov is None:
-            return judges_muon.top_pairs(m, k)
+            return references_muon.top_pairs(m, k)
         width = min(k + krylov.oversampling, *m.shape)
         start = normal((max(m.shape), width), 0, f"krylov/{self.parameter.name}", step=step)
         if krylov.warm_start and self.warm is not None:
@@ -61,7 +61,7 @@ class JudgedPairs:
             a = m if m.shape[0] <= m.shape[1] else m.T
             q = torch.linalg.qr(a @ start).Q
             self.warm = torch.linalg.svd(q.T @ a, full_matrices=False).Vh.T
-        return judges_muon.krylov_pairs(m, k, start, krylov.iterations)
+        return references_muon.krylov_pairs(m, k, start, krylov.iterations)
 
 
 @everywhere
@@ -71,7 +71,7 @@ def test_agrees_with_the_dense_judge(driver: Driver, mesh: MeshShape, kind: str)
 
     def judge(parameter: Parameter, grads: list[torch.Tensor]) -> torch.Tensor:
         m, n = parameter.shape
-        return judges_muon.numuon(
+        return references_muon.numuon(
             first_value(parameter),
             grads,
             JudgedPairs(rule, parameter),

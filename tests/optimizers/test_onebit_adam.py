@@ -14,7 +14,7 @@ from torch import Tensor
 from simdist.codecs import codecs
 from simdist.optimizers import Assignment, MeshShape, OneBitAdam
 from simdist.program import Worker
-from tests.optimizers import judges_compressed as judges
+from tests.optimizers import references_compressed as judges
 from tests.optimizers.harness import (
     DRIVERS,
     MESHES,
@@ -27,7 +27,7 @@ from tests.optimizers.harness import (
     random_gradient,
     train,
 )
-from tests.optimizers.law_runs import EVERYWHERE
+from tests.optimizers.invariant_runs import EVERYWHERE
 from tests.printed_inputs import gradient
 
 RANKS, WARMUP, SHAPE = 2, 2, (8, 4)

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 import torch
 
-from simdist.linalg.leading_pairs import leading_pairs
 from simdist.linalg.orthonormalize import triangle
+from simdist.linalg.truncated_svd import leading_pairs
 from simdist.optimizers import optimizers
 from simdist.optimizers.spectral import Spectral
 from simdist.program.random import normal

@@ -26,7 +26,7 @@ from simdist.optimizers import (
     stacks,
 )
 from simdist.optimizers.low_rank import adaptive_rank
-from simdist.optimizers.low_rank import power_step as low_rank
+from simdist.optimizers.low_rank import power_iteration as low_rank
 from tests.optimizers.harness import Cohort, Coroutines, Driver, Parameter, first_value, train
 from tests.optimizers.printed import COMMITS, MOVED
 from tests.printed_inputs import gradient, sums

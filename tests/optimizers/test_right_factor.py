@@ -13,7 +13,7 @@ from simdist.optimizers.low_rank import left_factor
 from simdist.optimizers.low_rank.right_factor import RIGHT_FACTORS
 from simdist.optimizers.spectral import update_scale
 from simdist.program.random import normal
-from tests.optimizers import judges
+from tests.optimizers import references
 from tests.optimizers.harness import (
     MESHES,
     Cohort,
@@ -67,7 +67,7 @@ def test_agrees_with_the_dense_judge(driver: Driver, mesh: MeshShape, rank: int,
 
     def judge(parameter: Parameter, grads: list[Tensor]) -> Tensor:
         m, n = parameter.shape
-        return judges.orth_dion(
+        return references.orth_dion(
             first_value(parameter),
             grads,
             torch.linalg.qr(normal((m, rank), 0, f"V/{parameter.name}"))[0],
@@ -76,7 +76,7 @@ def test_agrees_with_the_dense_judge(driver: Driver, mesh: MeshShape, rank: int,
             scale=update_scale(rule.scale, m, n, rank),
             error_feedback=rule.error_feedback,
             beta=rule.beta,
-            right_factor="exact_svd" if rule.right_factor == "exact_svd" else judges.right_factor_of(rule),
+            right_factor="exact_svd" if rule.right_factor == "exact_svd" else references.right_factor_of(rule),
         ).x
 
     agrees(judge, driver, mesh, rule, PARAMETERS, steps=4)
@@ -95,7 +95,7 @@ def test_the_order_of_the_captured_inner_products() -> None:
     """Card 1: sum R_jj (qr_pos) <= ||W||_* (polar) <= sum ||w_j|| (colnorm), strictly for a Gaussian W."""
     for seed in range(5):
         w = normal((12, 5), seed, "w")
-        qr, polar, columns = (inner(w, judges.RIGHT[name](w)) for name in ("qr_pos", "polar", "colnorm"))
+        qr, polar, columns = (inner(w, references.RIGHT[name](w)) for name in ("qr_pos", "polar", "colnorm"))
         assert qr < polar < columns
         assert polar == pytest.approx(float(torch.linalg.svdvals(w).sum()), rel=1e-12)
 

@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from simdist.optimizers import MeshShape, Signum
-from tests.optimizers import judges_others
+from tests.optimizers import references_others
 from tests.optimizers.harness import (
     Cohort,
     Driver,
@@ -35,7 +35,7 @@ def sparse(name: str, step: int, worker: int) -> torch.Tensor:
 def test_agrees_with_the_dense_judge(driver: Driver, mesh: MeshShape, sign_of_zero: int, momentum: float) -> None:
     rule = Signum.model_validate({"lr": 0.1, "momentum": momentum, "weight_decay": 0.5, "sign_of_zero": sign_of_zero})
     outcome = agrees(
-        lambda p, grads: judges_others.signum(
+        lambda p, grads: references_others.signum(
             first_value(p),
             grads,
             lr=0.1,

@@ -12,7 +12,7 @@ from torch import Tensor
 
 from simdist.communication.descriptors import CollectiveOp
 from simdist.errors import InputError
-from simdist.runs.assembly import build_engine, build_job, build_task
+from simdist.runs.builders import build_engine, build_job, build_task
 from simdist.scenario import Scenario
 from simdist.workloads.workload import Task
 

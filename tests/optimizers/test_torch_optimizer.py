@@ -12,11 +12,11 @@ from torch import Tensor
 
 from simdist.errors import ProgramError
 from simdist.optimizers import AdamW, Assignment, MeshShape, Muon
-from simdist.optimizers.torch_bridge.rule import TorchOptimizer, TorchState, adapted
+from simdist.optimizers.torch_bridge.adapter import TorchOptimizer, TorchState, adapted
 from simdist.program import Worker
-from simdist.program.state import Loose, from_plain, to_plain
+from simdist.program.state_serialization import Loose, from_plain, to_plain
 from tests.optimizers.harness import Cohort, Coroutines, Driver, Parameter, first_value, train
-from tests.optimizers.torch_judge import PARAMETERS, STEPS, agrees, alike, alive, rule_of
+from tests.optimizers.torch_reference import PARAMETERS, STEPS, agrees, alike, alive, rule_of
 
 AUXILIARY = AdamW(lr=0.1)
 GALORE = {"rank": 2, "update_proj_gap": 2, "scale": 1.0, "projection_type": "std"}

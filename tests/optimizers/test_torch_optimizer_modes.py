@@ -12,11 +12,11 @@ from torch import Tensor
 
 from simdist.errors import InputError, ProgramError
 from simdist.optimizers import SGD, Assignment, MeshShape
-from simdist.optimizers.torch_bridge.rule import TorchOptimizer, torch_rule
+from simdist.optimizers.torch_bridge.adapter import TorchOptimizer, torch_rule
 from simdist.program import Worker
-from simdist.program.state import to_plain
+from simdist.program.state_serialization import to_plain
 from tests.optimizers.harness import Before, Cohort, Coroutines, Driver, train
-from tests.optimizers.torch_judge import PARAMETERS, STEPS, Make, alike, lives, rule_of
+from tests.optimizers.torch_reference import PARAMETERS, STEPS, Make, alike, lives, rule_of
 
 BASE = {"name": "torch.optim:RMSprop", "momentum": 0.5}
 

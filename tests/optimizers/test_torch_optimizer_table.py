@@ -10,11 +10,11 @@ import torch
 from pydantic import ValidationError
 
 from simdist.optimizers import MeshShape, optimizers
+from simdist.optimizers.torch_bridge.adapter import TorchOptimizer, adapted
 from simdist.optimizers.torch_bridge.elementwise import ELEMENTWISE, acts_by_number
-from simdist.optimizers.torch_bridge.rule import TorchOptimizer, adapted
-from simdist.optimizers.torch_bridge.trial import difference_on_shards
+from simdist.optimizers.torch_bridge.probe import difference_on_shards
 from tests.optimizers.harness import Cohort, Coroutines
-from tests.optimizers.torch_judge import Make, agrees
+from tests.optimizers.torch_reference import Make, agrees
 
 
 def rule_of(path: str, **arguments: Any) -> TorchOptimizer:

@@ -18,15 +18,15 @@ from typing import Any
 import pytest
 from typer.main import get_command
 
-from simdist.commands import script
+from simdist.commands import script_entry
 from simdist.commands.cli import app
-from simdist.commands.completing import scenario_keys
+from simdist.commands.shell_completion import scenario_keys
 from simdist.registry import load_file
-from simdist.runs.going_on import check_keys
-from simdist.runs.model_plans import combinations
-from simdist.runs.sweeping import points
+from simdist.runs.estimate.model_scenarios import combinations
+from simdist.runs.resume_validation import check_keys
+from simdist.runs.sweep.runner import points
 from simdist.scenario import Scenario
-from simdist.scenario.keys import CHOICES
+from simdist.scenario.dotted_keys import CHOICES
 from simdist.scenario.loading import load_scenario, load_sweep, parse_over, parse_set
 from tests.pages.blocks import BLOCKS, PAGES, ROOT, SHELLS, Block, commands, inline_commands
 from tests.pages.desk import SHOWN, key_of, lay
@@ -91,9 +91,9 @@ def _expand_scenario_command(words: list[str]) -> list[str]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(sys, "argv", words)
         patch.syspath_prepend(Path(words[0]).resolve().parent)
-        patch.setattr(script, "register_script", lambda file: None)
-        patch.setattr(script, "run_and_exit", lambda dispatch: dispatch())
-        patch.setattr(script, "app", lambda arguments, **_: expanded.extend(arguments))
+        patch.setattr(script_entry, "register_script", lambda file: None)
+        patch.setattr(script_entry, "run_and_exit", lambda dispatch: dispatch())
+        patch.setattr(script_entry, "app", lambda arguments, **_: expanded.extend(arguments))
         runpy.run_path(words[0], run_name="__main__")
     return expanded
 

@@ -30,11 +30,11 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from simdist.optimizers import AdamW
 from simdist.program.objective import Draw
-from simdist.runs.assembly import build_task
+from simdist.runs.builders import build_task
 from simdist.scenario import Scenario
-from simdist.workloads.footprint import checkpointed
+from simdist.workloads.activation_memory import checkpointed
 from simdist.workloads.module import ModuleTask, ModuleWorkload
-from simdist.workloads.own_module.calls import Calling
+from simdist.workloads.module_adapter.forward_call import Calling
 from simdist.workloads.workload import Task
 
 #: c10d operator -> simdist's name of it, and which of its arguments is the full message S

@@ -7,14 +7,14 @@ from typing import Any
 
 import pytest
 
+from simdist.communication.algorithms import Ring
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, WaveOps
-from simdist.communication.plans import Ring
 from simdist.network import FullMesh, Star
-from simdist.runs.assembly import build_engine, build_job, build_task
+from simdist.runs.builders import build_engine, build_job, build_task
 from simdist.scenario import Scenario
-from simdist.timing.compute_model import ComputeModel
+from simdist.timing.compute.model import ComputeModel
 from simdist.timing.overlap import FSDP
-from simdist.timing.pricing import StepPricer
+from simdist.timing.step_time import StepPricer
 from tests.parallelism.fsdp_streams import Work, ends, noted
 from tests.parallelism.real_fsdp import fake_processes, train
 from tests.parallelism.test_real_fsdp import CUTS, FROZEN, Cut, scenario

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from simdist.communication.descriptors import StepOps
-from simdist.runs.assembly import build_engine, build_job, build_task
+from simdist.runs.builders import build_engine, build_job, build_task
 from simdist.scenario import Scenario
 from simdist.timing.overlap import DDP
 from simdist.workloads.workload import Task

@@ -8,8 +8,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from torch import Tensor
 
+from simdist.engines.cohort.stacked import cohort
 from simdist.engines.inline import inline_worker
-from simdist.engines.stacked import cohort
 from simdist.errors import ProgramError
 from simdist.program import Axis, Label, MeshShape
 from simdist.program.requests import AllGather, AllToAll, Broadcast, Reduce, ReduceScatter

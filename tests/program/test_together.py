@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from simdist.program import Axis, together
-from simdist.program.ask import ask, ask_wave
 from simdist.program.requests import Reduce, Sleep, Wave
+from simdist.program.suspend import ask, ask_wave
 
 
 async def naps(*seconds: float) -> list[Any]:

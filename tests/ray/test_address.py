@@ -13,7 +13,7 @@ import ray
 from simdist.errors import InputError
 from simdist.ray import address as ray_address
 from simdist.ray.cluster import connect
-from simdist.runs.running import run
+from simdist.runs.runner import run
 from simdist.scenario import Scenario
 
 

@@ -15,15 +15,15 @@ import ray
 
 from simdist.errors import InputError
 from simdist.ray import actors as ray_actors
-from simdist.ray import places as ray_places
-from simdist.ray import shipping as ray_shipping
+from simdist.ray import placement as ray_places
+from simdist.ray import runtime_env as ray_shipping
 from simdist.ray.cluster import connect, cores, disconnect, kept_alive
-from simdist.ray.places import largest_share, warn_if_crowded
-from simdist.results.recorder import params_sha256
-from simdist.runs.assembly import build_engine, build_job, build_task
-from simdist.runs.carrying_out import carrying_out
-from simdist.runs.running import run
-from simdist.runs.sweeping import run_sweep
+from simdist.ray.placement import largest_share, warn_if_crowded
+from simdist.results.io.recorder import params_sha256
+from simdist.runs.builders import build_engine, build_job, build_task
+from simdist.runs.runner import run
+from simdist.runs.sweep.launcher import carrying_out
+from simdist.runs.sweep.runner import run_sweep
 from simdist.scenario import Scenario, Sweep
 from tests.ray.several_nodes import cluster_of
 
@@ -146,7 +146,7 @@ def test_nodes_need_no_simdist_of_their_own(project: Path, address: str) -> None
     (project / "results").symlink_to(project.parent)
     connect(address, 1)
     try:
-        found = ray.get(ray.remote(lambda: __import__("simdist.results.disk").results.disk.__file__).remote())
+        found = ray.get(ray.remote(lambda: __import__("simdist.results.io.atomic").results.disk.__file__).remote())
         assert "/runtime_resources/py_modules_files/" in found
     finally:
         disconnect()

@@ -16,20 +16,20 @@ import pytest
 import ray
 import torch
 
-from simdist.engines.blocks import split_into_blocks
+from simdist.engines.codec_selection import Wiring
 from simdist.engines.engine import LocalEngine
-from simdist.engines.wire import Wiring
+from simdist.engines.worker_partition import split_into_blocks
 from simdist.errors import InputError, ProgramError, RunError, WorkersLost
-from simdist.machine.own_folders import own_folder
+from simdist.machine.tempdirs import own_folder
 from simdist.optimizers import optimizers
 from simdist.program import MeshShape, Worker
 from simdist.program.program import Program
 from simdist.ray import embedded as ray_embedded
 from simdist.ray.cluster import given
 from simdist.ray.engine import RayEngine
-from simdist.results.recorder import params_sha256
-from simdist.runs.assembly import build_engine, build_job, build_program, build_task
-from simdist.runs.running import run
+from simdist.results.io.recorder import params_sha256
+from simdist.runs.builders import build_engine, build_job, build_program, build_task
+from simdist.runs.runner import run
 from simdist.scenario import Scenario
 from tests.engines.needs import NEEDS
 from tests.ray import shared

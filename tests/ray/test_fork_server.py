@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from simdist.machine.own_folders import own_folder
+from simdist.machine.tempdirs import own_folder
 from simdist.ray.fork_server import fork_server
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="elsewhere nothing is forked")

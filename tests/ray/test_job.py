@@ -19,8 +19,8 @@ from typing import Any
 
 import pytest
 
-from simdist.files.yaml_text import dump
-from simdist.runs.running import run
+from simdist.files.yaml_io import dump
+from simdist.runs.runner import run
 from simdist.scenario import Scenario
 from tests.ray.private_home import make_private_home
 

@@ -14,11 +14,11 @@ import pytest
 import ray
 
 from simdist.errors import InputError
+from simdist.ray import file_transfer as ray_travel
 from simdist.ray import tasks as ray_tasks
-from simdist.ray import travel as ray_travel
 from simdist.ray.cluster import kept_alive
+from simdist.ray.file_transfer import Arrival, travelling
 from simdist.ray.tasks import Call, _Flight, fill_folders
-from simdist.ray.travel import Arrival, travelling
 from tests.ray import shared
 
 pytestmark = pytest.mark.usefixtures("cluster")

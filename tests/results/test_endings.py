@@ -12,11 +12,11 @@ import pyarrow
 import pyarrow.parquet
 import pytest
 
-from simdist.results import report as reports
-from simdist.results.compared_tables import winners
-from simdist.results.comparison import compare
-from simdist.results.measures import smooth
-from simdist.results.report import report
+from simdist.results.compare.comparison import compare
+from simdist.results.compare.loss_metrics import smooth
+from simdist.results.reporting import html_report as reports
+from simdist.results.reporting.html_report import report
+from simdist.results.summary_tables.comparison import winners
 
 #: how a run ended -> what is written for it, and its losses from the last row backwards (as they are where none)
 ENDINGS: dict[str, tuple[dict[str, Any], list[float]]] = {

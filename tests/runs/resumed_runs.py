@@ -12,10 +12,10 @@ import pyarrow.parquet as pq
 import pytest
 
 from simdist.commands.cli import app
-from simdist.files.yaml_text import dump
-from simdist.results import report as reports
-from simdist.runs import utilisation
-from tests.engines.test_block_state import scenario
+from simdist.files.yaml_io import dump
+from simdist.results.reporting import html_report as reports
+from simdist.runs.retime import utilization
+from tests.engines.test_checkpoint_state import scenario
 
 STEPS = 7
 #: columns of the tables that a repetition need not have
@@ -33,8 +33,8 @@ Call = Callable[..., tuple[int, str, str]]
 def report_quickly(monkeypatch: pytest.MonkeyPatch) -> None:
     """Leave out the slow parts of reports, which other tests hold: pictures, and a fine search of bandwidths."""
     monkeypatch.setattr(reports, "draw_all", lambda *anything: [])
-    monkeypatch.setattr(utilisation, "GRID", (1e6, 1e9))
-    monkeypatch.setattr(utilisation, "PRECISION", 1e4)
+    monkeypatch.setattr(utilization, "GRID", (1e6, 1e9))
+    monkeypatch.setattr(utilization, "PRECISION", 1e4)
 
 
 @pytest.fixture

@@ -19,7 +19,7 @@ import pytest
 import torch
 
 from simdist.commands.cli import app
-from simdist.files.yaml_text import dump
+from simdist.files.yaml_io import dump
 from tests.runs.resumed_runs import HEARING
 
 Call = Callable[..., tuple[int, str]]

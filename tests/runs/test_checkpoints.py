@@ -13,10 +13,10 @@ from typing import Any
 import pytest
 import torch
 
-from simdist.files.yaml_text import dump
-from simdist.results.folder import held
-from simdist.runs.running import run
-from tests.engines.test_block_state import scenario
+from simdist.files.yaml_io import dump
+from simdist.results.io.output_folder import held
+from simdist.runs.runner import run
+from tests.engines.test_checkpoint_state import scenario
 from tests.runs.resumed_runs import STEPS, Call, call, copy_of, cut, prepared, rows, same_run, summary, whole
 
 __all__ = ["call", "copy_of", "whole"]  # fixtures

@@ -11,16 +11,16 @@ import rich.style  # noqa: F401 - draws a number when it is imported
 import torch
 
 from simdist.codecs import codec_named
-from simdist.results.recorder import params_sha256
-from simdist.runs.assembly import build_engine, build_job, build_task
+from simdist.results.io.recorder import params_sha256
+from simdist.runs.builders import build_engine, build_job, build_task
 from simdist.scenario import Scenario
 from tests.aggregation.catalogue import CATALOGUE as COMPRESSIONS
 from tests.codecs.catalogue import CATALOGUE as CODECS
 from tests.codecs.noises import seeded, spread
-from tests.engines.test_block_state import scenario
+from tests.engines.test_checkpoint_state import scenario
 from tests.models.catalogue import MODELS
 from tests.optimizers.catalogue import CASES, Case
-from tests.workloads.test_laws import WORKLOADS
+from tests.workloads.test_invariants import WORKLOADS
 
 
 def state() -> list[Any]:

@@ -15,13 +15,14 @@ from typing import Any, ClassVar
 import pytest
 
 from simdist.engines.engine import Engine, LocalEngine
-from simdist.engines.wave_loop import StepOutcome
+from simdist.engines.lockstep import StepOutcome
 from simdist.errors import WorkersLost
-from simdist.files.yaml_text import dump
-from simdist.results import checkpoints, disk, recorder
-from simdist.runs import assembly, lockstep_run
-from simdist.runs.event_record import EventRecord
-from tests.engines.test_block_state import scenario
+from simdist.files.yaml_io import dump
+from simdist.results.io import atomic, checkpoints, recorder
+from simdist.runs import builders
+from simdist.runs.event.record import EventRecord
+from simdist.runs.lockstep import driver
+from tests.engines.test_checkpoint_state import scenario
 from tests.runs.resumed_runs import HEARING, Call, call, copy_of, same_run, settings, summary, whole
 
 __all__ = ["call", "copy_of", "whole"]  # fixtures
@@ -69,14 +70,14 @@ class Frail(LocalEngine):
 
 @pytest.fixture
 def frail(monkeypatch: pytest.MonkeyPatch) -> set[int]:
-    build = assembly.build_engine
+    build = builders.build_engine
 
     def fragile(*args: Any) -> Engine:
         engine = build(*args)
         engine.__class__ = Frail
         return engine
 
-    monkeypatch.setattr(lockstep_run, "build_engine", fragile)
+    monkeypatch.setattr(driver, "build_engine", fragile)
     Frail.losses = set()
     return Frail.losses
 
@@ -104,7 +105,7 @@ def test_there_is_an_end_to_new_starts(call: Call, whole: Path, frail: set[int])
 
 
 def test_a_step_that_fails_keeps_the_state_before_it(call: Call, whole: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    block = lockstep_run.LockstepRecord
+    block = driver.LockstepRecord
 
     def failing(self: Any, outcome: StepOutcome) -> None:
         if outcome.step == 6:
@@ -139,7 +140,7 @@ def test_a_step_that_fails_keeps_the_state_before_it(call: Call, whole: Path, mo
 def test_a_full_disk_is_named_and_the_last_checkpoint_stays(
     call: Call, whole: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    write = disk.write_whole
+    write = atomic.write_whole
 
     def full(path: Path, data: bytes) -> None:
         if "00000004" in str(path.parent):

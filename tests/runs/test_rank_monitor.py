@@ -5,9 +5,9 @@ from __future__ import annotations
 import pyarrow.parquet as pq
 import pytest
 
-from simdist.program.rank_loss import RANK_LOSS
+from simdist.program.rank_collapse import RANK_LOSS
 from simdist.runs.rank_monitor import PATIENCE, RankMonitor
-from simdist.runs.running import run
+from simdist.runs.runner import run
 from simdist.scenario import Scenario
 
 TEACHER = {"name": "teacher", "rows": 32, "columns": 32, "noise": 0.0, "spectrum": [1.0, 0.5]}

@@ -12,7 +12,7 @@ import pytest
 
 from simdist.commands.cli import app
 from simdist.files.remote import local_files
-from simdist.files.yaml_text import dump
+from simdist.files.yaml_io import dump
 
 Call = Callable[..., tuple[int, str, str]]
 SCENARIO: dict[str, Any] = {

@@ -14,8 +14,8 @@ import pytest
 
 from simdist.commands.cli import report_error
 from simdist.errors import RunError
-from simdist.runs import running
-from simdist.runs.running import run
+from simdist.runs import runner
+from simdist.runs.runner import run
 from simdist.scenario import Scenario
 from simdist.scenario.loading import load_scenario
 
@@ -371,14 +371,14 @@ def test_other_optimizers_that_diverge_end_as_clearly(optimizer: str, tmp_path: 
 
 
 def test_an_interrupted_run_keeps_what_there_is(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    add_row = running.Session.add_row
+    add_row = runner.Session.add_row
 
-    def interrupted(self: running.Session, step_bytes: int, row: dict[str, Any]) -> None:
+    def interrupted(self: runner.Session, step_bytes: int, row: dict[str, Any]) -> None:
         add_row(self, step_bytes, row)
         if row["step"] == 4:
             raise KeyboardInterrupt
 
-    monkeypatch.setattr(running.Session, "add_row", interrupted)
+    monkeypatch.setattr(runner.Session, "add_row", interrupted)
     with pytest.raises(KeyboardInterrupt, match="interrupted; everything up to step 4 is in") as caught:
         run(scenario(), out=tmp_path / "run", progress=False)
     assert report_error(caught.value) == 130

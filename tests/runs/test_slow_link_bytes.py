@@ -4,9 +4,9 @@ import json
 
 import pytest
 
-from simdist.files.yaml_text import dump
-from simdist.results.tables import read_run
-from simdist.results.traffic import accumulate_slow_link_bytes
+from simdist.files.yaml_io import dump
+from simdist.results.compare.traffic import accumulate_slow_link_bytes
+from simdist.results.io.run_reader import read_run
 from tests.runs.resumed_runs import call
 
 __all__ = ["call"]  # fixture

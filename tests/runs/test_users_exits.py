@@ -76,7 +76,7 @@ def test_an_optimizer_that_does_has_failed_and_its_record_is_kept(
 
 
 STRAGGLERS = """
-from simdist.timing.stragglers import Stragglers
+from simdist.timing.compute.stragglers import Stragglers
 class Ends(Stragglers):
     name: str = "ends"
     def slowness(self, workers): return self.of_step

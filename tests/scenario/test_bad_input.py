@@ -13,7 +13,7 @@ import torch
 
 from simdist.commands.cli import app
 from simdist.errors import InputError
-from simdist.files.yaml_text import dump
+from simdist.files.yaml_io import dump
 from simdist.scenario import Scenario
 from simdist.workloads.callables import resolve
 

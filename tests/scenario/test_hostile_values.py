@@ -15,10 +15,10 @@ from hypothesis import strategies as st
 from pydantic import BaseModel
 
 from simdist.errors import InputError
-from simdist.files.yaml_text import parse
+from simdist.files.yaml_io import parse
 from simdist.scenario import Scenario
 from simdist.scenario.loading import load_scenario, override, parse_set
-from simdist.scenario.sizes import check_size
+from simdist.scenario.size_limits import check_size
 from tests.scenario.test_bad_input import Call, expect
 from tests.scenario.test_bad_input import call as call
 from tests.scenario.test_bad_input import scenario as scenario

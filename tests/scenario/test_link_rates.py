@@ -12,11 +12,11 @@ import pytest
 
 from simdist.commands.cli import app
 from simdist.network import RailOptimised, Star, Topology, TwoLevel, Wan
-from simdist.results.comparison import compare
+from simdist.results.compare.comparison import compare
 from simdist.results.figures.comparison import draw_all
-from simdist.results.tables import find_runs
-from simdist.runs.running import run
-from simdist.runs.utilisation import utilisations
+from simdist.results.io.run_reader import find_runs
+from simdist.runs.retime.utilization import utilisations
+from simdist.runs.runner import run
 from simdist.scenario import Scenario
 from simdist.scenario.link_rates import other_rates, unmoved, without_unit
 from simdist.scenario.loading import override

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from simdist.files.yaml_text import parse
+from simdist.files.yaml_io import parse
 from simdist.scenario.loading import load_scenario, override, parse_set
 from tests.scenario.test_bad_input import Call
 from tests.scenario.test_bad_input import call as call
@@ -19,7 +19,7 @@ FILES = {
     "trace.csv": "seconds,bandwidth\n0,10Mbit/s\n",
     "slow.csv": "step,worker,slowness\n1,0,2\n",
     "profile.yaml": "forward: 5ms\n",
-    "mine.py": "from simdist.optimizers import SGD\nfrom simdist.communication.plans import Ring\n"
+    "mine.py": "from simdist.optimizers import SGD\nfrom simdist.communication.algorithms import Ring\n"
     "class Rule(SGD):\n    name: str = 'rule'\n"
     "class Plan(Ring):\n    pass\n",
 }

@@ -11,13 +11,13 @@ from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
 from simdist.errors import InputError
-from simdist.files.yaml_text import dump, parse
+from simdist.files.yaml_io import dump, parse
 from simdist.network import Star
 from simdist.optimizers import AdamW, OrthDion
 from simdist.optimizers.learning_rate import LearningRate
 from simdist.scenario import Scenario, Sweep, check_fits
 from simdist.scenario.loading import load, load_scenario, override, parse_set
-from simdist.timing.devices import ComputeSettings
+from simdist.timing.compute.settings import ComputeSettings
 from simdist.workloads import ByteGPT
 from simdist.workloads.workload import ParamSpec, Unit
 

@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 
 from simdist.errors import InputError
-from simdist.runs.model_plans import combinations
-from simdist.runs.sweeping import points
+from simdist.runs.estimate.model_scenarios import combinations
+from simdist.runs.sweep.runner import points
 from simdist.scenario import Sweep
-from simdist.scenario.explaining import checked
 from simdist.scenario.loading import load, load_scenario, load_sweep
+from simdist.scenario.validation_errors import checked
 from tests.scenario.test_bad_input import Call, expect
 from tests.scenario.test_bad_input import call as call
 from tests.scenario.test_bad_input import scenario as scenario

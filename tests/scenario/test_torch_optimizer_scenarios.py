@@ -15,11 +15,11 @@ from torch import Tensor
 from simdist.commands.cli import app
 from simdist.engines.engine import LocalEngine
 from simdist.errors import InputError, ProgramError
-from simdist.files.yaml_text import parse
+from simdist.files.yaml_io import parse
 from simdist.optimizers import AdamW
-from simdist.optimizers.torch_bridge.rule import TorchOptimizer
-from simdist.runs.assembly import build_engine, build_job, build_task
-from simdist.runs.running import run
+from simdist.optimizers.torch_bridge.adapter import TorchOptimizer
+from simdist.runs.builders import build_engine, build_job, build_task
+from simdist.runs.runner import run
 from simdist.scenario import Scenario, check_fits
 from simdist.scenario.loading import load_scenario, override, parse_set
 

@@ -17,7 +17,7 @@ import torch
 from torch import Tensor
 
 from simdist.commands.cli import app
-from simdist.runs.running import run
+from simdist.runs.runner import run
 from simdist.scenario import Scenario
 from simdist.workloads import Teacher
 from tests.engines.events import trained

@@ -9,15 +9,15 @@ import pytest
 import torch
 from torch import Tensor
 
-from simdist.engines.wave_loop import LockstepBlock
+from simdist.engines.lockstep import LockstepBlock
 from simdist.optimizers import SGD, AdamW, Muon
-from simdist.runs.assembly import build_task
-from simdist.runs.planned import plan
+from simdist.runs.builders import build_task
+from simdist.runs.estimate.core import plan
 from simdist.scenario import Scenario
 from simdist.scenario.loading import override
 from simdist.schedules import DiLoCo
-from tests.engines.test_block_state import resumes_to_the_same_bits
-from tests.engines.test_block_state import scenario as half_done
+from tests.engines.test_checkpoint_state import resumes_to_the_same_bits
+from tests.engines.test_checkpoint_state import scenario as half_done
 from tests.schedules.test_over_replicas import rows
 from tests.schedules.test_training_pass import GPT, Trained, close, scenario
 

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from simdist.errors import InputError
-from simdist.runs.assembly import build_engine, build_job, build_task
+from simdist.runs.builders import build_engine, build_job, build_task
 from simdist.scenario import Scenario
 from tests.engines.events import trained as trained_apart
 

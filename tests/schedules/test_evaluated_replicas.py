@@ -10,9 +10,9 @@ import pytest
 import torch
 
 from simdist.errors import InputError
-from simdist.runs.assembly import build_engine, build_job, build_task
-from simdist.runs.resuming import resume
-from simdist.runs.running import run
+from simdist.runs.builders import build_engine, build_job, build_task
+from simdist.runs.resume import resume
+from simdist.runs.runner import run
 from simdist.scenario import Scenario
 from tests.runs.resumed_runs import cut, rows, summary
 

@@ -12,8 +12,8 @@ import torch
 from torch import Tensor
 
 from simdist.errors import InputError
-from simdist.runs.assembly import build_job, build_task
-from simdist.runs.running import run
+from simdist.runs.builders import build_job, build_task
+from simdist.runs.runner import run
 from simdist.scenario import Scenario
 from simdist.schedules import Gossip
 from simdist.schedules.gossip import weights_of

@@ -12,12 +12,12 @@ from torch import Tensor
 
 import simdist
 from simdist.aggregation.aggregation import Tensors
-from simdist.aggregation.members import Comparing, Members
-from simdist.communication.plans import Direct
+from simdist.aggregation.gathered_gradients import Comparing, Members
+from simdist.communication.algorithms import Direct
 from simdist.errors import SimdistError
 from simdist.program import Worker
 from simdist.program.program import Program, Report
-from simdist.runs.planned import plan
+from simdist.runs.estimate.core import plan
 from simdist.schedules import Job, Schedule
 from tests.runs.resumed_runs import Call, call
 

@@ -13,15 +13,15 @@ from torch import Tensor
 
 from simdist.codecs import Codec, Noise, Payload
 from simdist.errors import Diverged, InputError
-from simdist.files.yaml_text import parse
-from simdist.results.tables import read_run
-from simdist.runs.sweeping import read_summary
-from simdist.runs.watching import Board
+from simdist.files.yaml_io import parse
+from simdist.results.io.run_reader import read_run
+from simdist.runs.observers import Board
+from simdist.runs.sweep.runner import read_summary
 from simdist.scenario import Scenario
-from simdist.scenario.explaining import checked
-from simdist.studies.reading import in_small, load_study
+from simdist.scenario.validation_errors import checked
+from simdist.studies.early_stopping import StopDiverged
+from simdist.studies.loading import in_small, load_study
 from simdist.studies.settings import StudySettings
-from simdist.studies.stopping import StopDiverged
 from simdist.studies.study import carry_out_study
 
 SCENARIO: dict[str, Any] = {

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, StepOps, WaveOps
-from simdist.timing.tasks import StepGraph
+from simdist.timing.graph.tasks import StepGraph
 
 
 def bare(op: Any) -> Any:

@@ -9,13 +9,13 @@ from typing import Any
 
 from hypothesis import strategies as st
 
+from simdist.communication.algorithms.base import OPS
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, StepOps, WaveOps
-from simdist.communication.plans.plan import OPS
-from simdist.runs.assembly import build_engine, build_job, build_task
+from simdist.compute_types import Gradient
+from simdist.runs.builders import build_engine, build_job, build_task
 from simdist.scenario import Scenario
-from simdist.timing.events import DIAGNOSTIC
+from simdist.timing.event.types import DIAGNOSTIC
 from simdist.timing.overlap import DDP, FSDP, NoOverlap, Overlap
-from simdist.work import Gradient
 
 #: every policy, some of them with more than one setting; a new one joins by one line
 POLICIES: dict[str, Overlap] = {

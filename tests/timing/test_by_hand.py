@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
+from simdist.communication.algorithms import collectives_named
 from simdist.communication.descriptors import CollectiveOp
-from simdist.communication.plans import collectives_named
-from simdist.files.yaml_text import parse
+from simdist.files.yaml_io import parse
 from simdist.scenario import NETWORK
-from simdist.timing.compute_model import ComputeModel
-from simdist.timing.pricing import StepPricer
+from simdist.timing.compute.model import ComputeModel
+from simdist.timing.step_time import StepPricer
 
 PAGE = Path(__file__).parents[2] / "docs" / "time.md"
 ROW = re.compile(r"^\| `(\{.*?\})` \| (\d+) \| (\w+) (\d+) \| (.*?) \| ([\d.]+) \|$", re.MULTILINE)

@@ -10,11 +10,11 @@ from math import log2
 
 import pytest
 
+from simdist.communication.algorithms import Plan, collectives, collectives_named
 from simdist.communication.descriptors import CollectiveOp
-from simdist.communication.plans import Plan, collectives, collectives_named
 from simdist.network import Star
-from simdist.timing.compute_model import ComputeModel
-from simdist.timing.pricing import StepPricer
+from simdist.timing.compute.model import ComputeModel
+from simdist.timing.step_time import StepPricer
 
 L, B = 3e-4, 1e8
 

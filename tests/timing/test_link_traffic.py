@@ -3,14 +3,14 @@
 import networkx as nx
 import pytest
 
+from simdist.communication.algorithms import OPS, collectives, collectives_named
 from simdist.communication.descriptors import CollectiveOp
 from simdist.communication.ledger import Ledger
-from simdist.communication.plans import OPS, collectives, collectives_named
-from simdist.network.cut import find_links
+from simdist.network.bottleneck_links import find_links
 from simdist.network.topology import Topology, add_link, topologies
 from simdist.program import MeshShape
+from simdist.timing.collectives.selection import Planner
 from simdist.timing.link_traffic import LinkTraffic
-from simdist.timing.planning import Planner
 
 S = 8 * 4096
 

@@ -13,16 +13,16 @@ from typing import Any
 import numpy as np
 import pytest
 
+from simdist.communication.algorithms import Collectives, collectives_named
 from simdist.communication.descriptors import CollectiveOp, SleepOp, StepOps
 from simdist.communication.ledger import Ledger
-from simdist.communication.plans import Collectives, collectives_named
 from simdist.network import FullMesh, Network, Ring, Star, Topology, TwoLevel
-from simdist.network.arrays import Floats
+from simdist.network.array_types import Floats
 from simdist.program import MeshShape
-from simdist.timing.compute_model import ComputeModel
+from simdist.timing.compute.model import ComputeModel
+from simdist.timing.graph.tasks import StepGraph, Task
 from simdist.timing.overlap import NoOverlap, Overlap
-from simdist.timing.pricing import StepPricer, StepTiming
-from simdist.timing.tasks import StepGraph, Task
+from simdist.timing.step_time import StepPricer, StepTiming
 from tests.timing.recorded_steps import CASES, POLICIES, SETUPS, recorded, suits
 
 NETWORKS: dict[str, Topology] = {
@@ -286,7 +286,7 @@ def test_replicas_that_share_an_uplink_do_slow_each_other() -> None:
 @pytest.mark.parametrize("setup", [name for name, setup in SETUPS.items() if 1 in setup.mesh])
 @each_network
 def test_auto_is_never_slower_than_a_plan_it_chooses_from(setup: str, topology: Topology) -> None:
-    """One group, one collective at a time, as it prices them; see tests/timing/test_planning.py for what else."""
+    """One group, one collective at a time, as it prices them; see tests/timing/collectives/test_selection.py for what else."""
     auto = duration(setup, "none", topology, plan="auto")
     for plan in ("ring", "two_level", "halving_doubling", "recursive_doubling", "double_binary_tree", "direct"):
         assert auto <= duration(setup, "none", topology, plan=plan) * (1 + 1e-12), plan

@@ -15,7 +15,7 @@ import pyarrow.parquet as pq
 import pytest
 import torch
 
-from simdist.runs.running import run
+from simdist.runs.runner import run
 from simdist.scenario import Scenario
 from tests.processors import OLD, begin, printed
 

@@ -7,16 +7,16 @@ from pathlib import Path
 
 import pytest
 
+from simdist.communication.algorithms import Ring
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, SleepOp, StepOps
-from simdist.communication.plans import Ring
 from simdist.errors import InputError
 from simdist.network import Star
-from simdist.runs.running import run
+from simdist.runs.runner import run
 from simdist.scenario import Scenario
-from simdist.timing.clock import LockstepClock
-from simdist.timing.compute_model import ComputeModel
+from simdist.timing.compute.model import ComputeModel
+from simdist.timing.lockstep_clock import LockstepClock
 from simdist.timing.pacing import Pacer, patient
-from simdist.timing.pricing import StepPricer
+from simdist.timing.step_time import StepPricer
 
 GATHER = CollectiveOp("all_gather", "shards", "param_gather", "w", "fp32", 10**6)
 STEP: StepOps = ((ComputeOp(1e9),), (GATHER,), (SleepOp(0.25), ComputeOp(2e9)))

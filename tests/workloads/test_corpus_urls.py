@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from simdist.errors import InputError
-from simdist.files.trust import reading
+from simdist.files.import_trust import reading
 from simdist.workloads.data.corpus import load_corpus
 
 

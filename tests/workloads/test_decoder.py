@@ -12,9 +12,9 @@ from torch import Tensor, nn
 from torch.utils.flop_counter import FlopCounterMode
 
 from simdist.workloads import Decoder
+from simdist.workloads.activation_memory import Live, footprint_of
 from simdist.workloads.decoder_blocks import fused, rotated, tables, written_out
 from simdist.workloads.flops import cost_of
-from simdist.workloads.footprint import Live, footprint_of
 from simdist.workloads.presets import presets
 
 CPU, META = torch.device("cpu"), torch.device("meta")

@@ -13,7 +13,7 @@ from simdist.workloads.flops import FlopCounter
 from simdist.workloads.flops.attention import AGAIN
 from simdist.workloads.flops.counter import FORMULAS
 from simdist.workloads.flops.operation import Operation
-from simdist.workloads.own_module.grouped_products import allow_all_formats
+from simdist.workloads.module_adapter.grouped_mm import allow_all_formats
 from tests.workloads.counting import Counted, counted, on, x
 
 ATEN = torch.ops.aten

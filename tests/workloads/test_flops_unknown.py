@@ -16,7 +16,7 @@ from torch.utils.flop_counter import flop_registry, register_flop_formula
 
 from simdist.workloads.flops import FlopCounter, unknown_work
 from simdist.workloads.flops.counter import FORMULAS
-from simdist.workloads.flops.without import NAMES, bare, without_matrix_work
+from simdist.workloads.flops.zero_flop_ops import NAMES, bare, without_matrix_work
 from tests.workloads.counting import DEVICES, Counted, counted, on, x
 
 #: 5 rows, each multiplied by a 4 x 4 matrix

@@ -11,10 +11,10 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from simdist.work import Gradient
+from simdist.compute_types import Gradient
 from simdist.workloads import Workload
 from simdist.workloads.workload import Unit
-from tests.workloads.test_laws import WORKLOADS
+from tests.workloads.test_invariants import WORKLOADS
 from tests.workloads.test_module_units import NAMES, WIDTH, Net, in_order, measured
 
 CPU = torch.device("cpu")

@@ -13,8 +13,8 @@ import torch
 from pydantic import ValidationError
 from torch import nn
 
-from simdist.engines.backward import backward
 from simdist.engines.engine import LocalEngine
+from simdist.engines.forward_backward import backward
 from simdist.errors import InputError, RunError
 from simdist.optimizers import AdamW
 from simdist.program import MeshShape
@@ -24,7 +24,7 @@ from simdist.schedules import Job, LearningRate
 from simdist.schedules.every_step import EveryStepProgram
 from simdist.workloads import ModuleWorkload, ParamSpec
 from simdist.workloads.module import ModuleTask
-from simdist.workloads.own_module.checks import brought
+from simdist.workloads.module_adapter.checks import brought
 from tests.engines.asked import wired
 
 CPU = torch.device("cpu")

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor, nn
 from torch.func import functional_call
 
-from simdist.workloads.own_module.roles import Use, used_as
+from simdist.workloads.module_adapter.param_roles import Use, used_as
 from tests.workloads import user_roles as user
 
 X = torch.randn(6, user.D)

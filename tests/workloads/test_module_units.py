@@ -17,8 +17,8 @@ from torch.func import functional_call
 from torch.utils.checkpoint import checkpoint
 
 from simdist.workloads.flops import FlopCounter
-from simdist.workloads.own_module.layout import unit_of
-from simdist.workloads.own_module.units import Measured, measured_units
+from simdist.workloads.module_adapter.fsdp_units import Measured, measured_units
+from simdist.workloads.module_adapter.layout import unit_of
 from simdist.workloads.workload import ParamSpec
 from tests.workloads.counting import DEVICES, on
 

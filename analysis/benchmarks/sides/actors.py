@@ -15,7 +15,7 @@ from pathlib import Path
 
 from analysis.benchmarks.sides.report import report
 from simdist.ray import embedded as ray_embedded
-from simdist.runs.assembly import build_engine, build_job, build_task
+from simdist.runs.builders import build_engine, build_job, build_task
 from simdist.scenario.loading import load_scenario
 
 TICK = 1 / os.sysconf("SC_CLK_TCK")

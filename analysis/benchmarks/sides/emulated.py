@@ -16,8 +16,8 @@ from typing import Any
 
 from analysis.benchmarks.sides.report import report, since_start
 from simdist.engines.engine import Engine, Holder
-from simdist.results.tables import read_run
-from simdist.runs.running import run
+from simdist.results.io.run_reader import read_run
+from simdist.runs.runner import run
 from simdist.scenario.loading import load_scenario
 
 

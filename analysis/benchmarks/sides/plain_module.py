@@ -10,7 +10,7 @@ import torch
 
 from analysis.benchmarks.sides.report import peak_rss_bytes, report, since_start
 from analysis.benchmarks.sides.work import BETAS, LR
-from simdist.runs.assembly import build_task
+from simdist.runs.builders import build_task
 from simdist.scenario.loading import load_scenario
 from simdist.workloads.module import ModuleTask
 

@@ -18,8 +18,8 @@ from simdist import Scenario
 from simdist.engines.settings import EngineSettings
 from simdist.network import Star
 from simdist.optimizers import AdamW
-from simdist.results.tables import read_run
-from simdist.runs.running import run
+from simdist.results.io.run_reader import read_run
+from simdist.runs.runner import run
 from simdist.scenario import MeshSettings
 from simdist.workloads import Teacher
 

@@ -23,14 +23,14 @@ from analysis.fidelity.real_links.predict import (
     meets_acknowledgements,
     message_overhead,
 )
+from simdist.communication.algorithms import Plan, collectives_named
+from simdist.communication.algorithms.base import Rounds
 from simdist.communication.descriptors import CollectiveOp, ReceiveOp, SendOp, SleepOp, WaveOps
-from simdist.communication.plans import Plan, collectives_named
-from simdist.communication.plans.plan import Rounds
+from simdist.network.builtin_topologies.star import Star
 from simdist.network.network import Network
-from simdist.network.star import Star
-from simdist.timing.compute_model import ComputeModel
-from simdist.timing.event_clock import Timeline
-from simdist.timing.planning import Planner
+from simdist.timing.collectives.selection import Planner
+from simdist.timing.compute.model import ComputeModel
+from simdist.timing.event.clock import Timeline
 
 #: Processing time of the delaying switch in seconds, as measured by ping.
 SWITCH = 0.0003

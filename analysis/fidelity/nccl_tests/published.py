@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from simdist.errors import InputError
-from simdist.files.yaml_text import parse
+from simdist.files.yaml_io import parse
 
 DATA = Path(__file__).parent / "data"
 

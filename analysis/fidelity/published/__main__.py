@@ -21,9 +21,9 @@ from analysis.fidelity.published.pricing import codec_seconds, compression_secon
 from simdist.aggregation import compressions
 from simdist.codecs import codec_named, codecs
 from simdist.errors import SimdistError
-from simdist.files.yaml_text import parse
-from simdist.results.markdown import markdown
-from simdist.timing.devices import ComputeSettings
+from simdist.files.yaml_io import parse
+from simdist.results.formats.markdown import markdown
+from simdist.timing.compute.settings import ComputeSettings
 from simdist.units import parse_time
 
 HERE = Path(__file__).parent

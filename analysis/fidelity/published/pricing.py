@@ -10,13 +10,13 @@ import torch
 
 from simdist.codecs import Messages, codec_named, decoding, encoding, payload_bytes
 from simdist.communication.descriptors import ComputeOp
-from simdist.engines.coding_costs import coding_op
+from simdist.compute_types import format_of
+from simdist.engines.codec_costs import coding_op
 from simdist.linalg import costs
-from simdist.runs.model_plans import combinations
-from simdist.runs.planned import plan
-from simdist.timing.compute_model import ComputeModel
-from simdist.timing.devices import ComputeSettings
-from simdist.work import format_of
+from simdist.runs.estimate.core import plan
+from simdist.runs.estimate.model_scenarios import combinations
+from simdist.timing.compute.model import ComputeModel
+from simdist.timing.compute.settings import ComputeSettings
 
 
 def model(compute: ComputeSettings) -> ComputeModel:

@@ -11,11 +11,11 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from analysis.fidelity.published_runs.rows import Run, Table
-from simdist.runs.clocks import build_pricer
-from simdist.runs.planned import Planned, plan
-from simdist.runs.planned_memory import PeakMemory
+from simdist.runs.clock_builders import build_pricer
+from simdist.runs.estimate.core import Planned, plan
+from simdist.runs.estimate.memory import PeakMemory
 from simdist.scenario.loading import override
-from simdist.timing.clock import LockstepClock, StepTimes
+from simdist.timing.lockstep_clock import LockstepClock, StepTimes
 
 GIB = 2**30
 #: Iterations of the MFU fit. Few are needed, because step time is almost inversely proportional to MFU.

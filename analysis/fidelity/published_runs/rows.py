@@ -7,8 +7,8 @@ from datetime import date
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from simdist.files.yaml_text import parse
-from simdist.runs.model_plans import combinations
+from simdist.files.yaml_io import parse
+from simdist.runs.estimate.model_scenarios import combinations
 from simdist.scenario import Scenario
 
 HERE = Path(__file__).parent

@@ -19,14 +19,14 @@ from typing import NamedTuple
 import numpy as np
 
 from analysis.fidelity.real_links.cases import Case, Measurement
-from simdist.communication.plans import GroupShape, collectives_named
-from simdist.communication.plans.plan import Plan, Round, Rounds
+from simdist.communication.algorithms import GroupShape, collectives_named
+from simdist.communication.algorithms.base import Plan, Round, Rounds
 from simdist.errors import InputError
-from simdist.network.flows import drain
-from simdist.network.star import Star
-from simdist.timing.collective_times import CollectiveTimes
-from simdist.timing.planning import Planner
-from simdist.timing.segments import cut
+from simdist.network.builtin_topologies.star import Star
+from simdist.network.flow_simulator import drain
+from simdist.timing.collectives.durations import CollectiveTimes
+from simdist.timing.collectives.segments import cut
+from simdist.timing.collectives.selection import Planner
 
 #: Ethernet overhead as Linux counts it, TCP/IP header size and packet size, in bytes.
 FRAME_BYTES, HEADER_BYTES, MTU = 14, 52, 1500

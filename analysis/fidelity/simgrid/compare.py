@@ -21,7 +21,7 @@ from typing import TypedDict
 import numpy as np
 
 from simdist.network import FatTree, FlowSimulator, Network, Star, Topology, TwoLevel
-from simdist.network.arrays import Floats
+from simdist.network.array_types import Floats
 
 ORACLE = Path(__file__).with_name("oracle.py")
 #: the Python that Debian's python3-simgrid is installed for

@@ -15,9 +15,9 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from simdist.errors import SimdistError
-from simdist.files.yaml_text import parse
-from simdist.runs.model_plans import combinations
-from simdist.runs.planned import Planned, plan
+from simdist.files.yaml_io import parse
+from simdist.runs.estimate.core import Planned, plan
+from simdist.runs.estimate.model_scenarios import combinations
 
 HERE = Path(__file__).parent
 #: MosaicML's models (MPT) are GPT-2 in other sizes, without learned positions

@@ -19,7 +19,7 @@ from typing import Any
 
 from analysis.fidelity.real_links.links import Hosts
 from simdist.errors import RunError
-from simdist.files.yaml_text import dump
+from simdist.files.yaml_io import dump
 
 HERE = Path(__file__).parent
 STEPS_FILE = HERE / "data" / "steps.csv"

@@ -20,8 +20,8 @@ from analysis.fidelity.training.methods import LR, ONE_BUCKET, RANK, START
 from analysis.fidelity.training.model import BATCH
 from simdist.communication.descriptors import StepOps
 from simdist.communication.ledger import Ledger
-from simdist.runs.assembly import build_engine, build_job, build_task
-from simdist.runs.clocks import build_pricer
+from simdist.runs.builders import build_engine, build_job, build_task
+from simdist.runs.clock_builders import build_pricer
 from simdist.scenario import Scenario
 from simdist.workloads.workload import Task
 

@@ -7,7 +7,6 @@ from typing import Annotated, Any
 
 import typer
 
-from simdist.commands.answering import answers
 from simdist.commands.options import (
     JSON,
     OUT,
@@ -19,6 +18,7 @@ from simdist.commands.options import (
     example,
     local_folder,
 )
+from simdist.commands.output import answers
 from simdist.errors import InputError
 from simdist.machine.terminal import print_notice
 
@@ -36,7 +36,7 @@ def retime(
 ) -> dict[str, Any]:
     """Retime a recorded run under other networks, without training."""
     from simdist.commands.retime_command import retime_command
-    from simdist.results.landing import fetched
+    from simdist.results.io.staging import fetched
 
     with fetched(run, print_notice) as place:
         return retime_command(place.here, changes or [], over or [], out, place.shown)
@@ -60,7 +60,7 @@ def plan(
 ) -> dict[str, Any]:
     """Estimate bytes, step time and memory from shapes alone."""
     from simdist.commands.plan_command import plan_command
-    from simdist.files.trust import running_from
+    from simdist.files.import_trust import running_from
     from simdist.scenario.loading import parse_over, parse_set
 
     with running_from(model, [parse_set(changes or []), parse_over(over or [])], trust):
@@ -94,7 +94,7 @@ def report(
     compute keys, and prints the bandwidth that each method needs under those settings.
     """
     from simdist.commands.report_command import report_command
-    from simdist.results.landing import all_fetched
+    from simdist.results.io.staging import all_fetched
 
     if as_json and (latex or table is not None):
         raise InputError(f"got both {'--latex' if latex else '--table'} and --json, which has all tables; expected one")
@@ -111,7 +111,7 @@ def compare(
 ) -> dict[str, Any]:
     """Show how two runs differ in settings, bytes, time and loss."""
     from simdist.commands.compare_command import compare_command
-    from simdist.results.landing import fetched
+    from simdist.results.io.staging import fetched
 
     with fetched(one) as first, fetched(other) as second:
         return compare_command(first.here, second.here, (one, other))

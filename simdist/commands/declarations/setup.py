@@ -6,7 +6,6 @@ from typing import Annotated, Any
 
 import typer
 
-from simdist.commands.answering import answers
 from simdist.commands.options import (
     ENGINE,
     JSON,
@@ -15,6 +14,7 @@ from simdist.commands.options import (
     collect_overrides,
     example,
 )
+from simdist.commands.output import answers
 
 app = typer.Typer()
 
@@ -50,7 +50,7 @@ def check(
     only with --trust; otherwise the saved settings are printed.
     """
     from simdist.commands.check_command import check_command
-    from simdist.files.yaml_text import parse
+    from simdist.files.yaml_io import parse
 
     text = check_command(scenario, collect_overrides(changes, engine), trust)
     typer.echo(text)
@@ -72,7 +72,7 @@ def list_things(
     as_json: JSON = False,
 ) -> dict[str, Any]:
     """List available components, or the settings of one."""
-    from simdist.commands.listing import list_command
+    from simdist.commands.list_command import list_command
 
     return list_command(what)
 

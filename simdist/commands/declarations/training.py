@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from simdist.commands.answering import answers
 from simdist.commands.options import (
     ENGINE,
     JSON,
@@ -25,6 +24,7 @@ from simdist.commands.options import (
     collect_overrides,
     example,
 )
+from simdist.commands.output import answers
 from simdist.errors import InputError
 from simdist.machine.terminal import print_notice
 
@@ -88,7 +88,7 @@ def run(
     trust: TRUST = False,
 ) -> dict[str, Any]:
     """Train once, counting bytes and simulating time."""
-    from simdist.files.trust import running_from
+    from simdist.files.import_trust import running_from
     from simdist.scenario.loading import load_scenario, parse_set
 
     overrides = collect_overrides(changes, engine)
@@ -98,12 +98,12 @@ def run(
         warn_of_rerun(scenario)
         resolved = load_scenario(scenario, overrides)
         _check_ray_address(resolved, ray_address)
-        from simdist.results.landing import landing
-        from simdist.runs import running
-        from simdist.runs.hooks import Hooks
+        from simdist.results.io.staging import landing
+        from simdist.runs import runner
+        from simdist.runs.callbacks import Hooks
 
         with landing(out, "run", print_notice) as place:
-            folder = running.run(
+            folder = runner.run(
                 resolved,
                 out=place.folder,
                 progress=not quiet,
@@ -133,14 +133,14 @@ def resume(
 
     On the same kind of processor, the result is bitwise identical to an uninterrupted run.
     """
-    from simdist.files.trust import running_from
-    from simdist.results.landing import fetched
-    from simdist.runs import resuming
-    from simdist.runs.hooks import Hooks
+    from simdist.files.import_trust import running_from
+    from simdist.results.io.staging import fetched
+    from simdist.runs.resume import resume as resume_run
+    from simdist.runs.callbacks import Hooks
     from simdist.scenario.loading import parse_set
 
     with fetched(run, print_notice, checkpoints=True) as place, running_from(place.here, trusted=trust):
-        resumed = resuming.resume(
+        resumed = resume_run(
             place.here,
             parse_set(collect_overrides(changes, engine)),
             progress=not quiet,
@@ -179,7 +179,7 @@ def sweep(
 
     Finished points are skipped, so rerunning the command resumes the sweep.
     """
-    from simdist.files.trust import running_from
+    from simdist.files.import_trust import running_from
     from simdist.scenario.loading import load_sweep, parse_over, parse_set
 
     overrides = collect_overrides(changes, engine)
@@ -229,7 +229,7 @@ def tune(
     trials are kept, and rerunning the command resumes the search.
     """
     from simdist.commands.tune_command import tune_command
-    from simdist.files.trust import running_from
+    from simdist.files.import_trust import running_from
     from simdist.scenario.loading import load, parse_over, parse_set
 
     overrides = collect_overrides(changes, engine)
@@ -271,10 +271,10 @@ def study(
     the study.
     """
     from simdist.commands.study_command import study_command
-    from simdist.files.trust import running_from
+    from simdist.files.import_trust import running_from
     from simdist.scenario.loading import parse_set
+    from simdist.studies.loading import home_of, load_study
     from simdist.studies.overrides import override_study
-    from simdist.studies.reading import home_of, load_study
 
     overrides = parse_set(collect_overrides(changes, engine))
     from simdist.compat.reruns import warn_of_rerun
@@ -297,7 +297,7 @@ def study(
 
 def _read_result(folder: Path, shown: str) -> dict[str, Any]:
     """Return a run's location and the contents of its ``summary.json``."""
-    from simdist.results.reading import Summary, read_json
+    from simdist.results.io.schemas import Summary, read_json
 
     return {"folder": shown, **read_json(folder / "summary.json", Summary)}
 

@@ -27,15 +27,15 @@ from torch import Tensor
 from torch.nn.functional import pad
 
 from simdist.errors import InputError
+from simdist.linalg.control_flow import decide
 from simdist.linalg.costs import Cost, householder_qr
-from simdist.linalg.deciding import decide
 from simdist.linalg.orthonormalize import orthonormalize
-from simdist.optimizers.booking import book
-from simdist.optimizers.low_rank.power_step import LowRank
+from simdist.optimizers.base import MeshShape, Stack
+from simdist.optimizers.cost_accounting import book
+from simdist.optimizers.low_rank.intermediates import Seen
+from simdist.optimizers.low_rank.power_iteration import LowRank
 from simdist.optimizers.low_rank.rank_controller import RankController, Ranks, active_columns
-from simdist.optimizers.low_rank.seen import Seen
 from simdist.optimizers.low_rank.sharded_qr import statistic
-from simdist.optimizers.rule import MeshShape, Stack
 from simdist.program import Worker
 from simdist.program.random import normal
 from simdist.settings import Share

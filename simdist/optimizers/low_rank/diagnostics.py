@@ -9,12 +9,12 @@ from torch import Tensor
 from torch.nn.functional import pad
 
 from simdist.linalg.orthonormalize import leading
-from simdist.optimizers.rule import Stack
+from simdist.optimizers.base import Stack
 from simdist.program import Worker
-from simdist.program.audit import audit
+from simdist.program.replica_drift import audit
 
 if TYPE_CHECKING:
-    from simdist.optimizers.low_rank.seen import Seen
+    from simdist.optimizers.low_rank.intermediates import Seen
 
 
 async def observe_low_rank(stack: Stack, worker: Worker, seen: Seen, buffer: Tensor, more: dict[str, Tensor]) -> None:
@@ -36,7 +36,7 @@ async def observe_low_rank(stack: Stack, worker: Worker, seen: Seen, buffer: Ten
     - ``sign_fraction``: share of columns with <w_j, vbar_j> < 0, that is, of ascent steps;
     - ``effective_rank``: exp(entropy of ||w_j|| / sum ||w||), as rank controllers use it (card 2);
     - ``column_norm_ratio``: longest over shortest column of W, zero columns left aside;
-    - ``state_norm``, ``state_drift``: :func:`simdist.program.audit.audit` of the buffer over the replicas.
+    - ``state_norm``, ``state_drift``: :func:`simdist.program.replica_drift.audit` of the buffer over the replicas.
 
     M and G are averaged over replicas first (where replicas keep their own buffers, U and W are those of the average);
     in the ratios with R and G's norms, and in tracking_error, squared norms are averaged instead. Ratios of zeros are

@@ -21,7 +21,7 @@ import torch
 from pydantic import model_validator
 from torch import Tensor
 
-from simdist.optimizers.rule import Decay
+from simdist.optimizers.base import Decay
 from simdist.settings import Fraction, NaturalFloat, PositiveFloat, PositiveInt, Settings, Share
 
 

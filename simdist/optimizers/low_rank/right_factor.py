@@ -24,9 +24,9 @@ from torch import Tensor
 from torch.nn.functional import pad
 
 from simdist.linalg.costs import Cost, cholesky_qr, householder_qr, product, singular_vectors
-from simdist.linalg.factors import reduced_q
 from simdist.linalg.orthonormalize import leading, nonzero
 from simdist.linalg.positive_qr import PositiveQR, interpolated, polar_of
+from simdist.linalg.upcast import reduced_q
 from simdist.optimizers.low_rank.exact_svd import exact_svd, exact_svd_cost
 from simdist.optimizers.low_rank.sharded_qr import GramPasses, StackShape, by_owners, gram_qr, statistic
 from simdist.settings import Fraction, PositiveInt, Settings

@@ -20,12 +20,12 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
+from simdist.linalg.control_flow import decide
 from simdist.linalg.costs import cholesky_qr, householder_qr
-from simdist.linalg.deciding import decide
 from simdist.linalg.orthonormalize import among, stabilize, triangle
 from simdist.linalg.positive_qr import PositiveQR, positive_qr
 from simdist.linalg.tolerances import estimate_noise_floor, find_storage_noise
-from simdist.optimizers.booking import book
+from simdist.optimizers.cost_accounting import book
 from simdist.program import Axis, Worker
 
 GramPasses = Literal[1, 2, "auto"]

@@ -14,7 +14,9 @@ from matplotlib.colors import to_rgb
 from matplotlib.figure import Figure
 from matplotlib.patches import Patch
 
-from simdist.results.comparison import Comparison
+from simdist.results.compare.best_method import TargetMap, spans
+from simdist.results.compare.comparison import Comparison
+from simdist.results.compare.ranking import Ranking
 from simdist.results.figures.style import (
     GREY,
     LINE_STYLES,
@@ -26,9 +28,7 @@ from simdist.results.figures.style import (
     styles_of,
     with_style,
 )
-from simdist.results.maps import TargetMap, spans
-from simdist.results.ranking import Ranking
-from simdist.results.reading import Column
+from simdist.results.io.schemas import Column
 
 #: distinguish regions in grayscale
 HATCHES = ("//", "\\\\", "..", "xx", "--", "oo", "||", "++")

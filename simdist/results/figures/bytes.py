@@ -8,10 +8,10 @@ from typing import Any
 import numpy as np
 from matplotlib.figure import Figure
 
-from simdist.results.comparison import Comparison
+from simdist.results.compare.comparison import Comparison
+from simdist.results.compare.traffic import get_slow_link_bytes
 from simdist.results.figures.style import bar_names, new_figure, size_label, size_scale, stacked_bars, with_style
-from simdist.results.tables import Run
-from simdist.results.traffic import get_slow_link_bytes
+from simdist.results.io.run_reader import Run
 
 _WORDS = {
     "param_gather": "parameter gather",

@@ -8,7 +8,10 @@ from dataclasses import dataclass
 
 from matplotlib.figure import Figure
 
-from simdist.results.comparison import MOST, OWN_NETWORK, Comparison
+from simdist.results.compare.best_method import target_map, worker_map
+from simdist.results.compare.comparison import MOST, OWN_NETWORK, Comparison
+from simdist.results.compare.labels import rate_label
+from simdist.results.compare.loss_metrics import averaged
 from simdist.results.figures.best_method import best_by_target, best_by_workers
 from simdist.results.figures.bytes import bytes_by_purpose
 from simdist.results.figures.diagnostics import drift_vs_steps, drifts, has_nu, nu_vs_steps
@@ -29,10 +32,7 @@ from simdist.results.figures.rank import (
     nu_vs_rank,
 )
 from simdist.results.figures.style import save
-from simdist.results.labels import rate_label
-from simdist.results.maps import target_map, worker_map
-from simdist.results.measures import averaged
-from simdist.results.utilisation_table import UtilisationTable
+from simdist.results.summary_tables.utilization import UtilisationTable
 
 __all__ = ["DRAWN", "Drawn", "draw_all", "save"]
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 from matplotlib.figure import Figure
 
-from simdist.results.comparison import Comparison
+from simdist.results.compare.comparison import Comparison
 from simdist.results.figures.style import (
     legend_above,
     line_styles,
@@ -14,8 +14,8 @@ from simdist.results.figures.style import (
     styles_of,
     with_style,
 )
-from simdist.results.reading import Column
-from simdist.results.tables import Run
+from simdist.results.io.run_reader import Run
+from simdist.results.io.schemas import Column
 
 
 def has_nu(run: Run) -> bool:

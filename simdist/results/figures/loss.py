@@ -12,7 +12,12 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 
-from simdist.results.comparison import MOST, OWN_NETWORK, Comparison
+from simdist.results.compare.comparison import MOST, OWN_NETWORK, Comparison
+from simdist.results.compare.confidence_intervals import Interval, over_first
+from simdist.results.compare.loss_metrics import LossKind, averaged, loss_curve, smooth
+from simdist.results.compare.loss_metrics import smoothing_window as window_of
+from simdist.results.compare.methods import Method
+from simdist.results.compare.traffic import accumulate_slow_link_bytes
 from simdist.results.figures.bytes import slow_link_shares
 from simdist.results.figures.style import (
     GREY,
@@ -28,13 +33,8 @@ from simdist.results.figures.style import (
     styles_of,
     with_style,
 )
-from simdist.results.intervals import Interval, over_first
-from simdist.results.measures import LossKind, averaged, loss_curve, smooth
-from simdist.results.measures import smoothing_window as window_of
-from simdist.results.methods import Method
-from simdist.results.reading import Column
-from simdist.results.tables import Run, Steps
-from simdist.results.traffic import accumulate_slow_link_bytes
+from simdist.results.io.run_reader import Run, Steps
+from simdist.results.io.schemas import Column
 
 #: what a curve is drawn over
 Over = Callable[[Steps], Column]

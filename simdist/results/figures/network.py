@@ -11,7 +11,12 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.ticker import FuncFormatter
 
-from simdist.results.comparison import Comparison
+from simdist.results.compare.best_method import Span, spans, target_map
+from simdist.results.compare.comparison import Comparison
+from simdist.results.compare.confidence_intervals import Interval, over_first
+from simdist.results.compare.labels import rate_label
+from simdist.results.compare.ranking import crossovers
+from simdist.results.compare.timings import log_seconds
 from simdist.results.figures.style import (
     REFERENCE_LINE,
     LineStyle,
@@ -25,13 +30,8 @@ from simdist.results.figures.style import (
     styles_of,
     with_style,
 )
-from simdist.results.intervals import Interval, over_first
-from simdist.results.labels import rate_label
-from simdist.results.maps import Span, spans, target_map
-from simdist.results.ranking import crossovers
-from simdist.results.reading import Column
-from simdist.results.tables import Run, bandwidth_of
-from simdist.results.timings import log_seconds
+from simdist.results.io.run_reader import Run, bandwidth_of
+from simdist.results.io.schemas import Column
 
 #: shares of the axes: what a marker takes, and how far apart upright labels are
 MARK, APART = 0.022, 0.04

@@ -7,7 +7,8 @@ import math
 import numpy as np
 from matplotlib.figure import Figure
 
-from simdist.results.comparison import OWN_NETWORK, Comparison
+from simdist.results.compare.comparison import OWN_NETWORK, Comparison
+from simdist.results.compare.confidence_intervals import Interval, interval
 from simdist.results.figures.bytes import slow_link_shares
 from simdist.results.figures.style import (
     GREY,
@@ -20,7 +21,6 @@ from simdist.results.figures.style import (
     styles_of,
     with_style,
 )
-from simdist.results.intervals import Interval, interval
 
 
 @with_style

@@ -8,7 +8,9 @@ from typing import Any
 import numpy as np
 from matplotlib.figure import Figure
 
-from simdist.results.comparison import Comparison
+from simdist.results.compare.comparison import Comparison
+from simdist.results.compare.confidence_intervals import interval
+from simdist.results.compare.methods import Method
 from simdist.results.figures.bytes import slow_link_shares
 from simdist.results.figures.diagnostics import has_nu
 from simdist.results.figures.series import OrderedSweep, find_sweep
@@ -22,9 +24,7 @@ from simdist.results.figures.style import (
     size_label,
     with_style,
 )
-from simdist.results.intervals import interval
-from simdist.results.methods import Method
-from simdist.results.reading import Column
+from simdist.results.io.schemas import Column
 
 
 def find_rank_sweep(comparison: Comparison) -> OrderedSweep | None:

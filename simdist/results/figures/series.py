@@ -7,10 +7,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from simdist.results.differing import flat
-from simdist.results.labels import said, settings_that_differ
-from simdist.results.methods import Method
-from simdist.results.naming import places
+from simdist.results.compare.grouping import places
+from simdist.results.compare.labels import said, settings_that_differ
+from simdist.results.compare.methods import Method
+from simdist.results.config_diff import flat
 
 #: a numeric codec argument, as in ``topk(fraction=0.01)``
 _ARGUMENT = re.compile(r"(?<==)\d*\.?\d+(e-?\d+)?")

@@ -28,11 +28,11 @@ from matplotlib.lines import Line2D
 from matplotlib.ticker import FixedLocator, FuncFormatter, LogLocator, MaxNLocator, NullFormatter, NullLocator
 
 from simdist.errors import InputError
-from simdist.results.asked_order import asked_place
-from simdist.results.comparison import Comparison
+from simdist.results.compare.comparison import Comparison
+from simdist.results.compare.labels import rate_label
+from simdist.results.compare.ordering import asked_place
 from simdist.results.figures.series import OrderedSweep, find_sweep
-from simdist.results.labels import rate_label
-from simdist.results.tables import Run
+from simdist.results.io.run_reader import Run
 
 P = ParamSpec("P")
 R = TypeVar("R")

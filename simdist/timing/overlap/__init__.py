@@ -2,7 +2,7 @@
 
 from simdist.timing.overlap.ddp import DDP
 from simdist.timing.overlap.fsdp import FSDP
-from simdist.timing.overlap.nothing import NoOverlap
+from simdist.timing.overlap.no_overlap import NoOverlap
 from simdist.timing.overlap.policy import Overlap, overlaps
 
 __all__ = ["DDP", "FSDP", "NoOverlap", "Overlap", "overlaps"]

@@ -8,9 +8,9 @@ from itertools import accumulate, zip_longest
 from typing import NamedTuple, TypeAlias, TypeVar
 
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, StepOps
-from simdist.timing.items import Item, Place
+from simdist.compute_types import Gradient
+from simdist.timing.graph.step_items import Item, Place
 from simdist.timing.overlap.passes import RecordedPass
-from simdist.work import Gradient
 
 
 class Instant(NamedTuple):

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections import deque
 
+from simdist.timing.graph.tasks import GraphBuilder, communicator
 from simdist.timing.overlap.buckets import buckets, rounds
 from simdist.timing.overlap.passes import HOOKS, PassOverlap, RecordedPass
 from simdist.timing.overlap.policy import overlaps
-from simdist.timing.tasks import GraphBuilder, communicator
 from simdist.units import Bytes
 
 

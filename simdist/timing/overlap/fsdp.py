@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from simdist.communication.descriptors import CollectiveOp
 from simdist.settings import NaturalInt
+from simdist.timing.graph.tasks import GraphBuilder, communicator
 from simdist.timing.overlap.passes import HOOKS, PassOverlap, RecordedPass
 from simdist.timing.overlap.policy import overlaps
-from simdist.timing.tasks import GraphBuilder, communicator
 
 
 @overlaps.register("fsdp")

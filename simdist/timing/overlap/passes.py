@@ -9,9 +9,9 @@ from typing import TypeAlias
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, StepOps, WaveOps
 from simdist.compat.members import LegacyPassOverlap
 from simdist.compat.signatures import accept_old_arguments, init_pass
-from simdist.timing.compute_model import PASSES
+from simdist.timing.compute.model import PASSES
+from simdist.timing.graph.tasks import GraphBuilder, StepGraph, side_by_side
 from simdist.timing.overlap.policy import Overlap
-from simdist.timing.tasks import GraphBuilder, StepGraph, side_by_side
 
 #: where what travels is encoded and decoded: as soon as it can be, at the expense of the passes that run meanwhile
 HOOKS = "compression"

@@ -8,7 +8,7 @@ from simdist.communication.descriptors import StepOps
 from simdist.compat.members import LegacyOverlap
 from simdist.registry import Registry
 from simdist.settings import Settings
-from simdist.timing.tasks import StepGraph
+from simdist.timing.graph.tasks import StepGraph
 
 
 class Overlap(Settings, LegacyOverlap, ABC):

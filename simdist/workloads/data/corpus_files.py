@@ -31,12 +31,12 @@ from typing import Literal, NamedTuple, TypeAlias
 import numpy as np
 
 from simdist.errors import InputError, suggest
-from simdist.files.rows import begins_with_rows, has_lines, is_table, texts_of_json, texts_of_table
+from simdist.files.record_readers import begins_with_rows, has_lines, is_table, texts_of_json, texts_of_table
 from simdist.machine.limits import check_memory
 from simdist.units import format_size
 from simdist.workloads.data.file_lists import LeftOut, Listing, Member, files_at, mixing
-from simdist.workloads.data.named_parts import by_name, is_about, part_of
 from simdist.workloads.data.raw_tokens import RAW, read_raw
+from simdist.workloads.data.split_detection import by_name, is_about, part_of
 from simdist.workloads.data.text_files import (
     COMPRESSIONS,
     HIDING,

@@ -13,7 +13,7 @@ from torch.utils._pytree import tree_map
 from torch.utils.data import DataLoader, IterableDataset
 
 from simdist.errors import InputError
-from simdist.workloads.drawing import keyed
+from simdist.workloads.rng import keyed
 
 #: examples that an iterable dataset may have without being asked; endless ones must say how many to take
 MOST = 1_000_000

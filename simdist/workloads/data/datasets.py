@@ -20,8 +20,8 @@ from torch.utils.data import TensorDataset, default_collate
 from simdist.errors import InputError, RunError, SimdistError
 from simdist.workloads.data.dataset_items import items_of, plain
 from simdist.workloads.data.split import hash_tensors, split
-from simdist.workloads.drawing import keyed, places
-from simdist.workloads.own_generators import OwnGenerators
+from simdist.workloads.rng import keyed, places
+from simdist.workloads.user_rng_check import OwnGenerators
 
 #: examples that are looked at twice before the run, and again in its steps
 _LOOKED_AT = 64

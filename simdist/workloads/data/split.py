@@ -11,7 +11,7 @@ from torch import Tensor
 from simdist.errors import InputError
 from simdist.program.random import stream
 from simdist.workloads.data.windows import VALIDATION_BATCH
-from simdist.workloads.drawing import places
+from simdist.workloads.rng import places
 
 
 def split(

@@ -18,7 +18,7 @@ from typing import Any, TypeAlias
 import numpy as np
 import numpy.typing as npt
 
-from simdist.files.kinds import HEAD, byte_order_mark, kind_of
+from simdist.files.format_detection import HEAD, byte_order_mark, kind_of
 from simdist.machine.limits import check_memory
 from simdist.units import format_size
 from simdist.workloads.data.token_files import is_shard
@@ -31,7 +31,7 @@ _CONTROLS = np.array([*range(1, 7), *range(14, 26), *range(28, 32), 127])
 #: the share of them from which on a file is no text
 _MOST_CONTROLS = 0.01
 
-#: name of a compression -> what opens it, and what it is called by :func:`simdist.files.kinds.kind_of`
+#: name of a compression -> what opens it, and what it is called by :func:`simdist.files.format_detection.kind_of`
 COMPRESSIONS: dict[str, tuple[Callable[..., Any], str]] = {
     "gzip": (gzip.open, "compressed by gzip"),
     "bz2": (bz2.open, "compressed by bzip2"),

@@ -7,7 +7,7 @@ from torch import Tensor
 
 from simdist.errors import InputError
 from simdist.workloads.data.corpus import Corpus
-from simdist.workloads.drawing import places
+from simdist.workloads.rng import places
 
 #: windows in each validation batch, whatever the training batch: what is judged must not depend on how one trains
 VALIDATION_BATCH = 8

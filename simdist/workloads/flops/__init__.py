@@ -5,10 +5,10 @@
 not show.
 """
 
-from simdist.workloads.flops.completion import Completions
 from simdist.workloads.flops.cost import PassCost, again, cost_of, count_flops
 from simdist.workloads.flops.counter import FlopCounter, storage_of, tensors_in, unknown_work
-from simdist.workloads.flops.outside import as_written
+from simdist.workloads.flops.grad_readiness import Completions
+from simdist.workloads.flops.untraced_ops import as_written
 
 __all__ = [
     "Completions",

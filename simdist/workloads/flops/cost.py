@@ -10,9 +10,9 @@ import torch
 from torch import Tensor
 from torch.autograd.graph import saved_tensors_hooks
 
-from simdist.work import Again, Gradient
-from simdist.workloads.flops.completion import Completions
+from simdist.compute_types import Again, Gradient
 from simdist.workloads.flops.counter import FlopCounter
+from simdist.workloads.flops.grad_readiness import Completions
 from simdist.workloads.workload import InOrder, ParamSpec, Unit
 
 

@@ -22,11 +22,11 @@ from torch.utils.flop_counter import flop_registry
 from simdist.workloads.flops.attention import AGAIN, ATTENTION
 from simdist.workloads.flops.convolutions import CONVOLUTIONS
 from simdist.workloads.flops.linear_algebra import LINEAR_ALGEBRA
+from simdist.workloads.flops.matmul import PRODUCTS
 from simdist.workloads.flops.operation import Formula, operation
-from simdist.workloads.flops.outside import Outside, as_written
-from simdist.workloads.flops.products import PRODUCTS
 from simdist.workloads.flops.recurrent import RECURRENT
-from simdist.workloads.flops.without import is_view, without_matrix_work
+from simdist.workloads.flops.untraced_ops import Outside, as_written
+from simdist.workloads.flops.zero_flop_ops import is_view, without_matrix_work
 
 #: by name in torch.ops.aten, or with its namespace
 FORMULAS: dict[str, Formula] = {**PRODUCTS, **CONVOLUTIONS, **ATTENTION, **RECURRENT, **LINEAR_ALGEBRA}

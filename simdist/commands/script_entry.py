@@ -1,0 +1,115 @@
+"""``simdist.main``: the entry point that makes a scenario file runnable with ``python``."""
+
+from __future__ import annotations
+
+import itertools
+import json
+import os
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any, Literal, NoReturn
+
+from simdist.commands.cli import app, run_and_exit
+from simdist.errors import InputError, suggest
+from simdist.named_config import plain
+from simdist.registry import refuse_in_imports, register_script
+from simdist.scenario import KINDS
+from simdist.scenario.dotted_keys import check_apart
+from simdist.scenario.loading import defined_in, parse_over, parse_set
+
+#: Commands that take a scenario file.
+COMMANDS = ("run", "sweep", "study", "plan", "tune", "check")
+#: The command implied by each function that a script may define, in order of precedence.
+_IMPLIED = {"study": "study", "sweep": "sweep", "scenario": "run"}
+
+Grid = Mapping[str, Sequence[Any]]
+
+
+def main(
+    command: Literal["run", "sweep", "study", "plan"] | None = None,
+    *,
+    out: str | os.PathLike[str] | None = None,
+    over: Grid | None = None,
+    retime: Grid | None = None,
+    report: bool = False,
+    args: Sequence[str] | None = None,
+) -> NoReturn:
+    """Run the calling script with the options of the ``simdist`` command, then exit.
+
+    Call it last, under ``if __name__ == "__main__":``. ``python script.py [COMMAND] [OPTIONS]`` is then equivalent to
+    ``simdist COMMAND script.py [OPTIONS]``. The keyword arguments are default options of the script's default command;
+    the command line takes precedence.
+
+    Args:
+        command: the default command. If None, ``study`` when the script defines ``study()``, else ``sweep`` when it
+            defines ``sweep()``, else ``run``. A ``run`` with values to vary becomes a ``sweep``.
+        out: folder for the results (``--out``).
+        over: dotted keys and the values to vary in a sweep or plan (``--over``).
+        retime: network settings under which to retime the runs of a sweep (``--retime``).
+        report: whether a sweep also writes and summarizes its report (``--report``).
+        args: command-line arguments; defaults to ``sys.argv[1:]``.
+
+    Raises:
+        InputError: if called from a notebook, or while simdist is importing the script.
+    """
+    refuse_in_imports("simdist.main()")
+    caller = sys._getframe(1).f_globals
+    file = Path(caller.get("__file__", ""))
+    if not file.is_file():
+        raise InputError("simdist.main() must be called from a script file; in a notebook, use simdist.run()")
+
+    def dispatch() -> None:
+        register_script(file)
+        words = list(sys.argv[1:] if args is None else args)
+        global_options = [word for word in words if word in ("--debug", "--version")]
+        words = [word for word in words if word not in global_options]
+        default = command or _infer_command(file)
+        if default == "run" and (over or _find_values(words, "--over")):
+            default = "sweep"
+        name = words.pop(0) if words and not words[0].startswith("-") else default
+        if name not in COMMANDS:
+            raise InputError(f"unknown command {name!r}; expected {', '.join(COMMANDS)}.{suggest(name, COMMANDS)}")
+        if name == default:
+            if (retime or report) and name != "sweep":
+                raise InputError(f"simdist.main: retime and report apply to sweeps, but the command is {name!r}")
+            # Defaults come first because the last occurrence of an option wins.
+            words = [
+                *([] if out is None else [f"--out={os.fspath(out)}"]),
+                *(["--report"] if report else []),
+                *_format_grid("--over", over or {}, words, parse_set(_find_values(words, "--set"))),
+                *_format_grid("--retime", retime or {}, words, {}),
+                *words,
+            ]
+        if {"-h", "--help"} & {*words}:
+            print(f"python {file.name} [{'|'.join(COMMANDS)}] [OPTIONS]")
+            print(f"runs that simdist command on this script (default: {default}).\n")
+        app([*global_options, name, str(file), *words], prog_name="simdist")
+
+    run_and_exit(dispatch)
+
+
+def _infer_command(file: Path) -> str:
+    defined = defined_in(file, list(_IMPLIED))
+    if not defined:
+        raise InputError(f"{file}: expected a function scenario(), sweep() or study() above simdist.main()")
+    return _IMPLIED[defined[0]]
+
+
+def _find_values(words: Sequence[str], option: str) -> list[str]:
+    """Return the values given as ``--option VALUE`` or ``--option=VALUE``."""
+    separate = [value for word, value in itertools.pairwise(words) if word == option]
+    return separate + [word.partition("=")[2] for word in words if word.startswith(f"{option}=")]
+
+
+def _format_grid(option: str, grid: Grid, words: Sequence[str], fixed: Mapping[str, Any]) -> Iterator[str]:
+    """Yield a default grid as options, skipping the keys that the command line varies or fixes."""
+    varied = parse_over(_find_values(words, option), option)
+    given = {**fixed, **{key: values[0] for key, values in varied.items()}}
+    for key, values in grid.items():
+        try:
+            check_apart(given, {key: values})
+        except InputError:
+            continue
+        items = [values] if isinstance(values, str) else values
+        yield f"{option}={key}=" + ",".join(json.dumps(plain(item, KINDS), ensure_ascii=False) for item in items)

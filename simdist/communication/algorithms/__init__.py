@@ -1,0 +1,78 @@
+"""Plans and profiles by name; importing this package registers them all. A new one: a file, and a line here."""
+
+from inspect import isabstract
+
+from pydantic import ValidationError
+
+from simdist.communication.algorithms.auto import Auto
+from simdist.communication.algorithms.base import OPS, Collectives, GroupShape, Plan, collectives
+from simdist.communication.algorithms.bidirectional_ring import BidirectionalRing
+from simdist.communication.algorithms.binomial_tree import BinomialTree
+from simdist.communication.algorithms.bruck import Bruck
+from simdist.communication.algorithms.direct import Direct
+from simdist.communication.algorithms.double_binary_tree import DoubleBinaryTree
+from simdist.communication.algorithms.gloo import Gloo
+from simdist.communication.algorithms.halving_doubling import HalvingDoubling
+from simdist.communication.algorithms.mpi import Mpi
+from simdist.communication.algorithms.nccl import Nccl
+from simdist.communication.algorithms.pairwise import Pairwise
+from simdist.communication.algorithms.parameter_server import ParameterServer
+from simdist.communication.algorithms.recursive_doubling import RecursiveDoubling
+from simdist.communication.algorithms.ring import Ring
+from simdist.communication.algorithms.scatter_all_gather import ScatterAllGather
+from simdist.communication.algorithms.transfers import Moves, Phase, Round, Rounds, chunk_sizes
+from simdist.communication.algorithms.two_level import TwoLevel
+from simdist.errors import InputError
+from simdist.registry import called
+from simdist.settings import first_problem
+
+__all__ = [
+    "OPS",
+    "Auto",
+    "BidirectionalRing",
+    "BinomialTree",
+    "Bruck",
+    "Collectives",
+    "Direct",
+    "DoubleBinaryTree",
+    "Gloo",
+    "GroupShape",
+    "HalvingDoubling",
+    "Moves",
+    "Mpi",
+    "Nccl",
+    "Pairwise",
+    "ParameterServer",
+    "Phase",
+    "Plan",
+    "RecursiveDoubling",
+    "Ring",
+    "Round",
+    "Rounds",
+    "ScatterAllGather",
+    "TwoLevel",
+    "chunk_sizes",
+    "collectives",
+    "collectives_named",
+]
+
+
+def collectives_named(text: str) -> Collectives:
+    """Return the plan or profile that ``network.collectives`` names, with settings in parentheses if need be.
+
+    ``ring``, ``gloo``, ``double_binary_tree(chunk=1MiB)``, ``path/to/file.py:MyPlan``.
+
+    Raises:
+        InputError: for an unknown name or setting, or a path to something that is neither plan nor profile.
+    """
+    name, settings = called("collectives", text)
+    found = collectives.get(name)
+    if not (isinstance(found, type) and issubclass(found, Collectives)) or isabstract(found):
+        raise InputError(
+            f"got collectives {text!r}, which is {found!r}; expected a subclass of "
+            f"simdist.communication.algorithms.Plan or Collectives with all that they ask for"
+        )
+    try:
+        return found(**settings)
+    except ValidationError as error:
+        raise InputError(f"got collectives {text!r}: {first_problem(error, found)}") from None

@@ -1,0 +1,1 @@
+"""Event-driven execution, for schedules whose workers make different requests."""

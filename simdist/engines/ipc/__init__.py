@@ -1,0 +1,1 @@
+"""Tensor exchange between worker blocks in different processes."""

@@ -1,0 +1,276 @@
+"""Rows and columns as spreadsheets and logging programs write them: CSV with its dialects, and columns of numbers.
+
+Values are separated by tabs, else semicolons, else commas, whichever the header has, and by blanks if it has none.
+Half of the world writes 1.234,5 for what is 1,234.5 in the other half. Most numbers tell which of the two they are;
+``20,000`` and ``20.000`` do not, and are read as those that do. Lines that are empty or begin with ``#`` do not count,
+but those that begin with a spreadsheet's error, such as ``#N/A``.
+"""
+
+from __future__ import annotations
+
+import csv
+import re
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import cached_property
+from itertools import chain, islice
+from operator import itemgetter
+from pathlib import Path
+from typing import Literal, TypeAlias
+
+from simdist.errors import InputError
+from simdist.files.size_limits import MAX_TABLE_ROWS, TABLE_LIMIT
+from simdist.files.text_reader import read_text
+from simdist.units import normalize_number
+
+_SEPARATORS = "\t;,"
+#: a first line by which Excel is told the separator
+_EXCEL = re.compile(r"sep=(.)\s*", re.IGNORECASE)
+#: a number with signs between its digits, and what follows it: an exponent or a unit
+_SIGNED = re.compile(r"([-+]?)([0-9]+(?:[.,][0-9]+)+)([eE][-+]?[0-9]+)?(\s*[^\s0-9.,].*)?")
+_GROUPS = re.compile(r"[1-9][0-9]{0,2}(?:([.,])[0-9]{3})(?:\1[0-9]{3})*")
+_TO_PATTERN = str.maketrans("23456789", "11111111")
+#: Nonblank lines searched for the header, below a title or export details.
+_MAX_PREAMBLE = 30
+
+Sign: TypeAlias = Literal[".", ","]
+Row: TypeAlias = tuple[str, ...]
+#: Whether a row holds the headings that a reader needs.
+HeaderTest: TypeAlias = Callable[[Row], bool]
+
+
+@dataclass(frozen=True)
+class Sheet:
+    """A file of rows and columns as it stands there.
+
+    Attributes:
+        path: the file.
+        separator: between values; a blank stands for any number of blanks.
+        rows: the cells of each nonblank line.
+        line_numbers: the line of each row in the file, from 1.
+        key: the setting that says what stands before decimals, for messages.
+        told: what it says.
+        notes: messages about the lines and columns that were ignored.
+    """
+
+    path: Path
+    separator: str
+    rows: Sequence[Row]
+    line_numbers: Sequence[int]
+    key: str
+    told: Sign | None
+    notes: tuple[str, ...] = ()
+
+    @cached_property
+    def decimal(self) -> Sign | None:
+        """The decimal sign that the unambiguous numbers use; None if there are none or they disagree."""
+        return _decimal_of(digit_patterns(chain.from_iterable(self.rows)), self.separator)
+
+    def number(self, cell: str, where: str) -> str:
+        """Return a value as computers write it: with a point before its decimals, and nothing between thousands.
+
+        Raises:
+            InputError: for a number that may be a thousand times another one; ``where`` says where it is.
+        """
+        cell = normalize_number(cell)
+        found = _SIGNED.fullmatch(cell)
+        if found is None:
+            return cell
+        sign, digits, exponent, unit = found[1], found[2], found[3] or "", found[4] or ""
+        decimal = self.told or _decimal(digits, exponent) or self.decimal
+        if decimal is None:
+            larger, smaller = digits.replace(",", "").replace(".", ""), digits.replace(",", ".")
+            raise InputError(
+                f"{where}: got {cell!r}, which is {larger} or {float(smaller):g}, and no other number of the file says "
+                f"which; expected {self.key}: '.' or ',', whichever stands before decimals there"
+            )
+        thousands = "," if decimal == "." else "."
+        whole, _, part = digits.partition(decimal)
+        if thousands in part or decimal in part or (thousands in whole and not _GROUPS.fullmatch(whole)):
+            return cell
+        return f"{sign}{whole.replace(thousands, '')}{'.' if part else ''}{part}{exponent}{unit}"
+
+    def numbers(self, column: int) -> list[str]:
+        """Apply :meth:`number` to a whole column."""
+        cells = [row[column] for row in self.rows]
+        with suppress(InputError):  # The last line raises it again with the line number.
+            patterns = {pattern: self.number(pattern, "") for pattern in digit_patterns(cells)}
+            if all(old == new for old, new in patterns.items()):
+                return cells
+            for rule in ({",": ""}, {",": ".", ".": ""}):
+                table = str.maketrans(rule)
+                if all(old.translate(table) == new for old, new in patterns.items()):
+                    return "\n".join(cells).translate(table).split("\n")
+        return [self.number(cell, self.where(index)) for index, cell in enumerate(cells)]
+
+    def where(self, row: int) -> str:
+        """Return the file and line of a row, for messages."""
+        return f"{self.path}, line {self.line_numbers[row] if self.rows else 1}"
+
+    @property
+    def headings(self) -> Row:
+        """The first line's values."""
+        return self.rows[0] if self.rows else ()
+
+    def select(self, columns: Sequence[int], expected: str, headings: Row | None = None) -> Sheet:
+        """Return the data rows of two or more columns, with a note that names the other columns.
+
+        Args:
+            columns: indices, in the order wanted.
+            expected: describes a valid table, for messages.
+            headings: column names for a file without a header.
+
+        Raises:
+            InputError: for a row of the wrong length, or an empty cell in one of these columns.
+        """
+        names, start = (self.headings, 1) if headings is None else (headings, 0)
+        # A row may omit trailing remarks, unless a missing cell could have shifted a selected one.
+        shortest = len(columns) if max(columns) < len(columns) else len(names)
+        rows = self.rows[start:]
+        if wrong := {length for length in set(map(len, rows)) if not shortest <= length <= len(names)}:
+            index = next(index for index, row in enumerate(rows) if len(row) in wrong)
+            hint = f". Quote values that contain {self.separator!r}" if len(rows[index]) > len(names) else ""
+            raise InputError(
+                f"{self.where(start + index)}: got {len(names)} columns but a row of {len(rows[index])}; {expected}"
+                f"{'' if self.separator == ' ' else hint}"
+            )
+        rows = list(map(itemgetter(*columns), rows))
+        if rows and any(rows[0]) and not re.search(r"\d", "".join(rows[0])):
+            raise InputError(
+                f"{self.where(start)}: got {', '.join(rows[0])}, a row of units or a second header; expected one "
+                "header row, with any unit in its heading, such as 'time (ms)'"
+            )
+        if not all(map(all, rows)):
+            index = next(index for index, row in enumerate(rows) if "" in row)
+            name = names[columns[rows[index].index("")]]
+            raise InputError(f"{self.where(start + index)}: {name}: got an empty cell; expected a value in every row")
+        ignored = [repr(name) if name else str(index + 1) for index, name in enumerate(names) if index not in columns]
+        notes = [f"{self.path}: ignored column{'s' * (len(ignored) > 1)} {', '.join(ignored)}"] if ignored else []
+        return replace(self, rows=rows, line_numbers=self.line_numbers[start:], notes=(*self.notes, *notes))
+
+
+def digit_patterns(cells: Iterable[str]) -> set[str]:
+    """Return the distinct cells after replacing each nonzero digit by 1.
+
+    A pattern has the same syntax as its cells and a long column has few, so checking the patterns is much faster.
+
+    >>> sorted(digit_patterns(["25.5", "37.2", "0.5ms"]))
+    ['0.1ms', '11.1']
+    """
+    return set("\n".join(cells).translate(_TO_PATTERN).split("\n"))
+
+
+def read_table_text(path: Path, section: str) -> str:
+    """Return the text of the table that ``<section>.path`` names."""
+    return read_text(path, f"{section}.path", "CSV file", TABLE_LIMIT)
+
+
+def read_sheet(path: Path, section: str, decimal: Sign | None = None, is_header: HeaderTest | None = None) -> Sheet:
+    """Read a file of rows and columns; see :func:`parse_sheet`."""
+    return parse_sheet(read_table_text(path, section), path, section, decimal, is_header)
+
+
+def parse_sheet(text: str, path: Path, section: str, decimal: Sign | None, is_header: HeaderTest | None) -> Sheet:
+    """Split a text into rows and columns.
+
+    Args:
+        text: the contents of the file.
+        path: the file, for messages.
+        section: the settings that hold ``path`` and ``decimal``.
+        decimal: the decimal sign; None infers it.
+        is_header: recognizes the header, so that titles above it can be skipped.
+
+    Raises:
+        InputError: for too many rows or malformed CSV.
+    """
+    if (count := text.count("\n")) > MAX_TABLE_ROWS + 1:
+        raise InputError(
+            f"got {section}.path {str(path)!r} with {count:,} lines; expected at most {MAX_TABLE_ROWS:,} rows: "
+            f"{TABLE_LIMIT.remedy}"
+        )
+    lines = text.split("\n")
+    try:
+        first, separator, titled = _find_header(lines, is_header)
+        # Skipped lines stay as empty ones, so that the others keep their numbers.
+        lines[:first] = [""] * first
+        if "#" in text:
+            lines = ["" if line.lstrip()[:1] == "#" and not _is_error(line, separator) else line for line in lines]
+        rows, line_numbers = _split(lines, separator)
+    except csv.Error as error:
+        raise InputError(f"got {path}, which is no CSV file ({error}); expected one value in each column") from error
+    notes = (f"{path}: ignored the lines above the header in line {first + 1}",) if titled else ()
+    return Sheet(path, separator, rows, line_numbers, f"{section}.decimal", decimal, notes)
+
+
+def _find_header(lines: list[str], is_header: HeaderTest | None) -> tuple[int, str, bool]:
+    """Return the index of the table's first line, its separator, and whether a title precedes it."""
+    filled = (index for index, line in enumerate(lines) if line.lstrip()[:1] not in ("", "#"))
+    top = list(islice(filled, _MAX_PREAMBLE))
+    declared = _EXCEL.fullmatch(lines[top[0]]) if top else None
+    top = top[1:] if declared else top
+    if not top:
+        return len(lines), " ", False
+    for separator in declared[1] if declared else _SEPARATORS + " ":
+        for index in top:
+            reader = csv.reader([lines[index]], delimiter=separator, skipinitialspace=True)
+            cells = tuple(map(str.strip, next(reader)))
+            if is_header is not None and is_header(cells):
+                return index, separator, index != top[0]
+            if sum(cell[:1].isdigit() for cell in cells) > 1 and cells[0][:1].isdigit():
+                break  # Data must never be skipped as a title.
+    return top[0], declared[1] if declared else next((one for one in _SEPARATORS if one in lines[top[0]]), " "), False
+
+
+def _is_error(line: str, separator: str) -> bool:
+    """Whether a line with ``#`` is a row whose first value a spreadsheet could not compute: ``#N/A``, ``#WERT!``."""
+    values = line.split(None if separator == " " else separator)
+    return len(values) > 1 and values[0].strip()[1:].isupper()
+
+
+def _decimal_of(cells: Iterable[str], separator: str) -> Sign | None:
+    """Return what stands before decimals in a file, by those of its numbers that tell."""
+    numbers = [found for cell in cells if (found := _SIGNED.fullmatch(normalize_number(cell)))]
+    signs = {sign for found in numbers if (sign := _decimal(found[2], found[3] or ""))}
+    if len(signs) == 1:
+        return signs.pop()
+    # commas between values leave the point for decimals, unless a comma within quotes says otherwise
+    plain = not signs and separator in (",", " ") and not any("," in found[2] for found in numbers)
+    return "." if plain else None
+
+
+def _decimal(digits: str, exponent: str) -> Sign | None:
+    """Return what stands before the decimals of a number, None where it may as well stand between thousands.
+
+    >>> [_decimal(digits, "") for digits in ("20,5", "1.234,5", "1,234,567", "0.125", "20,000")]
+    [',', ',', '.', '.', None]
+    """
+    last: Sign = "," if digits.rfind(",") > digits.rfind(".") else "."
+    other: Sign = "." if last == "," else ","
+    if other in digits or exponent:
+        return last
+    if digits.count(last) > 1:
+        return other
+    return None if _GROUPS.fullmatch(digits) else last
+
+
+def _split(lines: list[str], separator: str) -> tuple[list[Row], list[int]]:
+    """Return the nonblank rows and their line numbers."""
+    if separator == " ":
+        rows = [tuple(line.split()) for line in lines]
+        return [row for row in rows if row], [number for number, row in enumerate(rows, start=1) if row]
+    # Only an open quote can swallow the extra blank line.
+    reader = csv.reader(chain(lines, [""]), delimiter=separator, skipinitialspace=True)
+    rows, numbers, width, strip = [], [], 0, str.strip
+    for cells in reader:
+        row = tuple(map(strip, cells))
+        if any(row):
+            # Some exports end every line with a separator.
+            while not row[-1] and len(row) > width:
+                row = row[:-1]
+            width = width or len(row)
+            rows.append(row)
+            numbers.append(reader.line_num)
+    if numbers and numbers[-1] > len(lines):
+        raise csv.Error(f"a quote in line {numbers[-2] + 1 if len(numbers) > 1 else 1} or below is never closed")
+    return rows, numbers

@@ -1,0 +1,1 @@
+"""The built-in topologies, one per module. ``simdist.network`` registers and exports them."""

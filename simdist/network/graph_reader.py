@@ -1,0 +1,218 @@
+"""Graphs from files: GraphML, node-link JSON and our own YAML, as networkx graphs whose links are not checked yet.
+
+Parallel links are meant where a file has them in GraphML, and where JSON or YAML says ``multigraph: true``; elsewhere a
+link that is there twice is a slip.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from functools import lru_cache
+from pathlib import Path
+from typing import Any
+from xml.etree import ElementTree
+
+import networkx as nx
+
+from simdist.errors import InputError, suggest
+from simdist.files.format_detection import HEAD, kind_of
+from simdist.files.json_reader import parse_json
+from simdist.files.key_matching import drop_remarks, find_key, fold, respell_keys
+from simdist.files.size_limits import GRAPH_LIMIT
+from simdist.files.text_reader import read_text
+from simdist.files.yaml_io import parse
+
+_NODE_LINK = '{"nodes": [{"id": ...}], "edges": [{"source": ..., "target": ..., "bandwidth": ..., "latency": ...}]}'
+_YAML_KEYS = ("hosts", "switches", "links", "directed", "multigraph")
+_LINK_KEYS = ("from", "to", "bandwidth", "latency", "duplex", "name")
+
+
+def read_graph(path: Path) -> nx.Graph[Any]:
+    """Return the graph of a file, directed or not, frozen, with the attributes of nodes and links as they stand there.
+
+    Raises:
+        InputError: for a file that is missing, of another kind or malformed, names nodes that it does not have, or has
+            two links between the same nodes without saying that it may.
+    """
+    if not path.is_file():
+        reason = "is no regular file" if path.exists() else "does not exist"
+        raise InputError(f"got network.path {str(path)!r}, which {reason}; expected a GraphML, JSON or YAML file")
+    if path.suffix.lower() not in _READERS:
+        raise InputError(
+            f"got network.path {str(path)!r}; expected a file that ends in .graphml or .xml, .json, or .yaml or .yml"
+        )
+    state = path.stat()
+    return _read(path, state.st_mtime_ns, state.st_size)
+
+
+@lru_cache(maxsize=4)
+def _read(path: Path, changed: int, size: int) -> nx.Graph[Any]:
+    """Read a file once for as long as it stays as it is: one network asks for hosts, clusters and links in turn."""
+    graph = _READERS[path.suffix.lower()](path)
+    for _, node in graph.nodes(data=True):
+        node.update(respell_keys(node, ("worker", "cluster", "label", "Latitude", "Longitude")))
+    for *_, link in graph.edges(data=True):
+        link.update(respell_keys(link, ("bandwidth", "latency", "duplex")))
+        if isinstance(link.get("duplex"), str):
+            link["duplex"] = fold(link["duplex"])
+    nx.freeze(graph)
+    return graph
+
+
+def _read_graphml(path: Path) -> nx.Graph[Any]:
+    GRAPH_LIMIT.check(path, "network.path")
+    try:
+        tree = ElementTree.parse(path)
+        links = [element for element in tree.iter() if _tag(element) == "edge"]
+        # where ids, or data called ``key``, are equal, networkx writes the second of two parallel links over the first
+        for number, link in enumerate(links):
+            link.set("id", f"link{number}")
+        graph: nx.Graph[Any] = nx.parse_graphml(ElementTree.tostring(tree.getroot(), encoding="unicode"))
+    except OSError as error:
+        raise InputError(f"got {path}, which cannot be read ({error.strerror}); expected a GraphML file") from error
+    except (ElementTree.ParseError, nx.NetworkXError, KeyError, ValueError) as error:
+        with path.open("rb") as file:
+            reason = kind_of(file.read(HEAD)) or error
+        raise InputError(f"got {path}, which is not GraphML: {reason}; expected a graph in it") from error
+    nodes = {element.get("id") for element in tree.iter() if _tag(element) == "node"}
+    for link in links:
+        for end in (link.get("source"), link.get("target")):
+            if end not in nodes:
+                raise _unknown_end(end, nodes, path)
+    # networkx reads defaults and leaves it to others to apply them
+    for data, defaults in (
+        *((data, graph.graph["node_default"]) for _, data in graph.nodes(data=True)),
+        *((data, graph.graph["edge_default"]) for *_, data in graph.edges(data=True)),
+    ):
+        data.update(defaults | data)
+    return graph
+
+
+def _tag(element: ElementTree.Element) -> str:
+    """Return an element's name without its name space."""
+    return str(element.tag).rpartition("}")[2]
+
+
+def _read_json(path: Path) -> nx.Graph[Any]:
+    """Read node-link JSON: ``{"directed": ..., "nodes": [{"id": ...}], "edges": [{"source": ..., "target": ...}]}``.
+
+    Written out because networkx renamed the ``links`` key to ``edges``; both are taken.
+    """
+    text = read_text(path, "network.path", "JSON file", GRAPH_LIMIT)
+    try:
+        data = respell_keys(parse_json(text, str(path)), ("nodes", "edges", "links", "directed", "multigraph"))
+        _check_words(data, path)
+        graph = _empty(data.get("directed", False), data.get("multigraph", False))
+        for item in data["nodes"]:
+            node = respell_keys(item, ("id",))
+            attributes = {key: value for key, value in node.items() if key != "id"}
+            _add_once(graph, _name(node["id"], f"{path}, nodes"), path, **attributes)
+        for item in data["edges"] if "edges" in data else data["links"]:
+            edge = respell_keys(item, ("source", "target"))
+            # ``key`` tells parallel links apart, which a place in the list does as well
+            attributes = {key: edge[key] for key in edge if key not in ("source", "target", "key")}
+            _join(graph, edge["source"], edge["target"], attributes, path)
+    except InputError:
+        raise
+    except (ValueError, KeyError, TypeError, AttributeError) as error:
+        raise InputError(
+            f"got {path}, which is not node-link JSON ({type(error).__name__}: {error}); expected {_NODE_LINK}"
+        ) from error
+    return graph
+
+
+def _read_yaml(path: Path) -> nx.Graph[Any]:
+    """Read ``hosts`` (a list, or clusters with a list each), ``switches``, ``links``, ``directed``, ``multigraph``."""
+    text = read_text(path, "network.path", "YAML file")
+    data = _section(parse(text, str(path)), _YAML_KEYS, ("hosts", "links"), str(path))
+    _check_words(data, path)
+    graph = _empty(data.get("directed", False), data.get("multigraph", False))
+    hosts = data["hosts"]
+    clusters = hosts if isinstance(hosts, Mapping) else {"": hosts}
+    for cluster, names in clusters.items():
+        for name in _names(names, f"{path}, hosts" + (f".{cluster}" if cluster else "")):
+            _add_once(graph, name, path, worker=graph.number_of_nodes(), cluster=cluster)
+    for name in _names(data.get("switches", []), f"{path}, switches"):
+        _add_once(graph, name, path)
+    if not isinstance(data["links"], list):
+        raise InputError(f"{path}, links: got {data['links']!r}; expected a list of links")
+    for place, item in enumerate(data["links"]):
+        link = dict(_section(item, _LINK_KEYS, ("from", "to"), f"{path}, links.{place}"))
+        _join(graph, link.pop("from"), link.pop("to"), link, path)
+    return graph
+
+
+_READERS = {
+    ".graphml": _read_graphml,
+    ".xml": _read_graphml,
+    ".json": _read_json,
+    ".yaml": _read_yaml,
+    ".yml": _read_yaml,
+}
+
+
+def _check_words(data: Mapping[str, Any], path: Path) -> None:
+    for key in ("directed", "multigraph"):
+        if not isinstance(data.get(key, False), bool):
+            raise InputError(f"{path}, {key}: got {data[key]!r}; expected true or false")
+
+
+def _empty(directed: bool, multigraph: bool) -> nx.Graph[Any]:
+    if multigraph:
+        return nx.MultiDiGraph() if directed else nx.MultiGraph()
+    return nx.DiGraph() if directed else nx.Graph()
+
+
+def _section(data: Any, known: tuple[str, ...], needed: tuple[str, ...], where: str) -> Mapping[str, Any]:
+    if not isinstance(data, Mapping):
+        got = "nothing" if data is None else repr(data)
+        raise InputError(f"{where}: got {got}; expected a section with {', '.join(known)}")
+    data = respell_keys(drop_remarks(data), known)
+    for key in data:
+        if key not in known:
+            hint = suggest(str(key), known)
+            raise InputError(f"{where}: got an unknown key {key!r}; expected some of {', '.join(known)}.{hint}")
+    for key in needed:
+        if key not in data:
+            raise InputError(f"{where}: got no {key!r}; expected a section with {', '.join(known)}")
+    return dict(data)
+
+
+def _names(names: Any, where: str) -> list[str]:
+    if not isinstance(names, list):
+        raise InputError(f"{where}: got {names!r}; expected a list of names")
+    return [_name(name, where) for name in names]
+
+
+def _name(name: Any, where: str) -> str:
+    """Return a node's name, which may be written as a whole number: ``1`` and ``"1"`` are one node."""
+    if isinstance(name, bool) or not isinstance(name, (str, int)):
+        raise InputError(f"{where}: got {name!r} as a name; expected a text or a whole number: put it in quotes")
+    return str(name)
+
+
+def _add_once(graph: nx.Graph[Any], name: str, path: Path, /, **attributes: Any) -> None:
+    if name in graph:
+        raise InputError(f"got {name!r} twice among the nodes of {path}; expected another name for each")
+    graph.add_node(name, **attributes)
+
+
+def _unknown_end(end: Any, nodes: Iterable[Any], path: Path) -> InputError:
+    return InputError(
+        f"got a link to {end!r} in {path}, which is not among its nodes; expected one of them."
+        f"{suggest(str(end), map(str, nodes))}"
+    )
+
+
+def _join(graph: nx.Graph[Any], one: Any, other: Any, attributes: Mapping[str, Any], path: Path) -> None:
+    one, other = (_name(end, f"{path}, links") for end in (one, other))
+    one, other = (find_key(end, graph) or end for end in (one, other))
+    for end in (one, other):
+        if end not in graph:
+            raise _unknown_end(end, graph, path)
+    if graph.has_edge(one, other) and not graph.is_multigraph():
+        raise InputError(
+            f"got parallel links between {str(one)!r} and {str(other)!r} in {path}; expected one per pair and "
+            "direction, or multigraph: true in the file, where they are one link with the sum of their bandwidths"
+        )
+    graph.add_edge(one, other, **attributes)

@@ -1,0 +1,1 @@
+"""Recorded bandwidth traces: configuration, file formats and replay."""

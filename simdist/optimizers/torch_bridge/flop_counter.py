@@ -1,0 +1,119 @@
+"""Counting the operations of a piece of torch code while it runs, for optimizers whose formula we do not know.
+
+Matrix products and convolutions are counted as ``torch.utils.flop_counter`` does, decompositions by
+:mod:`simdist.linalg.flops`, and everything that acts number by number as one operation per number (three for
+addcmul, addcdiv and lerp, two for ``x + alpha y``), roots and quotients included. Moving numbers is free.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils.flop_counter import flop_registry
+
+from simdist.compute_types import format_of
+from simdist.linalg import flops
+from simdist.linalg.costs import Cost, summed
+
+#: operations per number of one of torch's fused optimizer kernels, which run Adam's formula or a simpler one
+_FUSED = 15
+
+_REDUCTION = getattr(torch.Tag, "reduction", None)
+_FREE = {torch.ops.aten.clone, torch.ops.aten._to_copy}
+
+
+#: decompositions: FLOPs of one m x n matrix from the call's arguments, and kernels launched per column (docs/costs.md)
+_MATRIX: dict[Any, tuple[Callable[[int, int, Mapping[str, Any]], float], float]] = {
+    torch.ops.aten.linalg_qr: (lambda m, n, given: flops.count_qr(m, n, given.get("mode", "reduced")), 1),
+    torch.ops.aten.linalg_householder_product: (
+        lambda m, n, given: flops.count_orgqr(m, n, given["tau"].shape[-1]),
+        0.5,
+    ),
+    torch.ops.aten.geqrf: (lambda m, n, _: flops.count_geqrf(m, n), 0.5),
+    torch.ops.aten._linalg_svd: (
+        lambda m, n, given: flops.count_svd(m, n, given.get("full_matrices", False), given.get("compute_uv", True)),
+        12,
+    ),
+    torch.ops.aten._linalg_eigh: (lambda m, n, given: flops.count_eigh(n, given.get("compute_v", True)), 3),
+    torch.ops.aten.linalg_cholesky_ex: (lambda m, n, _: flops.count_cholesky(n), 0.25),
+    torch.ops.aten.linalg_inv_ex: (lambda m, n, _: flops.count_inverse(n), 0.5),
+    torch.ops.aten.linalg_lu_factor_ex: (lambda m, n, _: flops.count_lu(m, n), 0.25),
+}
+
+
+#: torch's operations that do several things to each number
+_SEVERAL = {"addcmul": 3, "addcdiv": 3, "lerp": 3}
+
+
+class Operations(TorchDispatchMode):
+    """Counts what runs inside ``with Operations() as count``, in ``count.costs`` by kind of work.
+
+    Args:
+        shape: count what is done to tensors of this shape only; None: to all but scalars, which are counters and rates.
+    """
+
+    def __init__(self, shape: tuple[int, ...] | None = None) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]  # torch's own, unannotated
+        self.shape = shape
+        self.costs: list[Cost] = []
+
+    def __torch_dispatch__(
+        self, func: Any, types: Any, args: tuple[Any, ...] = (), kwargs: Mapping[str, Any] | None = None
+    ) -> Any:
+        kwargs = kwargs or {}
+        out = func(*args, **kwargs)
+        found = self._cost(func, args, kwargs, out)
+        if found.flops:
+            self.costs = summed([*self.costs, found])
+        return out
+
+    def _cost(self, func: Any, args: tuple[Any, ...], kwargs: Mapping[str, Any], out: Any) -> Cost:
+        packet = func.overloadpacket
+        if packet in flop_registry:
+            # an optimizer may multiply in another format than its parameters'
+            return Cost(float(flop_registry[packet](*args, **kwargs, out_val=out)), format=format_of(out.dtype))
+        if packet in _MATRIX:
+            (*batch, m, n), (formula, launches) = args[0].shape, _MATRIX[packet]
+            count = math.prod(batch)
+            given = {spec.name: value for spec, value in zip(func._schema.arguments, args, strict=False)} | dict(kwargs)
+            return Cost(
+                count * formula(m, n, given), work="factorisation", kernels=math.ceil(count * launches * min(m, n))
+            )
+        if packet is torch.ops.aten._linalg_solve_ex:
+            *batch, n, _ = args[0].shape
+            total = math.prod(batch) * flops.count_lu(n, n) + 2 * _count_solve(n, out[0])
+            return Cost(total, work="factorisation", kernels=math.ceil(n / 4))
+        if packet is torch.ops.aten.linalg_solve_triangular:
+            return Cost(_count_solve(args[0].shape[-1], out), work="solves")
+        # one for all tensors, as torch's foreach kernels are launched
+        return Cost(self._by_number(func, packet.__name__, args, kwargs, out), work="elementwise")
+
+    def _by_number(self, func: Any, name: str, args: tuple[Any, ...], kwargs: Mapping[str, Any], out: Any) -> float:
+        if func.overloadpacket in _FREE or name.startswith(("_foreach_copy", "_foreach_zero")):
+            return 0.0
+        if name.startswith("_fused_"):
+            return float(_FUSED * sum(map(self._size, args[0])))
+        bare = name.removeprefix("_foreach_")
+        # ``x + alpha y`` is a product and a sum
+        each = _SEVERAL.get(bare.rstrip("_"), 2 if kwargs.get("alpha", 1) != 1 else 1)
+        if bare != name:
+            return float(each * sum(map(self._size, args[0])))
+        if torch.Tag.pointwise in func.tags:
+            return float(each * self._size(out))
+        # a sum over numbers takes as many operations as there are numbers
+        return float(self._size(args[0])) if args and _REDUCTION in func.tags else 0.0
+
+    def _size(self, x: Any) -> int:
+        if not isinstance(x, Tensor):
+            return 0
+        counts = x.ndim > 0 if self.shape is None else x.shape == self.shape
+        return x.numel() if counts else 0
+
+
+def _count_solve(n: int, solution: Tensor) -> float:
+    return flops.count_triangular_solve(n, solution.numel() // max(n, 1))

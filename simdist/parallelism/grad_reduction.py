@@ -1,0 +1,269 @@
+"""How gradients reach the rules: one flat buffer per unit, and tensor by tensor where an aggregation is chosen.
+
+Shards first, then replicas, as in HSDP. A parameter that no aggregation takes, or whose rule brings the replicas
+together by itself, goes the plain way of :class:`simdist.parallelism.layout.Layout`. An aggregation that compares whole
+models gets the gradients of all units in one call.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine, Mapping
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, TypeAlias
+
+import torch
+from torch import Tensor
+
+from simdist.aggregation import Aggregation, Link
+from simdist.aggregation.attacks import Attack
+from simdist.compat.members import LegacyReduction
+from simdist.parallelism.layout import Layout, Values
+from simdist.parallelism.unit_layout import Piece
+from simdist.program import Worker, together
+from simdist.program.purity_checks import isolate_inputs, pure
+from simdist.program.replica_drift import audit
+from simdist.program.worker import Use
+
+#: state of every compressed (axis, parameter)
+Memories = dict[str, Any]
+
+#: the way over the replicas of gradients that are reduced over shards: this worker's rows of the mean, new memories
+Crossing: TypeAlias = Callable[[], Coroutine[Any, Any, tuple[Values, Memories]]]
+
+
+@dataclass(frozen=True)
+class Compressions:
+    """What makes one gradient of many on each axis of the mesh; None: they are averaged as usual."""
+
+    replicas: Aggregation | None = None
+    shards: Aggregation | None = None
+
+    def on(self, axis: str) -> Aggregation | None:
+        return {"replicas": self.replicas, "shards": self.shards}[axis]
+
+    @property
+    def whole(self) -> bool:
+        """Whether gradients cross replicas only when those of the whole model are there."""
+        return self.replicas is not None and self.replicas.whole
+
+
+@dataclass(frozen=True)
+class Reduction(LegacyReduction):
+    """The gradients' way from the workers to the rules.
+
+    Attributes:
+        layout: what is reduced.
+        chosen: the compressions.
+        lr: parameter name and step to the scheduled learning rate of its rule.
+        attack: what some workers hand in for their gradients; None: all are honest.
+    """
+
+    layout: Layout
+    chosen: Compressions = field(default_factory=Compressions)
+    lr: Callable[[str, int], float] = lambda name, step: 0.0
+    attack: Attack | None = None
+
+    def compressed(self, axis: str, piece: Piece) -> bool:
+        """Whether a parameter's gradient is compressed on an axis."""
+        method = self.chosen.on(axis)
+        if method is None or self.layout.mesh.size(axis) == 1 or not (piece.trained and piece.reached):
+            return False
+        rows = piece.rows * (self.layout.mesh.shards if axis == "shards" else 1)
+        return method.takes((rows, *piece.shape[1:])) and (axis == "shards" or piece.synced)
+
+    def init(self, worker: Worker, like: Values) -> Memories:
+        """Return the memories before the first step.
+
+        Args:
+            like: this worker's rows of every parameter ``[..., rows, ...]``, for number format and device.
+        """
+        memories: Memories = {}
+        for unit in self.layout.units:
+            for piece in unit.pieces:
+                for axis in ("shards", "replicas"):
+                    if self.compressed(axis, piece):
+                        link = self._link(axis, piece, worker, 0, like[piece.name])
+                        memories[f"{axis}/{piece.name}"] = self._method(axis).init(link, self._zeros(link, like))
+        return memories
+
+    def _zeros(self, link: Link, like: Values) -> Tensor:
+        some = like[link.name]
+        shape = (link.axis.size, *link.shape) if link.scatter else link.shape
+        # every worker has a gradient of its own, whatever it shares with others: a cohort needs all its worker axes
+        return link.worker.ops.each(lambda _: some.new_zeros(shape))
+
+    def use_of(self, buffer: tuple[Piece, ...], worker: Worker) -> Use:
+        """Return what :meth:`over_shards` will do first with a buffer; ``worker`` labelled as there."""
+        by_replicas = self.layout.mesh.shards == 1 and any(self.compressed("replicas", piece) for piece in buffer)
+        if self.attack or by_replicas or any(self.compressed("shards", piece) for piece in buffer):
+            return "own"
+        return self.layout.reduction_of(buffer, worker)
+
+    async def over_shards(
+        self, buffer: tuple[Piece, ...], packed: Any, memories: Memories, worker: Worker, step: int
+    ) -> Crossing:
+        """Reduce one buffer of gradients over shards, and return what is left to do over replicas.
+
+        Args:
+            packed: the buffer of :meth:`Layout.pack`, perhaps deferred.
+            worker: labelled for the ledger.
+        """
+        if self.attack is not None:
+            # no attack makes numbers of padding
+            packed = worker.ops.realize(packed)
+            real = self.layout.pack(buffer, {p.name: torch.ones(p.shape, device=packed.device) for p in buffer})
+            wrong = await self.attack.on(packed, worker, buffer[0].name, step)
+            packed = torch.where(real > 0, wrong, 0)
+        if not any(self.compressed(axis, piece) for piece in buffer for axis in ("shards", "replicas")):
+            return partial(self._plain, buffer, await self.layout.scatter_flat(buffer, packed, worker), worker)
+        new: Memories = {}
+        by_shards = [p for p in buffer if self.compressed("shards", p)]
+        values: Values = {}
+        plain = tuple(p for p in buffer if p not in by_shards)
+        if by_shards:
+            slices = self._slices(buffer, worker.ops.realize(packed))
+            values |= await self._compress("shards", {p: slices[p] for p in by_shards}, memories, new, worker, step)
+            if plain:
+                flat = torch.cat([slices[p].flatten(-len(p.shape)) for p in plain], -1).flatten(-2)
+                values |= self.layout.cut(plain, await self.layout.scatter_flat(plain, flat, worker), worker)
+        else:
+            values |= self.layout.cut(plain, await self.layout.scatter_flat(plain, packed, worker), worker)
+        return partial(self._compressed, buffer, values, memories, new, worker, step)
+
+    async def over_replicas(
+        self, crossings: Mapping[tuple[Piece, ...], Crossing], memories: Memories, worker: Worker, step: int
+    ) -> tuple[Values, Memories]:
+        """Return this worker's rows of the mean gradients of some buffers, which travel together, and new memories.
+
+        Args:
+            crossings: of all buffers, where an aggregation compares whole models.
+            worker: labelled with the purpose.
+        """
+        values: Values = {}
+        new: Memories = {}
+        # Sums are asked for first: a cohort then computes in the same pass what its workers keep for themselves.
+        for crosses in (True, False):
+            chosen = [c for buffer, c in crossings.items() if any(piece.synced for piece in buffer) == crosses]
+            for found, kept in await together(*(crossing() for crossing in chosen)):
+                values |= found
+                new |= kept
+        if self.chosen.whole:
+            pieces = [piece for buffer in crossings for piece in buffer if self.compressed("replicas", piece)]
+            compared = {piece: values[piece.name] for piece in pieces}
+            values |= await self._compress("replicas", compared, memories, new, worker, step)
+        return values, new
+
+    async def average(
+        self, values: Values, memories: Memories, purpose: str, worker: Worker, step: int
+    ) -> tuple[Values, Memories]:
+        """Average over replicas what is no gradient, but shaped and compressed as one; return new memories, too.
+
+        As with gradients, a parameter whose rule in the layout brings replicas together by itself stays as it is.
+
+        Args:
+            values: this worker's rows of every parameter that moves.
+            purpose: for the ledger.
+        """
+        crossings = {}
+        for unit in self.layout.units:
+            on_wire = worker.labelled(purpose, unit.name, "grads")
+            for buffer in unit.buffers:
+                own = {piece.name: values[piece.name] for piece in buffer}
+                crossings[buffer] = partial(self._compressed, buffer, own, memories, {}, on_wire, step)
+        return await self.over_replicas(crossings, memories, worker.labelled(purpose), step)
+
+    async def _plain(self, buffer: tuple[Piece, ...], flat: Any, worker: Worker) -> tuple[Values, Memories]:
+        return await self.layout.average_buffer(buffer, flat, worker), {}
+
+    async def _compressed(
+        self,
+        buffer: tuple[Piece, ...],
+        values: Values,
+        memories: Memories,
+        new: Memories,
+        worker: Worker,
+        step: int,
+    ) -> tuple[Values, Memories]:
+        by_replicas = {p: values[p.name] for p in buffer if self.compressed("replicas", p)}
+        if not self.chosen.whole:
+            values |= await self._compress("replicas", by_replicas, memories, new, worker, step)
+        rest = tuple(p for p in buffer if p.synced and p not in by_replicas)
+        values |= await self.layout.average(rest, values, worker)
+        return values, new
+
+    def _slices(self, buffer: tuple[Piece, ...], flat: Tensor) -> dict[Piece, Tensor]:
+        """Cut a realised buffer into ``[..., shards, rows, ...]`` per parameter."""
+        chunks = flat.unflatten(-1, (self.layout.mesh.shards, -1)).split([p.size for p in buffer], -1)
+        return {p: p.local(x) for p, x in zip(buffer, chunks, strict=True)}
+
+    async def _compress(
+        self,
+        axis: str,
+        gradients: Mapping[Piece, Tensor],
+        memories: Memories,
+        new: Memories,
+        worker: Worker,
+        step: int,
+    ) -> Values:
+        if not gradients:
+            return {}
+        method, named = self._method(axis), {piece.name: x for piece, x in gradients.items()}
+        states = {name: memories[f"{axis}/{name}"] for name in named}
+        links = {piece.name: self._link(axis, piece, worker, step, x) for piece, x in gradients.items()}
+        (named, states), shared = isolate_inputs(method, (named, states))
+        with pure(f"compression {method.name!r}", shared, "a gradient or its memory"):
+            means, states = await method.combine(named, states, links)
+        new |= {f"{axis}/{name}": state for name, state in states.items()}
+        return {piece.name: self._without_padding(piece, means[piece.name], worker) for piece in gradients}
+
+    def _real_rows(self, piece: Piece, like: Tensor) -> Tensor | None:
+        """Return which rows of every shard are no padding, ``[shards, rows]``, or None if all are."""
+        if piece.rows * self.layout.mesh.shards == piece.shape[0]:
+            return None
+        rows = torch.arange(self.layout.mesh.shards * piece.rows, device=like.device)
+        real: Tensor = (rows < piece.shape[0]).unflatten(0, (self.layout.mesh.shards, piece.rows))
+        return real
+
+    def _without_padding(self, piece: Piece, mean: Tensor, worker: Worker) -> Tensor:
+        """Return a mean of rows with zeros in padding rows: no codec may make numbers of nothing."""
+        rows = self._real_rows(piece, mean)
+        if rows is None:
+            return mean
+        mine = worker.mesh.shards.share(worker.ops.alike(rows), -2).squeeze(-2)
+        return torch.where(mine.reshape(*mine.shape, *(1 for _ in piece.shape[1:])), mean, 0)
+
+    def _real(self, axis: str, piece: Piece, worker: Worker, like: Tensor) -> Tensor | None:
+        """Return :attr:`Link.real` for a parameter on an axis."""
+        rows = self._real_rows(piece, like)
+        if rows is None:
+            return None
+        numbers = worker.ops.alike(rows.repeat_interleave(piece.size // piece.rows, -1))
+        if axis == "shards":
+            return numbers
+        mine: Tensor = worker.mesh.shards.share(numbers, -2).squeeze(-2)
+        return mine
+
+    def _method(self, axis: str) -> Aggregation:
+        method = self.chosen.on(axis)
+        assert method is not None
+        return method
+
+    def _link(self, axis: str, piece: Piece, worker: Worker, step: int, like: Tensor | None = None) -> Link:
+        label = worker.mesh.workers.label
+        named = worker.labelled(label.purpose, piece.name, "grads")
+        on = named.mesh.shards if axis == "shards" else named.mesh.replicas
+        lr = self.lr(piece.name, step) if step else 0.0
+        real = None if like is None else self._real(axis, piece, worker, like)
+        return Link(on, named, piece.name, piece.local_shape, axis == "shards", step, lr, real)
+
+    async def audit(self, memories: Memories, worker: Worker) -> None:
+        """Note norm and spread of what differs between workers on purpose; measuring costs nothing."""
+        pieces = {piece.name: piece for unit in self.layout.units for piece in unit.pieces}
+        for key, state in memories.items():
+            axis, _, name = key.partition("/")
+            link = self._link(axis, pieces[name], worker, 0)
+            for part, x in self._method(axis).memory(state, link).items():
+                # over replicas a worker's memory is of its rows, over shards of the whole tensor
+                norm, drift = await audit(worker, x, over="workers" if link.scatter else "replicas", dims=1)
+                worker.observe(matrix=name, **{f"{axis}_{part}_norm": norm, f"{axis}_{part}_drift": drift})

@@ -1,0 +1,1 @@
+"""Comparison of runs: grouping into methods, loss metrics, confidence intervals and rankings."""

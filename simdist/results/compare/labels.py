@@ -1,0 +1,176 @@
+"""Words for what a scenario says, as they stand in figures and tables: never a path, never a dump of settings."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from simdist.results.config_diff import canonical, flat
+from simdist.units import parse_rate
+
+_PROPER = {
+    "ada_orth_dion": "Ada-Orth-Dion",
+    "adadion_v1": "AdaDion V1",
+    "adadion_v2": "AdaDion V2",
+    "adadion_v3": "AdaDion V3",
+    "adamw": "AdamW",
+    "async_server": "asynchronous",
+    "demo": "DeMo",
+    "diloco": "DiLoCo",
+    "dion": "Dion",
+    "dion2": "Dion2",
+    "dion3": "Dion3",
+    "ef21": "EF21",
+    "ef21_muon": "EF21-Muon",
+    # what the others are held against needs no words
+    "error_feedback": "",
+    "every_step": "",
+    "grouped_adamw": "AdamW (two groups)",
+    "lion": "Lion",
+    "majority_vote": "majority vote",
+    "muon": "Muon",
+    "muon_bp": "MuonBP",
+    "normuon": "NorMuon",
+    "numuon": "NuMuon",
+    "onebit_adam": "1-bit Adam",
+    "orth_dion": "Orth-Dion",
+    "powersgd": "PowerSGD",
+    "randk": "random-k",
+    "sgd": "SGD",
+    "signum": "Signum",
+    "sparseloco": "SparseLoCo",
+    "topk": "top-k",
+}
+#: keys whose value does not read well behind their last part
+_PHRASES = {
+    "accumulate": "{} micro-batches",
+    "activation_checkpointing": "{} checkpointing",
+    "clip_grad_norm": "clipped at {}",
+    "compute.device": "{}",
+    "dtype": "{}",
+    "label": "{}",
+    "lr_schedule.shape": "{} learning rate",
+    "mesh.replicas": "{} replicas",
+    "mesh.shards": "{} shards",
+    "network.bandwidth": "{}",
+    "network.topology": "{}",
+    "optimizer.mu": "momentum {}",
+    "overlap.policy": "overlap {}",
+    "precision.param_dtype": "{} passes",
+    "precision.reduce_dtype": "sums in {}",
+    "schedule.every": "every {} steps",
+    "steps": "{} steps",
+    "wire.factors": "{} factors",
+    "wire.grads": "{} gradients",
+    "wire.params": "{} parameters",
+    "wire.statistics": "{} statistics",
+    "wire.vectors": "{} vectors",
+    "workload.name": "{}",
+}
+#: ``codec(fraction=0.01, values=bf16)``
+_CODEC = re.compile(r"([^()]*)(?:\((.*)\))?", re.DOTALL)
+LABEL_DEFINITIONS = {
+    "Orth-Dion (momentum)": "keeps a momentum buffer as Dion does (error_feedback: code)",
+    "Orth-Dion (paper EF)": "keeps only the residual, as the paper's error feedback does (error_feedback: paper)",
+}
+
+
+def join_words(words: Sequence[str], conjunction: str = "and", limit: int | None = None) -> str:
+    """Join words as in a sentence, in at most ``limit`` items.
+
+    >>> join_words("abc", "or"), join_words("a"), join_words("abcde", limit=3)
+    ('a, b or c', 'a', 'a, b and 3 others')
+    """
+    if limit is not None and len(words) > limit:
+        words = [*words[: limit - 1], f"{len(words) - limit + 1} others"]
+    return f" {conjunction} ".join(filter(None, [", ".join(words[:-1]), *words[-1:]]))
+
+
+def proper(name: str) -> str:
+    """Return how people write a method's name; of a class in a file the class alone.
+
+    >>> proper("orth_dion"), proper("my_rules.py:Mine")
+    ('Orth-Dion', 'Mine')
+    """
+    own = name.rpartition(":")[2]
+    return _PROPER.get(own, own.replace("_", " "))
+
+
+def codec_words(codec: str) -> str:
+    """Write a codec as people do.
+
+    >>> codec_words("topk(fraction=0.01)"), codec_words("int8"), codec_words("codecs.py:Mine(levels=3)")
+    ('top-1 %', 'int8', 'Mine levels 3')
+    """
+    found = _CODEC.fullmatch(codec.strip())
+    if found is None:
+        return proper(codec)
+    name, settings = found[1].strip(), dict(re.findall(r"(\w+)\s*=\s*([^,]+)", found[2] or ""))
+    words = proper(name)
+    if name in ("topk", "randk"):
+        kept = settings.pop("k", None) or _percent(settings.pop("fraction", None))
+        words = words.removesuffix("k") + kept if kept else words
+    return " ".join([words, *(f"{key.replace('_', ' ')} {value.strip()}" for key, value in settings.items())])
+
+
+def _percent(share: str | None) -> str:
+    return f"{100 * float(share):g} %" if share and re.fullmatch(r"[\d.]+(e-?\d+)?", share.strip()) else ""
+
+
+def said(key: str, value: Any) -> str:
+    """Say a setting in words; empty where it says that something is not there.
+
+    >>> said("optimizer.rank_fraction", 0.25), said("optimizer.nesterov", True), said("schedule.outer.lr", 0.7)
+    ('rank d/4', 'nesterov', 'outer lr 0.7')
+    """
+    if value is None or value is False or value in ("none", "", [], {}):
+        return ""
+    outer, _, own = key.rpartition(".")
+    section = outer.rpartition(".")[2] if outer.count(".") else ""
+    # the learning rate of an optimizer's auxiliary, or a schedule's outer one, is not the run's
+    title = " ".join(filter(None, ["" if section in ("replicas", "shards") else section, own])).replace("_", " ")
+    if value is True:
+        return title
+    if own == "rank_fraction" and isinstance(value, float | int) and value > 0:
+        parts = 1 / value
+        return f"rank d/{parts:g}" if abs(parts - round(parts)) < 1e-9 else f"rank {value:g} d"
+    return _PHRASES.get(key, title + " {}").format(_text(key, value))
+
+
+def _text(key: str, value: Any) -> str:
+    if key == "network.bandwidth":
+        try:
+            return rate_label(parse_rate(value))
+        except (ValueError, OverflowError):
+            return str(value)
+    if key.startswith("wire."):
+        return codec_words(str(value))
+    if isinstance(value, list | tuple):
+        return ", ".join(_text("", item) for item in value)
+    if isinstance(value, str):
+        return value if key == "label" else proper(value)
+    return f"{value:g}" if isinstance(value, float) else str(value)
+
+
+def settings_that_differ(scenarios: Sequence[Mapping[str, Any]]) -> dict[str, list[Any]]:
+    """Return dotted keys (``optimizer.lr``) whose values differ, with a value per scenario; None: it has none.
+
+    ``name`` and ``label`` are no settings.
+    """
+    settings = [flat(scenario) for scenario in scenarios]
+    keys = sorted({key for one in settings for key in one} - {"name", "label"})
+    values = {key: [one.get(key) for one in settings] for key in keys}
+    return {key: row for key, row in values.items() if len(set(map(canonical, row))) > 1}
+
+
+def rate_label(bits_per_second: float) -> str:
+    """Write a rate as people do.
+
+    >>> rate_label(1e7), rate_label(2.5e9)
+    ('10 Mbit/s', '2.5 Gbit/s')
+    """
+    for scale, unit in ((1e12, "Tbit/s"), (1e9, "Gbit/s"), (1e6, "Mbit/s"), (1e3, "kbit/s")):
+        if bits_per_second >= scale * 0.9995:
+            return f"{bits_per_second / scale:.3g} {unit}"
+    return f"{bits_per_second:.3g} bit/s"

@@ -1,0 +1,51 @@
+"""``time_to_target.json`` and ``.csv``: simulated seconds to the target loss by method and bandwidth."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from pathlib import Path
+from statistics import geometric_mean
+from typing import Any
+
+from simdist.results.compare.comparison import Comparison
+from simdist.results.compare.loss_metrics import bytes_to_loss, time_to_loss
+from simdist.results.compare.ranking import fastest
+from simdist.results.formats.csv_writer import write_csv
+
+
+def measure_time_to_target(comparison: Comparison) -> dict[str, Any]:
+    """Return seconds and bytes to the target as JSON data: geometric means over seeds, if every seed reaches it."""
+    target = comparison.target
+    seconds: dict[str, dict[float, float]] = {}
+    for method in comparison.shown:
+        timings = [comparison.timed.steps.get(run, {}) for run in method.runs]
+        for rate in sorted(set(timings[0]).intersection(*timings)):
+            if mean := _average([time_to_loss(steps[rate], target.loss, target.kind) for steps in timings]):
+                seconds.setdefault(method.label, {})[rate] = mean
+    return {
+        "target_loss": target.loss if target.exists else None,
+        "target_kind": target.kind,
+        "target_rule": target.rule,
+        "seconds_to_target": {label: {f"{rate:.0f}": s for rate, s in one.items()} for label, one in seconds.items()},
+        "bytes_to_target_per_worker": {
+            method.label: _average([bytes_to_loss(run.steps, target.loss, target.kind) for run in method.runs])
+            for method in comparison.shown
+        },
+        "fastest": [{"from": region.low, "to": region.high, "run": region.label} for region in fastest(seconds)],
+    }
+
+
+def write_time_to_target(comparison: Comparison, folder: Path) -> None:
+    """Write both files to ``folder``."""
+    data = measure_time_to_target(comparison)
+    (folder / "time_to_target.json").write_text(json.dumps(data, indent=2) + "\n", encoding="utf-8")
+    rows = [[label, int(rate), s] for label, one in data["seconds_to_target"].items() for rate, s in one.items()]
+    write_csv(folder / "time_to_target.csv", ["run", "bandwidth_bit_per_second", "simulated_seconds_to_target"], rows)
+
+
+def _average(values: Sequence[float | None]) -> float | None:
+    reached = [value for value in values if value is not None]
+    if not reached or len(reached) < len(values):
+        return None
+    return geometric_mean(reached) if len(reached) > 1 and all(reached) else min(reached)

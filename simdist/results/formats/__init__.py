@@ -1,0 +1,1 @@
+"""CSV, LaTeX and Markdown writers that escape user text."""

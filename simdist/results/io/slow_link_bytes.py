@@ -1,0 +1,95 @@
+"""Recover the slow-link bytes of every step from the operations in a run's ``program.json``."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from simdist.communication.algorithms import collectives_named
+from simdist.communication.descriptors import CollectiveOp, SendOp, phases_of
+from simdist.communication.event_log import Transcript
+from simdist.communication.ledger import Entry, Ledger
+from simdist.files.import_trust import reading
+from simdist.machine.limits import WORKERS
+from simdist.network.topology import topologies
+from simdist.program import MeshShape
+from simdist.results.io.program_file import ProgramFile, read_program
+from simdist.results.io.schemas import Column, read_table
+from simdist.timing.collectives.selection import Planner
+from simdist.timing.compute.model import ComputeModel
+from simdist.timing.event.types import DIAGNOSTIC
+from simdist.timing.link_traffic import LinkTraffic
+from simdist.timing.overlap import overlaps
+from simdist.timing.step_time import StepPricer
+
+
+def recover_slow_link_bytes(folder: Path, scenario: Mapping[str, Any], steps: int) -> Column | None:
+    """Return the bytes of all workers that crossed the slow links in each step; shape [steps].
+
+    The result is None if the network has no slow links or cannot be rebuilt without importing user code, or if the
+    recorded operations are missing or do not reproduce the stored ledger.
+
+    Args:
+        folder: a run, or one of its retimings.
+        scenario: the saved settings, with those of the retiming applied.
+    """
+    try:
+        with reading():
+            return _recover(folder, scenario, steps)
+    except (ValueError, LookupError, TypeError, ArithmeticError):  # the rest of such a folder is still worth reporting
+        return None
+
+
+def _recover(folder: Path, scenario: Mapping[str, Any], steps: int) -> Column | None:
+    recording = read_program((folder.parents[1] if (folder / "network.yaml").is_file() else folder) / "program.json")
+    shape = scenario["mesh"]["replicas"], scenario["mesh"]["shards"]
+    mesh = MeshShape(*shape)
+    WORKERS.check(mesh.workers, "mesh")
+    topology = topologies.get(scenario["network"]["topology"]).model_validate(scenario["network"])
+    network = topology.network(mesh.workers)
+    # Overlap decides which collectives are fused, and so which algorithm a profile chooses; compute speed does not.
+    section = scenario.get("overlap") or {"policy": "none"}
+    overlap = overlaps.get(section["policy"]).model_validate(section)
+    compute = ComputeModel(1.0, (1.0,) * mesh.workers)
+    pricer = StepPricer(network, shape, collectives_named(topology.collectives), compute, overlap)
+    ledger, traffic = Ledger(mesh, pricer.plans), LinkTraffic(topology, network, shape)
+    if not traffic.has_links:
+        return None
+    if isinstance(recording, ProgramFile):
+        entries = _list_step_entries(recording, ledger)
+    else:
+        entries = _list_worker_entries(recording, ledger, pricer.planner)
+    slow, sent = np.zeros(steps), Counter[str]()
+    for step, entry in entries:
+        if step <= steps:
+            slow[step - 1] += traffic.count(entry)
+            sent[entry.plan] += entry.sent_bytes_total
+    table = read_table(folder / "ledger.parquet", ["plan", "sent_bytes_total"])
+    stored = table.group_by("plan").aggregate([("sent_bytes_total", "sum")]).to_pylist()
+    return slow if sent == Counter({row["plan"]: row["sent_bytes_total_sum"] for row in stored}) else None
+
+
+def _list_step_entries(program: ProgramFile, ledger: Ledger) -> Iterator[tuple[int, Entry]]:
+    for step, ops in enumerate(program.ops(), 1):
+        yield from ((step, entry) for entry in ledger.list_entries(ops))
+
+
+def _list_worker_entries(transcript: Transcript, ledger: Ledger, planner: Planner) -> Iterator[tuple[int, Entry]]:
+    """Yield each transfer with the step of its sender, or of the first member of its group."""
+    for worker, waves in enumerate(transcript.asked):
+        step = 1
+        for turn, wave in enumerate(waves):
+            if ended := transcript.reports[worker].get(turn):
+                step = ended[-1][0] + 1
+            for op in (op for phase in phases_of(transcript.waves[wave]) for op in phase):
+                if isinstance(op, SendOp):
+                    yield step, ledger.message(op, worker)
+                elif isinstance(op, CollectiveOp) and op.purpose != DIAGNOSTIC:
+                    group = planner.groups.of(op.axis, worker)
+                    if worker == group[0]:
+                        plans = planner.plans(op.axis, op.op, op.payload_bytes, op.root)
+                        yield step, ledger.entry(op, [plans[planner.groups.by_axis[op.axis].index(group)]], group)

@@ -1,0 +1,103 @@
+"""A short description of the experiment behind a comparison, read from the saved scenarios."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from pathlib import PurePath
+from typing import Any
+
+from simdist.results.compare.comparison import Comparison
+from simdist.results.compare.labels import LABEL_DEFINITIONS, join_words, rate_label, said
+from simdist.results.config_diff import flat
+from simdist.results.io.run_reader import bandwidth_of
+from simdist.units import format_time
+
+_MODEL_SIZES = ("width", "hidden", "depth", "context", "rows", "columns")
+_RANK_KEYS = ("optimizer.rank", "optimizer.rank_fraction", "compression.replicas.rank", "compression.shards.rank")
+_CORPORA = {"stdlib": "Python standard library sources", "torch": "PyTorch sources"}
+
+
+def describe_experiment(comparison: Comparison) -> dict[str, str]:
+    """Describe the model, data, mesh, network and rank, by heading; headings that do not apply are omitted."""
+    settings = [flat(run.scenario) for run in comparison.drawn]
+    steps = _list_values(f"{count:,}" for count in sorted({one.get("steps", 1) for one in settings}))
+    seeds = _list_values(map(str, sorted({len(method.runs) for method in comparison.shown})))
+    data = [_list_values(map(_describe_data, settings)), _count(steps, "step"), _count(seeds, "seed")]
+    facts = {
+        "Model": _describe_models(settings),
+        "Data": ", ".join(filter(None, data)),
+        "Mesh": _describe_meshes(settings),
+        "Network": _describe_network(comparison),
+        "Rank": _describe_ranks(settings),
+    }
+    return {heading: text for heading, text in facts.items() if text}
+
+
+def define_labels(comparison: Comparison) -> list[str]:
+    """Return a one-sentence definition for each shown label that needs one."""
+    return [
+        f"{label} {definition}."
+        for label, definition in LABEL_DEFINITIONS.items()
+        if any(label in method.label for method in comparison.shown)
+    ]
+
+
+def _list_values(values: Iterable[str]) -> str:
+    return join_words([*dict.fromkeys(filter(None, values))], "or", limit=6)
+
+
+def _count(number: str, noun: str) -> str:
+    return f"{number} {noun}{'' if number == '1' else 's'}"
+
+
+def _describe_models(settings: Iterable[Mapping[str, Any]]) -> str:
+    by_name: dict[str, list[Mapping[str, Any]]] = {}
+    for one in settings:
+        name = one.get("workload.model") or one.get("workload.name", "")
+        by_name.setdefault(PurePath(str(name)).name, []).append(one)
+    models = []
+    for name, group in by_name.items():
+        sizes = {key: _list_values(str(one.get(f"workload.{key}") or "") for one in group) for key in _MODEL_SIZES}
+        text = ", ".join(f"{key} {values}" for key, values in sizes.items() if values)
+        models.append(f"{name} ({text})" if text else name)
+    return _list_values(models)
+
+
+def _describe_data(settings: Mapping[str, Any]) -> str:
+    for key in ("corpus", "dataset", "images"):
+        if source := str(settings.get(f"workload.{key}") or ""):
+            return _CORPORA.get(source, PurePath(source).name)
+    return "built into the workload"
+
+
+def _describe_meshes(settings: Iterable[Mapping[str, Any]]) -> str:
+    meshes = [*dict.fromkeys((str(one.get("mesh.replicas", 1)), str(one.get("mesh.shards", 1))) for one in settings)]
+    if len(meshes) > 1:
+        return f"{_list_values(map(' × '.join, meshes))} (replicas × shards)"
+    [(replicas, shards)] = meshes
+    if replicas == shards == "1":
+        return "1 worker"
+    kind = "FSDP" if replicas == "1" else "DDP" if shards == "1" else "HSDP"
+    return f"{_count(replicas, 'replica')} × {_count(shards, 'shard')} ({kind})"
+
+
+def _describe_network(comparison: Comparison) -> str:
+    """Describe the network that the reported times belong to, which may come from a retiming."""
+    timed = comparison.timed
+    conditions = [timed.conditions] if timed.common and timed.conditions else [r.conditions for r in comparison.drawn]
+    networks = [one["network"] for one in conditions]
+    parts = [_list_values(PurePath(str(one.get("topology", ""))).name for one in networks)]
+    if rates := timed.common or sorted(filter(None, map(bandwidth_of, conditions))):
+        parts.append(" to ".join(dict.fromkeys(map(rate_label, (rates[0], rates[-1])))))
+    latencies = [one.get("latency") for one in networks if rates and one.get("latencies") is None]
+    if latency := _list_values(format_time(one) if isinstance(one, float) else str(one) for one in latencies if one):
+        parts.append(f"latency {latency}")
+    if inner := _list_values(said("network.bandwidth", one.get("island_bandwidth")) for one in networks):
+        parts.append(f"{inner} within islands")
+    return ", ".join(filter(None, parts))
+
+
+def _describe_ranks(settings: list[dict[str, Any]]) -> str:
+    text = _list_values(said(key, one.get(key)).removeprefix("rank ") for key in _RANK_KEYS for one in settings)
+    relative = any(one.get("optimizer.rank_fraction") for one in settings)
+    return f"{text} (d: the shorter side of a matrix)" if relative else text

@@ -1,0 +1,181 @@
+"""The short answer of a comparison: a two-sentence conclusion and one compact table."""
+
+from __future__ import annotations
+
+import math
+import textwrap
+from itertools import groupby
+
+import numpy as np
+
+from simdist.results.compare.comparison import OWN_NETWORK, Comparison
+from simdist.results.compare.confidence_intervals import interval, paired
+from simdist.results.compare.labels import join_words
+from simdist.results.compare.ranking import Verdict, rank
+from simdist.results.compare.timings import log_seconds
+from simdist.results.compare.traffic import BYTES_NOTE
+from simdist.results.compare.warnings import describe_revisions
+from simdist.results.summary_tables.base import RATIO, TIE, TIMES, Cell, Table, log_cell, mean_cell, one_unit, size
+from simdist.results.summary_tables.comparison import Row, until
+
+_GAP = "  "
+#: method names are wrapped rather than squeezed below this many columns
+_MIN_LABEL_WIDTH = 12
+
+
+def state_conclusion(comparison: Comparison) -> str:
+    """Return two sentences: which method reaches the target first at which bandwidth, then final loss and bytes."""
+    count = len(comparison.shown)
+    scope = f"Among the {count} methods shown: " if count < len(comparison.methods) else ""
+    if describe_revisions(comparison.runs):
+        scope = f"These runs mix numerics revisions, so this comparison is unreliable. {scope}"
+    return f"{scope}{_describe_times(comparison)}. {_describe_losses(comparison)}; {_describe_bytes(comparison)}."
+
+
+def build_headline_table(comparison: Comparison) -> Table:
+    """Return a row per shown method: final loss, bytes per step, and mean time to the target at up to 3 bandwidths."""
+    target, traffic = comparison.target, comparison.traffic
+    header = ["method", "final loss", *(f"{kind} bytes" for kind in traffic)]
+    rows: list[Row] = [
+        [
+            method.label,
+            mean_cell(interval([*method.settings[0].losses.values()])),
+            *(Cell(size(sizes[method.label]), sizes[method.label]) for sizes in traffic.values()),
+        ]
+        for method in comparison.shown
+    ]
+    title = f"Final {comparison.final_kind} loss and bytes per step"
+    if target.exists and comparison.takes_time:
+        title = f"Final loss, bytes per step and simulated time to loss {target.text}"
+        for at, place in enumerate(comparison.places):
+            header.append("time" if place == OWN_NETWORK else place)
+            logs = [[one[at] for one in comparison.log_times[method.label].values()] for method in comparison.shown]
+            unit = one_unit(logs, TIMES)
+            for row, method, by_seed in zip(rows, comparison.shown, logs, strict=True):
+                reached, count = sum(map(math.isfinite, by_seed)), len(by_seed)
+                mean = until(method, [sum(by_seed) / count], unit)
+                row.append(Cell(f"{reached}/{count} seeds") if 0 < reached < count else mean)
+    note = BYTES_NOTE if "slow-link" in traffic else "Bytes are summed over all workers."
+    return Table("headline", title, header, rows, note)
+
+
+def format_headline_table(comparison: Comparison, width: int = 100) -> str:
+    """Return the headline table as plain text with its title and note, wrapping method names to fit ``width``."""
+    table = build_headline_table(comparison)
+    rows = [list(table.header), *table.texts]
+    first, *others = (max(map(len, column)) for column in zip(*rows, strict=True))
+    first = min(first, max(_MIN_LABEL_WIDTH, width - sum(others) - len(_GAP) * len(others)))
+    rows.insert(1, ["-" * columns for columns in (first, *others)])
+    lines = textwrap.wrap(table.title, width)
+    for label, *cells in rows:
+        start, *rest = textwrap.wrap(label, first, subsequent_indent=_GAP) or [""]
+        lines += [_GAP.join([start.ljust(first), *map(str.rjust, cells, others)]), *rest]
+    return "\n".join([*lines, *textwrap.wrap(table.note, width)])
+
+
+def _describe_times(comparison: Comparison) -> str:
+    target = comparison.target
+    if not target.exists:
+        return f"There is no target loss, because {target.rule}"
+    if not comparison.takes_time:
+        return "Times are not compared, because a run took no simulated time"
+    goal, networks = f"{target.kind} loss {target.text}", [*comparison.networks]
+    found = log_seconds(comparison.shown, np.array([target.loss]), [*comparison.networks.values()], target.kind)
+    logs = {label: {seed: one[0] for seed, one in by_seed.items()} for label, by_seed in found.items()}
+    means = {label: np.mean([*by_seed.values()], axis=0) for label, by_seed in logs.items()}
+    reaching = [label for label, mean in means.items() if np.isfinite(mean).all()]
+    every_seed = " with every seed" if comparison.seeds > 1 else ""
+    if not reaching:
+        return f"No method reaches {goal}{every_seed}"
+    if len(reaching) == 1:
+        times = [
+            log_cell(interval([means[reaching[0]][at]]), TIMES).text + _describe_span([networks[at]])
+            for at in dict.fromkeys((0, len(networks) - 1))
+        ]
+        who = f"Only {reaching[0]} reaches {goal}{every_seed}," if len(logs) > 1 else f"{reaching[0]} reaches {goal}"
+        return f"{who} in a simulated {join_words(times)}"
+
+    ranking = rank(logs, comparison.final_losses)
+
+    def find_leaders(at: int) -> list[str]:
+        best = min(means[label][at] for label in reaching)
+        return [label for label in reaching if means[label][at] - best < TIE]
+
+    regimes = [
+        (leaders, [networks[at] for at in span]) for leaders, span in groupby(range(len(networks)), find_leaders)
+    ]
+    leaders, span = regimes[0]
+    verb = "is fastest to" if len(leaders) == 1 else "tie for the shortest time to"
+    text = f"{_name_methods(comparison, leaders, True)} {verb} {goal}{_describe_span(span)}"
+    if others := {label: means[label][0] for label in reaching if label not in leaders}:
+        other = _choose_reference(comparison, others)
+        gain = paired(*({seed: one[0] for seed, one in logs[label].items()} for label in (other, leaders[0]))).mean
+        if gain >= TIE:
+            where = f" at {span[0]}" if len(span) > 1 else ""
+            text += f" ({log_cell(interval([gain]), RATIO).text} as fast as {other}{where})"
+    if len(regimes) > 1:  # only the two ends are named; the figure shows the bandwidths between them
+        leaders, span = regimes[-1]
+        text += (
+            f"; {_name_methods(comparison, leaders)} {'leads' if len(leaders) == 1 else 'tie'}{_describe_span(span)}"
+        )
+    if doubtful := sum(_is_doubtful(comparison, ranking.at(at), find_leaders(at)) for at in range(len(networks))):
+        where = f" at {doubtful} of {len(networks)} bandwidths" if doubtful < len(networks) else ""
+        text += f", but {'the leads are' if len(regimes) > 1 else 'the lead is'} not significant{where}"
+    return text
+
+
+def _describe_losses(comparison: Comparison) -> str:
+    verdict, loss = comparison.least_loss, f"final {comparison.final_kind} loss"
+    if verdict is None:
+        return "Training diverged" if any(run.diverged for run in comparison.drawn) else "No final loss was recorded"
+    cells = {label: mean_cell(interval([*one.values()])) for label, one in comparison.final_losses.items()}
+    value = cells[verdict.ahead].text
+    if len(comparison.shown) == 1:
+        return f"The {loss} is {value}"
+    leaders = [label for label, cell in cells.items() if cell.text == value]
+    if _is_doubtful(comparison, verdict, leaders):
+        value += ", not significant"
+    verb = (
+        "has the lowest" if len(leaders) == 1 else "share the lowest" if len(leaders) < len(cells) else "have the same"
+    )
+    return f"{_name_methods(comparison, leaders, True)} {verb} {loss} ({value})"
+
+
+def _describe_bytes(comparison: Comparison) -> str:
+    used = [(kind, sizes) for kind, sizes in comparison.traffic.items() if any(sizes.values())]
+    if not used:
+        return "no bytes are sent"
+    kind, sizes = used[0]
+    fewest = min(sizes.values())
+    others = {label: value for label, value in sizes.items() if value > fewest * (1 + TIE)}
+    if not others:
+        where = "in total" if kind == "total" else "over the slow links"
+        return f"{'training' if len(sizes) == 1 else 'each method'} sends {size(fewest)} per step {where}"
+    leaders, other = [label for label in sizes if label not in others], _choose_reference(comparison, others)
+    return (
+        f"{_name_methods(comparison, leaders)} send{'s' if len(leaders) == 1 else ''} the fewest {kind} bytes "
+        f"({size(fewest)} per step, against {size(sizes[other])} for {other})"
+    )
+
+
+def _choose_reference(comparison: Comparison, others: dict[str, float]) -> str:
+    """Choose the method to compare the leaders with: the baseline if it is among the others, else the runner-up."""
+    baseline = comparison.baseline
+    return baseline.label if baseline and baseline.label in others else min(others, key=others.__getitem__)
+
+
+def _is_doubtful(comparison: Comparison, verdict: Verdict | None, leaders: list[str]) -> bool:
+    """Whether another method is not significantly behind; false for a single seed, which has its own caveat."""
+    return verdict is not None and comparison.seeds > 1 and not {*verdict.level} <= {*leaders}
+
+
+def _name_methods(comparison: Comparison, labels: list[str], starts_sentence: bool = False) -> str:
+    if len(labels) == len(comparison.shown) > 2:
+        return "All methods" if starts_sentence else "all methods"
+    return join_words(labels, limit=3)
+
+
+def _describe_span(networks: list[str]) -> str:
+    if networks == [OWN_NETWORK]:
+        return ""
+    return f" at {join_words(networks)}" if len(networks) < 3 else f" from {networks[0]} to {networks[-1]}"

@@ -1,0 +1,254 @@
+"""One self-contained HTML page and the figures it shows, from run or sweep folders."""
+
+from __future__ import annotations
+
+import base64
+import math
+import os
+from collections.abc import Mapping, Sequence
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+import jinja2
+
+from simdist.credentials import redact_data
+from simdist.errors import InputError, command
+from simdist.results.compare.comparison import Comparison, compare
+from simdist.results.compare.labels import join_words, settings_that_differ
+from simdist.results.compare.timings import all_but_bandwidth
+from simdist.results.figures.comparison import Drawn, draw_all, save
+from simdist.results.formats.markdown import escape_markdown
+from simdist.results.io.atomic import aside
+from simdist.results.io.run_reader import Run, bandwidth_of
+from simdist.results.reporting.experiment_summary import define_labels, describe_experiment
+from simdist.results.reporting.explorer_data import REPLACED, explorer
+from simdist.results.reporting.headline import build_headline_table, state_conclusion
+from simdist.results.summary_tables.base import Table
+from simdist.results.summary_tables.baseline import baseline_table
+from simdist.results.summary_tables.comparison import method_table, setting_table, time_tables, tuning_table, winners
+from simdist.results.summary_tables.runs import run_table
+from simdist.results.summary_tables.utilization import UtilisationTable
+from simdist.units import format_rate, parse_rate
+
+__all__ = ["Comparison", "compare", "data", "folder_for", "report", "tables", "write_report"]
+
+#: the first of these figures that can be drawn goes on the first screen
+_LEAD_FIGURES = ("time_vs_bandwidth", "nu_vs_rank", "loss_by_rank", "loss_vs_time", "loss_vs_steps")
+_OURS = '<meta name="generator" content="simdist report">'
+
+
+def report(
+    paths: Sequence[Path], out: Path | None = None, target: float | None = None, by: Sequence[str] | None = None
+) -> Path:
+    """Compare the runs at or below the paths and write the page; see :func:`folder_for` for where.
+
+    Args:
+        target, by: see :func:`simdist.results.compare.comparison.compare`.
+
+    Raises:
+        InputError: for paths without runs, or where the page would replace a file that is not ours.
+    """
+    return write_report(compare(paths, target, by), folder_for(paths, out))
+
+
+def write_report(comparison: Comparison, folder: Path, used: UtilisationTable | None = None) -> Path:
+    """Write ``figures/`` (with ``tables.md``) and ``report.html`` into a folder and return the page's path.
+
+    Args:
+        used: which bandwidth the shown methods need; None: the page does not say.
+
+    Raises:
+        InputError: when the folder cannot be written.
+    """
+    used = used or UtilisationTable([], {})
+    figures = draw_all(comparison, used)
+    page = folder / "report.html"
+    try:
+        if not page.exists():  # whoever comes next knows by it whose the figures are
+            folder.mkdir(parents=True, exist_ok=True)
+            page.write_text(f"<!doctype html>{_OURS}<p>This report was not finished.", encoding="utf-8")
+        if used.rows:
+            used.write(folder / "figures")
+        images = {drawn.name: _embedded(drawn, folder / "figures") for drawn in figures if drawn.figure is not None}
+        texts = [f"{escape_markdown(table.title)}:\n\n{table.markdown()}\n" for table in tables(comparison, used)]
+        (folder / "figures").mkdir(exist_ok=True)
+        (folder / "figures" / "tables.md").write_text("\n".join(texts), encoding="utf-8")
+        with aside(page) as draft:
+            draft.write_text(_render(comparison, used, figures, images, folder), encoding="utf-8")
+    except OSError as error:
+        raise InputError(f"cannot write the report to {folder}: {error}; choose another folder with --out") from error
+    return page
+
+
+def folder_for(paths: Sequence[Path], out: Path | None) -> Path:
+    """Return where the report goes: ``out``, else the path itself if there is one, else the nearest common parent.
+
+    Raises:
+        InputError: when that is no folder of the runs, or the page would replace a file that is not ours.
+    """
+    folder = out or (paths[0] if len(paths) == 1 else Path(os.path.commonpath([path.resolve() for path in paths])))
+    if folder.exists() and not folder.is_dir():
+        raise InputError(f"{folder} is a file; expected a folder for the report: write another one after --out")
+    if folder.resolve() == Path(folder.anchor or "/").resolve():
+        raise InputError("these runs share no folder but the file system's root; say where to write with --out DIR")
+    page = folder / "report.html"
+    for place in (page, folder / "figures", *folder.glob("figures/*")):
+        if place.is_symlink():  # maybe a stranger's, to a file of yours
+            raise InputError(f"{place} is a link, and what it leads to would be overwritten; choose another --out")
+    ours = page.exists() and _OURS in page.read_text(encoding="utf-8", errors="replace")
+    for other in [page] if page.exists() else folder.glob("figures/*"):
+        if not ours:
+            raise InputError(f"{other} was not written by `simdist report`; move it away, or choose another --out")
+    return folder
+
+
+def tables(comparison: Comparison, used: UtilisationTable | None = None) -> list[Table]:
+    """Return all tables that have anything to say, the most important first."""
+    found = [winners(comparison), baseline_table(comparison), method_table(comparison)]
+    found += [*time_tables(comparison), setting_table(comparison)]
+    found += [*map(tuning_table, comparison.tunings), *(used.tables() if used else []), run_table(comparison)]
+    return [table for table in found if table.rows]
+
+
+def shortened(table: Table, comparison: Comparison) -> Table:
+    """Return a table with three of the common bandwidths, as there is no room for all of them in a line."""
+    return table.only({*table.header} - ({*comparison.networks} - {*comparison.places}))
+
+
+def data(comparison: Comparison, used: UtilisationTable | None = None) -> dict[str, Any]:
+    """Return the numbers of all tables, by their names, ready for JSON."""
+    target = comparison.target
+    found = {table.name: table.records() for table in tables(comparison, used)}
+    return {
+        "experiment": describe_experiment(comparison),
+        "conclusion": state_conclusion(comparison),
+        "notices": [*comparison.notices(), *comparison.cautions],
+        "target": {"loss": target.loss if target.exists else None, "kind": target.kind, "rule": target.rule},
+        **{
+            name: [{title: _plain(value) for title, value in row.items()} for row in rows]
+            for name, rows in found.items()
+        },
+    }
+
+
+def _plain(value: Any) -> Any:
+    """Return a value as JSON can hold it."""
+    return str(value) if isinstance(value, float) and not math.isfinite(value) else value
+
+
+def _embedded(drawn: Drawn, folder: Path) -> str:
+    """Save a figure; return its SVG as a data address, so that the page needs no other file."""
+    assert drawn.figure is not None
+    _, svg = save(drawn.figure, folder / drawn.name)
+    return "data:image/svg+xml;base64," + base64.b64encode(svg.read_bytes()).decode("ascii")
+
+
+def _render(
+    comparison: Comparison,
+    used: UtilisationTable,
+    figures: Sequence[Drawn],
+    images: Mapping[str, str],
+    folder: Path,
+) -> str:
+    details = tables(comparison, used)
+    if comparison.seeds == 1:  # one caveat replaces a column that would repeat it in every row
+        details = [table.only({*table.header} - {"decided"}) for table in details]
+    return _template().render(
+        title=_title(comparison),
+        experiment=describe_experiment(comparison),
+        conclusion=state_conclusion(comparison),
+        definitions=define_labels(comparison),
+        headline=build_headline_table(comparison),
+        lead=next((name for name in _LEAD_FIGURES if name in images), None),
+        details=details,
+        figures=figures,
+        images=images,
+        comparison=comparison,
+        conditions=_flat_text(comparison.timed.conditions or {}),
+        used=used,
+        differ=_differ(comparison.runs),
+        commands=_commands(comparison, folder),
+        environment=_flat_text(redact_data(comparison.runs[0].environment)),
+        notices=comparison.notices(folder),
+        cautions=comparison.cautions,
+        losses=_meanings(comparison.runs),
+        explorer=explorer(comparison),
+        replaced=REPLACED,
+    )
+
+
+@cache
+def _template() -> jinja2.Template:
+    environment = jinja2.Environment(
+        loader=jinja2.FileSystemLoader(Path(__file__).parent / "templates"),
+        autoescape=True,
+        undefined=jinja2.StrictUndefined,
+        trim_blocks=True,
+        lstrip_blocks=True,
+    )
+    return environment.get_template("report.html.j2")
+
+
+def _title(comparison: Comparison) -> str:
+    methods = join_words([method.label for method in comparison.methods])
+    if len(comparison.methods) > 4:
+        methods = f"{len(comparison.methods)} methods"
+    workers = sorted({int(run.summary.get("workers", 1)) for run in comparison.runs})
+    each = " or ".join(f"{count:,}" for count in workers)
+    return f"{methods} on {each} emulated worker{'s' if workers != [1] else ''}"
+
+
+def _differ(runs: Sequence[Run]) -> Table:
+    """Return the settings that differ between runs, a row for each run: there are more runs than settings."""
+    differ = settings_that_differ([run.scenario for run in runs])
+    rows = [
+        [run.label, *("–" if values[at] is None else str(values[at]) for values in differ.values())]
+        for at, run in enumerate(runs)
+    ]
+    return Table("differ", "Settings that differ between the runs", ["run", *differ], rows if differ else [])
+
+
+def _meanings(runs: Sequence[Run]) -> dict[str, str]:
+    """Say what the losses in the table are, in the words of the runs' summaries."""
+    found = {}
+    for kind, key in (("Training loss", "final_train_loss_is"), ("Validation loss", "final_val_loss_is")):
+        told = dict.fromkeys(str(run.summary.get(key, "not recorded")) for run in runs if run.finished)
+        if told:
+            found[kind] = ", or ".join(told)
+    return found
+
+
+def _commands(comparison: Comparison, folder: Path) -> list[str]:
+    lines = []
+    for run in comparison.runs:
+        again = Path("again", _slug(run.label))
+        lines.append(command("run", Path(os.path.relpath(run.path, folder), "scenario.yaml"), "--out", again))
+        alike = [one for one in run.retimed if all_but_bandwidth(one.conditions) == all_but_bandwidth(run.conditions)]
+        rates = dict.fromkeys(
+            _exact_rate(one.bandwidth) for one in alike if one.bandwidth != bandwidth_of(run.conditions)
+        )
+        if rates:
+            lines.append(command("retime", again, "--over", f"network.bandwidth={','.join(rates)}"))
+    return [*lines, "simdist report again"]
+
+
+def _exact_rate(rate: float) -> str:
+    text = format_rate(rate)
+    return text if parse_rate(text) == rate else repr(rate)
+
+
+def _slug(label: str) -> str:
+    return "".join(letter if letter.isalnum() or letter in "._=-" else "-" for letter in label.lower())
+
+
+def _flat_text(value: Mapping[str, Any], prefix: str = "") -> dict[str, str]:
+    flat: dict[str, str] = {}
+    for key, item in value.items():
+        if item is None or item == []:
+            continue  # what is switched off says nothing
+        if isinstance(item, Mapping):
+            flat |= _flat_text(item, f"{prefix}{key}.")
+        elif prefix + str(key) not in ("network.bandwidth", "network.mode"):
+            flat[f"{prefix}{key}"] = str(item)
+    return flat

@@ -1,0 +1,1 @@
+"""Tables that summarize runs, sweeps and comparisons."""

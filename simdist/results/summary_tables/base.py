@@ -1,0 +1,213 @@
+"""Tables for people and for programs: each cell has a text, and the numbers that it was made of."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Container, Iterable, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+from simdist.results.compare.confidence_intervals import Interval
+from simdist.results.formats.csv_writer import format_csv
+from simdist.results.formats.latex import escape_latex, format_latex_row, format_latex_table
+from simdist.results.formats.markdown import markdown
+
+#: headings for columns whose names in JSON and CSV are fixed
+_HEADINGS = {
+    "question": "criterion",
+    "ahead": "best method",
+    "lead over the next": "lead over the runner-up",
+    "decided": "significant",
+    "sent per worker and step": "bytes per worker per step",
+    "computing per step, own network": "compute per step, own network",
+    "hidden traffic": "overlapped communication",
+    "exposed traffic": "exposed communication",
+    "step on a free network": "step on an ideal network",
+    "free network": "ideal network",
+    "of it forward and backward": "forward and backward share",
+}
+
+
+@dataclass(frozen=True)
+class Cell:
+    """What stands in a table.
+
+    Attributes:
+        text: for people.
+        value: the number, in seconds, bytes or nats; None: there is none.
+        low, high: ends of its interval; None: it has none.
+        decided: whether a difference holds for other seeds, too; None: it is none.
+        exported: replaces ``text`` in JSON and CSV, where programs match on a stable string.
+    """
+
+    text: str
+    value: float | None = None
+    low: float | None = None
+    high: float | None = None
+    decided: bool | None = None
+    exported: str = ""
+
+
+@dataclass(frozen=True)
+class Table:
+    """A table and what a reader must know beside it.
+
+    Attributes:
+        name: file stem.
+        title: what it shows.
+        header: column names, as in JSON and CSV.
+        rows: a cell for each column; a text alone has no number.
+        note: sentences below it, a line each.
+    """
+
+    name: str
+    title: str
+    header: Sequence[str]
+    rows: Sequence[Sequence[Cell | str]]
+    note: str = ""
+
+    @property
+    def headings(self) -> list[str]:
+        """Column names for display."""
+        return [_HEADINGS.get(name, name) for name in self.header]
+
+    @property
+    def texts(self) -> list[list[str]]:
+        """Its rows as people read them."""
+        return [[cell if isinstance(cell, str) else cell.text for cell in row] for row in self.rows]
+
+    def only(self, titles: Container[str]) -> Table:
+        """Return it with some of its columns, for where there is little room."""
+        keep = [at for at, title in enumerate(self.header) if title in titles]
+        rows = [[row[at] for at in keep] for row in self.rows]
+        return replace(self, header=[self.header[at] for at in keep], rows=rows)
+
+    def records(self) -> list[dict[str, Any]]:
+        """Return a mapping for each row: texts, numbers, and the ends of intervals as ``TITLE (low)``."""
+        intervals = {
+            title
+            for row in self.rows
+            for title, cell in zip(self.header, row, strict=True)
+            if isinstance(cell, Cell) and cell.low is not None
+        }
+        return [_record(zip(self.header, row, strict=True), intervals) for row in self.rows]
+
+    def markdown(self) -> str:
+        """Lay it out for READMEs."""
+        return markdown(self.headings, self.texts)
+
+    def csv(self) -> str:
+        """Return its numbers, with the ends of intervals in columns of their own."""
+        records = self.records()
+        header = list(dict.fromkeys(name for record in records for name in record)) or self.header
+        return format_csv(header, ([record.get(name) for name in header] for record in records))
+
+    def latex(self) -> str:
+        """Return a ``table`` for the package booktabs."""
+        head, *body = (format_latex_row(map(escape_latex, row)) for row in (self.headings, *self.texts))
+        return format_latex_table(self.name, self.title, len(self.header), [head], body)
+
+
+def _record(cells: Iterable[tuple[str, Cell | str]], intervals: set[str]) -> dict[str, Any]:
+    found: dict[str, Any] = {}
+    for title, cell in cells:
+        if isinstance(cell, str):
+            found[title] = cell
+            continue
+        found[title] = (cell.exported or cell.text) if cell.value is None else cell.value
+        if title in intervals:
+            found |= {f"{title} (low)": cell.low, f"{title} (high)": cell.high}
+        if cell.decided is not None:
+            found[f"{title} (decided)"] = cell.decided
+    return found
+
+
+# --- cells -------------------------------------------------------------------------------------------------------
+
+
+def spread(mean: float, half: float) -> str:
+    """Write a mean with its interval, to as many digits as that leaves a meaning.
+
+    >>> spread(1.96812, 0.0123), spread(1.96812, float("nan"))
+    ('1.968 ± 0.012', '1.968')
+    """
+    if not math.isfinite(half) or half <= 0:
+        return f"{mean:.4g}"
+    digits = min(9, max(0, 1 - math.floor(math.log10(half))))
+    return f"{mean:.{digits}f} ± {half:.{digits}f}"
+
+
+def mean_cell(found: Interval[float]) -> Cell:
+    """Show a mean over seeds; infinity stands for a run that diverged."""
+    if found.count == 0:
+        return Cell("–")
+    if math.isinf(found.mean):
+        return Cell("diverged", math.inf)
+    ends = (found.low, found.high) if math.isfinite(found.half) else (None, None)
+    return Cell(spread(found.mean, found.half), found.mean, *ends)
+
+
+#: units from large to small, with their size
+TIMES = ((1.0, "s"), (1e-3, "ms"), (1e-6, "µs"))
+SIZES = ((1e12, "TB"), (1e9, "GB"), (1e6, "MB"), (1e3, "kB"), (1.0, "B"))
+RATIO = ((1.0, "×"),)
+#: relative differences below this round to a ratio of 1.00 and are reported as ties
+TIE = 0.005
+
+
+def log_cell(found: Interval[float], units: Sequence[tuple[float, str]]) -> Cell:
+    """Show a geometric mean over seeds and its interval, given by logarithms.
+
+    >>> log_cell(Interval(0.0, math.log(2), 3), TIMES).text
+    '1 s (0.5 to 2)'
+    """
+    mean = math.exp(found.mean)
+    scale, unit = next((one for one in units if mean >= one[0]), units[-1])
+    text = f"{short(mean / scale)}{'' if unit == '×' else ' '}{unit}"
+    if not math.isfinite(found.half):
+        return Cell(text, mean)
+    low, high = math.exp(found.low), math.exp(found.high)
+    if high > low * 1.001:
+        text += f" ({short(low / scale)} to {short(high / scale)})"
+    return Cell(text, mean, low, high)
+
+
+def one_unit(columns: Iterable[Sequence[float]], units: Sequence[tuple[float, str]]) -> Sequence[tuple[float, str]]:
+    """Return the unit that suits the greatest of some geometric means, given by logarithms, so that all can have it.
+
+    >>> one_unit([[0.0, 1.0], [-3.0]], TIMES), one_unit([[-3.0], [math.inf]], TIMES)
+    ([(1.0, 's')], [(0.001, 'ms')])
+    """
+    means = [math.exp(math.fsum(logs) / len(logs)) for logs in columns if all(map(math.isfinite, logs))]
+    return [next((one for one in units if max(means, default=0) >= one[0]), units[-1])]
+
+
+def short(value: float) -> str:
+    """Write a number in three digits, or without a fraction."""
+    return f"{value:,.0f}" if value >= 1000 else f"{value:.3g}"
+
+
+def number(value: Any) -> str:
+    """Write a number in four digits, and a dash for what is none."""
+    return f"{value:.4g}" if isinstance(value, int | float) and math.isfinite(value) else "–"
+
+
+def size(value: Any) -> str:
+    """Write bytes.
+
+    >>> size(2_390_000), size(None)
+    ('2.39 MB', '–')
+    """
+    if not isinstance(value, int | float) or not math.isfinite(value):
+        return "–"
+    scale, unit = next((one for one in SIZES if value >= one[0]), SIZES[-1])
+    return f"{value / scale:.4g} {unit}"
+
+
+def seconds(value: float) -> str:
+    """Write seconds; a dash for what was not measured.
+
+    >>> seconds(0.0123), seconds(1234.5), seconds(float("nan"))
+    ('0.0123 s', '1,234 s', '–')
+    """
+    return f"{short(value)} s" if math.isfinite(value) else "–"

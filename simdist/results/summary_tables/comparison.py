@@ -1,0 +1,222 @@
+"""Comparison tables: the best method by criterion, results by method, and tuning trials."""
+
+from __future__ import annotations
+
+import math
+import statistics
+from collections.abc import Iterator, Sequence
+
+import numpy as np
+
+from simdist.compat.labels import modernize_label
+from simdist.results.compare.comparison import OWN_NETWORK, Comparison
+from simdist.results.compare.confidence_intervals import Interval, interval
+from simdist.results.compare.grouping import setting_words
+from simdist.results.compare.labels import join_words, rate_label
+from simdist.results.compare.loss_metrics import Target, averaged, final_loss
+from simdist.results.compare.methods import Method
+from simdist.results.compare.ranking import Verdict, rank
+from simdist.results.compare.timings import log_seconds
+from simdist.results.io.tuning_file import Tuning
+from simdist.results.summary_tables.base import (
+    RATIO,
+    SIZES,
+    TIE,
+    TIMES,
+    Cell,
+    Table,
+    log_cell,
+    mean_cell,
+    one_unit,
+    seconds,
+    size,
+    spread,
+)
+
+Row = list[Cell | str]
+
+
+def winners(comparison: Comparison) -> Table:
+    """Return the best method, its lead and its significance for each criterion; empty for a single method."""
+    rows: list[Row] = [
+        [question, verdict.ahead, value, _lead(verdict, value, better), _decided(verdict, comparison.well_tuned)]
+        for question, verdict, value, better in (_questions(comparison) if len(comparison.shown) > 1 else ())
+    ]
+    return Table(
+        "winners", "Best method by criterion", ["question", "ahead", "value", "lead over the next", "decided"], rows
+    )
+
+
+def _questions(comparison: Comparison) -> Iterator[tuple[Cell | str, Verdict, Cell, str]]:
+    """Yield (criterion, verdict, best value, comparative); the comparative is empty if the lead is a difference."""
+    if verdict := comparison.least_loss:
+        losses = comparison.final_losses[verdict.ahead]
+        kind = comparison.final_kind
+        criterion = Cell(f"lowest final {kind} loss", exported=f"least {kind} loss at the end")
+        yield criterion, verdict, mean_cell(interval([*losses.values()])), ""
+    if not comparison.target.exists:
+        return
+    for target in filter(None, [comparison.target, comparison.low_target]):
+        times = comparison.log_times_to(target)
+        ranking = rank(times, comparison.final_losses)
+        for at, place in enumerate(comparison.places):
+            if verdict := ranking.at(at):
+                logs = [one[at] for one in times[verdict.ahead].values()]
+                where = "each under its own network" if place == OWN_NETWORK else f"at {place}"
+                yield f"first to {_goal(target)}, {where}", verdict, log_cell(interval(logs), TIMES), "faster"
+    goal = _goal(comparison.target)
+    total = Cell(f"fewest total bytes per worker to {goal}", exported=f"fewest bytes to {goal}")
+    counts = [(total, comparison.log_bytes)]
+    if comparison.uses_slow_links:
+        counts.insert(0, (Cell(f"fewest slow-link bytes to {goal}"), comparison.log_slow_link_bytes))
+    for criterion, sent in counts:
+        # zero bytes have no logarithm, and ranking them would read as never reaching the target
+        if silent := [label for label, by_seed in sent.items() if max(by_seed.values()) == -math.inf]:
+            others = tuple(label for label in sent if label not in silent)
+            lead = Interval(0.0 if silent[1:] else math.inf, math.nan, len(sent[silent[0]]))
+            verdict = Verdict(silent[0], [*silent, *others][1], lead, tuple(silent[1:]), others)
+            yield criterion, verdict, Cell(size(0), 0.0), "fewer"
+        elif verdict := rank(sent, comparison.final_losses).at():
+            yield criterion, verdict, log_cell(interval([*sent[verdict.ahead].values()]), SIZES), "fewer"
+
+
+def _goal(target: Target) -> str:
+    return f"{target.kind} loss {target.text}".removeprefix("validation ")
+
+
+def _lead(verdict: Verdict, value: Cell, better: str) -> Cell:
+    lead, second = verdict.lead, verdict.second
+    if not second or math.isinf(lead.mean):
+        return Cell("no other method sends zero bytes" if value.value == 0 else "no other method reaches it")
+    if math.isnan(lead.mean):
+        return Cell(f"no seed in common with {second}")
+    if not better:
+        text = f"{spread(lead.mean, lead.half)} below {second}" if lead.mean else f"tied with {second}"
+        return Cell(text, lead.mean, lead.low, lead.high)
+    ratio = log_cell(lead, RATIO)
+    text = f"within {TIE:.1%} of {second}" if abs(lead.mean) < TIE else f"{ratio.text} {better} than {second}"
+    return Cell(text if lead.mean else f"tied with {second}", ratio.value, ratio.low, ratio.high)
+
+
+def _decided(verdict: Verdict, well_tuned: bool) -> str:
+    if verdict.lead.count < 2:
+        return "no, one seed"
+    if verdict.winner:
+        # the interval holds what seeds do, not that other settings might have been better
+        return f"yes, {'' if well_tuned else 'for these settings, '}{verdict.lead.count} seeds"
+    if not verdict.behind:
+        others = verdict.level[0] if len(verdict.level) == 1 else f"{len(verdict.level)} others"
+        return f"no, {others} may be as good"
+    behind = join_words(verdict.behind) if len(verdict.behind) < 4 else f"the {len(verdict.behind)} others"
+    return f"no, {join_words(verdict.level, 'or')} may be as good; ahead of {behind}"
+
+
+# --- what each method gets to ------------------------------------------------------------------------------------
+
+
+def method_table(comparison: Comparison) -> Table:
+    """Return a row for each shown method: final losses, bytes, and times to the target."""
+    target, places = comparison.target, list(comparison.places)
+    tuned = any(len(method.settings) > 1 for method in comparison.shown)
+    # where the curves are of another loss than the final values, the target is among neither
+    curves = target.kind != comparison.final_kind
+    header = ["method", *(["setting"] if tuned else []), "seeds", f"final {comparison.final_kind} loss"]
+    header += [f"final {target.kind} loss ({averaged(comparison.drawn)})"] if curves else []
+    header += [*(f"{kind} bytes per step" for kind in comparison.traffic), "sent per worker and step"]
+    if target.exists:
+        header += [f"time to {target.text}, {place}" for place in places]
+        header += [f"slow-link bytes to {target.text}"] if comparison.uses_slow_links else []
+        header += [f"sent per worker to {target.text}"]
+        times = comparison.log_times.values()
+        units = [
+            one_unit([[one[at] for one in by_seed.values()] for by_seed in times], TIMES) for at in range(len(places))
+        ]
+    rows: list[Row] = []
+    for method in comparison.shown:
+        best = method.settings[0]
+        row: Row = [method.label, *([best.words or "–"] if tuned else []), _seeds(method)]
+        row.append(mean_cell(interval([*best.losses.values()])))
+        if curves:
+            row.append(mean_cell(interval([final_loss(run, target.kind) for run in method.runs if run.finished])))
+        row += [Cell(size(sizes[method.label]), sizes[method.label]) for sizes in comparison.traffic.values()]
+        sent = method.mean("sent_bytes_per_worker_per_step").mean
+        row.append(Cell(size(sent), sent))
+        if target.exists:
+            logs = comparison.log_times[method.label].values()
+            row += [until(method, [one[at] for one in logs], unit) for at, unit in enumerate(units)]
+            if comparison.uses_slow_links:
+                row.append(until(method, [*comparison.log_slow_link_bytes[method.label].values()], SIZES))
+            row.append(until(method, [*comparison.log_bytes[method.label].values()], SIZES))
+        rows.append(row)
+    return Table("methods", "Methods", header, rows)
+
+
+def _seeds(method: Method) -> Cell:
+    count, ended = len(method.runs), sum(run.finished or run.diverged for run in method.runs)
+    return Cell(f"{count}" if ended == count else f"{ended} of {count} ended", count)
+
+
+def until(method: Method, logs: Sequence[float], units: Sequence[tuple[float, str]]) -> Cell:
+    """Show a geometric mean over seeds; where some never get there, how many do."""
+    got = sum(value < math.inf for value in logs)  # minus infinity: reached at no cost
+    if got == len(logs):
+        return log_cell(interval(logs), units)
+    if got:
+        return Cell(f"{got} of {len(logs)} seeds reach it")
+    return Cell("never" if all(run.finished or run.diverged for run in method.runs) else "not so far")
+
+
+def time_tables(comparison: Comparison) -> list[Table]:
+    """Return simulated times at every bandwidth that all shown methods were timed at: to the target, and to the end."""
+    rates, target = comparison.timed.common, comparison.target
+    under = [comparison.timed.under(rate) for rate in rates]
+    header, reached, whole = ["method", *map(rate_label, rates)], list[Row](), list[Row]()
+    if rates and target.exists:
+        times = log_seconds(comparison.shown, np.array([target.loss]), under, target.kind)
+        logs = {label: np.stack([one[0] for one in by_seed.values()], axis=-1) for label, by_seed in times.items()}
+        units = [one_unit([one[at] for one in logs.values()], TIMES) for at in range(len(rates))]
+        for method in comparison.shown:
+            cells = zip(logs[method.label].tolist(), units, strict=True)
+            reached.append([method.label, *(until(method, by_seed, unit) for by_seed, unit in cells)])
+    for method in comparison.shown if rates else ():
+        ends = [[float(table[run]["simulated_seconds"][-1]) for run in method.curves] for table in under]
+        whole.append([method.label, *(Cell(seconds(mean), mean) for mean in map(statistics.fmean, ends))])
+    return [
+        Table("times", f"Simulated time to {target.kind} loss {target.text}", header, reached),
+        Table("whole_runs", "Simulated time of whole runs", header, whole),
+    ]
+
+
+# --- what was tried ----------------------------------------------------------------------------------------------
+
+
+def setting_table(comparison: Comparison) -> Table:
+    """Return every setting of the methods that have several, the best first."""
+    chosen = Cell("chosen", exported="stands for it")
+    rows: list[Row] = [
+        [method.label, one.words or "–", Cell(str(len(one.runs)), len(one.runs)),
+         mean_cell(interval([*one.losses.values()])), chosen if one is method.settings[0] else ""]
+        for method in comparison.methods
+        for one in method.settings
+        if len(method.settings) > 1
+    ]  # fmt: skip
+    header = ["method", "setting", "seeds", f"final {comparison.final_kind} loss", ""]
+    return Table("settings", "Settings tried", header, rows)
+
+
+def tuning_table(tuning: Tuning) -> Table:
+    """Return the trials by which a study chose its settings."""
+    rows: list[Row] = []
+    level = [id(trial) for tuned in tuning.found.methods.values() for trial in tuned.level]
+    for label, trial, chosen, loss in tuning.rows():
+        seeds = ", ".join(map(str, trial.seeds))
+        value = Cell(f"{loss:.4g}", loss) if math.isfinite(loss) else Cell(trial.status.replace("done", "–"))
+        told = "chosen" if chosen else "may be as good" if id(trial) in level else ""
+        rows.append([modernize_label(label), setting_words(trial.changes) or "unchanged", seeds, value, told])
+    header = ["method", "trial", "seeds", tuning.found.metric.replace("_", " "), ""]
+    notes = []
+    if tuning.open_ends:
+        notes.append(f"Not bracketed, so a better value may lie outside the grid: {'; '.join(tuning.open_ends)}.")
+    if level:
+        notes.append("May be as good: the chosen setting's lead is within one standard deviation across seeds.")
+    return Table("tuning", "Tuning trials", header, rows, modernize_label(" ".join(notes)))

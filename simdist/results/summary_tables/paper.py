@@ -1,0 +1,73 @@
+"""The one table of a comparison that fits the column of a paper: losses, bytes and times, one unit in each column."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+from simdist.results.compare.comparison import Comparison
+from simdist.results.compare.confidence_intervals import interval
+from simdist.results.compare.ranking import Verdict, rank
+from simdist.results.formats.latex import escape_latex, format_latex_row, format_latex_table
+from simdist.results.summary_tables.base import SIZES, TIMES, mean_cell, one_unit, short
+
+
+def paper_table(comparison: Comparison) -> str:
+    """Return a LaTeX ``table`` for the package booktabs, with a row for each shown method.
+
+    Bold: who may be the best of a column, where others are surely behind.
+    """
+    target, shown, seeds = comparison.target, comparison.shown, comparison.seeds
+    sent = [size for sizes in comparison.traffic.values() for size in sizes.values()]
+    [(scale, unit)] = one_unit([[math.log(size)] for size in sent if size > 0], SIZES)
+    losses = [mean_cell(interval([*method.settings[0].losses.values()])).text for method in shown]
+    # titles in two lines, texts, and who is ahead
+    columns: list[tuple[tuple[str, str], Sequence[str], Verdict | None]] = [
+        (("", "method"), [method.label for method in shown], None),
+        (("final", "loss"), losses, comparison.least_loss),
+        *(
+            ((kind, unit), [short(size / scale) for size in sizes.values()], None)
+            for kind, sizes in comparison.traffic.items()
+        ),
+    ]
+    caption = f"Final {comparison.final_kind} loss, {unit} sent per step by all workers"
+    first_time = len(columns)
+    if target.exists:
+        logs = [[*comparison.log_times[method.label].values()] for method in shown]
+        [(scale, unit)] = one_unit([column for one in logs for column in zip(*one, strict=True)], TIMES)
+        ranking = rank(comparison.log_times, comparison.final_losses)
+        for at, place in enumerate(comparison.places):
+            means = [math.exp(math.fsum(each[at] for each in one) / len(one)) for one in logs]
+            texts = [short(mean / scale) if math.isfinite(mean) else "–" for mean in means]
+            columns.append(((f"{unit} to loss {target.text} at", place), texts, ranking.at(at)))
+        caption += f", and simulated time to {target.kind} loss {target.text}"
+    if seeds > 1:
+        caption += f"; means over {seeds} seeds, ± their 95 % interval"
+    bold = [
+        [bool(best and best.behind and method.label not in best.behind) for _, _, best in columns] for method in shown
+    ]
+    if any(map(any, bold)):
+        caption += ". Bold: best, or not significantly worse"
+    if any("–" in texts for _, texts, _ in columns):
+        caption += ". –: not reached with every seed"
+    body = []
+    for row, flags in enumerate(bold):
+        cells = [escape_latex(texts[row]) for _, texts, _ in columns]
+        body.append(
+            format_latex_row(rf"\textbf{{{cell}}}" if flag else cell for cell, flag in zip(cells, flags, strict=True))
+        )
+    head = _format_head([titles for titles, _, _ in columns], first_time)
+    return format_latex_table("paper", f"{caption}.", len(columns), head, body, compact=True)
+
+
+def _format_head(titles: Sequence[tuple[str, str]], first_time: int) -> list[str]:
+    """Return the two heading rows. The columns from ``first_time`` on share their upper heading."""
+    upper, lower = ([escape_latex(title[line]) for title in titles] for line in (0, 1))
+    # A paper's column is narrow, so rates are stacked above their units.
+    stacks = [r"\\".join(map(escape_latex, place.split())) for _, place in titles[first_time:]]
+    lower[first_time:] = [rf"\shortstack[r]{{{stack}}}" for stack in stacks]
+    rules = []
+    if len(stacks) > 1:
+        upper[first_time:] = [rf"\multicolumn{{{len(stacks)}}}{{c}}{{{upper[first_time]}}}"]
+        rules.append(rf"\cmidrule(l){{{first_time + 1}-{len(titles)}}}")
+    return [format_latex_row(upper), *rules, format_latex_row(lower)]

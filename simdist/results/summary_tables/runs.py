@@ -1,0 +1,61 @@
+"""Every run by itself, as far as it got."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+
+from simdist.results.compare.comparison import Comparison
+from simdist.results.compare.loss_metrics import bytes_to_loss, time_to_loss
+from simdist.results.compare.traffic import get_slow_link_bytes
+from simdist.results.io.run_reader import Run
+from simdist.results.summary_tables.base import Cell, Table, number, seconds, size
+
+#: the columns of a step's time: what is hidden is part of the computing
+SPLIT = ("compute_seconds", "hidden_comm_seconds", "exposed_comm_seconds")
+
+
+def run_table(comparison: Comparison) -> Table:
+    """Return a row for each run; times only for those that stand for a shown method."""
+    target, places = comparison.target, comparison.places
+    header = ["run", "learning rate", "training loss of the last step", "final validation loss",
+              "slow-link bytes per step", "total bytes per step",
+              "sent per worker and step", "sent in total", "computing per step, own network", "hidden traffic",
+              "exposed traffic", *(f"simulated time, {place}" for place in places)]  # fmt: skip
+    if target.exists:
+        header += [*(f"time to {target.text}, {place}" for place in places), f"sent per worker to {target.text}"]
+    return Table("runs", "All runs", header, [_row(comparison, run) for run in comparison.runs])
+
+
+def _row(comparison: Comparison, run: Run) -> list[Cell | str]:
+    so_far = "" if run.finished else " so far"
+    summary, target = run.summary, comparison.target
+    computing, *traffic = (run.mean_seconds(name) for name in SPLIT)
+    row: list[Cell | str] = [
+        run.label,
+        _cell((run.scenario.get("optimizer") or {}).get("lr"), number),
+        _cell(summary.get("final_train_loss"), number, so_far),
+        _cell(summary.get("final_val_loss"), number, so_far),
+        _cell(get_slow_link_bytes(run, comparison.timed.conditions), size),
+        _cell(run.total_bytes_per_step, size),
+        _cell(summary.get("sent_bytes_per_worker_per_step"), size),
+        _cell(summary.get("sent_bytes_total"), size, so_far),
+        _cell(computing, seconds, ", excluding compression" if run.compresses_free else ""),
+        *(_cell(value, seconds) for value in traffic),
+    ]
+    tables = [place.get(run) for place in comparison.places.values()]
+    row += [_cell(one["simulated_seconds"][-1] if one else None, seconds, so_far) for one in tables]
+    if target.exists:
+        never = Cell("never" if run.finished else "not so far")
+        for one in tables:
+            time = time_to_loss(one, target.loss, target.kind) if one else math.nan
+            row.append(never if time is None else _cell(time, seconds))
+        sent = bytes_to_loss(run.steps, target.loss, target.kind)
+        row.append(never if sent is None else _cell(sent, size))
+    return row
+
+
+def _cell(value: object, show: Callable[[float], str], more: str = "") -> Cell:
+    if not isinstance(value, int | float) or math.isnan(value):
+        return Cell("–")
+    return Cell(show(value) + more, float(value))

@@ -1,0 +1,227 @@
+"""From a scenario to the things that run it: task, job, engine, network, plan, pricer."""
+
+from __future__ import annotations
+
+import functools
+import time
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+import torch
+
+from simdist.compat.programs import adapt_program
+from simdist.engines.codec_selection import Wiring
+from simdist.engines.engine import OWN_THREADS, Engine, LocalEngine, set_threads
+from simdist.engines.event.block import Script
+from simdist.engines.event.engine import EventEngine, LocalEventEngine
+from simdist.engines.lockstep import Hold
+from simdist.engines.worker_partition import split_into_blocks
+from simdist.errors import InputError, contained
+from simdist.machine.cpu_load import warn_if_shared
+from simdist.parallelism import Compressions, Precision
+from simdist.runs.clock_builders import build_pricer
+from simdist.runs.input_consistency import Inputs
+from simdist.scenario import Scenario, check_fits, check_machine, torch_dtype
+from simdist.scenario.size_limits import check_size
+from simdist.scenario.unused_settings import effects_of
+from simdist.schedules import Job
+from simdist.timing.pacing import Pacer, patient
+
+if TYPE_CHECKING:
+    from simdist.program.program import Program
+    from simdist.workloads.workload import Task
+
+
+@contained(InputError)
+def build_task(scenario: Scenario) -> Task:
+    """Load the data and model.
+
+    Raises:
+        InputError: when the machine, the data, the mesh or the optimizer does not fit the scenario.
+    """
+    check_machine(scenario)
+    check_size(scenario)
+    set_threads(threads_of(scenario))
+    return fitted(
+        scenario, scenario.workload.build(scenario.seed, scenario.torch_dtype, torch.device(scenario.engine.device))
+    )
+
+
+def fitted(scenario: Scenario, task: Task) -> Task:
+    """Return the task as the scenario trains it.
+
+    Raises:
+        InputError: when its parameters or examples do not fit the scenario.
+    """
+    if scenario.precision.output_dtype is not None:
+        task.output_dtype = torch_dtype(scenario.precision.output_dtype)
+    check_fits(scenario, task.units)
+    return task
+
+
+@contained(InputError)
+def build_job(scenario: Scenario, task: Task, planned: bool = False) -> Job:
+    """Return what the schedule needs to make its program.
+
+    Args:
+        planned: see :func:`simdist.scenario.unused_settings.effects_of`.
+
+    Raises:
+        InputError: for settings that would change nothing, or that the model makes impossible.
+    """
+    if scenario.checkpoint.every is not None and not scenario.schedule.resumable:
+        raise InputError(
+            f"checkpoint.every: got {scenario.checkpoint.every}, but schedule {scenario.schedule.name!r} cannot be "
+            "checkpointed; expected null, or a schedule that sets uniform and timeless instead of lockstep"
+        )
+    job = Job(
+        task=task,
+        rule=scenario.optimizer,
+        mesh=scenario.mesh.shape,
+        steps=scenario.steps,
+        seed=scenario.seed,
+        lr_schedule=scenario.lr_schedule,
+        reshard_after_forward=scenario.mesh.reshard_after_forward,
+        gradient_sync=scenario.mesh.gradient_sync,
+        batched=scenario.mesh.matrix_batches == "owners",
+        uniform=scenario.schedule.uniform,
+        vectors_apart=scenario.wire.vectors is not None,
+        evaluate_every=scenario.evaluation.every,
+        judges=scenario.evaluation.of,
+        measure_every=scenario.diagnostics.every,
+        compressions=Compressions(scenario.compression.replicas, scenario.compression.shards),
+        attack=scenario.attack,
+        accumulate=scenario.accumulate,
+        sync_every=scenario.accumulate_sync == "every",
+        clip_grad_norm=scenario.clip_grad_norm,
+        activation_checkpointing=scenario.activation_checkpointing,
+        ema=scenario.evaluation.ema,
+        precision=build_precision(scenario),
+        computes_in=scenario.computes_in,
+        weight_decay_groups=scenario.weight_decay_groups,
+    )
+    return replace(job, notes=tuple(effects_of(scenario, job, planned)))
+
+
+def build_precision(scenario: Scenario) -> Precision:
+    """Return the number formats of the passes and the sums, where they are not the run's own."""
+    wanted = (scenario.precision.param_dtype, scenario.precision.reduce_dtype)
+    compute, reduce = (None if name is None else torch_dtype(name) for name in wanted)
+    return Precision(compute, reduce)
+
+
+def build_wiring(scenario: Scenario) -> Wiring:
+    """Return the codecs that ``wire`` names."""
+    return Wiring.from_names(scenario.codecs, scenario.seed, torch_dtype(scenario.computes_in))
+
+
+def threads_of(scenario: Scenario) -> int:
+    """Return torch's threads per process: one where bits must not depend on the machine, torch's choice if stacked."""
+    if scenario.engine.threads is not None:
+        return scenario.engine.threads
+    return OWN_THREADS if scenario.engine.name == "stacked" else 1
+
+
+def build_engine(scenario: Scenario, job: Job, ray_address: str | None = None, squeeze: bool = False) -> Engine:
+    """Return the engine that a lock-step scenario names, not started yet.
+
+    Args:
+        ray_address: of a running Ray cluster, for engine ``ray``.
+        squeeze: let Ray actors share CPUs where the cluster has become too small for them.
+    """
+    engine, mesh, wiring = scenario.engine, scenario.mesh.shape, build_wiring(scenario)
+    if engine.name == "ray":
+        from simdist.ray.engine import RayEngine, Stacking
+
+        inputs = Inputs.of(scenario, job.task.data_hash)
+        return RayEngine(
+            functools.partial(_program_in_actor, inputs),
+            mesh,
+            functools.partial(_wiring_in_actor, inputs),
+            scenario.seed,
+            blocks_of(scenario),
+            make_hold=functools.partial(_hold_in_actor, inputs) if paced(scenario) else None,
+            device=engine.device,
+            threads=threads_of(scenario),
+            stacking=Stacking(engine.block == "stacked", engine.chunk),
+            address=ray_address,
+            squeeze=squeeze,
+            ports=engine.ports,
+        )
+    hold = _hold(scenario) if paced(scenario) else None
+    program = build_program(scenario, job)
+    if engine.name == "stacked":
+        if engine.threads is None:
+            warn_if_shared(OWN_THREADS)
+        return LocalEngine.stacked(program, mesh, wiring, scenario.seed, hold, engine.chunk)
+    return LocalEngine.inline(program, mesh, wiring, scenario.seed, hold)
+
+
+def build_event_engine(scenario: Scenario, job: Job, ray_address: str | None = None) -> EventEngine:
+    """Return who holds the workers of a scenario that talk at different times, not started yet."""
+    mesh, wiring, engine = scenario.mesh.shape, build_wiring(scenario), scenario.engine
+    if engine.name == "ray":
+        from simdist.ray.event_engine import RayEventEngine
+
+        inputs = Inputs.of(scenario, job.task.data_hash)
+        return RayEventEngine(
+            functools.partial(_script_in_actor, inputs),
+            mesh,
+            functools.partial(_wiring_in_actor, inputs),
+            scenario.seed,
+            blocks_of(scenario),
+            device=engine.device,
+            threads=threads_of(scenario),
+            address=ray_address,
+        )
+    return LocalEventEngine(build_script(scenario, job), mesh, wiring, scenario.seed)
+
+
+def blocks_of(scenario: Scenario) -> list[range]:
+    """Return the workers of every Ray actor."""
+    from simdist.ray.cluster import default_actors
+
+    engine = scenario.engine
+    return split_into_blocks(scenario.workers, engine.actors, engine.workers_per_actor, default_actors(engine.device))
+
+
+def build_program(scenario: Scenario, job: Job) -> Program:
+    """Return what every worker runs, as the schedule says."""
+    return adapt_program(scenario.schedule.program(job))
+
+
+def build_script(scenario: Scenario, job: Job) -> Script:
+    """Return the same with all that decides how it is run where workers differ."""
+    return Script(build_program(scenario, job), scenario.steps, scenario.schedule.timeless)
+
+
+def paced(scenario: Scenario) -> bool:
+    """Whether wall time is to follow simulated time."""
+    return scenario.network.mode == "paced"
+
+
+def _hold(scenario: Scenario) -> Hold:
+    return Pacer(build_pricer(scenario), time.monotonic, patient(time.sleep))
+
+
+def _job_in_actor(inputs: Inputs) -> tuple[Scenario, Job]:
+    scenario = inputs.scenario()
+    task = build_task(scenario)
+    inputs.check(scenario, task)
+    return scenario, build_job(scenario, task)
+
+
+def _program_in_actor(inputs: Inputs) -> Program:
+    return build_program(*_job_in_actor(inputs))
+
+
+def _script_in_actor(inputs: Inputs) -> Script:
+    return build_script(*_job_in_actor(inputs))
+
+
+def _wiring_in_actor(inputs: Inputs) -> Wiring:
+    return build_wiring(inputs.scenario())
+
+
+def _hold_in_actor(inputs: Inputs) -> Hold:
+    return _hold(inputs.scenario())

@@ -1,0 +1,75 @@
+"""From settings to clocks: what says how long a step takes, or who can go on when. No torch is needed for that."""
+
+from __future__ import annotations
+
+from simdist.communication.algorithms import Collectives, collectives_named
+from simdist.network.network import Network
+from simdist.scenario.timing_config import Timed
+from simdist.timing.compute.codec_profiles import codec_times
+from simdist.timing.compute.model import ComputeModel
+from simdist.timing.compute.profiles import read_profile
+from simdist.timing.event.clock import Timeline
+from simdist.timing.link_traffic import LinkTraffic
+from simdist.timing.step_time import StepPricer
+
+
+def build_collectives(timed: Timed) -> Collectives:
+    """Return the plan or profile that ``network.collectives`` names."""
+    return collectives_named(timed.network.collectives)
+
+
+def build_pricer(timed: Timed) -> StepPricer:
+    """Return what prices lock-step steps under the scenario's network and compute settings.
+
+    Raises:
+        InputError: when the network lacks a worker's host or is disconnected.
+    """
+    mesh = timed.mesh.shape
+    return StepPricer(
+        timed.network.network(mesh.workers),
+        (mesh.replicas, mesh.shards),
+        build_collectives(timed),
+        build_compute(timed),
+        timed.overlap,
+    )
+
+
+def build_link_traffic(timed: Timed, network: Network, key: str = "bandwidth") -> LinkTraffic:
+    """Return a counter of the bytes on the links that ``network.<key>`` controls: by default the slow links."""
+    mesh = timed.mesh.shape
+    return LinkTraffic(timed.network, network, (mesh.replicas, mesh.shards), key)
+
+
+def build_compute(timed: Timed) -> ComputeModel:
+    """Return how long the workers compute.
+
+    Raises:
+        InputError: for a profile or trace of stragglers that cannot be read or does not fit.
+    """
+    compute, workers = timed.compute, timed.workers
+    profile = None if compute.profile is None else read_profile(compute.profile)
+    return ComputeModel(
+        flops_per_second=compute.flops_per_second,
+        slowness=tuple(1.0 / compute.speeds.get(worker, 1.0) for worker in range(workers)),
+        memory_bytes_per_second=compute.memory_bytes_per_second,
+        profile=None if profile is None else profile.seconds,
+        stragglers=None if compute.stragglers is None else compute.stragglers.slowness(workers),
+        source="compute.profile" if profile is None else profile.path,
+        rates=compute.rates,
+        launch_seconds=compute.launch_seconds,
+        codecs=codec_times(compute.codec),
+        contention=compute.lost_share,
+        links=compute.sheet.links,
+    )
+
+
+def build_timeline(timed: Timed) -> Timeline:
+    """Return the virtual clock of a scenario whose workers talk at different times."""
+    mesh = timed.mesh.shape
+    return Timeline(
+        timed.network.network(mesh.workers),
+        (mesh.replicas, mesh.shards),
+        build_collectives(timed),
+        build_compute(timed),
+        overlap=timed.overlap,
+    )

@@ -1,0 +1,1 @@
+"""Estimates of bytes, step time and memory from tensor shapes (``simdist plan``)."""

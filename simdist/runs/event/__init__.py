@@ -1,0 +1,1 @@
+"""The driver for event-driven runs, whose workers make different requests."""

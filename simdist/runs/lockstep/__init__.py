@@ -1,0 +1,1 @@
+"""The driver for lockstep runs, whose workers all make the same requests."""

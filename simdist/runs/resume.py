@@ -1,0 +1,118 @@
+"""``simdist resume``: go on with a run that was interrupted, failed, or was killed, or that shall go further."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from simdist.compat.resumed_inputs import CORPUS_NOTE, find_former_defaults, matches_old_corpus_hash
+from simdist.errors import InputError
+from simdist.files.remote import require_credentials
+from simdist.results.io.checkpoints import Checkpoints
+from simdist.results.io.output_folder import held, kind_of
+from simdist.results.io.recorder import Recorder
+from simdist.results.io.schemas import Environment, read_json
+from simdist.runs.builders import build_job, build_task
+from simdist.runs.callbacks import NOBODY, Hooks
+from simdist.runs.clock_builders import build_pricer
+from simdist.runs.observers import Watch
+from simdist.runs.resume_validation import HOW, SECONDS
+from simdist.runs.runner import drive
+from simdist.runs.session import Publish
+from simdist.runs.sweep.runner import read_summary
+from simdist.scenario.loading import load_scenario, override
+
+if TYPE_CHECKING:
+    from simdist.scenario import Scenario
+
+
+def resume(
+    folder: Path,
+    changes: Mapping[str, Any],
+    progress: bool | Watch = True,
+    ray_address: str | None = None,
+    publish: Publish = lambda folder: None,
+    shown: Callable[[Path], str] = str,
+    hooks: Hooks = NOBODY,
+) -> bool:
+    """Go on from a run's last whole checkpoint, or from step 1 where it has none; the bits are the same either way.
+
+    Args:
+        folder: of the run.
+        changes: dotted keys to values, for what the steps so far do not depend on: how the run is carried out, its
+            number of steps, and what decides seconds, in which case the steps so far are priced anew.
+        progress, ray_address, publish, shown, hooks: see :func:`simdist.runs.runner.run`.
+
+    Returns:
+        False when the run was finished already, so that there was nothing to do.
+
+    Raises:
+        InputError: for a folder that holds no run, other keys, data that have changed, or a run that is under way.
+        RunError: when the run failed again.
+    """
+    if kind_of(folder) != "run":
+        raise InputError(f"got {str(folder)!r}, which is no run folder; expected one that `simdist run` wrote")
+    sections = (*HOW, *SECONDS, "steps")
+    for key in changes:
+        if key.partition(".")[0] not in sections:
+            raise InputError(
+                f"--set: got {key!r}, which would make it another run; expected keys of {', '.join(sections)}"
+            )
+    with held(folder):
+        scenario = override(load_scenario(str(folder / "scenario.yaml")), changes)
+        return go_on(
+            folder,
+            scenario,
+            progress=progress,
+            ray_address=ray_address,
+            publish=publish,
+            shown=shown,
+            hooks=hooks,
+        )
+
+
+def go_on(
+    folder: Path,
+    scenario: Scenario,
+    *,
+    progress: bool | Watch = True,
+    ray_address: str | None = None,
+    publish: Publish = lambda folder: None,
+    shown: Callable[[Path], str] = str,
+    hooks: Hooks = NOBODY,
+) -> bool:
+    """Go on with the run in a folder that is held, as a scenario says; see :func:`resume`."""
+    summary = read_summary(folder)
+    if summary.get("status") == "done":
+        if scenario.steps <= summary.get("steps", 0):
+            return False
+        if Checkpoints(folder, {}, {}, 1).latest(lambda news: None) is None:
+            raise InputError(
+                f"steps: got {scenario.steps} for {str(folder)!r}, which ended after {summary.get('steps')} without a "
+                "checkpoint to go on from; expected a new run, with checkpoint.every if it may have to go further"
+            )
+    if ray_address is not None and scenario.engine.name != "ray":
+        raise InputError(f"--ray-address: got it with engine {scenario.engine.name!r}; expected --engine ray")
+    if former := find_former_defaults(folder, scenario.to_dict()):
+        scenario = override(scenario, former)
+    require_credentials(scenario.to_dict())
+    task = build_task(scenario)
+    environment = read_json(folder / "environment.json", Environment)
+    recorded = environment.get("data_sha256")
+    if recorded != task.data_hash and not matches_old_corpus_hash(scenario.to_dict()["workload"], recorded):
+        raise InputError(
+            f"got {str(folder)!r}, whose data have changed since it began (sha256 {str(recorded)[:16]}, now "
+            f"{task.data_hash[:16]}); expected the same files, or a new run"
+        )
+    job, pricer = build_job(scenario, task), build_pricer(scenario)
+    if recorded != task.data_hash:
+        job = replace(job, notes=(*job.notes, CORPUS_NOTE))
+        environment = {**environment, "data_sha256": task.data_hash, "original_data_sha256": recorded}
+    recorder = Recorder(folder)
+    # a run that begins anew may do so by another seed
+    environment = {**environment, "seed": scenario.seed, "notes": list(job.notes)}
+    recorder.begin_again(scenario.to_yaml(), environment, further=summary.get("status") == "done")
+    drive(scenario, job, pricer, recorder, progress, ray_address, publish, shown=shown, hooks=hooks)
+    return True

@@ -1,0 +1,1 @@
+"""Simulation of a recorded run under other networks, without retraining."""

@@ -1,0 +1,1 @@
+"""Parameter sweeps, with one run folder per combination of values."""

@@ -1,0 +1,1 @@
+"""Time models of collectives on a network."""

@@ -1,0 +1,1 @@
+"""Time models of computation: device specifications, profiles and stragglers."""

@@ -1,0 +1,1 @@
+"""A training step as a task graph, and the evaluation of its start and end times."""

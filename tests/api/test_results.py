@@ -1,0 +1,112 @@
+"""What functions return is what folders hold, and frames tell runs apart."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from pandas.testing import assert_frame_equal
+
+import simdist
+from simdist.errors import InputError
+from simdist.optimizers import OrthDion
+from tests.api.small import scenario
+
+
+@pytest.fixture(scope="module")
+def run(tmp_path_factory: pytest.TempPathFactory) -> simdist.Run:
+    chosen = scenario(checkpoint={"every": 3}, diagnostics={"every": 2}, optimizer=OrthDion(lr=0.01, rank=4))
+    return simdist.run(chosen, tmp_path_factory.mktemp("api") / "run", progress=False)
+
+
+@pytest.fixture(scope="module")
+def study(tmp_path_factory: pytest.TempPathFactory) -> simdist.Study:
+    out = tmp_path_factory.mktemp("api") / "sweep"
+    return simdist.sweep(scenario(), {"optimizer.lr": [0.01, 0.1], "seed": range(2)}, out, progress=False)
+
+
+def test_a_run_is_what_its_folder_holds(run: simdist.Run) -> None:
+    found = simdist.load(run.folder)
+    assert isinstance(found, simdist.Run)
+    for table in ("steps", "ledger", "diagnostics"):
+        assert_frame_equal(getattr(found, table), getattr(run, table))
+        assert len(getattr(run, table))
+    assert found.summary == run.summary
+    assert found.scenario == run.scenario
+    # those here were kept in memory, those there come from the last checkpoint
+    assert found.parameters.keys() == run.parameters.keys()
+    assert all(torch.equal(found.parameters[name], x) for name, x in run.parameters.items())
+
+
+def test_parameters_that_no_folder_keeps_are_refused_with_what_to_set(study: simdist.Study) -> None:
+    with pytest.raises(InputError, match=r"checkpoint\.every=6"):
+        _ = study[0].parameters
+
+
+def test_frames_of_a_study_tell_its_runs_apart(study: simdist.Study) -> None:
+    assert list(study.summary["optimizer.lr"]) == [0.01, 0.01, 0.1, 0.1]
+    assert list(study.summary["seed"]) == [0, 1, 0, 1]
+    assert study.summary["run"].is_unique
+    for run, (_, rows) in zip(study, study.steps.groupby("run", sort=False), strict=True):
+        assert_frame_equal(rows[run.steps.columns].reset_index(drop=True), run.steps)
+
+
+def test_methods_are_averaged_over_seeds(study: simdist.Study) -> None:
+    means = study.summary.groupby("optimizer.lr")["final_val_loss"].mean()
+    assert list(study.methods["final validation loss"]) == pytest.approx(list(means))
+    assert list(study.methods["seeds"]) == [2, 2]
+
+
+def test_a_retiming_is_a_run_under_that_network(study: simdist.Study, tmp_path: Path) -> None:
+    elsewhere = study[:2].retime(bandwidth=["1Mbit/s", "1Gbit/s"], latency="1ms")
+    assert list(elsewhere.summary["network.bandwidth"]) == [1e6, 1e9, 1e6, 1e9]
+    assert elsewhere.summary["method"].nunique() == 1
+    full = simdist.run(elsewhere[0].scenario, tmp_path / "full", progress=False)
+    assert_frame_equal(elsewhere[0].steps.drop(columns="wall_seconds"), full.steps.drop(columns="wall_seconds"))
+    assert_frame_equal(elsewhere[0].ledger, full.ledger)
+
+
+def test_a_retiming_that_changes_nothing_or_more_than_time_is_refused(run: simdist.Run) -> None:
+    with pytest.raises(InputError, match="got nothing to change"):
+        run.retime()
+    with pytest.raises(InputError, match="changes seconds only"):
+        run.retime({"optimizer.lr": 0.1})
+
+
+def test_markup_in_names_is_text(tmp_path: Path) -> None:
+    found = simdist.run(scenario(steps=1), tmp_path / "<b>&", progress=False)
+    assert "<b>" not in found._repr_html_()
+    assert "&lt;b&gt;&amp;" in found._repr_html_()
+
+
+def test_a_finished_run_stays_what_it_is(run: simdist.Run) -> None:
+    assert simdist.resume(run, progress=False) is run
+
+
+def test_a_cell_may_be_run_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    chosen = scenario(steps=1)
+    assert [str(simdist.run(chosen, progress=False).folder) for _ in range(2)] == ["runs/small", "runs/small-2"]
+    found = [simdist.sweep(chosen, {"seed": [0]}, progress=False) for _ in range(2)]
+    assert [one[0].folder.parent.name for one in found] == ["small-sweep", "small-sweep-2"]
+
+
+def test_what_diverged_is_a_result_too(tmp_path: Path) -> None:
+    found = simdist.sweep(
+        scenario(optimizer={"name": "sgd", "lr": 1.0}), {"optimizer.lr": [0.1, 1e30]}, tmp_path / "s", progress=False
+    )
+    assert list(found.summary["status"]) == ["done", "diverged"]
+
+
+def test_a_report_is_on_the_runs_that_trained(
+    study: simdist.Study, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    written: list[Any] = []
+    monkeypatch.setattr("simdist.api.loading.write_report", lambda *given: written.append(given) or tmp_path)
+    simdist.report(study[:2].retime(bandwidth="1Mbit/s"), tmp_path / "report", target=5.0)
+    [(comparison, folder, used)] = written
+    assert [run.path for run in comparison.runs] == study[:2].folders
+    assert (comparison.target.loss, folder) == (5.0, tmp_path / "report")
+    assert used.rows

@@ -1,0 +1,113 @@
+"""What a file is, by its first bytes: files that other programs really write, and texts that begin like them."""
+
+from __future__ import annotations
+
+import bz2
+import gzip
+import importlib.util
+import io
+import lzma
+import pickle
+import sqlite3
+import sys
+import tarfile
+import zipfile
+from collections.abc import Callable
+from pathlib import Path
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.feather
+import pyarrow.parquet
+import pytest
+import torch
+from hypothesis import given
+from hypothesis import strategies as st
+
+from simdist.files.format_detection import HEAD, byte_order_mark, kind_of
+
+TEXT = b"the quick brown fox jumps over the lazy dog. " * 40
+
+
+def zipped(data: bytes) -> bytes:
+    out = io.BytesIO()
+    with zipfile.ZipFile(out, "w") as archive:
+        archive.writestr("text.txt", data)
+    return out.getvalue()
+
+
+def tarred(data: bytes) -> bytes:
+    out = io.BytesIO()
+    with tarfile.open(fileobj=out, mode="w") as archive:
+        member = tarfile.TarInfo("text.txt")
+        member.size = len(data)
+        archive.addfile(member, io.BytesIO(data))
+    return out.getvalue()
+
+
+def saved(write: Callable[[io.BytesIO], object]) -> bytes:
+    out = io.BytesIO()
+    write(out)
+    return out.getvalue()
+
+
+TABLE = pa.table({"text": ["one", "two"]})
+WRITTEN = {
+    "gzip": gzip.compress(TEXT),
+    "bzip2": bz2.compress(TEXT),
+    "xz": lzma.compress(TEXT),
+    "zstd": pa.compress(TEXT, codec="zstd", asbytes=True),
+    "zip": zipped(TEXT),
+    "torch's .pt": saved(lambda out: torch.save(torch.arange(4), out)),
+    "tar": tarred(TEXT),
+    "NumPy": saved(lambda out: np.save(out, np.arange(4))),
+    "Parquet": saved(lambda out: pyarrow.parquet.write_table(TABLE, out)),
+    "Arrow": saved(lambda out: pyarrow.feather.write_feather(TABLE, out)),
+    "compiled Python": importlib.util.MAGIC_NUMBER + bytes(12),
+    "font": b"wOF2" + bytes(40),
+    "film": b"\0\0\0 ftypisom" + bytes(40),
+    "ELF": Path(sys.executable).resolve().read_bytes()[:HEAD],
+}
+
+
+@pytest.mark.parametrize("kind", WRITTEN)
+def test_files_are_known_by_what_their_programs_write(kind: str) -> None:
+    found = kind_of(WRITTEN[kind][:HEAD])
+    assert found is not None
+    assert kind in found
+
+
+@pytest.mark.parametrize("protocol", range(2, pickle.HIGHEST_PROTOCOL + 1))
+@pytest.mark.parametrize("value", [{"stoi": {"a": 1}}, [1, 2], (1,), Path("x"), "text", np.arange(3)])
+def test_pickles_are_known_whatever_they_hold(value: object, protocol: int) -> None:
+    assert kind_of(pickle.dumps(value, protocol)) == "a pickle"
+
+
+def test_databases_are_known(tmp_path: Path) -> None:
+    with sqlite3.connect(tmp_path / "data") as connection:
+        connection.execute("CREATE TABLE texts (line TEXT)")
+    connection.close()
+    assert kind_of((tmp_path / "data").read_bytes()[:HEAD]) == "an SQLite database"
+
+
+@given(st.text(st.characters(codec="utf-8", exclude_characters="\0"), min_size=1, max_size=HEAD))
+def test_texts_are_none_of_these(text: str) -> None:
+    """Whatever they begin with, but for a PDF's mark, which is text itself."""
+    if not text.startswith("%PDF-"):
+        assert kind_of(text.encode()[:HEAD]) is None
+
+
+@pytest.mark.parametrize("encoding", ["latin-1", "cp1252", "koi8-r", "shift_jis", "big5", "gb18030", "euc_kr"])
+def test_texts_in_old_encodings_are_none_of_these(encoding: str) -> None:
+    lines = {"latin-1": "L'été où le café", "cp1252": "“naïve” – 5 €", "koi8-r": "Бородино", "euc_kr": "한국어"}
+    text = lines.get(encoding, "日本語" if encoding == "shift_jis" else "中文")
+    assert kind_of(text.encode(encoding)) is None
+    assert byte_order_mark(text.encode(encoding)) is None
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be", "utf-32-le", "utf-32-be"])
+def test_byte_order_marks_are_those_of_unicode(encoding: str) -> None:
+    mark = "\ufeff".encode(encoding)
+    found = byte_order_mark(mark + "seconds".encode(encoding))
+    assert found == (encoding, len(mark))
+    assert (mark + "ä€".encode(encoding))[len(mark) :].decode(encoding) == "ä€"

@@ -1,0 +1,61 @@
+"""Texts as programs write them: marks, line ends, encodings, and what is refused with its real reason."""
+
+from __future__ import annotations
+
+import gzip
+import os
+import tempfile
+from pathlib import Path
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from simdist.errors import InputError
+from simdist.files.text_reader import read_text
+
+MARKED = ["utf-8-sig", "utf-16", "utf-32"]
+
+
+def read(path: Path) -> str:
+    return read_text(path, "network.path", "YAML file")
+
+
+@given(st.text(st.characters(codec="utf-8", exclude_characters="\0\r\ufeff")), st.sampled_from(["\n", "\r\n", "\r"]))
+def test_a_text_is_the_same_whatever_its_mark_and_its_line_ends(text: str, end: str) -> None:
+    with tempfile.TemporaryDirectory() as folder:
+        path = Path(folder, "text")
+        for encoding in ("utf-8", *MARKED):
+            path.write_bytes(text.replace("\n", end).encode(encoding))
+            # the mark of a PDF is text itself
+            if encoding != "utf-8" or not text.startswith("%PDF-"):
+                assert read(path) == text
+
+
+@pytest.mark.parametrize(
+    ("data", "reason"),
+    [
+        (gzip.compress(b"seconds,bandwidth\n"), "no YAML file (it is compressed by gzip)"),
+        ("hosts: [a, b]".encode("utf-16-le"), "it holds NUL bytes"),
+        ("# one\n# café\n".encode("latin-1"), "byte 0xe9 in line 2 is no UTF-8"),
+        (b"\xff\xfe\0", "is no UTF-16-LE"),
+    ],
+)
+def test_what_is_no_text_is_refused_with_its_reason(tmp_path: Path, data: bytes, reason: str) -> None:
+    (tmp_path / "file").write_bytes(data)
+    with pytest.raises(InputError) as refused:
+        read(tmp_path / "file")
+    message = str(refused.value)
+    assert message.startswith(f"got network.path '{tmp_path / 'file'}', which cannot be read")
+    assert reason in message
+    assert "expected a text in UTF-8" in message
+
+
+def test_what_is_no_file_is_refused_and_never_waited_for(tmp_path: Path) -> None:
+    os.mkfifo(tmp_path / "pipe")
+    (tmp_path / "loop").symlink_to("loop")
+    for name, reason in (("absent", "does not exist"), ("loop", "does not exist"), ("pipe", "no regular file")):
+        with pytest.raises(InputError, match=reason):
+            read(tmp_path / name)
+    with pytest.raises(InputError, match="it is a folder; expected a YAML file"):
+        read(tmp_path)

@@ -1,0 +1,68 @@
+"""Temporary folders go with their owner, or at the next start after it was killed; nobody else's ever do."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+import pytest
+
+from simdist.commands.cli import app
+from simdist.machine.tempdirs import OWNER, PREFIX, keep, own_folder, remove_abandoned
+
+#: holds a folder in the place that is its argument, says so, and waits to be killed
+HOLD = """
+import sys
+from pathlib import Path
+from simdist.machine.tempdirs import own_folder
+with own_folder(Path(sys.argv[1])) as folder:
+    (folder / "deep").mkdir()
+    (folder / "deep" / "file").touch()
+    print(folder.name, flush=True)
+    sys.stdin.read()
+"""
+
+
+def names(place: Path) -> set[str]:
+    return {path.name for path in place.iterdir()}
+
+
+def test_a_folder_goes_at_the_end_unless_it_is_kept(tmp_path: Path) -> None:
+    with own_folder(tmp_path) as folder:
+        (folder / "file").touch()
+    assert not folder.exists()
+    with pytest.raises(KeyboardInterrupt), own_folder(tmp_path) as folder:
+        raise KeyboardInterrupt
+    assert not folder.exists()
+    with own_folder(tmp_path) as folder:
+        keep(folder)
+    remove_abandoned(tmp_path)
+    assert folder.exists()
+
+
+def test_what_a_killed_owner_left_goes_at_the_next_start_and_nothing_else(tmp_path: Path) -> None:
+    (tmp_path / f"{PREFIX}results").mkdir()
+    (tmp_path / "other").mkdir()
+    (tmp_path / "other" / OWNER).touch()
+    with subprocess.Popen(
+        [sys.executable, "-c", HOLD, str(tmp_path)], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+    ) as owner:
+        assert owner.stdout
+        held = owner.stdout.readline().strip()
+        remove_abandoned(tmp_path)
+        assert names(tmp_path) == {held, f"{PREFIX}results", "other"}, "its owner lives"
+        assert names(tmp_path / held) == {OWNER, "deep"}
+        owner.kill()
+    remove_abandoned(tmp_path)
+    assert names(tmp_path) == {f"{PREFIX}results", "other"}
+
+
+def test_every_command_removes_what_killed_ones_left(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / f"{PREFIX}abandoned").mkdir()
+    (tmp_path / f"{PREFIX}abandoned" / OWNER).touch()
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    with pytest.raises(SystemExit):
+        app(["list", "devices"])
+    assert names(tmp_path) == set()

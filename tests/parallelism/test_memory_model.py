@@ -1,0 +1,111 @@
+"""The memory of a step, held against PyTorch's own tracker of what FSDP2 has in memory."""
+
+from __future__ import annotations
+
+from fnmatch import fnmatch
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+import torch.nn.functional as F
+from torch import Tensor, nn
+from torch._subclasses.fake_tensor import FakeTensorMode
+from torch.distributed._tools.fsdp2_mem_tracker import FSDPMemTracker
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
+
+from simdist.codecs import native
+from simdist.compute_types import Checkpointing
+from simdist.runs.estimate.core import plan
+from simdist.runs.estimate.memory import WAYS, PeakMemory
+from simdist.runs.estimate.model_scenarios import combinations
+from simdist.workloads.activation_memory import checkpointed
+from tests.parallelism import memory_models
+from tests.parallelism.real_fsdp import fake_processes
+
+FILE = Path(memory_models.__file__)
+SHARDS = 8
+#: modules of the file, and their units
+MODELS = {
+    "Transformer": ["blocks.*"],
+    "LanguageModel": ["blocks.*"],
+    "Wide": ["blocks.*"],
+    "Images": ["blocks.*"],
+    "Nested": ["inner", "inner.blocks.*"],
+    "Encoder": ["blocks.*"],
+}
+
+
+@cache
+def planned(name: str, dtype: torch.dtype) -> PeakMemory:
+    """One plan says it of all ways to checkpoint."""
+    changes = {
+        "mesh.shards": SHARDS,
+        "wire.params": native(dtype),
+        "precision.output_dtype": None,
+        "workload.units": MODELS[name],
+    }
+    (scenario,) = combinations(f"{FILE}:{name}", changes, {}).values()
+    return plan(scenario).memory
+
+
+def tracked(name: str, way: Checkpointing, dtype: torch.dtype) -> int:
+    """Return the most bytes that PyTorch's tracker sees in the second step of AdamW under ``fully_shard``."""
+    with fake_processes(SHARDS):
+        mesh = init_device_mesh("cpu", (SHARDS,))
+        with FakeTensorMode():
+            module: nn.Module = getattr(memory_models, name)()
+            units = [one for one, _ in module.named_modules() if any(matches(one, unit) for unit in MODELS[name])]
+            for one in units:
+                unit: Any = module.get_submodule(one)
+                unit.forward = checkpointed(unit.forward, way)
+            policy = MixedPrecisionPolicy(param_dtype=dtype, reduce_dtype=torch.float32)
+            for unit in reversed(units):
+                fully_shard(module.get_submodule(unit), mesh=mesh, mp_policy=policy)
+            fully_shard(module, mesh=mesh, mp_policy=policy)
+            optimizer = torch.optim.AdamW(module.parameters())
+            x = module.example_inputs()  # type: ignore[operator]  # all cases have it
+            tracker = FSDPMemTracker(module, optimizer)
+            tracker.track_inputs((x,))
+            for _ in range(2):
+                tracker.reset_mod_stats()
+                with tracker:
+                    out = module(x)
+                    judged(out).backward()
+                    optimizer.step()
+                    optimizer.zero_grad()
+                del out
+            (found,) = tracker.get_tracker_snapshot("peak").values()
+            return int(found["Total"])
+
+
+def judged(out: Tensor) -> Tensor:
+    """What a plan assumes of a module that returns no loss."""
+    if out.ndim == 0:
+        return out
+    scores = out.flatten(0, -2)
+    return F.cross_entropy(scores, torch.zeros(len(scores), dtype=torch.int64))
+
+
+def matches(name: str, pattern: str) -> bool:
+    return fnmatch(name, pattern) and name.count(".") == pattern.count(".")
+
+
+#: each model in one way and format by turns; all others take minutes
+CASES = [
+    pytest.param(name, dtype, way, marks=() if ((at + 1) % len(WAYS), at % 2) == (nth, kind) else pytest.mark.slow)
+    for at, name in enumerate(MODELS)
+    for nth, way in enumerate(WAYS)
+    for kind, dtype in enumerate((torch.float32, torch.bfloat16))
+    # torch itself refuses selective checkpoints around fully_shard
+    if (name, way) != ("Nested", "selective")
+]
+
+
+@pytest.mark.filterwarnings("ignore:FSDP2-wrapped module .* returned a view tensor:UserWarning")
+@pytest.mark.parametrize(("name", "dtype", "way"), CASES, ids=str)
+@pytest.mark.slow
+def test_the_peak_is_that_of_torchs_own_tracker(name: str, dtype: torch.dtype, way: Checkpointing) -> None:
+    assert planned(name, dtype).in_use(way) == pytest.approx(tracked(name, way, dtype), rel=0.04)

@@ -1,0 +1,134 @@
+"""Clusters with an autoscaler: it brings nodes once somebody waits for them, or shows that it will not."""
+
+from __future__ import annotations
+
+import json
+import re
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from ray.autoscaler._private.fake_multi_node.node_provider import FAKE_HEAD_NODE_ID, FakeMultiNodeProvider
+
+from simdist.ray.autoscaler import IDLE_SECONDS, Autoscaler, Growth, first
+from tests.ray.namespaces import PORT, Host, hosts, needs_root
+
+
+def test_an_autoscaler_that_does_nothing_for_those_who_wait_is_taken_at_its_word() -> None:
+    growth = Growth()
+    assert growth.hopes(Autoscaler(0, waiting=False, bringing=False)), "it has not heard yet"
+    assert growth.hopes(Autoscaler(900, waiting=True, bringing=False))
+    assert growth.hopes(Autoscaler(900 + IDLE_SECONDS / 2, waiting=True, bringing=False))
+    assert growth.hopes(Autoscaler(2000, waiting=True, bringing=True))
+    assert growth.hopes(Autoscaler(3000, waiting=True, bringing=False)), "the next node may be ordered in a moment"
+    assert not growth.hopes(Autoscaler(3000 + IDLE_SECONDS, waiting=True, bringing=False))
+    assert growth.hopes(Autoscaler(4000, waiting=True, bringing=True)), "somebody has raised max_workers"
+
+
+def test_what_the_first_autoscaler_says_is_understood() -> None:
+    report = {"active_nodes": {"ray.head.default": 1}, "pending_nodes": [], "pending_launches": {}}
+    load = {"pg_demand": [], "resource_demand": []}
+
+    def said(**changed: object) -> Autoscaler | None:
+        return first({"time": 1.0, "autoscaler_report": report, "load_metrics_report": load, **changed})
+
+    assert said() == Autoscaler(1, waiting=False, bringing=False)
+    waits = {**load, "pg_demand": [["three actors", 1]]}
+    assert said(load_metrics_report=waits) == Autoscaler(1, waiting=True, bringing=False)
+    for coming in ({"pending_launches": {"worker": 1}}, {"pending_nodes": [["10.0.0.2", "worker", "setting-up"]]}):
+        assert said(autoscaler_report={**report, **coming}) == Autoscaler(1, waiting=False, bringing=True)
+    assert said(autoscaler_report={"active_nodes": {"node_0a1b": 1}}) is None, "it only watches"
+    assert first({}) is None
+
+
+# -- a real one --------------------------------------------------------------------------------------------------------
+
+SCENARIO = """
+name: late
+steps: 1
+workload: {name: teacher, rows: 8, columns: 8}
+mesh: {replicas: 2}
+optimizer: {name: adamw, lr: 0.01}
+engine: {name: ray, actors: 2}
+"""
+
+#: Ray's own provider for tests, which starts a node as a process beside the head; the keys are those that it insists on
+PROVIDER = {
+    "type": "external",  # under its own name the second autoscaler looks for a file that Ray's package lacks
+    "module": f"{FakeMultiNodeProvider.__module__}.{FakeMultiNodeProvider.__name__}",
+    "use_node_id_as_ip": True,
+    "disable_node_updaters": True,
+    "disable_launch_config_check": True,
+    "launch_multiple": True,
+    "head_node_id": FAKE_HEAD_NODE_ID,
+}
+NODES = {
+    "ray.head.default": {"resources": {"CPU": 0}, "node_config": {}, "max_workers": 0},
+    "late": {"resources": {"CPU": 1, "object_store_memory": 100 * 2**20}, "node_config": {}, "max_workers": 2},
+}
+LISTS = ("initialization_commands", "setup_commands", "head_setup_commands", "worker_setup_commands",
+         "head_start_ray_commands", "worker_start_ray_commands", "cluster_synced_files", "rsync_exclude",
+         "rsync_filter")  # fmt: skip
+CONFIG = {
+    "cluster_name": "growing",
+    "max_workers": 2,
+    "upscaling_speed": 1.0,
+    "idle_timeout_minutes": 5,
+    "provider": PROVIDER,
+    "available_node_types": NODES,
+    "head_node_type": "ray.head.default",
+    "file_mounts_sync_continuously": False,
+    **{key: {} for key in ("auth", "docker", "file_mounts")},
+    **{key: [] for key in LISTS},
+}
+
+
+#: what a head needs to have Ray's second autoscaler, as `ray up` and KubeRay set it; the last is the name that Ray's
+#: provider for tests gives its head
+SECOND = {
+    "RAY_enable_autoscaler_v2": "1",
+    "RAY_NODE_TYPE_NAME": "ray.head.default",
+    "RAY_CLOUD_INSTANCE_ID": FAKE_HEAD_NODE_ID,
+}
+
+
+@pytest.fixture(scope="module", params=[{}, SECOND], ids=["first", "second"])
+def head(request: pytest.FixtureRequest) -> Iterator[Host]:
+    """A head without a place, which may bring two nodes with one each."""
+    with tempfile.TemporaryDirectory(dir="/tmp", prefix="sd") as folder, hosts(1, Path(folder)) as (head,):
+        config = Path(folder) / "cluster.json"
+        config.write_text(json.dumps(CONFIG))
+        begin = ("--head", "--port", str(PORT), "--include-dashboard=false", "--autoscaling-config", str(config))
+        head.ray(*begin, cpus=0, RAY_FAKE_CLUSTER="1", AUTOSCALER_UPDATE_INTERVAL_S="1", **request.param)
+        yield head
+
+
+def run(head: Host, folder: Path, actors: int) -> tuple[int, str]:
+    """Run the scenario; return its exit status and what it said."""
+    (folder / "late.yaml").write_text(SCENARIO)
+    chosen = ("--set", f"engine.actors={actors}", "--set", f"mesh.replicas={actors}")
+    running = head.simdist(
+        "run", "late.yaml", "--quiet", "--ray-address", f"{head.address}:{PORT}", *chosen, cwd=folder
+    )
+    news = running.communicate(timeout=600)[0]
+    return running.returncode, " ".join(news.split())
+
+
+@pytest.mark.slow
+@needs_root
+def test_a_run_waits_for_nodes_that_the_autoscaler_brings(head: Host, tmp_path: Path) -> None:
+    """The head has no place itself. Where they come within seconds, nothing is said of waiting."""
+    status, news = run(head, tmp_path, actors=2)
+    assert status == 0, news
+
+
+@pytest.mark.slow
+@needs_root
+def test_a_run_does_not_wait_for_more_nodes_than_there_can_be(head: Host, tmp_path: Path) -> None:
+    status, news = run(head, tmp_path, actors=3)
+    assert status == 2, news
+    assert f"its autoscaler has {IDLE_SECONDS} s to begin to bring nodes" in news
+    assert re.search(
+        r"got 3 actors, but the Ray cluster has \d CPUs .*, and its autoscaler brings no more for them", news
+    )

@@ -1,0 +1,107 @@
+"""Nodes of a cluster that differ: other versions are refused, other processors told of, whoever is meant is named."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+import torch
+
+import simdist
+from simdist.errors import InputError
+from simdist.machine.numerics_fingerprint import Node, arithmetic, told_apart, versions
+from simdist.ray.node_checks import unlike
+from simdist.runs.runner import run
+from simdist.scenario import Scenario
+from tests.ray.several_nodes import cluster_of
+
+HERE = versions()
+OLD_TORCH = {**HERE, "torch": "2.9.1"}
+
+
+def node(name: str, has: dict[str, str] = HERE) -> Node:
+    return Node(name, has, arithmetic())
+
+
+def test_nodes_of_the_drivers_versions_fit() -> None:
+    assert unlike(HERE, [node("a"), node("b")]) == ""
+
+
+@pytest.mark.parametrize("key", HERE)
+def test_other_versions_name_what_and_where(key: str) -> None:
+    problem = unlike(HERE, [node("10.0.0.2 (a)"), node("10.0.0.3 (b)", {**HERE, key: "0.9"})])
+    assert f"{HERE[key]} on the driver and 10.0.0.2 (a); " in problem
+    assert " 0.9 on 10.0.0.3 (b); expected those of the driver everywhere" in problem
+
+
+def test_a_driver_that_is_the_odd_one_is_named_too() -> None:
+    problem = unlike(HERE, [node("a", OLD_TORCH), node("b", OLD_TORCH)])
+    assert f"torch {HERE['torch']} on the driver; torch 2.9.1 on a and b; expected" in problem
+
+
+def test_many_nodes_are_counted() -> None:
+    said = [(f"n{index}", {"torch": "1" if index else "2"}) for index in range(9)]
+    assert told_apart(said, {"torch": "torch"}) == "torch 2 on n0; torch 1 on n1, n2, n3, n4 and 4 more"
+
+
+def test_what_a_package_claims_does_not_count_but_what_runs(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(torch, "__version__", "2.9.1+cu126")
+    assert versions()["torch"] == "2.9.1"  # a build for GPUs and one without work together
+
+
+# -- two nodes, one of which has an older processor --------------------------------------------------------------------
+
+
+@pytest.fixture(scope="module")
+def address() -> Iterator[str]:
+    with cluster_of(1) as cluster:
+        cluster.add_node(num_cpus=1, object_store_memory=100 * 2**20, env_vars={"ATEN_CPU_CAPABILITY": "default"})
+        yield cluster.address
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(torch.backends.cpu.get_cpu_capability() == "DEFAULT", reason="this is such an old processor")
+def test_an_older_processor_is_named_and_recorded_and_refused_on_request(
+    address: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    plain = {
+        "steps": 1,
+        "workload": {"name": "teacher", "rows": 8, "columns": 8},
+        "mesh": {"replicas": 2},
+        "optimizer": {"name": "adamw", "lr": 0.01},
+        "engine": {"name": "ray", "actors": 2},
+    }
+    folder = run(Scenario.from_dict(plain), progress=False, ray_address=address)
+    news = capsys.readouterr().err.replace("\n", " ")
+    assert "warning: the nodes of this run compute by different arithmetic" in news
+    assert "CPU capability of torch's kernels DEFAULT on " in news
+    nodes = json.loads((folder / "environment.json").read_text())["nodes"]
+    assert sorted(each["arithmetic"]["cpu_capability"] for each in nodes) == sorted(
+        ["DEFAULT", torch.backends.cpu.get_cpu_capability()]
+    )
+    plain["engine"] = {"name": "ray", "actors": 2, "other_arithmetic": "refuse"}
+    with pytest.raises(InputError, match="got 'refuse', and the nodes of this run compute by different arithmetic"):
+        run(Scenario.from_dict(plain), progress=False, ray_address=address)
+    # another version is refused before a program is made; here the driver's is the odd one
+    monkeypatch.setattr("simdist.ray.actors.versions", lambda: OLD_TORCH)
+    with pytest.raises(InputError, match=r"versions differ: torch 2\.9\.1 on the driver; torch .* on .*; expected"):
+        run(Scenario.from_dict(plain), progress=False, ray_address=address)
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(torch.backends.cpu.get_cpu_capability() == "DEFAULT", reason="this is such an old processor")
+def test_points_on_unequal_nodes_and_a_driver_of_another_kind_are_told(
+    address: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    plain = {"steps": 1, "workload": {"name": "teacher"}, "optimizer": {"name": "adamw", "lr": 0.01}}
+    strict = Scenario.from_dict({**plain, "engine": {"other_arithmetic": "refuse"}})
+    with pytest.raises(InputError, match=r"got 'refuse', and nodes compute by different arithmetic .*DEFAULT on"):
+        simdist.sweep(simdist.Sweep(base=strict, over={"seed": [0, 1]}), ray_address=address, progress=False)
+    assert not [*tmp_path.rglob("summary.json")]
+    monkeypatch.setattr("simdist.runs.session.arithmetic", lambda: {**arithmetic(), "processor": "laptop"})
+    run(Scenario.from_dict({**plain, "engine": {"name": "ray", "actors": 1}}), progress=False, ray_address=address)
+    assert "--engine inline on this machine (processor laptop" in " ".join(capsys.readouterr().err.split())

@@ -1,0 +1,52 @@
+"""The shards of a replica share a node wherever they can, and never wait for that."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import groupby
+from pathlib import Path
+
+import pytest
+import ray
+
+from simdist.ray.placement import Places
+from simdist.runs.builders import build_engine, build_job, build_task
+from simdist.scenario import Scenario
+from tests.ray.several_nodes import cluster_of
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(scope="module")
+def address() -> Iterator[str]:
+    with cluster_of(2, 2, 2) as cluster:
+        yield cluster.address
+
+
+@pytest.mark.parametrize(("replicas", "shards", "on_nodes"), [(2, 2, [2, 2]), (1, 2, [1, 1])])
+def test_replicas_are_whole_on_nodes_and_a_single_one_is_spread(
+    address: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, replicas: int, shards: int, on_nodes: list[int]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    scenario = Scenario.from_dict(
+        {
+            "workload": "teacher",
+            "optimizer": {"name": "sgd", "lr": 0.1},
+            "mesh": {"replicas": replicas, "shards": shards},
+            "engine": {"name": "ray", "workers_per_actor": 1},
+        }
+    )
+    with build_engine(scenario, build_job(scenario, build_task(scenario)), address) as engine:
+        nodes = engine._group.call("node")  # type: ignore[attr-defined]  # a RayEngine
+    assert [len([*same]) for _, same in groupby(nodes)] == on_nodes
+
+
+@pytest.mark.parametrize(("taken", "actors", "together"), [(0, 6, 3), (2, 4, 2)], ids=["small nodes", "another job"])
+def test_groups_that_find_no_node_are_parted(address: str, taken: int, actors: int, together: int) -> None:
+    with ray.init(address):
+        if taken:
+            Places(taken, 1, "cpu", embedded=False).reserve()
+        places = Places(actors, 1, "cpu", embedded=False, together=together)
+        assert len(places.reserve()) == actors
+        assert len({*places.nodes}) == 3
+        places.release()

@@ -1,0 +1,133 @@
+"""The experiment description, conclusion and headline table, on runs with closed-form curves."""
+
+import json
+
+import pytest
+
+from simdist.results.compare.comparison import compare
+from simdist.results.reporting.experiment_summary import define_labels, describe_experiment
+from simdist.results.reporting.headline import format_headline_table, state_conclusion
+from simdist.results.reporting.html_report import data
+from simdist.results.summary_tables.comparison import winners
+from simdist.results.summary_tables.paper import paper_table
+
+RATES = (1e7, 1e9, 1e10)
+
+
+def set_slow_bytes(folder, size):
+    path = folder / "summary.json"
+    path.write_text(json.dumps({**json.loads(path.read_text()), "bottleneck_bytes_per_step": size}))
+
+
+def test_conclusion_names_the_leader_on_each_side_of_a_crossover(write_run, tmp_path):
+    write_run("a", retimed=RATES)
+    write_run("b", optimizer="dion", sent=1e5, flop_seconds=0.02, retimed=RATES)
+    slow, fast = state_conclusion(compare([tmp_path])).split(". ")[0].split("; ")
+    # equal curves; at 10 Mbit/s a step takes 0.81 s against 0.1 s
+    assert slow.startswith("Dion")
+    assert "10 Mbit/s and 100 Mbit/s" in slow
+    assert "8.1×" in slow
+    assert fast.startswith("AdamW")
+    assert "1 Gbit/s and 10 Gbit/s" in fast
+
+
+def seeds(optimizer, rates):
+    return [{"optimizer": optimizer, "rate": rate, "settings": {"seed": seed}} for seed, rate in enumerate(rates)]
+
+
+@pytest.mark.parametrize(
+    ("runs", "target", "expected"),
+    [
+        ([{"optimizer": name} for name in "abcdefghi"], None, "Among the 8 methods shown"),
+        ([{}], None, "18 s at 100 Mbit/s"),
+        ([{"retimed": RATES}], None, "162 s at 10 Mbit/s"),
+        ([{"sent": 0}], None, "no bytes"),
+        ([{"sent": 0, "flop_seconds": 0}], None, "no simulated time"),
+        ([{"cut": 50, "status": "interrupted"}], None, "no target"),
+        ([{"cut": 50, "status": "diverged"}], None, "diverged"),
+        ([{}, {"optimizer": "muon"}], None, "AdamW and Muon tie"),
+        ([{}, {"optimizer": "muon"}], 0.1, "No method"),
+        ([{}, {"optimizer": "muon", "floor": 0.5}], 0.9, "Only Muon"),
+        ([{}, {"optimizer": "muon", "bandwidth": 1e9}], None, "5× as fast as AdamW"),
+        ([{"settings": {"label": "long name " * 20}, "retimed": RATES}], None, "long name"),
+        (seeds("adamw", [0.02, 0.03]) + seeds("muon", [0.032, 0.021]), None, "the lead is not significant"),
+    ],
+)
+def test_any_input_gives_two_sentences_and_a_narrow_table(write_run, tmp_path, runs, target, expected):
+    for at, options in enumerate(runs):
+        write_run(f"run{at}", **options)
+    comparison = compare([tmp_path], target)
+    conclusion, table = state_conclusion(comparison), format_headline_table(comparison)
+    assert expected in conclusion
+    assert len(conclusion.split(". ")) == 2
+    assert not {"nan", "inf"} & {*conclusion.split(), *table.split()}
+    assert max(map(len, table.splitlines())) <= 100
+
+
+def test_experiment_lists_the_values_that_vary(write_run, tmp_path):
+    for rank in (4, 8):
+        settings = {"optimizer.rank": rank, "workload.width": 96, "workload.corpus": "/data/books.txt"}
+        write_run(f"rank{rank}", optimizer="dion", retimed=RATES, settings=settings, network={"latency": "2ms"})
+    facts = describe_experiment(compare([tmp_path]))
+    assert facts == {
+        "Model": "byte_gpt (width 96)",
+        "Data": "books.txt, 200 steps, 1 seed",
+        "Mesh": "2 replicas × 4 shards (HSDP)",
+        "Network": "star, 10 Mbit/s to 10 Gbit/s, latency 2ms",
+        "Rank": "4 or 8",
+    }
+
+
+@pytest.mark.parametrize("slow", [1e5, 0])
+def test_slow_link_bytes_lead_and_totals_keep_their_fields(write_run, tmp_path, slow):
+    set_slow_bytes(write_run("a"), 4e5)
+    set_slow_bytes(write_run("b", optimizer="dion", sent=2e6), slow)
+    comparison = compare([tmp_path])
+    found = data(comparison)
+    assert "Dion sends the fewest slow-link bytes" in found["conclusion"]
+    assert [(row["question"], row["ahead"], row["value"]) for row in found["winners"][-2:]] == [
+        ("fewest slow-link bytes to loss 1.073", "Dion", pytest.approx(200 * slow)),
+        ("fewest bytes to loss 1.073", "AdamW", pytest.approx(200e6)),
+    ]
+    assert found["methods"][1]["slow-link bytes to 1.073"] == pytest.approx(200 * slow)
+    for table in ("methods", "runs"):
+        columns = ("slow-link bytes per step", "total bytes per step", "sent per worker and step")
+        assert [found[table][1][name] for name in columns] == [slow, 16e6, 2e6]
+    assert "AdamW & 1.073 & 0.4 & 8 &" in paper_table(comparison)
+
+
+def test_slow_link_bytes_belong_to_the_network_of_the_times(write_run):
+    run = write_run(retimed=RATES)
+    set_slow_bytes(run, 8e6)
+    for network in run.glob("retimed/*/network.yaml"):
+        network.write_text(network.read_text().replace("star", "two_level"))
+        set_slow_bytes(network.parent, 1e6)
+    comparison = compare([run])
+    assert describe_experiment(comparison)["Network"].startswith("two_level")
+    assert comparison.traffic["slow-link"] == {"AdamW": 1e6}
+
+
+@pytest.mark.parametrize(("sent", "lead"), [(1e6, "tied with"), (1.002e6, "within 0.5%"), (1.01e6, "1.01× faster")])
+def test_no_lead_reads_as_a_factor_of_one(write_run, tmp_path, sent, lead):
+    write_run("a")
+    write_run("b", optimizer="muon", sent=sent)
+    assert winners(compare([tmp_path])).texts[1][3].startswith(lead)
+
+
+@pytest.mark.parametrize(
+    ("warmup", "final", "warned"), [(20, 0, True), (100, 0, False), (500, 0, False), (0, 1, False)]
+)
+def test_decay_caveat_needs_a_decaying_rate_at_the_target(write_run, tmp_path, warmup, final, warned):
+    schedule = {"shape": "cosine", "warmup": warmup, "final": final}
+    for name in ("adamw", "muon"):
+        write_run(name, optimizer=name, settings={"lr_schedule": schedule})
+    assert ("decay" in " ".join(compare([tmp_path], target=2.0).cautions)) == warned  # reached near step 70
+
+
+def test_stored_and_current_labels_are_one_method(write_run, tmp_path):
+    for seed, label in enumerate(["Orth-Dion, code's memory", "Orth-Dion (momentum)"]):
+        write_run(f"run{seed}", optimizer="orth_dion", settings={"label": label, "seed": seed})
+    comparison = compare([tmp_path])
+    assert [(method.label, len(method.runs)) for method in comparison.methods] == [("Orth-Dion (momentum)", 2)]
+    assert "memory" not in json.dumps(data(comparison))
+    assert len(define_labels(comparison)) == 1

@@ -1,0 +1,52 @@
+"""A table has the same content for people, for papers and for programs."""
+
+from __future__ import annotations
+
+import csv
+import io
+import math
+import re
+
+import pytest
+
+from simdist.results.compare.confidence_intervals import interval
+from simdist.results.summary_tables.base import TIMES, Cell, Table, log_cell, mean_cell, spread
+
+TABLE = Table(
+    "losses",
+    "Loss & 95 %",
+    ["method", "loss", "time"],
+    [
+        ["a_b, top-1 %", mean_cell(interval([1.0, 1.1, 1.2])), log_cell(interval([0.0, 0.0]), TIMES)],
+        ["#2 | c", mean_cell(interval([2.0])), Cell("never")],
+    ],
+)
+
+
+def test_programs_get_numbers_and_ends_of_intervals() -> None:
+    first, second = csv.DictReader(io.StringIO(TABLE.csv()))
+    assert first["method"] == "a_b, top-1 %"
+    assert float(first["loss"]) == pytest.approx(1.1)
+    assert float(first["loss (high)"]) - float(first["loss"]) == pytest.approx(0.1 * 4.302653 / math.sqrt(3))
+    assert (second["loss"], second["loss (low)"], second["time"]) == ("2.0", "", "never")
+
+
+def test_latex_gets_rules_of_booktabs_and_no_sign_that_means_something() -> None:
+    text = TABLE.latex()
+    assert [rule in text for rule in ("\\toprule", "\\midrule", "\\bottomrule")] == [True] * 3
+    assert r"a\_b, top-1 \% & 1.10 $\pm$ 0.25 & 1 s \\" in text
+    assert r"\#2 \textbar{} c" in text
+    assert r"\caption{Loss \& 95 \%}" in text
+    assert not re.search(r"(?<!\\)%", text)
+
+
+def test_markdown_escapes_what_parts_cells() -> None:
+    assert r"| #2 \| c | 2 | never |" in TABLE.markdown()
+
+
+@pytest.mark.parametrize(
+    ("mean", "half", "text"),
+    [(1.98765, 0.0123, "1.988 ± 0.012"), (1.98765, 0.5, "1.99 ± 0.50"), (123.4, 56.7, "123 ± 57"), (2.5, 0.0, "2.5")],
+)
+def test_digits_end_where_the_interval_makes_them_meaningless(mean: float, half: float, text: str) -> None:
+    assert spread(mean, half) == text

@@ -1,0 +1,273 @@
+"""The folders of sweeps and plans: what was trained is never lost, and never taken for something else."""
+
+from __future__ import annotations
+
+import errno
+import json
+import shutil
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor, wait
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from simdist.commands import plan_command
+from simdist.files.yaml_io import dump, parse
+from simdist.results.io.output_folder import held, kind_of
+from simdist.results.io.schemas import sha256_of
+from simdist.runs import runner as running
+from simdist.runs.retime import runner as retiming
+from tests.runs.resumed_runs import Call, call, copy_of, cut, prepared, same_run, summary
+from tests.runs.test_resume_validation import contents
+
+__all__ = ["call", "copy_of"]  # fixtures
+
+OVER = "--over=seed=0,1"
+
+
+@pytest.fixture
+def swept(copy_of: Callable[..., Path]) -> Path:
+    """A finished sweep of two points."""
+    return copy_of("swept", "sweep", OVER)
+
+
+def unfinished(swept: Path, point: str = "seed=0") -> Path:
+    """Leave a point as it is when the process is killed after step 4."""
+    folder = cut(swept / point, "copy", 4)
+    shutil.rmtree(swept / point)
+    return folder.rename(swept / point)
+
+
+def refused(call: Call, folder: Path, *command: Any) -> str:
+    """Call a command that must change nothing, and return its message."""
+    before = contents(folder)
+    status, _, news = call(*command, "--out", folder)
+    assert status == 2, news
+    assert contents(folder) == before
+    return news
+
+
+def test_plans_and_trained_points_are_never_taken_for_each_other(call: Call, swept: Path, tmp_path: Path) -> None:
+    scenario = tmp_path / "scenario.yaml"
+    assert "already holds a sweep" in refused(call, swept, "plan", scenario, OVER)
+    assert call("plan", scenario, OVER, "--out", "planned")[0] == 0
+    assert "already holds a plan" in refused(call, tmp_path / "planned", "sweep", scenario, OVER)
+    # a planned point within a sweep's folder is none of its own
+    shutil.rmtree(swept / "seed=1")
+    shutil.copytree(tmp_path / "planned" / "seed=1", swept / "seed=1")
+    assert "holds a plan; expected a run of this sweep" in refused(call, swept, "sweep", scenario, OVER)
+
+
+@pytest.mark.parametrize("how", [["--set=checkpoint.every=1"], ["--set=engine={name: ray, actors: 1}"]], ids=str)
+@pytest.mark.slow
+def test_an_unfinished_point_goes_on_however_it_is_carried_out(
+    call: Call, swept: Path, tmp_path: Path, how: list[str]
+) -> None:
+    shutil.copytree(swept / "seed=0", tmp_path / "whole")
+    folder = unfinished(swept)
+    (folder / "notes.txt").write_text("mine")
+    status, out, news = call("sweep", tmp_path / "scenario.yaml", "--quiet", OVER, "--out", swept, *how)
+    assert status == 0, news
+    assert "going on after step 4" in news
+    assert "seed=1: finished before, skipped" in out
+    assert summary(folder)["params_sha256"] == summary(tmp_path / "whole")["params_sha256"]
+    assert (folder / "notes.txt").read_text() == "mine"
+
+
+@pytest.mark.parametrize("parallel", [[], ["--parallel=2"]], ids=["one by one", "side by side"])
+def test_points_of_others_are_refused_before_anything_is_run(
+    call: Call, swept: Path, tmp_path: Path, parallel: list[str]
+) -> None:
+    sweep = ("sweep", tmp_path / "scenario.yaml", "--over=seed=0,1,2", *parallel)
+    other = refused(call, swept, *sweep, "--set=optimizer.lr=0.5")
+    assert "holds the finished run of another scenario (optimizer.lr 0.05, now 0.5)" in other
+    unfinished(swept)
+    assert "holds an unfinished run of another scenario" in refused(call, swept, *sweep, "--set=optimizer.lr=0.5")
+    shutil.rmtree(swept / "seed=0")
+    (swept / "seed=0").mkdir()
+    (swept / "seed=0" / "notes.txt").write_text("precious")
+    assert "holds something that simdist did not make" in refused(call, swept, *sweep)
+
+
+def test_no_run_goes_on_through_a_link(call: Call, swept: Path, tmp_path: Path) -> None:
+    """A finished one is taken; an unfinished or empty folder elsewhere may be somebody's."""
+    sweep = ("sweep", tmp_path / "scenario.yaml", "--quiet", OVER)
+    elsewhere = (swept / "seed=0").rename(tmp_path / "elsewhere")
+    (swept / "seed=0").symlink_to(elsewhere)
+    assert call(*sweep, "--out", swept)[0] == 0
+    (elsewhere / "summary.json").unlink()
+    assert "which is a link to" in refused(call, swept, *sweep)
+    shutil.rmtree(elsewhere)
+    elsewhere.mkdir()
+    assert "which is a link to" in refused(call, swept, *sweep)
+
+
+def test_runs_of_before_a_key_was_there_are_skipped_gone_on_with_and_priced(
+    call: Call, swept: Path, tmp_path: Path
+) -> None:
+    """``label`` came later than runs that people have; one that is given now makes no other run of them either."""
+    unfinished(swept, "seed=1")
+    for run in (swept / "seed=0", swept / "seed=1"):
+        data = parse((run / "scenario.yaml").read_text(), "a test")
+        del data["label"]
+        (run / "scenario.yaml").write_text(dump(data))
+        environment = json.loads((run / "environment.json").read_text())
+        (run / "environment.json").write_text(json.dumps({**environment, "scenario_sha256": sha256_of(data)}))
+    assert call("retime", swept / "seed=0", "--set=network.latency=9ms")[0] == 0
+    named = "--set=label=top-1 %"
+    status, out, news = call("sweep", tmp_path / "scenario.yaml", "--quiet", OVER, "--out", swept, named)
+    assert status == 0, news
+    assert "seed=0: finished before, skipped" in out
+    assert "going on after step 4" in news
+
+
+def test_a_copied_point_is_not_taken_for_a_trained_one(call: Call, swept: Path, tmp_path: Path) -> None:
+    shutil.copytree(swept / "seed=0", swept / "seed=2")
+    file = swept / "seed=2" / "scenario.yaml"
+    file.write_text(file.read_text().replace("\nseed: 0", "\nseed: 2"))
+    news = refused(call, swept, "sweep", tmp_path / "scenario.yaml", "--over=seed=0,1,2")
+    assert "its scenario.yaml was changed, or is another run's" in news
+
+
+def test_what_comes_into_a_points_place_while_a_sweep_goes_on_is_not_taken_for_it(
+    call: Call, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    real = running.run
+
+    def copied(scenario: Any, *, out: Path, **settings: Any) -> Path:
+        folder = real(scenario, out=out, **settings)
+        shutil.copytree(folder, out.with_name("seed=1"))
+        return folder
+
+    monkeypatch.setattr(running, "run", copied)
+    status, _, news = call("sweep", prepared(tmp_path), "--quiet", OVER, "--out", "swept")
+    assert status == 3
+    assert "holds the finished run of another scenario (seed 0, now 1)" in news
+
+
+def test_a_sweep_whose_folder_is_moved_writes_into_no_other(
+    call: Call, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    real = running.run
+
+    def moved(scenario: Any, *, out: Path, **settings: Any) -> Path:
+        folder = real(scenario, out=out, **settings)
+        (tmp_path / "swept").rename(tmp_path / "elsewhere")
+        (tmp_path / "swept").mkdir()
+        return folder
+
+    monkeypatch.setattr(running, "run", moved)
+    status, _, news = call("sweep", prepared(tmp_path), "--quiet", OVER, "--out", "swept")
+    assert (status, "swept was moved or deleted meanwhile" in news) == (3, True)
+    assert not list((tmp_path / "swept").iterdir())
+    monkeypatch.undo()
+    monkeypatch.chdir(tmp_path)
+    assert "seed=0: finished before" in call("sweep", prepared(tmp_path), "--quiet", OVER, "--out", "elsewhere")[1]
+
+
+def test_two_retimings_at_once_both_end(call: Call, swept: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    run = swept / "seed=0"
+    (run / "retimed").mkdir()
+    command = ("retime", run, "--set=network.latency=9ms")
+    with ThreadPoolExecutor() as others, held(run / "retimed"):
+        later = others.submit(call, *command)
+        assert not wait([later], timeout=1).done, "while another process writes there"
+    assert later.result()[0] == 0
+    monkeypatch.setattr(retiming, "PATIENCE", 0.0)
+    with held(run / "retimed"):
+        status, _, news = call(*command)
+    assert (status, "another process is at work" in news) == (2, True)
+
+
+def test_a_sweep_says_when_data_changed_between_its_points(call: Call, tmp_path: Path) -> None:
+    (tmp_path / "text.txt").write_text("the quick brown fox " * 200)
+    workload = {"name": "byte_gpt", "width": 8, "depth": 1, "heads": 1, "context": 8, "batch": 1}
+    scenario = {
+        "workload": {**workload, "corpus": "file:text.txt"},
+        "optimizer": {"name": "sgd", "lr": 0.1},
+        "steps": 1,
+    }
+    (tmp_path / "scenario.yaml").write_text(dump(scenario))
+    assert "warning" not in call("sweep", "scenario.yaml", "--quiet", "--over=seed=0,1", "--out", "swept")[1]
+    (tmp_path / "text.txt").write_text("jumps over the lazy dog " * 200)
+    out = call("sweep", "scenario.yaml", "--quiet", "--over=seed=0,1,2", "--out", "swept")[1]
+    assert "warning: the data have changed between points (seed=0, seed=2)" in out
+
+
+def test_a_sweep_has_one_writer(call: Call, swept: Path, tmp_path: Path) -> None:
+    with held(swept):
+        news = refused(call, swept, "sweep", tmp_path / "scenario.yaml", "--over=seed=0,1,2")
+    assert "another process is at work" in news
+
+
+def test_plans_of_several_points_go_on(call: Call, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    from simdist.commands import plan_command
+    from simdist.runs.estimate import core
+
+    made = []
+
+    def interrupted(scenario: Any) -> Any:
+        if made:
+            raise KeyboardInterrupt
+        made.append(scenario)
+        return core.plan(scenario)
+
+    real = plan_command.planner
+    monkeypatch.setattr(plan_command, "planner", lambda scenarios: interrupted)
+    plan = ("plan", prepared(tmp_path), OVER, "--out", "planned")
+    assert call(*plan)[0] == 130
+    assert call("report", "planned")[0] == 0
+    monkeypatch.setattr(plan_command, "planner", real)
+    first = contents(tmp_path / "planned" / "seed=0")
+    assert call(*plan)[0] == 0
+    assert contents(tmp_path / "planned" / "seed=0") == first
+    assert kind_of(tmp_path / "planned" / "seed=1") == "plan"
+    assert "holds something else than the plan of this point" in refused(
+        call, tmp_path / "planned", *plan[:-2], "--set=steps=3"
+    )
+
+
+def test_a_disk_that_fills_up_between_plans_is_bad_input(
+    call: Call, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def full(*_: Any) -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    scenario = prepared(tmp_path)
+    with monkeypatch.context() as patch:
+        patch.setattr(plan_command, "write", full)
+        status, _, news = call("plan", scenario, OVER, "--out", "planned")
+    assert (status, "(No space left on device); expected a writable folder with room" in news) == (2, True)
+    assert call("plan", scenario, OVER, "--out", "planned")[0] == 0
+
+
+def test_an_interrupted_retiming_blocks_nobody(call: Call, swept: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    from simdist.runs.retime import runner as retiming
+
+    run, over = swept / "seed=0", "--over=network.bandwidth=1Mbit/s,2Mbit/s"
+
+    killed: list[Path] = []
+
+    def interrupted(path: Path, _: Any) -> None:
+        shutil.copytree(path.parent, run / "as kill -9 leaves it")
+        killed.append(run / "retimed" / path.parent.name)
+        raise KeyboardInterrupt
+
+    with monkeypatch.context() as patch:
+        patch.setattr(retiming, "write_json", interrupted)
+        assert call("retime", run, over)[0] == 130
+    (run / "as kill -9 leaves it").rename(killed[0])
+    (killed[0] / "steps.parquet").write_bytes(b"half")
+    assert call("report", run)[0] == 0
+    assert call("retime", run, over)[0] == 0
+    assert sorted(path.name for path in (run / "retimed").iterdir()) == ["bandwidth=1Mbit-s", "bandwidth=2Mbit-s"]
+    # and nothing but re-timings is written to or replaced
+    assert "holds something else; expected a new folder" in refused(call, swept, "retime", run, over)
+
+
+def test_what_goes_on_is_the_same_run(call: Call, swept: Path, tmp_path: Path) -> None:
+    shutil.copytree(swept / "seed=1", tmp_path / "whole")
+    folder = unfinished(swept, "seed=1")
+    assert call("sweep", tmp_path / "scenario.yaml", "--quiet", OVER, "--out", swept)[0] == 0
+    same_run(tmp_path / "whole", folder)

@@ -1,0 +1,277 @@
+"""What acts on nothing in a run is said in one line, or refused where it was asked for."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from simdist.commands.check_command import check_scenario
+from simdist.errors import InputError
+from simdist.runs.builders import build_job, build_task
+from simdist.scenario import Scenario
+
+USER = Path(__file__).parents[1] / "workloads" / "user_model.py"
+MODULE = {
+    "name": "module",
+    **{key: f"{USER}:{name}" for key, name in (("loss", "cross_entropy"), ("dataset", "make_data"))},
+    "model": f"{USER}:make_net",
+    "batch": 2,
+}
+TEACHER = {"name": "teacher"}
+
+
+def scenario(**changes: Any) -> Scenario:
+    optimizer = {"name": "adamw", "lr": 0.01}
+    return Scenario.from_dict({"steps": 2, "workload": TEACHER, "optimizer": optimizer, **changes})
+
+
+def notes(**changes: Any) -> list[str]:
+    chosen = scenario(**changes)
+    return list(build_job(chosen, build_task(chosen)).notes)
+
+
+def module(model: str, **changes: Any) -> dict[str, Any]:
+    return {**MODULE, "model": f"{USER}:{model}", **changes}
+
+
+def test_an_ordinary_run_has_nothing_to_say() -> None:
+    assert notes() == []
+    assert notes(workload=MODULE, optimizer={"name": "muon", "lr": 0.02, "mu": 0.9, "weight_decay": 0.1}) == []
+
+
+def test_a_rule_that_acts_on_nothing_says_so_in_one_line() -> None:
+    (line,) = notes(workload=module("make_wide_only"), optimizer={"name": "muon", "lr": 0.02})
+    assert line == "muon: no parameter has the role matrix (1 head, 1 vector); all 2 go to auxiliary adamw"
+
+
+DECAY = {"name": "adamw", "lr": 0.01, "weight_decay": 0.9}
+
+
+@pytest.mark.parametrize(
+    ("changes", "pattern"),
+    [
+        ({"workload": module("make_wide_only"), "optimizer": {"name": "muon", "lr": 0.02, "mu": 0.7}}, "optimizer.mu"),
+        ({"workload": module("make_wide_only"), "optimizer": DECAY}, "optimizer.weight_decay: 0.9"),
+        ({"optimizer": DECAY, "weight_decay_groups": {"*": 0.1}}, "optimizer.weight_decay: 0.9"),
+        ({"optimizer": {"name": "muon", "lr": 0.01, "auxiliary": DECAY}}, "optimizer.auxiliary.weight_decay: 0.9"),
+        ({"workload": module("make_net", batch=90)}, "workload.batch: 90 .* 72"),
+        ({"workload": module("make_net", batch=20), "accumulate": 2, "mesh": {"shards": 2}}, "batch: 20 .* 80 "),
+        ({"workload": module("make_net"), "engine": {"name": "stacked", "chunk": 2}}, "engine.chunk: 2"),
+    ],
+)
+def test_ineffective_settings_get_a_note(changes, pattern):
+    assert sum(bool(re.search(pattern, line)) for line in notes(**changes)) == 1
+
+
+@pytest.mark.parametrize(
+    ("changes", "message"),
+    [
+        (
+            {"weight_decay_groups": {"head*": 0.1}},
+            r"weight_decay_groups: got .head.*, which matches no trained",
+        ),
+        (
+            {"accumulate_sync": "every"},
+            r"accumulate_sync: got 'every' with one micro-batch a step, which changes nothing",
+        ),
+        ({"precision": {"param_dtype": "float32"}}, r"param_dtype: got 'float32', which is the run's dtype"),
+        (
+            {"workload": module("make_batch_norm"), "schedule": {"name": "async_server"}, "mesh": {"replicas": 3}},
+            r"schedule.name: got 'async_server' with a model whose buffer '1.num_batches_tracked' training changes",
+        ),
+    ],
+)
+def test_what_would_change_nothing_is_refused(changes: dict[str, Any], message: str) -> None:
+    with pytest.raises(InputError, match=message):
+        notes(**changes)
+
+
+@pytest.mark.parametrize("key", ["accumulate", "activation_checkpointing", "clip_grad_norm", "evaluation", "precision"])
+def test_a_schedule_refuses_what_its_pass_cannot_do(key: str) -> None:
+    value: Any = {
+        "accumulate": 2,
+        "activation_checkpointing": "full",
+        "clip_grad_norm": 1.0,
+        "evaluation": {"ema": 0.9},
+        "precision": {"param_dtype": "bfloat16"},
+    }[key]
+    changes = {"schedule": {"name": "async_server"}, "mesh": {"replicas": 3}, key: value}
+    if key == "activation_checkpointing":
+        notes(**changes)
+        return
+    with pytest.raises(InputError, match=rf"{key}.*: got it with schedule 'async_server'"):
+        notes(**changes)
+
+
+def test_compressions_that_take_nothing_say_so() -> None:
+    powersgd = {"name": "powersgd", "rank": 8}
+    (line,) = notes(compression={"shards": powersgd})
+    assert line == "compression.shards: powersgd compresses nothing, as the mesh has one of shards"
+    (line,) = notes(compression={"shards": powersgd}, mesh={"shards": 2})
+    assert line == "compression.shards: powersgd takes none of the 3 gradients, which are averaged as usual"
+
+
+def test_when_things_cross_replicas_matters_only_where_they_do() -> None:
+    dion = {"name": "dion", "lr": 0.01, "rank": 2}
+    once, owners = {"gradient_sync": "once"}, {"matrix_batches": "owners"}
+    assert notes(mesh={"replicas": 2, **once}) == notes(mesh={"replicas": 2, **owners}, optimizer=dion) == []
+    assert notes(mesh=once) == ["mesh.gradient_sync: once changes nothing, as the mesh has one replica"]
+    (line,) = notes(mesh={"replicas": 2, **once}, optimizer={"name": "onebit_adam", "lr": 0.01, "warmup_steps": 1})
+    assert line == "mesh.gradient_sync: once changes nothing, as onebit_adam averages no gradients"
+    alone = ["mesh.matrix_batches: owners changes nothing, as one worker has them all"]
+    assert notes(mesh=owners, optimizer=dion) == alone
+    apart = {"schedule": {"name": "diloco", "every": 1}, "optimizer": dion}
+    assert notes(mesh={"replicas": 2, **owners}, **apart) == alone
+    assert notes(mesh={"replicas": 2, "shards": 2, **owners}, **apart) == []
+    (line,) = notes(mesh={"shards": 2, **owners})
+    assert line == "mesh.matrix_batches: owners changes nothing, as adamw works on no matrices"
+    for setting in (once, owners):
+        with pytest.raises(InputError, match=r"mesh\.\w+: got it with schedule 'async_server'"):
+            notes(mesh={"replicas": 3, **setting}, schedule={"name": "async_server"})
+
+
+SGD, SIGNS = ({"name": name, "lr": 0.01, "momentum": 0.0} for name in ("sgd", "signum"))
+ADAMW, SIGNUM = ({"name": name, "lr": 0.01} for name in ("adamw", "signum"))
+
+
+@pytest.mark.parametrize(
+    ("method", "optimizer", "expected"),
+    [
+        ({"name": "demo"}, SIGNS, None),
+        ({"name": "demo"}, ADAMW, "demo is the .* {name: signum, momentum: 0.0}; with {name: adamw} it is another one"),
+        ({"name": "demo"}, SIGNUM, "with {name: signum, momentum: 0.9} it is another one"),
+        ({"name": "majority_vote"}, SGD, None),
+        ({"name": "majority_vote"}, SIGNS, None),
+        (
+            {"name": "majority_vote"},
+            SIGNUM,
+            "majority_vote is .* {name: sgd, momentum: 0.0}; with {name: signum, mom",
+        ),
+        ({"name": "sparseloco"}, SGD, None),
+        ({"name": "sparseloco"}, ADAMW, "sparseloco is the published method with"),
+        ({"name": "error_feedback"}, ADAMW, None),
+        ({"name": "error_feedback", "momentum": 0.9}, ADAMW, "error_feedback is the published method with"),
+        ({"name": "ef21", "eta": 0.1}, SIGNUM, "ef21 is the published method with"),
+        ({"name": "error_feedback", "codec": "sparseloco"}, ADAMW, "the wire of sparseloco alone; .* {name: sparselo"),
+    ],
+)
+def test_combinations_that_are_another_method_are_said(
+    method: dict[str, Any], optimizer: dict[str, Any], expected: str | None
+) -> None:
+    found = notes(compression={"replicas": method}, optimizer=optimizer, mesh={"replicas": 2})
+    assert len(found) == (expected is not None)
+    assert expected is None or re.search(expected, found[0]), found
+    # nothing is compressed there
+    assert not any("published" in line for line in notes(compression={"replicas": method}, optimizer=optimizer))
+
+
+@pytest.mark.parametrize(
+    ("codec", "expected"),
+    [
+        ("int8", None),
+        ("bf16", None),
+        ("topk(fraction=1)", None),
+        ("randk", "leaves out of a gradient is lost for good; .*replicas: {name: error_feedback, codec: randk}"),
+        ("topk(k=3, chunk=9)", 'lost for good; .* codec: "topk'),
+        ("sign", "lost for good"),
+        ("sparseloco", "lost for good; .*replicas: {name: sparseloco}"),
+        ("randk(rescale=True)", "noise is stronger than the gradient; .* codec: randk}"),
+    ],
+)
+def test_codecs_that_need_a_memory_say_so_on_the_wire(codec: str, expected: str | None) -> None:
+    found = notes(wire={"grads": codec}, mesh={"replicas": 2})
+    assert len(found) == (expected is not None)
+    assert expected is None or re.search(expected, found[0]), found
+    remembered = {"name": "error_feedback", "codec": "topk"}
+    assert notes(wire={"grads": codec}, mesh={"replicas": 2}, compression={"replicas": remembered}) == []
+    assert notes(wire={"grads": codec}) == []
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"compression": {"replicas": {"name": "error_feedback", "codec": "randk(rescale=True)"}}},
+        {"compression": {"shards": {"name": "ef21", "codec": "randk(k=3, rescale=True)"}}},
+        {"optimizer": {"name": "onebit_adam", "lr": 0.1, "warmup_steps": 1, "codec": "randk(rescale=True)"}},
+        {"optimizer": {"name": "ef21_muon", "lr": 0.1, "codec": "randk(rescale=True)"}},
+    ],
+)
+def test_error_feedback_warns_about_expansive_codecs(changes: dict[str, Any]) -> None:
+    with pytest.warns(UserWarning, match=r"randk\(.*rescale=True\)"):
+        scenario(**changes)
+
+
+def test_what_does_not_move_is_said() -> None:
+    (line,) = notes(workload=module("make_idle"))
+    assert line == (
+        "no loss reaches later.bias, later.weight, rare.bias and 1 more: such parameters keep their values"
+    ) or line.startswith("no loss reaches later.weight, later.bias, rare.weight and 1 more")
+    (line,) = notes(workload=module("make_partly_frozen"))
+    assert line.startswith("2 of 4 parameters are frozen (54 of 75 numbers): they are sharded and gathered")
+
+
+def test_a_warm_up_longer_than_the_run_is_said() -> None:
+    (line,) = notes(lr_schedule={"warmup": 8})
+    assert line == "lr_schedule.warmup: 8 steps of a run of 2: the learning rate ends at 0.25 of optimizer.lr"
+
+
+@pytest.mark.parametrize(
+    ("changes", "advice"),
+    [
+        ({"precision": {"param_dtype": "bfloat16"}}, "precision.output_dtype: float32"),
+        ({"dtype": "bfloat16"}, "precision.output_dtype: float32"),
+        ({"precision": {"param_dtype": "bfloat16"}, "own": True}, "cross_entropy(logits.float(), targets)"),
+        ({"precision": {"param_dtype": "bfloat16", "output_dtype": "float32"}}, None),
+    ],
+)
+def test_a_loss_of_few_digits_is_said(changes: dict[str, Any], advice: str | None) -> None:
+    own = changes.pop("own", False)
+    workload = {**MODULE, "model": f"{USER}:make_lossy", "loss": None} if own else MODULE
+    lines = notes(workload=workload, **changes)
+    assert [line.endswith(str(advice)) or line for line in lines] == ([True] if advice else [])
+
+
+def test_check_shows_every_parameter_with_its_role_rule_and_decay() -> None:
+    groups = {"conv.*": 0.5}
+    rule = {"name": "muon", "lr": 0.02, "weight_decay": 0.1}
+    text = check_scenario(scenario(workload=MODULE, optimizer=rule, weight_decay_groups=groups))
+    table = [line.removeprefix("#   ").split() for line in text.splitlines() if line.startswith("#   ")]
+    assert table[0] == ["parameter", "shape", "role", "rule", "weight", "decay", "unit"]
+    rows = {row[0]: row[1:] for row in table[1:]}
+    assert rows["blocks.0.weight"] == ["12", "x", "12", "matrix", "muon", "0.1", "blocks.0"]
+    assert rows["conv.weight"] == ["2", "x", "3", "embedding", "adamw", "0.5", "root"]
+    assert rows["head.weight"] == ["3", "x", "12", "head", "adamw", "0", "root"]
+    assert len(rows) == 9
+    frozen = check_scenario(scenario(workload=module("make_partly_frozen")))
+    assert "0.weight   6 x 8  matrix  frozen" in frozen
+    assert "# note: 2 of 4 parameters are frozen" in frozen
+    assert Scenario.from_dict(scenario().to_dict()) == scenario()
+
+
+def test_between_meetings_replicas_are_judged_by_themselves() -> None:
+    """What they tell each other goes to the outer optimizer, and the inner one knows one replica."""
+    dion, mesh = {"name": "dion", "lr": 0.01, "rank": 2}, {"replicas": 2, "shards": 2}
+    sparse = {"optimizer": dion, "compression": {"replicas": {"name": "sparseloco"}}, "mesh": mesh}
+    plain = {"name": "diloco", "every": 1, "outer": {"name": "sgd", "lr": 1.0}}
+    assert notes(schedule=plain, clip_grad_norm=1.0, **sparse) == []
+    (line,) = notes(schedule={"name": "diloco", "every": 1}, **sparse)
+    assert line.endswith("with {name: sgd, momentum: 0.9} it is another one")
+
+
+def test_replicas_that_never_meet_are_told() -> None:
+    (line,) = notes(mesh={"replicas": 2}, schedule={"name": "diloco"})
+    assert line == "schedule: diloco repeats what it does every 100 steps; got 2"
+
+
+def test_a_model_hands_out_its_output_as_asked_under_any_schedule() -> None:
+    """``simdist plan`` sets it for every model, whoever trains it."""
+    notes(schedule={"name": "async_server"}, mesh={"replicas": 3}, precision={"output_dtype": "bfloat16"})
+
+
+def test_contention_without_overlap_changes_nothing_and_says_so() -> None:
+    (line,) = notes(compute={"contention": 0.5})
+    assert line == "compute.contention: 0.5 changes nothing, as overlap.policy none has no pass beside a collective"
+    assert notes(compute={"contention": 0.5}, overlap={"policy": "ddp"}, mesh={"replicas": 2}) == []
