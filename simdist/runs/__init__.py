@@ -1,1 +1,1 @@
-"""Whole runs: put together, carried out, saved, gone on with, priced again, and many of them."""
+"""Run orchestration: setup, execution, checkpointing, resuming, retiming, estimates and sweeps."""

@@ -1,4 +1,4 @@
-"""Runs that lose actors or nodes start again by themselves, a few times."""
+"""Automatic restart of runs that lose Ray actors or nodes."""
 
 from __future__ import annotations
 
@@ -12,29 +12,29 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-#: how often a run starts again after a loss, where the scenario does not say
+#: Default for ``engine.retries``.
 RETRIES = 3
 
 
 def recovering(session: Session, attempt: Callable[[], T], where: str) -> T:
-    """Call ``attempt`` again after each loss of workers, ``engine.retries`` times at most, and return its result.
+    """Call ``attempt`` and return its result, retrying up to ``engine.retries`` times when workers are lost.
 
     Args:
-        attempt: runs from the last checkpoint, or from the start; to the same bits either way.
-        where: what it starts from, for the news.
+        attempt: runs from the last checkpoint or from the start. The result is bitwise identical either way.
+        where: description of the restart point, used in the log message.
 
     Raises:
-        WorkersLost: when that happened more often.
+        WorkersLost: if workers are lost again after the last retry.
     """
-    wanted = session.scenario.engine.retries
-    retries = RETRIES if wanted is None else wanted
+    configured = session.scenario.engine.retries
+    retries = RETRIES if configured is None else configured
     while True:
         try:
             return attempt()
         except WorkersLost as loss:
             recoveries = session.extra.setdefault("recoveries", [])
             if len(recoveries) == retries:
-                raise WorkersLost(f"{loss} (after {retries} new starts, the limit of engine.retries)") from loss
+                raise WorkersLost(f"{loss} (after {retries} restarts, the limit set by engine.retries)") from loss
             rows = session.recorder.steps
             recoveries.append({"after_step": rows[-1]["step"] if rows else 0, "reason": str(loss)})
-            session.tell(f"{loss}. Starting again from {where} ({len(recoveries)} of {retries} times)")
+            session.tell(f"{loss}. Restarting from {where} (retry {len(recoveries)} of {retries})")

@@ -1,4 +1,4 @@
-"""From a scenario to the things that run it: task, job, engine, network, plan, pricer."""
+"""Builders for a scenario's task, job, worker program and engine."""
 
 from __future__ import annotations
 
@@ -34,10 +34,10 @@ if TYPE_CHECKING:
 
 @contained(InputError)
 def build_task(scenario: Scenario) -> Task:
-    """Load the data and model.
+    """Validate the scenario and load its model and data.
 
     Raises:
-        InputError: when the machine, the data, the mesh or the optimizer does not fit the scenario.
+        InputError: if the machine, data, mesh or optimizer is incompatible with the scenario.
     """
     check_machine(scenario)
     check_size(scenario)
@@ -48,10 +48,10 @@ def build_task(scenario: Scenario) -> Task:
 
 
 def fitted(scenario: Scenario, task: Task) -> Task:
-    """Return the task as the scenario trains it.
+    """Apply the scenario's output dtype to ``task``, validate the task and return it.
 
     Raises:
-        InputError: when its parameters or examples do not fit the scenario.
+        InputError: if the task's parameters or examples are incompatible with the scenario.
     """
     if scenario.precision.output_dtype is not None:
         task.output_dtype = torch_dtype(scenario.precision.output_dtype)
@@ -61,13 +61,13 @@ def fitted(scenario: Scenario, task: Task) -> Task:
 
 @contained(InputError)
 def build_job(scenario: Scenario, task: Task, planned: bool = False) -> Job:
-    """Return what the schedule needs to make its program.
+    """Return the :class:`Job` from which the scenario's schedule builds the worker program.
 
     Args:
-        planned: see :func:`simdist.scenario.unused_settings.effects_of`.
+        planned: whether the job is for ``simdist plan``, which does not train.
 
     Raises:
-        InputError: for settings that would change nothing, or that the model makes impossible.
+        InputError: if a setting is incompatible with the model or schedule.
     """
     if scenario.checkpoint.every is not None and not scenario.schedule.resumable:
         raise InputError(
@@ -104,30 +104,33 @@ def build_job(scenario: Scenario, task: Task, planned: bool = False) -> Job:
 
 
 def build_precision(scenario: Scenario) -> Precision:
-    """Return the number formats of the passes and the sums, where they are not the run's own."""
-    wanted = (scenario.precision.param_dtype, scenario.precision.reduce_dtype)
-    compute, reduce = (None if name is None else torch_dtype(name) for name in wanted)
+    """Return the mixed-precision dtypes for computation and gradient reduction."""
+    names = (scenario.precision.param_dtype, scenario.precision.reduce_dtype)
+    compute, reduce = (None if name is None else torch_dtype(name) for name in names)
     return Precision(compute, reduce)
 
 
 def build_wiring(scenario: Scenario) -> Wiring:
-    """Return the codecs that ``wire`` names."""
+    """Return the codec for each kind of payload, as configured under ``wire``."""
     return Wiring.from_names(scenario.codecs, scenario.seed, torch_dtype(scenario.computes_in))
 
 
 def threads_of(scenario: Scenario) -> int:
-    """Return torch's threads per process: one where bits must not depend on the machine, torch's choice if stacked."""
+    """Return the number of PyTorch threads per process.
+
+    The default is one, so that results do not depend on the core count. The stacked engine uses PyTorch's default.
+    """
     if scenario.engine.threads is not None:
         return scenario.engine.threads
     return OWN_THREADS if scenario.engine.name == "stacked" else 1
 
 
 def build_engine(scenario: Scenario, job: Job, ray_address: str | None = None, squeeze: bool = False) -> Engine:
-    """Return the engine that a lock-step scenario names, not started yet.
+    """Return the engine for a lockstep scenario, without starting it.
 
     Args:
-        ray_address: of a running Ray cluster, for engine ``ray``.
-        squeeze: let Ray actors share CPUs where the cluster has become too small for them.
+        ray_address: address of a running Ray cluster, for the ``ray`` engine.
+        squeeze: whether Ray actors may share CPUs if the cluster has become too small.
     """
     engine, mesh, wiring = scenario.engine, scenario.mesh.shape, build_wiring(scenario)
     if engine.name == "ray":
@@ -148,7 +151,7 @@ def build_engine(scenario: Scenario, job: Job, ray_address: str | None = None, s
             squeeze=squeeze,
             ports=engine.ports,
         )
-    hold = _hold(scenario) if paced(scenario) else None
+    hold = _build_pacer(scenario) if paced(scenario) else None
     program = build_program(scenario, job)
     if engine.name == "stacked":
         if engine.threads is None:
@@ -158,7 +161,7 @@ def build_engine(scenario: Scenario, job: Job, ray_address: str | None = None, s
 
 
 def build_event_engine(scenario: Scenario, job: Job, ray_address: str | None = None) -> EventEngine:
-    """Return who holds the workers of a scenario that talk at different times, not started yet."""
+    """Return the engine for an event-driven scenario, without starting it."""
     mesh, wiring, engine = scenario.mesh.shape, build_wiring(scenario), scenario.engine
     if engine.name == "ray":
         from simdist.ray.event_engine import RayEventEngine
@@ -178,7 +181,7 @@ def build_event_engine(scenario: Scenario, job: Job, ray_address: str | None = N
 
 
 def blocks_of(scenario: Scenario) -> list[range]:
-    """Return the workers of every Ray actor."""
+    """Return the range of workers assigned to each Ray actor."""
     from simdist.ray.cluster import default_actors
 
     engine = scenario.engine
@@ -186,21 +189,21 @@ def blocks_of(scenario: Scenario) -> list[range]:
 
 
 def build_program(scenario: Scenario, job: Job) -> Program:
-    """Return what every worker runs, as the schedule says."""
+    """Return the worker program defined by the scenario's schedule."""
     return adapt_program(scenario.schedule.program(job))
 
 
 def build_script(scenario: Scenario, job: Job) -> Script:
-    """Return the same with all that decides how it is run where workers differ."""
+    """Return the worker program together with the settings that an event-driven engine needs to run it."""
     return Script(build_program(scenario, job), scenario.steps, scenario.schedule.timeless)
 
 
 def paced(scenario: Scenario) -> bool:
-    """Whether wall time is to follow simulated time."""
+    """Return whether the run is slowed down so that wall time tracks simulated time."""
     return scenario.network.mode == "paced"
 
 
-def _hold(scenario: Scenario) -> Hold:
+def _build_pacer(scenario: Scenario) -> Hold:
     return Pacer(build_pricer(scenario), time.monotonic, patient(time.sleep))
 
 
@@ -224,4 +227,4 @@ def _wiring_in_actor(inputs: Inputs) -> Wiring:
 
 
 def _hold_in_actor(inputs: Inputs) -> Hold:
-    return _hold(inputs.scenario())
+    return _build_pacer(inputs.scenario())

@@ -1,4 +1,4 @@
-"""When a run is saved, and what it goes on from."""
+"""Saving and restoring the checkpoints of a run."""
 
 from __future__ import annotations
 
@@ -27,14 +27,14 @@ if TYPE_CHECKING:
 
 
 class Record(Protocol):
-    """What a run has done so far, as a checkpoint needs it."""
+    """The progress of a run that is stored in a checkpoint alongside the worker states."""
 
     @property
     def session(self) -> Session: ...
 
     @property
     def step(self) -> int:
-        """The last one that is recorded."""
+        """The last recorded step."""
 
     @property
     def program(self) -> Recording: ...
@@ -44,12 +44,12 @@ class Record(Protocol):
 
 
 class Saver:
-    """Writes the checkpoints of one run, and finds the one to go on from.
+    """Checkpoint manager that saves a run periodically and finds the checkpoint to resume from.
 
     Args:
         run: the run folder.
-        tell: takes a line of news for the user.
-        saved: called after each checkpoint that was written.
+        tell: callback that logs a message.
+        saved: callback invoked after each checkpoint is written.
     """
 
     def __init__(
@@ -64,55 +64,56 @@ class Saver:
         self._run = run
         self._code = loaded_files()
         self._checkpoints = Checkpoints(run, scenario.to_dict(), self._code, scenario.checkpoint.keep, plain_data)
-        self._tell = tell
-        self._saved = saved
-        #: the step of the last checkpoint (0: none yet)
+        self._log = tell
+        self._on_saved = saved
+        #: Step of the last checkpoint, or 0 if there is none.
         self.step = 0
-        #: users' files that are not what they were for the steps up to there
+        #: User source files that have changed since that checkpoint.
         self.other_code: list[str] = []
-        self._due_at = self._next()
-        self._possible = True
+        self._due_at = self._next_deadline()
+        self._enabled = True
 
     def latest(self) -> Checkpoint | None:
-        """Return the checkpoint to go on from; torn ones are passed over with a message.
+        """Return the latest intact checkpoint, or None. Corrupt checkpoints are logged and skipped.
 
         Raises:
-            InputError: when it is of another run than this scenario's, naming what differs.
+            InputError: if the checkpoint belongs to a different scenario. The message lists the differences.
         """
-        found = self._checkpoints.latest(self._tell)
+        checkpoint = self._checkpoints.latest(self._log)
         self.other_code = []
-        if found is not None:
-            saved = upgrade_saved_scenario(found, self._scenario.to_dict())
-            if other := changed(saved, self._scenario, found.step, found.code, self._code):
+        if checkpoint is not None:
+            saved = upgrade_saved_scenario(checkpoint, self._scenario.to_dict())
+            if differences := changed(saved, self._scenario, checkpoint.step, checkpoint.code, self._code):
                 raise InputError(
-                    f"got {str(self._run)!r}, whose {found.step} steps so far are another run's: {'; '.join(other)}. "
-                    f"Nothing was changed; expected it as it was (in {found.folder / 'manifest.json'}), or a new run: "
-                    f"`{command('run', self._run)}`"
+                    f"got {str(self._run)!r}, whose {checkpoint.step} completed steps used different settings: "
+                    f"{'; '.join(differences)}. Nothing was changed; expected the original settings (in "
+                    f"{checkpoint.folder / 'manifest.json'}), or a new run: `{command('run', self._run)}`"
                 )
-            self.other_code = [path for path, was in found.code.items() if self._code.get(path, was) != was]
+            self.other_code = [
+                path for path, digest in checkpoint.code.items() if self._code.get(path, digest) != digest
+            ]
             for path in self.other_code:
-                self._tell(f"warning: {path} is not what it was for the {found.step} steps so far")
-        self.step = found.step if found else 0
-        return found
+                self._log(f"warning: {path} has changed since the first {checkpoint.step} steps were run")
+        self.step = checkpoint.step if checkpoint else 0
+        return checkpoint
 
     def due(self, step: int) -> bool:
-        """Whether the states after ``step`` are to be saved."""
-        if step in (0, self.step) or not self._possible:
+        """Return whether a checkpoint should be saved after ``step``."""
+        if step in (0, self.step) or not self._enabled:
             return False
         if self._settings.every is not None and step % self._settings.every == 0:
             return True
-        # at the end by its time alone there is nothing left to lose
+        # Skip a time-based checkpoint after the last step, when there is no work left to lose.
         return time.monotonic() >= self._due_at and step < self._scenario.steps
 
     def save(self, blocks: Iterable[SavedPart], record: Record) -> None:
-        """Save where the workers are after the last step that is recorded.
+        """Write a checkpoint for the last recorded step.
 
         Args:
-            blocks: taken one after the other.
+            blocks: the serialized worker states, consumed one at a time.
 
         Raises:
-            RunError: when the disk is full, or the states of a user's program are no plain data although
-                ``checkpoint.every`` asks for them.
+            RunError: if the disk is full, or if ``checkpoint.every`` is set and the program's state is not plain data.
         """
         step, seconds = record.step, record.session.wall_seconds
         recorder = record.session.recorder
@@ -123,25 +124,25 @@ class Saver:
         except ProgramError as error:
             if self._settings.every is not None:
                 raise ProgramError(f"the state of step {step} cannot be saved: {error}") from error
-            self._possible = False
-            self._tell(f"this run is never saved, as its state cannot be: {error}")
+            self._enabled = False
+            self._log(f"checkpointing is disabled because the state of this run cannot be saved: {error}")
             return
         except OSError as error:
             if is_full(error):
                 raise RunError(f"the disk is full ({error}): the checkpoint of step {step} was not written") from error
             raise RunError(f"the checkpoint of step {step} could not be written: {error}") from error
-        self.step, self._due_at = step, self._next()
-        self._saved()
+        self.step, self._due_at = step, self._next_deadline()
+        self._on_saved()
 
-    def _next(self) -> float:
+    def _next_deadline(self) -> float:
         seconds = self._settings.every_seconds
         return float("inf") if seconds is None else time.monotonic() + seconds
 
     def restore(self, checkpoint: Checkpoint, engine: Engine, record: LockstepRecord) -> None:
-        """Bring a fresh engine and a fresh record to where a checkpoint was written.
+        """Restore a newly created engine and record from ``checkpoint``.
 
         Raises:
-            InputError: when times come out otherwise than they were, or the engine cannot take the states.
+            InputError: if the replayed times differ from the saved ones, or the engine cannot load the states.
         """
         record.refill(checkpoint.recorded)
         parts, notes = upgrade_states(checkpoint, engine, record.session.job)
@@ -155,13 +156,15 @@ class Saver:
         if not math.isclose(before, now):
             notes.append(f"the completed steps were retimed from {before:.6g} to {now:.6g} simulated seconds")
         for note in record_migration(checkpoint, notes):
-            self._tell(f"warning: checkpoint format {checkpoint.format}: {note}")
+            self._log(f"warning: checkpoint format {checkpoint.format}: {note}")
 
     def check_times(self, checkpoint: Checkpoint, record: Record) -> None:
-        """Make sure that the steps so far take what they took, unless they are priced otherwise on purpose.
+        """Check that replaying the completed steps reproduces the checkpoint's simulated clock.
+
+        The check is skipped if the network, compute or overlap settings were changed.
 
         Raises:
-            InputError: when they do not.
+            InputError: if the clocks differ.
         """
         now = self._scenario.to_dict()
         if all(now[key] == checkpoint.scenario.get(key) for key in SECONDS) and record.clock_state != checkpoint.clock:
@@ -169,5 +172,5 @@ class Saver:
 
 
 def saved_parts(checkpoint: Checkpoint) -> list[SavedPart]:
-    """Return the blocks of a checkpoint as engines take them."""
+    """Return a checkpoint's blocks in the form that ``engine.restore`` accepts."""
     return [SavedPart(workers, data) for workers, data in checkpoint.blocks]

@@ -1,4 +1,4 @@
-"""From settings to clocks: what says how long a step takes, or who can go on when. No torch is needed for that."""
+"""Builders for the models that simulate compute and communication time. This module does not import PyTorch."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ from simdist.timing.step_time import StepPricer
 
 
 def build_collectives(timed: Timed) -> Collectives:
-    """Return the plan or profile that ``network.collectives`` names."""
+    """Return the collective algorithm or library profile selected by ``network.collectives``."""
     return collectives_named(timed.network.collectives)
 
 
 def build_pricer(timed: Timed) -> StepPricer:
-    """Return what prices lock-step steps under the scenario's network and compute settings.
+    """Return the step-time model for the given network, compute and overlap settings.
 
     Raises:
-        InputError: when the network lacks a worker's host or is disconnected.
+        InputError: if the network has no host for some worker, or is disconnected.
     """
     mesh = timed.mesh.shape
     return StepPricer(
@@ -35,16 +35,16 @@ def build_pricer(timed: Timed) -> StepPricer:
 
 
 def build_link_traffic(timed: Timed, network: Network, key: str = "bandwidth") -> LinkTraffic:
-    """Return a counter of the bytes on the links that ``network.<key>`` controls: by default the slow links."""
+    """Return a byte counter for the links whose rate is set by ``network.<key>`` (by default, the slow links)."""
     mesh = timed.mesh.shape
     return LinkTraffic(timed.network, network, (mesh.replicas, mesh.shards), key)
 
 
 def build_compute(timed: Timed) -> ComputeModel:
-    """Return how long the workers compute.
+    """Return the model of the workers' compute time.
 
     Raises:
-        InputError: for a profile or trace of stragglers that cannot be read or does not fit.
+        InputError: if a profile or straggler trace is unreadable or does not match the workers.
     """
     compute, workers = timed.compute, timed.workers
     profile = None if compute.profile is None else read_profile(compute.profile)
@@ -64,7 +64,7 @@ def build_compute(timed: Timed) -> ComputeModel:
 
 
 def build_timeline(timed: Timed) -> Timeline:
-    """Return the virtual clock of a scenario whose workers talk at different times."""
+    """Return the simulated clock for an event-driven run."""
     mesh = timed.mesh.shape
     return Timeline(
         timed.network.network(mesh.workers),

@@ -1,7 +1,7 @@
-"""Which code of users' own a run depends on: what its scenario names, and all that this uses, by a hash.
+"""Hashes of the user-defined classes and functions that a scenario references, including their dependencies.
 
-A study's file also says what the study is, and a notebook's cell may say anything. So no file is compared as a whole,
-and comments, docstrings and layout are no part of it.
+A file or notebook cell may also contain unrelated code, such as the study definition, so only the statements that a
+name depends on are hashed. Comments, docstrings and formatting are ignored.
 """
 
 from __future__ import annotations
@@ -16,34 +16,34 @@ from typing import Any
 
 from simdist.registry import MAIN, cell_of
 
-_PLACE = re.compile(rf"(?P<file>.+?\.py|{MAIN}):(?P<name>\w+)")
+_REFERENCE = re.compile(rf"(?P<file>.+?\.py|{MAIN}):(?P<name>\w+)")
 
 
 def own_code(scenario: Mapping[str, Any]) -> dict[str, str]:
-    """Return ``FILE.py:Name`` for the users' classes and functions that a scenario names, each with its sha256.
+    """Return the SHA-256 of each user-defined class or function in a scenario, keyed by ``FILE.py:Name``.
 
     Args:
-        scenario: as plain data.
+        scenario: the scenario as plain data.
     """
-    found = {}
-    for file, name in sorted(set(_places(scenario))):
-        text = cell_of(name).decode() if file == MAIN else _text(Path(file))
-        if text:  # another process may not know a notebook's cells
-            found[f"{Path(file).name}:{name}"] = _sha256(text, name, None if file == MAIN else Path(file).parent)
-    return found
+    hashes = {}
+    for file, name in sorted(set(_find_references(scenario))):
+        text = cell_of(name).decode() if file == MAIN else _read_source(Path(file))
+        if text:  # notebook cells may be unavailable in another process
+            hashes[f"{Path(file).name}:{name}"] = _sha256(text, name, None if file == MAIN else Path(file).parent)
+    return hashes
 
 
-def _places(data: Any) -> Iterator[tuple[str, str]]:
+def _find_references(data: Any) -> Iterator[tuple[str, str]]:
     if isinstance(data, Mapping | list | tuple):
         for value in data.values() if isinstance(data, Mapping) else data:
-            yield from _places(value)
-    elif isinstance(data, str) and (place := _PLACE.match(data)):
+            yield from _find_references(value)
+    elif isinstance(data, str) and (place := _REFERENCE.match(data)):
         yield place["file"], place["name"]
 
 
 @cache
-def _text(file: Path) -> str:
-    """Return a file as it was when this process first asked: that is what it has imported, whatever comes later."""
+def _read_source(file: Path) -> str:
+    """Return a file's contents, cached so that later edits do not diverge from the code this process imported."""
     try:
         return file.read_text(encoding="utf-8")
     except (OSError, UnicodeDecodeError):
@@ -52,36 +52,36 @@ def _text(file: Path) -> str:
 
 @cache
 def _sha256(text: str, name: str, folder: Path | None) -> str:
-    """Return the hash of all statements that a name leads to, also in files beside this one.
+    """Hash the statements in ``text`` that ``name`` transitively depends on, following imports of sibling files.
 
     Args:
-        folder: of the file; None: there is none.
+        folder: the folder of the source file, or None for a notebook cell.
     """
-    found: dict[str, None] = {}
+    sources: dict[str, None] = {}
     todo, seen = [(text, name)], set()
     while todo:
         text, name = todo.pop()
         if (text, name) in seen:
             continue
         seen.add((text, name))
-        for statement in _tops(text):
-            if name not in _defined(statement):
+        for statement in _parse_statements(text):
+            if name not in _bound_names(statement):
                 continue
-            found[ast.unparse(_NoDocstrings().visit(statement))] = None
+            sources[ast.unparse(_NoDocstrings().visit(statement))] = None
             todo += [(text, node.id) for node in ast.walk(statement) if isinstance(node, ast.Name)]
-            todo += [] if folder is None else _beside(statement, folder)
-    return hashlib.sha256("\n".join(sorted(found)).encode()).hexdigest()
+            todo += [] if folder is None else _sibling_imports(statement, folder)
+    return hashlib.sha256("\n".join(sorted(sources)).encode()).hexdigest()
 
 
-def _tops(text: str) -> list[ast.stmt]:
+def _parse_statements(text: str) -> list[ast.stmt]:
     try:
         return ast.parse(text).body
-    except SyntaxError:  # a cell with commands of the notebook's own
+    except SyntaxError:  # a cell with IPython magics
         return []
 
 
-def _defined(statement: ast.stmt) -> set[str]:
-    """Return the names that a statement at the top of a file gives a meaning."""
+def _bound_names(statement: ast.stmt) -> set[str]:
+    """Return the names that a top-level statement binds."""
     if isinstance(statement, ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef):
         return {statement.name}
     names = set()
@@ -91,18 +91,18 @@ def _defined(statement: ast.stmt) -> set[str]:
         elif isinstance(node, ast.ClassDef | ast.FunctionDef):
             names.add(node.name)
         elif isinstance(node, ast.Import | ast.ImportFrom):
-            names |= {one.asname or one.name.partition(".")[0] for one in node.names}
+            names |= {alias.asname or alias.name.partition(".")[0] for alias in node.names}
     return names
 
 
-def _beside(statement: ast.stmt, folder: Path) -> Iterator[tuple[str, str]]:
-    """Yield what a statement imports from files of the same folder, each name with the text that defines it."""
+def _sibling_imports(statement: ast.stmt, folder: Path) -> Iterator[tuple[str, str]]:
+    """Yield ``(source, name)`` for each name that ``statement`` imports from a file in ``folder``."""
     for node in ast.walk(statement):
-        if isinstance(node, ast.ImportFrom) and node.module and (text := _text(folder / f"{node.module}.py")):
-            yield from ((text, one.name) for one in node.names)
+        if isinstance(node, ast.ImportFrom) and node.module and (text := _read_source(folder / f"{node.module}.py")):
+            yield from ((text, alias.name) for alias in node.names)
         elif isinstance(node, ast.Import):
-            for text in filter(None, (_text(folder / f"{one.name}.py") for one in node.names)):
-                yield from ((text, name) for top in _tops(text) for name in _defined(top))
+            for text in filter(None, (_read_source(folder / f"{alias.name}.py") for alias in node.names)):
+                yield from ((text, name) for top in _parse_statements(text) for name in _bound_names(top))
 
 
 class _NoDocstrings(ast.NodeTransformer):

@@ -1,4 +1,4 @@
-"""The parameters that a run ended with, from what its folder keeps."""
+"""Loading a finished run's final parameters from its checkpoint."""
 
 from __future__ import annotations
 
@@ -19,30 +19,32 @@ if TYPE_CHECKING:
 
 
 def kept_parameters(folder: Path, scenario: Scenario) -> dict[str, Tensor]:
-    """Return a run's last parameters by name, from the checkpoint after its last step: the bits that it ended with.
+    """Return a run's exact final parameters by name, loaded from the checkpoint of its last step.
 
     Args:
-        scenario: of the run.
+        scenario: the scenario of the run in ``folder``.
 
     Raises:
-        InputError: when there is no such checkpoint, with what to set.
+        InputError: if the last step has no checkpoint. The message names the setting to change.
     """
     steps = read_summary(folder).get("steps", 0)
-    found = Checkpoints(folder, {}, {}, 1).latest(lambda news: None)
-    if found is None or found.step != steps or not scenario.schedule.uniform:
-        how = (
-            f"checkpoint.every={steps}, or another divisor of its steps, when it is run"
+    checkpoint = Checkpoints(folder, {}, {}, 1).latest(lambda message: None)
+    if checkpoint is None or checkpoint.step != steps or not scenario.schedule.uniform:
+        remedy = (
+            f"a run with checkpoint.every={steps}, or another divisor of its step count"
             if scenario.schedule.uniform
-            else f"schedule 'every_step', say, as workers of {scenario.schedule.name!r} are never between steps at once"
+            else (
+                f"a schedule such as 'every_step', because workers of {scenario.schedule.name!r} share no step boundary"
+            )
         )
         raise InputError(
-            f"got {str(folder)!r}, which keeps no parameters of its last step {steps}; expected {how}. The process "
-            "that ran it has them"
+            f"got {str(folder)!r}, which has no saved parameters for its last step {steps}; expected {remedy}. The "
+            "parameters are still available in the process that ran it"
         )
-    if not scenario.engine.stacked:  # saved worker by worker, whoever held them
+    if not scenario.engine.stacked:  # states are saved per worker, so the inline engine can load them
         scenario = override(scenario, {"engine.name": "inline"})
     job = build_job(scenario, build_task(scenario))
     with build_engine(scenario, job) as engine:
-        parts, _ = upgrade_states(found, engine, job)
-        engine.restore(parts, found.step)
+        parts, _ = upgrade_states(checkpoint, engine, job)
+        engine.restore(parts, checkpoint.step)
         return engine.parameters()

@@ -1,7 +1,7 @@
-"""Every process of a run reads data and code for itself. Here it makes sure that they are those of the driver.
+"""Checks that every process of a run reads the same data and code as the driver.
 
-They are not where a path means another file on a node, where part of a folder has stayed behind, or where a file was
-edited before lost actors are started again.
+Inputs can differ if a path refers to a different file on another node, if part of a folder was not uploaded, or if a
+file was edited before lost actors were restarted.
 """
 
 from __future__ import annotations
@@ -27,13 +27,13 @@ from simdist.workloads.workload import Task
 
 @dataclass(frozen=True)
 class Inputs:
-    """A scenario on its way to other processes, with hashes of what the driver has read for it.
+    """A serialized scenario for other processes, with hashes of the files that the driver read.
 
     Attributes:
-        data: of the examples; None: the driver has not seen them.
-        code: of simdist, and of what the scenario names, by name.
-        imported: of the other files of users' that the driver has imported, by its path.
-        files: of those that decide seconds (graphs, traces, profiles), likewise.
+        data: hash of the training data, or None if the driver did not load it.
+        code: hashes of simdist and of the user code that the scenario references, by name.
+        imported: hashes of the other user modules that the driver imported, by path.
+        files: hashes of the timing inputs (graphs, traces and profiles), by path.
     """
 
     luggage: Luggage
@@ -44,53 +44,53 @@ class Inputs:
 
     @classmethod
     def of(cls, scenario: Scenario, data: str | None) -> Inputs:
-        """Pack a scenario, in the driver."""
+        """Serialize ``scenario`` and hash its inputs. Call this in the driver."""
         plain = scenario.to_dict()
         luggage = Luggage.packed(plain)
-        imported = {path: _as_imported(path) for path in _users_modules() - luggage.files}
+        imported = {path: _hash_imported(path) for path in _user_module_files() - luggage.files}
         named = map(Path, Luggage.packed({key: plain[key] for key in SECONDS}).files)
         files = {str(path): _sha256([path]) for path in named if path.is_file() and path.suffix != ".py"}
-        return cls(luggage, data, _code(scenario), imported, files)
+        return cls(luggage, data, _hash_code(scenario), imported, files)
 
     def scenario(self) -> Scenario:
-        """Return the scenario with this node's paths; raise InputError for a file that is not here."""
+        """Return the scenario with paths resolved for this node. Raise InputError if a file is missing here."""
         return Scenario.from_dict(self.luggage.unpacked())
 
     def check(self, scenario: Scenario, task: Task | None) -> None:
-        """Raise InputError, naming this node, for what it has read otherwise than the driver."""
-        if other := ", ".join(self._others(scenario, task)):
+        """Raise InputError if this node's data or code differs from the driver's."""
+        if mismatches := ", ".join(self._find_mismatches(scenario, task)):
             raise InputError(
-                f"{other}: got something else on {this_node()} than where the command began; expected the same "
-                "everywhere. Look for files that were changed since, that .gitignore or .rayignore keep from "
-                "travelling, or that differ at a path outside of the working directory"
+                f"{mismatches}: got different contents on {this_node()} than on the driver; expected the same on every "
+                "node. Look for files that changed after launch, that .gitignore or .rayignore exclude from the "
+                "upload, or that differ at a path outside the working directory"
             )
 
-    def _others(self, scenario: Scenario, task: Task | None) -> Iterator[str]:
+    def _find_mismatches(self, scenario: Scenario, task: Task | None) -> Iterator[str]:
         if task is not None and self.data not in (None, task.data_hash):
             yield f"the data of {self.luggage.data['workload'].get('corpus') or 'the workload'}"
-        yield from (name for name, found in _code(scenario).items() if self.code.get(name, found) != found)
-        here, loaded = self.luggage.path_here, _users_modules()
-        for path, wanted in self.imported.items():
-            if here(path) in loaded and _as_imported(here(path)) != wanted:
+        yield from (name for name, digest in _hash_code(scenario).items() if self.code.get(name, digest) != digest)
+        here, loaded = self.luggage.path_here, _user_module_files()
+        for path, expected in self.imported.items():
+            if here(path) in loaded and _hash_imported(here(path)) != expected:
                 yield path
-        yield from (path for path, wanted in self.files.items() if _sha256([Path(here(path))]) != wanted)
+        yield from (path for path, expected in self.files.items() if _sha256([Path(here(path))]) != expected)
 
 
-def _users_modules() -> set[str]:
-    """Return the files that this process has imported by their paths, or plainly from the working directory."""
+def _user_module_files() -> set[str]:
+    """Return the files of modules that were loaded by path or imported from the working directory."""
     files = {vars(module).get("__file__") for module in [*sys.modules.values()] if type(module) is ModuleType}
     home, installed = os.getcwd() + os.sep, (str(PACKAGE), *{sysconfig.get_path(key) for key in ("stdlib", "purelib")})
     plain = {file for file in files if file and file.startswith(home) and not file.startswith(installed)}
     return set(filter(os.path.isfile, plain | loaded_files().keys()))
 
 
-def _code(scenario: Scenario) -> dict[str, str]:
-    return {"simdist's own code": _as_imported(str(PACKAGE)), **own_code(scenario.to_dict())}
+def _hash_code(scenario: Scenario) -> dict[str, str]:
+    return {"simdist's own code": _hash_imported(str(PACKAGE)), **own_code(scenario.to_dict())}
 
 
 @cache
-def _as_imported(path: str) -> str:
-    """Return the hash of a module or package when this process first asked: it goes on with that, whatever comes."""
+def _hash_imported(path: str) -> str:
+    """Return the hash of a module or package, cached because the process keeps running the code it first imported."""
     return _sha256(sorted(Path(path).rglob("[!.]*.py")) if Path(path).is_dir() else [Path(path)])
 
 

@@ -1,4 +1,4 @@
-"""Who hears how runs go: one run step by step, and several that belong together."""
+"""Progress observers for single runs and for groups of runs."""
 
 from __future__ import annotations
 
@@ -7,21 +7,21 @@ from typing import Any, Protocol
 
 
 class Watch(Protocol):
-    """Hears how one run goes."""
+    """An observer of the progress of one run."""
 
     def show(self, row: Mapping[str, Any]) -> None:
-        """Take the latest row of ``steps.parquet``. What this raises ends the run, which is saved."""
+        """Handle the latest row of ``steps.parquet``. Raising an exception saves and ends the run."""
 
     def tell(self, news: str) -> None:
-        """Take a line of news."""
+        """Log a message."""
 
 
 class Board:
-    """Hears how several runs go, and says a line of each that has ended; steps are for those who show them live.
+    """An observer of a group of runs that prints one line per finished run. Subclasses add live progress.
 
     Args:
-        say: takes a line on a run that has ended, and on what all of them have in common.
-        warn: takes a line of news that a run has; what several say is said once.
+        say: callback that prints a run's result, or a message about the whole group.
+        warn: callback that prints a run's warnings. A warning shared by several runs is printed once.
     """
 
     def __init__(
@@ -33,7 +33,7 @@ class Board:
         self.restart()
 
     def restart(self, *, open_end: bool = False) -> None:
-        """Count anew; with an open end nobody knows how many runs there will be."""
+        """Reset the counters. ``open_end`` means that the total number of runs is unknown."""
         self._expected = self._ended = 0
         self._open_end = open_end
 
@@ -42,36 +42,36 @@ class Board:
         return f"{self._ended}" if self._open_end else f"{self._ended}/{self._expected}"
 
     def expect(self, runs: int, steps: int) -> None:
-        """Hear of more runs to come, with so many steps in all."""
+        """Announce ``runs`` more runs with ``steps`` steps in total."""
         self._expected += runs
 
     def foresee(self, least: int, most: int) -> None:
-        """Hear how many steps will follow those of the runs that are expected next."""
+        """Set bounds on the number of steps that will follow the next announced runs."""
 
     def phase(self, what: str) -> None:
-        """Hear what is waited for before any run goes; empty: that is over."""
+        """Show a startup phase, such as starting Ray. An empty string clears it."""
 
     def begin(self, name: str, steps: int) -> Watch:
-        """Hear that a run begins in this process, and return who hears how it goes."""
-        return _OneOfMany(self, name)
+        """Register a run that starts in this process and return its observer."""
+        return _ForwardingObserver(self, name)
 
     def step(self, name: str, row: Mapping[str, Any]) -> None:
-        """Take the latest row of a run that has begun in this process."""
+        """Handle the latest row of a run in this process."""
 
     def end(self, name: str, steps: int, told: str) -> None:
-        """Hear how a run ended, or that there was nothing to do."""
+        """Report that a run has ended or was skipped."""
         self._ended += 1
         self.say(f"[{self._counted}] {name}: {told}")
 
     def news(self, name: str, text: str) -> None:
-        """Take a line of news of a run."""
+        """Log a message from a run, unless the same message was already logged."""
         if text not in self._warned:
             self._warned.add(text)
             self._warn(f"{name}: {text}")
 
 
-class _OneOfMany:
-    """One run on a board."""
+class _ForwardingObserver:
+    """An observer that forwards one run's progress to a :class:`Board`."""
 
     def __init__(self, board: Board, name: str) -> None:
         self._board = board

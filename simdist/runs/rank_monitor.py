@@ -7,25 +7,27 @@ from typing import Any
 
 from simdist.program.rank_collapse import RANK_LOSS
 
-#: consecutive updates of one matrix after which a loss of rank counts as persistent
+#: Consecutive updates of one matrix after which a loss of rank counts as persistent.
 PATIENCE = 5
 
 
 class RankMonitor:
-    """Collects the reports of :func:`simdist.program.rank_collapse.report_rank_loss` and warns once.
+    """A monitor that warns once if a matrix's updates keep losing rank.
+
+    It consumes the reports of :func:`simdist.program.rank_collapse.report_rank_loss`.
 
     Args:
-        warn: prints a line.
+        warn: callback that logs a message.
     """
 
     def __init__(self, warn: Callable[[str], None]) -> None:
         self._warn = warn
         self._warned = False
-        #: matrix -> the first and the last step of its current streak
+        #: Matrix name -> first and last step of its current streak.
         self._streaks: dict[str, tuple[int, int]] = {}
 
     def consume_reports(self, rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
-        """Process the reports among a step's observations and return the other rows."""
+        """Process the rank-loss reports among a step's diagnostics rows and return the remaining rows."""
         for row in rows:
             if RANK_LOSS in row and not self._warned:
                 self._extend_streak(row["matrix"], row["update"], row["kept"], row["rank"])

@@ -1,4 +1,4 @@
-"""``simdist resume``: go on with a run that was interrupted, failed, or was killed, or that shall go further."""
+"""``simdist resume``: continuation of an interrupted or failed run, or extension of a finished one."""
 
 from __future__ import annotations
 
@@ -37,28 +37,30 @@ def resume(
     shown: Callable[[Path], str] = str,
     hooks: Hooks = NOBODY,
 ) -> bool:
-    """Go on from a run's last whole checkpoint, or from step 1 where it has none; the bits are the same either way.
+    """Resume a run from its last intact checkpoint, or from step 1 if it has none.
+
+    The result is bitwise identical to that of an uninterrupted run.
 
     Args:
-        folder: of the run.
-        changes: dotted keys to values, for what the steps so far do not depend on: how the run is carried out, its
-            number of steps, and what decides seconds, in which case the steps so far are priced anew.
+        folder: the run folder.
+        changes: overrides by dotted key. Only execution settings, ``steps`` and timing settings may change. Changing
+            timing settings retimes the completed steps.
         progress, ray_address, publish, shown, hooks: see :func:`simdist.runs.runner.run`.
 
     Returns:
-        False when the run was finished already, so that there was nothing to do.
+        False if the run had already finished, and True otherwise.
 
     Raises:
-        InputError: for a folder that holds no run, other keys, data that have changed, or a run that is under way.
-        RunError: when the run failed again.
+        InputError: if ``folder`` is not a run folder or is in use, a key may not change, or the data has changed.
+        RunError: if the run fails again.
     """
     if kind_of(folder) != "run":
-        raise InputError(f"got {str(folder)!r}, which is no run folder; expected one that `simdist run` wrote")
+        raise InputError(f"got {str(folder)!r}, which is not a run folder; expected a folder written by `simdist run`")
     sections = (*HOW, *SECONDS, "steps")
     for key in changes:
         if key.partition(".")[0] not in sections:
             raise InputError(
-                f"--set: got {key!r}, which would make it another run; expected keys of {', '.join(sections)}"
+                f"--set: got {key!r}, which cannot change when resuming; expected keys of {', '.join(sections)}"
             )
     with held(folder):
         scenario = override(load_scenario(str(folder / "scenario.yaml")), changes)
@@ -83,18 +85,19 @@ def go_on(
     shown: Callable[[Path], str] = str,
     hooks: Hooks = NOBODY,
 ) -> bool:
-    """Go on with the run in a folder that is held, as a scenario says; see :func:`resume`."""
+    """Resume the run in ``folder`` with ``scenario``. The caller must hold the folder's lock; see :func:`resume`."""
     summary = read_summary(folder)
     if summary.get("status") == "done":
         if scenario.steps <= summary.get("steps", 0):
             return False
-        if Checkpoints(folder, {}, {}, 1).latest(lambda news: None) is None:
+        if Checkpoints(folder, {}, {}, 1).latest(lambda message: None) is None:
             raise InputError(
-                f"steps: got {scenario.steps} for {str(folder)!r}, which ended after {summary.get('steps')} without a "
-                "checkpoint to go on from; expected a new run, with checkpoint.every if it may have to go further"
+                f"steps: got {scenario.steps} for {str(folder)!r}, which ended after {summary.get('steps')} steps "
+                "without a checkpoint to resume from; expected a new run, with checkpoint.every set if you may "
+                "extend it later"
             )
     if ray_address is not None and scenario.engine.name != "ray":
-        raise InputError(f"--ray-address: got it with engine {scenario.engine.name!r}; expected --engine ray")
+        raise InputError(f"--ray-address: got an address with engine {scenario.engine.name!r}; expected --engine ray")
     if former := find_former_defaults(folder, scenario.to_dict()):
         scenario = override(scenario, former)
     require_credentials(scenario.to_dict())
@@ -103,7 +106,7 @@ def go_on(
     recorded = environment.get("data_sha256")
     if recorded != task.data_hash and not matches_old_corpus_hash(scenario.to_dict()["workload"], recorded):
         raise InputError(
-            f"got {str(folder)!r}, whose data have changed since it began (sha256 {str(recorded)[:16]}, now "
+            f"got {str(folder)!r}, whose data has changed since the run started (sha256 {str(recorded)[:16]}, now "
             f"{task.data_hash[:16]}); expected the same files, or a new run"
         )
     job, pricer = build_job(scenario, task), build_pricer(scenario)
@@ -111,7 +114,7 @@ def go_on(
         job = replace(job, notes=(*job.notes, CORPUS_NOTE))
         environment = {**environment, "data_sha256": task.data_hash, "original_data_sha256": recorded}
     recorder = Recorder(folder)
-    # a run that begins anew may do so by another seed
+    # A run that restarts from step 1 may use a different seed.
     environment = {**environment, "seed": scenario.seed, "notes": list(job.notes)}
     recorder.begin_again(scenario.to_yaml(), environment, further=summary.get("status") == "done")
     drive(scenario, job, pricer, recorder, progress, ray_address, publish, shown=shown, hooks=hooks)

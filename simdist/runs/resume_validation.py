@@ -1,4 +1,4 @@
-"""What may change between the steps that a run has done and those to come: nothing that the former depend on."""
+"""Validation of configuration changes before a run is resumed or retimed."""
 
 from __future__ import annotations
 
@@ -11,49 +11,51 @@ from simdist.results.config_diff import differing
 if TYPE_CHECKING:
     from simdist.scenario import Scenario
 
-#: how a run is carried out and what it is called; nothing of it is in what a run computes, sends, or takes
+#: Sections that control execution and naming. They do not affect computed values, bytes or simulated time.
 HOW = ("engine", "checkpoint", "name", "label")
-#: what decides seconds, and no values but under few schedules: the steps so far are priced anew (see
-#: :mod:`simdist.runs.retime.runner`)
+#: Sections that determine simulated time. They affect values only under timing-dependent schedules. Changing them
+#: retimes the completed steps (see :mod:`simdist.runs.retime.runner`).
 SECONDS = ("network", "compute", "overlap")
 
 
 def check_keys(keys: Iterable[str]) -> None:
-    """Raise InputError for keys that change more than time."""
+    """Raise InputError if a dotted key is not a timing setting that retiming can change."""
     for key in keys:
         section = key.split(".", 1)[0]
         if section not in SECONDS:
             raise InputError(
-                f"{key}: re-timing changes seconds only; expected keys of {' or '.join(SECONDS)}: "
-                f"to change anything else, train again with `simdist run --set {key}=...`"
+                f"{key}: retiming changes only simulated time; expected keys of {' or '.join(SECONDS)}: to change "
+                f"anything else, train again with `simdist run --set {key}=...`"
             )
         if key == "network.mode":
-            raise InputError(f"{key}: a re-timing moves no data, so nothing can be paced; expected another network key")
+            raise InputError(f"{key}: retiming sends no data, so it cannot be paced; expected another network key")
 
 
 def changed(
     was: Mapping[str, Any], now: Scenario, step: int, code_then: Mapping[str, str], code_now: Mapping[str, str]
 ) -> list[str]:
-    """Return what makes a scenario another run than the one that has done some steps, in words; empty if nothing does.
+    """Describe each scenario change that would invalidate the completed steps. An empty list means resuming is safe.
 
-    Files may have moved where they hold the same: data are compared by their hash elsewhere, code here.
+    Files may move if their contents are unchanged. This function compares code hashes; the caller compares data hashes.
 
     Args:
-        was: the scenario of the steps so far, as plain data.
-        step: the last of them.
-        code_then, code_now: paths of users' files to their sha256 (:func:`simdist.registry.loaded_files`).
+        was: the scenario of the completed steps, as plain data.
+        now: the scenario to resume with.
+        step: the last completed step.
+        code_then, code_now: SHA-256 of each user file, by path (:func:`simdist.registry.loaded_files`).
     """
-    found = []
-    # who takes what arrives first has learned what it has under one network; who is not in step may have ended
-    free = (*HOW, *SECONDS) if now.schedule.timeless else HOW
+    differences = []
+    # Values of a timing-dependent schedule depend on the network. In a non-uniform schedule, ``steps`` cannot change
+    # because some workers may already have exited.
+    allowed = (*HOW, *SECONDS) if now.schedule.timeless else HOW
     for key, (before, after) in differing(was, now.to_dict()).items():
-        if key.partition(".")[0] in free or _same_content(before, after, code_then, code_now):
+        if key.partition(".")[0] in allowed or _same_content(before, after, code_then, code_now):
             continue
         if key == "steps" and now.schedule.uniform:
-            found += _steps(before, now, step)
+            differences += _describe_steps_change(before, now, step)
         else:
-            found.append(f"{key} was {before!r}, and is {after!r} now")
-    return found
+            differences.append(f"{key} was {before!r} and is now {after!r}")
+    return differences
 
 
 def _same_content(before: Any, after: Any, code_then: Mapping[str, str], code_now: Mapping[str, str]) -> bool:
@@ -61,22 +63,25 @@ def _same_content(before: Any, after: Any, code_then: Mapping[str, str], code_no
         return False
     if before.startswith("file:") and after.startswith("file:"):
         return True
-    return _by_content(before, code_then) == _by_content(after, code_now)
+    return _replace_paths_with_hashes(before, code_then) == _replace_paths_with_hashes(after, code_now)
 
 
-def _by_content(text: str, code: Mapping[str, str]) -> str:
+def _replace_paths_with_hashes(text: str, code: Mapping[str, str]) -> str:
     for path, digest in code.items():
         text = text.replace(path, digest)
     return text
 
 
-def _steps(before: int, now: Scenario, step: int) -> list[str]:
+def _describe_steps_change(before: int, now: Scenario, step: int) -> list[str]:
     if now.steps <= step:
-        return [f"steps was {before}, and is {now.steps} now, but {step} are done"]
+        return [f"steps was {before} and is now {now.steps}, but {step} steps are already done"]
     rates = [[now.lr_schedule.at(done, steps, 1.0) for done in range(step)] for steps in (before, now.steps)]
     if rates[0] == rates[1]:
         return []
     shape = now.lr_schedule.shape
     return [
-        f"steps was {before}, and is {now.steps} now: lr_schedule.shape {shape!r} would have had other rates so far"
+        (
+            f"steps was {before} and is now {now.steps}: lr_schedule.shape {shape!r} would have given the completed "
+            "steps different learning rates"
+        )
     ]

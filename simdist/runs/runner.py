@@ -1,4 +1,4 @@
-"""``simdist run``: carry out one scenario and write its run folder."""
+"""``simdist run``: execution of one scenario into a run folder."""
 
 from __future__ import annotations
 
@@ -46,25 +46,25 @@ def run(
     """Run a scenario and return its run folder.
 
     Args:
-        out: the folder to make; default ``runs/<name>``, with a number where that exists.
-        progress: show a progress bar and a closing table; or who hears how the run goes instead.
-        ray_address: of a running Ray cluster, for engine ``ray``.
-        publish: called with the run folder after each checkpoint and at the end, also of a run that failed.
-        shown: gives the folder's name for people: another one where it only stands in front of a URL.
-        hooks: functions that hear how the run goes, and may end it.
+        out: the folder to create. Defaults to ``runs/<name>``, with a numeric suffix if that exists.
+        progress: whether to show a progress bar and a final summary, or an observer to receive progress instead.
+        ray_address: address of a running Ray cluster, for the ``ray`` engine.
+        publish: called with the run folder after each checkpoint and at the end, even if the run fails.
+        shown: returns the display name of the run folder, such as the URL for which it is a local staging folder.
+        hooks: callbacks and trackers. A callback may stop the run.
 
     Raises:
-        InputError: before anything has been run.
-        RunError: when the run failed; what was recorded so far is in the folder.
+        InputError: if the input is invalid. No step has run in that case.
+        RunError: if the run fails. The folder contains everything recorded up to the failure.
     """
     if ray_address is not None:
-        refuse_client(ray_address)  # what can be told before a folder is made
+        refuse_client(ray_address)
     require_credentials(scenario.to_dict())
     task = build_task(scenario)
     job = build_job(scenario, task)
-    pricer = build_pricer(scenario)  # a network that does not fit is refused before a folder is made
-    data_sha256 = task.data_hash  # likewise examples that do not go together: for this all of them are looked at
-    known = {
+    pricer = build_pricer(scenario)  # rejects an invalid network before the folder is created
+    data_sha256 = task.data_hash  # reads all examples, so inconsistent data is also rejected here
+    environment = {
         "seed": scenario.seed,
         "data_sha256": data_sha256,
         "own_code": own_code(scenario.to_dict()),
@@ -75,7 +75,7 @@ def run(
     with claimed(folder, "run", made=out is None) as claim:
         recorder = Recorder(folder)
         with claim.beginning():
-            recorder.begin(scenario.to_yaml(), known)
+            recorder.begin(scenario.to_yaml(), environment)
         return drive(scenario, job, pricer, recorder, progress, ray_address, publish, claim.give_back, shown, hooks)
 
 
@@ -91,17 +91,16 @@ def drive(
     shown: Callable[[Path], str] = str,
     hooks: Hooks = NOBODY,
 ) -> Path:
-    """Carry out a run whose folder is held, from its latest checkpoint on, and return the folder.
+    """Execute a run from its latest checkpoint and return its folder, whose lock the caller must hold.
 
     Args:
-        give_back: called where nothing could be run: the folder is free again for a better try.
+        give_back: called to release the folder if the run is rejected or interrupted before its first step.
         shown, hooks: see :func:`run`.
 
     Raises:
-        InputError: before anything has been run.
-        RunError: when the run failed; what was recorded so far is in the folder.
+        InputError: if the input is invalid. No step has run in that case.
+        RunError: if the run fails. The folder contains everything recorded up to the failure.
     """
-    # here, as both need a Session
     from simdist.runs.event.driver import run_events
     from simdist.runs.lockstep.driver import run_lockstep
 
@@ -113,76 +112,76 @@ def drive(
         session.hooks = hooks
         for note in job.notes:
             session.tell(note)
-        # what users bring also decides times, in this process
-        with _followed(session) as session.following, _kept(session, give_back), contained(ProgramError):
-            carry_out = run_lockstep if scenario.schedule.uniform else run_events
-            params, peak = carry_out(session, ray_address)
+        # User code, such as a custom topology, also runs in this process to simulate time.
+        with _build_tracker_logger(session) as session.following, _kept(session, give_back), contained(ProgramError):
+            train = run_lockstep if scenario.schedule.uniform else run_events
+            params, peak = train(session, ray_address)
             summary = session.save("stopped" if session.stopped else "done", params, peak)
             if params is not None:
                 hooks.on_end(params)
     if progress is True:
         print_summary(recorder.folder, summary, free=scenario.compute.compresses_free)
-        bar.tell(f"`{command('report', shown(recorder.folder))}` draws it")
+        bar.tell(f"`{command('report', shown(recorder.folder))}` plots the results")
     return recorder.folder
 
 
 @contextmanager
 def _kept(session: Session, give_back: Callable[[], None]) -> Iterator[None]:
-    """Save what there is when a run ends early, and say where, and how to go on."""
+    """Save partial results if the run ends early, and re-raise the error with instructions for resuming."""
     try:
         yield
     except (Exception, KeyboardInterrupt) as error:
         rows, folder = session.recorder.steps, session.recorder.folder
         if isinstance(error, (InputError, KeyboardInterrupt)) and not session.stepped:
-            # nothing has been run: a new folder is free again for a better try
+            # No step has run, so release a newly created folder for the next attempt.
             give_back()
             if isinstance(error, KeyboardInterrupt) and kind_of(folder) == "run":
-                raise KeyboardInterrupt(f"interrupted; `{command('resume', folder)}` goes on") from None
+                raise KeyboardInterrupt(f"interrupted; `{command('resume', folder)}` resumes the run") from None
             raise
         done = rows[-1]["step"] if rows else 0
-        named = {KeyboardInterrupt: "interrupted", Diverged: "diverged"}
-        status = next((name for kind, name in named.items() if isinstance(error, kind)), "failed")
+        statuses = {KeyboardInterrupt: "interrupted", Diverged: "diverged"}
+        status = next((name for kind, name in statuses.items() if isinstance(error, kind)), "failed")
         session.extra["error"] = str(error)
-        kept = f"everything up to step {done} is in {folder}"
+        details = f"results up to step {done} are saved in {folder}"
         try:
             session.save(status, None, peak_rss_bytes())
         except OSError as second:
-            # the first error is the news; that its record could not be written is added to it
-            why = "the disk is full" if is_full(second) else str(second)
-            kept = f"the record up to step {done} could not be written to {folder}: {why}"
-        if not isinstance(error, Diverged):  # which would come to the same again
-            kept += f"\n{_how_to_go_on(session)}"
+            # Report the original error, and append the failure to save.
+            reason = "the disk is full" if is_full(second) else str(second)
+            details = f"results up to step {done} could not be written to {folder}: {reason}"
+        if not isinstance(error, Diverged):  # resuming would diverge again
+            details += f"\n{_describe_resume(session)}"
         if isinstance(error, KeyboardInterrupt):
-            raise KeyboardInterrupt(f"interrupted; {kept}") from None
+            raise KeyboardInterrupt(f"interrupted; {details}") from None
         if isinstance(error, SimdistError):
-            raise type(error)(f"{error}\n{kept}") from error
+            raise type(error)(f"{error}\n{details}") from error
         if is_out_of_memory(error):
             engine = session.scenario.engine
-            helps = what_helps(engine.stacked, engine.chunk, 1)
-            raise RunError(f"out of memory after step {done}{wanted(error)}; {helps}\n{kept}") from error
+            remedy = what_helps(engine.stacked, engine.chunk, 1)
+            raise RunError(f"out of memory after step {done}{wanted(error)}; {remedy}\n{details}") from error
         if is_full(error):
-            raise RunError(f"the disk is full after step {done}: {error}\n{kept}") from error
+            raise RunError(f"the disk is full after step {done}: {error}\n{details}") from error
         raise RunError(
-            f"{type(error).__name__} after step {done}: {error}\n{kept}; "
-            "`simdist --debug run ...` shows where it was raised"
+            f"{type(error).__name__} after step {done}: {error}\n{details}; "
+            "`simdist --debug run ...` shows the traceback"
         ) from error
 
 
-def _followed(session: Session) -> Following:
-    """Return what brings the run to the tools that it is to be watched in; who fails is told, and how to do without."""
+def _build_tracker_logger(session: Session) -> Following:
+    """Return the logger that forwards the run to its trackers. A failing tracker only causes a warning."""
     folder = session.recorder.folder
 
-    def failed(tracker: str, why: str) -> None:
+    def failed(tracker: str, reason: str) -> None:
         shown = session.shown(folder)
-        again = command("export", folder if shown == str(folder) else shown, "--to", tracker)
-        session.tell(f"warning: {tracker} failed ({why}); the run is not affected, and `{again}` brings it there later")
+        export = command("export", folder if shown == str(folder) else shown, "--to", tracker)
+        session.tell(f"warning: {tracker} failed ({reason}); the run is not affected, and `{export}` exports it later")
 
     return Following(chosen(session.hooks.track), lambda: about(folder, session.scenario.to_dict()), failed)
 
 
-def _how_to_go_on(session: Session) -> str:
-    again = f"`{command('resume', session.recorder.folder)}`"
+def _describe_resume(session: Session) -> str:
+    resume = f"`{command('resume', session.recorder.folder)}`"
     step = session.last_saved()
     if step == 0:
-        return f"{again} starts again from step 1, as there is no checkpoint"
-    return f"{again} goes on after step {step}"
+        return f"{resume} restarts from step 1 because there is no checkpoint"
+    return f"{resume} resumes after step {step}"

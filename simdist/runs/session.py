@@ -1,4 +1,4 @@
-"""One run under way: what every way of driving it records, says and sums up."""
+"""The state of a run in progress, shared by the lockstep and event-driven drivers."""
 
 from __future__ import annotations
 
@@ -28,23 +28,23 @@ if TYPE_CHECKING:
     from simdist.timing.step_time import StepPricer
 
 
-#: called with a run folder when something in it is complete
+#: Callback that receives the run folder whenever a checkpoint or the final result has been written.
 Publish = Callable[[Path], None]
 
 
 class Session:
-    """One run under way: what has been recorded, and how it is summed up.
+    """A run in progress, which collects step rows, logs messages and writes the summary.
 
     Attributes:
-        pricer: says what steps cost, and which plan carries out which collective.
-        ledger, trace: filled by whoever drives the workers.
-        extra: further entries of ``summary.json``.
-        last_saved: gives the step of the last checkpoint; 0: there is none.
-        publish: called when something in the run folder is complete: a checkpoint, or all of it.
-        shown: gives the run folder's name for people.
-        hooks: functions that hear how it goes.
-        following: brings all rows, and the summary, to tools in which people watch them.
-        stopped: whether one of them wants no further step.
+        pricer: the step-time model, which also selects the algorithm for each collective.
+        ledger, trace: filled in by the driver.
+        extra: additional entries for ``summary.json``.
+        last_saved: returns the step of the last checkpoint, or 0 if there is none.
+        publish: called after a checkpoint or the final result has been written.
+        shown: returns the display name of the run folder.
+        hooks: the user's callbacks.
+        following: forwards the rows and the summary to experiment trackers.
+        stopped: whether a callback has stopped the run.
     """
 
     def __init__(self, scenario: Scenario, job: Job, pricer: StepPricer, recorder: Recorder, progress: Watch) -> None:
@@ -60,14 +60,14 @@ class Session:
         self.shown: Callable[[Path], str] = str
         self.hooks = NOBODY
         self.following = NOWHERE
-        #: whether any step has been run, other than by whom a checkpoint is of
+        #: Whether this session has run a step, not counting steps restored from a checkpoint.
         self.stepped = False
         self._warned_of_the_head = False
-        self._began = time.monotonic()
+        self._start_time = time.monotonic()
         self.clear()
 
     def clear(self) -> None:
-        """Forget everything recorded: the run starts anew, or again from a checkpoint."""
+        """Discard everything recorded, before starting from step 1 or from a checkpoint."""
         self.recorder.refill([], [])
         self.stopped = False
         self.ledger = Ledger(self.scenario.mesh.shape, self.pricer.plans)
@@ -75,71 +75,77 @@ class Session:
         self._sent = 0
 
     def refill(self, steps: list[dict[str, Any]], diagnostics: list[dict[str, Any]]) -> None:
-        """Take over the rows of a checkpoint; wall time goes on from theirs where more has not passed already."""
+        """Restore the rows of a checkpoint. Wall time continues from the last row unless more has already elapsed."""
         self.recorder.refill(steps, diagnostics)
-        if steps:  # under another network workers that differ may have ended none by then
-            self._began = min(self._began, time.monotonic() - steps[-1]["wall_seconds"])
+        if steps:  # an event-driven run may have no complete step after a network change
+            self._start_time = min(self._start_time, time.monotonic() - steps[-1]["wall_seconds"])
             self.progress.show(steps[-1])
 
     def sent(self, step_bytes: int) -> dict[str, float]:
-        """Count what all workers sent in one more step; return the columns of bytes."""
+        """Add the bytes that all workers sent in one step to the total, and return the step's byte columns."""
         self._sent += step_bytes
         return {"sent_bytes_total": self._sent, "sent_bytes_per_worker": step_bytes / self.scenario.workers}
 
     @property
     def wall_seconds(self) -> float:
-        """Wall time since the run began."""
-        return time.monotonic() - self._began
+        """Wall time since the run started, in seconds."""
+        return time.monotonic() - self._start_time
 
     def tell(self, news: str) -> None:
-        """Show a line of news on stderr."""
+        """Log a message to the progress observer (stderr by default)."""
         self.progress.tell(news)
 
     def computing(self, holder: Holder, after_step: int) -> None:
-        """Note what computes the steps after one, and warn where bits change by that.
+        """Record the nodes that run the steps after ``after_step``, and warn if their numerics differ.
 
         Raises:
-            InputError: instead of the warning, where ``engine.other_arithmetic`` says so.
+            InputError: instead of the warning, if ``engine.other_arithmetic`` is ``refuse``.
         """
         refuse = self.scenario.engine.other_arithmetic == "refuse"
         nodes = holder.nodes()
         warnings = self.recorder.computing(nodes, after_step, refuse=refuse)
-        kinds = [("the driver", arithmetic()), *((node.name, node.arithmetic) for node in nodes)]
-        # never refused: nodes of one kind repeat their own bits, whichever laptop gives the command
-        if not warnings and self.scenario.engine.name == "ray" and (apart := told_apart(kinds, OF_MACHINE)):
-            warnings = [f"parameters will not be the bits of --engine inline on this machine ({apart})"]
-        for news in warnings:
-            self.tell(f"warning: {news}")
+        fingerprints = [("the driver", arithmetic()), *((node.name, node.arithmetic) for node in nodes)]
+        # Only warn about the driver: identical nodes are deterministic regardless of the machine that launches the run.
+        if (
+            not warnings
+            and self.scenario.engine.name == "ray"
+            and (differences := told_apart(fingerprints, OF_MACHINE))
+        ):
+            warnings = [
+                f"parameters will not be bitwise identical to those of --engine inline on this machine ({differences})"
+            ]
+        for warning in warnings:
+            self.tell(f"warning: {warning}")
 
     def warn_of_the_head(self, ray_address: str | None) -> None:
-        """Say once how to go on when a cluster's head is lost: Ray then ends this process, which can say no more."""
+        """Explain in advance, once, how to resume if the Ray head node is lost, because Ray then kills this process."""
         if ray_address in (None, "local") or self._warned_of_the_head:
             return
         self._warned_of_the_head = True
         folder = self.recorder.folder
         shown = self.shown(folder)
-        again = command("resume", folder if shown == str(folder) else shown, "--ray-address", str(ray_address))
+        resume = command("resume", folder if shown == str(folder) else shown, "--ray-address", str(ray_address))
         self.tell(
-            f"if the cluster's head is lost, this command ends with it; `{again}` goes on with a new head (give its "
-            "address, if that is another)"
+            f"if the cluster's head node is lost, this command exits; `{resume}` resumes the run on a new head node "
+            "(update the address if it changes)"
         )
 
     def add_row(self, step_bytes: int, row: dict[str, Any]) -> None:
-        """Note one row of ``steps.parquet`` and end the run if the loss is no longer a number.
+        """Record one row of ``steps.parquet``, invoke the callbacks and check the loss.
 
         Raises:
-            Diverged: naming step and optimizer; not where a user's function ends the run by itself.
+            Diverged: if the loss is not finite, unless a callback stops the run at this step.
         """
         self.stepped = True
         row = {**row, **self.sent(step_bytes), "wall_seconds": self.wall_seconds}
         self.recorder.step(row)
         self.progress.show(row)
-        if self.stopped:  # of workers that talk at different times some may have got further meanwhile
+        if self.stopped:  # in an event-driven run, some workers may already be past the stop
             return
-        ends, columns = self.hooks.ask(row)
+        stop, columns = self.hooks.ask(row)
         self.recorder.add_columns(columns)
         self.following.show(self.recorder.steps)
-        if ends and row["step"] < self.scenario.steps:
+        if stop and row["step"] < self.scenario.steps:
             self.stopped = True
             return
         for kind in ("train_loss", "val_loss"):
@@ -151,7 +157,7 @@ class Session:
                 )
 
     def save(self, status: str, params: dict[str, torch.Tensor] | None, peak_rss: int) -> dict[str, Any]:
-        """Write everything recorded so far, the summary last: its presence says that the folder is complete."""
+        """Write all results and return the summary, which is written last to mark the folder as complete."""
         rows = self.recorder.steps
         measured = [row["val_loss"] for row in rows if row["val_loss"] is not None]
         steps = rows[-1]["step"] if rows else 0
@@ -161,10 +167,10 @@ class Session:
             "engine": self.scenario.engine.name,
             "workers": self.scenario.workers,
             "steps": steps,
-            "final_train_loss": _number(rows[-1]["train_loss"]) if rows else None,
+            "final_train_loss": _finite_or_none(rows[-1]["train_loss"]) if rows else None,
             "final_train_loss_is": self.scenario.schedule.train_loss_is,
-            "final_val_loss": _number(measured[-1]) if measured else None,
-            "final_val_loss_is": _of_what(rows, self.scenario.evaluation.of),
+            "final_val_loss": _finite_or_none(measured[-1]) if measured else None,
+            "final_val_loss_is": _describe_val_loss(rows, self.scenario.evaluation.of),
             "loss_unit": self.scenario.workload.loss_unit,
             "simulated_seconds": rows[-1]["simulated_seconds"] if rows else 0.0,
             **mean_times({name: [row[name] for row in rows] for name in SPLIT}),
@@ -185,22 +191,22 @@ class Session:
         return summary
 
 
-def _of_what(rows: Sequence[Mapping[str, Any]], judged: str) -> str:
-    """Say which parameters the last validation loss is of; a run may have stopped between two evaluations.
+def _describe_val_loss(rows: Sequence[Mapping[str, Any]], evaluation_of: str) -> str:
+    """Describe which parameters the last validation loss was measured on. A run may stop between evaluations.
 
     Args:
-        judged: ``evaluation.of``.
+        evaluation_of: the value of ``evaluation.of``.
     """
     measured = [row["step"] for row in rows if row["val_loss"] is not None]
     if not measured:
         return "not measured"
     last = measured[-1]
     which = "the final evaluated parameters" if last == rows[-1]["step"] else f"the parameters after step {last}"
-    if judged == "each":
+    if evaluation_of == "each":
         which = f"each replica's own parameters after step {last}, the mean of their losses"
     return f"{which}, on the fixed validation set"
 
 
-def _number(value: float | None) -> float | None:
-    """Return a loss as JSON can hold it: null where it is not finite."""
+def _finite_or_none(value: float | None) -> float | None:
+    """Return ``value`` if it is finite, and otherwise None, because JSON has no NaN or infinity."""
     return value if value is not None and math.isfinite(value) else None

@@ -1,7 +1,7 @@
-"""The scenario: everything that decides what a run computes, sends and how long that takes. Where all axes meet.
+"""The scenario: the complete configuration of a run's computation, communication and simulated time.
 
-A scenario is a frozen value. It comes from a Python file, a YAML file or :meth:`Scenario.from_dict`, with the
-same checks; :meth:`Scenario.to_dict` gives plain data that repeats the run.
+A scenario is immutable. It is validated in the same way whether it comes from a Python file, a YAML file or
+:meth:`Scenario.from_dict`. :meth:`Scenario.to_dict` returns plain data that reproduces the run.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ if TYPE_CHECKING:
 
 WORKLOAD = Kind(workloads, Workload, "simdist.workloads")
 SCHEDULE = Kind(schedules, Schedule, "simdist.schedules", default="every_step")
-#: all that is chosen by name in a scenario
+#: The kinds of scenario sections whose class is selected by name.
 KINDS = (WORKLOAD, OPTIMIZER, SCHEDULE, NETWORK, COMPRESSION, ATTACK, OVERLAP, STRAGGLERS)
 
 
@@ -73,70 +73,70 @@ def _normalize_spaces(value: str) -> str:
     return "".join(" " if unicodedata.category(c) == "Zs" else c for c in value if c not in "\u200b\u2060\ufeff")
 
 
-def _names_a_folder(value: str) -> str:
+def _check_folder_name(value: str) -> str:
     if not value.strip(" .") or any(c in '/\\:*?"<>|' or not c.isprintable() for c in value):
-        raise ValueError(f"got {value!r}; expected a name that can be part of a folder's name, such as 'orth-dion'")
+        raise ValueError(f"got {value!r}; expected a name that is valid in a folder name, such as 'orth-dion'")
     return value
 
 
-def _fits_a_table(value: str) -> str:
+def _check_label(value: str) -> str:
     if hidden := next((c for c in value if not c.isprintable()), None):
         raise ValueError(
-            f"got {shown(value)} with the unprintable character U+{ord(hidden):04X}; expected a name in one line"
+            f"got {shown(value)} with the unprintable character U+{ord(hidden):04X}; expected a single-line name"
         )
     if not any(map(str.isalnum, value)) or len(value) > _LONGEST_LABEL:
         raise ValueError(
-            f"got {shown(value)}; expected a name in one line, at most {_LONGEST_LABEL} characters, such as 'top-1 %'"
+            f"got {shown(value)}; expected a single-line name of at most {_LONGEST_LABEL} characters, such as 'top-1 %'"
         )
     return value
 
 
 _LONGEST_LABEL = 60
-FolderName = Annotated[str, AfterValidator(_normalize_spaces), AfterValidator(_names_a_folder)]
-Label = Annotated[str, AfterValidator(_normalize_spaces), AfterValidator(_fits_a_table)]
+FolderName = Annotated[str, AfterValidator(_normalize_spaces), AfterValidator(_check_folder_name)]
+Label = Annotated[str, AfterValidator(_normalize_spaces), AfterValidator(_check_label)]
 
 
-def _as_word(value: Any) -> Any:
-    """Let ``true`` and ``false`` stand for full and none."""
+def _bool_to_mode(value: Any) -> Any:
+    """Map the booleans ``true`` and ``false`` to the activation checkpointing modes ``full`` and ``none``."""
     return {True: "full", False: "none"}[value] if isinstance(value, bool) else value
 
 
 class Scenario(Settings):
-    """One training run: what is trained, by whom, under which optimizer, wire and network.
+    """The configuration of one training run: workload, mesh, optimizer, communication and network.
 
     Attributes:
-        name: of the run, and of its folder in ``runs/``.
-        seed: what start, data and order follow from.
-        steps: updates of the parameters.
-        precision: mixed precision.
-        workload: what is trained.
-        mesh: how workers share the model.
-        optimizer: the update rule.
-        schedule: when workers compute and talk.
-        lr_schedule: how the learning rate goes over the steps.
-        wire: in which format each kind of payload travels.
-        compression: of gradients, with a memory, or a robust rule in place of their mean.
-        attack: what some workers hand in for their gradients, as attackers or broken machines do; null: all are right.
-        network: links, and how collectives use them.
-        compute: how fast workers are.
-        overlap: what is sent while workers compute.
-        engine: who computes all this here; values do not depend on it.
-        evaluation: when the model is judged.
-        diagnostics: when rules say how they are.
-        checkpoint: when the run is saved.
-        label: what the method is called in tables and figures; runs of one method have the same, whatever their seed.
-        dtype: number format of parameters, optimizer states and, without ``precision``, everything else.
-        accumulate: micro-batches of ``workload.batch`` that each worker runs in a step; the loss is their mean.
-        accumulate_sync: whether gradients are reduced once, after the last micro-batch (DDP's ``no_sync``, FSDP2's
-            ``set_requires_gradient_sync(False)`` before), or after every one.
-        clip_grad_norm: largest global norm of the gradient, over all parameters and shards, before the update.
-        activation_checkpointing: what every unit but the root keeps for its backward pass, which computes the rest once
-            more: ``none`` keeps all, ``selective`` what attention and every other matrix product return, ``full`` the
-            input alone. That is a matter of time and memory; values do not depend on it. ``true`` means ``full``.
-        weight_decay_groups: parameter name pattern to its weight decay, in place of the optimizer's; later ones win.
+        name: name of the run and of its folder under ``runs/``.
+        seed: random seed for initialization, data and batch order.
+        steps: number of optimizer steps.
+        precision: mixed-precision settings.
+        workload: the model and data to train.
+        mesh: how the model is replicated and sharded across workers.
+        optimizer: the optimizer and its hyperparameters.
+        schedule: when workers compute and synchronize.
+        lr_schedule: the learning rate schedule.
+        wire: the codec for each kind of payload sent between workers.
+        compression: stateful gradient compression, or a robust aggregator that replaces the gradient mean.
+        attack: how malicious or faulty workers corrupt their gradients; null means that all workers are honest.
+        network: the network topology and the collective algorithms.
+        compute: the speed of the simulated devices.
+        overlap: the policy for overlapping communication with computation.
+        engine: how the workers are executed on real hardware; results do not depend on it.
+        evaluation: when and how the validation loss is computed.
+        diagnostics: how often optimizer diagnostics are recorded.
+        checkpoint: when checkpoints are saved.
+        label: name of the method in tables and figures, shared by all seeds of that method.
+        dtype: dtype of the parameters and optimizer state, and of everything else unless ``precision`` is set.
+        accumulate: number of micro-batches of size ``workload.batch`` per worker and step; the loss is their mean.
+        accumulate_sync: when gradients are reduced: after the ``last`` micro-batch only (as with DDP's ``no_sync`` or
+            FSDP2's ``set_requires_gradient_sync(False)``), or after ``every`` micro-batch.
+        clip_grad_norm: maximum global gradient norm, over all parameters and shards, applied before the update.
+        activation_checkpointing: which activations each non-root FSDP unit saves for the backward pass, which
+            recomputes the rest. ``none`` saves all, ``selective`` saves the outputs of attention and of every second
+            matmul, and ``full`` (or ``true``) saves only the input. It affects time and memory, not values.
+        weight_decay_groups: weight decay by parameter name pattern, overriding the optimizer's; later patterns win.
     """
 
-    #: which of its parts are chosen by name
+    #: The kinds of sections whose class is selected by name.
     kinds: ClassVar[tuple[Kind, ...]] = KINDS
 
     name: FolderName = "run"
@@ -155,7 +155,7 @@ class Scenario(Settings):
     accumulate: PositiveInt = 1
     accumulate_sync: Literal["last", "every"] = "last"
     clip_grad_norm: PositiveFloat | None = None
-    activation_checkpointing: Annotated[Taking[Checkpointing], BeforeValidator(_as_word)] = "none"
+    activation_checkpointing: Annotated[Taking[Checkpointing], BeforeValidator(_bool_to_mode)] = "none"
     weight_decay_groups: dict[str, NaturalFloat] = Field(default_factory=dict)
     wire: WireSettings = Field(default_factory=WireSettings)
     compression: CompressionSettings = Field(default_factory=CompressionSettings)
@@ -171,7 +171,7 @@ class Scenario(Settings):
     _upgrade = model_validator(mode="before")(pin_release_behavior)
 
     @model_validator(mode="after")
-    def _axes_agree(self) -> Scenario:
+    def _check_sections(self) -> Scenario:
         workers, engine = self.workers, self.engine
         mesh = f"{self.mesh.replicas} x {self.mesh.shards} = {workers} workers"
         if engine.actors is not None and engine.actors > workers:
@@ -192,14 +192,14 @@ class Scenario(Settings):
         if engine.stacked and not self.schedule.uniform:
             key = "engine.name" if engine.name == "stacked" else "engine.block"
             raise ValueError(
-                f"{key}: got 'stacked' with schedule {self.schedule.name!r}, whose workers do not all ask for the "
-                "same; expected 'inline'"
+                f"{key}: got 'stacked' with schedule {self.schedule.name!r}, whose workers make different requests; "
+                "expected 'inline'"
             )
         return self
 
     def _check_training(self) -> None:
-        """Refuse what the schedule's training pass cannot do, and settings that would change nothing."""
-        asked = {
+        """Reject training features that the schedule does not support, and settings that would have no effect."""
+        features = {
             "accumulate": self.accumulate > 1,
             "attack": self.attack is not None,
             "activation_checkpointing": self.activation_checkpointing != "none",
@@ -207,67 +207,68 @@ class Scenario(Settings):
             "ema": self.evaluation.ema is not None,
             "gradient_sync": self.mesh.gradient_sync is not None,
             "matrix_batches": self.mesh.matrix_batches is not None,
-            # the output's format is the model's matter, whoever trains it
+            # The model applies the output dtype itself, under any schedule.
             "precision": self.precision.model_copy(update={"output_dtype": None}) != PrecisionSettings(),
         }
-        for name, wanted in asked.items():
-            if wanted and name not in self.schedule.trains:
+        for name, enabled in features.items():
+            if enabled and name not in self.schedule.trains:
                 section = {"ema": "evaluation.", "gradient_sync": "mesh.", "matrix_batches": "mesh."}.get(name, "")
                 key = f"{section}{name}"
                 raise ValueError(
-                    f"{key}: got it with schedule {self.schedule.name!r}, whose workers do not train so; expected "
-                    f"schedule 'every_step', or no {key} (a schedule of yours names what it can do in `trains`)"
+                    f"{key}: got this setting with schedule {self.schedule.name!r}, which does not support it; "
+                    f"expected schedule 'every_step', or no {key} (a custom schedule lists its supported features in "
+                    "`trains`)"
                 )
         if self.evaluation.of != "mean" and not self.schedule.differs:
             raise ValueError(
-                f"evaluation.of: got {self.evaluation.of!r} with schedule {self.schedule.name!r}, whose workers "
-                "have one model; expected 'mean', or a schedule whose replicas differ, such as 'diloco'"
+                f"evaluation.of: got {self.evaluation.of!r} with schedule {self.schedule.name!r}, whose workers share "
+                "one model; expected 'mean', or a schedule whose replicas differ, such as 'diloco'"
             )
         if self.schedule.differs and self.optimizer.has_modes:
             raise ValueError(
-                f"optimizer.name: got {OPTIMIZER.name(self.optimizer)!r} with schedule {self.schedule.name!r}. It "
-                "judges other parameters than it trains, by a memory that does not hear of it when replicas bring "
-                "theirs together, and nobody has published how the two go together; expected an optimizer without "
-                "train() and eval(), such as 'adamw', or schedule 'every_step'"
+                f"optimizer.name: got {OPTIMIZER.name(self.optimizer)!r} with schedule {self.schedule.name!r}. This "
+                "optimizer derives separate evaluation parameters from state that is not updated when replicas "
+                "synchronize, and no published method combines the two; expected an optimizer without train() and "
+                "eval(), such as 'adamw', or schedule 'every_step'"
             )
         if self.accumulate_sync != "last" and self.accumulate == 1:
             raise ValueError(
-                f"accumulate_sync: got {self.accumulate_sync!r} with one micro-batch a step, which changes nothing; "
-                "expected accumulate above 1, or accumulate_sync 'last'"
+                f"accumulate_sync: got {self.accumulate_sync!r} with one micro-batch per step, where it has no "
+                "effect; expected accumulate above 1, or accumulate_sync 'last'"
             )
         same = self.precision.param_dtype == self.dtype and self.precision.reduce_dtype is None
-        # but against a narrower wire.params it says in what the passes compute
+        # It does have an effect if it overrides the compute dtype implied by a narrower wire.params.
         if same and self.model_copy(update={"precision": PrecisionSettings()}).computes_in == self.dtype:
             raise ValueError(
-                f"precision.param_dtype: got {self.dtype!r}, which is the run's dtype: it changes nothing; expected "
-                "another format, or null"
+                f"precision.param_dtype: got {self.dtype!r}, which is already the run's dtype and has no effect; "
+                "expected another dtype, or null"
             )
 
     @property
     def workers(self) -> int:
-        """Number of emulated training participants."""
+        """The number of emulated workers."""
         return self.mesh.shape.workers
 
     @property
     def codecs(self) -> dict[str, str]:
-        """The codec of each kind of payload: those that ``wire`` names, else the format that the numbers have."""
+        """The codec for each kind of payload: the one set in ``wire``, or else the payload's own dtype."""
         params = self.precision.param_dtype or self.dtype
-        own = {
+        dtypes = {
             "params": params,
             "grads": self.precision.reduce_dtype or params,
             "factors": self.dtype,
-            # a Gram matrix in 8 bits says nothing of small singular values
+            # A low-precision Gram matrix loses the small singular values.
             "statistics": self.dtype if self.dtype == "float64" else "float32",
         }
-        named = self.wire.model_dump(exclude_none=True)
-        return {**{kind: native(format_) for kind, format_ in own.items()}, **named}
+        configured = self.wire.model_dump(exclude_none=True)
+        return {**{kind: native(format_) for kind, format_ in dtypes.items()}, **configured}
 
     @property
     def computes_in(self) -> NumberFormat:
-        """Number format of the factors of the passes' products, which decides how fast they are.
+        """The dtype of the matmul inputs in the forward and backward passes, which determines their simulated speed.
 
-        ``precision.param_dtype``; else the format in which ``wire.params`` sends parameters, where that is a narrower
-        one than ``dtype``: FSDP's mixed precision gathers in the format in which it computes; else ``dtype``.
+        This is ``precision.param_dtype`` if set. Otherwise it is the dtype of ``wire.params`` if that is narrower than
+        ``dtype``, because FSDP mixed precision computes in the dtype in which it gathers. Otherwise it is ``dtype``.
         """
         if self.precision.param_dtype is not None or self.wire.params is None:
             return self.precision.param_dtype or self.dtype
@@ -281,34 +282,34 @@ class Scenario(Settings):
         return torch_dtype(self.dtype)
 
     def to_dict(self) -> dict[str, Any]:
-        """Return the resolved scenario as plain data; :meth:`from_dict` gives an equal scenario back."""
+        """Return the resolved scenario as plain data that round-trips through :meth:`from_dict`."""
         data: dict[str, Any] = plain(self, KINDS)
         return data
 
     def to_yaml(self) -> str:
-        """Return the text of ``scenario.yaml``."""
+        """Return the contents of ``scenario.yaml``."""
         return dump(self.to_dict())
 
     @classmethod
     def from_dict(cls, data: Mapping[str, Any]) -> Scenario:
-        """Return the scenario that plain data describes.
+        """Build a scenario from plain data.
 
         Raises:
-            InputError: naming every key that is wrong, what was got and what was expected.
+            InputError: if the data is invalid. The message lists each bad key, its value and the expected value.
         """
         return checked(cls, data)
 
 
 class Sweep(Settings):
-    """Every combination of some values, over a base scenario.
+    """A grid of overrides applied to a base scenario.
 
     Attributes:
-        base: the scenario that the values are put into.
-        methods: what is compared, by the label that it gets: dotted keys to values that belong together, such as
-            ``{"sign": {"wire.grads": "sign", "optimizer.lr": 0.001}}``. Each is combined with all of ``over``.
-        over: dotted keys to lists of values, such as ``{"optimizer.lr": [0.01, 0.02]}``.
-        fixed: dotted keys to one value each, put in together with those of ``over``: a learning rate that all
-            optimizers of the sweep get, or the optimizer of all its learning rates.
+        base: the scenario to which the overrides are applied.
+        methods: the methods to compare, each a label with overrides by dotted key, such as ``{"sign": {"wire.grads":
+            "sign", "optimizer.lr": 0.001}}``. Each is combined with every point of ``over``.
+        over: lists of values to sweep, by dotted key, such as ``{"optimizer.lr": [0.01, 0.02]}``.
+        fixed: overrides by dotted key that are applied to every point together with those of ``over``, such as one
+            learning rate for all swept optimizers, or one optimizer for all swept learning rates.
         name: part of the output folder's name.
     """
 
@@ -329,7 +330,7 @@ class Sweep(Settings):
         return value
 
     @model_validator(mode="after")
-    def _is_clear(self) -> Sweep:
+    def _check_grid(self) -> Sweep:
         sizes = [max(1, len(self.methods)), *map(len, self.over.values())]
         POINTS.check(math.prod(sizes), " x ".join([*(["methods"] if self.methods else []), *self.over]))
         check_apart(self.fixed, self.over)
@@ -337,21 +338,21 @@ class Sweep(Settings):
         return self
 
     def to_yaml(self) -> str:
-        """Return the text of ``sweep.yaml``, which ``simdist sweep`` reads."""
+        """Return the contents of ``sweep.yaml``, which ``simdist sweep`` reads."""
         return dump(plain(self, KINDS))
 
 
 def torch_dtype(name: str) -> torch.dtype:
-    """Return the number format of that name."""
+    """Return the ``torch.dtype`` with the given name."""
     import torch
 
-    found = getattr(torch, name)
-    assert isinstance(found, torch.dtype)
-    return found
+    dtype = getattr(torch, name)
+    assert isinstance(dtype, torch.dtype)
+    return dtype
 
 
 def check_machine(scenario: Scenario) -> None:
-    """Raise InputError when the scenario asks this machine for something that it does not have."""
+    """Raise InputError if the scenario requests a CUDA device and this machine has none."""
     if scenario.engine.device == "cuda":
         import torch
 
@@ -363,11 +364,14 @@ def check_machine(scenario: Scenario) -> None:
 
 
 def check_fits(scenario: Scenario, units: Sequence[Unit]) -> None:
-    """Raise InputError when the workers do not fit the network or a file, or the parameters the mesh or the optimizer.
+    """Check the network and compute files against the workers, and the parameters against the mesh and optimizer.
 
     Args:
-        scenario: what is going to run.
-        units: the task's parameters (see :class:`simdist.workloads.workload.Task`).
+        scenario: the scenario to validate.
+        units: the model's FSDP units (see :class:`simdist.workloads.workload.Task`).
+
+    Raises:
+        InputError: if any of them are incompatible.
     """
     scenario.network.network(scenario.workers)
     scenario.compute.check(scenario.workers, [unit.name for unit in units])

@@ -1,6 +1,6 @@
-"""What decides seconds and no values: mesh, network, compute and overlap.
+"""The settings that determine simulated time: mesh, network, compute and overlap.
 
-A scenario has them among others. By themselves they are what a recorded run is priced under, which takes no torch.
+These sections are part of every scenario. They can also be loaded alone, without PyTorch, to retime a recorded run.
 """
 
 from __future__ import annotations
@@ -25,21 +25,22 @@ OVERLAP = Kind(overlaps, Overlap, "simdist.timing.overlap", key="policy", defaul
 
 
 class MeshSettings(Settings):
-    """The worker mesh: DDP is R x 1, FSDP is 1 x F, HSDP is R x F.
+    """The worker mesh of R replicas by F shards: DDP is R x 1, FSDP is 1 x F, and HSDP is R x F.
 
     Attributes:
-        replicas: copies of the model, R.
-        shards: workers that share each copy, F.
-        workers: says nothing new, but is checked: replicas x shards.
-        reshard_after_forward: whether an FSDP unit is gathered again for the backward pass; null is FSDP2's own
-            default: all units but the root.
-        gradient_sync: when gradients are averaged over the replicas: ``by_unit``, each unit's after its backward pass,
-            under those that follow (FSDP2 on a mesh of replicas and shards, DDP); or ``once``, those of all units
-            together after the backward pass, so that they cross slow links once. Null: once where the optimizer brings
-            replicas together by factors (microsoft/dion gives FSDP the shards alone), else by unit.
-        matrix_batches: what an optimizer for matrices works on at a time. Null: all matrices of the model, whose
-            factors then travel together (merged, the megabatches of microsoft/dion's Muon, NorMuon and Dion2);
-            ``owners``: a matrix of equal shape for each owner, three batches under way, as published in its Dion.
+        replicas: number of copies of the model, R.
+        shards: number of workers across which each copy is sharded, F.
+        workers: optional total number of workers; if set, it must equal replicas x shards.
+        reshard_after_forward: whether an FSDP unit is freed after the forward pass and gathered again for the backward
+            pass; null uses the FSDP2 default, which reshards all units except the root.
+        gradient_sync: when gradients are averaged across replicas. ``by_unit`` averages each unit after its backward
+            pass, overlapping with the remaining units (as in DDP and FSDP2's HSDP). ``once`` averages all units
+            together after the backward pass, crossing the slow links once. Null selects ``once`` if the optimizer
+            synchronizes replicas through low-rank factors (as in microsoft/dion, where FSDP only shards), and
+            ``by_unit`` otherwise.
+        matrix_batches: how a matrix optimizer batches its work. Null processes all matrices at once and sends their
+            factors together (like the megabatches of Muon, NorMuon and Dion2 in microsoft/dion). ``owners`` batches one
+            equally shaped matrix per owner, with three batches in flight (like Dion in microsoft/dion).
     """
 
     replicas: PositiveInt = 1
@@ -50,7 +51,7 @@ class MeshSettings(Settings):
     matrix_batches: Literal["owners"] | None = None
 
     @model_validator(mode="after")
-    def _workers_agree(self) -> MeshSettings:
+    def _check_workers(self) -> MeshSettings:
         WORKERS.check(self.replicas * self.shards, f"{self.replicas} replicas x {self.shards} shards")
         if self.workers is not None and self.workers != self.replicas * self.shards:
             raise ValueError(
@@ -64,7 +65,7 @@ class MeshSettings(Settings):
         return MeshShape(self.replicas, self.shards)
 
 
-def _with_known_plan(network: Topology) -> Topology:
+def _check_collectives(network: Topology) -> Topology:
     try:
         collectives_named(network.collectives)
     except InputError as error:
@@ -72,15 +73,15 @@ def _with_known_plan(network: Topology) -> Topology:
     return network
 
 
-#: fields of a section's own kind
+#: Field types for sections whose class is selected by name.
 NetworkSetting: TypeAlias = Annotated[
-    Taking[SerializeAsAny[Topology]], BeforeValidator(NETWORK.choose), AfterValidator(_with_known_plan)
+    Taking[SerializeAsAny[Topology]], BeforeValidator(NETWORK.choose), AfterValidator(_check_collectives)
 ]
 OverlapSetting: TypeAlias = Annotated[Taking[SerializeAsAny[Overlap]], BeforeValidator(OVERLAP.choose)]
 
 
 class Timed(Protocol):
-    """Anything that says what decides seconds: :class:`Conditions`, or a whole scenario."""
+    """An object that provides timing settings: a :class:`Conditions` or a full scenario."""
 
     @property
     def mesh(self) -> MeshSettings: ...
@@ -99,9 +100,9 @@ class Timed(Protocol):
 
 
 class Conditions(Settings):
-    """What a recorded run is priced under: the sections of a scenario of these names."""
+    """The mesh, network, compute and overlap sections of a scenario, which suffice to retime a recorded run."""
 
-    #: which of its parts are chosen by name
+    #: The kinds of sections whose class is selected by name.
     kinds: ClassVar[tuple[Kind, ...]] = (NETWORK, OVERLAP, STRAGGLERS)
 
     mesh: MeshSettings = Field(default_factory=MeshSettings)
@@ -110,26 +111,27 @@ class Conditions(Settings):
     overlap: OverlapSetting = Field(default_factory=lambda: OVERLAP.choose("none"))
 
     @model_validator(mode="after")
-    def _go_together(self) -> Conditions:
+    def _check_consistent(self) -> Conditions:
         check_together(self)
         return self
 
     @property
     def workers(self) -> int:
-        """Number of emulated training participants."""
+        """The number of emulated workers."""
         return self.mesh.shape.workers
 
     def to_dict(self) -> Mapping[str, Any]:
-        """Return them as plain data."""
+        """Return the settings as plain data."""
         data: Mapping[str, Any] = plain(self, self.kinds)
         return data
 
 
 def check_together(timed: Timed, timeless: bool = True) -> None:
-    """Raise ValueError where what decides seconds does not fit together.
+    """Raise ValueError if the mesh, compute and overlap settings are inconsistent.
 
     Args:
-        timeless: whether no value depends on time (:class:`simdist.schedules.schedule.Schedule`).
+        timeless: whether the schedule's values are independent of timing
+            (:class:`simdist.schedules.schedule.Schedule`).
     """
     mesh = f"{timed.mesh.replicas} x {timed.mesh.shards} = {timed.workers} workers"
     for worker in timed.compute.speeds:
@@ -139,8 +141,8 @@ def check_together(timed: Timed, timeless: bool = True) -> None:
             )
     if timed.compute.profile is not None and not timeless:
         raise ValueError(
-            f"compute.profile: got {timed.compute.profile!r} with a schedule whose workers take what arrives "
-            "first, so that no step is known before it is priced; expected compute.profile: null"
+            f"compute.profile: got {timed.compute.profile!r} with a schedule that depends on message arrival order, "
+            "so its steps are not known in advance; expected compute.profile: null"
         )
-    if (wrong := timed.overlap.problem(timed.mesh.shards, timeless)) is not None:
-        raise ValueError(f"overlap.policy: {wrong}")
+    if (reason := timed.overlap.problem(timed.mesh.shards, timeless)) is not None:
+        raise ValueError(f"overlap.policy: {reason}")

@@ -73,6 +73,6 @@ def test_results_of_other_code_are_never_taken_for_those_of_the_new(tmp_path: Pa
     assert finished(tmp_path / "run", chosen.to_dict())
     file.write_text(file.read_text().replace("* 2", "* 3"))
     assert finished(tmp_path / "run", chosen.to_dict()), "this process has imported the old code, and runs it"
-    own._text.cache_clear()  # as a new process begins
+    own._read_source.cache_clear()  # as a new process begins
     with pytest.raises(InputError, match=r"another scenario \(the code of halving.py:Half has changed\)"):
         finished(tmp_path / "run", chosen.to_dict())

@@ -1,8 +1,8 @@
-"""A plan: bytes, seconds and memory of a run whose model may fit no machine, from shapes alone.
+"""Dry-run estimates of communication volume, step time and memory, computed from tensor shapes alone.
 
-The scenario's own worker programs, codecs, plans, network and clock are used; only tensors are replaced by meta tensors
-(:mod:`simdist.engines.meta`). So a plan's ledger and times are those of the run, as far as nothing in it steers by
-values; what a plan assumes there is said by :func:`simdist.linalg.control_flow.decide`.
+The scenario's real worker programs, codecs, collective algorithms, network and clock run on meta tensors
+(:mod:`simdist.engines.meta`), so the model does not need to fit in memory. The ledger and times match those of a real
+run unless control flow depends on tensor values; see :func:`simdist.linalg.control_flow.decide` for that case.
 """
 
 from __future__ import annotations
@@ -30,27 +30,27 @@ from simdist.timing.compute.model import OPTIMIZER, PASSES
 from simdist.timing.compute.useful_work import useful_seconds
 from simdist.units import format_size, format_time
 
-#: purposes under which gradient compressions compute
+#: Ledger purposes under which gradient compressors record their computation.
 COMPRESSED = ("grad_reduce", "outer_sync")
 
 
 @dataclass(frozen=True, eq=False)
 class Planned:
-    """What a scenario's first steps send and take.
+    """Estimated communication, time and memory for the first steps of a scenario.
 
     Attributes:
-        parameters: numbers in the model.
-        samples: examples in one worker's batch (for text: tokens), of which a step has ``accumulate``.
-        counted: how much that is in the unit of its throughput, and the unit.
-        recording: all that was asked for, as ``program.json`` has it.
-        ops: descriptors of every step of one worker.
-        times: of every step.
-        ledger: all rows, with times.
-        memory: of one worker.
-        passes: when each forward and backward pass of the first step runs, from begin to end, in order.
-        notes: lines that a user should read beside the numbers.
-        otherwise: another format for gradients, and the seconds of a step with it, where that decides.
-        bottleneck_bytes_per_step: bytes of all workers that cross the slow links; None if the network has none.
+        parameters: total number of parameter elements in the model.
+        samples: examples (tokens, for text) in one worker's micro-batch. A step has ``accumulate`` micro-batches.
+        counted: the same batch size in the workload's throughput unit, as ``(count, unit)``.
+        recording: all operations that the workers requested, as stored in ``program.json``.
+        ops: one worker's operation descriptors for each step.
+        times: the simulated times of each step.
+        ledger: all transfers, with start and end times.
+        memory: the memory estimate for one worker.
+        passes: ``(begin, end)`` of each forward and backward pass in the first step, in order.
+        notes: caveats to show with the results.
+        otherwise: an alternative gradient codec and the step time with it, if that choice is significant.
+        bottleneck_bytes_per_step: bytes that all workers send over the slow links, or None if there are no such links.
     """
 
     scenario: Scenario
@@ -70,62 +70,62 @@ class Planned:
     def __repr__(self) -> str:
         sent = math.fsum(self.sent.values())
         return (
-            f"<plan of {self.scenario.name}: {self.scenario.workers} workers, {format_time(self.step_seconds)} a step, "
-            f"in which each sends {format_size(sent)}; {format_size(self.memory.reserved())} of memory>"
+            f"<plan of {self.scenario.name}: {self.scenario.workers} workers, {format_time(self.step_seconds)} per "
+            f"step, {format_size(sent)} sent per worker per step; {format_size(self.memory.reserved())} of memory>"
         )
 
     @property
     def steps(self) -> int:
-        """How many were planned."""
+        """The number of estimated steps."""
         return len(self.ops)
 
     @cached_property
     def step_seconds(self) -> float:
-        """Simulated seconds of a step, on average over the steps."""
+        """The mean simulated duration of a step, in seconds."""
         return self.times[-1].simulated_seconds / self.steps
 
     @cached_property
     def split(self) -> dict[str, float]:
-        """Seconds of an average step: computing, exposed and hidden communication (as ``steps.parquet`` has them)."""
-        return {name: math.fsum(getattr(one, name) for one in self.times) / self.steps for name in SPLIT}
+        """Mean seconds per step of compute, exposed communication and hidden communication."""
+        return {name: math.fsum(getattr(timing, name) for timing in self.times) / self.steps for name in SPLIT}
 
     @cached_property
     def phases(self) -> dict[str, float]:
-        """Seconds of an average step from its start to the end of forward, on to that of backward, and the rest.
+        """Mean seconds per step in the forward, backward and optimizer phases.
 
-        Forward ends with its last computing, backward with its last computing or gradient reduction. They add up to the
-        step where all workers begin it together.
+        The forward phase ends with its last computation, and the backward phase with its last computation or gradient
+        reduction. The phases sum to the step time if all workers start the step together.
         """
         names = (*PASSES, OPTIMIZER)
-        return {name: math.fsum(one.phases[name] for one in self.times) / self.steps for name in names}
+        return {name: math.fsum(timing.phases[name] for timing in self.times) / self.steps for name in names}
 
     @cached_property
     def collectives(self) -> dict[str, float]:
-        """Collectives over each axis in an average step; those over replicas cross the slow links of HSDP."""
-        axes = sorted({axis for one in self.times for axis in one.collectives})
-        return {axis: sum(one.collectives[axis] for one in self.times) / self.steps for axis in axes}
+        """Mean number of collectives per step on each mesh axis. In HSDP, the replica axis crosses the slow links."""
+        axes = sorted({axis for timing in self.times for axis in timing.collectives})
+        return {axis: sum(timing.collectives[axis] for timing in self.times) / self.steps for axis in axes}
 
     @cached_property
     def flops(self) -> dict[str, float]:
-        """Operations of one worker in an average step, by purpose (:data:`COMPRESSED`: compression)."""
-        found: dict[str, float] = defaultdict(float)
+        """Mean FLOPs per worker and step, by purpose. The purposes in :data:`COMPRESSED` are compression work."""
+        totals: dict[str, float] = defaultdict(float)
         for op in self._computing:
-            found[op.purpose] += op.flops / self.steps
-        return dict(found)
+            totals[op.purpose] += op.flops / self.steps
+        return dict(totals)
 
     @cached_property
     def busy(self) -> dict[str, float]:
-        """Seconds that a worker of speed one computes in an average step, by purpose."""
+        """Mean compute seconds per step for a worker of relative speed 1, by purpose."""
         model = build_compute(self.scenario)
-        found: dict[str, float] = defaultdict(float)
+        totals: dict[str, float] = defaultdict(float)
         for ops in self.ops:
             for (wave, item), seconds in model.step_seconds(ops).items():
-                found[getattr(ops[wave][item], "purpose", "")] += seconds / self.steps
-        return dict(found)
+                totals[getattr(ops[wave][item], "purpose", "")] += seconds / self.steps
+        return dict(totals)
 
     @cached_property
     def compressing(self) -> float:
-        """Seconds for which a worker of speed one encodes, decodes and compresses in an average step."""
+        """Mean seconds per step that a worker of relative speed 1 spends encoding, decoding and compressing."""
         model = build_compute(self.scenario)
         coding = (
             model.roofline(work)
@@ -140,17 +140,17 @@ class Planned:
 
     @cached_property
     def sent(self) -> dict[tuple[str, str], float]:
-        """Bytes that one worker sends in an average step, on average over the workers, by (purpose, axis)."""
-        found: dict[tuple[str, str], float] = defaultdict(float)
+        """Mean bytes sent per worker and step, keyed by ``(purpose, axis)``."""
+        totals: dict[tuple[str, str], float] = defaultdict(float)
         columns = self.ledger.columns()
         for purpose, axis, size in zip(columns["purpose"], columns["axis"], columns["sent_bytes_total"], strict=True):
             assert isinstance(size, int)
-            found[str(purpose), str(axis)] += size / self.steps / self.scenario.workers
-        return dict(found)
+            totals[str(purpose), str(axis)] += size / self.steps / self.scenario.workers
+        return dict(totals)
 
     @cached_property
     def utilisation(self) -> float:
-        """Share (0 to 1) of an average step in which workers run the model forward and backward."""
+        """The fraction of step time that workers spend in the model's forward and backward passes."""
         useful = useful_seconds(self.ops, build_compute(self.scenario)) / self.steps
         return useful / self.step_seconds if self.step_seconds else 0.0
 
@@ -159,7 +159,7 @@ class Planned:
         return (op for ops in self.ops for wave in ops for op in wave if isinstance(op, ComputeOp))
 
     def to_dict(self) -> dict[str, Any]:
-        """Return everything for ``plan.json``."""
+        """Return the contents of ``plan.json``."""
         return {
             "name": self.scenario.name,
             "workers": self.scenario.workers,
@@ -192,26 +192,36 @@ class Planned:
 
 
 def plan(scenario: Scenario) -> Planned:
-    """Plan a scenario's ``steps`` first steps: nothing is trained, allocated or drawn.
+    """Estimate the first ``scenario.steps`` steps without training, allocating tensors or drawing random numbers.
 
     Raises:
-        InputError: for a scenario that cannot be run, or not from shapes alone, with the reason.
+        InputError: if the scenario is invalid or cannot be estimated from shapes alone.
     """
     if not scenario.schedule.timeless:
         raise InputError(
-            f"schedule.name: got {scenario.schedule.name!r}, whose workers take what arrives first, so that they have "
-            "no steps in common to plan; expected a schedule such as 'every_step' or 'gossip', or a small model's run"
+            f"schedule.name: got {scenario.schedule.name!r}, which depends on message arrival order, so its workers "
+            "have no common steps to estimate; expected a schedule such as 'every_step' or 'gossip', or run a small "
+            "model instead"
         )
     check_size(scenario, planned=True)
     with shapes_suffice(scenario):
         task = scenario.workload.build(scenario.seed, scenario.torch_dtype, META)
     job = build_job(scenario, fitted(scenario, task), planned=True)
-    follow = of_one_for_all if scenario.schedule.uniform else of_each
-    recording, ops, times, ledger, passes, held, slow, notes = follow(scenario, job)
+    estimate_steps = of_one_for_all if scenario.schedule.uniform else of_each
+    recording, ops, times, ledger, passes, held, slow_link_bytes, notes = estimate_steps(scenario, job)
     memory = memory_of(scenario, task, job.layout(), held, ops)
     parameters = sum(math.prod(param.shape) for unit in task.units for param in unit.params)
     sizes = parameters, task.samples_per_step, task.counted
     notes = (*job.notes, *notes)
     return Planned(
-        scenario, *sizes, recording, ops, times, ledger, memory, passes, notes, bottleneck_bytes_per_step=slow
+        scenario,
+        *sizes,
+        recording,
+        ops,
+        times,
+        ledger,
+        memory,
+        passes,
+        notes,
+        bottleneck_bytes_per_step=slow_link_bytes,
     )

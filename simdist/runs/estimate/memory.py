@@ -1,16 +1,14 @@
-"""A plan's memory: what one worker needs at the fullest moment of a step, and whether its device has it.
+"""Estimate of one worker's peak memory, and whether it fits on the device.
 
-What a worker holds between steps is its program's own meta state (:meth:`Program.held`); what comes and goes
-in a step is :class:`simdist.parallelism.memory_model.Residence`'s matter. A GPU's caching allocator *reserves* more than is
-in use: it has a pool for each stream, and what one pool has is of no use to another. FSDP2 gathers and reduces on
-streams of their own, so that their buffers come on top of the fullest moment of the passes.
+Memory that persists between steps is measured from the program's state on meta tensors (:meth:`Program.held`).
+Transient memory within a step is modeled by :class:`simdist.parallelism.memory_model.Residence`. A GPU's caching
+allocator *reserves* more than is in use, because each stream has its own pool. FSDP2 runs all-gather and reduce-scatter
+on separate streams, so their buffers add to the peak of the forward and backward passes.
 
-The *working format* is ``precision.param_dtype``, or where that is not given the format in which parameters arrive
-(``wire.params``: 2 bytes a number for bf16), as with FSDP2's mixed precision; where that is no format for numbers but a
-code, the run's own.
+The *compute dtype* is ``precision.param_dtype``. If that is unset, it is the dtype in which parameters are gathered
+(``wire.params``), as in FSDP2 mixed precision. If ``wire.params`` is not a plain cast, it is the run's ``dtype``.
 
-Not counted: what the allocator loses between blocks that are in use, workspace of kernels, what NCCL and the driver
-take.
+Allocator fragmentation, kernel workspaces, and memory used by NCCL and the driver are not counted.
 """
 
 from __future__ import annotations
@@ -34,30 +32,30 @@ if TYPE_CHECKING:
     from simdist.scenario import Scenario
     from simdist.workloads.workload import Task
 
-#: what a moment's parts are called
+#: Display labels for the components of peak memory.
 AT_PEAK = {
     "parameters": "gathered parameters",
-    "buffers": "buffers of gathers",
+    "buffers": "all-gather buffers",
     "unreduced": "gradients and buffers",
     "reduced": "reduced gradients",
     "activations": "activations",
     "working": "working tensors",
 }
-#: published runs of FSDP2 reserved up to this much more than is reckoned here (pytorch/torchtitan#165: 28.9 GiB)
+#: Safety margin: published FSDP2 runs reserved up to this multiple of the estimate (pytorch/torchtitan#165: 28.9 GiB).
 SPARE = 1.16
 WAYS: tuple[Checkpointing, ...] = get_args(Checkpointing)
 
 
 @dataclass(frozen=True)
 class PeakMemory:
-    """Bytes of one worker.
+    """Memory estimate for one worker, in bytes.
 
     Attributes:
-        held: between steps, by what they are.
-        moments: of a step, by what is kept of activations: those ways that the module can run.
-        chosen: which of these ways the run takes.
-        device: what there is; None: not known.
-        known: whether the workload says what its activations take; they count as nothing where it does not.
+        held: bytes that persist between steps, by category.
+        moments: memory snapshots over one step, for each activation checkpointing mode that the model supports.
+        chosen: the activation checkpointing mode of the run.
+        device: the device's capacity, or None if unknown.
+        known: whether the workload reports its activation sizes. If not, activations count as zero.
     """
 
     held: Mapping[str, float]
@@ -67,22 +65,22 @@ class PeakMemory:
     known: bool = True
 
     def peak(self, way: Checkpointing | None = None) -> Moment:
-        """Return the fullest moment of a step."""
+        """Return the snapshot with the highest memory use in a step."""
         return max(self.moments[way or self.chosen], key=lambda moment: moment.total)
 
     def in_use(self, way: Checkpointing | None = None) -> float:
-        """Return what is there at the fullest moment."""
+        """Return the bytes allocated at the peak."""
         return sum(self.held.values()) + self.peak(way).total
 
     def reserved(self, way: Checkpointing | None = None) -> float:
-        """Return what the allocator takes from the device: the most of each stream's pool."""
+        """Return the bytes reserved by the caching allocator, summing the peak of each stream's pool."""
         moments = self.moments[way or self.chosen]
         pools = zip(*(moment.pools for moment in moments), strict=True)
         return sum(self.held.values()) + sum(float(max(pool)) for pool in pools)
 
     @property
     def verdict(self) -> str:
-        """Whether it fits the device, and with how much activation checkpointing."""
+        """A short statement of whether the run fits on the device, and which activation checkpointing it needs."""
         if self.device is None:
             return "size of the device's memory not known"
         unknown = "" if self.known else " without activations, which are not known"
@@ -97,7 +95,7 @@ class PeakMemory:
         return f"too tight{unknown}" if self.in_use() <= self.device else "does not fit"
 
     def to_dict(self) -> dict[str, Any]:
-        """Return every part, the sums and the verdict, for ``plan.json``."""
+        """Return the components, totals and verdict for ``plan.json``."""
         peak = self.peak()
         return {
             **summarize_memory(sum(self.held.values()), self.moments, self.known),
@@ -114,19 +112,19 @@ class PeakMemory:
 def memory_of(
     scenario: Scenario, task: Task, layout: Layout, held: Mapping[str, float], ops: Sequence[StepOps]
 ) -> PeakMemory:
-    """Return the memory of one worker.
+    """Estimate the peak memory of one worker.
 
     Args:
-        layout: how the task is sharded.
-        held: bytes between steps.
-        ops: descriptors of steps.
+        layout: the sharding of the task's parameters.
+        held: bytes that persist between steps, by category.
+        ops: the operation descriptors of each step.
     """
     working = working_format(scenario)
     widths = Widths(scenario.torch_dtype.itemsize, working.itemsize, reduced_format(scenario).itemsize)
     moments, known = dict[Checkpointing, Sequence[Moment]](), True
-    for way in WAYS:
-        footprints = task.footprints(working, way)
-        if footprints is None and way != scenario.activation_checkpointing:
+    for mode in WAYS:
+        footprints = task.footprints(working, mode)
+        if footprints is None and mode != scenario.activation_checkpointing:
             continue
         known = known and footprints is not None
         residence = Residence(
@@ -136,34 +134,34 @@ def memory_of(
             ahead=scenario.overlap.gathered_ahead,
             micros=scenario.accumulate,
             reduces_last=scenario.accumulate_sync == "last",
-            update=_whole_matrices(ops),
+            update=_peak_optimizer_bytes(ops),
         )
-        moments[way] = residence.moments()
+        moments[mode] = residence.moments()
     return PeakMemory(dict(held), moments, scenario.activation_checkpointing, scenario.compute.memory_bytes, known)
 
 
 def working_format(scenario: Scenario) -> torch.dtype:
-    """Return the number format that the passes work with (see the head of this file)."""
+    """Return the compute dtype of the forward and backward passes, as defined in the module docstring."""
     if scenario.precision.param_dtype is not None:
         return torch_dtype(scenario.precision.param_dtype)
-    return _arriving(scenario, "params")
+    return _wire_dtype(scenario, "params")
 
 
 def reduced_format(scenario: Scenario) -> torch.dtype:
-    """Return the number format in which gradients are reduced."""
+    """Return the dtype in which gradients are reduced."""
     if scenario.precision.reduce_dtype is not None:
         return torch_dtype(scenario.precision.reduce_dtype)
-    return _arriving(scenario, "grads")
+    return _wire_dtype(scenario, "grads")
 
 
-def _arriving(scenario: Scenario, role: str) -> torch.dtype:
-    """Return the format of what a codec is for; a code that is no number format stands for the run's own."""
+def _wire_dtype(scenario: Scenario, role: str) -> torch.dtype:
+    """Return the dtype that the codec for ``role`` casts to, or the run's dtype if the codec is not a cast."""
     codec = codec_named(scenario.codecs[role])
     return codec.dtype if isinstance(codec, Cast) else scenario.torch_dtype
 
 
-def _whole_matrices(ops: Sequence[StepOps]) -> float:
-    """Return the bytes of what an update collects at once."""
+def _peak_optimizer_bytes(ops: Sequence[StepOps]) -> float:
+    """Return the most bytes that the optimizer's collectives carry in one wave (a batch of concurrent operations)."""
     waves = (wave for step in ops for wave in step)
     return max(
         (

@@ -1,4 +1,4 @@
-"""From a model's name, a module or a scenario to the scenarios of a plan."""
+"""Construction of the scenarios for ``simdist plan`` from a preset name, a module or a scenario file."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ from simdist.scenario.overrides import INNER, override
 from simdist.workloads.module_adapter.meta_module import ModuleShapes
 from simdist.workloads.presets import presets
 
-#: what is assumed where a model comes without a scenario: FSDP2 in mixed precision on a server of 8 H100, whose NVLink
-#: joins them; more workers are more servers, with a card of 400 Gbit/s for each GPU
+#: Defaults for a model given without a scenario: mixed-precision FSDP2 on one server of 8 H100s connected by NVLink.
+#: Additional workers add servers, with one 400 Gbit/s NIC per GPU.
 BASE: dict[str, Any] = {
     "steps": 1,
     "mesh": {"replicas": 1, "shards": 8},
@@ -31,9 +31,9 @@ BASE: dict[str, Any] = {
     "overlap": {"policy": "fsdp"},
     "precision": {"output_dtype": "float32"},
 }
-#: keys whose values need no title
-_NAMES = (LABEL, "optimizer", "optimizer.name")
-#: what NCCL reckons with inside a server of other GPUs (docs/collectives.md)
+#: Keys whose values are shown without a ``key=`` prefix.
+_UNTITLED_KEYS = (LABEL, "optimizer", "optimizer.name")
+#: Intra-server settings that NCCL assumes for other GPUs (docs/collectives.md).
 SERVERS: dict[str, dict[str, Any]] = {
     "a100": {"network.server_bandwidth": "1920Gbit/s", "network.collectives": "nccl(gpu=a100)"},
 }
@@ -42,55 +42,55 @@ SERVERS: dict[str, dict[str, Any]] = {
 def combinations(
     model: str | Scenario | Sweep, fixed: Mapping[str, Any], varied: Mapping[str, list[Any]]
 ) -> dict[str, Scenario]:
-    """Return the scenario of every combination of values, by a name for tables and folders.
+    """Return one scenario per combination of values, keyed by a name suitable for tables and folders.
 
-    Of a sweep that is each of its methods with all of these, but for its seeds, which no plan depends on. An optimizer
-    that is chosen by its name gets what it cannot be without (:meth:`Rule.to_plan`). Where no steps are asked for they
-    are as many as differ from each other: one under most methods, also of a scenario file.
+    For a sweep, each method is combined with all values; seeds are dropped because they do not affect an estimate. An
+    optimizer selected by name gets defaults for its required settings (:meth:`Rule.to_plan`). Unless ``steps`` is
+    overridden, it is set to one full cycle of the schedule and optimizer (usually 1), even for a scenario file.
 
     Raises:
-        InputError: when the model is not known, or a combination is no valid scenario.
+        InputError: if the model is unknown or a combination is not a valid scenario.
     """
-    sweep = _sweep(model)
-    assumed = isinstance(model, str) and not Path(model).exists()  # nobody said anything of a network
+    sweep = _as_sweep(model)
+    uses_defaults = isinstance(model, str) and not Path(model).exists()  # a bare model specifies no network
     fixed = {**sweep.fixed, **fixed}
     over = {**{key: values for key, values in sweep.over.items() if key != "seed"}, **varied}
     check_apart(fixed, over)
     check_methods(sweep.methods, fixed, over)
     POINTS.check(max(1, len(sweep.methods)) * math.prod(map(len, over.values())), " x ".join(over))
     titles = short_keys(list(over))
-    found: dict[str, Scenario] = {}
+    scenarios: dict[str, Scenario] = {}
     named = [({LABEL: label}, keys) for label, keys in sweep.methods.items()] or [({}, {})]
     for (label, keys), *values in itertools.product(named, *over.values()):
         point = {**label, **dict(zip(over, values, strict=True))}
         shown = ",".join(
-            value_label(value) if key in _NAMES else f"{titles[key]}={value_label(value)}"
+            value_label(value) if key in _UNTITLED_KEYS else f"{titles[key]}={value_label(value)}"
             for key, value in point.items()
         )
         name = re.sub(r"[^\w.,=+-]+", "-", shown)[:100].strip("-.") or sweep.base.name
-        if name in found:
+        if name in scenarios:
             raise InputError(f"got the combination {shown} twice; expected different values for each key")
-        said = {"steps": 1, **keys, **fixed, **point}
-        if assumed and "network" not in said:
-            said = {**_servers(said), **said}
-        scenario = override(sweep.base, _completed(said, sweep.base))
+        overrides = {"steps": 1, **keys, **fixed, **point}
+        if uses_defaults and "network" not in overrides:
+            overrides = {**_server_defaults(overrides), **overrides}
+        scenario = override(sweep.base, _expand_optimizer(overrides, sweep.base))
         cycle = math.lcm(scenario.schedule.cycle_on(scenario.mesh.shape), scenario.optimizer.cycle)
-        found[name] = scenario if {"steps"} & {*keys, *fixed, *point} else override(scenario, {"steps": cycle})
-    return found
+        scenarios[name] = scenario if {"steps"} & {*keys, *fixed, *point} else override(scenario, {"steps": cycle})
+    return scenarios
 
 
-def _servers(said: Mapping[str, Any]) -> dict[str, Any]:
-    """Return what joins the GPUs of a server, where nobody has said anything of it."""
-    own = SERVERS.get(str(said.get("compute.device")), {})
-    topology = str(said.get("network.topology", BASE["network"]["topology"]))
+def _server_defaults(overrides: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the default intra-server link settings for the selected device and topology."""
+    defaults = SERVERS.get(str(overrides.get("compute.device")), {})
+    topology = str(overrides.get("network.topology", BASE["network"]["topology"]))
     if topology == BASE["network"]["topology"]:
-        return own
-    given = {key: own.get(f"network.{source}") for key, source in INNER.get(topology, {}).items()}
+        return defaults
+    given = {key: defaults.get(f"network.{source}") for key, source in INNER.get(topology, {}).items()}
     return {f"network.{key}": value for key, value in given.items() if value}
 
 
-def _sweep(model: str | Scenario | Sweep) -> Sweep:
-    """Return what a model stands for: a scenario is a sweep of one."""
+def _as_sweep(model: str | Scenario | Sweep) -> Sweep:
+    """Convert a model argument to a sweep. A single scenario becomes a sweep with one point."""
     if isinstance(model, Sweep):
         return model
     if isinstance(model, Scenario):
@@ -109,8 +109,8 @@ def _sweep(model: str | Scenario | Sweep) -> Sweep:
     return loaded if isinstance(loaded, Sweep) else Sweep(base=loaded)
 
 
-def _completed(changes: Mapping[str, Any], base: Scenario) -> dict[str, Any]:
-    """Return the changes with an optimizer that is chosen anew given as a whole section, complete."""
+def _expand_optimizer(changes: Mapping[str, Any], base: Scenario) -> dict[str, Any]:
+    """Return ``changes`` with a newly selected optimizer expanded to a full section, including required settings."""
     chosen = changes.get("optimizer", changes.get("optimizer.name"))
     section = {"name": chosen} if isinstance(chosen, str) else chosen
     if not isinstance(section, Mapping) or "name" not in section:
@@ -119,5 +119,5 @@ def _completed(changes: Mapping[str, Any], base: Scenario) -> dict[str, Any]:
         return dict(changes)
     rest = {key: value for key, value in changes.items() if key not in ("optimizer", "optimizer.name")}
     given = {*section, *(key.split(".")[1] for key in rest if key.startswith("optimizer."))}
-    made: Any = OPTIMIZER.class_of(section["name"])
-    return {**rest, "optimizer": {**section, **made.to_plan(given)}}
+    optimizer_class: Any = OPTIMIZER.class_of(section["name"])
+    return {**rest, "optimizer": {**section, **optimizer_class.to_plan(given)}}

@@ -1,6 +1,7 @@
-"""The steps of a plan: programs on meta tensors, priced by the clocks of a run.
+"""Step estimates from running worker programs on meta tensors against the simulated clock.
 
-Where all workers ask for the same, one stands for all. Else each one's program is followed.
+For a uniform schedule, one worker represents all workers. Otherwise, every worker's program is run. A *wave* is a batch
+of operations that a worker requests together.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ if TYPE_CHECKING:
 
 
 class _Span(NamedTuple):
-    """When an item of a wave runs, in seconds from the start of its step."""
+    """The start and end of one operation, in seconds from the start of its step."""
 
     wave: int
     op: Op
@@ -51,11 +52,11 @@ class _Span(NamedTuple):
 
 @dataclass(frozen=True)
 class StepSeconds:
-    """The times of one step, as ``steps.parquet`` has them, and those of its phases (``Planned.phases``).
+    """The simulated times of one step: the ``steps.parquet`` columns and the duration of each phase.
 
     Attributes:
-        collectives: how many go one after the other over each axis; what travels as one is one.
-        sent: bytes, by all workers.
+        collectives: the number of sequential collectives on each mesh axis. Fused collectives count once.
+        sent: bytes sent by all workers.
     """
 
     simulated_seconds: float
@@ -68,7 +69,11 @@ class StepSeconds:
 
 
 class PlannedSteps(NamedTuple):
-    """See :class:`simdist.runs.estimate.core.Planned`; ``held``: bytes of a worker after the last step."""
+    """The per-step results from which :class:`simdist.runs.estimate.core.Planned` is built.
+
+    Attributes:
+        held: bytes that one worker holds after the last step, by category.
+    """
 
     recording: Recording
     ops: Sequence[StepOps]
@@ -81,79 +86,81 @@ class PlannedSteps(NamedTuple):
 
 
 def of_one_for_all(scenario: Scenario, job: Job) -> PlannedSteps:
-    """Plan a uniform schedule."""
+    """Estimate the steps of a uniform schedule by running one representative worker."""
     pricer = build_pricer(scenario)
-    ops, held = _recorded(scenario, job)
-    # the ledger asks for plans by the step alone: what the pricer knows of thousands of workers can go
-    chosen = {one: pricer.plans(one) for one in set(ops)}
-    ledger, clock, times = Ledger(scenario.mesh.shape, chosen.__getitem__), LockstepClock(pricer), []
+    ops, held = _record_steps(scenario, job)
+    # Keep only the chosen algorithms, so that the ledger does not keep the step-time model's large caches alive.
+    algorithms = {step_ops: pricer.plans(step_ops) for step_ops in set(ops)}
+    ledger, clock, times = Ledger(scenario.mesh.shape, algorithms.__getitem__), LockstepClock(pricer), []
     recording, passes = ProgramFile(), list[tuple[float, float]]()
-    for step, one in enumerate(ops, 1):
-        found = clock.advance(one)
-        timing = found.timing
-        spans = [_Span(w, op, *timing.waves[w][item]) for w, wave in enumerate(one) for item, op in enumerate(wave)]
+    for step, step_ops in enumerate(ops, 1):
+        step_times = clock.advance(step_ops)
+        timing = step_times.timing
+        spans = [
+            _Span(w, op, *timing.waves[w][item]) for w, wave in enumerate(step_ops) for item, op in enumerate(wave)
+        ]
         axes = Counter(task.collective.axis for task in timing.graph.tasks if task.collective and not task.free)
-        seconds = {name: getattr(found, name) for name in TIMES}
+        seconds = {name: getattr(step_times, name) for name in TIMES}
         phases = _phases(spans, timing.duration)
-        times.append(StepSeconds(**seconds, phases=phases, collectives=axes, sent=ledger.step_bytes(one)))
+        times.append(StepSeconds(**seconds, phases=phases, collectives=axes, sent=ledger.step_bytes(step_ops)))
         passes = passes or _passes(spans)
-        ledger.add_step(step, one, collective_times(one, found))
-        recording.add(one)
-    slow = build_link_traffic(scenario, pricer.network).count_per_step(ledger.count_transfers(), len(ops))
-    return PlannedSteps(recording, ops, times, ledger, passes, held, slow)
+        ledger.add_step(step, step_ops, collective_times(step_ops, step_times))
+        recording.add(step_ops)
+    slow_link_bytes = build_link_traffic(scenario, pricer.network).count_per_step(ledger.count_transfers(), len(ops))
+    return PlannedSteps(recording, ops, times, ledger, passes, held, slow_link_bytes)
 
 
-def _recorded(scenario: Scenario, job: Job) -> tuple[list[StepOps], dict[str, float]]:
-    """Return the descriptors of every step, and what a worker holds after the last one."""
+def _record_steps(scenario: Scenario, job: Job) -> tuple[list[StepOps], dict[str, float]]:
+    """Return the operation descriptors of each step, and the bytes that a worker holds after the last step."""
     program, wiring = scenario.schedule.program(job), build_wiring(scenario)
     mesh, seed, last = scenario.mesh.shape, scenario.seed, scenario.steps
     ops: list[StepOps] = []
     with shapes_suffice(scenario), nothing_drawn() as watched, shape_engine(program, mesh, wiring, seed) as engine:
-        form = _form(engine.states)
-        # steps that left states as they found them, but for values that nobody looked at
-        settled: dict[Hashable, int] = {}
+        structure = _state_structure(engine.states)
+        # Step kind -> an earlier step that can be reused: it kept the state's structure and read no tensor values.
+        reusable: dict[Hashable, int] = {}
         for step in range(1, last + 1):
             kind = scenario.schedule.kind(step)
-            # the schedule's word is put to the test where programs tend to differ: at both ends
-            if kind in settled and 2 < step < last - 1:
-                ops.append(ops[settled[kind] - 1])
+            # Always run the first and last two steps, where programs tend to differ, to verify ``Schedule.kind``.
+            if kind in reusable and 2 < step < last - 1:
+                ops.append(ops[reusable[kind] - 1])
                 continue
             watched.read = False
             (outcome,) = engine.steps(step, step)
-            if kind in settled and not watched.read and outcome.ops != ops[settled[kind] - 1]:
+            if kind in reusable and not watched.read and outcome.ops != ops[reusable[kind] - 1]:
                 raise InputError(
-                    f"schedule {scenario.schedule.name!r}: got kind() {kind!r} for steps {settled[kind]} and {step}, "
-                    "which ask for different things; expected one kind only for steps that ask for the same: mend "
-                    "kind(), or leave it out"
+                    f"schedule {scenario.schedule.name!r}: got kind() {kind!r} for steps {reusable[kind]} and {step}, "
+                    "which request different operations; expected equal kinds only for steps with identical "
+                    "requests: fix kind(), or remove it"
                 )
-            # equal steps share their descriptors, so that they are looked at once
+            # Identical steps share one descriptor object, so that it is processed only once.
             ops.append(next((known for known in ops[-1:] if known == outcome.ops), outcome.ops))
-            before, form = form, _form(engine.states)
-            if form != before:
-                settled.clear()
+            before, structure = structure, _state_structure(engine.states)
+            if structure != before:
+                reusable.clear()
             elif not watched.read:
-                settled[kind] = step
+                reusable[kind] = step
         (state,) = engine.states
         return ops, program.held(shape_worker(mesh, 0, seed), state)
 
 
-def _form(state: Any) -> Hashable:
-    """Return all of a state but its tensors' values."""
+def _state_structure(state: Any) -> Hashable:
+    """Return a hashable summary of ``state`` in which each tensor is replaced by its shape and dtype."""
     if isinstance(state, Tensor):
         return state.shape, state.dtype
     if isinstance(state, Mapping):
-        return tuple((key, _form(value)) for key, value in state.items())
-    return tuple(map(_form, state)) if isinstance(state, (tuple, list)) else state
+        return tuple((key, _state_structure(value)) for key, value in state.items())
+    return tuple(map(_state_structure, state)) if isinstance(state, (tuple, list)) else state
 
 
-class _Books(ByStep):
-    """Keeps what one worker has asked for, and when that ran, by step."""
+class _WorkerAccounting(ByStep):
+    """Accounting that also records one selected worker's operations and their times, by step."""
 
     def follow(self, worker: int) -> None:
         self._followed = worker
         self.waves: dict[int, StepOps] = defaultdict(tuple)
         self.spans: dict[int, list[_Span]] = defaultdict(list)
-        #: when it began each step, and ended the last
+        #: Start time of each of the worker's steps, followed by the end time of the last.
         self.starts = [0.0]
 
     def asked(self, worker: int, step: int, ops: WaveOps) -> None:
@@ -175,37 +182,40 @@ class _Books(ByStep):
 
 
 def of_each(scenario: Scenario, job: Job) -> PlannedSteps:
-    """Plan a timeless schedule whose workers ask for different things."""
+    """Estimate the steps of a timing-independent, non-uniform schedule by running every worker."""
     mesh, seed, workers = scenario.mesh.shape, scenario.seed, range(scenario.workers)
     FOLLOWED_STEPS.check(mesh.workers * scenario.steps * scenario.accumulate, "mesh, steps")
     script, recording, timeline = build_script(scenario, job), Transcript(mesh.workers), build_timeline(scenario)
     pricer = build_pricer(scenario)
     ledger, rows = Ledger(mesh, pricer.plans), list[tuple[int, dict[str, Any]]]()
-    books = _Books(ledger, timeline, mesh.workers, lambda sent, row: rows.append((sent, row)))
+    accounting = _WorkerAccounting(ledger, timeline, mesh.workers, lambda sent, row: rows.append((sent, row)))
     engine = LocalEventEngine(script, mesh, build_wiring(scenario), seed, shape_worker)
     with shapes_suffice(scenario), nothing_drawn(), engine:
-        EventLoop(engine, free_timeline(mesh.replicas, mesh.shards), Unpriced(books), recording).run()
-        held = [script.program.held(shape_worker(mesh, one, seed), engine.block.state(one)) for one in workers]
+        EventLoop(engine, free_timeline(mesh.replicas, mesh.shards), Unpriced(accounting), recording).run()
+        held = [script.program.held(shape_worker(mesh, worker, seed), engine.block.state(worker)) for worker in workers]
     flops = [sum(op.flops for op in wave if isinstance(op, ComputeOp)) for wave in recording.waves]
-    books.follow(busiest := max(workers, key=lambda one: sum(flops[wave] for wave in recording.asked[one])))
-    StepReplay(timeline, books, recording).run()
-    books.finish(None)
-    books.starts += [books.starts[-1]] * len(rows)  # it may have left before the others
+    accounting.follow(busiest := max(workers, key=lambda worker: sum(flops[wave] for wave in recording.asked[worker])))
+    StepReplay(timeline, accounting, recording).run()
+    accounting.finish(None)
+    accounting.starts += [accounting.starts[-1]] * len(rows)  # the selected worker may have finished before the others
     ops, times = [], []
     for step, (sent, row) in enumerate(rows, 1):
-        spans = books.spans[step]
+        spans = accounting.spans[step]
         spans.sort(key=lambda span: span.wave)
         fused = {(op.axis, op.op, begin, end) for _, op, begin, end in spans if isinstance(op, CollectiveOp)}
-        phases, axes = _phases(spans, books.starts[step] - books.starts[step - 1]), Counter(axis for axis, *_ in fused)
+        phases, axes = (
+            _phases(spans, accounting.starts[step] - accounting.starts[step - 1]),
+            Counter(axis for axis, *_ in fused),
+        )
         times.append(StepSeconds(**{name: row[name] for name in TIMES}, phases=phases, collectives=axes, sent=sent))
-        ops.append(books.waves[step])
+        ops.append(accounting.waves[step])
     note = (
-        f"workers differ: bytes are their mean; phases, FLOPs and utilisation are worker {busiest}'s, as none computes "
-        "more; memory is the fullest one's, without messages under way"
+        f"workers differ: bytes are the mean over workers; phases, FLOPs and utilization are for worker {busiest}, "
+        "which computes the most; memory is the maximum over workers, excluding messages in flight"
     )
-    fullest = max(held, key=lambda one: sum(one.values()))
-    slow = build_link_traffic(scenario, pricer.network).count_per_step(ledger.count_transfers(), len(ops))
-    return PlannedSteps(recording, ops, times, ledger, _passes(books.spans[1]), fullest, slow, (note,))
+    max_held = max(held, key=lambda worker: sum(worker.values()))
+    slow_link_bytes = build_link_traffic(scenario, pricer.network).count_per_step(ledger.count_transfers(), len(ops))
+    return PlannedSteps(recording, ops, times, ledger, _passes(accounting.spans[1]), max_held, slow_link_bytes, (note,))
 
 
 def _passes(spans: Sequence[_Span]) -> list[tuple[float, float]]:
@@ -213,44 +223,49 @@ def _passes(spans: Sequence[_Span]) -> list[tuple[float, float]]:
     for span in spans:
         if getattr(span.op, "purpose", "") in PASSES:
             waves[span.wave].append(span)
-    return [(min(span.begin for span in own), max(span.end for span in own)) for own in waves.values()]
+    return [(min(span.begin for span in wave), max(span.end for span in wave)) for wave in waves.values()]
 
 
 def _phases(spans: Sequence[_Span], duration: float) -> dict[str, float]:
-    """Cut a step where forward passes end and where backward passes and their reductions do; micro-batches add up."""
-    found, now, before, end = dict.fromkeys((*PASSES, OPTIMIZER), 0.0), PASSES[0], 0.0, 0.0
+    """Split a step's duration into forward, backward (with gradient reduction) and optimizer phases.
+
+    Phases are summed over micro-batches.
+    """
+    seconds, current, start, end = dict.fromkeys((*PASSES, OPTIMIZER), 0.0), PASSES[0], 0.0, 0.0
     for span in spans:
         purpose = getattr(span.op, "purpose", "")
         phase = PASSES[1] if purpose == "grad_reduce" else purpose
         if phase not in PASSES:
             continue
-        if phase != now:
-            found[now] += end - before
-            now, before = phase, end
+        if phase != current:
+            seconds[current] += end - start
+            current, start = phase, end
         end = max(end, span.end)
-    found[now] += end - before
-    found[OPTIMIZER] = duration - end
-    return found
+    seconds[current] += end - start
+    seconds[OPTIMIZER] = duration - end
+    return seconds
 
 
 @contextmanager
 def shapes_suffice(scenario: Scenario) -> Iterator[None]:
-    """Turn what meta tensors raise when somebody asks for their values into a message."""
+    """Convert errors from running on meta tensors, such as reading their values, into user-facing errors."""
     try:
         yield
     except InputError:
         raise
-    except Exception as error:  # torch raises several kinds, and a user's class whatever it makes of them
+    except Exception as error:  # PyTorch raises several types, and user code may wrap them
         cause = error.__cause__ if isinstance(error, SimdistError) and error.__cause__ is not None else error
         if "size calculation overflowed" in str(cause):
             raise InputError(
-                f"got workload {scenario.workload.name!r} with a tensor of more bytes than 64 bits can count "
+                f"got workload {scenario.workload.name!r} with a tensor whose size in bytes overflows 64 bits "
                 f"({str(cause).partition('sizes=')[2]}); expected a smaller model or batch"
             ) from error
         if "meta" not in str(cause):
             if isinstance(error, SimdistError):
                 raise
-            raise ProgramError(f"{type(error).__name__}: {error}; `simdist --debug plan ...` shows where") from error
+            raise ProgramError(
+                f"{type(error).__name__}: {error}; `simdist --debug plan ...` shows the traceback"
+            ) from error
         frames = traceback.extract_tb(cause.__traceback__)
         ours = [frame for frame in frames if "site-packages" not in frame.filename] or frames
         where = f"{Path(ours[-1].filename).name}, line {ours[-1].lineno}"
@@ -258,8 +273,9 @@ def shapes_suffice(scenario: Scenario) -> Iterator[None]:
         methods += [] if scenario.schedule.name in schedules.names() else [scenario.schedule.name]
         reason = str(cause).strip().partition("\n")[0]
         raise InputError(
-            f"got {', '.join(map(repr, methods))}, of which one reads values of tensors ({where}: {reason}); a plan "
-            "has shapes only: expected methods whose messages and steps do not depend on values, or a small model's run"
+            f"got {', '.join(map(repr, methods))}, one of which reads tensor values ({where}: {reason}), but `simdist "
+            "plan` only has shapes; expected methods whose messages and steps do not depend on values, or run a "
+            "small model instead"
         ) from error
 
 

@@ -1,4 +1,4 @@
-"""What an event loop tells, put into the ledger, the rows of ``steps.parquet``, and a time line."""
+"""Event-loop listeners that fill the ledger, the rows of ``steps.parquet`` and the trace."""
 
 from __future__ import annotations
 
@@ -17,18 +17,18 @@ from simdist.timing.event.clock import Timeline
 from simdist.timing.event.types import DIAGNOSTIC, Event
 from simdist.timing.lockstep_clock import Exposure
 
-#: takes the bytes that all workers sent in a step, and its other columns
+#: Callback that receives the bytes sent by all workers in a step, and the step's other columns.
 AddRow = Callable[[int, dict[str, Any]], None]
 
 
 class EventBooks(ABC):
-    """Hears what happens and books it.
+    """Base class for listeners that record the transfers and step times of an event loop.
 
     Args:
-        note: takes the step and the rest of a diagnostic row.
+        note: callback that receives a step number and a diagnostics row.
 
     Attributes:
-        step: the last one that has a row.
+        step: the last step for which a row was added.
     """
 
     def __init__(
@@ -48,8 +48,8 @@ class EventBooks(ABC):
         self._seconds = 0.0
         self._busy = 0.0
         self._exposure = Exposure()
-        self._drawn: list[Event] = []
-        self._drawn_until = math.inf
+        self._traced: list[Event] = []
+        self._trace_until = math.inf
 
     @abstractmethod
     def asked(self, worker: int, step: int, ops: WaveOps) -> None: ...
@@ -58,8 +58,8 @@ class EventBooks(ABC):
         self.note(row.get("step", step), {key: value for key, value in row.items() if key != "step"})
 
     def over(self, event: Event, step: int) -> None:
-        if event.start < self._drawn_until:
-            self._drawn.append(event)
+        if event.start < self._trace_until:
+            self._traced.append(event)
         op = event.op
         if isinstance(op, CollectiveOp) and op.purpose != DIAGNOSTIC:
             assert event.plan is not None
@@ -69,19 +69,19 @@ class EventBooks(ABC):
 
     @abstractmethod
     def transferred(self, event: Event, step: int, entry: Entry) -> None:
-        """Book a transfer that is over."""
+        """Record a completed transfer."""
 
     @abstractmethod
     def reported(self, worker: int, report: Reported) -> None: ...
 
     def finish(self, trace: PerfettoTrace | None) -> dict[str, Any]:
-        """Draw what began before the steps that fit into a time line were over, and return the summary's byte counts.
+        """Add the events of the traced steps to ``trace``, and return the byte counts for the summary.
 
-        These hold what travelled after the last step, too: they are the ledger's own totals.
+        The counts are the ledger's totals, so they include transfers after the last step.
         """
         if trace is not None:
-            for event in sorted(self._drawn, key=lambda event: event.start):
-                if event.start < self._drawn_until:
+            for event in sorted(self._traced, key=lambda event: event.start):
+                if event.start < self._trace_until:
                     trace.add_event(event.op, event.members, event.start, event.end)
         total = self.ledger.total_bytes
         return {
@@ -90,24 +90,24 @@ class EventBooks(ABC):
         }
 
     def _row(self, step: int, seconds: float, busy: float, sent: int, report: dict[str, Any]) -> None:
-        """Add a step's row; ``seconds`` and ``busy``, the workers' mean time of computing, count from the beginning."""
+        """Add the row for ``step``. ``seconds`` and ``busy`` (mean compute time per worker) are cumulative."""
         self.step = step
         if step == DRAWN_STEPS:
-            self._drawn_until = seconds
-        passed, computed = seconds - self._seconds, busy - self._busy
+            self._trace_until = seconds
+        elapsed, computed = seconds - self._seconds, busy - self._busy
         self._seconds, self._busy = seconds, busy
         times = {
             "simulated_seconds": seconds,
             "compute_seconds": computed,
-            "exposed_comm_seconds": self._exposure.of(passed, computed),
+            "exposed_comm_seconds": self._exposure.of(elapsed, computed),
         }
         self.add_row(sent, {"step": step, **report, **times})
 
 
 class ByArrival(EventBooks):
-    """Books of programs that depend on time: steps are those of the worker that reports anything.
+    """Accounting for timing-dependent programs, in which the reporting worker defines the steps.
 
-    A transfer is booked under the step that was under way when it ended: the last reported one plus one.
+    A transfer is attributed to the step in progress when it completes, which is the last reported step plus one.
     """
 
     _sent = 0
@@ -119,15 +119,15 @@ class ByArrival(EventBooks):
         self._sent += entry.sent_bytes_total
 
     def reported(self, worker: int, report: Reported) -> None:
-        step, numbers = report
-        if numbers:
+        step, metrics = report
+        if metrics:
             busy = sum(map(self.timeline.compute_seconds, range(self.workers))) / self.workers
             sent, self._sent = self._sent, 0
-            self._row(step, self.timeline.clock(worker), busy, sent, numbers)
+            self._row(step, self.timeline.clock(worker), busy, sent, metrics)
 
 
-class _Ended(NamedTuple):
-    """When a worker ended a step, how long it had computed by then, how much of the step's traffic hid, its report."""
+class _StepEnd(NamedTuple):
+    """A worker's clock, cumulative compute time, hidden communication time and metrics at the end of a step."""
 
     seconds: float
     busy: float
@@ -136,80 +136,82 @@ class _Ended(NamedTuple):
 
 
 class ByStep(EventBooks):
-    """Books of programs that do not depend on time: each worker takes its steps at its own pace.
+    """Accounting for timing-independent programs, in which each worker steps at its own pace.
 
-    A transfer belongs to the step in which its sender, or a collective's first member, asked for it. A step has its row
-    when everybody has ended it, or has left, and all its transfers are over. So steps, bytes and the ledger's order are
-    those of the programs, under any network.
+    A transfer is attributed to the step in which its sender (or a collective's first rank) requested it. A step's row
+    is added once every worker has finished the step or exited, and all of the step's transfers have completed. Steps,
+    bytes and ledger order are therefore independent of the network.
 
     Attributes:
-        last: no later step is booked: where a run was stopped, some workers had got further.
+        last: the last step to record. In a stopped run, some workers may have advanced beyond it.
     """
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self.last = math.inf
-        self._left: dict[int, _Ended] = {}
-        self._under_way: Counter[int] = Counter()
+        self._exited: dict[int, _StepEnd] = {}
+        self._in_flight: Counter[int] = Counter()
         self._sent: Counter[int] = Counter()
-        self._reports: dict[int, dict[int, _Ended]] = defaultdict(dict)
+        self._reports: dict[int, dict[int, _StepEnd]] = defaultdict(dict)
         self._hidden = [0.0] * self.workers
-        self._booked: list[tuple[int, Event, Entry]] = []
+        self._transfers: list[tuple[int, Event, Entry]] = []
 
     def asked(self, worker: int, step: int, ops: WaveOps) -> None:
-        self._under_way[step] += sum(isinstance(op, SendOp) for op in ops)
+        self._in_flight[step] += sum(isinstance(op, SendOp) for op in ops)
 
     def transferred(self, event: Event, step: int, entry: Entry) -> None:
-        self._booked.append((step, event, entry))
+        self._transfers.append((step, event, entry))
         self._sent[step] += entry.sent_bytes_total
         if isinstance(event.op, SendOp):
-            self._under_way[step] -= 1
+            self._in_flight[step] -= 1
             self._end_steps()
 
     def reported(self, worker: int, report: Reported) -> None:
-        step, numbers = report
-        line = self.timeline
-        before, self._hidden[worker] = self._hidden[worker], line.hidden_seconds(worker)
+        step, metrics = report
+        timeline = self.timeline
+        before, self._hidden[worker] = self._hidden[worker], timeline.hidden_seconds(worker)
         hidden = max(0.0, self._hidden[worker] - before)
-        self._reports[step][worker] = _Ended(line.clock(worker), line.compute_seconds(worker), hidden, numbers)
+        self._reports[step][worker] = _StepEnd(
+            timeline.clock(worker), timeline.compute_seconds(worker), hidden, metrics
+        )
         self._end_steps()
 
     def left(self, worker: int) -> None:
-        """Hear that a worker's program has ended."""
-        self._left[worker] = _Ended(self.timeline.clock(worker), self.timeline.compute_seconds(worker), 0.0, {})
+        """Record that a worker's program has exited."""
+        self._exited[worker] = _StepEnd(self.timeline.clock(worker), self.timeline.compute_seconds(worker), 0.0, {})
         self._end_steps()
 
-    def _is_over(self, step: int) -> bool:
+    def _is_complete(self, step: int) -> bool:
         reports = self._reports[step]
-        if not reports or self._under_way[step] or len(reports) + len(self._left) < self.workers:
+        if not reports or self._in_flight[step] or len(reports) + len(self._exited) < self.workers:
             return False
-        return len(reports.keys() | self._left.keys()) == self.workers
+        return len(reports.keys() | self._exited.keys()) == self.workers
 
     def _end_steps(self) -> None:
         step = self.step + 1
-        while step <= self.last and self._is_over(step):
-            found = [one for _, one in sorted({**self._left, **self._reports.pop(step)}.items())]
-            del self._under_way[step]
-            seconds = max(self._seconds, *(one.seconds for one in found))
-            busy = sum(one.busy for one in found) / self.workers
-            numbers = _mean([{**one.numbers, "hidden_comm_seconds": one.hidden} for one in found])
-            self._row(step, seconds, busy, self._sent.pop(step, 0), numbers)
+        while step <= self.last and self._is_complete(step):
+            ends = [end for _, end in sorted({**self._exited, **self._reports.pop(step)}.items())]
+            del self._in_flight[step]
+            seconds = max(self._seconds, *(end.seconds for end in ends))
+            busy = sum(end.busy for end in ends) / self.workers
+            metrics = _mean([{**end.numbers, "hidden_comm_seconds": end.hidden} for end in ends])
+            self._row(step, seconds, busy, self._sent.pop(step, 0), metrics)
             step += 1
 
     def finish(self, trace: PerfettoTrace | None) -> dict[str, Any]:
-        for step, event, entry in sorted(self._booked, key=lambda one: (one[0], one[1].places[0])):
+        for step, event, entry in sorted(self._transfers, key=lambda transfer: (transfer[0], transfer[1].places[0])):
             if step <= self.step:
                 self.ledger.add(step, entry, event.start, event.end)
-        self._booked = []
+        self._transfers = []
         return super().finish(trace)
 
 
 def _mean(reports: list[dict[str, Any]]) -> dict[str, Any]:
-    """Return the mean of what workers report, by column, over those that do."""
-    found: dict[str, list[float]] = defaultdict(list)
+    """Return the mean of each metric over the workers that report it."""
+    values: dict[str, list[float]] = defaultdict(list)
     for report in reports:
         for name, value in report.items():
             if value is not None:
-                found[name].append(value)
-    # what all say alike stays as it is, to the bit
-    return {name: x[0] if len(set(x)) == 1 else math.fsum(x) / len(x) for name, x in found.items()}
+                values[name].append(value)
+    # Keep a value on which all workers agree bitwise unchanged.
+    return {name: x[0] if len(set(x)) == 1 else math.fsum(x) / len(x) for name, x in values.items()}

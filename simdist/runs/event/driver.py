@@ -1,4 +1,4 @@
-"""Driving a run whose workers talk at different times: values, bytes and seconds, event by event."""
+"""The training loop for event-driven runs, in which workers communicate at different times."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ if TYPE_CHECKING:
 
 
 def run_events(session: Session, ray_address: str | None) -> tuple[dict[str, torch.Tensor] | None, int]:
-    """Run a scenario whose workers differ and return the final parameters and the peak memory in bytes.
+    """Run an event-driven scenario and return the final parameters and the peak memory in bytes.
 
-    It goes on from the latest good checkpoint in the run folder, if there is any.
+    The run resumes from the latest intact checkpoint in the run folder, if there is one.
 
     Raises:
-        WorkersLost: when that happened more often than ``engine.retries``.
-        KeyboardInterrupt: when it was asked to stop, with all that was done saved.
+        WorkersLost: if workers are lost more than ``engine.retries`` times.
+        KeyboardInterrupt: if the run is interrupted, after its progress has been saved.
     """
     saver = Saver(session.recorder.folder, session.scenario, session.tell, session.publish)
     session.last_saved = lambda: saver.step
@@ -50,15 +50,15 @@ def _run(
         record = EventRecord(session, engine, checkpoint, parcels, hold)
         if checkpoint is not None:
             saver.check_times(checkpoint, record)
-            session.tell(f"going on after step {record.step}, from {checkpoint.folder.name}")
+            session.tell(f"resuming after step {record.step} from {checkpoint.folder.name}")
         session.recorder.code_changed(record.step, saver.other_code)
         session.computing(engine, record.step)
         session.warn_of_the_head(ray_address)
         try:
             with interruption.awaited():
                 while not session.stopped and record.turn():
-                    ends = interruption.wanted or session.stopped
-                    due = saver.due(record.step) or (ends and 0 < record.step != saver.step)
+                    stopping = interruption.wanted or session.stopped
+                    due = saver.due(record.step) or (stopping and 0 < record.step != saver.step)
                     if due and scenario.schedule.resumable:
                         saver.save(engine.save(record.parcels), record)
                     if interruption.wanted:
@@ -68,12 +68,12 @@ def _run(
             if scenario.schedule.timeless and session.stepped:
                 session.recorder.check_place()
                 write_program(folder / "program.json", record.program)
-        # in the middle no worker has them all
+        # When the run is stopped early, no worker holds the full parameters.
         return None if session.stopped else engine.parameters(), engine.peak_rss_bytes()
 
 
 def follow(clock: Callable[[], float], sleep: Callable[[float], None], now: float = 0.0) -> Callable[[float], None]:
-    """Return a function that waits until as much wall time has passed as simulated time, which is ``now`` at first."""
+    """Return a function that sleeps until wall time catches up with a given simulated time, starting from ``now``."""
     origin = clock() - now
 
     def hold(simulated: float) -> None:

@@ -1,4 +1,4 @@
-"""What a run has done whose workers talk at different times, and how that is put together again."""
+"""Progress of an event-driven run, and its reconstruction from a checkpoint."""
 
 from __future__ import annotations
 
@@ -29,17 +29,17 @@ if TYPE_CHECKING:
 
 
 class EventRecord:
-    """Workers under way, and what they have done so far: steps, bytes and simulated seconds, from the first step on.
+    """The event loops of a run, with the steps, bytes and simulated time recorded since step 1.
 
-    Where values do not depend on time they are computed first, in any order, and what was asked for is priced behind:
-    by the loop that also re-times it. Else the clock says whose turn it is.
+    For a timing-independent schedule, values are computed first, in any order, and the requests are then timed by the
+    same replay loop that ``simdist retime`` uses. Otherwise, the simulated clock determines which worker runs next.
 
     Args:
-        parcels: what was under way at the checkpoint.
-        hold: see :class:`EventLoop`.
+        parcels: references to the payloads that were in flight at the checkpoint.
+        hold: pacing callback; see :class:`EventLoop`.
 
     Attributes:
-        program: all that the workers have asked for.
+        program: the log of all worker requests.
     """
 
     def __init__(
@@ -58,98 +58,102 @@ class EventRecord:
         if checkpoint is not None:
             assert isinstance(checkpoint.recorded.program, Transcript)
             self.program = checkpoint.recorded.program
-        #: rows that come back from a checkpoint; None: they are new
-        self._back: list[dict[str, Any]] | None = None
+        #: Rows rebuilt while replaying a checkpoint, or None when not replaying.
+        self._replayed_rows: list[dict[str, Any]] | None = None
         self._timeline = build_timeline(scenario)
         books = ByStep if scenario.schedule.timeless else ByArrival
         self.books: EventBooks = books(
             session.ledger, self._timeline, scenario.workers, self._add_row, self._add_diagnostics
         )
-        self._prices: StepReplay | None = None
+        self._timing_loop: StepReplay | None = None
         if isinstance(self.books, ByStep):
             free = free_timeline(scenario.mesh.replicas, scenario.mesh.shards)
-            self._values = EventLoop(engine, free, Unpriced(self.books), self.program, parcels)
-            self._prices = StepReplay(self._timeline, self.books, self.program, hold)
+            self._value_loop = EventLoop(engine, free, Unpriced(self.books), self.program, parcels)
+            self._timing_loop = StepReplay(self._timeline, self.books, self.program, hold)
         else:
-            self._values = EventLoop(engine, self._timeline, self.books, self.program, parcels, hold)
+            self._value_loop = EventLoop(engine, self._timeline, self.books, self.program, parcels, hold)
         if checkpoint is not None:
-            self._come_back(checkpoint)
+            self._restore(checkpoint)
 
     @property
     def step(self) -> int:
-        """The last one that is recorded."""
+        """The last recorded step."""
         return self.books.step
 
     @property
     def clock_state(self) -> dict[str, Any]:
-        """Where the virtual clock is, for checkpoints."""
+        """The state of the simulated clock, as stored in checkpoints."""
         return {"now": self._timeline.now}
 
     @property
     def parcels(self) -> Mapping[Place, Any]:
-        """Handles on what is under way."""
-        return self._values.parcels
+        """References to the payloads in flight."""
+        return self._value_loop.parcels
 
     def turn(self) -> bool:
-        """Price one more step, or else let workers go on once; return False when all have ended."""
-        if self._price():
+        """Simulate the time of one more step, or else advance the workers once. Return False when all have finished."""
+        if self._simulate_step():
             return True
-        if not self._values.awake:
+        if not self._value_loop.awake:
             return False
         try:
-            self._values.turn()
+            self._value_loop.turn()
         except (ProgramError, DeadlockError):
-            if self._prices is not None:
-                self._prices.run_out()
+            if self._timing_loop is not None:
+                self._timing_loop.run_out()
             raise
-        self._price()
+        self._simulate_step()
         return True
 
-    def _price(self) -> bool:
-        """Price what is known, up to the next step's end, where a checkpoint may be due; return whether that came."""
+    def _simulate_step(self) -> bool:
+        """Simulate pending requests, stopping at the next step boundary so that a checkpoint can be saved.
+
+        Returns:
+            whether a step was completed.
+        """
         step = self.step
-        while self._prices is not None and self.step == step and self._prices.turn():
+        while self._timing_loop is not None and self.step == step and self._timing_loop.turn():
             pass
         return self.step > step
 
     def _add_row(self, sent: int, row: dict[str, Any]) -> None:
-        if self._back is None:
+        if self._replayed_rows is None:
             self.session.add_row(sent, row)
         else:
-            self._back.append({**row, **self.session.sent(sent)})
+            self._replayed_rows.append({**row, **self.session.sent(sent)})
 
     def _add_diagnostics(self, step: int, row: dict[str, Any]) -> None:
         self.session.recorder.diagnostics(step, self._ranks.consume_reports([row]))
 
-    def _come_back(self, checkpoint: Checkpoint) -> None:
-        """Play what was done until a checkpoint, which leads to the same clock, ledger and rows.
+    def _restore(self, checkpoint: Checkpoint) -> None:
+        """Replay the requests up to ``checkpoint`` to rebuild the clock, ledger and rows.
 
-        Under another network some steps may have ended by now that had not then, or the other way round.
+        If the network was changed, a different number of steps may be complete at that point.
         """
-        self._back = []
-        while self._values.replaying:
-            self._values.turn()
-        # no further than the clock was, though more may be known
+        self._replayed_rows = []
+        while self._value_loop.replaying:
+            self._value_loop.turn()
+        # Stop at the checkpoint's simulated time, even if later requests were recorded.
         while self.step < checkpoint.step or self._timeline.now < checkpoint.clock["now"]:
-            if self._prices is None or not self._prices.turn():
+            if self._timing_loop is None or not self._timing_loop.turn():
                 break
         recorded = checkpoint.recorded.steps
         seconds = [row["wall_seconds"] for row in recorded]
-        seconds += [checkpoint.wall_seconds] * len(self._back)
+        seconds += [checkpoint.wall_seconds] * len(self._replayed_rows)
         added = {row["step"]: {name: row[name] for name in row.keys() - set(STEPS.names)} for row in recorded}
         rows = [
             {**dict.fromkeys(STEPS.names), **added.get(row["step"], {}), **row, "wall_seconds": wall}
-            for row, wall in zip(self._back, seconds, strict=False)
+            for row, wall in zip(self._replayed_rows, seconds, strict=False)
         ]
-        self._back = None
+        self._replayed_rows = None
         self.session.refill(rows, checkpoint.recorded.diagnostics)
 
 
 class Unpriced:
-    """Hears of values alone: what workers ask for is priced by another loop."""
+    """An event-loop listener that forwards only diagnostics, for use when a second loop simulates time."""
 
     def __init__(self, books: EventBooks) -> None:
-        self._books = books
+        self._accounting = books
 
     def asked(self, worker: int, step: int, ops: WaveOps) -> None: ...
 
@@ -158,11 +162,11 @@ class Unpriced:
     def reported(self, worker: int, report: Reported) -> None: ...
 
     def noted(self, worker: int, step: int, row: dict[str, Any]) -> None:
-        self._books.noted(worker, step, row)
+        self._accounting.noted(worker, step, row)
 
 
 def free_timeline(replicas: int, shards: int) -> Timeline:
-    """Return a clock on which nothing takes time: it only says who can go on."""
+    """Return a clock on which all operations are instantaneous, so that it only tracks which workers can proceed."""
     workers = replicas * shards
     compute = ComputeModel(math.inf, (1.0,) * workers)
     network = NETWORK.choose("star").network(workers)

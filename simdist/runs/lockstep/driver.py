@@ -1,7 +1,7 @@
-"""Driving a lock-step run: the engine trains, the clock prices, the ledger books, the recorder notes.
+"""The training loop for lockstep runs, in which all workers make the same requests.
 
-What is lost on the way (an actor, a node) costs the steps since the last checkpoint, no more: the run starts again from
-there with fresh actors, to the same bits.
+If an actor or node is lost, the run restarts from the last checkpoint with new actors and produces bitwise identical
+results.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ if TYPE_CHECKING:
 
 
 def run_lockstep(session: Session, ray_address: str | None) -> tuple[dict[str, torch.Tensor] | None, int]:
-    """Run every step of a lock-step scenario and return the final parameters and the peak memory in bytes.
+    """Run a lockstep scenario and return the final parameters and the peak memory in bytes.
 
-    It goes on from the latest good checkpoint in the run folder, if there is any.
+    The run resumes from the latest intact checkpoint in the run folder, if there is one.
 
     Raises:
-        WorkersLost: when that happened more often than ``engine.retries``.
-        KeyboardInterrupt: when it was asked to stop, with all that was done saved.
+        WorkersLost: if workers are lost more than ``engine.retries`` times.
+        KeyboardInterrupt: if the run is interrupted, after its progress has been saved.
     """
     folder, scenario = session.recorder.folder, session.scenario
     saver = Saver(folder, scenario, session.tell, session.publish)
@@ -57,18 +57,18 @@ def _train(
     last = session.scenario.steps
     checkpoint = saver.latest()
     ranks = RankMonitor(session.tell)
-    # the cluster may have become too small for as many actors; the states may need as many (stacked cohorts do)
+    # After a failure the cluster may have fewer CPUs, but stacked states need the same number of actors.
     squeeze = bool(session.extra.get("recoveries"))
 
     def may_begin(step: int) -> bool:
-        # who is asked after every step decides on the next: engines begin some ahead of the one that is recorded
-        heard = session.hooks.on_step is None or (record.step == step - 1 and not session.stopped)
-        return heard and interruption.wanted is None and not saver.due(step - 1)
+        # Engines run ahead of the recorded step, but ``on_step`` must be able to stop the run before the next step.
+        callback_done = session.hooks.on_step is None or (record.step == step - 1 and not session.stopped)
+        return callback_done and interruption.wanted is None and not saver.due(step - 1)
 
     with build_engine(session.scenario, session.job, ray_address, squeeze) as engine:
         if checkpoint is not None:
             saver.restore(checkpoint, engine, record)
-            session.tell(f"going on after step {record.step}, from {checkpoint.folder.name}")
+            session.tell(f"resuming after step {record.step} from {checkpoint.folder.name}")
         session.recorder.code_changed(record.step, saver.other_code)
         session.computing(engine, record.step)
         session.warn_of_the_head(ray_address)
@@ -78,20 +78,20 @@ def _train(
                     for outcome in engine.steps(record.step + 1, last, may_begin):
                         outcome.observations = ranks.consume_reports(outcome.observations)
                         record.add(outcome)
-                    ends = interruption.wanted or session.stopped
-                    if saver.due(record.step) or (ends and 0 < record.step != saver.step):
+                    stopping = interruption.wanted or session.stopped
+                    if saver.due(record.step) or (stopping and 0 < record.step != saver.step):
                         saver.save(engine.save(), record)
                     if interruption.wanted and record.step < last:
                         raise KeyboardInterrupt
             except SimdistError:
                 raise
             except BaseException:
-                _rescue(engine, record, saver)
+                _save_if_intact(engine, record, saver)
                 raise
         return engine.parameters(), engine.peak_rss_bytes()
 
 
-def _rescue(engine: Engine, record: LockstepRecord, saver: Saver) -> None:
-    """Save the states of before a step that failed, or was cut short, where the engine still has them."""
+def _save_if_intact(engine: Engine, record: LockstepRecord, saver: Saver) -> None:
+    """Checkpoint the last completed step after a failure or interruption, if the engine's state is still intact."""
     if 0 < record.step != saver.step and engine.intact_after == record.step:
         saver.save(engine.save(), record)

@@ -1,4 +1,4 @@
-"""What a lock-step run has recorded, and how that is put together again."""
+"""Progress of a lockstep run, and its reconstruction from a checkpoint."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ if TYPE_CHECKING:
 
 
 class LockstepRecord:
-    """What a lock-step run has done so far: steps, bytes and simulated seconds, from the first step on.
+    """The steps, bytes and simulated time of a lockstep run, recorded since step 1.
 
     Attributes:
-        step: the last one that is recorded.
+        step: the last recorded step.
     """
 
     def __init__(self, session: Session) -> None:
@@ -28,35 +28,35 @@ class LockstepRecord:
         session.clear()
         self.clock = LockstepClock(session.pricer)
         self.program = ProgramFile()
-        self._drawing = TraceDrawing(session.trace, session.pricer)
+        self._tracer = TraceDrawing(session.trace, session.pricer)
         self.step = 0
 
     @property
     def clock_state(self) -> dict[str, Any]:
-        """Where the virtual clock is, for checkpoints."""
+        """The state of the simulated clock, as stored in checkpoints."""
         return self.clock.state
 
     def add(self, outcome: StepOutcome) -> None:
-        """Record what an engine did in the next step."""
-        times = self._book(outcome.step, outcome.ops)
+        """Record the outcome of the next step."""
+        times = self._record_step(outcome.step, outcome.ops)
         self.session.recorder.diagnostics(outcome.step, outcome.observations)
         sent = self.session.ledger.step_bytes(outcome.ops)
         self.session.add_row(sent, {"step": outcome.step, **outcome.report, **times})
 
     def refill(self, recorded: Recorded) -> None:
-        """Record anew what a run had recorded: ledger, times and trace follow from what was asked for."""
+        """Rebuild the rows, ledger, clock and trace by replaying a checkpoint's recorded operations."""
         rows = []
         assert isinstance(recorded.program, ProgramFile)
         for row, ops in zip(recorded.steps, recorded.program.ops(), strict=True):
-            times = self._book(row["step"], ops)
+            times = self._record_step(row["step"], ops)
             rows.append({**row, **times, **self.session.sent(self.session.ledger.step_bytes(ops))})
         self.session.refill(rows, recorded.diagnostics)
 
-    def _book(self, step: int, ops: StepOps) -> dict[str, float]:
-        """Price and book a step; return its columns of seconds."""
+    def _record_step(self, step: int, ops: StepOps) -> dict[str, float]:
+        """Simulate a step, add it to the ledger and trace, and return its time columns."""
         times = self.clock.advance(ops)
         self.program.add(ops)
         self.session.ledger.add_step(step, ops, collective_times(ops, times))
-        self._drawing.add(step, ops, times)
+        self._tracer.add(step, ops, times)
         self.step = step
         return {name: getattr(times, name) for name in TIMES}

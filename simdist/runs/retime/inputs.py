@@ -1,6 +1,6 @@
-"""What a recorded lock-step run is priced from: its steps, and its scenario as far as that decides seconds.
+"""Readers for the inputs to retiming: a run's recorded steps and its timing settings.
 
-Nothing else of the scenario is looked at, so that no optimizer, workload or codec that it names is ever loaded.
+The rest of the scenario is ignored, so its optimizer, workload and codecs are never imported.
 """
 
 from __future__ import annotations
@@ -23,34 +23,34 @@ from simdist.scenario.validation_errors import checked
 
 
 def conditions_of(run: Path, given: Mapping[str, Iterable[Any]] | None = None) -> Conditions:
-    """Return a run's mesh, network, compute and overlap.
+    """Return the mesh, network, compute and overlap settings of a saved run.
 
     Args:
-        run: the folder.
-        given: keys to the values that will replace the run's: what is chosen anew need not be readable.
+        run: the run folder.
+        given: the override values that will be applied, by dotted key. Sections that they replace are not loaded.
 
     Raises:
-        InputError: when the scenario is damaged, was changed since the run, or names code for what decides seconds
-            that may not be loaded (:mod:`simdist.files.import_trust`).
+        InputError: if ``scenario.yaml`` is corrupt, was edited after the run, or references untrusted code in its
+            timing settings (:mod:`simdist.files.import_trust`).
     """
     file = run / "scenario.yaml"
-    noted = read_json(run / "environment.json", Environment).get("scenario_sha256")
+    saved_hash = read_json(run / "environment.json", Environment).get("scenario_sha256")
     data = read_yaml(file)
-    if noted not in (None, sha256_of(data)):
+    if saved_hash not in (None, sha256_of(data)):
         raise InputError(
-            f"{file} was changed after the run (environment.json has another scenario_sha256), so that its times would "
-            "not be those of what was recorded; expected it as the run wrote it. Put it back and change settings by "
-            "`simdist retime --set network.KEY=VALUE`, or run the changed scenario in a new folder"
+            f"{file} was changed after the run (it does not match scenario_sha256 in environment.json), so it no "
+            "longer describes the recorded steps; expected the file as the run wrote it. Restore it and change "
+            "settings with `simdist retime --set network.KEY=VALUE`, or run the changed scenario in a new folder"
         )
     data = upgrade_stored_scenario(data, warn=True)
-    kept = {key: data[key] for key in ("mesh", *SECONDS) if key in data}
+    sections = {key: data[key] for key in ("mesh", *SECONDS) if key in data}
     for key, values in (given or {}).items():
-        _forget(kept, key, values)
-    return checked(Conditions, kept, str(file))
+        _drop_replaced_section(sections, key, values)
+    return checked(Conditions, sections, str(file))
 
 
-def _forget(data: dict[str, Any], key: str, values: Iterable[Any]) -> None:
-    """Drop a section that names code, where another choice takes its place: only keys that all choices share stay."""
+def _drop_replaced_section(data: dict[str, Any], key: str, values: Iterable[Any]) -> None:
+    """Remove a section that references user code if ``key`` replaces it, keeping the keys common to all choices."""
     for section, (choice, shared) in CHOICES.items():
         *outer, last = section.split(".")
         inside: Any = data
@@ -67,28 +67,26 @@ def _forget(data: dict[str, Any], key: str, values: Iterable[Any]) -> None:
 
 @contextmanager
 def finite(run: Path) -> Iterator[None]:
-    """Refuse a run whose settings are so large that pricing it leaves the range of numbers."""
+    """Convert arithmetic errors caused by extreme timing settings into InputError."""
     try:
         yield
     except (OverflowError, ZeroDivisionError) as error:
         raise InputError(
-            f"{run / 'scenario.yaml'} or program.json: got settings or steps that lead to times no number can hold "
-            f"({error}); expected smaller ones"
+            f"{run / 'scenario.yaml'} or program.json: got settings or steps whose simulated time overflows "
+            f"({error}); expected smaller values"
         ) from error
 
 
 def recorded_steps(run: Path, conditions: Conditions) -> list[StepOps]:
-    """Return the descriptors of every step of a run.
+    """Return the operation descriptors of each step of a lockstep run.
 
     Raises:
-        InputError: when they are missing, damaged, or do not fit the scenario's mesh.
+        InputError: if ``program.json`` is missing, corrupt, not from a lockstep run, or inconsistent with the mesh.
     """
     file = run / "program.json"
     recording, mesh = read_program(file), conditions.mesh.shape
     if not isinstance(recording, ProgramFile):
-        raise InputError(
-            f"the workers of {str(run)!r} ask for different things; expected a run whose steps are alike for all"
-        )
+        raise InputError(f"the workers of {str(run)!r} request different operations; expected a lockstep run")
     program = recording.ops()
     for op in {op for ops in set(program) for wave in ops for op in wave if isinstance(op, CollectiveOp)}:
         if op.root >= mesh.size(op.axis):

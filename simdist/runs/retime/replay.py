@@ -1,7 +1,7 @@
-"""A recorded run, read once and priced under many networks.
+"""Replay of a recorded run under different timing settings.
 
-What it asked for is handed to the same clocks, ledger and writers that the run itself used, so the times are those of a
-full run, bit for bit.
+The recorded requests go through the same clocks, ledger and writers as in training, so the simulated times are bitwise
+identical to those of a full run.
 """
 
 from __future__ import annotations
@@ -40,14 +40,15 @@ from simdist.timing.step_time import StepPricer
 
 @dataclass(frozen=True)
 class Priced:
-    """A run under one network.
+    """The result of replaying a run under one set of timing settings.
 
     Attributes:
-        columns: of ``steps.parquet``, in place of the run's own.
-        table: the ledger; ``times`` are start and end of its rows, shape [2, rows].
+        columns: the ``steps.parquet`` columns that replace those of the original run.
+        table: the ledger.
+        times: the start and end time of each ledger row, with shape [2, rows].
         sha256: the ledger's hash.
-        trace: the first steps, where they were drawn.
-        network: built from ``conditions``.
+        trace: a trace of the first steps, if requested.
+        network: the network built from ``conditions``.
         transfers: see :meth:`simdist.communication.ledger.Ledger.count_transfers`.
     """
 
@@ -67,12 +68,12 @@ class Priced:
 
 
 class RecordedRun(ABC):
-    """A finished run, to be priced under many networks.
+    """A finished run that is loaded once and can be replayed under many timing settings.
 
     Attributes:
-        steps: its ``steps.parquet``.
-        summary: its ``summary.json``.
-        without_prices: see :func:`simdist.compat.recordings.lacks_costs`.
+        steps: the run's ``steps.parquet``.
+        summary: the run's ``summary.json``.
+        without_prices: whether the recording lacks compute costs; see :func:`simdist.compat.recordings.lacks_costs`.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -82,32 +83,32 @@ class RecordedRun(ABC):
         self.without_prices = False
 
     def check(self, steps: int) -> None:
-        """Raise InputError unless so many steps are in ``steps.parquet``, too."""
+        """Raise InputError unless ``steps.parquet`` has exactly ``steps`` rows."""
         if steps != len(self.steps.numbers):
             raise InputError(
-                f"{self.folder} is damaged: program.json has {steps} steps, but steps.parquet "
+                f"{self.folder} is damaged: program.json has {steps} steps, but steps.parquet has "
                 f"{len(self.steps.numbers)}; run the scenario again"
             )
 
     @abstractmethod
     def price(self, conditions: Conditions, traced: bool) -> Priced:
-        """Return the run under the network, compute and overlap of some conditions.
+        """Replay the run under the network, compute and overlap settings in ``conditions``.
 
         Raises:
-            InputError: when the network does not fit the workers.
+            InputError: if the network does not match the workers.
         """
 
     @property
     def own_seconds(self) -> float:
-        """The simulated seconds that the run itself took."""
+        """The simulated duration of the original run, in seconds."""
         return float(self.summary["simulated_seconds"])
 
     @abstractmethod
     def seconds(self, conditions: Conditions) -> float:
-        """Return the run's simulated seconds under other conditions."""
+        """Return the run's simulated duration under ``conditions``, in seconds."""
 
     def summary_of(self, priced: Priced) -> dict[str, Any]:
-        """Return what ``summary.json`` says of the run under another network."""
+        """Return the contents of ``summary.json`` for a retimed run."""
         seconds, sent = priced.columns["simulated_seconds"], priced.columns["sent_bytes_per_worker"]
         return {
             **self.summary,
@@ -121,13 +122,13 @@ class RecordedRun(ABC):
 
 
 def read_recorded(folder: Path, conditions: Conditions) -> RecordedRun:
-    """Return a finished run.
+    """Load a finished run for retiming.
 
     Args:
-        conditions: as :func:`simdist.runs.retime.inputs.conditions_of` returns it.
+        conditions: the run's timing settings, from :func:`simdist.runs.retime.inputs.conditions_of`.
 
     Raises:
-        InputError: when the folder holds none, or one that cannot be priced again.
+        InputError: if ``folder`` does not contain a run that can be retimed.
     """
     recording = read_program(folder / "program.json")
     if isinstance(recording, ProgramFile):
@@ -136,8 +137,8 @@ def read_recorded(folder: Path, conditions: Conditions) -> RecordedRun:
 
 
 @dataclass(frozen=True)
-class _Booked:
-    """What one choice of plans puts into the ledger: the same for all networks that lead to it; ``sent`` per step."""
+class _CachedLedger:
+    """The ledger and bytes per step for one choice of collective algorithms, shared by all networks that select it."""
 
     table: LedgerTable
     sha256: str
@@ -146,72 +147,72 @@ class _Booked:
 
 
 class RecordedSteps(RecordedRun):
-    """A run whose workers all asked for the same."""
+    """A recorded lockstep run, in which all workers made the same requests."""
 
     def __init__(self, folder: Path, conditions: Conditions) -> None:
         super().__init__(folder)
         self._program = recorded_steps(folder, conditions)
         self._structures = list(dict.fromkeys(self._program))
         self.without_prices = lacks_costs(self._structures)
-        self._booked: dict[tuple[object, ...], _Booked] = {}
+        self._ledgers: dict[tuple[object, ...], _CachedLedger] = {}
         self.check(len(self._program))
 
     def price(self, conditions: Conditions, traced: bool) -> Priced:
         pricer = build_pricer(conditions)
         clock = LockstepClock(pricer)
         times = [clock.advance(ops) for ops in self._program]
-        booked = self._book(conditions, pricer)
-        columns: dict[str, list[Any]] = {name: [getattr(one, name) for one in times] for name in TIMES}
-        columns["sent_bytes_total"] = list(accumulate(booked.sent))
-        columns["sent_bytes_per_worker"] = [size / conditions.workers for size in booked.sent]
-        trace = self._draw(pricer, times) if traced else None
+        cached = self._build_ledger(conditions, pricer)
+        columns: dict[str, list[Any]] = {name: [getattr(timing, name) for timing in times] for name in TIMES}
+        columns["sent_bytes_total"] = list(accumulate(cached.sent))
+        columns["sent_bytes_per_worker"] = [size / conditions.workers for size in cached.sent]
+        trace = self._build_trace(pricer, times) if traced else None
         spans = self._ledger_times(times)
-        return Priced(columns, booked.table, spans, booked.sha256, trace, conditions, pricer.network, booked.transfers)
+        return Priced(columns, cached.table, spans, cached.sha256, trace, conditions, pricer.network, cached.transfers)
 
     def seconds(self, conditions: Conditions) -> float:
         clock = LockstepClock(build_pricer(conditions))
         return [0.0, *(clock.advance(ops).simulated_seconds for ops in self._program)][-1]
 
-    def _draw(self, pricer: StepPricer, times: Sequence[StepTimes]) -> PerfettoTrace:
+    def _build_trace(self, pricer: StepPricer, times: Sequence[StepTimes]) -> PerfettoTrace:
         trace = PerfettoTrace(pricer.network.workers)
-        drawing = TraceDrawing(trace, pricer)
-        for step, ops, one in zip(self.steps.numbers, self._program, times, strict=True):
-            drawing.add(step, ops, one)
+        tracer = TraceDrawing(trace, pricer)
+        for step, ops, timing in zip(self.steps.numbers, self._program, times, strict=True):
+            tracer.add(step, ops, timing)
         return trace
 
-    def _book(self, conditions: Conditions, pricer: StepPricer) -> _Booked:
-        """Book the run under the plans that the pricer chooses; networks seldom change these."""
+    def _build_ledger(self, conditions: Conditions, pricer: StepPricer) -> _CachedLedger:
+        """Build the ledger for the algorithms that ``pricer`` selects, cached because they rarely vary."""
         plans = tuple(pricer.plans(ops) for ops in self._structures)
-        if plans not in self._booked:
+        if plans not in self._ledgers:
             ledger = Ledger(conditions.mesh.shape, pricer.plans)
             for step, ops in zip(self.steps.numbers, self._program, strict=True):
-                ledger.add_step(step, ops, repeat((0.0, 0.0), _collectives(ops)))
+                ledger.add_step(step, ops, repeat((0.0, 0.0), _count_collectives(ops)))
             sent = [ledger.step_bytes(ops) for ops in self._program]
             if sum(sent) >= 2**63:
                 raise InputError(
                     f"{self.folder / 'program.json'} is damaged ({sum(sent):.1e} bytes sent); run the scenario again"
                 )
-            self._booked[plans] = _Booked(LedgerTable(ledger), ledger.sha256(), sent, ledger.count_transfers())
-        return self._booked[plans]
+            self._ledgers[plans] = _CachedLedger(LedgerTable(ledger), ledger.sha256(), sent, ledger.count_transfers())
+        return self._ledgers[plans]
 
     def _ledger_times(self, times: Sequence[StepTimes]) -> NDArray[np.float64]:
-        relative: dict[int, NDArray[np.float64]] = {}  # by the timing's id: most steps share one
+        relative: dict[int, NDArray[np.float64]] = {}  # keyed by id(timing), which most steps share
         parts = []
-        for ops, one in zip(self._program, times, strict=True):
-            key = id(one.timing)
+        for ops, step_times in zip(self._program, times, strict=True):
+            key = id(step_times.timing)
             if key not in relative:
-                pairs = list(collective_times(ops, replace(one, start=0.0)))
+                pairs = list(collective_times(ops, replace(step_times, start=0.0)))
                 relative[key] = np.array(pairs, dtype=np.float64).reshape(-1, 2).T
-            parts.append(one.start + relative[key])
+            parts.append(step_times.start + relative[key])
         return np.concatenate(parts, axis=1)
 
 
-def _collectives(ops: StepOps) -> int:
+def _count_collectives(ops: StepOps) -> int:
     return sum(isinstance(op, CollectiveOp) for wave in ops for op in wave)
 
 
 class RecordedTurns(RecordedRun):
-    """A run whose workers talked at different times, and to whom it did not matter when."""
+    """A recorded event-driven run whose values do not depend on timing."""
 
     def __init__(self, folder: Path, transcript: Transcript) -> None:
         super().__init__(folder)
@@ -228,16 +229,16 @@ class RecordedTurns(RecordedRun):
 
         timeline, pricer = build_timeline(conditions), build_pricer(conditions)
         ledger = Ledger(conditions.mesh.shape, pricer.plans)
-        books = ByStep(ledger, timeline, conditions.workers, add_row)
-        replay = StepReplay(timeline, books, self._transcript)
+        accounting = ByStep(ledger, timeline, conditions.workers, add_row)
+        replay = StepReplay(timeline, accounting, self._transcript)
         if self.summary.get("status") == "stopped":
-            books.last = len(self.steps.numbers)
+            accounting.last = len(self.steps.numbers)
             replay.run_out()
         else:
             replay.run()
         trace = PerfettoTrace(conditions.workers) if traced else None
-        books.finish(trace)
-        self.check(books.step)
+        accounting.finish(trace)
+        self.check(accounting.step)
         table = ledger.columns()
         times = np.array([table["start_seconds"], table["end_seconds"]], dtype=np.float64)
         return Priced(

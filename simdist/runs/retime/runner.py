@@ -1,4 +1,4 @@
-"""``simdist retime``: price a recorded run under other networks, without training."""
+"""``simdist retime``: simulation of a recorded run under other networks, without training."""
 
 from __future__ import annotations
 
@@ -21,26 +21,26 @@ from simdist.runs.retime.replay import Priced, RecordedRun, read_recorded
 from simdist.runs.sweep.grid import combined, in_place
 from simdist.scenario.link_rates import check_delays, check_followed, other_rates, unmoved, without_unit
 
-#: networks in one command that get a time line each: drawing one takes longer than pricing the run
+#: Traces are written only for up to this many networks, because tracing takes longer than retiming.
 TRACED = 10
-#: files of a re-timing; whatever else lies in its folder is somebody's own
+#: Files that retiming writes. Any other file in the folder belongs to the user.
 _WRITTEN = frozenset({"network.yaml", "steps.parquet", "ledger.parquet", "trace.json", "summary.json"})
-#: seconds to wait while another command writes its re-timing beside ours
+#: Seconds to wait for another command that is writing to the same parent folder.
 PATIENCE = 60.0
 
 
-def _write_priced(recorded: RecordedRun, priced: Priced, folder: Path) -> dict[str, Any]:
-    """Write a retiming to a folder and return its summary.
+def _write_retimed(recorded: RecordedRun, priced: Priced, folder: Path) -> dict[str, Any]:
+    """Write a retimed run to ``folder`` and return its summary.
 
     Raises:
-        InputError: when ``folder`` holds something else.
+        InputError: if ``folder`` contains something other than a retimed run.
     """
     summary = recorded.summary_of(priced)
     resolved = priced.conditions.to_dict()
     try:
         folder.parent.mkdir(parents=True, exist_ok=True)
-        with held(folder.parent, PATIENCE):  # two commands at once may well write the same
-            _check(folder)
+        with held(folder.parent, PATIENCE):  # concurrent commands may write the same folder
+            _check_output_folder(folder)
             with folder_aside(folder) as draft:
                 network = dump({key: resolved[key] for key in SECONDS})
                 (draft / "network.yaml").write_text(network, encoding="utf-8")
@@ -49,7 +49,7 @@ def _write_priced(recorded: RecordedRun, priced: Priced, folder: Path) -> dict[s
                 if priced.trace is not None:
                     priced.trace.write(draft / "trace.json")
                 write_json(draft / "summary.json", summary)
-                _keep_notes(folder, draft)
+                _copy_user_files(folder, draft)
     except OSError as error:
         raise unusable(folder, error) from error
     return summary
@@ -57,13 +57,13 @@ def _write_priced(recorded: RecordedRun, priced: Priced, folder: Path) -> dict[s
 
 @dataclass(frozen=True)
 class Repriced:
-    """A run priced under some networks.
+    """The results of retiming one run under several networks.
 
     Attributes:
-        run: its folder.
-        rows: what was changed for each network, and the summary there.
-        folders: of each network.
-        notes: lines on what decides these seconds.
+        run: the folder of the original run.
+        rows: the overrides and the resulting summary for each network.
+        folders: the output folder for each network.
+        notes: remarks on the settings that determine the simulated times.
         link_bytes: for each network, bytes per step on the links of each changed rate other than ``network.bandwidth``.
     """
 
@@ -77,54 +77,56 @@ class Repriced:
 def reprice(
     run: Path, over: Mapping[str, list[Any]], target: Path | None = None, *, explained: bool = False
 ) -> Repriced:
-    """Price a finished run under every combination of some values, and write a folder for each.
+    """Retime a finished run for every combination of values in ``over``, writing one folder per combination.
 
     Args:
-        over: keys of what decides seconds (:data:`simdist.runs.resume_validation.SECONDS`) to values, one where it is fixed.
-        target: where the folders go; None: ``RUN/retimed``.
-        explained: also say where more bandwidth changes nothing, and why. That takes a few more pricings.
+        over: lists of values by dotted timing key (:data:`simdist.runs.resume_validation.SECONDS`).
+        target: the parent of the output folders. Defaults to ``RUN/retimed``.
+        explained: whether to add notes on why more bandwidth does not help. This costs a few extra simulations.
 
     Raises:
-        InputError: for keys or values that change more than time, or nothing; or a folder that is no finished run.
+        InputError: if an override affects more than time or has no effect, or if ``run`` is not a finished run.
     """
     check_keys(over)
     with finite(run):
         saved = conditions_of(run, over)
         recorded = read_recorded(run, saved)
         target = target or run / "retimed"
-        todo = in_place(combined(saved, over), target)
-        moves = "network.bandwidth" in over
-        if moves:
-            check_followed([point.scenario for point in todo], saved.network.bandwidth)
+        points = in_place(combined(saved, over), target)
+        varies_bandwidth = "network.bandwidth" in over
+        if varies_bandwidth:
+            check_followed([point.scenario for point in points], saved.network.bandwidth)
         if "network.latency" in over:
-            check_delays([point.scenario for point in todo], saved.network.latency)
-        traced = len(todo) <= TRACED
+            check_delays([point.scenario for point in points], saved.network.latency)
+        traced = len(points) <= TRACED
         rows, link_bytes = [], []
-        for point in todo:
+        for point in points:
             priced = recorded.price(point.scenario, traced)
-            rows.append((point.changes, _write_priced(recorded, priced, target / point.name)))
+            rows.append((point.changes, _write_retimed(recorded, priced, target / point.name)))
             rates = other_rates(point.scenario.network)
             changed = [key for key, rate in rates.items() if isinstance(rate, float) and f"network.{key}" in over]
             link_bytes.append({f"network.{key}": priced.count_link_bytes(key) for key in changed})
         notes = []
-        if moves and explained:
-            taken = [(point.scenario, row["simulated_seconds"]) for point, (_, row) in zip(todo, rows, strict=True)]
-            notes += unmoved([(saved, recorded.own_seconds), *taken], recorded.seconds)
-    notes += [line for point in todo for line in without_unit(point.scenario.network)]
+        if varies_bandwidth and explained:
+            durations = [
+                (point.scenario, row["simulated_seconds"]) for point, (_, row) in zip(points, rows, strict=True)
+            ]
+            notes += unmoved([(saved, recorded.own_seconds), *durations], recorded.seconds)
+    notes += [line for point in points for line in without_unit(point.scenario.network)]
     if saved.compute.compresses_free and "compute.codec" not in over:
-        notes.append("Encoding, decoding and compressing are taken as free (compute.codec)")
+        notes.append("Encoding, decoding and compression are assumed to take no time (compute.codec)")
     if recorded.without_prices:
         notes.append(f"{run.name}: {MISSING_COSTS_NOTE}")
     if not traced:
-        notes.append(f"No trace.json: {len(todo)} networks at once; up to {TRACED} get one each")
-    return Repriced(run, rows, [target / point.name for point in todo], tuple(dict.fromkeys(notes)), link_bytes)
+        notes.append(f"No trace.json was written: got {len(points)} networks; traces are written for at most {TRACED}")
+    return Repriced(run, rows, [target / point.name for point in points], tuple(dict.fromkeys(notes)), link_bytes)
 
 
 def finished_runs(path: Path) -> list[Path]:
-    """Return the run folder itself, or those of a sweep, or of what a study reports.
+    """Return the finished run folders in ``path``, which may be a run, sweep or study folder.
 
     Raises:
-        InputError: when there is none, or one is not finished.
+        InputError: if there are no runs, or a run is unfinished.
     """
     kind = kind_of(path)
     if kind == "study":
@@ -137,26 +139,29 @@ def finished_runs(path: Path) -> list[Path]:
         runs = sorted(file.parent for file in path.glob("[!.]*/scenario.yaml"))
     if not runs:
         raise InputError(
-            f"got {str(path)!r}, which is no run folder; expected one that `simdist run` or `simdist sweep` wrote"
+            f"got {str(path)!r}, which is not a run folder; expected a folder written by `simdist run` or `simdist "
+            "sweep`"
         )
-    found = []
+    finished = []
     for run in runs:
         file = run / "summary.json"
         status = (
             read_json(file, Summary).get("status", "no status in summary.json") if file.exists() else "no summary.json"
         )
         if status == "diverged" and len(runs) > 1:
-            continue  # an end, but none that has a time
-        if status not in ("done", "stopped"):  # by the user's own function: a whole record, as far as it goes
+            continue  # finished, but without a meaningful duration
+        if status not in ("done", "stopped"):  # a run stopped by a callback has a complete record
             raise InputError(f"got {str(run)!r}, which is not finished ({status}); expected a finished run")
-        found.append(run)
-    return found
+        finished.append(run)
+    return finished
 
 
-def _check(folder: Path) -> None:
-    """Raise InputError where a re-timing's folder, or the one around it, holds anything but re-timings."""
+def _check_output_folder(folder: Path) -> None:
+    """Raise InputError if ``folder`` or its parent contains anything other than retimed runs."""
     if folder.parent.is_symlink() and kind_of(folder.parent.parent) is not None:
-        raise InputError(f"got {str(folder.parent)!r}, a link in a run folder; expected a folder, or --out DIR")
+        raise InputError(
+            f"got {str(folder.parent)!r}, a symlink inside a run folder; expected a real folder, or --out DIR"
+        )
     for path, is_ours in ((folder.parent, _holds_retimings), (folder, _is_retiming)):
         try:
             foreign = path.exists() and not vacant(path) and not is_ours(path)
@@ -164,13 +169,13 @@ def _check(folder: Path) -> None:
             raise unusable(path, error) from None
         if foreign:
             raise InputError(
-                f"--out: got {str(path)!r}, which holds something else; expected a new folder, or that of an earlier "
-                "re-timing: choose another --out"
+                f"--out: got {str(path)!r}, which contains other files; expected a new folder, or the output of an "
+                "earlier retiming: choose another --out"
             )
 
 
-def _keep_notes(folder: Path, draft: Path) -> None:
-    """Copy what others have put into a re-timing's folder to what takes its place."""
+def _copy_user_files(folder: Path, draft: Path) -> None:
+    """Copy the files that users added to ``folder`` into its replacement, ``draft``."""
     for entry in () if vacant(folder) else folder.iterdir():
         if entry.name in _WRITTEN:
             continue

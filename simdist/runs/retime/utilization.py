@@ -1,9 +1,8 @@
-"""How much bandwidth a recorded run needs to keep its workers useful: the table that the DiLoCo papers print.
+"""The bandwidth that a recorded run needs to reach a given compute utilization, as tabulated in the DiLoCo papers.
 
-Compute utilisation is the share of simulated time in which workers run the model forward and backward
-(``useful_work.py``), over all recorded steps (Douillard et al. 2025, Streaming DiLoCo, arXiv 2501.18512: Gbit/s
-needed for a compute utilisation). What an optimizer or a compression computes is no part of it, so that a wasteful one
-never needs less. Nothing of the run's own network changes but ``network.bandwidth``.
+Compute utilization is the fraction of simulated time, over all recorded steps, that workers spend in the model's
+forward and backward passes (Douillard et al. 2025, Streaming DiLoCo, arXiv 2501.18512). Optimizer and compression work
+is excluded, so a wasteful method never appears to need less bandwidth. Only ``network.bandwidth`` is varied.
 """
 
 from __future__ import annotations
@@ -29,41 +28,43 @@ from simdist.scenario.timing_config import Conditions
 from simdist.timing.compute.useful_work import useful_seconds
 from simdist.timing.lockstep_clock import LockstepClock
 
-#: bandwidths in bit/s at which every run is priced, two to a decade: at the last one links cost their latency only
+#: Bandwidths in bit/s at which every run is simulated, two per decade. At the highest, only latency matters.
 GRID = tuple(10.0 ** (half / 2) for half in range(6, 31))
-#: the same for links with rates of their own, as multiples of these
+#: The corresponding speed multipliers, for networks whose links have individual rates.
 SPEEDS = tuple(10.0 ** (half / 2) for half in range(-8, 11))
-#: times as fast as stated: links of which nothing is felt any more
+#: A speed multiplier at which a link's transfer time is negligible.
 UNLIMITED = 1e6
-#: a network on which nothing takes time, whatever is sent
+#: A network on which all communication is instantaneous.
 FREE = {"topology": "star", "bandwidth": 1e24, "latency": 0.0}
-#: other links are said to be in the way where without them utilisation would be so many times as high
+#: Other links are reported as a bottleneck if removing their limit would raise utilization by this factor.
 FELT = 1.05
-#: bandwidths are found to one percent
+#: The bisection finds bandwidths to within 1%.
 PRECISION = 1.01
 
 
 def utilisations_of(comparison: Comparison, changes: Mapping[str, Any] | None = None) -> UtilisationTable:
-    """Return how the steps of the shown methods go over bandwidth: those of each one's first seed."""
+    """Return the utilization table for the first seed of each method in ``comparison``."""
     runs = [replace(run, label=label) for label, run in comparison.first_seeds.items()]
     return utilisations(runs, changes)
 
 
 def utilisations(runs: Sequence[Run], changes: Mapping[str, Any] | None = None) -> UtilisationTable:
-    """Return how the steps of finished runs go over bandwidth; runs that differ in values only are priced once.
+    """Return step time and compute utilization as a function of bandwidth for each finished run.
+
+    Runs with identical operations and timing settings are simulated once.
 
     Args:
-        changes: keys of ``network``, ``compute`` and ``overlap`` to values that replace the runs' own.
+        changes: overrides for keys under ``network``, ``compute`` and ``overlap``.
 
     Raises:
-        InputError: for other keys, or values that do not fit.
+        InputError: if ``changes`` has other keys or invalid values.
     """
     changes = changes or {}
     check_keys(changes)
     rows: list[Utilisation] = []
     left_out: dict[str, str] = {}
-    trained, earlier = set[str](), list[str]()
-    known: dict[tuple[tuple[StepOps, ...], str], Utilisation] = {}
+    workloads, without_costs = set[str](), list[str]()
+    cache: dict[tuple[tuple[StepOps, ...], str], Utilisation] = {}
     given = {key: [value] for key, value in changes.items()}
     with reading(changes):
         for run in runs:
@@ -72,32 +73,32 @@ def utilisations(runs: Sequence[Run], changes: Mapping[str, Any] | None = None) 
                     scenario = override(conditions_of(run.path, given), changes)
                     program = tuple(recorded_steps(run.path, scenario))
                     checkpointed = run.scenario.get("activation_checkpointing") == "full"
-                    # as text: settings may hold lists
+                    # Use repr() because settings may contain unhashable lists.
                     sections = (scenario.mesh, scenario.network, scenario.compute, scenario.overlap, checkpointed)
                     key = (program, repr(sections))
-                    if key not in known:
-                        known[key] = _searched(scenario, program, checkpointed)
+                    if key not in cache:
+                        cache[key] = _analyze_run(scenario, program, checkpointed)
             except InputError as error:
                 left_out[run.label] = str(error)
                 continue
-            workload, samples = _trained_on(run.scenario, scenario.workers)
-            trained.add(workload)
+            workload, samples = _describe_workload(run.scenario, scenario.workers)
+            workloads.add(workload)
             if lacks_costs(program):
-                earlier.append(run.label)
-            rows.append(replace(known[key], label=run.label, samples=samples))
+                without_costs.append(run.label)
+            rows.append(replace(cache[key], label=run.label, samples=samples))
     if changes and not rows and left_out:
         label, reason = next(iter(left_out.items()))
         raise InputError(f"{label}: {reason}")
-    under = [f"{key}={value}" for key, value in changes.items()]
+    overrides = [f"{key}={value}" for key, value in changes.items()]
     units = {str(run.summary.get("loss_unit")) for run in runs}
     unit = (
         f"{units.pop().removeprefix('nats per ')}s" if units in ({"nats per token"}, {"nats per byte"}) else "examples"
     )
-    return UtilisationTable(rows, left_out, under, len(trained) <= 1, earlier, unit)
+    return UtilisationTable(rows, left_out, overrides, len(workloads) <= 1, without_costs, unit)
 
 
-def _trained_on(scenario: Mapping[str, Any], workers: int) -> tuple[str, float]:
-    """Return what a run trains, as text, and the size of its steps in a unit that runs of the same text share."""
+def _describe_workload(scenario: Mapping[str, Any], workers: int) -> tuple[str, float]:
+    """Return a string that identifies the workload, and the global batch size for comparing runs of that workload."""
     workload = dict(scenario.get("workload") or {})
     batch = workload.pop("batch", 1)
     if not isinstance(batch, int | float):
@@ -105,46 +106,45 @@ def _trained_on(scenario: Mapping[str, Any], workers: int) -> tuple[str, float]:
     return repr(sorted(workload.items())), float(batch * workers * scenario.get("accumulate", 1))
 
 
-def _searched(scenario: Conditions, program: Sequence[StepOps], checkpointed: bool) -> Utilisation:
-    """Return a run's average step over bandwidth, and what else is in its way where a target is never met.
+def _analyze_run(scenario: Conditions, program: Sequence[StepOps], checkpointed: bool) -> Utilisation:
+    """Return a run's mean step time by bandwidth, naming any other bottleneck if a target cannot be reached.
 
     Raises:
-        InputError: where nothing says what is useful.
+        InputError: if no computation is labeled as forward or backward.
     """
     useful = useful_seconds(program, build_compute(scenario), checkpointed=checkpointed) / max(1, len(program))
     if not useful:
         raise InputError(
-            "got a run that computes nothing under the purposes 'forward' and 'backward', so that nothing says how "
-            "much of its time is useful; expected a schedule that labels them: "
-            'worker.labelled("forward", unit).compute(...)'
+            'got a run with no computation labeled "forward" or "backward", so its compute utilization is undefined; '
+            'expected a schedule that labels both passes: worker.labelled("forward", unit).compute(...)'
         )
 
     def seconds(under: Conditions) -> float:
-        """Return how long an average step takes under some network."""
+        """Return the mean step time under the given timing settings."""
         clock = LockstepClock(build_pricer(under))
         return [clock.advance(ops).simulated_seconds for ops in program][-1] / len(program)
 
     free = seconds(override(scenario, {"network": FREE}))
     if build_pricer(scenario).network.varies:
-        needed, within = (dict.fromkeys(asked, math.nan) for asked in (TARGETS, LONGER))
+        needed, within = (dict.fromkeys(levels, math.nan) for levels in (TARGETS, LONGER))
         return Utilisation("", useful, free, {}, needed, within, own=seconds(scenario))
     network = scenario.network
     if network.has_own_links or not followed(network, scenario.workers, (GRID[0], GRID[-1])):
         own = network.speed or 1.0
-        found = search(
+        result = search(
             lambda times: seconds(override(scenario, {"network.speed": own * times})), useful, free, grid=SPEEDS
         )
-        return replace(found, over="speed")
+        return replace(result, over="speed")
 
     def at(bandwidth: float) -> Conditions:
         return override(scenario, {"network.bandwidth": bandwidth})
 
-    found = search(lambda bandwidth: seconds(at(bandwidth)), useful, free)
-    if None not in found.needed.values():
-        return found
-    least = found.curve[GRID[-1]]
-    in_the_way = deciding(at(GRID[-1]), lambda faster: seconds(faster) * FELT < least, UNLIMITED)
-    return replace(found, in_the_way=in_the_way or "")
+    result = search(lambda bandwidth: seconds(at(bandwidth)), useful, free)
+    if None not in result.needed.values():
+        return result
+    fastest = result.curve[GRID[-1]]
+    bottleneck = deciding(at(GRID[-1]), lambda faster: seconds(faster) * FELT < fastest, UNLIMITED)
+    return replace(result, in_the_way=bottleneck or "")
 
 
 def search(
@@ -155,26 +155,29 @@ def search(
     longer: Sequence[float] = LONGER,
     grid: Sequence[float] | None = None,
 ) -> Utilisation:
-    """Find the bandwidths from which on a step takes no longer than each of the targets allows.
+    """Find the lowest bandwidth at which the step time meets each target.
 
-    More bandwidth does not always help: plans change with it, and one collective may get in the way of another. So a
-    target is met from X on if it is met at X and at every greater bandwidth that was tried (:data:`GRID` and more).
+    Step time is not monotonic in bandwidth, because algorithm selection changes and collectives can contend. A target
+    therefore counts as met at bandwidth X only if it is also met at every higher bandwidth that was tried.
 
     Args:
-        seconds: of the step under a bandwidth in bit/s.
+        seconds: function from a bandwidth in bit/s to the step time.
         useful, free: see :class:`Utilisation`.
-        targets: utilisations.
-        longer: shares by which a step may take longer than on a free network.
-        grid: what is tried in any case; None: :data:`GRID`.
+        targets: compute utilizations to reach.
+        longer: allowed slowdowns, as fractions of the step time with instantaneous communication.
+        grid: bandwidths that are always tried. Defaults to :data:`GRID`.
     """
     curve = {bandwidth: seconds(bandwidth) for bandwidth in grid or GRID}
-    needed = {target: _first(seconds, curve, useful / target) for target in targets}
-    within = {share: _first(seconds, curve, free * (1 + share)) for share in longer}
+    needed = {target: _find_min_bandwidth(seconds, curve, useful / target) for target in targets}
+    within = {share: _find_min_bandwidth(seconds, curve, free * (1 + share)) for share in longer}
     return Utilisation("", useful, free, dict(sorted(curve.items())), needed, within)
 
 
-def _first(seconds: Callable[[float], float], curve: dict[float, float], most: float) -> float | None:
-    """Return the bandwidth from which on a step takes ``most`` seconds, or None; whatever is tried joins the curve."""
+def _find_min_bandwidth(seconds: Callable[[float], float], curve: dict[float, float], most: float) -> float | None:
+    """Bisect for the lowest bandwidth from which a step takes at most ``most`` seconds, or return None.
+
+    Every bandwidth tried is added to ``curve``.
+    """
     missed = [bandwidth for bandwidth, taken in curve.items() if taken > most]
     if not missed:
         return min(curve)

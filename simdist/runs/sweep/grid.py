@@ -1,4 +1,4 @@
-"""Every combination of some values, over a scenario or over what decides seconds."""
+"""Expansion of a parameter grid over a scenario or over timing settings."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from simdist.scenario.overrides import S, override
 
 @dataclass(frozen=True)
 class Point(Generic[S]):
-    """One combination: its folder's name, the changed keys, and the settings."""
+    """One point of a parameter grid: its folder name, its overrides and the resulting settings."""
 
     name: str
     changes: dict[str, Any]
@@ -30,18 +30,18 @@ def combined(
     fixed: Mapping[str, Any] = {},
     methods: Mapping[str, Mapping[str, Any]] = {},
 ) -> list[Point[S]]:
-    """Return every combination in order, the last key varying fastest.
+    """Return all points of a parameter grid in order, with the last key varying fastest.
 
     Args:
-        over: dotted keys to values.
-        fixed: the same for all points.
-        methods: labels to what makes each method.
+        over: the values to sweep, by dotted key.
+        fixed: overrides applied to every point.
+        methods: the overrides that define each method, by label.
 
     Raises:
-        InputError: when a combination is not valid, naming the combination, or there are too many.
+        InputError: if a combination is invalid or there are too many.
     """
     POINTS.check(math.prod(map(len, over.values())), " x ".join(over))
-    found: dict[str, Point[S]] = {}
+    points: dict[str, Point[S]] = {}
     named = [({LABEL: label}, keys) for label, keys in methods.items()] or [({}, {})]
     for (label, keys), *values in itertools.product(named, *over.values()):
         changes = {**label, **dict(zip(over, values, strict=True))}
@@ -50,18 +50,19 @@ def combined(
             point = Point(name, changes, override(base, {**keys, **fixed, **changes}))
         except InputError as error:
             raise InputError(f"sweep point {name}: {error}") from None
-        if name in found:
+        if name in points:
             raise InputError(
                 f"got the sweep point {name} twice; expected different values for each key, and labels that differ in "
                 "letters or digits"
             )
-        found[name] = point
-    return list(found.values())
+        points[name] = point
+    return list(points.values())
 
 
-def in_place(found: Sequence[Point[S]], out: Path) -> list[Point[S]]:
-    """Return the points under the names that their folders have already: earlier versions had longer ones."""
-    former = [former_folder_name(point.changes) for point in found]
+def in_place(points: Sequence[Point[S]], out: Path) -> list[Point[S]]:
+    """Rename the points whose folders already exist in ``out`` under the longer names of version 0.1."""
+    former = [former_folder_name(point.changes) for point in points]
     return [
-        replace(point, name=name) if (out / name).is_dir() else point for point, name in zip(found, former, strict=True)
+        replace(point, name=name) if (out / name).is_dir() else point
+        for point, name in zip(points, former, strict=True)
     ]

@@ -27,19 +27,19 @@ def carrying_out(
     publish: Publish = lambda folder: None,
     rule: Rule | None = None,
 ) -> Iterator[CarryOut]:
-    """Hold what runs points, and one Ray open for all that use it.
+    """Yield a function that runs sweep points, and keep one Ray connection open for all points that need it.
 
     Args:
-        scenarios: of the points.
-        parallel: at most so many at a time; None: one, or on a cluster as many as it has room for.
-        ray_address: of a Ray cluster to run on.
-        publish: see :func:`simdist.runs.runner.run`; for points that run in this process.
-        rule: says when a run is not worth going on with; can be imported on a cluster's nodes.
+        scenarios: the scenarios of the points.
+        parallel: the maximum number of concurrent points. Defaults to one locally, or to the cluster's capacity.
+        ray_address: address of a Ray cluster to run on.
+        publish: see :func:`simdist.runs.runner.run`. Applies only to points that run in this process.
+        rule: an early-stopping rule, which must be importable on the cluster's nodes.
 
     Raises:
-        InputError: for a cluster that cannot be used.
+        InputError: if the cluster cannot be used.
     """
-    # here, so that whoever stands in for them is found
+    # Imported here so that tests can substitute these modules.
     from simdist.ray.cluster import given, kept_alive
     from simdist.runs import resume, runner
 
@@ -47,10 +47,10 @@ def carrying_out(
     at_once = ray_address is not None or (parallel or 1) > 1
     on_ray = scenarios if at_once else [scenario for scenario in scenarios if scenario.engine.name == "ray"]
     if at_once:
-        chosen = side_by_side(runner.run, resume.go_on, at_once=parallel, ray_address=ray_address, rule=rule)
+        launch = side_by_side(runner.run, resume.go_on, at_once=parallel, ray_address=ray_address, rule=rule)
     else:
         run = unless_stopped(partial(runner.run, publish=publish))
-        chosen = one_by_one(run, unless_stopped(partial(resume.go_on, publish=publish)), rule=rule)
+        launch = one_by_one(run, unless_stopped(partial(resume.go_on, publish=publish)), rule=rule)
     with ExitStack() as stack:
 
         @cache
@@ -59,14 +59,14 @@ def carrying_out(
             stack.enter_context(kept_alive(ray_address, cpus))
 
         def carry_out(todo: Sequence[Point], out: Path, board: Board) -> Iterator[tuple[Point, str]]:
-            if not todo:  # a round of which all is there already, say: no reason to start a Ray
+            if not todo:  # do not start Ray if every point is already finished
                 return iter(())
             if on_ray and not open_ray.cache_info().currsize:
                 board.phase("starting Ray")
                 open_ray()
                 board.phase("")
-            return chosen(todo, out, board)
+            return launch(todo, out, board)
 
         if ray_address is not None and on_ray:
-            open_ray()  # a cluster that does not answer is refused before anything is written
+            open_ray()  # reject an unreachable cluster before anything is written
         yield carry_out

@@ -1,8 +1,8 @@
-"""The points of a sweep side by side, as Ray tasks on the free resources of this machine or a cluster.
+"""Parallel execution of sweep points as Ray tasks, on this machine or on a cluster.
 
-A point with a local engine is a task with ``engine.threads`` CPUs (one by default). A point with engine ``ray`` is a
-task without any, whose actors take places on the same cluster; as many such points run at a time as there are CPUs for
-all their actors. Values, bytes and simulated seconds are those of points that run one after the other.
+A point with a local engine is a task that reserves ``engine.threads`` CPUs (one by default). A point with the ``ray``
+engine is a task that reserves none and starts its actors on the same cluster; such a point starts only when there are
+CPUs for all its actors. Values, bytes and simulated times match those of a sequential sweep.
 """
 
 from __future__ import annotations
@@ -39,20 +39,20 @@ def side_by_side(
     ray_address: str | None = None,
     rule: Rule | None = None,
 ) -> CarryOut:
-    """Run points at the same time on the Ray that this process is connected to.
+    """Return a function that runs sweep points in parallel on the connected Ray cluster.
 
     Args:
-        run: carries out one point; can be imported on the cluster's nodes, as can ``go_on``.
-        go_on: goes on with one that an earlier try left unfinished.
-        at_once: at most so many points; None: as many as the cluster has room for.
-        ray_address: of that cluster; None for an embedded Ray.
-        rule: may end a point early; can be imported there, too.
+        run: runs one point. Like ``go_on`` and ``rule``, it must be importable on the cluster's nodes.
+        go_on: resumes a point that an earlier attempt left unfinished.
+        at_once: the maximum number of concurrent points. Defaults to the cluster's capacity.
+        ray_address: address of the cluster, or None for an embedded Ray instance.
+        rule: an early-stopping rule.
     """
-    kinds = _Kinds()
+    numerics = _NumericsCheck()
     hashes: dict[str, str | None] = {}
 
     def inputs(scenario: Scenario) -> Inputs:
-        # on this machine a task reads the driver's own files, and a sweep's end tells if they changed meanwhile
+        # Local tasks read the driver's own files; the sweep checks at the end whether the data changed.
         key = repr((scenario.to_dict()["workload"], scenario.seed, scenario.dtype))
         if ray_address is not None and key not in hashes:
             hashes[key] = _data_hash(scenario)
@@ -65,90 +65,92 @@ def side_by_side(
             board.say(text)
         refuse = any(point.scenario.engine.other_arithmetic == "refuse" for point in todo)
         if refuse and ray_address is not None:
-            kinds.add([(node.name, node.arithmetic) for node in survey()], board, refuse)
+            numerics.add([(node.name, node.arithmetic) for node in survey()], board, refuse)
         by_name = {point.name: point for point in todo}
-        # paths lead to each node's own copy of the files; attached actors find the cluster that they are on
+        # Actors attach to the cluster that their task runs on.
         attach = "auto" if ray_address else None
-        fill_one = functools.partial(_fill, run, go_on, rule, attach, sys.argv)
+        fill_one = functools.partial(_run_in_task, run, go_on, rule, attach, sys.argv)
         calls = [
             Call(
                 name=point.name,
                 fill=functools.partial(fill_one, inputs(point.scenario), str(out / point.name)),
                 cpus=point.scenario.engine.threads or 1,
-                cuda=point.scenario.engine.device == "cuda" and not _actors(point.scenario),
-                actors=_actors(point.scenario),
+                cuda=point.scenario.engine.device == "cuda" and not _actor_cpus(point.scenario),
+                actors=_actor_cpus(point.scenario),
             )
             for point in todo
         ]
         for name, message in fill_folders(calls, out, at_once, board.say, here=ray_address is None):
             point, folder = by_name[name], out / name
             if ray_address is not None and kind_of(folder) == "run":
-                # with the paths of this machine, not those of the node's copies
+                # Store this machine's paths instead of the paths of the node's copies.
                 Recorder(folder).write_scenario(point.scenario.to_yaml())
                 nodes = read_json(folder / "environment.json", Environment).get("nodes") or []
-                kinds.add([(node["name"], node["arithmetic"]) for node in nodes], board, refuse)
+                numerics.add([(node["name"], node["arithmetic"]) for node in nodes], board, refuse)
             yield point, message
 
     return carry_out
 
 
-class _Kinds:
-    """The arithmetic of the nodes that points run on: each point by itself sees nothing amiss."""
+class _NumericsCheck:
+    """A check that all sweep points run on nodes with the same floating-point behavior."""
 
     def __init__(self) -> None:
         self._seen: list[tuple[str, Arithmetic]] = []
-        self._told = False
+        self._warned = False
 
     def add(self, nodes: Sequence[tuple[str, Arithmetic]], board: Board, refuse: bool) -> None:
-        """Hear of more nodes; where they differ, warn once, or raise InputError."""
+        """Register more nodes. If their numerics differ, warn once, or raise InputError if ``refuse`` is set."""
         self._seen += [node for node in nodes if node not in self._seen]
-        if self._told or not (mixed := told_apart(self._seen, OF_MACHINE)):
+        if self._warned or not (mixed := told_apart(self._seen, OF_MACHINE)):
             return
-        news = f"nodes compute by different arithmetic ({mixed}): losses of points differ by rounding, too"
+        message = f"nodes have different floating-point behavior ({mixed}), so losses of points also differ by rounding"
         if refuse:
             raise InputError(
-                f"engine.other_arithmetic: got 'refuse', and {news}; expected nodes of one kind, or 'warn'"
+                f"engine.other_arithmetic: got 'refuse', and {message}; expected identical nodes, or 'warn'"
             )
-        self._told = True
-        board.say(f"warning: {news}")
+        self._warned = True
+        board.say(f"warning: {message}")
 
 
 def _data_hash(scenario: Scenario) -> str | None:
-    """Return the hash of a point's data as this machine has them; None where they cannot be read here."""
+    """Return the hash of a point's data on this machine, or None if the data cannot be read here."""
     try:
         with contained(InputError):
             return scenario.workload.build(scenario.seed, scenario.torch_dtype, torch.device("cpu")).data_hash
-    except Exception:  # they may be on the nodes alone; else the point fails there, and says why
+    except Exception:  # the data may exist only on the nodes; if not, the point reports the error there
         return None
 
 
 def cpus_of(scenario: Scenario) -> int:
-    """Return how many CPUs a point takes: of its task, or of its actors."""
+    """Return the number of CPUs that a sweep point needs for its task or its Ray actors."""
     actors = len(blocks_of(scenario)) if scenario.engine.name == "ray" else 0
     return (scenario.engine.threads or 1) * max(1, actors)
 
 
 def advice(scenarios: Sequence[Scenario]) -> list[str]:
-    """Return what a user should know before points run side by side."""
-    # Ray sets OMP_NUM_THREADS to the CPUs of a task
-    stacked = [one for one in scenarios if one.engine.name == "stacked" and one.engine.threads is None]
+    """Return warnings to show before running ``scenarios`` in parallel."""
+    # Ray sets OMP_NUM_THREADS to the number of CPUs of a task.
+    stacked = [
+        scenario for scenario in scenarios if scenario.engine.name == "stacked" and scenario.engine.threads is None
+    ]
     if not stacked:
         return []
-    news = (
-        f"engine.threads: {len(stacked)} points of engine 'stacked' run on one core each, where one alone would take "
-        "all, so that sums may round otherwise; --set engine.threads=N gives each N cores"
+    warning = (
+        f"engine.threads: {len(stacked)} points with engine 'stacked' run on one core each instead of all cores, so "
+        "sums may round differently than in a single run; --set engine.threads=N gives each N cores"
     )
-    return [news]
+    return [warning]
 
 
-def _actors(scenario: Scenario) -> float:
+def _actor_cpus(scenario: Scenario) -> float:
     if scenario.engine.name != "ray":
         return 0
-    # actors share out all GPUs of the cluster among themselves
+    # CUDA actors divide all of the cluster's GPUs among themselves.
     return math.inf if scenario.engine.device == "cuda" else cpus_of(scenario)
 
 
-def _fill(
+def _run_in_task(
     run: Runner,
     go_on: GoOn,
     rule: Rule | None,
@@ -158,13 +160,13 @@ def _fill(
     shown: str,
     folder: Path,
 ) -> str:
-    """Run in a task: carry out a point and return what went wrong, or nothing."""
-    sys.argv = list(command)  # for environment.json: what the user called
+    """Run one point inside a Ray task and return its error message, or an empty string on success."""
+    sys.argv = list(command)  # so that environment.json records the user's command
     try:
         scenario = inputs.scenario()
         inputs.check(scenario, None if inputs.data is None else build_task(scenario))
         address = attach if scenario.engine.name == "ray" else None
         fill(scenario, folder, run, go_on, progress=False, ray_address=address, saved=inputs.luggage.data, rule=rule)
-    except Exception as error:  # one bad point must not cost the others, as in one_by_one
+    except Exception as error:  # a failed point must not abort the others
         return message_of(error).replace(str(folder), shown)
     return ""

@@ -1,4 +1,4 @@
-"""Sweeps: every combination of some values, one run folder each, finished ones skipped."""
+"""Execution of sweeps, with one run folder per point. Finished points are skipped."""
 
 from __future__ import annotations
 
@@ -28,18 +28,18 @@ from simdist.scenario import Scenario, Sweep
 from simdist.scenario.validation_errors import checked
 from simdist.units import format_time
 
-#: a combination of a sweep
+#: One point of a sweep.
 Point = combinations.Point[Scenario]
 
 
 class Runner(Protocol):
-    """What carries out one point: :func:`simdist.runs.runner.run`."""
+    """A function that runs one sweep point, such as :func:`simdist.runs.runner.run`."""
 
     def __call__(self, scenario: Scenario, *, out: Path, progress: bool | Watch, ray_address: str | None) -> Path: ...
 
 
 class GoOn(Protocol):
-    """What goes on with an unfinished point, in a folder that is held: :func:`simdist.runs.resume.go_on`."""
+    """A function that resumes an unfinished point in a locked folder, such as :func:`simdist.runs.resume.go_on`."""
 
     def __call__(
         self, folder: Path, scenario: Scenario, *, progress: bool | Watch, ray_address: str | None
@@ -47,14 +47,14 @@ class GoOn(Protocol):
 
 
 class Rule(Protocol):
-    """Says when a run is not worth going on with: stands between the run and who hears how it goes."""
+    """An early-stopping rule, which wraps a run's progress observer in one that can end the run."""
 
     def __call__(self, scenario: Scenario, progress: bool | Watch) -> Watch: ...
 
 
 @dataclass(frozen=True)
 class Outcome:
-    """What became of a point; ``summary`` is that of its run folder, ``message`` says what failed."""
+    """The result of one sweep point: its status, its run's ``summary.json`` and any error message."""
 
     point: Point
     status: Literal["done", "skipped", "failed"]
@@ -63,23 +63,23 @@ class Outcome:
 
     def __str__(self) -> str:
         if self.status != "done":
-            return {"skipped": "finished before, skipped", "failed": f"failed: {self.message}"}[self.status]
+            return {"skipped": "already finished, skipped", "failed": f"failed: {self.message}"}[self.status]
         loss, seconds = self.summary.get("final_val_loss"), self.summary.get("wall_seconds")
-        told = [f"val loss {loss:.4f}"] if loss is not None else []
-        return ", ".join(["done", *told, *([f"{format_time(seconds)} wall"] if seconds is not None else [])])
+        details = [f"val loss {loss:.4f}"] if loss is not None else []
+        return ", ".join(["done", *details, *([f"{format_time(seconds)} wall"] if seconds is not None else [])])
 
 
 def points(sweep: Sweep) -> list[Point]:
-    """Return every combination in order, the last key varying fastest.
+    """Return all points of a sweep in order, with the last key varying fastest.
 
     Raises:
-        InputError: when a combination is not a valid scenario, naming the combination.
+        InputError: if a combination is not a valid scenario.
     """
     return combinations.combined(sweep.base, sweep.over, sweep.fixed, sweep.methods)
 
 
 def read_summary(folder: Path) -> dict[str, Any]:
-    """Return a run folder's ``summary.json``; empty when there is none or it is broken."""
+    """Return a run folder's ``summary.json``, or an empty dict if the file is missing or corrupt."""
     try:
         return read_json(folder / "summary.json", Summary)
     except InputError:
@@ -87,72 +87,81 @@ def read_summary(folder: Path) -> dict[str, Any]:
 
 
 def finished(folder: Path, wanted: Mapping[str, Any], *, or_diverged: bool = False) -> bool:
-    """Return whether a point's folder holds its finished run; else the point can be run there, or gone on with.
+    """Return whether ``folder`` contains the finished run of a sweep point. If not, the point can be run or resumed.
 
     Args:
         wanted: the point's scenario, as plain data.
-        or_diverged: that is an end, too, as it comes to the same whenever it is tried.
+        or_diverged: whether a diverged run counts as finished, since rerunning it would give the same result.
 
     Raises:
-        InputError: when the folder holds anything else, which nobody may touch.
+        InputError: if the folder contains anything other than this point's run.
     """
     if vacant(folder):
-        return _own(folder)
+        return _reject_symlink(folder)
     if (kind := kind_of(folder)) != "run":
-        what = f"a {kind}" if kind else "something that simdist did not make"
-        raise InputError(f"--out: got {str(folder)!r}, which holds {what}; expected a run of this sweep, or nothing")
+        contents = f"a {kind}" if kind else "files that simdist did not create"
+        raise InputError(
+            f"--out: got {str(folder)!r}, which contains {contents}; expected a run of this sweep, or an empty folder"
+        )
     summary = read_summary(folder)
     done = summary.get("status") == "done" and summary.get("steps", wanted["steps"]) >= wanted["steps"]
     done = done or (or_diverged and summary.get("status") == "diverged")
-    if unlike := unlike_saved(folder, wanted):
+    if differences := unlike_saved(folder, wanted):
         raise InputError(
             f"--out: got {str(folder)!r}, which holds {'the finished' if done else 'an unfinished'} run of another "
-            f"scenario ({unlike}); expected a new folder: choose another --out, or delete this one: "
+            f"scenario ({differences}); expected a new folder: choose another --out, or delete this one: "
             f"rm -r {shlex.quote(str(folder))}"
         )
-    return done or _own(folder)
+    return done or _reject_symlink(folder)
 
 
-def _own(folder: Path) -> Literal[False]:
-    """Return that a point's folder holds no finished run.
+def _reject_symlink(folder: Path) -> Literal[False]:
+    """Return False (not finished) after checking that ``folder`` is safe to write to.
 
     Raises:
-        InputError: when it is a link, through which nothing is written: that run may be somebody else's.
+        InputError: if ``folder`` is a symlink, because its target may belong to another sweep.
     """
     if folder.is_symlink():
         raise InputError(
-            f"--out: got {str(folder)!r}, which is a link to {str(folder.resolve())!r}, where no finished run is; "
+            f"--out: got {str(folder)!r}, a symlink to {str(folder.resolve())!r}, which contains no finished run; "
             "expected a folder, or a link to a finished run"
         )
     return False
 
 
 def unlike_saved(folder: Path, wanted: Mapping[str, Any], free: Collection[str] = ()) -> str:
-    """Say what makes a folder's run another one than a scenario's; how it is carried out does not.
+    """Describe how the run saved in ``folder`` differs from the scenario ``wanted``, or return an empty string.
+
+    Execution settings are ignored.
 
     Args:
-        free: keys, or whole sections, that may differ.
+        free: further keys or sections to ignore.
     """
     try:
         saved = read_yaml(folder / "scenario.yaml")
         environment = read_json(folder / "environment.json", Environment)
     except InputError as error:
         return str(error)
-    noted, code = environment.get("scenario_sha256"), environment.get("own_code", {})
+    saved_hash, code = environment.get("scenario_sha256"), environment.get("own_code", {})
     was, now = as_named(align_point(folder, saved, wanted), free), as_named(wanted, free)
-    # keys that a file lacks as it was written came later than the version that wrote it
-    keys = was if noted in (None, sha256_of(saved)) else dict.fromkeys([*was, *now])
+    # If the file is unedited, keys that it lacks were added in a later version of simdist.
+    keys = was if saved_hash in (None, sha256_of(saved)) else dict.fromkeys([*was, *now])
     # A section that was null or empty has no keys in the saved scenario, so setting it would go unnoticed.
     enabled = [key for key in now if key not in keys and _is_in_unset_section(saved, key)]
-    found = [
+    differences = [
         f"{key} {was.get(key)!r}, now {now.get(key)!r}"
         for key in (*keys, *enabled)
-        if was.get(key) != now.get(key) and not any(f"{key}.".startswith(f"{one}.") for one in (*HOW, *free))
+        if was.get(key) != now.get(key) and not any(f"{key}.".startswith(f"{ignored}.") for ignored in (*HOW, *free))
     ]
-    found += [f"the code of {name} has changed" for name, sha in own_code(wanted).items() if code.get(name, sha) != sha]
-    if not found and keys is not was:
-        return "its scenario.yaml was changed, or is another run's: environment.json has another scenario_sha256"
-    return "; ".join(found)
+    differences += [
+        f"the code of {name} has changed" for name, sha in own_code(wanted).items() if code.get(name, sha) != sha
+    ]
+    if not differences and keys is not was:
+        return (
+            "its scenario.yaml was edited or belongs to another run: it does not match scenario_sha256 in "
+            "environment.json"
+        )
+    return "; ".join(differences)
 
 
 def _is_in_unset_section(saved: Mapping[Any, Any], key: str) -> bool:
@@ -213,30 +222,31 @@ def run_sweep(
     publish: Callable[[Path], None] = lambda path: None,
     or_diverged: bool = False,
 ) -> list[Outcome]:
-    """Run what is not finished yet, each point in its own folder under ``out``; a failed point does not stop the rest.
+    """Run each unfinished point of a sweep in its own folder under ``out``. A failed point does not stop the rest.
 
     Args:
-        sweep: the points; all are checked before the first one starts.
-        out: a new folder, or that of a sweep to go on with.
-        carry_out: runs points, one after the other (:func:`one_by_one`) or at once (:mod:`simdist.runs.sweep.parallel`).
-        board: hears how they go.
-        publish: called with what is complete: ``sweep.yaml``, and the folder of each point that was run.
+        sweep: the sweep. All points are validated before the first one starts.
+        out: a new folder, or the folder of a sweep to resume.
+        carry_out: runs the points sequentially (:func:`one_by_one`) or in parallel
+            (:mod:`simdist.runs.sweep.parallel`).
+        board: the progress observer.
+        publish: called with ``sweep.yaml`` once it is written, and with each point's folder after its run.
         or_diverged: see :func:`finished`.
 
     Returns:
-        what became of each point, in order.
+        the outcome of each point, in order.
 
     Raises:
-        InputError: for a bad combination, or a folder that holds something else.
+        InputError: if a combination is invalid, or ``out`` contains something other than this sweep.
     """
     board = board or Board()
-    everything = combinations.in_place(points(sweep), out)
+    all_points = combinations.in_place(points(sweep), out)
     with claimed(out, "sweep", several=True) as claim:
-        renamed = match_renamed(everything, sweep, out)
-        everything = [renamed.get(point.name, point) for point in everything]
+        renamed = match_renamed(all_points, sweep, out)
+        all_points = [renamed.get(point.name, point) for point in all_points]
         ready = {
             point.name
-            for point in everything
+            for point in all_points
             if finished(out / point.name, point.scenario.to_dict(), or_diverged=or_diverged)
         }
         warn_of_reuse(out)
@@ -251,27 +261,27 @@ def run_sweep(
             if folder.is_dir():
                 publish(folder)
 
-        outcomes = run_points(everything, ready, out, carry_out, board, ended)
-        _warn_of_mixed_data(everything, out, board.say)
+        outcomes = run_points(all_points, ready, out, carry_out, board, ended)
+        _warn_of_mixed_data(all_points, out, board.say)
         return outcomes
 
 
 def run_points(
-    everything: Sequence[Point],
+    all_points: Sequence[Point],
     ready: Collection[str],
     out: Path,
     carry_out: CarryOut,
     board: Board,
     ended: Callable[[Path], None] = lambda folder: None,
 ) -> list[Outcome]:
-    """Run the points that are not ready, in a folder that is held.
+    """Run the points that are not listed in ``ready``. The caller must hold the lock on ``out``.
 
     Args:
-        ready: names of points with nothing left to do.
-        ended: called with the folder of each point before the next one begins.
+        ready: the names of the finished points.
+        ended: called with each point's folder before the next point starts.
 
     Returns:
-        what became of each point, in order.
+        the outcome of each point, in order.
     """
     outcomes: dict[str, Outcome] = {}
 
@@ -280,9 +290,9 @@ def run_points(
         point = outcome.point
         board.end(_get_title(point), 0 if outcome.status == "skipped" else point.scenario.steps, str(outcome))
 
-    todo = [point for point in everything if point.name not in ready]
-    board.expect(len(everything), sum(point.scenario.steps for point in todo))
-    for point in everything:
+    todo = [point for point in all_points if point.name not in ready]
+    board.expect(len(all_points), sum(point.scenario.steps for point in todo))
+    for point in all_points:
         if point.name in ready:
             note(Outcome(point, "skipped", read_summary(out / point.name)))
     try:
@@ -293,10 +303,10 @@ def run_points(
     except KeyboardInterrupt as error:
         for point in todo:
             if point.name not in outcomes and kind_of(out / point.name) == "run":
-                ended(out / point.name)  # the one that was under way: it can be resumed
-        kept = f"{len(outcomes)} of {len(everything)} points are in {out}; the same command runs the others"
-        raise KeyboardInterrupt("\n".join(filter(None, [str(error) or "interrupted", kept]))) from None
-    return [outcomes[point.name] for point in everything]
+                ended(out / point.name)  # the interrupted point, which can be resumed
+        details = f"{len(outcomes)} of {len(all_points)} points are saved in {out}; repeat the command to run the rest"
+        raise KeyboardInterrupt("\n".join(filter(None, [str(error) or "interrupted", details]))) from None
+    return [outcomes[point.name] for point in all_points]
 
 
 def _get_title(point: Point) -> str:
@@ -304,32 +314,35 @@ def _get_title(point: Point) -> str:
     return str(point.changes[LABEL]) if point.changes.keys() == {LABEL} else point.name
 
 
-def _warn_of_mixed_data(everything: Sequence[Point], out: Path, say: Callable[[str], None]) -> None:
-    """Tell where points that should have the same data have not: these were changed since some were trained."""
+def _warn_of_mixed_data(all_points: Sequence[Point], out: Path, say: Callable[[str], None]) -> None:
+    """Warn if points with the same workload were trained on different data, because the files changed in between."""
     data: dict[str, dict[str, str]] = {}
-    for point in everything:
+    for point in all_points:
         try:
-            found = read_json(out / point.name / "environment.json", Environment).get("data_sha256")
-        except InputError:  # a point that failed before it began
+            digest = read_json(out / point.name / "environment.json", Environment).get("data_sha256")
+        except InputError:  # the point failed before it started
             continue
-        data.setdefault(repr(point.scenario.to_dict()["workload"]), {}).setdefault(str(found), point.name)
+        data.setdefault(repr(point.scenario.to_dict()["workload"]), {}).setdefault(str(digest), point.name)
     if mixed := ", ".join(name for names in data.values() if len(names) > 1 for name in names.values()):
-        say(f"warning: the data have changed between points ({mixed}): their losses do not compare")
+        say(f"warning: the data changed between points ({mixed}), so their losses are not comparable")
 
 
 class CarryOut(Protocol):
-    """Runs points, each into its own folder under ``out``; yields each with what went wrong, or nothing, as it ends."""
+    """A function that runs sweep points in folders under ``out``.
+
+    It yields ``(point, error message)`` as each point ends. The message is empty on success.
+    """
 
     def __call__(self, todo: Sequence[Point], out: Path, board: Board) -> Iterator[tuple[Point, str]]: ...
 
 
 def one_by_one(run: Runner, go_on: GoOn, rule: Rule | None = None) -> CarryOut:
-    """Run points one after the other in this process.
+    """Return a function that runs sweep points sequentially in this process.
 
     Args:
-        run: carries out one point.
-        go_on: goes on with one that an earlier try left unfinished.
-        rule: may end a point early.
+        run: runs one point.
+        go_on: resumes a point that an earlier attempt left unfinished.
+        rule: an early-stopping rule.
     """
 
     def carry_out(todo: Sequence[Point], out: Path, board: Board) -> Iterator[tuple[Point, str]]:
@@ -337,7 +350,7 @@ def one_by_one(run: Runner, go_on: GoOn, rule: Rule | None = None) -> CarryOut:
             watch, message = board.begin(_get_title(point), point.scenario.steps), ""
             try:
                 fill(point.scenario, out / point.name, run, go_on, progress=watch, rule=rule)
-            except Exception as error:  # one bad point must not cost a night's other results: the table names it
+            except Exception as error:  # a failed point is reported in the table and must not abort the others
                 message = message_of(error)
             yield point, message
 
@@ -355,14 +368,14 @@ def fill(
     saved: Mapping[str, Any] | None = None,
     rule: Rule | None = None,
 ) -> None:
-    """Carry out a point: from the start, or from where it was left.
+    """Run one sweep point in ``folder``, resuming it if it is unfinished.
 
     Args:
-        ray_address: a Ray cluster to attach to, for a point with engine ``ray``.
-        saved: the scenario as the folder has it, where files have other paths there.
+        ray_address: the Ray cluster to attach to, for a point with the ``ray`` engine.
+        saved: the scenario as stored in the folder, if its file paths differ from those of ``scenario``.
 
     Raises:
-        InputError: when the folder holds anything else. It did not when the sweep began, which may be hours ago.
+        InputError: if another run or other files have appeared in the folder since the sweep started.
     """
     progress = progress if rule is None else rule(scenario, progress)
     if vacant(folder):
@@ -374,5 +387,5 @@ def fill(
 
 
 def message_of(error: Exception) -> str:
-    """Return what went wrong with a point, for people."""
+    """Format an exception as a user-facing message, adding the type name unless it is a simdist error."""
     return str(error) if isinstance(error, SimdistError) else f"{type(error).__name__}: {error}"
