@@ -17,7 +17,6 @@ from pathlib import Path
 from unittest.mock import patch
 
 import pandas as pd
-from simdist.results.recorder import Recorder
 
 import simdist
 from simdist.errors import InputError
@@ -78,6 +77,8 @@ CASES = {
 
 def write_case(folder, settings):
     """Write one interrupted run, with the uninterrupted run's training losses in ``losses.json``."""
+    from simdist.results.recorder import Recorder  # its path in the releases
+
     nested = Path(simdist.__file__).with_name("runs").is_dir()
     run = importlib.import_module("simdist.runs.running" if nested else "simdist.running").run
     scenario = simdist.Scenario.from_dict({**BASE, **settings})
