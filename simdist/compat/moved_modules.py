@@ -238,7 +238,7 @@ MOVED_MODULES: dict[str, str] = {
     "simdist.recovering": "simdist.runs.auto_recovery",
     "simdist.results.asked_order": "simdist.results.compare.ordering",
     "simdist.results.baseline_table": "simdist.results.summary_tables.baseline",
-    "simdist.results.cautions": "simdist.results.compare.cautions",
+    "simdist.results.cautions": "simdist.results.compare.warnings",
     "simdist.results.checkpoints": "simdist.results.io.checkpoints",
     "simdist.results.compared_tables": "simdist.results.summary_tables.comparison",
     "simdist.results.comparison": "simdist.results.compare.comparison",

@@ -1,1 +1,1 @@
-"""What is left of a run: its folder, written and read, and the tables, figures and page that are made of it."""
+"""Run folders, and the comparisons, tables, figures and reports built from them."""

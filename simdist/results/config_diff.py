@@ -1,4 +1,4 @@
-"""What differs between two scenarios, or other nested plain data, by dotted keys."""
+"""Flattening and comparison of scenarios and other nested data by dotted keys."""
 
 from __future__ import annotations
 
@@ -10,34 +10,34 @@ from simdist.credentials import redact_data
 
 
 def flat(data: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
-    """Return nested plain data by dotted keys.
+    """Flatten nested mappings to dotted keys, redacting credentials in the values.
 
     >>> flat({"optimizer": {"name": "sgd", "lr": 0.1}, "seed": 0})
     {'optimizer.name': 'sgd', 'optimizer.lr': 0.1, 'seed': 0}
     """
-    found: dict[str, Any] = {}
+    result: dict[str, Any] = {}
     for key, value in data.items():
-        found |= (
+        result |= (
             flat(value, f"{prefix}{key}.") if isinstance(value, Mapping) else {f"{prefix}{key}": redact_data(value)}
         )
-    return found
+    return result
 
 
 def as_named(data: Mapping[str, Any], keys: Iterable[str]) -> dict[str, Any]:
-    """Return the same, but a list item by item where one of ``keys`` names a place in it.
+    """Flatten ``data`` to dotted keys, also expanding every list that one of ``keys`` indexes into.
 
     >>> as_named({"betas": [0.9, 0.95], "sizes": [1, 2]}, ["betas.0"])
     {'sizes': [1, 2], 'betas.0': 0.9, 'betas.1': 0.95}
     """
-    found = flat(data)
-    for whole, _, _ in (key.rpartition(".") for key in keys):
-        if isinstance(found.get(whole), list | tuple):
-            found |= {f"{whole}.{at}": item for at, item in enumerate(found.pop(whole))}
-    return found
+    result = flat(data)
+    for parent, _, _ in (key.rpartition(".") for key in keys):
+        if isinstance(result.get(parent), list | tuple):
+            result |= {f"{parent}.{at}": item for at, item in enumerate(result.pop(parent))}
+    return result
 
 
 def canonical(value: Any) -> str:
-    """Return a text that is equal for equal plain data: 1 and 1.0 are one number, and no order of keys counts.
+    """Serialize plain data to a string that ignores key order and treats 1 and 1.0 as equal.
 
     >>> canonical({"b": 1, "a": [True]}) == canonical({"a": [True], "b": 1.0})
     True
@@ -55,7 +55,7 @@ def _as_floats(value: Any) -> Any:
 
 
 def differing(one: Mapping[str, Any], other: Mapping[str, Any]) -> dict[str, tuple[Any, Any]]:
-    """Return the dotted keys whose values differ, with both; None where one of the two has no such key.
+    """Return dotted key -> (value in ``one``, value in ``other``) for each difference; a missing key gives None.
 
     >>> differing({"seed": 0, "optimizer": {"lr": 0.1}}, {"seed": 0, "optimizer": {"lr": 0.2}})
     {'optimizer.lr': (0.1, 0.2)}

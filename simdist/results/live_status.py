@@ -1,7 +1,7 @@
-"""How runs get on, for whoever looks on from another process: told by their folders alone.
+"""Monitoring of runs from another process through their output folders.
 
-A run writes its tables together, at its end. Until then it notes now and then how far it is, in a hidden file that no
-result depends on.
+A run writes its tables only when it ends. Until then it periodically updates a hidden progress file, which no result
+depends on.
 """
 
 from __future__ import annotations
@@ -18,17 +18,17 @@ from pydantic import Field
 from simdist.errors import InputError
 from simdist.results.io.atomic import aside
 from simdist.results.io.run_reader import TUNING, folders_below
-from simdist.results.io.schemas import Amount, Count, Saved, SavedScenario, Summary, read_json, read_yaml
+from simdist.results.io.schemas import Amount, Count, Saved, SavedScenario, SavedSweep, Summary, read_json, read_yaml
 
-#: wall seconds between two notes
+#: wall-clock seconds between updates of the progress file
 EVERY = 2.0
-#: rows of a note
+#: maximum number of evenly spaced rows in the progress file
 ROWS = 60
-_NOTE = ".progress.json"
+_PROGRESS_FILE = ".progress.json"
 
 
 class Row(Saved):
-    """What a note has of a row of ``steps.parquet``."""
+    """The columns of a ``steps.parquet`` row that the progress file stores."""
 
     step: Count
     train_loss: float | None = None
@@ -38,46 +38,46 @@ class Row(Saved):
 
 
 class Note(Saved):
-    """The hidden file: rows of the run so far, evenly spread, the last one always."""
+    """Schema of the progress file: evenly spaced rows of the run so far, always including the latest."""
 
     rows: list[Row] = Field(min_length=1)
 
 
 def note(folder: Path, rows: Sequence[Mapping[str, Any]]) -> None:
-    """Write down how far a run is.
+    """Write the progress file of a run.
 
     Args:
-        rows: all of ``steps.parquet`` so far.
+        rows: all ``steps.parquet`` rows so far.
 
     Raises:
-        OSError: when it cannot be written.
+        OSError: if the file cannot be written.
     """
-    spread = rows[:: -(-len(rows) // ROWS)]
-    told = [{name: row[name] for name in Row.model_fields} for row in (*spread, rows[-1])]
-    for row in told:
+    sampled = rows[:: -(-len(rows) // ROWS)]
+    records = [{name: row[name] for name in Row.model_fields} for row in (*sampled, rows[-1])]
+    for row in records:
         if row["train_loss"] is not None and not math.isfinite(row["train_loss"]):
             row["train_loss"] = None
-    with aside(folder / _NOTE) as draft:
-        draft.write_text(json.dumps({"rows": told}), encoding="utf-8")
+    with aside(folder / _PROGRESS_FILE) as draft:
+        draft.write_text(json.dumps({"rows": records}), encoding="utf-8")
 
 
 def end_notes(folder: Path) -> None:
-    """Delete the note: the run's tables say more."""
-    (folder / _NOTE).unlink(missing_ok=True)
+    """Delete the progress file once the run's tables have been written."""
+    (folder / _PROGRESS_FILE).unlink(missing_ok=True)
 
 
 @dataclass(frozen=True)
 class Look:
-    """A run as an onlooker sees it.
+    """A snapshot of a run's progress, read from its folder.
 
     Attributes:
-        name: of its folder, from where was looked.
-        status: ``runs``, ``begins``, or that of ``summary.json``.
-        step, steps: the last one, and how many there will be.
-        losses: training loss so far, evenly spread over the steps; of a run that has ended the last one alone.
-        simulated_seconds, sent_bytes: so far, the latter of all workers.
-        step_seconds: wall time that a step takes of late; NaN: not known.
-        heard: when it last wrote, in seconds since 1970; 0 where that does not matter.
+        name: the run folder, relative to the monitored path.
+        status: ``begins`` (starting), ``runs`` (running), or the status in ``summary.json``.
+        step, steps: the latest step and the total number of steps.
+        losses: training losses at evenly spaced steps; only the final loss once the run has ended.
+        simulated_seconds, sent_bytes: totals so far; bytes are summed over all workers.
+        step_seconds: recent wall-clock time per step; NaN if unknown.
+        heard: Unix time of the last progress update; 0 unless the run is in progress.
     """
 
     name: str
@@ -95,85 +95,80 @@ class Look:
         return self.status not in ("runs", "begins")
 
     def seconds_left(self, now: float) -> float:
-        """Return the wall time until its end, if steps take what they took of late; NaN: not known.
+        """Estimate the remaining wall-clock seconds from the recent step time; NaN if that is unknown.
 
         Args:
-            now: in seconds since 1970.
+            now: the current Unix time.
         """
         return 0.0 if self.ended else max(0.0, (self.steps - self.step) * self.step_seconds - (now - self.heard))
 
 
 def look(path: Path) -> list[Look]:
-    """Return all runs at or below a folder, trials of a tuning too; none where there is nothing yet.
+    """Return the status of every run at or below a folder, including tuning trials.
 
     Raises:
-        InputError: for a damaged folder.
+        InputError: if a run folder is damaged.
     """
-    return [_look(folder, path) for folder in _runs(path)]
+    return [_read_status(folder, path) for folder in _find_run_folders(path)]
 
 
-def _runs(path: Path) -> Iterator[Path]:
+def _find_run_folders(path: Path) -> Iterator[Path]:
     for folder, kind in folders_below(path):
         if kind != "tuning":
             yield folder
         elif folder != path:
-            yield from _runs(folder)
+            yield from _find_run_folders(folder)
 
 
-def _look(folder: Path, path: Path) -> Look:
+def _read_status(folder: Path, path: Path) -> Look:
     name = path.resolve().name if folder == path else folder.relative_to(path).as_posix()
-    told, summary = folder / _NOTE, folder / "summary.json"
+    progress, summary = folder / _PROGRESS_FILE, folder / "summary.json"
     try:
-        if told.exists():
-            return _under_way(name, folder, Note.model_validate(read_json(told, Note)).rows, told.stat().st_mtime)
+        if progress.exists():
+            return _running_status(
+                name, folder, Note.model_validate(read_json(progress, Note)).rows, progress.stat().st_mtime
+            )
         if summary.exists():
-            return _ended(name, Summary.model_validate(read_json(summary, Summary)))
+            return _final_status(name, Summary.model_validate(read_json(summary, Summary)))
     except (InputError, FileNotFoundError):
-        if told.exists() or summary.exists():
-            raise  # else the run has ended, or begun, between two of these lines
-    return Look(name, "begins", steps=_steps(folder))
+        if progress.exists() or summary.exists():
+            raise  # otherwise the run started or ended between the check and the read
+    return Look(name, "begins", steps=_total_steps(folder))
 
 
-def _under_way(name: str, folder: Path, rows: Sequence[Row], heard: float) -> Look:
+def _running_status(name: str, folder: Path, rows: Sequence[Row], updated_at: float) -> Look:
     last, before = rows[-1], rows[len(rows) // 2 - 1 if len(rows) > 2 else 0]
     pace = (last.wall_seconds - before.wall_seconds) / max(1, last.step - before.step) or last.wall_seconds / last.step
     losses = [row.train_loss for row in rows if row.train_loss is not None]
     so_far = losses, last.simulated_seconds, last.sent_bytes_total
-    return Look(name, "runs", last.step, _steps(folder), *so_far, pace, heard)
+    return Look(name, "runs", last.step, _total_steps(folder), *so_far, pace, updated_at)
 
 
-def _ended(name: str, found: Summary) -> Look:
+def _final_status(name: str, found: Summary) -> Look:
     loss = [] if found.final_train_loss is None else [found.final_train_loss]
     so_far = loss, found.simulated_seconds, found.sent_bytes_total
     return Look(name, found.status or "done", found.steps, found.steps, *so_far)
 
 
-def _steps(folder: Path) -> int:
+def _total_steps(folder: Path) -> int:
     return SavedScenario.model_validate(read_yaml(folder / "scenario.yaml")).steps
 
 
-# --- how many there will be --------------------------------------------------------------------------------------
-
-
-class SavedSweep(Saved):
-    """``sweep.yaml`` as plain data."""
-
-    methods: dict[str, Any] = Field(default_factory=dict)
-    over: dict[str, list[Any]] = Field(default_factory=dict)
-
-
 def expected(path: Path, runs: Sequence[Look]) -> float:
-    """Return how many runs a folder will hold: infinity where that is still open, 0 where nothing tells.
+    """Return the number of runs that a sweep folder will hold when complete.
 
     Args:
-        runs: that it holds already; a study's trials are known by then.
+        runs: the runs already in the folder. A study's tuning trials all exist by the time its sweep starts.
+
+    Returns:
+        The count; infinity for a study or tuning whose count is still open; 0 for any other folder.
 
     Raises:
-        InputError: for a damaged ``sweep.yaml``.
+        InputError: if ``sweep.yaml`` is damaged.
     """
-    for below in ("", "runs/"):
-        if (path / below / "sweep.yaml").is_file():
-            found = SavedSweep.model_validate(read_yaml(path / below / "sweep.yaml", SavedSweep))
-            others = sum(not run.name.startswith(below) for run in runs)
-            return max(1, len(found.methods)) * math.prod(map(len, found.over.values())) + others
+    for prefix in ("", "runs/"):
+        if (path / prefix / "sweep.yaml").is_file():
+            sweep = SavedSweep.model_validate(read_yaml(path / prefix / "sweep.yaml", SavedSweep))
+            others = sum(not run.name.startswith(prefix) for run in runs)
+            return max(1, len(sweep.methods)) * math.prod(map(len, sweep.over.values())) + others
     return math.inf if (path / "study.yaml").is_file() or (path / TUNING).is_file() else 0

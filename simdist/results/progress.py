@@ -1,4 +1,4 @@
-"""What a person sees while a run goes on, and at its end."""
+"""The terminal progress bar and final summary of a run."""
 
 from __future__ import annotations
 
@@ -17,14 +17,15 @@ from simdist.units import format_size, format_time
 
 
 class Progress:
-    """A progress bar with step, loss, simulated time and bytes; silent when switched off.
+    """A progress bar that shows the step, loss, simulated time and bytes sent.
 
     Args:
-        starting: what happens until the first step is over.
+        visible: whether to draw the bar.
+        starting: status text shown until the first step completes.
     """
 
     def __init__(self, title: str, steps: int, visible: bool, starting: str = "") -> None:
-        # in notebooks rich draws by ipywidgets, or not at all
+        # in notebooks, rich can draw live output only through ipywidgets
         self._cell = _CellLine() if visible and Console().is_jupyter else None
         self._bar = Bar(
             TextColumn("{task.description}", "bold", markup=False, table_column=Column(no_wrap=True, max_width=16)),
@@ -38,7 +39,7 @@ class Progress:
         self._task = self._bar.add_task(title, total=steps, note=starting)
 
     def show(self, row: Mapping[str, Any]) -> None:
-        """Show the latest row of ``steps.parquet``."""
+        """Update the bar from the latest ``steps.parquet`` row."""
         loss = row.get("train_loss")
         note = "  ".join(
             [
@@ -51,12 +52,12 @@ class Progress:
         if self._cell is not None:
             self._cell.show(self._bar)
 
-    def tell(self, news: str) -> None:
-        """Show a line above the bar, or on stderr where there is none."""
+    def tell(self, message: str) -> None:
+        """Print a message to stderr, above the bar if it is visible."""
         if self._cell is not None:
-            self._cell.write(f"simdist: {news}", ends=True)
+            self._cell.write(f"simdist: {message}", ends=True)
             return
-        self._bar.console.print(f"simdist: {news}", markup=False, highlight=False, soft_wrap=True)
+        self._bar.console.print(f"simdist: {message}", markup=False, highlight=False, soft_wrap=True)
 
     def __enter__(self) -> Progress:
         self._bar.__enter__()
@@ -69,29 +70,29 @@ class Progress:
 
 
 class _CellLine:
-    """The bar as a line below a notebook's cell, which is written over a few times a second."""
+    """A progress bar for notebooks: one line of cell output, overwritten a few times per second."""
 
-    _PAUSE = 0.2
+    _MIN_INTERVAL = 0.2
 
     def __init__(self) -> None:
-        self._paper = Console(force_jupyter=False, force_terminal=False, color_system=None, width=110)
-        self._until = -math.inf
+        self._console = Console(force_jupyter=False, force_terminal=False, color_system=None, width=110)
+        self._next_draw = -math.inf
 
     def show(self, bar: Bar, ends: bool = False) -> None:
-        """Draw a bar, unless that was done a moment ago."""
-        if ends or bar.get_time() > self._until:
-            self._until = bar.get_time() + self._PAUSE
-            with self._paper.capture() as text:
-                self._paper.print(bar.get_renderable())
+        """Redraw the bar, at most once every ``_MIN_INTERVAL`` seconds unless ``ends`` is set."""
+        if ends or bar.get_time() > self._next_draw:
+            self._next_draw = bar.get_time() + self._MIN_INTERVAL
+            with self._console.capture() as text:
+                self._console.print(bar.get_renderable())
             self.write(text.get().strip(), ends=ends)
 
     def write(self, text: str, ends: bool) -> None:
-        """Write over the line; ``ends``: what comes next is below it."""
-        print(f"\r{text:<{self._paper.width}}", end="\n" if ends else "", file=sys.stderr, flush=True)
+        """Overwrite the line, and move to a new line if ``ends`` is set."""
+        print(f"\r{text:<{self._console.width}}", end="\n" if ends else "", file=sys.stderr, flush=True)
 
 
 def print_summary(folder: Path, summary: Mapping[str, Any], free: bool = False) -> None:
-    """Print the closing table of a run; ``free``: compressing was taken to need no time."""
+    """Print the summary table of a run; ``free`` adds a note that compression time was excluded."""
     table = Table(title=folder.name, show_header=False, title_justify="left")
     table.add_column(style="bold")
     table.add_column()
@@ -105,7 +106,7 @@ def print_summary(folder: Path, summary: Mapping[str, Any], free: bool = False) 
     table.add_row("train loss", loss("final_train_loss"))
     table.add_row("validation loss", loss("final_val_loss"))
     table.add_row("simulated time", format_time(summary["simulated_seconds"]))
-    table.add_row("per step", _split(summary) + ("; compressing taken as free" if free else ""))
+    table.add_row("per step", _split(summary) + ("; compression time excluded" if free else ""))
     table.add_row("wall time", format_time(summary["wall_seconds"]))
     if (slow := summary.get("bottleneck_bytes_per_step")) is not None:
         table.add_row("slow-link bytes", f"{format_size(slow)} per step, all workers")
@@ -119,10 +120,10 @@ def print_summary(folder: Path, summary: Mapping[str, Any], free: bool = False) 
 
 
 def _split(summary: Mapping[str, Any]) -> str:
-    """Return how an average step's simulated seconds are spent."""
+    """Describe how the simulated time of an average step splits into compute and communication."""
     busy, exposed, hidden = (summary[f"{kind}_seconds_per_step"] for kind in ("compute", "exposed_comm", "hidden_comm"))
     if busy is None or exposed is None:
         return "not measured"
-    # what little may meet by chance, in a run that overlaps nothing, is no news
-    beneath = f" ({format_time(hidden)} with traffic hidden beneath)" if hidden and hidden >= 0.01 * busy else ""
-    return f"computing {format_time(busy)}{beneath}, exposed traffic {format_time(exposed)}"
+    # omit the incidental overlap (below 1%) of runs that do not overlap by design
+    overlap = f" ({format_time(hidden)} overlapped with communication)" if hidden and hidden >= 0.01 * busy else ""
+    return f"compute {format_time(busy)}{overlap}, exposed communication {format_time(exposed)}"

@@ -1,6 +1,6 @@
-"""The best method over a range of bandwidths: for each target loss, and for each number of workers.
+"""Maps of the fastest method by bandwidth and target loss, and by bandwidth and worker count.
 
-Between two bandwidths that runs were timed at, log seconds are taken as linear in log bandwidth.
+Between the simulated bandwidths, log time is interpolated linearly in log bandwidth.
 """
 
 from __future__ import annotations
@@ -21,17 +21,18 @@ from simdist.results.compare.ranking import Ranking, rank
 from simdist.results.compare.timings import Timings, log_seconds, timings
 from simdist.results.io.schemas import Column
 
-#: bandwidths and targets of a map
+#: number of bandwidths and number of target losses in a map
 ACROSS, DOWN = 121, 61
-#: a map begins at the loss that the best method has after this share of training
+#: the highest target of a map is the best loss after this fraction of training
 EARLY = 0.25
 
 
 @dataclass(frozen=True)
 class Span:
-    """Bandwidths (bit/s) and who may be first there, in their order; all others are surely behind.
+    """A bandwidth range (bit/s) and the methods that may be fastest in it.
 
-    ``first`` is empty where nobody gets to the loss, or nobody is surely behind.
+    Methods not in ``first`` are significantly slower. ``first`` is empty if no method reaches the target loss, or if no
+    method is significantly slower.
     """
 
     low: float
@@ -40,18 +41,18 @@ class Span:
 
     @property
     def method(self) -> str:
-        """Who wins; empty: undecided."""
+        """The single fastest method, or an empty string if there is no significant winner."""
         return self.first[0] if len(self.first) == 1 else ""
 
 
 @dataclass(frozen=True)
 class TargetMap:
-    """Who is first to which loss under which bandwidth.
+    """A ranking of methods by time to a loss, over a grid of target losses and bandwidths.
 
     Attributes:
         rates: bandwidths in bit/s, ascending.
         targets: losses, ascending.
-        ranking: over [targets, rates].
+        ranking: the ranking, of shape [targets, rates].
     """
 
     rates: Column
@@ -61,11 +62,11 @@ class TargetMap:
 
 @dataclass(frozen=True)
 class WorkerMap:
-    """Who is first to a loss, for several numbers of workers.
+    """Rankings of methods by time to one target loss, for each worker count.
 
     Attributes:
-        target: the loss.
-        rankings: number of workers -> bandwidths in bit/s, ascending, and the ranking over [1, rates].
+        target: the target loss.
+        rankings: worker count -> (ascending bandwidths in bit/s, ranking of shape [1, rates]).
     """
 
     target: Target
@@ -73,24 +74,28 @@ class WorkerMap:
 
 
 def target_map(comparison: Comparison, targets: Column | None = None) -> TargetMap | None:
-    """Return who is first to which loss; None: there are too few methods or bandwidths.
+    """Rank the shown methods for each target loss and bandwidth.
 
     Args:
-        targets: losses; None: from that after a quarter of training to the least that a method reaches with every seed.
+        targets: target losses. By default they range from the lowest loss that a method reaches with every seed to the
+            best loss after a quarter of training.
+
+    Returns:
+        The map, or None if there are fewer than two methods or common bandwidths.
     """
     common = comparison.timed.common
     if len(comparison.shown) < 2 or len(common) < 2:
         return None
     if targets is None:
-        targets = _worth_asking(comparison)
-    rates = _between(common)
+        targets = _default_targets(comparison)
+    rates = _bandwidth_grid(common)
     return TargetMap(
-        rates, targets, _ranked(comparison.shown, comparison.timed, targets, rates, comparison.target.kind)
+        rates, targets, _rank_on_grid(comparison.shown, comparison.timed, targets, rates, comparison.target.kind)
     )
 
 
-def _worth_asking(comparison: Comparison) -> Column:
-    """Return losses, ascending, from the least that a method reaches with every seed to that of early training."""
+def _default_targets(comparison: Comparison) -> Column:
+    """Return ascending targets, from the lowest loss a method reaches with every seed to an early-training loss."""
     kind = comparison.target.kind
     ends = {method: [final_loss(run, kind) for run in method.curves] for method in comparison.shown}
     least = min(map(max, ends.values()))
@@ -104,59 +109,59 @@ def _worth_asking(comparison: Comparison) -> Column:
 
 
 def worker_map(comparison: Comparison) -> WorkerMap | None:
-    """Return who is first to the target for each number of workers; None: there is only one.
+    """Rank the methods by time to the target for each worker count; return None unless several counts qualify.
 
-    Methods are called here by what they are beside their mesh.
+    Method labels omit the mesh, so that a method has the same label at every worker count.
     """
-    members: dict[int, list[Method]] = {}
-    without = [{**modernize_scenario(method.runs[0].scenario), "mesh": {}} for method in comparison.methods]
-    for method, place in zip(comparison.methods, places(without), strict=True):
+    by_workers: dict[int, list[Method]] = {}
+    without_mesh = [{**modernize_scenario(method.runs[0].scenario), "mesh": {}} for method in comparison.methods]
+    for method, place in zip(comparison.methods, places(without_mesh), strict=True):
         workers = int(method.runs[0].summary.get("workers", 1))
-        members.setdefault(workers, []).append(replace(method, label=place.method))
+        by_workers.setdefault(workers, []).append(replace(method, label=place.method))
     target = comparison.target
-    if not target.by_hand:  # figures may leave out some of these methods
+    if not target.by_hand:  # the comparison's target covers only the shown methods
         target = choose_target([run for method in comparison.methods for run in method.runs])
-    found = {}
-    for workers, methods in sorted(members.items()):
+    rankings = {}
+    for workers, methods in sorted(by_workers.items()):
         timed = timings([run for method in methods for run in method.runs])
         if len(methods) > 1 and len(timed.common) > 1 and target.exists:
-            rates = _between(timed.common)
-            found[workers] = rates, _ranked(methods, timed, np.array([target.loss]), rates, target.kind)
-    return WorkerMap(target, found) if len(found) > 1 else None
+            rates = _bandwidth_grid(timed.common)
+            rankings[workers] = rates, _rank_on_grid(methods, timed, np.array([target.loss]), rates, target.kind)
+    return WorkerMap(target, rankings) if len(rankings) > 1 else None
 
 
 def spans(rates: Column, ranking: Ranking, row: int) -> list[Span]:
-    """Return who may be first along one row of a map, from the lowest bandwidth to the highest."""
+    """Split one row of a map into ascending bandwidth ranges that have the same candidates for fastest method."""
     verdicts = [ranking.at(row, at) for at in range(len(rates))]
     firsts = [
         tuple(name for name in ranking.names if name not in verdict.behind) if verdict and verdict.behind else ()
         for verdict in verdicts
     ]
     ends = [rates[0], *np.sqrt(rates[:-1] * rates[1:]), rates[-1]]
-    found, at = [], 0
+    result, at = [], 0
     for first, group in groupby(firsts):
         width = len(list(group))
-        found.append(Span(float(ends[at]), float(ends[at + width]), first))
+        result.append(Span(float(ends[at]), float(ends[at + width]), first))
         at += width
-    return found
+    return result
 
 
-def _between(common: Sequence[float]) -> Column:
+def _bandwidth_grid(common: Sequence[float]) -> Column:
     return np.geomspace(common[0], common[-1], ACROSS)
 
 
-def _ranked(methods: Sequence[Method], timed: Timings, targets: Column, rates: Column, kind: LossKind) -> Ranking:
+def _rank_on_grid(methods: Sequence[Method], timed: Timings, targets: Column, rates: Column, kind: LossKind) -> Ranking:
     times = log_seconds(methods, targets, [timed.under(rate) for rate in timed.common], kind)
     knots, at = np.log(timed.common), np.log(rates)
     finer = {
-        label: {seed: _interpolated(one, knots, at) for seed, one in by_seed.items()}
+        label: {seed: _interpolate(logs, knots, at) for seed, logs in by_seed.items()}
         for label, by_seed in times.items()
     }
     return rank(finer, {method.label: method.settings[0].losses for method in methods})
 
 
-def _interpolated(values: Column, knots: Column, at: Column) -> Column:
-    """Return values [rows, at] between those at the knots [rows, knots]; what is infinite stays so."""
+def _interpolate(values: Column, knots: Column, at: Column) -> Column:
+    """Interpolate ``values`` [rows, knots] linearly to shape [rows, at]; an infinite neighbor gives infinity."""
     right = np.clip(np.searchsorted(knots, at), 1, len(knots) - 1)
     share = (at - knots[right - 1]) / (knots[right] - knots[right - 1])
     low, high = values[:, right - 1], values[:, right]

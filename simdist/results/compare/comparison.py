@@ -1,4 +1,4 @@
-"""What a report compares, and by which rules."""
+"""The methods, target loss and networks that a report compares."""
 
 from __future__ import annotations
 
@@ -12,37 +12,36 @@ from pathlib import Path
 import numpy as np
 
 from simdist.compat.labels import modernize_label
-from simdist.results.compare.cautions import cautions
 from simdist.results.compare.labels import rate_label
 from simdist.results.compare.loss_metrics import LossKind, Target, choose_target, reached, sent_per_worker
 from simdist.results.compare.methods import Method, lower_target, methods
 from simdist.results.compare.ranking import Verdict, rank
 from simdist.results.compare.timings import Timings, joined, log_seconds, timings
 from simdist.results.compare.traffic import accumulate_slow_link_bytes, measure_traffic
-from simdist.results.compare.warnings import notices
+from simdist.results.compare.warnings import cautions, notices
 from simdist.results.io.run_reader import Run, Steps, find_runs, unfinished
 from simdist.results.io.schemas import Column
 from simdist.results.io.tuning_file import Tuning, tunings
 
-#: methods that one figure can hold
+#: maximum number of methods in one figure
 MOST = 8
-#: what runs are timed under where they have no bandwidth in common
+#: network name used when the runs have no bandwidth in common
 OWN_NETWORK = "own network"
 
 
 @dataclass(frozen=True, eq=False)
 class Comparison:
-    """Everything a report or a script shows about a set of runs.
+    """A set of runs grouped into methods, with the derived metrics that reports and figures show.
 
     Attributes:
-        runs: all of them.
-        methods: that they are runs of.
-        shown: the methods that figures draw: all, or the baseline and those with the least final losses.
-        timed: times by bandwidth, of the runs that stand for the shown methods.
-        target: the loss that they are timed to.
-        unfinished: run folders that hold no result yet.
-        tunings: how settings were chosen, where a study tells.
-        baseline: the first method; None: it is not shown, or settings of one method are compared.
+        runs: all runs.
+        methods: the runs grouped by method.
+        shown: the methods drawn in figures: all if they fit, else the baseline and those with the lowest final loss.
+        timed: simulated times by bandwidth, for the best setting of each shown method.
+        target: the loss at which times and bytes are compared.
+        unfinished: run folders without results yet.
+        tunings: tuning results found alongside the runs.
+        baseline: the first method; None if it is not shown, or if the settings of a single method are compared.
     """
 
     runs: Sequence[Run]
@@ -55,28 +54,28 @@ class Comparison:
     baseline: Method | None = None
 
     def notices(self, beside: Path | None = None) -> list[str]:
-        """Return what makes some of these runs no match for the others.
+        """Return warnings about runs that are not comparable with the others.
 
         Args:
-            beside: a folder that unfinished runs are named from; None: by their paths.
+            beside: if given, unfinished runs are named relative to this folder.
         """
         names = [str(path if beside is None else os.path.relpath(path, beside)) for path in self.unfinished]
         return notices(self.runs, names)
 
     @cached_property
     def cautions(self) -> list[str]:
-        """What a reader must know before believing a difference between methods."""
+        """Caveats on the differences between methods, such as too few seeds."""
         return cautions(self.methods, self.shown, self.target, self.tunings)
 
     @cached_property
     def well_tuned(self) -> bool:
-        """Whether each shown method has settings that a tuning on several seeds found better than all others."""
+        """Whether every shown method was tuned on several seeds with a clear, bracketed optimum."""
         known = {label for one in self.tunings for label, tuned in one.found.methods.items() if tuned.known}
         return {*map(modernize_label, known)} >= {method.label for method in self.shown}
 
     @cached_property
     def places(self) -> dict[str, Mapping[Run, Steps]]:
-        """The networks that times are told for, by name: three of the common bandwidths, or each run's own."""
+        """Step columns by network name and run, for up to three common bandwidths or else each run's own network."""
         rates = self.timed.panels()
         if rates:
             return {rate_label(rate): self.timed.under(rate) for rate in rates}
@@ -84,52 +83,52 @@ class Comparison:
 
     @cached_property
     def networks(self) -> Mapping[str, Mapping[Run, Steps]]:
-        """As :attr:`places`, with all of the common bandwidths."""
+        """Like :attr:`places`, but with all common bandwidths."""
         return {rate_label(rate): self.timed.under(rate) for rate in self.timed.common} or self.places
 
     @property
     def drawn(self) -> list[Run]:
-        """The runs that stand for the shown methods."""
+        """The runs of the best setting of each shown method."""
         return [run for method in self.shown for run in method.runs]
 
     @property
     def first_seeds(self) -> dict[str, Run]:
-        """A run of each shown method, for what does not depend on seeds, or cannot be averaged."""
+        """The first run of each shown method, for data that is seed-independent or cannot be averaged."""
         return {method.label: method.runs[0] for method in self.shown}
 
     @property
     def seeds(self) -> int:
-        """The most seeds that a shown method has."""
+        """The largest number of seeds among the shown methods."""
         return max(len(method.runs) for method in self.shown)
 
     @property
     def takes_time(self) -> bool:
-        """Whether simulated time passed in all runs."""
+        """Whether the simulated time of every drawn run is positive."""
         return all(run.steps["simulated_seconds"][-1] > 0 for run in self.drawn)
 
     @property
     def final_kind(self) -> LossKind:
-        """Which loss is compared at the end of training."""
+        """The loss (validation or training) that is compared at the end of training."""
         return self.shown[0].settings[0].kind
 
     @cached_property
     def final_losses(self) -> dict[str, dict[int, float]]:
-        """Method -> seed -> final loss, of the shown methods with runs that ended; infinity: it diverged."""
+        """Method -> seed -> final loss (infinity if diverged), for shown methods with completed runs."""
         return {method.label: losses for method in self.shown if (losses := method.settings[0].losses)}
 
     @cached_property
     def least_loss(self) -> Verdict | None:
-        """Who ends with the least loss; None: there are no losses."""
+        """The ranking by final loss, or None if no run has a final loss."""
         return rank(self.final_losses).at() if self.final_losses else None
 
     @cached_property
     def low_target(self) -> Target | None:
-        """The least loss that two methods reach, where that is below the target, which the last of all decides."""
+        """A second target, the lowest loss that two methods reach, if that is below the automatic target."""
         return None if self.target.by_hand or not self.target.exists else lower_target(self.shown, self.target)
 
     @property
     def why_these_losses(self) -> str:
-        """Say to which losses methods are timed, and by which rule these were chosen."""
+        """A sentence that states the target losses and how they were chosen."""
         if not self.target.exists:
             return f"No target: {self.target.rule}."
         text = f"Target: {self.target.kind} loss {self.target.text}, {self.target.rule}."
@@ -139,17 +138,17 @@ class Comparison:
 
     @cached_property
     def log_times(self) -> dict[str, dict[int, Column]]:
-        """:meth:`log_times_to` the target."""
+        """The result of :meth:`log_times_to` for the main target."""
         return self.log_times_to(self.target)
 
     def log_times_to(self, target: Target) -> dict[str, dict[int, Column]]:
-        """Method -> seed -> log simulated seconds to a loss in each of :attr:`places`; infinity: never reached."""
+        """Return method -> seed -> log simulated seconds to ``target`` (infinity if never), per :attr:`places`."""
         times = log_seconds(self.shown, np.array([target.loss]), [*self.places.values()], target.kind)
-        return {label: {seed: one[0] for seed, one in by_seed.items()} for label, by_seed in times.items()}
+        return {label: {seed: logs[0] for seed, logs in by_seed.items()} for label, by_seed in times.items()}
 
     @cached_property
     def log_bytes(self) -> dict[str, dict[int, float]]:
-        """Method -> seed -> log of the bytes that one worker sends until the target; infinity: it never gets there."""
+        """Method -> seed -> log of the bytes sent per worker up to the target; infinity if never reached."""
         return self._log_at_target(lambda run: sent_per_worker(run.steps))
 
     @cached_property
@@ -180,29 +179,31 @@ class Comparison:
 
 
 def compare(paths: Sequence[Path], target: float | None = None, by: Sequence[str] | None = None) -> Comparison:
-    """Read the runs at or below the paths and settle by which rules they are compared.
+    """Read the runs at or below ``paths``, group them into methods and choose the target loss.
 
     Args:
-        target: the loss that methods are timed to, in place of the chosen one.
-        by: dotted keys that make a method, in place of all that is not tuned.
+        target: overrides the automatically chosen target loss.
+        by: dotted scenario keys that define a method; by default all keys that are not tuned.
 
     Raises:
-        InputError: for a path without a readable run that recorded a step, or a key that no run has.
+        InputError: if a path has no readable run with a recorded step, or no run has a key in ``by``.
     """
     return replace(compared(find_runs(paths), target, by), unfinished=unfinished(paths), tunings=tunings(paths))
 
 
 def compared(runs: Sequence[Run], target: float | None = None, by: Sequence[str] | None = None) -> Comparison:
-    """Settle by which rules runs with labels are compared; see :func:`compare`."""
+    """Build a comparison from runs that are already read and labeled; see :func:`compare`."""
     runs = [replace(run, label=modernize_label(run.label)) for run in runs]
-    found = methods(joined(runs), by)
-    baseline: Method | None = found[0]
-    if len(found) == 1 and len(found[0].settings) > 1 and by is None:
-        found, baseline = found[0].apart(), None  # there is nothing else to compare
-    best = sorted(found, key=lambda method: method.settings[0].loss)[:MOST]
+    all_methods = methods(joined(runs), by)
+    baseline: Method | None = all_methods[0]
+    if len(all_methods) == 1 and len(all_methods[0].settings) > 1 and by is None:
+        all_methods, baseline = all_methods[0].apart(), None  # with a single method, compare its settings
+    best = sorted(all_methods, key=lambda method: method.settings[0].loss)[:MOST]
     if baseline is not None and baseline not in best and math.isfinite(baseline.settings[0].loss):
         best[-1] = baseline
-    shown = [method for method in found if method in best]
+    shown = [method for method in all_methods if method in best]
     drawn = [run for method in shown for run in method.runs]
-    aim = choose_target(drawn, target)
-    return Comparison(runs, found, shown, timings(drawn), aim, baseline=baseline if baseline in shown else None)
+    chosen_target = choose_target(drawn, target)
+    return Comparison(
+        runs, all_methods, shown, timings(drawn), chosen_target, baseline=baseline if baseline in shown else None
+    )

@@ -1,7 +1,8 @@
-"""Means over seeds with their intervals, and differences paired by seed.
+"""Confidence intervals for means over seeds and for differences paired by seed.
 
-A seed fixes start, data and order, so that two methods are compared seed by seed. Intervals are Student's, 95 %, two
-sided; one value has none. Rounding alone (another processor or engine) moves runs as well, and is part of the spread.
+A seed fixes the initialization, the data and its order, so methods are compared seed by seed. Intervals are two-sided
+95% Student's t intervals and need at least two values. Rounding differences between processors or engines also perturb
+runs and contribute to the spread.
 """
 
 from __future__ import annotations
@@ -22,12 +23,12 @@ CONFIDENCE = 0.95
 
 @dataclass(frozen=True)
 class Interval(Generic[Number]):
-    """A mean, of numbers or of columns.
+    """A mean with its confidence interval; scalar or elementwise over arrays.
 
     Attributes:
-        mean: over the values.
-        half: half of the interval's width; NaN where there are fewer than two values.
-        count: how many values there are.
+        mean: the sample mean.
+        half: half-width of the interval; NaN for fewer than two values.
+        count: the number of values.
     """
 
     mean: Number
@@ -36,29 +37,27 @@ class Interval(Generic[Number]):
 
     @property
     def low(self) -> Number:
-        """The interval's lower end."""
         return self.mean - self.half
 
     @property
     def high(self) -> Number:
-        """The interval's upper end."""
         return self.mean + self.half
 
 
 def interval(values: Sequence[float]) -> Interval[float]:
-    """Return the mean of some numbers with its interval; NaN for none.
+    """Return the mean of ``values`` with its confidence interval; the mean is NaN if there are no values.
 
     >>> interval([1.0, 2.0, 3.0])
     Interval(mean=2.0, half=2.48..., count=3)
     """
     if not len(values):
         return Interval(math.nan, math.nan, 0)
-    found = over_first(np.asarray(values, dtype=np.float64))
-    return Interval(float(found.mean), float(found.half), found.count)
+    result = over_first(np.asarray(values, dtype=np.float64))
+    return Interval(float(result.mean), float(result.half), result.count)
 
 
 def over_first(values: Any) -> Interval[Column]:
-    """Return the means of an array [seeds, ...] over its first axis."""
+    """Return the mean and confidence interval over the first axis of an array of shape [seeds, ...]."""
     count = len(values)
     with np.errstate(invalid="ignore"):
         mean = np.mean(values, axis=0)
@@ -66,15 +65,15 @@ def over_first(values: Any) -> Interval[Column]:
     return Interval(mean, quantile(count - 1) * spread / math.sqrt(count), count)
 
 
-def quantile(freedom: Any) -> Any:
-    """Return by how many standard errors an interval reaches beyond its mean, for some degrees of freedom."""
-    from scipy.special import stdtrit  # a fifth of a second
+def quantile(degrees_of_freedom: Any) -> Any:
+    """Return the two-sided critical value of Student's t distribution for the given degrees of freedom."""
+    from scipy.special import stdtrit  # imported lazily: takes about 0.2 s
 
-    return stdtrit(np.maximum(freedom, 1), (1 + CONFIDENCE) / 2)
+    return stdtrit(np.maximum(degrees_of_freedom, 1), (1 + CONFIDENCE) / 2)
 
 
 def paired(one: Mapping[int, float], other: Mapping[int, float]) -> Interval[float]:
-    """Return the mean of ``one - other`` over the seeds that both have.
+    """Return the mean and confidence interval of ``one - other`` over the seeds that both have.
 
     >>> paired({0: 1.0, 1: 2.0, 2: 9.0}, {0: 0.5, 1: 1.5}).mean
     0.5

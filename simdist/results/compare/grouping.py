@@ -1,7 +1,8 @@
-"""Which runs are one method, which of its settings each has, and what they are called among each other.
+"""Grouping of scenarios into methods and hyperparameter settings, and generation of their labels.
 
-Runs of one method differ in nothing but their seed, in how they were carried out, and in numbers that are tuned. A
-method is called by the scenario's ``label``, else by what makes it another one than the others, in words.
+Runs belong to the same method if they differ only in seed, execution settings (such as the engine) and tuned
+hyperparameters. A method is named by the scenario's ``label``, or else by the settings that distinguish it from the
+other methods.
 """
 
 from __future__ import annotations
@@ -17,19 +18,19 @@ from simdist.results.config_diff import canonical, flat
 
 Settings = Mapping[str, Any]
 
-#: how a run was carried out and watched, which is no part of what it found
-_HOW = re.compile(
+#: keys that identify a run or control its execution and logging; ignored when grouping
+_EXECUTION_KEYS = re.compile(
     r"(name|label|seed|engine|checkpoint|diagnostics|evaluation\.every|network\.mode|mesh\.workers)(\..*)?"
 )
-#: numbers that are tuned: learning rates, momenta, weight decay and their like
+#: tuned hyperparameters: learning rate, momentum, weight decay and similar
 _TUNED = re.compile(
     r"(.*\.)?(lr|block_lr|weight_decay|momentum|mu|eta|eps|beta2?|betas|decay|ef_decay)"
     r"|lr_schedule\.(warmup|final)|weight_decay_groups\..*"
 )
-#: under which methods are compared: said last
-_CIRCUMSTANCES = ("steps", "workload", "accumulate", "mesh", "network", "compute", "overlap")
-#: sections that choose something: their other keys mean something beside the same choice only
-_CHOICES = {
+#: experimental conditions, which come last in a label
+_CONDITIONS = ("steps", "workload", "accumulate", "mesh", "network", "compute", "overlap")
+#: section -> the key that selects its implementation; other keys are comparable only within one implementation
+_SELECTORS = {
     "optimizer": "name",
     "compression.replicas": "name",
     "compression.shards": "name",
@@ -38,22 +39,22 @@ _CHOICES = {
     "network": "topology",
     "overlap": "policy",
 }
-#: what :func:`_heads` says
-_HEADS = re.compile(r"optimizer\.name|wire\..*|(compression\.\w+|schedule)\.(name|codec|rank|every)")
-#: what readers look for first; anything else comes then
-_FIRST = ("optimizer.", "wire.", "schedule.", "mesh.", "workload.", "network.", "compute.")
-#: a codec that sends numbers as they are changes nothing
+#: keys covered by :func:`_primary_parts`
+_PRIMARY_KEYS = re.compile(r"optimizer\.name|wire\..*|(compression\.\w+|schedule)\.(name|codec|rank|every)")
+#: key prefixes in order of priority for labels; other keys follow
+_KEY_PRIORITY = ("optimizer.", "wire.", "schedule.", "mesh.", "workload.", "network.", "compute.")
+#: dtype -> the codec that is a no-op for it
 _NATIVE = {"float32": "fp32", "float64": "fp64", "bfloat16": "bf16"}
 
 
 @dataclass(frozen=True)
 class Place:
-    """Where a run stands among others.
+    """The method, hyperparameter setting and seed that identify a run within a comparison.
 
     Attributes:
-        method: name of its method.
-        setting: the tuned keys whose values differ among the runs of its method, with its own.
-        seed: of the run.
+        method: the method's label.
+        setting: this run's values for the tuned keys that vary within its method.
+        seed: the run's seed.
     """
 
     method: str
@@ -62,12 +63,12 @@ class Place:
 
     @property
     def words(self) -> str:
-        """The setting in words; empty where the method has only one."""
+        """The setting as a short label; empty if the method has only one setting."""
         return setting_words(self.setting)
 
 
 def setting_words(setting: Settings) -> str:
-    """Say tuned values in words.
+    """Format tuned hyperparameters as a short label.
 
     >>> setting_words({"optimizer.lr": 0.01, "optimizer.mu": 0.9})
     'lr 0.01, momentum 0.9'
@@ -76,34 +77,36 @@ def setting_words(setting: Settings) -> str:
 
 
 def places(scenarios: Sequence[Mapping[str, Any]], by: Sequence[str] | None = None) -> list[Place]:
-    """Find the method, the setting and the seed of each scenario.
+    """Return the method, hyperparameter setting and seed of each scenario.
 
     Args:
-        by: dotted keys, or sections, that make a method; None: all but seeds, tuned numbers and how runs were
-            carried out.
+        by: dotted keys or sections that define a method; by default all keys except the seed, tuned hyperparameters and
+            execution settings.
 
     Raises:
-        InputError: for a key in ``by`` that no scenario has.
+        InputError: if no scenario has a key in ``by``.
     """
-    settings = [_settings(scenario) for scenario in scenarios]
+    settings = [_flatten_scenario(scenario) for scenario in scenarios]
     if by is not None:
-        _check(by, settings)
+        _check_group_keys(by, settings)
 
     def decides(key: str) -> bool:
         if by is not None:
             return any(key == one or key.startswith(f"{one}.") for one in by)
-        return not (_HOW.fullmatch(key) or _TUNED.fullmatch(key))
+        return not (_EXECUTION_KEYS.fullmatch(key) or _TUNED.fullmatch(key))
 
     choices = [{key: value for key, value in one.items() if decides(key)} for one in settings]
     labels = ["" if by is not None else str(scenario.get("label") or "") for scenario in scenarios]
     keys = [(label, canonical(choice)) for label, choice in zip(labels, choices, strict=True)]
     first = {key: at for at, key in reversed(list(enumerate(keys)))}
     order = sorted(first, key=lambda key: first[key])
-    names = dict(zip(order, _names([label for label, _ in order], [choices[first[key]] for key in order]), strict=True))
+    names = dict(
+        zip(order, _name_methods([label for label, _ in order], [choices[first[key]] for key in order]), strict=True)
+    )
     members: dict[tuple[str, str], list[Settings]] = {}
     for key, one in zip(keys, settings, strict=True):
         members.setdefault(key, []).append(one)
-    varied = {key: _varied(alike, decides) for key, alike in members.items()}
+    varied = {key: _varying_keys(alike, decides) for key, alike in members.items()}
     return [
         Place(names[key], {tuned: one.get(tuned) for tuned in varied[key]}, int(scenario.get("seed") or 0))
         for key, one, scenario in zip(keys, settings, scenarios, strict=True)
@@ -111,22 +114,22 @@ def places(scenarios: Sequence[Mapping[str, Any]], by: Sequence[str] | None = No
 
 
 def labels(scenarios: Sequence[Mapping[str, Any]], folders: Sequence[str]) -> list[str]:
-    """Name each run by its method, then by its setting and seed where there are several; equal ones by folder, too."""
-    found = places(scenarios)
+    """Label each run by its method, adding the setting, seed and folder name where needed to distinguish runs."""
+    identities = places(scenarios)
     seeds: dict[str, set[int]] = {}
-    for place in found:
+    for place in identities:
         seeds.setdefault(place.method, set()).add(place.seed)
     names = [
         ", ".join(filter(None, [place.method, place.words, f"seed {place.seed}" * (len(seeds[place.method]) > 1)]))
-        for place in found
+        for place in identities
     ]
     return [
         f"{name} ({folder})" if names.count(name) > 1 else name for name, folder in zip(names, folders, strict=True)
     ]
 
 
-def _settings(scenario: Mapping[str, Any]) -> dict[str, Any]:
-    """Return what a scenario says by dotted keys, without what says nothing."""
+def _flatten_scenario(scenario: Mapping[str, Any]) -> dict[str, Any]:
+    """Flatten a scenario to dotted keys, omitting ``None`` values and no-op wire casts."""
     native = _NATIVE.get(str(scenario.get("dtype", "float32")))
     return {
         key: value
@@ -135,7 +138,7 @@ def _settings(scenario: Mapping[str, Any]) -> dict[str, Any]:
     }
 
 
-def _check(by: Sequence[str], settings: Sequence[Settings]) -> None:
+def _check_group_keys(by: Sequence[str], settings: Sequence[Settings]) -> None:
     known = {key for one in settings for key in one}
     known |= {key[:at] for key in known for at, letter in enumerate(key) if letter == "."}
     for key in by or [""]:
@@ -146,51 +149,53 @@ def _check(by: Sequence[str], settings: Sequence[Settings]) -> None:
             )
 
 
-def _varied(alike: Sequence[Settings], decides: Callable[[str], bool]) -> list[str]:
-    """Return the keys whose values differ among runs of one method."""
-    keys = dict.fromkeys(key for one in alike for key in one if not (decides(key) or _HOW.fullmatch(key)))
+def _varying_keys(alike: Sequence[Settings], decides: Callable[[str], bool]) -> list[str]:
+    """Return the keys whose values differ among the runs of one method."""
+    keys = dict.fromkeys(key for one in alike for key in one if not (decides(key) or _EXECUTION_KEYS.fullmatch(key)))
     return [key for key in keys if len({canonical(one.get(key)) for one in alike}) > 1]
 
 
-# --- names of methods --------------------------------------------------------------------------------------------
+# --- method labels -------------------------------------------------------------------------------------------------
 
 
-def _names(labels: Sequence[str], choices: Sequence[Settings]) -> list[str]:
-    """Name methods: by their label; those of one label, or without any, by what differs among them."""
+def _name_methods(labels: Sequence[str], choices: Sequence[Settings]) -> list[str]:
+    """Return a unique name per method, using the settings that differ if its label is missing or shared."""
     names = list(labels)
     for label in dict.fromkeys(labels):
         members = [at for at, other in enumerate(labels) if other == label]
         if label and len(members) == 1:
             continue
-        for at, words in zip(members, _worded([choices[at] for at in members], bool(label)), strict=True):
+        for at, words in zip(members, _describe_differences([choices[at] for at in members], bool(label)), strict=True):
             names[at] = ", ".join(filter(None, [label, words]))
-    # what no words tell apart is at least counted
+    # number any names that are still equal
     return [
         f"{name} ({names[:at].count(name) + 1})" if names.count(name) > 1 else name for at, name in enumerate(names)
     ]
 
 
-def _worded(choices: Sequence[Settings], labeled: bool) -> list[str]:
-    heads = [_heads(one) for one in choices]
+def _describe_differences(choices: Sequence[Settings], labeled: bool) -> list[str]:
+    heads = [_primary_parts(one) for one in choices]
     every = {key: [head.get(key, "") for head in heads] for key in dict.fromkeys(key for head in heads for key in head)}
     chosen = {key: texts for key, texts in every.items() if len(set(texts)) > 1}
-    others = _others(choices)
+    others = _secondary_parts(choices)
 
     def telling(key: str) -> tuple[int, bool]:
-        """How many methods a key tells apart; of two equal ones, what all have says more."""
-        return _distinct([*chosen.values(), others[key]]), "" not in others[key]
+        """Score a key by the number of methods it distinguishes; ties go to keys that every method has."""
+        return _count_distinct([*chosen.values(), others[key]]), "" not in others[key]
 
-    while others and _distinct(list(chosen.values())) < len(choices):
-        # ``max`` keeps the earliest, so ties go to the more interesting key
+    while others and _count_distinct(list(chosen.values())) < len(choices):
+        # ``max`` returns the first maximum, so ties go to the key with higher priority
         best = max(others, key=telling)
-        if telling(best)[0] <= max(1, _distinct(list(chosen.values()))):
+        if telling(best)[0] <= max(1, _count_distinct(list(chosen.values()))):
             break
         chosen[best] = others.pop(best)
-    return [_joined({key: texts[at] for key, texts in chosen.items()}, one, labeled) for at, one in enumerate(choices)]
+    return [
+        _join_parts({key: texts[at] for key, texts in chosen.items()}, one, labeled) for at, one in enumerate(choices)
+    ]
 
 
-def _joined(words: Mapping[str, str], choice: Settings, labeled: bool) -> str:
-    """Put words in order: the optimizer with its own, what was added to it, then the circumstances."""
+def _join_parts(words: Mapping[str, str], choice: Settings, labeled: bool) -> str:
+    """Join label parts in order: the optimizer and its options, additions such as compression, then conditions."""
     parts: dict[str, list[str]] = {}
     for key, text in words.items():
         if text:
@@ -198,50 +203,53 @@ def _joined(words: Mapping[str, str], choice: Settings, labeled: bool) -> str:
     name = proper(str(choice.get("optimizer.name", "")))
     if name and not labeled and "optimizer" in parts and "optimizer" not in words:
         parts["optimizer"].insert(0, name)
-    own = [" ".join(texts) for key, texts in parts.items() if key.partition(".")[0] not in _CIRCUMSTANCES]
-    around = [" ".join(texts) for key, texts in parts.items() if key.partition(".")[0] in _CIRCUMSTANCES]
-    return ", ".join([" + ".join(own) or name or "run", *around])
+    method_parts = [" ".join(texts) for key, texts in parts.items() if key.partition(".")[0] not in _CONDITIONS]
+    condition_parts = [" ".join(texts) for key, texts in parts.items() if key.partition(".")[0] in _CONDITIONS]
+    return ", ".join([" + ".join(method_parts) or name or "run", *condition_parts])
 
 
-def _heads(choice: Settings) -> dict[str, str]:
-    """Return what is always said where it differs: optimizer, compression, formats on the wire, schedule."""
-    found = {"optimizer": proper(str(choice.get("optimizer.name", "")))}
+def _primary_parts(choice: Settings) -> dict[str, str]:
+    """Return the label parts that are always shown if they differ: optimizer, compression, wire codecs, schedule."""
+    parts = {"optimizer": proper(str(choice.get("optimizer.name", "")))}
     for section in ("compression.replicas", "compression.shards", "schedule"):
         name = proper(str(choice.get(f"{section}.name", "")))
         more = [codec_words(str(choice[f"{section}.codec"]))] if f"{section}.codec" in choice else []
         more += [said(f"{section}.{key}", choice.get(f"{section}.{key}")) for key in ("rank", "every")]
         words = " ".join(filter(None, [name, *more]))
-        found[section] = f"{words} over shards" if words and section.endswith("shards") else words
-    return found | {key: said(key, value) for key, value in choice.items() if key.startswith("wire.")}
+        parts[section] = f"{words} over shards" if words and section.endswith("shards") else words
+    return parts | {key: said(key, value) for key, value in choice.items() if key.startswith("wire.")}
 
 
-def _others(choices: Sequence[Settings]) -> dict[str, list[str]]:
-    """Return the words of all other keys that differ among methods of the same choice; no words: it is alike there."""
-    found = {}
-    for key in sorted({key for one in choices for key in one if not _HEADS.fullmatch(key)}, key=_by_interest):
+def _secondary_parts(choices: Sequence[Settings]) -> dict[str, list[str]]:
+    """Return a label part per method for each remaining key that varies.
+
+    A part is empty if the key is constant among the methods that select the same implementation.
+    """
+    parts = {}
+    for key in sorted({key for one in choices for key in one if not _PRIMARY_KEYS.fullmatch(key)}, key=_key_priority):
         section = _section(key)
-        beside = [str(one.get(f"{section}.{_CHOICES.get(section)}")) for one in choices]
-        if key == f"{section}.{_CHOICES.get(section)}":
-            beside = [""] * len(choices)
+        implementations = [str(one.get(f"{section}.{_SELECTORS.get(section)}")) for one in choices]
+        if key == f"{section}.{_SELECTORS.get(section)}":
+            implementations = [""] * len(choices)
         values: dict[str, set[str]] = {}
-        for one, choice in zip(beside, choices, strict=True):
+        for one, choice in zip(implementations, choices, strict=True):
             values.setdefault(one, set()).add(canonical(choice.get(key)))
         texts = [
             said(key, choice.get(key)) if len(values[one]) > 1 else ""
-            for one, choice in zip(beside, choices, strict=True)
+            for one, choice in zip(implementations, choices, strict=True)
         ]
         if len(set(texts)) > 1:
-            found[key] = texts
-    return found
+            parts[key] = texts
+    return parts
 
 
 def _section(key: str) -> str:
-    return next((section for section in _CHOICES if key == section or key.startswith(f"{section}.")), key)
+    return next((section for section in _SELECTORS if key == section or key.startswith(f"{section}.")), key)
 
 
-def _distinct(rows: Sequence[Sequence[str]]) -> int:
+def _count_distinct(rows: Sequence[Sequence[str]]) -> int:
     return len(set(zip(*rows, strict=True)))
 
 
-def _by_interest(key: str) -> tuple[int, str]:
-    return next((at for at, start in enumerate(_FIRST) if key.startswith(start)), len(_FIRST)), key
+def _key_priority(key: str) -> tuple[int, str]:
+    return next((at for at, start in enumerate(_KEY_PRIORITY) if key.startswith(start)), len(_KEY_PRIORITY)), key

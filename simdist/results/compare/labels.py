@@ -1,4 +1,4 @@
-"""Words for what a scenario says, as they stand in figures and tables: never a path, never a dump of settings."""
+"""Short display names for scenario settings, used in figures and tables."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 from simdist.results.config_diff import canonical, flat
 from simdist.units import parse_rate
 
-_PROPER = {
+_DISPLAY_NAMES = {
     "ada_orth_dion": "Ada-Orth-Dion",
     "adadion_v1": "AdaDion V1",
     "adadion_v2": "AdaDion V2",
@@ -23,7 +23,7 @@ _PROPER = {
     "dion3": "Dion3",
     "ef21": "EF21",
     "ef21_muon": "EF21-Muon",
-    # what the others are held against needs no words
+    # the defaults are left out of labels
     "error_feedback": "",
     "every_step": "",
     "grouped_adamw": "AdamW (two groups)",
@@ -42,7 +42,7 @@ _PROPER = {
     "sparseloco": "SparseLoCo",
     "topk": "top-k",
 }
-#: keys whose value does not read well behind their last part
+#: format strings for keys that read poorly as "<last key component> <value>"
 _PHRASES = {
     "accumulate": "{} micro-batches",
     "activation_checkpointing": "{} checkpointing",
@@ -88,25 +88,25 @@ def join_words(words: Sequence[str], conjunction: str = "and", limit: int | None
 
 
 def proper(name: str) -> str:
-    """Return how people write a method's name; of a class in a file the class alone.
+    """Return the display name of a registered method, or the class name of a ``FILE.py:Name`` reference.
 
     >>> proper("orth_dion"), proper("my_rules.py:Mine")
     ('Orth-Dion', 'Mine')
     """
-    own = name.rpartition(":")[2]
-    return _PROPER.get(own, own.replace("_", " "))
+    base = name.rpartition(":")[2]
+    return _DISPLAY_NAMES.get(base, base.replace("_", " "))
 
 
 def codec_words(codec: str) -> str:
-    """Write a codec as people do.
+    """Return the display name of a codec specification.
 
     >>> codec_words("topk(fraction=0.01)"), codec_words("int8"), codec_words("codecs.py:Mine(levels=3)")
     ('top-1 %', 'int8', 'Mine levels 3')
     """
-    found = _CODEC.fullmatch(codec.strip())
-    if found is None:
+    match = _CODEC.fullmatch(codec.strip())
+    if match is None:
         return proper(codec)
-    name, settings = found[1].strip(), dict(re.findall(r"(\w+)\s*=\s*([^,]+)", found[2] or ""))
+    name, settings = match[1].strip(), dict(re.findall(r"(\w+)\s*=\s*([^,]+)", match[2] or ""))
     words = proper(name)
     if name in ("topk", "randk"):
         kept = settings.pop("k", None) or _percent(settings.pop("fraction", None))
@@ -119,26 +119,26 @@ def _percent(share: str | None) -> str:
 
 
 def said(key: str, value: Any) -> str:
-    """Say a setting in words; empty where it says that something is not there.
+    """Format a setting as a short label; return an empty string if the setting is unset or disabled.
 
     >>> said("optimizer.rank_fraction", 0.25), said("optimizer.nesterov", True), said("schedule.outer.lr", 0.7)
     ('rank d/4', 'nesterov', 'outer lr 0.7')
     """
     if value is None or value is False or value in ("none", "", [], {}):
         return ""
-    outer, _, own = key.rpartition(".")
+    outer, _, leaf = key.rpartition(".")
     section = outer.rpartition(".")[2] if outer.count(".") else ""
-    # the learning rate of an optimizer's auxiliary, or a schedule's outer one, is not the run's
-    title = " ".join(filter(None, ["" if section in ("replicas", "shards") else section, own])).replace("_", " ")
+    # Nested keys keep their section name, so that an auxiliary or outer learning rate is not mistaken for the main one.
+    title = " ".join(filter(None, ["" if section in ("replicas", "shards") else section, leaf])).replace("_", " ")
     if value is True:
         return title
-    if own == "rank_fraction" and isinstance(value, float | int) and value > 0:
+    if leaf == "rank_fraction" and isinstance(value, float | int) and value > 0:
         parts = 1 / value
         return f"rank d/{parts:g}" if abs(parts - round(parts)) < 1e-9 else f"rank {value:g} d"
-    return _PHRASES.get(key, title + " {}").format(_text(key, value))
+    return _PHRASES.get(key, title + " {}").format(_format_value(key, value))
 
 
-def _text(key: str, value: Any) -> str:
+def _format_value(key: str, value: Any) -> str:
     if key == "network.bandwidth":
         try:
             return rate_label(parse_rate(value))
@@ -147,16 +147,16 @@ def _text(key: str, value: Any) -> str:
     if key.startswith("wire."):
         return codec_words(str(value))
     if isinstance(value, list | tuple):
-        return ", ".join(_text("", item) for item in value)
+        return ", ".join(_format_value("", item) for item in value)
     if isinstance(value, str):
         return value if key == "label" else proper(value)
     return f"{value:g}" if isinstance(value, float) else str(value)
 
 
 def settings_that_differ(scenarios: Sequence[Mapping[str, Any]]) -> dict[str, list[Any]]:
-    """Return dotted keys (``optimizer.lr``) whose values differ, with a value per scenario; None: it has none.
+    """Return the dotted keys whose values differ between scenarios, with one value per scenario (None if absent).
 
-    ``name`` and ``label`` are no settings.
+    ``name`` and ``label`` are ignored.
     """
     settings = [flat(scenario) for scenario in scenarios]
     keys = sorted({key for one in settings for key in one} - {"name", "label"})
@@ -165,7 +165,7 @@ def settings_that_differ(scenarios: Sequence[Mapping[str, Any]]) -> dict[str, li
 
 
 def rate_label(bits_per_second: float) -> str:
-    """Write a rate as people do.
+    """Format a bandwidth with a decimal unit and three significant digits.
 
     >>> rate_label(1e7), rate_label(2.5e9)
     ('10 Mbit/s', '2.5 Gbit/s')

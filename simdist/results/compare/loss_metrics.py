@@ -1,7 +1,4 @@
-"""Losses as runs are compared by them: curves, final values, where a target is reached, and which target that is.
-
-Rules that decide what is shown are stated here once, and the report repeats them in words.
-"""
+"""Loss metrics for comparing runs: smoothed curves, final losses, the target loss, and the cost of reaching it."""
 
 from __future__ import annotations
 
@@ -17,61 +14,61 @@ from simdist.results.io.run_reader import Run, Steps
 from simdist.results.io.schemas import Column
 
 LossKind: TypeAlias = 'Literal["validation", "training"]'
-#: the rule of a target that a user chose
+#: :attr:`Target.rule` of a user-specified target
 BY_HAND = "set by the user"
 
 
-# --- loss against something --------------------------------------------------------------------------------------
+# --- loss curves ---------------------------------------------------------------------------------------------------
 
 
 def smooth(values: Column, window: int) -> Column:
-    """Mean of the last ``window`` values (fewer at the start): what an onlooker knew then, no look ahead.
+    """Return the trailing moving average over ``window`` values (fewer at the start).
 
     >>> smooth(np.array([4.0, 2.0, 0.0]), 2).tolist()
     [4.0, 3.0, 1.0]
     """
-    # windows are put together from sums of 1, 2, 4, ... values: a difference of running totals would lose all digits
-    # after a loss that was huge for a while, and every later mean to one that was no number
+    # Build each window from sums of 1, 2, 4, ... values. Differences of cumulative sums would lose all precision after
+    # a loss spike, and one NaN would spread to every later mean.
     total, sums, reach, length = np.zeros(len(values)), np.asarray(values, dtype=np.float64), 0, 1
     with np.errstate(over="ignore", invalid="ignore"):
         while length <= window:
             if window & length:
-                total = total + _later(sums, reach)
+                total = total + _shift_right(sums, reach)
                 reach += length
-            sums, length = sums + _later(sums, length), 2 * length
+            sums, length = sums + _shift_right(sums, length), 2 * length
         return np.asarray(total / np.minimum(np.arange(1, len(values) + 1), window), dtype=np.float64)
 
 
-def _later(values: Column, by: int) -> Column:
+def _shift_right(values: Column, by: int) -> Column:
     return np.concatenate([np.zeros(min(by, len(values))), values[: max(0, len(values) - by)]])
 
 
 def smoothing_window(steps: int) -> int:
-    """Training loss is averaged over a twentieth of the run, and no fewer than five steps."""
+    """Return the smoothing window for the training loss: 5% of the steps, but at least 5."""
     return max(5, steps // 20)
 
 
 def averaged(runs: Sequence[Run]) -> str:
-    """Say over how many steps the training losses of these runs are averaged where they are drawn or compared."""
+    """Describe the smoothing windows of the runs' training losses, for example ``mean of 5 to 10 steps``."""
     windows = sorted({smoothing_window(len(run.steps["step"])) for run in runs})
     return f"mean of {' to '.join(map(str, dict.fromkeys((windows[0], windows[-1]))))} steps"
 
 
 def loss_kind(runs: Sequence[Run], points: int = 2) -> LossKind:
-    """Compare by validation loss if every run measured it at least twice, else by smoothed training loss.
+    """Choose the loss to compare: validation if every run evaluated it often enough, else smoothed training loss.
 
-    Runs that ended early do not count, as long as there are others.
+    Unfinished runs are ignored unless no run finished.
 
     Args:
-        points: how often it must have been measured: once will do where only final losses are compared.
+        points: minimum number of evaluations; 1 is enough to compare final losses.
     """
-    decisive = [run for run in runs if run.finished] or runs
-    measured = all(np.isfinite(run.steps["val_loss"]).sum() >= points for run in decisive)
+    considered = [run for run in runs if run.finished] or runs
+    measured = all(np.isfinite(run.steps["val_loss"]).sum() >= points for run in considered)
     return "validation" if measured else "training"
 
 
 def loss_curve(steps: Steps, kind: LossKind) -> tuple[Any, Column]:
-    """Return (row indices [points], losses [points]) of the curve that runs are compared by."""
+    """Return the row indices and values, each [points], of the validation loss or the smoothed training loss."""
     if kind == "validation":
         rows = np.flatnonzero(np.isfinite(steps["val_loss"]))
         return rows, steps["val_loss"][rows]
@@ -80,18 +77,18 @@ def loss_curve(steps: Steps, kind: LossKind) -> tuple[Any, Column]:
 
 
 def final_loss(run: Run, kind: LossKind) -> float:
-    """Return the last loss of a run that came to its end; infinity where there is none, so that it sorts last."""
+    """Return the final loss of a run, or infinity (which sorts last) if it is unfinished or has no finite loss."""
     curve = loss_curve(run.steps, kind)[1]
     return float(curve[-1]) if run.finished and len(curve) and math.isfinite(curve[-1]) else math.inf
 
 
-# --- where a loss is reached -------------------------------------------------------------------------------------
+# --- reaching a target loss ----------------------------------------------------------------------------------------
 
 
 def places_of(losses: Column, targets: Column) -> Column:
-    """Return where [targets] a curve first reaches each target, in points of the curve; infinity: it never does.
+    """Return the fractional index at which ``losses`` first reaches each target, or infinity if it never does.
 
-    Between two points the loss is taken as linear in what it is drawn over.
+    The loss is interpolated linearly between points. The result has shape [targets].
 
     >>> places_of(np.array([4.0, 2.0, 3.0]), np.array([5.0, 3.0, 1.0])).tolist()
     [0.0, 0.5, inf]
@@ -106,7 +103,7 @@ def places_of(losses: Column, targets: Column) -> Column:
 
 
 def reached(steps: Steps, x: Column, targets: Column, kind: LossKind) -> Column:
-    """Return the value [targets] of a column ``x`` at which the loss first reaches each target; infinity: never."""
+    """Return column ``x`` interpolated where the loss first reaches each target; infinity if it never does."""
     rows, losses = loss_curve(steps, kind)
     if not len(rows):
         return np.full(len(targets), np.inf)
@@ -116,30 +113,36 @@ def reached(steps: Steps, x: Column, targets: Column, kind: LossKind) -> Column:
 
 def time_to_loss(steps: Steps, target: float, kind: LossKind = "validation") -> float | None:
     """Return the simulated seconds at which the loss first reaches ``target``, or None if it never does."""
-    return _first(steps, steps["simulated_seconds"], target, kind)
+    return _value_at_target(steps, steps["simulated_seconds"], target, kind)
 
 
 def bytes_to_loss(steps: Steps, target: float, kind: LossKind = "validation") -> float | None:
     """Return the bytes one worker has sent when the loss first reaches ``target``, or None if it never does."""
-    return _first(steps, sent_per_worker(steps), target, kind)
+    return _value_at_target(steps, sent_per_worker(steps), target, kind)
 
 
-def _first(steps: Steps, x: Column, target: float, kind: LossKind) -> float | None:
-    found = float(reached(steps, x, np.array([target]), kind)[0])
-    return found if math.isfinite(found) else None
+def _value_at_target(steps: Steps, x: Column, target: float, kind: LossKind) -> float | None:
+    value = float(reached(steps, x, np.array([target]), kind)[0])
+    return value if math.isfinite(value) else None
 
 
 def sent_per_worker(steps: Steps) -> Column:
-    """Cumulative bytes that one worker has sent, per step."""
+    """Return the cumulative bytes sent per worker at each step."""
     return np.asarray(np.cumsum(steps["sent_bytes_per_worker"]), dtype=np.float64)
 
 
-# --- which loss --------------------------------------------------------------------------------------------------
+# --- choosing the target loss --------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True)
 class Target:
-    """The loss that every compared run is timed to (NaN: there is none), and in words by which rule it was chosen."""
+    """The loss at which runs are compared by time and bytes.
+
+    Attributes:
+        loss: the target value; NaN if there is no target.
+        kind: whether it is a validation or training loss.
+        rule: a phrase that explains how the target was chosen, or why there is none.
+    """
 
     loss: float
     kind: LossKind
@@ -155,18 +158,20 @@ class Target:
 
     @property
     def text(self) -> str:
-        """As people write it."""
+        """The loss formatted to four significant digits."""
         return f"{self.loss:.4g}"
 
 
 def choose_target(runs: Sequence[Run], loss: float | None = None) -> Target:
-    """Choose the highest of the runs' final losses, so that every method reaches it; ``loss`` overrides.
+    """Choose the highest final loss of the runs as the target, so that every method reaches it.
 
-    A run that ended no better than it began would make the target worthless and is left out of the choice, and so is
-    one that did not come to its end: its last loss is no final one.
+    Unfinished runs are excluded, as are runs whose loss did not improve, which would make the target trivial.
+
+    Args:
+        loss: overrides the choice.
 
     Raises:
-        InputError: for a loss that is no finite number.
+        InputError: if ``loss`` is not finite.
     """
     kind = loss_kind(runs)
     if loss is not None:

@@ -1,7 +1,7 @@
-"""Methods: what a report compares. Runs that differ in nothing but their seed are one, and are averaged.
+"""Methods, the unit of comparison in a report: groups of runs that are averaged over seeds.
 
-Runs of one method that differ in tuned numbers (learning rates, momenta, weight decay) are its settings. The one with
-the least mean final loss stands for the method; the others are kept.
+Runs of a method that differ in tuned hyperparameters (learning rate, momentum, weight decay) form its settings. The
+setting with the lowest mean final loss represents the method; the others are kept for the tables.
 """
 
 from __future__ import annotations
@@ -24,13 +24,13 @@ from simdist.results.io.run_reader import Run
 
 @dataclass(frozen=True, eq=False)
 class Setting:
-    """Runs that differ in nothing but their seed.
+    """One hyperparameter setting of a method: runs that differ only in their seed.
 
     Attributes:
-        values: the tuned keys that differ among the settings of its method, with its own values.
-        runs: one for each seed, in their order.
-        repeats: further runs of these seeds, which do not count.
-        kind: of the final loss that settings are compared by.
+        values: this setting's values for the tuned keys that vary within the method.
+        runs: one run per seed, sorted by seed.
+        repeats: duplicate runs of the same seeds, excluded from statistics.
+        kind: the loss by which settings are compared.
     """
 
     values: Mapping[str, Any]
@@ -40,27 +40,27 @@ class Setting:
 
     @property
     def words(self) -> str:
-        """Its values in words: ``lr 0.01, momentum 0.9``."""
+        """The values as a short label, for example ``lr 0.01, momentum 0.9``."""
         return setting_words(self.values)
 
     @cached_property
     def losses(self) -> dict[int, float]:
-        """Final loss by seed, infinity where a run diverged; without runs that have not come to their end yet."""
+        """Final loss by seed (infinity if the run diverged); other unfinished runs are omitted."""
         return {run.seed: final_loss(run, self.kind) for run in self.runs if run.finished or run.diverged}
 
     @property
     def loss(self) -> float:
-        """Mean final loss; infinity where some seed diverged, or none came to its end."""
+        """Mean final loss; infinity if any seed diverged or no run finished."""
         return math.fsum(self.losses.values()) / len(self.losses) if self.losses else math.inf
 
 
 @dataclass(frozen=True, eq=False)
 class Method:
-    """What differs from the others in more than seeds and tuned numbers.
+    """A group of runs that differ only in seed and tuned hyperparameters.
 
     Attributes:
-        label: its name in tables and figures.
-        settings: all that were tried, the one that stands for it first, then by mean final loss.
+        label: the method's name in tables and figures.
+        settings: all hyperparameter settings that were tried, best first.
     """
 
     label: str
@@ -68,23 +68,23 @@ class Method:
 
     @property
     def runs(self) -> tuple[Run, ...]:
-        """Those of the setting that stands for the method, one for each seed."""
+        """The runs of the best setting, one per seed."""
         return self.settings[0].runs
 
     @property
     def curves(self) -> tuple[Run, ...]:
-        """The runs whose curves are averaged: those that came to their end, else all."""
+        """The runs whose curves are averaged: the finished runs, or all runs if none finished."""
         return tuple(run for run in self.runs if run.finished) or self.runs
 
     def mean(self, name: str) -> Interval[Any]:
-        """Return a mean over seeds with its interval.
+        """Return the mean of a metric over seeds, with its confidence interval.
 
         Args:
-            name: a key of ``summary.json``; or a column of ``steps.parquet``, whose mean has a value for each step that
-                all seeds got to.
+            name: a key of ``summary.json`` or a column of ``steps.parquet``. A column is averaged per step, over the
+                steps that all seeds completed.
 
         Raises:
-            InputError: for a name that is neither.
+            InputError: if ``name`` is neither.
         """
         if name in self.runs[0].steps:
             columns = [run.steps[name] for run in self.runs]
@@ -92,59 +92,63 @@ class Method:
         if not any(name in run.summary for run in self.runs):
             known = sorted({*self.runs[0].summary, *self.runs[0].steps})
             raise InputError(f"got {name!r}; expected a key of summary.json or a column of steps.parquet: {known}")
-        # a loss that is no number is null there
+        # summary.json stores a non-finite loss as null
         values = [math.inf if run.diverged and "loss" in name else run.summary.get(name) for run in self.runs]
         return interval([float(value) for value in values if isinstance(value, int | float)])
 
     @property
     def open_ends(self) -> list[str]:
-        """Say which tuned values of the best setting are the least or the greatest tried: a better may lie beyond."""
+        """Descriptions of the best setting's values that lie on the edge of the tuning grid."""
         best = self.settings[0].values
-        found = []
+        edges = []
         for key, value in best.items():
-            tried = self._tried_with(key)
+            tried = self._tried_values(key)
             if not isinstance(value, int | float) or isinstance(value, bool) or len(tried) < 2:
                 continue
-            # nothing lies below zero
+            # zero is a natural lower bound, not an open edge
             if value == max(tried) or (value == min(tried) and value != 0):
-                found.append(f"{said(key, value)} is the {'highest' if value == max(tried) else 'lowest'} tried")
-        return found
+                edges.append(f"{said(key, value)} is the {'highest' if value == max(tried) else 'lowest'} tried")
+        return edges
 
-    def _tried_with(self, key: str) -> set[float]:
-        """Return the values of a key that were tried beside the best others; beside any where that was one only."""
-        beside = [canonical({**one.values, key: None}) for one in self.settings]
-        alike = [one for one, others in zip(self.settings, beside, strict=True) if others == beside[0] and one.losses]
-        tried = alike if len(alike) > 1 else [one for one in self.settings if one.losses]
-        return {value for one in tried if isinstance(value := one.values.get(key), int | float)}
+    def _tried_values(self, key: str) -> set[float]:
+        """Return the values tried for ``key`` with the other keys at their best, or overall if that gives only one."""
+        other_values = [canonical({**setting.values, key: None}) for setting in self.settings]
+        matching = [
+            setting
+            for setting, others in zip(self.settings, other_values, strict=True)
+            if others == other_values[0] and setting.losses
+        ]
+        tried = matching if len(matching) > 1 else [setting for setting in self.settings if setting.losses]
+        return {value for setting in tried if isinstance(value := setting.values.get(key), int | float)}
 
     def apart(self) -> list[Method]:
-        """Return each setting as a method of its own, in the order of their values."""
-        ordered = sorted(self.settings, key=lambda one: [_sortable(value) for value in one.values.values()])
-        return [replace(self, label=one.words or self.label, settings=(one,)) for one in ordered]
+        """Return each setting as a separate method, sorted by hyperparameter values."""
+        ordered = sorted(self.settings, key=lambda setting: [_sortable(value) for value in setting.values.values()])
+        return [replace(self, label=setting.words or self.label, settings=(setting,)) for setting in ordered]
 
 
 def methods(runs: Sequence[Run], by: Sequence[str] | None = None) -> list[Method]:
-    """Group runs into methods, in the order in which each first occurs.
+    """Group runs into methods, in order of first occurrence.
 
     Args:
-        by: dotted keys of scenarios that make a method; None: all but seeds, tuned numbers and how runs were carried
-            out.
+        by: dotted scenario keys that define a method; by default all keys except the seed, tuned hyperparameters and
+            execution settings.
 
     Raises:
-        InputError: for a key in ``by`` that no scenario has.
+        InputError: if no scenario has a key in ``by``.
     """
     kind = loss_kind(runs, points=1) if runs else "validation"
     groups: dict[str, dict[str, list[tuple[Place, Run]]]] = {}
     for place, run in zip(places([modernize_scenario(run.scenario) for run in runs], by), runs, strict=True):
         groups.setdefault(place.method, {}).setdefault(canonical(place.setting), []).append((place, run))
     return [
-        Method(label, _best_first([_setting(members, kind) for members in settings.values()]))
+        Method(label, _sort_settings([_build_setting(members, kind) for members in settings.values()]))
         for label, settings in groups.items()
     ]
 
 
 def lower_target(methods: Sequence[Method], target: Target) -> Target | None:
-    """Return the least loss that two methods reach with every seed; None where that is the target, or above it."""
+    """Return the lowest loss that two methods reach with every seed, or None if it is not below ``target``."""
     ends = {method.label: max(final_loss(run, target.kind) for run in method.curves) for method in methods}
     first, *others = sorted(ends, key=lambda label: ends[label])
     if not others or not ends[others[0]] < target.loss:
@@ -153,7 +157,7 @@ def lower_target(methods: Sequence[Method], target: Target) -> Target | None:
     return Target(ends[others[0]], target.kind, rule)
 
 
-def _setting(members: Sequence[tuple[Place, Run]], kind: LossKind) -> Setting:
+def _build_setting(members: Sequence[tuple[Place, Run]], kind: LossKind) -> Setting:
     by_seed: dict[int, Run] = {}
     repeats = []
     for _, run in sorted(members, key=lambda member: (member[0].seed, not member[1].finished)):
@@ -162,10 +166,14 @@ def _setting(members: Sequence[tuple[Place, Run]], kind: LossKind) -> Setting:
     return Setting(members[0][0].setting, tuple(by_seed.values()), tuple(repeats), kind)
 
 
-def _best_first(settings: Sequence[Setting]) -> tuple[Setting, ...]:
-    """Sort by mean final loss; those with fewer seeds than others come after them, as luck weighs more there."""
-    most = max(len(one.losses) for one in settings)
-    return tuple(sorted(settings, key=lambda one: (len(one.losses) < most or math.isinf(one.loss), one.loss)))
+def _sort_settings(settings: Sequence[Setting]) -> tuple[Setting, ...]:
+    """Sort settings by mean final loss; those with fewer seeds come last because their means are noisier."""
+    max_seeds = max(len(setting.losses) for setting in settings)
+    return tuple(
+        sorted(
+            settings, key=lambda setting: (len(setting.losses) < max_seeds or math.isinf(setting.loss), setting.loss)
+        )
+    )
 
 
 def _sortable(value: Any) -> tuple[bool, float, str]:

@@ -1,6 +1,4 @@
-"""The runs of a sweep or a study in the order of its file: what comes first there, such as the baseline, comes first in
-tables and legends.
-"""
+"""Ordering of runs as in their sweep or study file, so that tables and legends follow the user's order."""
 
 from __future__ import annotations
 
@@ -8,52 +6,43 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
-from pydantic import Field
-
 from simdist.errors import InputError
 from simdist.results.config_diff import as_named, flat
-from simdist.results.io.schemas import Saved, read_yaml
-
-
-class SavedSweep(Saved):
-    """What ``sweep.yaml`` varies."""
-
-    methods: dict[str, Any] = Field(default_factory=dict)
-    over: dict[str, list[Any]] = Field(default_factory=dict)
+from simdist.results.io.schemas import SavedSweep, read_yaml
 
 
 def asked_order(folder: Path) -> Callable[[Mapping[str, Any]], list[int]]:
-    """Return a sort key for scenarios of a folder, by its ``sweep.yaml``; equal where that tells nothing apart."""
-    asked = _asked(folder)
-    labels, over = [*asked.get("methods", {})], asked.get("over", {})
+    """Return a sort key that orders scenarios as in the folder's ``sweep.yaml``; without one, all keys are equal."""
+    sweep = _read_sweep(folder)
+    labels, over = [*sweep.get("methods", {})], sweep.get("over", {})
 
     def place(scenario: Mapping[str, Any]) -> list[int]:
         settings, label = as_named(scenario, over), scenario.get("label")
-        found = [labels.index(label) if label in labels else len(labels)]
+        indices = [labels.index(label) if label in labels else len(labels)]
         for key, values in over.items():
-            fits = (at for at, value in enumerate(values) if _has(settings, key, value))
-            found.append(next(fits, len(values)))
-        return found
+            fits = (at for at, value in enumerate(values) if _matches(settings, key, value))
+            indices.append(next(fits, len(values)))
+        return indices
 
     return place
 
 
 def asked_place(folder: Path, scenario: Mapping[str, Any]) -> int | None:
-    """Return the place of a scenario's method among all that the folder's ``sweep.yaml`` names; None: it names none."""
-    labels = [*_asked(folder).get("methods", {})]
+    """Return the index of a scenario's method in the folder's ``sweep.yaml``, or None if it is not listed."""
+    labels = [*_read_sweep(folder).get("methods", {})]
     return labels.index(scenario["label"]) if scenario.get("label") in labels else None
 
 
-def _asked(folder: Path) -> dict[str, Any]:
-    """Return what ``sweep.yaml`` varies; nothing where there is none, or a broken one: only an order depends on it."""
+def _read_sweep(folder: Path) -> dict[str, Any]:
+    """Read ``sweep.yaml``; a missing or invalid file counts as empty because only the order depends on it."""
     try:
         return read_yaml(folder / "sweep.yaml", SavedSweep)
     except InputError:
         return {}
 
 
-def _has(settings: Mapping[str, Any], key: str, value: Any) -> bool:
-    """Whether resolved settings have a value: a section may be given by its name, or with some of its keys."""
+def _matches(settings: Mapping[str, Any], key: str, value: Any) -> bool:
+    """Return whether resolved settings match a swept value, which may name a section or give some of its keys."""
     if isinstance(value, Mapping):
         return flat({key: value}).items() <= settings.items()
     names = (key, *(f"{key}.{choice}" for choice in ("name", "topology", "policy")))

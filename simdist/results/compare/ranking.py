@@ -1,7 +1,8 @@
-"""Who is ahead where, by how much, and whether that holds for other seeds, too.
+"""Ranking of methods, with significance tests paired by seed.
 
-Methods are compared in pairs, seed by seed. One wins where the interval of its difference to every other excludes zero;
-else it is undecided, whoever is ahead. Intervals hold for each place by itself, not for all places of a map at once.
+A method wins if the confidence interval of its difference from every other method excludes zero. Otherwise it may lead
+on average, but there is no winner. Intervals are pointwise: they are not corrected for multiple comparisons across a
+grid.
 """
 
 from __future__ import annotations
@@ -20,14 +21,14 @@ from simdist.results.io.schemas import Column
 
 @dataclass(frozen=True)
 class Verdict:
-    """Who has the least of something.
+    """The outcome of ranking methods by one metric, where lower is better.
 
     Attributes:
-        ahead: with the least mean.
-        second: with the next; empty where there is no other.
-        lead: of the second over the first, paired by seed.
-        level: all others whose difference may be none; empty: ``ahead`` wins.
-        behind: all others; none of them is first.
+        ahead: the method with the lowest mean.
+        second: the runner-up; empty if there is only one method.
+        lead: ``second`` minus ``ahead``, paired by seed.
+        level: the methods that are not significantly worse than ``ahead``.
+        behind: the methods that are significantly worse than ``ahead``.
     """
 
     ahead: str
@@ -38,20 +39,20 @@ class Verdict:
 
     @property
     def winner(self) -> str:
-        """Who wins; empty: undecided."""
+        """The method that is significantly better than all others, or an empty string."""
         return "" if self.level else self.ahead
 
 
 @dataclass(frozen=True)
 class Ranking:
-    """Verdicts over a grid of any shape.
+    """A ranking of methods at every point of a grid of any shape [...].
 
     Attributes:
-        names: of the methods.
-        ahead: index [...] of the least mean; -1: nobody has any.
-        second: index [...] of the next; -1: there is none.
-        lead: of the second over the first.
-        level: whether [names, ...] a method may be as good as the first.
+        names: the method labels.
+        ahead: index of the method with the lowest mean, shape [...]; -1 where all means are infinite.
+        second: index of the runner-up, shape [...]; -1 where there is none.
+        lead: the runner-up's value minus the leader's, paired by seed.
+        level: mask of the other methods that are not significantly worse than the leader, shape [names, ...].
     """
 
     names: Sequence[str]
@@ -62,11 +63,11 @@ class Ranking:
 
     @property
     def decided(self) -> Any:
-        """Where [...] somebody wins."""
+        """Mask [...] of the grid points at which one method is significantly better than all others."""
         return (self.ahead >= 0) & ~self.level.any(axis=0)
 
     def at(self, *place: int) -> Verdict | None:
-        """Return what holds at a place of the grid; None: nobody has a value there."""
+        """Return the verdict at one grid point, or None if no method has a finite mean there."""
         if self.ahead[place] < 0:
             return None
         ahead, second = self.names[self.ahead[place]], int(self.second[place])
@@ -77,13 +78,13 @@ class Ranking:
 
 
 def rank(values: Mapping[str, Mapping[int, Any]], losses: Mapping[str, Mapping[int, float]] | None = None) -> Ranking:
-    """Compare methods.
+    """Rank methods by their mean over seeds and test each lead for significance.
 
     Args:
-        values: method -> seed -> array [...], the less the better; infinity: this seed never gets there, and counts as
-            no less than the greatest value of its method.
-        losses: method -> seed -> final loss. Who does not get there in some seed, or in any, is beaten by who does in
-            each only where the difference of their final losses excludes zero, too; None: in any case.
+        values: method -> seed -> array [...]; lower is better. Infinity means that the seed never reached the target;
+            the test replaces it by the method's largest finite value, as a lower bound.
+        losses: method -> seed -> final loss. If given, a method that misses the target with any seed is significantly
+            worse than one that always reaches it only if its final loss is significantly higher too.
     """
     names = list(values)
     means = np.stack([over_first(np.stack(list(one.values()))).mean for one in values.values()])
@@ -107,36 +108,37 @@ def rank(values: Mapping[str, Mapping[int, Any]], losses: Mapping[str, Mapping[i
 def against(
     other: str, one: str, values: Mapping[str, Mapping[int, Any]], losses: Mapping[str, Mapping[int, float]] | None
 ) -> tuple[Interval[Column], Any]:
-    """Return ``other - one`` over their common seeds, and whether [...] that is surely above zero."""
+    """Return ``other - one`` paired by seed, and a mask [...] of where it is significantly positive."""
     seeds = [seed for seed in values[one] if seed in values[other]]
     shape = np.shape(next(iter(values[one].values())))
     if not seeds:
         return Interval(np.full(shape, np.nan), np.full(shape, np.nan), 0), np.zeros(shape, dtype=bool)
-    mine, theirs = (np.stack([values[name][seed] for seed in seeds]) for name in (one, other))
+    one_values, other_values = (np.stack([values[name][seed] for seed in seeds]) for name in (one, other))
     with np.errstate(invalid="ignore"):
-        difference = over_first(theirs - mine)
+        difference = over_first(other_values - one_values)
         beaten = difference.low > 0
-        missed = np.isinf(theirs)
-        at_least = np.where(missed, np.where(missed, -np.inf, theirs).max(axis=0), theirs)
-        later = over_first(at_least - mine).low > 0
+        missed = np.isinf(other_values)
+        at_least = np.where(missed, np.where(missed, -np.inf, other_values).max(axis=0), other_values)
+        later = over_first(at_least - one_values).low > 0
     if len(seeds) > 1 and (losses is None or _ends_higher(losses.get(other, {}), losses.get(one, {}))):
-        beaten = beaten | (missed.all(axis=0) & np.isfinite(mine).all(axis=0))
-        if losses is None or {*seeds} <= {*losses.get(other, {})}:  # who was interrupted may yet be early
+        beaten = beaten | (missed.all(axis=0) & np.isfinite(one_values).all(axis=0))
+        # an interrupted run could still reach the target early
+        if losses is None or {*seeds} <= {*losses.get(other, {})}:
             beaten = beaten | later
     return difference, beaten
 
 
 def _ends_higher(other: Mapping[int, float], one: Mapping[int, float]) -> bool:
-    """Whether the final losses of ``other`` are surely above those of ``one``; infinity: it diverged."""
+    """Return whether ``other`` diverged with every seed or has significantly higher final losses than ``one``."""
     return all(map(math.isinf, other.values())) or bool(paired(other, one).low > 0)
 
 
-# --- along one line of bandwidths --------------------------------------------------------------------------------
+# --- crossover bandwidths ------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True)
 class Region:
-    """A span of bandwidths (bit/s) in which ``label`` needs the fewest seconds."""
+    """A bandwidth range (bit/s) in which the method ``label`` is fastest."""
 
     low: float
     high: float
@@ -144,10 +146,10 @@ class Region:
 
 
 def fastest(seconds: Mapping[str, Mapping[float, float]]) -> list[Region]:
-    """Split the bandwidths that all methods share into regions by who is fastest on average, ascending.
+    """Split the bandwidths that all methods share into ascending regions by the fastest method.
 
-    Times are joined by straight lines in (log bandwidth, log seconds); where one line leaves off being lowest is a
-    cross-over. Equal times change nothing: the former winner (at the start: the first named) stays.
+    Log time is interpolated linearly in log bandwidth. In a tie, the previous region's method (initially the first one
+    listed) stays the fastest.
 
     >>> fastest({"a": {1e6: 1.0, 1e8: 1.0}, "b": {1e6: 10.0, 1e8: 0.1}})
     [Region(low=1000000.0, high=10000000.0, label='a'), Region(low=10000000.0, high=100000000.0, label='b')]
@@ -167,20 +169,20 @@ def fastest(seconds: Mapping[str, Mapping[float, float]]) -> list[Region]:
             middle = (left + right) / 2
             height = {label: line[at] + middle * (line[at + 1] - line[at]) for label, line in heights.items()}
             best = min(height.values())
-            level = [label for label, value in height.items() if value <= best + 1e-9]
-            winner = regions[-1].label if regions and regions[-1].label in level else level[0]
+            tied = [label for label, value in height.items() if value <= best + 1e-9]
+            winner = regions[-1].label if regions and regions[-1].label in tied else tied[0]
             if regions and regions[-1].label == winner:
-                regions[-1] = Region(regions[-1].low, _between(low, high, right), winner)
+                regions[-1] = Region(regions[-1].low, _interpolate_log(low, high, right), winner)
             else:
-                regions.append(Region(_between(low, high, left), _between(low, high, right), winner))
+                regions.append(Region(_interpolate_log(low, high, left), _interpolate_log(low, high, right), winner))
     return regions
 
 
 def crossovers(seconds: Mapping[str, Mapping[float, float]]) -> list[tuple[float, str, str]]:
-    """Return (bandwidth, fastest below it, fastest above it) wherever the fastest changes, ascending."""
+    """Return (bandwidth, fastest method below, fastest method above) for each crossover, ascending."""
     return [(after.low, before.label, after.label) for before, after in pairwise(fastest(seconds))]
 
 
-def _between(low: float, high: float, share: float) -> float:
-    # Rounded, so that a cross-over on a power of ten does not read 9999999.999; far finer than any claim.
+def _interpolate_log(low: float, high: float, share: float) -> float:
+    # Round so that a crossover at a power of ten does not print as 9999999.999.
     return float(f"{math.exp(math.log(low) + share * (math.log(high) - math.log(low))):.9g}")

@@ -37,7 +37,7 @@ def measure_time_to_target(comparison: Comparison) -> dict[str, Any]:
 
 
 def write_time_to_target(comparison: Comparison, folder: Path) -> None:
-    """Write both files to ``folder``."""
+    """Write ``time_to_target.json`` and ``time_to_target.csv`` to ``folder``."""
     data = measure_time_to_target(comparison)
     (folder / "time_to_target.json").write_text(json.dumps(data, indent=2) + "\n", encoding="utf-8")
     rows = [[label, int(rate), s] for label, one in data["seconds_to_target"].items() for rate, s in one.items()]

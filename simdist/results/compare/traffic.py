@@ -21,9 +21,11 @@ def get_slow_link_bytes(run: Run, conditions: Mapping[str, Any] | None) -> float
         conditions: the network that the run is compared on (default: its own). A retiming on another topology has
             other slow links.
     """
-    if conditions is None or (wanted := all_but_bandwidth(conditions)) == all_but_bandwidth(run.conditions):
+    if conditions is None or (key := all_but_bandwidth(conditions)) == all_but_bandwidth(run.conditions):
         return run.bottleneck_bytes_per_step
-    sizes = (one.bottleneck_bytes_per_step for one in run.retimed if all_but_bandwidth(one.conditions) == wanted)
+    sizes = (
+        retiming.bottleneck_bytes_per_step for retiming in run.retimed if all_but_bandwidth(retiming.conditions) == key
+    )
     return next((size for size in sizes if size is not None), None)
 
 

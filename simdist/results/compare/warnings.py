@@ -1,63 +1,75 @@
-"""Warnings about runs that are not comparable: different data, different numerics, unfinished training."""
+"""Warnings about runs that are not comparable, and caveats on the statistics of a comparison."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+import math
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
+from typing import Any
 
+import numpy as np
+
+from simdist.compat.labels import modernize_label
 from simdist.compat.numerics import infer_revision, list_corrections
 from simdist.machine.numerics_fingerprint import TITLES
+from simdist.results.compare.loss_metrics import Target, loss_curve, reached
+from simdist.results.compare.methods import Method
 from simdist.results.io.environment import arithmetic_of
 from simdist.results.io.run_reader import Run
+from simdist.results.io.tuning_file import Tuning, small_study
 
-#: what decides rounding besides settings that the page shows anyway (threads follow the engine)
-_COMPARED = tuple(key for key in TITLES if key != "threads")
-#: what stands for a value that an earlier version did not record
+#: numerics fingerprint entries to compare; the thread count follows from the engine, which the report shows
+_NUMERICS_KEYS = tuple(key for key in TITLES if key != "threads")
+#: placeholder for a value that an older version did not record
 _UNKNOWN = "not recorded"
-#: runs that are named one by one
-_NAMED = 6
+#: number of runs listed by name before "and N more"
+_MAX_NAMES = 6
+#: a target reached after this fraction of the steps counts as reached at the end of training
+_END_FRACTION = 0.98
 
 
 def notices(runs: Sequence[Run], without_result: Sequence[str] = ()) -> list[str]:
-    """Return one paragraph for each thing that makes some of these runs no match for the others; none if all match.
+    """Return one warning for each reason why some runs are not comparable with the others.
 
     Args:
-        without_result: names of run folders below the same paths that hold no result.
+        without_result: names of run folders under the same paths that have no results.
     """
-    found = describe_revisions(runs)
+    messages = describe_revisions(runs)
     trained = [run for run in runs if run.summary.get("engine") != "plan"]
-    if split := _split(trained, lambda run: str(run.environment.get("data_sha256") or _UNKNOWN)[:12]):
-        found.append(f"Trained on different data (data_sha256 {split}): their losses are not comparable.")
-    splits = {key: _split(trained, partial(_computed_by, key)) for key in _COMPARED}
-    unlike = [f"{TITLES[key]} {split}" for key, split in splits.items() if split]
-    if unlike:
-        found.append(
-            f"Computed with different numerics ({'; '.join(unlike)}): rounding changes parameters and losses even "
+    if split := _by_value(trained, lambda run: str(run.environment.get("data_sha256") or _UNKNOWN)[:12]):
+        messages.append(f"Trained on different data (data_sha256 {split}): their losses are not comparable.")
+    splits = {key: _by_value(trained, partial(_numerics_value, key)) for key in _NUMERICS_KEYS}
+    differences = [f"{TITLES[key]} {split}" for key, split in splits.items() if split]
+    if differences:
+        messages.append(
+            f"Computed with different numerics ({'; '.join(differences)}): rounding changes parameters and losses even "
             "with equal settings. Byte counts and simulated times are unaffected."
         )
     free = [run for run in runs if run.compresses_free]
     if free and len(free) < len(runs):
-        found.append(f"Compression time is excluded (compute.codec: free) in {_names(free)}, but not in the others.")
+        messages.append(
+            f"Compression time is excluded (compute.codec: free) in {_labels(free)}, but not in the others."
+        )
     if changed := [run for run in trained if run.environment.get("arithmetic_changes")]:
-        found.append(f"Resumed with different numerics (environment.json lists the steps): {_names(changed)}.")
+        messages.append(f"Resumed with different numerics (environment.json lists the steps): {_labels(changed)}.")
     if mixed := [run for run in trained if run.environment.get("code_changes")]:
-        found.append(
-            f"Resumed with changed user code (environment.json lists the steps and files): {_names(mixed)}. "
+        messages.append(
+            f"Resumed with changed user code (environment.json lists the steps and files): {_labels(mixed)}. "
             "No single version of the code reproduces these results."
         )
     if edited := [run for run in runs if run.changed_since]:
-        found.append(
-            f"scenario.yaml was changed after the run: {_names(edited)}. The settings shown may not be those used."
+        messages.append(
+            f"scenario.yaml was changed after the run: {_labels(edited)}. The settings shown may not be those used."
         )
     if outdated := [run for run in runs if run.outdated]:
-        found.append(
-            f"Retimings made before the run was resumed are not shown: {_names(outdated)}. Run simdist retime again."
+        messages.append(
+            f"Retimings made before the run was resumed are not shown: {_labels(outdated)}. Run simdist retime again."
         )
-    if cut := [run for run in runs if not run.finished]:
-        found.append(f"Ended early: {_names(cut)}. These results are partial and do not set the target.")
+    if unfinished := [run for run in runs if not run.finished]:
+        messages.append(f"Ended early: {_labels(unfinished)}. These results are partial and do not set the target.")
     if without_result:
-        found.append(f"Not finished, so not shown: {_listed(without_result)}.")
-    return found
+        messages.append(f"Not finished, so not shown: {_join_names(without_result)}.")
+    return messages
 
 
 def describe_revisions(runs: Sequence[Run]) -> list[str]:
@@ -69,34 +81,107 @@ def describe_revisions(runs: Sequence[Run]) -> list[str]:
     revisions = {run: infer_revision(run.training_environment) for run in trained}
     newest = max(revisions.values(), default=0)
     missed = {run: list_corrections(run.scenario, revision, newest) for run, revision in revisions.items()}
-    found = []
+    messages = []
     if reasons := dict.fromkeys(reason for some in missed.values() for reason in some):
         named = [run for run in trained if missed[run] or revisions[run] == newest]
-        found.append(
-            f"Not comparable across numerics revisions ({_split(named, lambda run: f'revision {revisions[run]}')}): "
+        messages.append(
+            f"Not comparable across numerics revisions ({_by_value(named, lambda run: f'revision {revisions[run]}')}): "
             f"{'; '.join(reasons)}. Rerun the older runs before relying on a ranking or average."
         )
     if resumed := [run for run in trained if run.training_environment.get("numerics_changes")]:
-        found.append(f"Resumed under another numerics revision (environment.json lists the steps): {_names(resumed)}.")
-    return found
+        messages.append(
+            f"Resumed under another numerics revision (environment.json lists the steps): {_labels(resumed)}."
+        )
+    return messages
 
 
-def _computed_by(key: str, run: Run) -> str:
+def _numerics_value(key: str, run: Run) -> str:
     return str(arithmetic_of(run.environment).get(key, "none" if key == "device" else _UNKNOWN))
 
 
-def _split(runs: Sequence[Run], value: Callable[[Run], str]) -> str:
-    """Return "A: these runs, B: those runs"; empty where all have the same value."""
+def _by_value(runs: Sequence[Run], value: Callable[[Run], str]) -> str:
+    """Format runs grouped by value as "A: run1, run2; B: run3"; return "" if all values are equal."""
     groups: dict[str, list[Run]] = {}
     for run in runs:
         groups.setdefault(value(run), []).append(run)
-    return "; ".join(f"{key}: {_names(members)}" for key, members in groups.items()) if len(groups) > 1 else ""
+    return "; ".join(f"{key}: {_labels(members)}" for key, members in groups.items()) if len(groups) > 1 else ""
 
 
-def _names(runs: Sequence[Run]) -> str:
-    return _listed([run.label for run in runs])
+def _labels(runs: Sequence[Run]) -> str:
+    return _join_names([run.label for run in runs])
 
 
-def _listed(names: Sequence[str]) -> str:
-    rest = len(names) - _NAMED
-    return ", ".join(names) if rest <= 1 else f"{', '.join(names[:_NAMED])} and {rest} more"
+def _join_names(names: Sequence[str]) -> str:
+    rest = len(names) - _MAX_NAMES
+    return ", ".join(names) if rest <= 1 else f"{', '.join(names[:_MAX_NAMES])} and {rest} more"
+
+
+def cautions(
+    methods: Sequence[Method], shown: Sequence[Method], target: Target, tunings: Sequence[Tuning] = ()
+) -> list[str]:
+    """Return caveats on the statistics of a comparison, such as few seeds or an unbracketed tuning grid.
+
+    Args:
+        methods: all compared methods.
+        shown: the methods whose time to the target is reported.
+        tunings: the tuning results from which the methods' hyperparameters were chosen.
+    """
+    caveats = []
+    if small := dict.fromkeys(filter(None, (small_study(run.path) for method in methods for run in method.runs))):
+        caveats.append(f"This is the quick form of a study ({', '.join(small)}); the ranking may change at full size.")
+    if single := [modernize_label(label) for tuning in tunings for label in tuning.on_one_seed]:
+        caveats.append(
+            f"Settings were chosen on one seed ({', '.join(single)}): the intervals do not include tuning "
+            "error. Add seeds with tuning.seeds."
+        )
+    if open_ends := [f"{method.label} ({', '.join(method.open_ends)})" for method in methods if method.open_ends]:
+        caveats.append(f"Tuned to the edge of the grid, so a better value may lie outside it: {'; '.join(open_ends)}.")
+    if early := [method.label for method in shown if _starts_below_target(method, target)]:
+        caveats.append(
+            f"Below the target {target.text} at the first evaluation: {', '.join(early)}. Their times are "
+            "upper bounds; lower the target or evaluation.every."
+        )
+    if len(shown) > 1:
+        seeds = {method.label: len(method.runs) for method in shown}
+        if single := [label for label, count in seeds.items() if count == 1]:
+            which = "each method" if len(single) == len(seeds) else ", ".join(single)
+            caveats.append(f"One seed of {which}: differences are not tested for significance.")
+        if decaying := _reached_during_decay(shown, target).values():
+            when = " to ".join(dict.fromkeys(f"{share:.0%}" for share in (min(decaying), max(decaying))))
+            caveats.append(
+                f"The target is reached during learning-rate decay (after {when} of training); schedules that end "
+                "there could rank the methods differently."
+            )
+    if chosen := [method.label for method in methods if _tuned_on_reported_seeds(method)]:
+        caveats.append(
+            f"Settings were chosen on the reported seeds ({', '.join(chosen)}), which favors the most-tuned methods; "
+            "simdist tune uses separate seeds."
+        )
+    return caveats
+
+
+def _starts_below_target(method: Method, target: Target) -> bool:
+    curves = [loss_curve(run.steps, target.kind)[1] for run in method.runs]
+    return any(len(losses) and losses[0] < target.loss for losses in curves)
+
+
+def _reached_during_decay(methods: Sequence[Method], target: Target) -> Mapping[str, float]:
+    """Return the fraction of training done at the target, for methods that reach it during learning-rate decay."""
+    fractions: dict[str, float] = {}
+    if not target.exists:
+        return fractions
+    for method in methods:
+        schedule: Any = method.runs[0].scenario.get("lr_schedule") or {}
+        steps = [reached(run.steps, run.steps["step"], np.array([target.loss]), target.kind)[0] for run in method.runs]
+        share = float(np.mean(steps)) / int(method.runs[0].scenario.get("steps", 1))
+        decays = schedule.get("shape", "constant") != "constant" and schedule.get("final", 0) < 1
+        # the first step after the warm-up still uses the full rate
+        if decays and np.mean(steps) > schedule.get("warmup", 0) + 1 and math.isfinite(share) and share < _END_FRACTION:
+            fractions[method.label] = share
+    return fractions
+
+
+def _tuned_on_reported_seeds(method: Method) -> bool:
+    """Return whether the best setting was selected on any of the seeds that it is reported with."""
+    best, *others = method.settings
+    return any(other.losses.keys() & best.losses.keys() for other in others)

@@ -34,7 +34,7 @@ from simdist.results.io.schemas import Column
 HATCHES = ("//", "\\\\", "..", "xx", "--", "oo", "||", "++")
 #: lightening and hatch color of regions where the lead is not significant
 PALE, FAINT = 0.85, "#bbbbbb"
-#: behind letters on hatches
+#: background for text on hatched regions
 BOX: Any = {"facecolor": "white", "alpha": 0.8, "edgecolor": "none", "pad": 1.5}
 
 
@@ -52,15 +52,18 @@ def best_by_target(comparison: Comparison, found: TargetMap) -> Figure:
         if not ahead.any():
             continue
         won, color, hatch = ahead & ranking.decided, styles[name].color, HATCHES[at % len(HATCHES)]
-        _fill(axes, found, ahead, _lighter(color, PALE), hatch, FAINT)
-        _fill(axes, found, won, _lighter(color, 0.5), hatch, GREY)
-        _write(axes, found, ahead, name)
-        shade, edge = (_lighter(color, 0.5), GREY) if won.any() else (_lighter(color, PALE), FAINT)
+        _fill_region(axes, found, ahead, _lighten(color, PALE), hatch, FAINT)
+        _fill_region(axes, found, won, _lighten(color, 0.5), hatch, GREY)
+        _label_region(axes, found, ahead, name)
+        shade, edge = (_lighten(color, 0.5), GREY) if won.any() else (_lighten(color, PALE), FAINT)
         entries.append((Patch(facecolor=shade, hatch=hatch, edgecolor=edge), name))
     axes.axhline(comparison.target.loss, gid="target", **REFERENCE_LINE)
-    beside: Any = {"xytext": (4, 0), "textcoords": "offset points", "va": "center", "fontsize": 9, "color": GREY}
+    label_style: Any = {"xytext": (4, 0), "textcoords": "offset points", "va": "center", "fontsize": 9, "color": GREY}
     axes.annotate(
-        f"target\n{comparison.target.text}", (1, comparison.target.loss), xycoords=axes.get_yaxis_transform(), **beside
+        f"target\n{comparison.target.text}",
+        (1, comparison.target.loss),
+        xycoords=axes.get_yaxis_transform(),
+        **label_style,
     )
     axes.grid(False)
     axes.set_ylim(found.targets[0], found.targets[-1])
@@ -75,15 +78,15 @@ def best_by_workers(found: Mapping[int, tuple[Column, Ranking]]) -> Figure:
     """Draw the fastest method by bandwidth, with a row for each worker count."""
     figure, [axes] = new_figure(1.6 + 0.45 * len(found))
     names = dict.fromkeys(name for _, ranking in found.values() for name in ranking.names)
-    looks = dict(zip(names, itertools.cycle(zip(LINE_STYLES, HATCHES, strict=True)), strict=False))
+    styles = dict(zip(names, itertools.cycle(zip(LINE_STYLES, HATCHES, strict=True)), strict=False))
     bandwidth_axis(axes, [float(rate) for rates, _ in found.values() for rate in rates])
     left, right = axes.get_xlim()
     for row, (rates, ranking) in enumerate(found.values()):
         for span in spans(rates, ranking, 0):
-            style, hatch = looks.get(span.method, (None, ""))
-            color = _lighter(style.color, 0.5) if style else _lighter(GREY, 0.9)
-            look: Any = {"facecolor": color, "hatch": hatch, "edgecolor": GREY, "linewidth": 0.7}
-            axes.barh(row, span.high - span.low, left=span.low, height=0.8, **look)
+            style, hatch = styles.get(span.method, (None, ""))
+            color = _lighten(style.color, 0.5) if style else _lighten(GREY, 0.9)
+            bar_style: Any = {"facecolor": color, "hatch": hatch, "edgecolor": GREY, "linewidth": 0.7}
+            axes.barh(row, span.high - span.low, left=span.low, height=0.8, **bar_style)
             text = span.method or "no clear winner"
             if len(text) * 0.0145 <= math.log(span.high / span.low) / math.log(right / left):
                 axes.text(math.sqrt(span.low * span.high), row, text, ha="center", va="center", fontsize=9, bbox=BOX)
@@ -91,8 +94,8 @@ def best_by_workers(found: Mapping[int, tuple[Column, Ranking]]) -> Figure:
     axes.grid(False)
     winners = {span.method for rates, ranking in found.values() for span in spans(rates, ranking, 0)} - {""}
     entries = [
-        (Patch(facecolor=_lighter(style.color, 0.5), hatch=hatch, edgecolor=GREY), name)
-        for name, (style, hatch) in looks.items()
+        (Patch(facecolor=_lighten(style.color, 0.5), hatch=hatch, edgecolor=GREY), name)
+        for name, (style, hatch) in styles.items()
         if name in winners
     ]
     if entries:
@@ -100,26 +103,26 @@ def best_by_workers(found: Mapping[int, tuple[Column, Ranking]]) -> Figure:
     return figure
 
 
-def _fill(axes: Axes, found: TargetMap, where: Any, color: Any, hatch: str, lines: str) -> None:
+def _fill_region(axes: Axes, found: TargetMap, where: Any, color: Any, hatch: str, lines: str) -> None:
     if where.any():
         look: Any = {"colors": [color], "hatches": [hatch], "levels": [0.5, 1.5]}
         with rc_context({"hatch.color": lines}):
             axes.contourf(found.rates, found.targets, where.astype(float), **look)
 
 
-def _write(axes: Axes, found: TargetMap, where: Any, name: str) -> None:
-    """Write a name where its region has most room around it, if it fits in there."""
+def _label_region(axes: Axes, found: TargetMap, where: Any, name: str) -> None:
+    """Label a region at the point farthest from its border, if the name fits."""
     from scipy.ndimage import binary_erosion, distance_transform_edt
 
-    # a letter takes a 70th of the axes, a line of them a 16th
+    # a character is about 1/70 of the axes' width, and a text line 1/16 of their height
     size = math.ceil(where.shape[0] / 16), math.ceil(len(name) * 0.0145 * where.shape[1])
-    room = distance_transform_edt(np.pad(where, 1))[1:-1, 1:-1] * binary_erosion(where, np.ones(size))
-    if room.any():
-        best = np.argwhere(room >= 0.95 * room.max())  # in a long region all of its length
+    clearance = distance_transform_edt(np.pad(where, 1))[1:-1, 1:-1] * binary_erosion(where, np.ones(size))
+    if clearance.any():
+        best = np.argwhere(clearance >= 0.95 * clearance.max())  # take the middle of an elongated region
         row, column = best[len(best) // 2]
         axes.text(found.rates[column], found.targets[row], name, ha="center", va="center", fontsize=9, bbox=BOX)
 
 
-def _lighter(color: str, by: float) -> tuple[float, float, float]:
+def _lighten(color: str, by: float) -> tuple[float, float, float]:
     red, green, blue = (part * (1 - by) + by for part in to_rgb(color))
     return red, green, blue

@@ -37,7 +37,7 @@ from simdist.results.summary_tables.utilization import UtilisationTable
 __all__ = ["DRAWN", "Drawn", "draw_all", "save"]
 
 _RETIME = "add bandwidths without retraining: simdist retime RUN --over network.bandwidth=10Mbit/s,1Gbit/s"
-_OWN = "the links have rates of their own instead of a single bandwidth"
+_PER_LINK_RATES = "the links have individual rates instead of a single bandwidth"
 _NO_NU = "no run logged ν (set diagnostics.every with Dion or Orth-Dion)"
 _NO_RANKS = "no method was run at several ranks (sweep optimizer.rank or optimizer.rank_fraction)"
 
@@ -64,16 +64,16 @@ class Drawn:
 
 
 def draw_all(comparison: Comparison, used: UtilisationTable | None = None) -> list[Drawn]:
-    """Draw every figure that the shown methods have the data for.
+    """Draw every figure for which the shown methods have data, and give a reason for each omitted one.
 
     Args:
-        used: their compute utilization by bandwidth, if computed.
+        used: the methods' compute utilization by bandwidth, if computed.
     """
     *compared, nu, drift = [draw(comparison) for draw in DRAWN.values()]
-    return [*compared, _computing(comparison, used), nu, drift]
+    return [*compared, _utilization(comparison, used), nu, drift]
 
 
-def _how_compared(comparison: Comparison) -> str:
+def _describe_curves(comparison: Comparison) -> str:
     several = " Lines are means over seeds; bands are 95% confidence intervals." if comparison.seeds > 1 else ""
     if comparison.target.kind == "validation":
         return f"Validation loss at each evaluation.{several}"
@@ -84,19 +84,19 @@ def _loss_vs_steps(comparison: Comparison) -> Drawn:
     validated = comparison.target.kind == "validation"
     thin = f"training loss, {averaged(comparison.drawn)}" if validated else "the loss of each step"
     thin = f" Thin lines: {thin}." if len(comparison.drawn) <= MOST else ""
-    caption = f"{_how_compared(comparison)}{thin} The loss axis may cut off the first 10% of training."
+    caption = f"{_describe_curves(comparison)}{thin} The loss axis may cut off the first 10% of training."
     return Drawn("loss_vs_steps", "Loss by step", caption, loss_vs_steps(comparison))
 
 
 def _loss_vs_bytes(comparison: Comparison) -> Drawn:
     title = "Loss by bytes sent"
-    if silent := _silent(comparison):
+    if silent := _no_traffic_reason(comparison):
         return Drawn("loss_vs_bytes", title, "", None, silent)
     caption = "Cumulative parameter, gradient and optimizer traffic."
     return Drawn("loss_vs_bytes", title, caption, loss_vs_bytes(comparison))
 
 
-def _silent(comparison: Comparison) -> str:
+def _no_traffic_reason(comparison: Comparison) -> str:
     """Return a message naming the methods that sent no bytes, or an empty string."""
     silent = [
         method.label
@@ -112,7 +112,7 @@ def _loss_vs_time(comparison: Comparison) -> Drawn:
         return Drawn("loss_vs_time", title, "", None, "a run took no simulated time")
     caption = "The same runs, retimed at each bandwidth. Each panel has its own time axis."
     if not timed.steps:
-        caption = f"Each run under its own network: {_OWN}."
+        caption = f"Each run under its own network: {_PER_LINK_RATES}."
     elif OWN_NETWORK in comparison.places:
         caption = f"No bandwidth is common to these runs, so each is shown under its own network; {_RETIME}."
     elif len(comparison.places) == 1:
@@ -120,12 +120,12 @@ def _loss_vs_time(comparison: Comparison) -> Drawn:
     return Drawn("loss_vs_time", title, caption, loss_vs_time(comparison))
 
 
-def _no_bandwidths(comparison: Comparison) -> str:
+def _no_bandwidths_reason(comparison: Comparison) -> str:
     steps = comparison.timed.steps
     if any(len(times) > 1 for times in steps.values()):
         return ""
     if not steps:
-        return _OWN
+        return _PER_LINK_RATES
     rates = sorted({rate_label(rate) for times in steps.values() for rate in times})
     return f"every run was timed at one bandwidth only ({', '.join(rates)}); {_RETIME}"
 
@@ -134,7 +134,7 @@ def _time_vs_bandwidth(comparison: Comparison) -> Drawn:
     target = comparison.target
     title = f"Time to {target.kind} loss {target.text} by bandwidth" if target.exists else "Time to a loss"
     reached = seconds_over_bandwidth(comparison)
-    reason = _no_bandwidths(comparison)
+    reason = _no_bandwidths_reason(comparison)
     if comparison.timed.steps and not reached:
         aim = f"{target.kind} loss {target.text}"
         reason = f"no method reaches {aim}" if target.exists else f"there is no target loss: {target.rule}"
@@ -158,7 +158,7 @@ def _best_by_target(comparison: Comparison) -> Drawn:
         return Drawn("best_method", title, "", None, "there is only one method", applicable=False)
     found = target_map(comparison) if comparison.target.exists else None
     if found is None or len(found.targets) < 2:
-        why = _no_bandwidths(comparison) or "no loss is reached by all seeds of a method at several bandwidths"
+        why = _no_bandwidths_reason(comparison) or "no loss is reached by all seeds of a method at several bandwidths"
         return Drawn("best_method", title, "", None, why)
     caption = (
         "The crossover bandwidth depends on the target loss. Saturated colors mark a significant lead over every "
@@ -187,7 +187,7 @@ def _pareto(comparison: Comparison) -> Drawn:
     title = "Final loss against bytes and time"
     if len(comparison.shown) < 2:
         return Drawn("pareto", title, "", None, "there is only one method", applicable=False)
-    if reason := _silent(comparison) or ("" if comparison.takes_time else "a run took no simulated time"):
+    if reason := _no_traffic_reason(comparison) or ("" if comparison.takes_time else "a run took no simulated time"):
         return Drawn("pareto", title, "", None, reason)
     if not any(math.isfinite(sum(losses.values())) for losses in comparison.final_losses.values()):
         return Drawn("pareto", title, "", None, "no method has a final loss")
@@ -206,7 +206,7 @@ def _bytes(comparison: Comparison) -> Drawn:
     return Drawn("bytes_by_purpose", title, caption, bytes_by_purpose(comparison))
 
 
-def _split(comparison: Comparison) -> Drawn:
+def _time_split(comparison: Comparison) -> Drawn:
     title = "Step time breakdown"
     if not comparison.takes_time:
         return Drawn("time_split", title, "", None, "a run took no simulated time")
@@ -217,7 +217,7 @@ def _split(comparison: Comparison) -> Drawn:
     return Drawn("time_split", title, caption, time_split(comparison))
 
 
-def _computing(comparison: Comparison, used: UtilisationTable | None) -> Drawn:
+def _utilization(comparison: Comparison, used: UtilisationTable | None) -> Drawn:
     title = "Compute utilization: share of time in forward and backward passes"
     if used is None or not used.over_bandwidth:
         reason = "utilization was not computed; simdist report does so for synchronous runs with a single bandwidth"
@@ -236,7 +236,7 @@ def _nu(comparison: Comparison) -> Drawn:
         low_rank = any("rank_fraction" in run.scenario.get("optimizer", {}) for run in comparison.drawn)
         return Drawn("nu_vs_steps", title, "", None, _NO_NU, applicable=low_rank)
     caption = "Orthonormal factors give ν = 1; larger values mean that the update overshoots in some direction."
-    return Drawn("nu_vs_steps", title, caption + _of_one_seed(comparison), nu_vs_steps(comparison))
+    return Drawn("nu_vs_steps", title, caption + _first_seed_note(comparison), nu_vs_steps(comparison))
 
 
 def _drift(comparison: Comparison) -> Drawn:
@@ -249,7 +249,7 @@ def _drift(comparison: Comparison) -> Drawn:
         "Error-feedback residuals and decoupled momentum differ between workers by design. Lines are means over "
         "matrices; at 1, the deviation equals the norm of the mean. If it keeps growing, periodic averaging may help."
     )
-    return Drawn("drift_vs_steps", title, caption + _of_one_seed(comparison), drift_vs_steps(comparison))
+    return Drawn("drift_vs_steps", title, caption + _first_seed_note(comparison), drift_vs_steps(comparison))
 
 
 def _nu_vs_rank(comparison: Comparison) -> Drawn:
@@ -294,11 +294,11 @@ DRAWN: dict[str, Callable[[Comparison], Drawn]] = {
     "loss_vs_bytes": _loss_vs_bytes,
     "loss_vs_time": _loss_vs_time,
     "bytes_by_purpose": _bytes,
-    "time_split": _split,
+    "time_split": _time_split,
     "nu_vs_steps": _nu,
     "drift_vs_steps": _drift,
 }
 
 
-def _of_one_seed(comparison: Comparison) -> str:
+def _first_seed_note(comparison: Comparison) -> str:
     return " First seed of each method." if comparison.seeds > 1 else ""

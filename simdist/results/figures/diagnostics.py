@@ -19,13 +19,13 @@ from simdist.results.io.schemas import Column
 
 
 def has_nu(run: Run) -> bool:
-    """Return whether the run logged nu for any matrix."""
+    """Return whether the run logged nu, the spectral norm of the update direction, for any matrix."""
     nu = run.diagnostics.get("nu")
     return nu is not None and bool(np.isfinite(nu).any())
 
 
 def over_matrices(run: Run, name: str) -> tuple[Column, Column, Column, Column]:
-    """Return (steps, mean, smallest, largest), each [logged steps], of a diagnostic over the matrices of a step."""
+    """Return the logged steps and a diagnostic's mean, minimum and maximum over matrices, each [logged steps]."""
     steps, values = run.diagnostics["step"], run.diagnostics[name]
     keep = np.isfinite(values)
     steps, values = steps[keep], values[keep]
@@ -37,7 +37,7 @@ def over_matrices(run: Run, name: str) -> tuple[Column, Column, Column, Column]:
 
 @with_style
 def nu_vs_steps(comparison: Comparison) -> Figure:
-    """Draw nu, the spectral norm of the update direction: its mean over matrices in a band from min to max."""
+    """Draw nu, the spectral norm of the update direction, by step: the mean over matrices with a min-max band."""
     styles = styles_of(comparison)
     figure, [axes] = new_figure(3.7)
     shown = {label: run for label, run in comparison.first_seeds.items() if has_nu(run)}

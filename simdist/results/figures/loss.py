@@ -1,4 +1,4 @@
-"""Loss against steps, against bytes sent, and against simulated seconds: means over seeds in bands."""
+"""Loss curves against steps, bytes sent and simulated time, as means over seeds with confidence bands."""
 
 from __future__ import annotations
 
@@ -36,26 +36,26 @@ from simdist.results.figures.style import (
 from simdist.results.io.run_reader import Run, Steps
 from simdist.results.io.schemas import Column
 
-#: what a curve is drawn over
+#: extracts a curve's x values from the step columns
 Over = Callable[[Steps], Column]
 
 
 @with_style
 def loss_vs_steps(comparison: Comparison) -> Figure:
-    """Draw the compared loss as a bold line with markers, the training loss thin and faint."""
+    """Draw the compared loss against steps as bold lines, with each run's training loss as a faint line."""
     kind = comparison.target.kind
     figure, [axes] = new_figure(3.9)
     styles = styles_of(comparison)
-    # thin lines of many runs would bury the others
+    # with many runs, the faint lines would obscure the bold ones
     thin_ones = comparison.drawn if len(comparison.drawn) <= MOST else []
     for method in comparison.shown:
         for run in (run for run in method.curves if run in thin_ones):
             train = run.steps["train_loss"]
-            # beside a validation curve the raw noise of every run would bury it, so the faint line is smoothed too
+            # smooth the faint line too, or its noise would obscure the validation curve
             faint = smooth(train, window_of(len(train))) if kind == "validation" else train
             axes.plot(run.steps["step"], faint, color=styles[method.label].color, linewidth=0.7, alpha=0.3, zorder=1)
     own = {run: run.steps for run in comparison.drawn}
-    _curves(axes, comparison, own, lambda steps: steps["step"])
+    _draw_curves(axes, comparison, own, lambda steps: steps["step"])
     axes.set_ylim(*loss_limits([*own.values()], kind))
     axes.set_xlim(left=0)
     axes.set_xlabel("Optimizer steps")
@@ -75,10 +75,10 @@ def loss_vs_bytes(comparison: Comparison) -> Figure:
     slow = {run: accumulate_slow_link_bytes(run, comparison.timed.conditions) for run in shares}
     own = {run: {**run.steps, "sent": slow.get(run, run.steps["sent_bytes_total"])} for run in comparison.drawn}
     figure, [axes] = new_figure(3.9)
-    _curves(axes, comparison, own, itemgetter("sent"))
+    _draw_curves(axes, comparison, own, itemgetter("sent"))
     limits = loss_limits([*own.values()], kind)
     axes.set_ylim(*limits)
-    low, high = _visible([*own.values()], kind, itemgetter("sent"), limits[1])
+    low, high = _x_limits([*own.values()], kind, itemgetter("sent"), limits[1])
     axes.set_xscale("log")
     axes.set_xlim(low, high)
     log_ticks(axes.xaxis, low, high, size_label)
@@ -90,10 +90,10 @@ def loss_vs_bytes(comparison: Comparison) -> Figure:
 
 @with_style
 def loss_vs_time(comparison: Comparison) -> Figure:
-    """Draw the compared loss over simulated seconds, a panel per bandwidth (lowest, middle, highest).
+    """Draw the compared loss against simulated time, with panels for the lowest, middle and highest bandwidth.
 
-    Without bandwidths that all runs share there is one panel, with each run's own network. The time axes are
-    logarithmic if the slowest run takes more than four times as long as the fastest.
+    If the runs share no bandwidth, a single panel shows each run on its own network. The time axes are logarithmic if
+    the slowest run takes more than four times as long as the fastest.
     """
     kind, panels = comparison.target.kind, comparison.places
     figure, all_axes = new_figure(3.5 if len(panels) > 1 else 3.9, len(panels))
@@ -101,9 +101,9 @@ def loss_vs_time(comparison: Comparison) -> Figure:
     logarithmic = any(min(panel) > 0 and max(panel) > 4 * min(panel) for panel in ends)
     limits = loss_limits([run.steps for run in comparison.drawn], kind)
     for axes, (title, panel) in zip(all_axes, panels.items(), strict=True):
-        _curves(axes, comparison, panel, _seconds)
+        _draw_curves(axes, comparison, panel, _seconds)
         axes.set_title("Each run under its own network" if title == OWN_NETWORK else title, fontsize=10)
-        low, high = _visible([*panel.values()], kind, _seconds, limits[1])
+        low, high = _x_limits([*panel.values()], kind, _seconds, limits[1])
         if logarithmic:
             axes.set_xscale("log")
             axes.set_xlim(low, high)
@@ -119,67 +119,72 @@ def loss_vs_time(comparison: Comparison) -> Figure:
 
 
 def loss_limits(steps: Sequence[Steps], kind: LossKind) -> tuple[float, float]:
-    """Return y limits that give the room to where runs differ: the first tenth of training may lie above them.
+    """Return y-axis limits that focus on the loss range in which the runs differ.
 
-    So may a run that blows up, which would press all others into one line.
+    The first 10% of training may be cut off, and so may a diverging run, which would flatten all other curves.
     """
     late, lowest, highest = [], np.inf, -np.inf
-    for one in steps:
-        rows, losses = loss_curve(one, kind)
+    for columns in steps:
+        rows, losses = loss_curve(columns, kind)
         keep = np.isfinite(losses)
         rows, losses = rows[keep], losses[keep]
         if len(losses) == 0:
             continue
-        late.append(losses[rows >= 0.1 * (len(one["step"]) - 1)].max(initial=losses[-1]))
+        late.append(losses[rows >= 0.1 * (len(columns["step"]) - 1)].max(initial=losses[-1]))
         lowest, highest = min(lowest, float(losses.min())), max(highest, float(losses.max()))
     if not late:
         return 0.0, 1.0
     top = min(highest, float(max(late)))
-    first = max(float(one["train_loss"][0]) for one in steps)
+    first = max(float(columns["train_loss"][0]) for columns in steps)
     if 0 < min(late) < first < top / 10:
         top = first
-    room = max(top - lowest, 1e-3 * max(abs(top), 1e-9))
-    return lowest - 0.05 * room, top + 0.05 * room
+    extent = max(top - lowest, 1e-3 * max(abs(top), 1e-9))
+    return lowest - 0.05 * extent, top + 0.05 * extent
 
 
 def curve(method: Method, tables: Mapping[Run, Steps], kind: LossKind, x: Over) -> tuple[Column, Interval[Column]]:
-    """Return (x [points], losses [points]) of a method over its seeds, at the steps that all of them measured."""
-    found = []
+    """Return a method's x values and losses, each [points], averaged over seeds at the steps that all measured."""
+    per_seed = []
     for run in method.curves:
         rows, losses = loss_curve(tables[run], kind)
-        found.append((tables[run]["step"][rows], x(tables[run])[rows], losses))
-    common = reduce(np.intersect1d, [steps for steps, _, _ in found])
-    at = [np.isin(steps, common) for steps, _, _ in found]
-    places = np.mean([values[keep] for keep, (_, values, _) in zip(at, found, strict=True)], axis=0)
-    return places, over_first([losses[keep] for keep, (_, _, losses) in zip(at, found, strict=True)])
+        per_seed.append((tables[run]["step"][rows], x(tables[run])[rows], losses))
+    common = reduce(np.intersect1d, [steps for steps, _, _ in per_seed])
+    masks = [np.isin(steps, common) for steps, _, _ in per_seed]
+    xs = np.mean([values[keep] for keep, (_, values, _) in zip(masks, per_seed, strict=True)], axis=0)
+    return xs, over_first([losses[keep] for keep, (_, _, losses) in zip(masks, per_seed, strict=True)])
 
 
 def _seconds(steps: Steps) -> Column:
     return steps["simulated_seconds"]
 
 
-def _curves(axes: Axes, comparison: Comparison, tables: Mapping[Run, Steps], x: Over) -> None:
+def _draw_curves(axes: Axes, comparison: Comparison, tables: Mapping[Run, Steps], x: Over) -> None:
     for label, style in styles_of(comparison).items():
         method = next(method for method in comparison.shown if method.label == label)
-        places, losses = curve(method, tables, comparison.target.kind, x)
+        xs, losses = curve(method, tables, comparison.target.kind, x)
         if losses.count > 1:
-            look: Any = {"color": style.color, "alpha": faintness(len(comparison.shown)), "linewidth": 0, "zorder": 2}
-            axes.fill_between(places, losses.low, losses.high, **look)
-        spacing = marker_spacing(len(places))
-        axes.plot(places, losses.mean, label=label, markevery=spacing, zorder=3, **style.keywords())
+            band_style: Any = {
+                "color": style.color,
+                "alpha": faintness(len(comparison.shown)),
+                "linewidth": 0,
+                "zorder": 2,
+            }
+            axes.fill_between(xs, losses.low, losses.high, **band_style)
+        spacing = marker_spacing(len(xs))
+        axes.plot(xs, losses.mean, label=label, markevery=spacing, zorder=3, **style.keywords())
 
 
-def _visible(tables: Sequence[Steps], kind: LossKind, x: Over, top: float) -> tuple[float, float]:
-    """Return x limits of a log axis from where a curve first comes into view to the end of the longest."""
+def _x_limits(tables: Sequence[Steps], kind: LossKind, x: Over, top: float) -> tuple[float, float]:
+    """Return limits for a log x-axis, from the first point with a loss below ``top`` to the longest curve's end."""
     starts, ends = [], []
     for steps in tables:
         rows, losses = loss_curve(steps, kind)
-        places = x(steps)[rows]
-        if len(places) == 0:
-            continue  # it ended before the loss was measured
-        shown = places[(losses <= top) & (places > 0)]
-        starts.append(float(shown.min(initial=places[-1])))
-        ends.append(float(places[-1]))
+        xs = x(steps)[rows]
+        if len(xs) == 0:
+            continue  # the run stopped before its first evaluation
+        shown = xs[(losses <= top) & (xs > 0)]
+        starts.append(float(shown.min(initial=xs[-1])))
+        ends.append(float(xs[-1]))
     low, high = min(starts), max(ends)
     margin = (high / low) ** 0.03 if high > low > 0 else 1.1
     return low / margin, high * margin

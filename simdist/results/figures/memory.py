@@ -1,4 +1,4 @@
-"""The figure of a plan's memory: what one worker has at each moment of a simulated step."""
+"""The memory figure of ``simdist plan``: one worker's memory use over a simulated step."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from simdist.units import format_size
 
 
 class Fullness(NamedTuple):
-    """What is there for a while.
+    """The memory in use during one time interval of a step.
 
     Attributes:
-        begin: seconds since the step's start; ``end`` likewise.
-        sizes: bytes by what they are, in the same order at all times.
+        begin, end: seconds since the start of the step.
+        sizes: bytes by category, in the same order for every interval.
     """
 
     begin: float
@@ -26,28 +26,29 @@ class Fullness(NamedTuple):
 
 @with_style
 def memory_over_step(course: Sequence[Fullness], reserved: float, device: float | None, name: str) -> Figure:
-    """Draw one step from its start to its end, each kind of memory on top of the others.
+    """Draw memory use over one step as a stacked area chart by category.
 
     Args:
-        reserved: bytes that the allocator takes from the device.
-        device: bytes that there are; None: not known.
-        name: of the device.
+        course: the step's intervals, in order.
+        reserved: bytes reserved by the allocator.
+        device: the device's capacity in bytes; None if unknown.
+        name: the device's name.
     """
-    seconds = [time for one in course for time in (one.begin, one.end)]
-    # a kind looks the same in every figure
+    seconds = [time for interval in course for time in (interval.begin, interval.end)]
+    # assign styles before dropping empty categories, so that they match across figures
     styles = dict(zip(course[0].sizes, BAR_STYLES, strict=False))
-    kinds = [kind for kind in styles if any(one.sizes[kind] for one in course)]
-    layers = [[one.sizes[kind] / 1e9 for one in course for _ in (0, 1)] for kind in kinds]
+    kinds = [kind for kind in styles if any(interval.sizes[kind] for interval in course)]
+    layers = [[interval.sizes[kind] / 1e9 for interval in course for _ in (0, 1)] for kind in kinds]
     figure, (axes,) = new_figure(3.4)
     areas = axes.stackplot(seconds, layers, edgecolor=GREY, linewidth=0.4)
     for area, kind in zip(areas, kinds, strict=True):
         area.set(facecolor=styles[kind][0], hatch=styles[kind][1])
-    peak = max(course, key=lambda one: sum(one.sizes.values()))
-    most = sum(peak.sizes.values())
+    peak = max(course, key=lambda interval: sum(interval.sizes.values()))
+    peak_bytes = sum(peak.sizes.values())
     late = peak.end > 0.7 * seconds[-1]
     axes.annotate(
-        f"{_size(most)} in use",
-        (peak.begin if late else peak.end, most / 1e9),
+        f"{_size(peak_bytes)} in use",
+        (peak.begin if late else peak.end, peak_bytes / 1e9),
         xytext=(-5 if late else 5, 0),
         textcoords="offset points",
         va="top",
@@ -63,9 +64,9 @@ def memory_over_step(course: Sequence[Fullness], reserved: float, device: float 
         below = size < max(other for other, _, _ in lines.values())
         offset, va = ((0, -3), "top") if below else ((0, 3), "bottom")
         axes.annotate(text, (place, size / 1e9), xytext=offset, textcoords="offset points", ha=side, va=va)
-    top = max(most, *(size for size, _, _ in lines.values())) / 1e9
+    top = max(peak_bytes, *(size for size, _, _ in lines.values())) / 1e9
     axes.set(xlim=(0, seconds[-1]), ylim=(0, 1.12 * top))
-    axes.set_xlabel("Simulated seconds of a step")
+    axes.set_xlabel("Simulated time within the step (seconds)")
     axes.set_ylabel("Memory of one worker (GB)")
     figure.legend(areas[::-1], kinds[::-1], loc="outside upper center", ncols=3, handlelength=2.0, columnspacing=1.2)
     return figure

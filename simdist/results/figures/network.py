@@ -33,26 +33,26 @@ from simdist.results.figures.style import (
 from simdist.results.io.run_reader import Run, bandwidth_of
 from simdist.results.io.schemas import Column
 
-#: shares of the axes: what a marker takes, and how far apart upright labels are
+#: width of a marker and minimum spacing of vertical labels, as fractions of the axes' width
 MARK, APART = 0.022, 0.04
 
 
 @with_style
 def time_vs_bandwidth(comparison: Comparison) -> Figure:
-    """Draw simulated seconds to the target loss over bandwidth, log-log, as means over seeds, and who wins where."""
+    """Draw the simulated time to the target loss against bandwidth (log-log), and mark the fastest methods."""
     times = seconds_over_bandwidth(comparison)
     styles = {label: style for label, style in styles_of(comparison).items() if label in times}
     figure, [axes] = new_figure(4.3)
     for at, (label, (rates, logs)) in enumerate(times.items()):
         axes.plot(rates, np.exp(logs.mean), label=label, **styles[label].keywords())
-        if logs.count > 1:  # side by side: bands would cover each other
-            beside = (max(rates) / min(rates)) ** (0.006 * (at - (len(times) - 1) / 2))
+        if logs.count > 1:  # use offset error bars, because bands would overlap
+            offset = (max(rates) / min(rates)) ** (0.006 * (at - (len(times) - 1) / 2))
             bar: Any = {"color": styles[label].color, "linewidth": 1.1, "alpha": 0.8, "zorder": 1.5}
-            axes.vlines(rates * beside, np.exp(logs.low), np.exp(logs.high), **bar)
+            axes.vlines(rates * offset, np.exp(logs.low), np.exp(logs.high), **bar)
     bandwidth_axis(axes, [rate for rates, _ in times.values() for rate in rates])
     means = np.concatenate([logs.mean for _, logs in times.values()])
     ends = np.concatenate([end for _, logs in times.values() for end in (logs.low, logs.high)])
-    # very long bars may leave the picture
+    # very long error bars may be clipped
     every = np.exp([*means, *np.clip(ends[np.isfinite(ends)], means.min() - 0.7, means.max() + 0.7)])
     margin = (every.max() / every.min()) ** 0.06 if every.max() > every.min() else 1.2
     low, high = float(every.min() / margin), float(every.max() * margin)
@@ -69,8 +69,8 @@ def time_vs_bandwidth(comparison: Comparison) -> Figure:
 
 
 def seconds_over_bandwidth(comparison: Comparison) -> dict[str, tuple[Column, Interval[Column]]]:
-    """Return bandwidths and log seconds to the target, of the methods that reach it with every seed."""
-    found = {}
+    """Return (bandwidths, log seconds to the target) for each method that reaches the target with every seed."""
+    times = {}
     for method in comparison.shown:
         tables = [comparison.timed.steps.get(run, {}) for run in method.runs]
         rates = sorted(set.intersection(*map(set, tables)))
@@ -81,8 +81,8 @@ def seconds_over_bandwidth(comparison: Comparison) -> dict[str, tuple[Column, In
         [by_seed] = log_seconds([method], target, under, comparison.target.kind).values()
         logs = over_first([one[0] for one in by_seed.values()])
         if np.isfinite(logs.mean).all():
-            found[method.label] = np.array(rates), logs
-    return found
+            times[method.label] = np.array(rates), logs
+    return times
 
 
 def _label_fastest(axes: Axes, found: Sequence[Span], styles: Mapping[str, LineStyle]) -> None:
@@ -93,13 +93,14 @@ def _label_fastest(axes: Axes, found: Sequence[Span], styles: Mapping[str, LineS
         place = {"ymin": 1.015, "ymax": 1.085}
         strip = axes.axvspan(span.low, span.high, **place, facecolor=shade, edgecolor="white", gid="winner")
         strip.set_clip_on(False)
-        width = _place(span.high, left, right) - _place(span.low, left, right)
+        width = _axis_fraction(span.high, left, right) - _axis_fraction(span.low, left, right)
         texts = (
             (f"{span.method} is fastest", span.method)
             if span.method
             else (" or ".join(span.first) or "no clear winner",)
         )
-        text = next((text for text in texts if len(text) * 0.0145 <= width), "")  # a letter takes a 70th of the axes
+        # a character is about 1/70 of the axes' width
+        text = next((text for text in texts if len(text) * 0.0145 <= width), "")
         middle = math.sqrt(span.low * span.high)
         look: Any = {"ha": "center", "va": "center", "fontsize": 9, "style": "normal" if span.method else "italic"}
         axes.text(middle, 1.047, text, transform=axes.get_xaxis_transform(), **look)
@@ -121,14 +122,14 @@ def _mark_crossovers(axes: Axes, times: Mapping[str, tuple[Column, Interval[Colu
     close: list[list[float]] = []
     for rate, _, _ in crossovers(means):
         axes.axvline(rate, zorder=0, gid="crossover", **REFERENCE_LINE)
-        if close and _place(rate, left, right) - _place(close[-1][-1], left, right) < APART:
+        if close and _axis_fraction(rate, left, right) - _axis_fraction(close[-1][-1], left, right) < APART:
             close[-1].append(rate)
         else:
             close.append([rate])
     for rates in close:
         middle = math.sqrt(rates[0] * rates[-1])
         # lines fall from upper left to lower right, so the free corner is below on the left and above on the right
-        above = _place(middle, left, right) > 0.4
+        above = _axis_fraction(middle, left, right) > 0.4
         axes.annotate(
             " to ".join(dict.fromkeys(rate_label(float(f"{rate:.2g}")) for rate in (rates[0], rates[-1]))),
             (middle, 0.975 if above else 0.025),
@@ -142,22 +143,22 @@ def _mark_crossovers(axes: Axes, times: Mapping[str, tuple[Column, Interval[Colu
         )
 
 
-def _place(rate: float, left: float, right: float) -> float:
+def _axis_fraction(rate: float, left: float, right: float) -> float:
     return math.log(rate / left) / math.log(right / left)
 
 
 @with_style
 def utilisation_vs_bandwidth(comparison: Comparison, curves: Mapping[str, Mapping[float, float]]) -> Figure:
-    """Draw the share of simulated time that goes to forward and backward passes over bandwidth.
+    """Draw compute utilization, the share of time in forward and backward passes, against bandwidth.
 
     Args:
-        curves: label of a method to bandwidth in bit/s, ascending, to share.
+        curves: method label -> bandwidth in bit/s (ascending) -> utilization.
     """
     styles = styles_of(comparison)
     figure, [axes] = new_figure(3.7)
-    shown = {label: _where_it_changes(curve) for label, curve in curves.items()}
+    shown = {label: _trim_flat_ends(curve) for label, curve in curves.items()}
     for label, curve in shown.items():
-        marks: Any = _evenly(list(curve), 10)
+        marks: Any = _marker_indices(list(curve), 10)
         look: Any = {"label": label, "clip_on": False, "markevery": marks, **styles[label].keywords()}
         axes.plot(list(curve), list(curve.values()), **look)
     bandwidth_axis(axes, [rate for curve in shown.values() for rate in curve])
@@ -168,14 +169,14 @@ def utilisation_vs_bandwidth(comparison: Comparison, curves: Mapping[str, Mappin
     return figure
 
 
-def _evenly(rates: Sequence[float], count: int) -> list[int]:
-    """Return the places of about so many rates that lie evenly on a log axis."""
+def _marker_indices(rates: Sequence[float], count: int) -> list[int]:
+    """Return the indices of up to ``count`` rates that are about evenly spaced on a log axis."""
     logs = np.log(rates)
     return sorted({int(np.abs(logs - at).argmin()) for at in np.linspace(logs[0], logs[-1], count)})
 
 
-def _where_it_changes(curve: Mapping[float, float]) -> dict[float, float]:
-    """Return a curve without the flat ends that go on for decades: one point of each is kept."""
+def _trim_flat_ends(curve: Mapping[float, float]) -> dict[float, float]:
+    """Trim the flat ends of a curve, keeping one point of each."""
     rates, shares = list(curve), list(curve.values())
     span = max(shares) - min(shares)
     moved = [at for at in range(1, len(rates)) if abs(shares[at] - shares[at - 1]) > 0.005 * span]
@@ -186,7 +187,7 @@ def _where_it_changes(curve: Mapping[float, float]) -> dict[float, float]:
 
 @with_style
 def time_split(comparison: Comparison) -> Figure:
-    """Draw a bar per method: where the simulated seconds of an average step go, under its own network."""
+    """Draw each method's mean step time on its own network, split into compute, overlap and exposed communication."""
     figure, [axes] = new_figure(1.5 + 0.42 * len(comparison.shown))
     busy, exposed, hidden = (
         np.nan_to_num(

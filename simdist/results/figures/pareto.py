@@ -25,7 +25,7 @@ from simdist.results.figures.style import (
 
 @with_style
 def pareto(comparison: Comparison) -> Figure:
-    """Draw a point per method: final loss with its interval over the bytes and the seconds of the whole run."""
+    """Draw each method's final loss, with its confidence interval, against total bytes and simulated time."""
     places = comparison.places
     ends = {title: places[title] for title in dict.fromkeys((next(iter(places)), list(places)[-1]))}
     totals = {run: float(run.steps["sent_bytes_total"][-1]) for run in comparison.drawn}
@@ -79,8 +79,8 @@ def _front(points: list[tuple[float, float]]) -> list[tuple[float, float]]:
     >>> _front([(1.0, 3.0), (2.0, 4.0), (3.0, 1.0)])
     [(1.0, 3.0), (3.0, 1.0)]
     """
-    found: list[tuple[float, float]] = []
+    front: list[tuple[float, float]] = []
     for point in sorted(points):
-        if not found or point[1] < found[-1][1]:
-            found.append(point)
-    return found
+        if not front or point[1] < front[-1][1]:
+            front.append(point)
+    return front

@@ -33,7 +33,7 @@ def find_rank_sweep(comparison: Comparison) -> OrderedSweep | None:
 
 
 def collect_nu(sweep: OrderedSweep) -> dict[str, dict[float, Column]]:
-    """Return series name to rank to all finite values of nu, pooled over seeds, logged steps and matrices."""
+    """Return series name -> rank -> all finite values of nu, pooled over seeds, logged steps and matrices."""
     found: dict[str, dict[float, Column]] = {}
     for name, points in sweep.series.items():
         for rank, method in points.items():

@@ -22,7 +22,7 @@ class OrderedSweep:
 
     Attributes:
         key: the dotted scenario key that varies.
-        series: series name to value (ascending) to method; each series has at least two values.
+        series: series name -> value (ascending) -> method; each series has at least two values.
     """
 
     key: str
@@ -61,7 +61,7 @@ def _group(methods: Sequence[Method], key: str, by_label: bool) -> OrderedSweep:
     series = {}
     for fallback, members in groups.items():
         if len(dict(members)) == len(members) > 1:
-            # the labels may say more than the fallback, which only distinguishes the series from each other
+            # prefer the methods' labels, because the fallback names only what differs between the series
             first, *others = {method.label.replace(said(key, value), "").strip(" ,") for value, method in members}
             name = first if first and not (others or "," in first or first in groups or first in series) else fallback
             series[name] = dict(sorted(members, key=lambda member: member[0]))

@@ -1,6 +1,6 @@
 """Shared figure style: color-blind and grayscale safe, sized for a README, and deterministic.
 
-Figures are made with the object interface, never with pyplot's global state; ``with_style`` holds the settings.
+Figures use Matplotlib's object-oriented API instead of pyplot's global state; :func:`with_style` applies the style.
 """
 
 from __future__ import annotations
@@ -40,12 +40,12 @@ R = TypeVar("R")
 WIDTH = 6.2  # inches; about 800 pixels at DPI
 DPI = 130
 GREY = "#555555"
-LINE = 0.17  # inches that a line of text takes
+LINE = 0.17  # height of a text line in inches
 #: for targets, bounds and crossovers: no method is drawn thin, solid and gray
 REFERENCE_LINE: Any = {"color": "#777777", "linewidth": 0.9, "linestyle": "-"}
 
 _RC: Any = {
-    "font.family": "DejaVu Sans",  # comes with matplotlib, so that every machine draws the same
+    "font.family": "DejaVu Sans",  # bundled with Matplotlib, so output is the same on every machine
     "font.size": 9.5,
     "axes.labelsize": 10,
     "axes.spines.top": False,
@@ -63,17 +63,17 @@ _RC: Any = {
     "lines.linewidth": 1.9,
     "lines.markersize": 5.5,
     "hatch.linewidth": 0.7,
-    "text.parse_math": False,  # a dollar sign in a folder name is a dollar sign
+    "text.parse_math": False,  # render dollar signs in folder names literally
     "svg.hashsalt": "simdist",
     "svg.fonttype": "path",
-    "pdf.fonttype": 42,  # text that can be searched and edited
+    "pdf.fonttype": 42,  # TrueType, so that text can be searched and edited
     "figure.facecolor": "white",
     "savefig.facecolor": "white",
 }
 
 
 def with_style(draw: Callable[P, R]) -> Callable[P, R]:
-    """Run a drawing function under the house style, and leave the caller's settings alone."""
+    """Decorate a drawing function to run with simdist's rcParams, restoring the caller's afterwards."""
 
     @functools.wraps(draw)
     def styled(*args: P.args, **kwargs: P.kwargs) -> R:
@@ -137,10 +137,10 @@ def line_styles(labels: Sequence[str], places: Sequence[int] = ()) -> dict[str, 
 
 def styles_of(comparison: Comparison) -> dict[str, LineStyle]:
     """Assign styles by position in the sweep or study file, or by value if the methods sweep a numeric setting."""
-    asked = [asked_place(method.runs[0].path.parent, method.runs[0].scenario) for method in comparison.shown]
-    places = [place for place in asked if place is not None]
-    apart = len({place % len(LINE_STYLES) for place in places}) == len(asked)
-    styles = line_styles([method.label for method in comparison.shown], places if apart else ())
+    listed = [asked_place(method.runs[0].path.parent, method.runs[0].scenario) for method in comparison.shown]
+    indices = [place for place in listed if place is not None]
+    distinct = len({place % len(LINE_STYLES) for place in indices}) == len(listed)
+    styles = line_styles([method.label for method in comparison.shown], indices if distinct else ())
     sweep = find_sweep(comparison.shown)
     return _order_colors(styles, sweep) if sweep is not None and len(sweep.values) > 2 else styles
 
@@ -158,10 +158,10 @@ def _order_colors(styles: Mapping[str, LineStyle], sweep: OrderedSweep) -> dict[
 
 
 #: the figure factory, which drawing_on replaces
-_making: ContextVar[Callable[..., Any]] = ContextVar("making", default=Figure)
+_figure_factory: ContextVar[Callable[..., Any]] = ContextVar("making", default=Figure)
 
 
-class _Within:
+class _AxesFigure:
     """Figure adapter that redirects legends and labels into user-supplied axes."""
 
     def __init__(self, axes: Axes) -> None:
@@ -187,37 +187,40 @@ class _Within:
 
 @contextmanager
 def drawing_on(axes: Axes | None) -> Iterator[None]:
-    """Draw figures of one panel on some axes; or, without any, on new figures of pyplot, which notebooks show."""
+    """Redirect figures to the given axes (single-panel figures only), or to new pyplot figures if it is None.
+
+    Notebooks display pyplot figures automatically.
+    """
     from matplotlib import pyplot
 
-    # pyplot chooses its backend now: under the house style, notebooks' own settings for it would be lost afterwards
+    # Make pyplot select its backend now. Inside ``with_style``, the notebook's backend settings would be lost on exit.
     pyplot.draw_if_interactive()  # type: ignore[no-untyped-call]  # matplotlib's stubs lack it
-    whole = None if axes is None else axes.get_figure(root=True)
-    height = None if whole is None else whole.get_figheight()
-    token = _making.set(pyplot.figure if axes is None else lambda **_: _Within(axes))
+    figure = None if axes is None else axes.get_figure(root=True)
+    height = None if figure is None else figure.get_figheight()
+    token = _figure_factory.set(pyplot.figure if axes is None else lambda **_: _AxesFigure(axes))
     try:
         yield
     finally:
-        _making.reset(token)
-        if whole is not None and height is not None:
-            whole.set_figheight(height)
+        _figure_factory.reset(token)
+        if figure is not None and height is not None:
+            figure.set_figheight(height)
 
 
 def new_figure(height: float, panels: int = 1) -> tuple[Figure, list[Axes]]:
-    """Return an empty figure of the common width with panels side by side that share their y axis."""
-    figure = _making.get()(figsize=(WIDTH, height), dpi=DPI, layout="constrained")
+    """Return an empty figure of the standard width and its row of ``panels`` axes, which share the y-axis."""
+    figure = _figure_factory.get()(figsize=(WIDTH, height), dpi=DPI, layout="constrained")
     axes = figure.subplots(1, panels, sharey=True, squeeze=False)
     return figure, list(axes[0])
 
 
 def legend_above(figure: Figure, styles: Mapping[str, LineStyle], extra: Sequence[tuple[Any, str]] = ()) -> None:
-    """Put the legend of some lines above the axes."""
+    """Add a legend for the given line styles and ``extra`` (handle, label) entries above the axes."""
     entries: list[tuple[Any, str]] = [(Line2D([], [], **style.keywords()), label) for label, style in styles.items()]
     put_above(figure, [*entries, *extra])
 
 
 def put_above(figure: Figure, entries: Sequence[tuple[Any, str]], **look: Any) -> None:
-    """Put a legend above the axes, where it hides no data; the figure grows by what it takes beyond one line."""
+    """Add a legend of (handle, label) entries above the axes, enlarging the figure if it needs several lines."""
     texts = [wrapped(text, 64) for _, text in entries]
     widest = max(len(line) for text in texts for line in text.split("\n"))
     columns = max(1, min(len(entries), int(92 / (widest + 10))))
@@ -234,7 +237,7 @@ def wrapped(text: str, width: int) -> str:
 
 
 def bar_names(axes: Axes, names: Sequence[str]) -> None:
-    """Write names beside horizontal bars, the first at the top; the figure grows where they take several lines."""
+    """Label horizontal bars from top to bottom, enlarging the figure if names wrap over several lines."""
     texts = [wrapped(name, 26) for name in names]
     axes.set_yticks(range(len(texts)), texts)
     axes.invert_yaxis()
@@ -258,11 +261,11 @@ def faintness(bands: int) -> float:
 def stacked_bars(
     axes: Axes, parts: Mapping[str, Any], total: Callable[[float], str], offset: float = 0.0, height: float = 0.62
 ) -> None:
-    """Draw horizontal bars of stacked parts, and the total at the end of each.
+    """Draw stacked horizontal bars, each labeled with its total.
 
     Args:
-        parts: title to lengths [bars].
-        total: formats the length of a whole bar.
+        parts: legend title -> segment lengths [bars].
+        total: formats the total length of a bar.
         offset, height: vertical shift and thickness of the bars, in rows.
     """
     ends = np.zeros(len(next(iter(parts.values()))))
@@ -284,7 +287,7 @@ def loss_label(runs: Sequence[Run], kind: str) -> str:
 
 
 def bandwidth_axis(axes: Axes, rates: Sequence[float]) -> None:
-    """Make x a log axis of bandwidths with ticks such as ``10 Mbit/s``."""
+    """Configure the x-axis as a logarithmic bandwidth axis with ticks such as ``10 Mbit/s``."""
     low, high = min(rates), max(rates)
     axes.set_xscale("log")
     first, last = math.ceil(math.log10(low) - 1e-9), math.floor(math.log10(high) + 1e-9)
@@ -300,7 +303,7 @@ def bandwidth_axis(axes: Axes, rates: Sequence[float]) -> None:
 
 
 def log_ticks(axis: Axis, low: float, high: float, text: Callable[[float], str], most: int = 9) -> None:
-    """Label a log axis with plain numbers, as many as fit, also where it spans less than a decade."""
+    """Place up to ``most`` ticks, formatted by ``text``, on a log axis that may span less than a decade."""
     choices = [(1, 2, 3, 5, 7), (1, 2, 5), (1, 3), (1,)]
     powers = range(math.floor(math.log10(low)) - 1, math.ceil(math.log10(high)) + 1)
     ticks: list[float] = []
@@ -324,7 +327,7 @@ def linear_ticks(axis: Axis, count: int) -> None:
 
 
 def plain_number(value: float) -> str:
-    """Write a tick value without powers of ten.
+    """Format a tick value without scientific notation.
 
     >>> plain_number(0.05), plain_number(20000.0)
     ('0.05', '20,000')
@@ -336,7 +339,7 @@ _SIZES = ((1e12, "TB"), (1e9, "GB"), (1e6, "MB"), (1e3, "kB"))
 
 
 def size_scale(largest: float) -> tuple[float, str]:
-    """Return the decimal unit that suits values up to ``largest`` bytes."""
+    """Return (bytes per unit, unit name) of the decimal unit that suits values up to ``largest`` bytes."""
     return next(((scale, unit) for scale, unit in _SIZES if largest >= scale), (1.0, "B"))
 
 
@@ -358,10 +361,10 @@ def marker_spacing(points: int) -> tuple[int, int]:
 
 @with_style
 def save(figure: Figure, stem: Path, metadata: Mapping[str, Any] | None = None) -> tuple[Path, Path]:
-    """Write ``stem.png``, ``stem.svg`` and ``stem.pdf`` without any time stamp; equal figures give equal files.
+    """Write ``stem.png``, ``stem.svg`` and ``stem.pdf`` without timestamps, so that the files are reproducible.
 
     Returns:
-        the first two.
+        The paths of the PNG and SVG files.
     """
     stem.parent.mkdir(parents=True, exist_ok=True)
     png, svg, pdf = (stem.with_name(f"{stem.name}.{kind}") for kind in ("png", "svg", "pdf"))

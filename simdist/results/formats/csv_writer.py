@@ -1,4 +1,4 @@
-"""CSV output in which a spreadsheet finds no formulas."""
+"""CSV output, escaped so that spreadsheets do not evaluate cells as formulas."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _NUMBER = re.compile(r"[+-]((\d[\d,]*(\.\d*)?|\.\d+)(e[+-]?\d+)?( ?%)?|inf)", re
 
 
 def escape_csv(value: object) -> str:
-    """Return a cell's text, with an apostrophe before what a spreadsheet would evaluate. None and NaN are empty.
+    """Format a cell, prefixing an apostrophe if a spreadsheet would evaluate it; None and NaN become empty.
 
     >>> [escape_csv(value) for value in ("=1+1", "-2.5e-3", -1, None)]
     ["'=1+1", '-2.5e-3', '-1', '']
@@ -35,5 +35,5 @@ def format_csv(header: Iterable[object], rows: Iterable[Iterable[object]]) -> st
 
 
 def write_csv(path: Path, header: Iterable[object], rows: Iterable[Iterable[object]]) -> None:
-    """Write :func:`format_csv` to a UTF-8 file."""
+    """Write a table to a UTF-8 CSV file, with every heading and cell escaped."""
     path.write_text(format_csv(header, rows), encoding="utf-8", newline="")

@@ -1,4 +1,4 @@
-"""Files that are whole or not there at all, and what is said when the disk is full."""
+"""Atomic file and folder writes, and detection of disk-full errors."""
 
 from __future__ import annotations
 
@@ -9,19 +9,19 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-#: how the names of hidden drafts end: who is killed leaves them, who comes next deletes them
+#: suffix of hidden temporary files; those left by a killed process are deleted by the next writer
 WRITING = ".writing"
 #: no space left, quota exceeded, file larger than allowed
-_FULL = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
+_DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 
 
 def is_full(error: BaseException) -> bool:
-    """Return whether an error means that there is no room on the disk; pyarrow's errors carry the number too."""
-    return isinstance(error, OSError) and error.errno in _FULL
+    """Return whether ``error`` means that the disk is full; pyarrow's errors also carry an errno."""
+    return isinstance(error, OSError) and error.errno in _DISK_FULL_ERRNOS
 
 
 def write_whole(path: Path, data: bytes) -> None:
-    """Write a file that reaches the disk before this returns."""
+    """Write ``data`` to a file and fsync it."""
     with path.open("wb") as file:
         file.write(data)
         file.flush()
@@ -29,7 +29,7 @@ def write_whole(path: Path, data: bytes) -> None:
 
 
 def sync(path: Path) -> None:
-    """Bring a file's bytes, or a folder's names, to the disk."""
+    """Flush a file's contents or a folder's entries to disk."""
     descriptor = os.open(path, os.O_RDONLY)
     try:
         os.fsync(descriptor)
@@ -38,7 +38,7 @@ def sync(path: Path) -> None:
 
 
 def discard(path: Path) -> None:
-    """Delete a file, a folder, or a link but not what it leads to; nothing need be there."""
+    """Delete a file, folder or symlink (without following it), if it exists."""
     if path.is_dir() and not path.is_symlink():
         shutil.rmtree(path)
     else:
@@ -47,7 +47,7 @@ def discard(path: Path) -> None:
 
 @contextmanager
 def aside(path: Path) -> Iterator[Path]:
-    """Yield a draft of a file beside ``path``; it takes the place when the block ends, or goes if that fails."""
+    """Yield a temporary path that atomically replaces ``path`` on success and is deleted on failure."""
     draft = path.with_name(f".{path.name}{WRITING}")
     discard(draft)
     try:
@@ -60,7 +60,7 @@ def aside(path: Path) -> Iterator[Path]:
 
 @contextmanager
 def folder_aside(path: Path) -> Iterator[Path]:
-    """Yield an empty draft beside ``path`` for a folder, which takes the place of what is there when the block ends."""
+    """Yield an empty temporary folder that replaces ``path`` on success and is deleted on failure."""
     draft, old = (path.with_name(f".{path.name}{end}{WRITING}") for end in ("", ".old"))
     for stale in (draft, old):
         discard(stale)
@@ -78,12 +78,12 @@ def folder_aside(path: Path) -> Iterator[Path]:
 
 @contextmanager
 def together(folder: Path, last: str) -> Iterator[Path]:
-    """Yield an empty draft for files of a folder, which take their places there when the block ends.
+    """Yield an empty temporary folder whose files are moved into ``folder`` on success.
 
-    Where not all could be written, none is replaced.
+    If the block raises, no file in ``folder`` is replaced.
 
     Args:
-        last: the file whose presence says that all others are there and belong together; it goes first and comes last.
+        last: the file that marks the set as complete. It is deleted first and moved into place last.
     """
     draft = folder / WRITING
     discard(draft)

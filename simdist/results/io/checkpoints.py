@@ -1,17 +1,16 @@
-"""``checkpoints/step-00000040/``: all that a run needs to go on after that step, whole or not there.
+"""Atomic checkpoints such as ``checkpoints/step-00000040/``, which hold the state needed to resume a run.
 
 ========================= ==============================================================================
-``manifest.json``         version of this format, step, whose run it is, the clock, size and sha256 of each file
-``block-0.pt``, ...       states of some workers (:mod:`simdist.engines.checkpoint_state`); opaque here
+``manifest.json``         format version, step, scenario, clock state, and the size and sha256 of each file
+``block-0.pt``, ...       worker state per block (:mod:`simdist.engines.checkpoint_state`); opaque here
 ``steps.parquet``         the rows so far
 ``diagnostics.parquet``   the rows so far
-``program.json``          the steps so far, which give ledger, times and trace again
+``program.json``          the recorded operations, from which ledger, times and trace are rebuilt
 ========================= ==============================================================================
 
-A checkpoint is written to a hidden folder, brought to the disk, and renamed. So a run that is killed at any moment
-leaves whole checkpoints; should the disk lose bytes later on, sizes and hashes tell. A torn checkpoint is passed over
-for the one before. One that is whole but of another run, or of an unknown format, ends the attempt: there
-is progress in it that a new start would throw away.
+A checkpoint is written to a hidden folder, fsynced and renamed, so a killed run leaves only complete checkpoints. Later
+corruption is detected by sizes and hashes, and a corrupt checkpoint is skipped in favor of the previous one. An intact
+checkpoint from another run or in an unknown format is an error, because restarting would discard its progress.
 """
 
 from __future__ import annotations
@@ -31,7 +30,7 @@ from simdist.results.io.atomic import WRITING, discard, folder_aside, sync, writ
 from simdist.results.io.program_file import Recording, read_program, write_program
 from simdist.results.io.recorder import read_rows, write_diagnostics, write_steps
 
-#: the format that is written; :mod:`simdist.compat` migrates earlier ones
+#: current format version; :mod:`simdist.compat` migrates older ones
 FORMAT = 4
 FOLDER = "checkpoints"
 _MANIFEST = "manifest.json"
@@ -39,16 +38,16 @@ _BLOCK = "block-{}.pt"
 
 
 class Torn(InputError):
-    """A checkpoint that has lost some of what was written."""
+    """A checkpoint is incomplete or corrupt."""
 
 
 @dataclass(frozen=True)
 class Recorded:
-    """What a run has recorded up to a step.
+    """The metrics and operations that a run has recorded up to a step.
 
     Attributes:
-        steps, diagnostics: rows of the run folder's tables.
-        program: what was asked for until then.
+        steps, diagnostics: rows of ``steps.parquet`` and ``diagnostics.parquet``.
+        program: the recorded compute and communication operations.
     """
 
     steps: list[dict[str, Any]]
@@ -58,16 +57,16 @@ class Recorded:
 
 @dataclass(frozen=True)
 class Checkpoint:
-    """A checkpoint whose files have been read and found to be those that were written.
+    """A loaded checkpoint whose files have been verified against its manifest.
 
     Attributes:
-        step: after which it was written.
-        scenario: of the run that wrote it, as plain data.
-        code: users' files that it ran, by path, with their sha256.
+        step: the step after which the checkpoint was written.
+        scenario: the run's scenario, as plain data.
+        code: path -> sha256 of each user source file that the run executed.
         clock: state of the virtual clock.
-        wall_seconds: how long the run had taken.
-        blocks: workers (first, end) and bytes of every block.
-        format: the version in which it was written.
+        wall_seconds: the run's wall-clock time so far.
+        blocks: the worker range and serialized state of each block.
+        format: the format version in which the checkpoint was written.
     """
 
     folder: Path
@@ -81,26 +80,26 @@ class Checkpoint:
     format: int = FORMAT
 
     def priced_otherwise(self) -> InputError:
-        """Return the error of a run whose steps so far take other times than they did."""
+        """Build the error for a checkpoint whose steps no longer give the same simulated times."""
         return InputError(
-            f"checkpoint {self.folder}: the {self.step} steps so far take other times than when it was written; "
-            "expected the same version of simdist (see environment.json), and the files that network and compute name "
-            "(traces, profiles) as they were"
+            f"checkpoint {self.folder}: the simulated times of its {self.step} steps have changed since it was "
+            "written; expected the same version of simdist (see environment.json) and unchanged network and compute "
+            "files (traces, profiles)"
         )
 
 
 class Checkpoints:
-    """The checkpoints of one run.
+    """Reads, writes and prunes the checkpoints of one run.
 
     Args:
         run: the run folder.
-        scenario: of the run as it goes on, as plain data.
-        code: users' files that it runs, by path, with their sha256.
-        keep: how many of the latest to keep.
-        readable: raises InputError for a block's bytes that cannot be read.
+        scenario: the run's current scenario, as plain data.
+        code: path -> sha256 of each user source file that the run executes.
+        keep: the number of most recent checkpoints to keep.
+        readable: callback that validates a block's bytes and raises InputError if they cannot be loaded.
 
     Raises:
-        InputError: when the folder for them is a link.
+        InputError: if the checkpoint folder is a symlink.
     """
 
     def __init__(
@@ -114,8 +113,8 @@ class Checkpoints:
         self.folder = run / FOLDER
         if self.folder.is_symlink():
             raise InputError(
-                f"got {str(self.folder)!r}, which is a link; expected a folder, as old checkpoints are deleted "
-                "there: what the link leads to may be somebody else's"
+                f"got {str(self.folder)!r}, which is a symlink; expected a real folder, because old checkpoints are "
+                "deleted from it and the link may point to someone else's files"
             )
         self._scenario = scenario
         self._code = code
@@ -130,13 +129,13 @@ class Checkpoints:
         blocks: Iterable[tuple[range, bytes]],
         recorded: Recorded,
     ) -> None:
-        """Write a checkpoint; then delete the oldest ones, and later ones, which are of a try that was taken back.
+        """Write a checkpoint, then delete those beyond ``keep`` and any later ones left by an abandoned attempt.
 
         Args:
-            blocks: taken one after the other, so that only one need be in memory.
+            blocks: consumed one at a time, so that only one block needs to be in memory.
 
         Raises:
-            OSError: when it cannot be written, for want of space say; earlier ones are untouched.
+            OSError: if writing fails, for example on a full disk. Earlier checkpoints are left untouched.
         """
         self.folder.mkdir(parents=True, exist_ok=True)
         for stale in self.folder.glob(f".step-*{WRITING}"):
@@ -150,7 +149,7 @@ class Checkpoints:
             write_steps(draft / "steps.parquet", recorded.steps)
             write_diagnostics(draft / "diagnostics.parquet", recorded.diagnostics)
             write_program(draft / "program.json", recorded.program)
-            files = {path.name: _describe(path) for path in sorted(draft.iterdir())}
+            files = {path.name: _size_and_sha256(path) for path in sorted(draft.iterdir())}
             manifest = {
                 "format": FORMAT,
                 "step": step,
@@ -166,43 +165,43 @@ class Checkpoints:
                 sync(draft / name)
             sync(draft)
         sync(self.folder)
-        found = self._found()
-        now = found.index(target) + 1
-        for old in (*found[now:], *found[: max(0, now - self._keep)]):
+        folders = self._list_folders()
+        end = folders.index(target) + 1
+        for old in (*folders[end:], *folders[: max(0, end - self._keep)]):
             shutil.rmtree(old, ignore_errors=True)
 
     def latest(self, tell: Callable[[str], None]) -> Checkpoint | None:
-        """Return the latest whole checkpoint, or None.
+        """Return the latest intact checkpoint, or None.
 
         Args:
-            tell: hears why a later one is passed over.
+            tell: callback that receives a message for each skipped checkpoint.
 
         Raises:
-            InputError: if its format is unknown.
+            InputError: if the checkpoint has an unknown format.
         """
         folder = None
-        for folder in reversed(self._found()):
+        for folder in reversed(self._list_folders()):
             try:
                 return self._read(folder)
             except (Torn, OSError) as error:
-                tell(f"checkpoint {folder} is passed over: {error}")
+                tell(f"skipping checkpoint {folder}: {error}")
         if folder is not None:
-            tell("no checkpoint is left: starting again from step 1")
+            tell("no usable checkpoint is left: restarting from step 1")
         return None
 
-    def _found(self) -> list[Path]:
+    def _list_folders(self) -> list[Path]:
         return sorted(
             path for path in self.folder.glob("step-" + "[0-9]" * 8) if path.is_dir() and not path.is_symlink()
         )
 
     def _read(self, folder: Path) -> Checkpoint:
-        manifest = _manifest(folder)
+        manifest = _read_manifest(folder)
         for name, (size, digest) in manifest["files"].items():
             path = folder / name
-            got = _describe(path) if path.is_file() else None
+            got = _size_and_sha256(path) if path.is_file() else None
             if got != [size, digest]:
-                what = "is missing" if got is None else f"has {got[0]} bytes with another hash than was written"
-                raise Torn(f"it is torn: {name} {what}; expected {size} bytes")
+                problem = "is missing" if got is None else f"has {got[0]} bytes and a different hash"
+                raise Torn(f"it is corrupt: {name} {problem}; expected {size} bytes")
         blocks = [
             (range(first, end), (folder / _BLOCK.format(number)).read_bytes())
             for number, (first, end) in enumerate(manifest["workers"])
@@ -216,46 +215,45 @@ class Checkpoints:
             for _, data in blocks:
                 self._readable(data)
         except InputError as error:
-            raise Torn(f"it is whole, but {error}") from error
-        told = {key: manifest[key] for key in ("step", "scenario", "code", "clock", "wall_seconds", "format")}
-        return Checkpoint(folder, blocks=blocks, recorded=recorded, **told)
+            raise Torn(f"its files are intact, but {error}") from error
+        fields = {key: manifest[key] for key in ("step", "scenario", "code", "clock", "wall_seconds", "format")}
+        return Checkpoint(folder, blocks=blocks, recorded=recorded, **fields)
 
 
-def _manifest(folder: Path) -> dict[str, Any]:
-    """Read a manifest.
+def _read_manifest(folder: Path) -> dict[str, Any]:
+    """Read and validate a manifest, upgrading older formats.
 
     Raises:
-        Torn: when it is missing or damaged.
-        InputError: when it is of a format that this version does not know.
+        Torn: if the manifest is missing or damaged.
+        InputError: if its format is unknown to this version.
     """
     path = folder / _MANIFEST
     if not path.is_file():
-        raise Torn(f"it is torn: {_MANIFEST} is missing")
+        raise Torn(f"it is corrupt: {_MANIFEST} is missing")
     try:
         manifest: Any = json.loads(path.read_text(encoding="utf-8"))
         if (format := manifest["format"]) in (*OLD_FORMATS, FORMAT):
             manifest = upgrade_manifest(manifest, folder)
-            for key, kind in _KINDS.items():
+            for key, kind in _MANIFEST_TYPES.items():
                 if not isinstance(manifest[key], kind):
                     raise TypeError(f"{key} is {type(manifest[key]).__name__}, expected {kind.__name__}")
     except InputError:
         raise
     except (ValueError, KeyError, TypeError) as error:
-        raise Torn(f"it is torn: {_MANIFEST} is damaged ({type(error).__name__}: {error})") from error
+        raise Torn(f"it is corrupt: {_MANIFEST} is damaged ({type(error).__name__}: {error})") from error
     if format not in (*OLD_FORMATS, FORMAT):
         raise InputError(
             f"got the checkpoint {str(folder)!r} of format {format!r}, expected {FORMAT}: another version of simdist "
-            "wrote it. Nothing was changed; resume with the version in environment.json, or run the scenario anew"
+            "wrote it. Nothing was changed; resume with the version in environment.json, or rerun the scenario"
         )
-    found: dict[str, Any] = manifest
-    return found
+    result: dict[str, Any] = manifest
+    return result
 
 
-_KINDS: dict[str, type] = {"step": int, "wall_seconds": float, "workers": list}
-_KINDS |= dict.fromkeys(("scenario", "code", "clock", "files"), dict)
+_MANIFEST_TYPES: dict[str, type] = {"step": int, "wall_seconds": float, "workers": list}
+_MANIFEST_TYPES |= dict.fromkeys(("scenario", "code", "clock", "files"), dict)
 
 
-def _describe(path: Path) -> list[int | str]:
-    """Return a file's size and sha256."""
+def _size_and_sha256(path: Path) -> list[int | str]:
     data = path.read_bytes()
     return [len(data), hashlib.sha256(data).hexdigest()]

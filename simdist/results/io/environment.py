@@ -1,24 +1,24 @@
-"""``environment.json``: what a run depends on besides its scenario, and where that changed on the way.
+"""Contents of ``environment.json``: the code, data and machines a run used, and any changes when it was resumed.
 
 ====================== =================================================================================================
-``format_version``     of the folder (:mod:`simdist.compat.folder_format`)
-``numerics_revision``  of the first step (:mod:`simdist.compat.numerics`)
+``format_version``     version of the folder format (:mod:`simdist.compat.folder_format`)
+``numerics_revision``  numerics revision at the first step (:mod:`simdist.compat.numerics`)
 ``numerics_changes``   one item per resume under another revision: ``after_step`` and ``revision``
-``seed``               of the scenario
-``scenario_sha256``    of the content of ``scenario.yaml``: a run whose scenario was changed since is not re-timed
-``data_sha256``        of the training data
-``own_code``           ``FILE.py:Name`` for users' classes and functions that the scenario names, each with its sha256
-``arithmetic``         what computed the values (:mod:`simdist.machine.numerics_fingerprint`); a plan has none
-``notes``              what the run said before its first step: what was left out, what acts on nothing
-``arithmetic_changes`` other arithmetic from some step on, an item each: ``after_step`` and ``arithmetic``
-``nodes``              on which machines it was computed, an item each: ``after_step``, ``name``, ``versions`` and
-                       ``arithmetic``; where the run went on elsewhere, those too
-``code_changes``       the user's files that were changed on the way, an item each: ``after_step`` and ``files``
-``versions``           of Python and packages
-``git_revision``       of this source
+``seed``               the scenario's seed
+``scenario_sha256``    hash of the content of ``scenario.yaml``; a run with an edited scenario cannot be retimed
+``data_sha256``        hash of the training data
+``own_code``           sha256 for each user class or function (``FILE.py:Name``) that the scenario names
+``arithmetic``         numerics fingerprint (:mod:`simdist.machine.numerics_fingerprint`); absent for ``simdist plan``
+``notes``              warnings issued before the first step, such as omissions and unused settings
+``arithmetic_changes`` one item per change of fingerprint: ``after_step`` and ``arithmetic``
+``nodes``              one item per machine, including those used after a resume: ``after_step``, ``name``,
+                       ``versions`` and ``arithmetic``
+``code_changes``       one item per resume with changed user code: ``after_step`` and ``files``
+``versions``           Python and package versions
+``git_revision``       revision of the simdist source
 ``host``               name, platform, architecture and number of CPUs
-``command``            what the user called
-``resumed``            the last four again, for each time that the run went on in another process
+``command``            the command line
+``resumed``            the previous four entries for each resume in another process
 ====================== =================================================================================================
 """
 
@@ -40,59 +40,62 @@ from simdist.machine.numerics_fingerprint import TITLES, Arithmetic, Node, diffe
 
 #: packages whose versions a result may depend on
 PACKAGES = ("torch", "numpy", "ray", "pyarrow", "networkx", "pydantic")
-#: what does not follow the arithmetic, for messages
-_STAYS = "ledger and simulated times are, unless the method's messages follow its values"
+#: the results that do not depend on numerics, for warnings
+_UNAFFECTED = "the ledger and simulated times are unaffected, unless the method's messages depend on tensor values"
 
 
 def arithmetic_of(environment: Mapping[str, Any]) -> Arithmetic:
-    """Return what the latest steps of a run were computed by; empty where an earlier version did not record it."""
-    found: Arithmetic = environment.get("arithmetic") or {}
+    """Return the numerics fingerprint of a run's latest steps; empty if an older version did not record it."""
+    fingerprint: Arithmetic = environment.get("arithmetic") or {}
     for change in environment.get("arithmetic_changes") or []:
-        found = change["arithmetic"]
-    return found
+        fingerprint = change["arithmetic"]
+    return fingerprint
 
 
 def computing(
     environment: Mapping[str, Any], nodes: Sequence[Node], after_step: int
 ) -> tuple[dict[str, Any], list[str]]:
-    """Return the environment of a run whose steps after one are computed on some nodes, and warnings.
+    """Record which nodes compute the steps after ``after_step``, and check that their numerics match.
 
     Args:
-        environment: so far.
-        nodes: what each process that computes says of its machine.
-        after_step: 0 at the start, else the step of the checkpoint that the run goes on from.
+        environment: the contents of ``environment.json`` so far.
+        nodes: the machine description from each computing process.
+        after_step: 0 for a new run, else the step of the checkpoint being resumed.
+
+    Returns:
+        The updated environment, and warnings about differing numerics.
     """
-    now = merged([node.arithmetic for node in nodes])
+    current = merged([node.arithmetic for node in nodes])
     kept = [change for change in environment.get("arithmetic_changes") or [] if change["after_step"] < after_step]
-    found = {key: value for key, value in environment.items() if key != "arithmetic_changes"}
-    found["nodes"] = _places(environment.get("nodes") or [], nodes, after_step)
-    news = []
+    updated = {key: value for key, value in environment.items() if key != "arithmetic_changes"}
+    updated["nodes"] = _merge_nodes(environment.get("nodes") or [], nodes, after_step)
+    warnings = []
     if after_step == 0:
-        found["arithmetic"] = now
+        updated["arithmetic"] = current
     else:
-        was = arithmetic_of({**found, "arithmetic_changes": kept})
-        if unlike := differences(was, now):
-            kept.append({"after_step": after_step, "arithmetic": now})
-            seen = "; ".join(unlike) if was else "what computed them was not recorded"
-            news.append(
-                f"this is other arithmetic than that of the steps up to {after_step}: {seen}. Parameters from "
-                f"here on are not the bits of an uninterrupted run ({_STAYS})"
+        previous = arithmetic_of({**updated, "arithmetic_changes": kept})
+        if changes := differences(previous, current):
+            kept.append({"after_step": after_step, "arithmetic": current})
+            details = "; ".join(changes) if previous else "the earlier numerics were not recorded"
+            warnings.append(
+                f"the numerics differ from those used up to step {after_step}: {details}. From here on, parameters "
+                f"will not be bitwise equal to those of an uninterrupted run ({_UNAFFECTED})"
             )
     if kept:
-        found["arithmetic_changes"] = kept
+        updated["arithmetic_changes"] = kept
     if mixed := told_apart([(node.name, node.arithmetic) for node in nodes], TITLES):
-        news.append(
-            f"the nodes of this run compute by different arithmetic ({mixed}): parameters are "
-            f"not the bits of a run on one kind of processor ({_STAYS})"
+        warnings.append(
+            f"the nodes of this run have different numerics ({mixed}): parameters will not be bitwise equal to those "
+            f"of a run on one processor type ({_UNAFFECTED})"
         )
-    return found, news
+    return updated, warnings
 
 
-def _places(known: Sequence[Mapping[str, Any]], nodes: Sequence[Node], after_step: int) -> list[Any]:
-    """Return ``nodes`` of the environment: what is known of earlier steps, and the machines from here on if others."""
+def _merge_nodes(known: Sequence[Mapping[str, Any]], nodes: Sequence[Node], after_step: int) -> list[Any]:
+    """Return the ``nodes`` entry: the machines of earlier steps, plus the current ones if they differ."""
     before = [node for node in known if node["after_step"] < after_step]
     now: list[dict[str, Any]] = []
-    for node in map(asdict, nodes):  # several processes of one machine are one item
+    for node in map(asdict, nodes):  # one item per machine, not per process
         if node not in now:
             now.append(node)
     last = max((node["after_step"] for node in before), default=None)
@@ -119,7 +122,7 @@ def describe_machine() -> dict[str, Any]:
     }
 
 
-# what this process has imported stays what it was, so neither is looked up for each point of a sweep
+# Cached, because the imported code cannot change and a sweep would repeat these lookups for every run.
 
 
 @cache
@@ -132,10 +135,10 @@ def _version(package: str) -> str:
 
 @cache
 def _git_revision() -> str | None:
-    """Return the revision of the source that is running, with ``+`` where it has been changed; None if unknown."""
+    """Return the git revision of simdist's source, with ``+`` appended if modified; None if unknown."""
     here = Path(__file__).resolve().parent
     try:
-        found = subprocess.run(
+        result = subprocess.run(
             ["git", "-C", str(here), "describe", "--always", "--abbrev=40", "--dirty=+", "--exclude=*"],
             capture_output=True,
             text=True,
@@ -144,4 +147,4 @@ def _git_revision() -> str | None:
         )
     except (OSError, subprocess.SubprocessError):
         return None
-    return found.stdout.strip()
+    return result.stdout.strip()

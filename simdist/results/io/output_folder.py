@@ -1,8 +1,8 @@
-"""Output folders: which are ours, who writes in one now, and what must not be touched.
+"""Identification and locking of output folders, so that existing files are never overwritten.
 
-A folder has one writer: whoever holds a lock on the folder itself. The lock ends with its process, however that ends,
-and leaves nothing behind. What a folder holds is told by its files (:data:`MARKS`). These are not there at once, so a
-hidden file says as long that the folder is being made: who is killed meanwhile blocks nobody.
+A folder has a single writer: the process that holds a ``flock`` on the folder itself. The lock is released when that
+process exits for any reason and leaves no file behind. Marker files (:data:`MARKS`) identify a folder's kind. Until
+they are all written, a hidden file flags the folder as incomplete, so it can be reused if the writer is killed.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from simdist.results.io.atomic import WRITING, discard
 
 Kind = Literal["plan", "run", "sweep", "study", "tuning"]
 
-#: sets of files of which each makes a folder ours; the first that fits tells its kind
+#: marker files for each kind of folder; the first set that is fully present determines the kind
 MARKS: tuple[tuple[Kind, frozenset[str]], ...] = (
     ("plan", frozenset({"plan.json", "scenario.yaml", "environment.json"})),
     ("plan", frozenset({"plan.json", "sweep.yaml"})),
@@ -31,39 +31,39 @@ MARKS: tuple[tuple[Kind, frozenset[str]], ...] = (
     ("study", frozenset({"study.yaml"})),
     ("tuning", frozenset({"tuning.json"})),
 )
-#: says that a folder is being made: it is ours, and there is nothing to lose in it yet
-_BEGUN = ".simdist-begun"
-#: what may stand in a folder that is being made
-_FIRST = frozenset(
-    {_BEGUN, "scenario.yaml", "environment.json", "sweep.yaml", "study.yaml", "tuning.json"}
+#: flags a folder that simdist is still initializing and that holds no results yet
+_INCOMPLETE = ".simdist-begun"
+#: files that an incomplete folder may contain
+_INITIAL_FILES = frozenset(
+    {_INCOMPLETE, "scenario.yaml", "environment.json", "sweep.yaml", "study.yaml", "tuning.json"}
     | {"plan.json", "program.json", "summary.json"}
     | {"steps.parquet", "ledger.parquet", "diagnostics.parquet"}
 )
-#: what file systems put into new folders by themselves
-_NOTHING = frozenset({"lost+found", ".DS_Store"})
+#: entries that file systems create by themselves
+_IGNORED = frozenset({"lost+found", ".DS_Store"})
 
-#: seconds between two looks at a folder that another process holds
-_PAUSE = 0.05
+#: seconds between attempts to lock a folder
+_RETRY_SECONDS = 0.05
 
 
 def kind_of(path: Path) -> Kind | None:
-    """Return what a folder holds: a run, several of a kind, what was planned of them, or nothing of ours."""
+    """Return the kind of a simdist output folder, or None if ``path`` is not one or is incomplete."""
     try:
         names = {entry.name for entry in path.iterdir()}
     except OSError:
         return None
-    return None if _BEGUN in names else next((kind for kind, marks in MARKS if marks <= names), None)
+    return None if _INCOMPLETE in names else next((kind for kind, marks in MARKS if marks <= names), None)
 
 
 @dataclass(frozen=True)
 class Claim:
-    """A folder that is held for new results.
+    """An output folder that this process has locked for writing.
 
     Attributes:
         path: the folder.
-        made: whether it was made for this; else it was there, empty.
-        goes_on: whether results of the same kind are there already.
-        descriptor: of the open folder; it holds the lock.
+        made: whether the folder was created for this command.
+        goes_on: whether the folder already holds results of the same kind, which are being resumed.
+        descriptor: the open file descriptor that holds the lock.
     """
 
     path: Path
@@ -72,29 +72,29 @@ class Claim:
     descriptor: int
 
     def check_place(self) -> None:
-        """Make sure that the folder is still where it was: another one may be there by now, or none.
+        """Check that ``path`` still refers to the locked folder.
 
         Raises:
-            RunError: when it was moved or deleted.
+            RunError: if the folder was moved or deleted.
         """
         if not self.path.is_dir() or not os.path.samestat(os.fstat(self.descriptor), self.path.stat()):
             raise RunError(
-                f"{self.path} was moved or deleted meanwhile, so that nothing more is written there; expected it to "
-                "stay: the same command goes on with the new place as --out"
+                f"{self.path} was moved or deleted while in use, so nothing more is written there; expected it to "
+                "stay in place: to continue, repeat the command with the new location as --out"
             )
 
     @contextmanager
     def beginning(self) -> Iterator[None]:
-        """Hold the folder as one that is being made, until the files are there which tell what it holds.
+        """Flag the folder as incomplete while the block writes its marker files; roll back on any error.
 
         Raises:
-            InputError: when they could not be written; the folder is given back then.
+            InputError: if the files could not be written.
         """
         try:
             if not self.goes_on:
-                (self.path / _BEGUN).touch()
+                (self.path / _INCOMPLETE).touch()
             yield
-            (self.path / _BEGUN).unlink(missing_ok=True)
+            (self.path / _INCOMPLETE).unlink(missing_ok=True)
         except OSError as error:
             self.give_back()
             raise unusable(self.path, error) from error
@@ -103,7 +103,7 @@ class Claim:
             raise
 
     def give_back(self) -> None:
-        """Leave the folder as it was found: without what was written, and gone if it was made for this."""
+        """Roll back a new claim: delete the written files, and the folder too if it was created for this claim."""
         if not self.goes_on:
             _clear(self.path)
             if self.made:
@@ -112,16 +112,16 @@ class Claim:
 
 @contextmanager
 def claimed(path: Path, kind: Kind, *, several: bool = False, made: bool = False) -> Iterator[Claim]:
-    """Take a folder for results and hold it while the block lasts. Nothing is ever overwritten.
+    """Create and lock an output folder for the duration of the block, without overwriting any results.
 
-    A :func:`vacant` folder is taken.
+    An existing folder is accepted if it is :func:`vacant`.
 
     Args:
-        several: these are results of several points, which go on where such ones of the same kind began.
-        made: the folder was made for this just now.
+        several: also accept an existing multi-run folder of the same kind, in order to resume it.
+        made: whether the caller has just created the folder.
 
     Raises:
-        InputError: when the path holds something else, or another process is at work there.
+        InputError: if the path holds other content, or another process has locked it.
     """
     advice = "choose another --out, or delete it"
     try:
@@ -138,7 +138,7 @@ def claimed(path: Path, kind: Kind, *, several: bool = False, made: bool = False
                 _clear(path)
                 claim = Claim(path, made, False, descriptor)
             else:
-                _check(path, kind, several, advice)
+                _check_resumable(path, kind, several, advice)
                 claim = Claim(path, False, True, descriptor)
         except OSError as error:
             if made and not any(path.iterdir()):
@@ -148,37 +148,41 @@ def claimed(path: Path, kind: Kind, *, several: bool = False, made: bool = False
 
 
 def vacant(path: Path) -> bool:
-    """Return whether a folder is free for new results: missing, empty, or ours and never completed."""
+    """Return whether a folder is free for new results: missing, empty, or left incomplete by simdist."""
     if not path.exists():
         return True
-    names = {entry.name for entry in path.iterdir()} - _NOTHING
-    return not names or (_BEGUN in names and all(name in _FIRST or name.endswith(WRITING) for name in names))
+    names = {entry.name for entry in path.iterdir()} - _IGNORED
+    return not names or (
+        _INCOMPLETE in names and all(name in _INITIAL_FILES or name.endswith(WRITING) for name in names)
+    )
 
 
-def _check(path: Path, kind: Kind, several: bool, advice: str) -> None:
-    """Refuse a folder that holds something, unless that can be gone on with."""
-    found = kind_of(path)
-    if found is None:
+def _check_resumable(path: Path, kind: Kind, several: bool, advice: str) -> None:
+    """Reject a nonempty folder unless it holds multi-run results of the same kind that may be resumed."""
+    existing = kind_of(path)
+    if existing is None:
         raise InputError(
             f"--out: got {str(path)!r}, which exists and is not a folder that simdist made; "
             f"expected a new or empty folder: choose another --out"
         )
-    of_several = kind in ("study", "tuning") or (path / "sweep.yaml").is_file()
-    if found != kind or not several or not of_several:
-        raise InputError(f"--out: got {str(path)!r}, which already holds a {found}; expected a new folder: {advice}")
+    multi_run = kind in ("study", "tuning") or (path / "sweep.yaml").is_file()
+    if existing != kind or not several or not multi_run:
+        raise InputError(f"--out: got {str(path)!r}, which already holds a {existing}; expected a new folder: {advice}")
 
 
 def unusable(path: Path, error: OSError) -> InputError:
-    """Return what to say of a folder that cannot be written."""
+    """Build the error for an output folder that cannot be written."""
     why = error.strerror or str(error)
-    return InputError(f"--out: got {str(path)!r}, which cannot be used ({why}); expected a writable folder with room")
+    return InputError(
+        f"--out: got {str(path)!r}, which cannot be used ({why}); expected a writable folder with free space"
+    )
 
 
 def new_folder(base: Path) -> Path:
-    """Make ``base``, or the first of ``base-2``, ``base-3``, ... that does not exist, and return it.
+    """Create and return ``base``, or the first of ``base-2``, ``base-3``, ... that does not exist.
 
     Raises:
-        InputError: when it cannot be made.
+        InputError: if the folder cannot be created.
     """
     number = 1
     while True:
@@ -195,15 +199,15 @@ def new_folder(base: Path) -> Path:
 
 @contextmanager
 def held(path: Path, patience: float = 0.0) -> Iterator[int]:
-    """Hold a folder while the block lasts, and yield its descriptor. The hold ends with the process, however that ends.
+    """Lock a folder for the duration of the block and yield its file descriptor.
 
     Args:
-        patience: seconds to wait for another process that holds it; for what is done in a moment.
+        patience: seconds to wait if another process holds the lock.
 
     Raises:
-        InputError: when another process holds it, it is gone, or it has a newer format.
+        InputError: if the folder is locked by another process, is missing, or has a newer format.
     """
-    descriptor = _locked(path, time.monotonic() + patience)
+    descriptor = _acquire_lock(path, time.monotonic() + patience)
     try:
         check_folder(path)
         yield descriptor
@@ -211,7 +215,7 @@ def held(path: Path, patience: float = 0.0) -> Iterator[int]:
         os.close(descriptor)
 
 
-def _locked(path: Path, deadline: float) -> int:
+def _acquire_lock(path: Path, deadline: float) -> int:
     while True:
         try:
             descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
@@ -222,23 +226,23 @@ def _locked(path: Path, deadline: float) -> int:
         except BlockingIOError:
             os.close(descriptor)
             if time.monotonic() < deadline:
-                time.sleep(_PAUSE)
+                time.sleep(_RETRY_SECONDS)
                 continue
             raise InputError(
-                f"got the folder {str(path)!r}, in which another process is at work; expected one at a time: wait for "
-                "it, end it, or choose another folder"
+                f"got the folder {str(path)!r}, which another process is using; expected one process at a time: wait "
+                "for it, stop it, or choose another folder"
             ) from None
         except OSError:
-            return descriptor  # a file system without locks, such as some network ones: nobody can be kept out there
+            return descriptor  # some network file systems have no locks: continue without one
         try:
             if os.path.samestat(os.fstat(descriptor), path.stat()):
                 return descriptor
         except FileNotFoundError:
             pass
-        os.close(descriptor)  # who held it before has deleted it or put another in its place
+        os.close(descriptor)  # the previous lock holder deleted or replaced the folder; retry
 
 
 def _clear(path: Path) -> None:
     for entry in path.iterdir():
-        if entry.name not in _NOTHING:
+        if entry.name not in _IGNORED:
             discard(entry)

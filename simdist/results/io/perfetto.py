@@ -1,7 +1,7 @@
-"""``trace.json``: the simulated time line in Chrome's trace format, which https://ui.perfetto.dev opens.
+"""Export of the simulated timeline to ``trace.json``, which https://ui.perfetto.dev can open.
 
-A process per worker with a row per stream (computing first), and a process ``network`` with a counter per link. Times
-are simulated microseconds. Format: Google, PerfettoTrace Event Format (events ``X``, ``C`` and ``M``).
+Each worker is a process with one row per stream (compute first), and the process ``network`` has one counter per link.
+Times are simulated microseconds. The file uses events ``X``, ``C`` and ``M`` of Chrome's Trace Event Format.
 """
 
 from __future__ import annotations
@@ -18,25 +18,25 @@ from simdist.communication.descriptors import CollectiveOp, ComputeOp, ReceiveOp
 from simdist.timing.graph.tasks import COMPUTE
 from simdist.timing.lockstep_clock import StepTimes
 
-#: steps that are drawn; a time line of more helps nobody and does not load
+#: number of steps traced; longer traces add little and are too large to load
 STEPS = 5
-#: workers and links that are drawn: more rows than that are no picture
+#: maximum numbers of workers and links traced, to keep the timeline readable
 WORKERS = 64
 LINKS = 32
-#: the row of a worker's waits for messages
+#: name of the row that shows a worker waiting for messages
 WAITS = "waits for messages"
-#: the entry of ``otherData`` with what each link carries over all drawn steps, in percent of its capacity
+#: key in ``otherData`` for each link's mean load over the traced steps, in percent of its capacity
 LOAD = "load of links"
 
 Op: TypeAlias = "CollectiveOp | ComputeOp | SleepOp | SendOp | ReceiveOp"
 
 
 class LinkUse(NamedTuple):
-    """How much of their capacity links carry, constant between changes.
+    """Link utilization as a piecewise constant function of simulated time.
 
     Attributes:
-        seconds: of the changes, simulated, ascending; shape [changes].
-        percent: of each link's capacity from then on; shape [changes, links].
+        seconds: the times at which utilization changes, ascending; shape [changes].
+        percent: each link's utilization from that time on, in percent of capacity; shape [changes, links].
     """
 
     seconds: NDArray[np.float64]
@@ -53,7 +53,7 @@ class _Span(NamedTuple):
 
 
 class PerfettoTrace:
-    """Collects spans and link use of the first steps; times in simulated seconds."""
+    """Collects the timeline and link utilization of a run's first steps, in simulated seconds."""
 
     def __init__(self, workers: int) -> None:
         self._workers = workers
@@ -67,11 +67,11 @@ class PerfettoTrace:
 
     @property
     def full(self) -> bool:
-        """Whether enough steps have been drawn."""
+        """Whether the trace already holds the maximum number of steps."""
         return self._steps >= STEPS
 
     def add_step(self, step: int, times: StepTimes) -> None:
-        """Add a lock-step step: each worker's tasks, on the stream that they ran on. A full trace takes no more."""
+        """Add each worker's tasks in one lockstep step, unless the trace is full."""
         if self.full:
             return
         self._steps += 1
@@ -84,13 +84,13 @@ class PerfettoTrace:
             self._spans += [
                 _Span(worker, task.row, title, begin[worker], end[worker], args)
                 for worker in self._drawn
-                if end[worker] > begin[worker]  # a group of one has nothing to do
+                if end[worker] > begin[worker]  # a collective in a group of one takes no time
             ]
 
     def add_event(self, op: Op, workers: Iterable[int], start: float, end: float) -> None:
-        """Add what workers that talk at different times did or waited for; events come in the order of their starts.
+        """Add an operation of asynchronous workers; calls must be ordered by start time.
 
-        What runs at the same time on one stream of a worker, as messages may, gets rows of its own.
+        Operations that overlap on the same stream of a worker, such as concurrent messages, get separate rows.
         """
         if not end > start:
             return
@@ -103,19 +103,19 @@ class PerfettoTrace:
             self._spans.append(_Span(worker, row, title, start, end, args))
 
     def add_link_use(self, links: Sequence[str], use: LinkUse) -> None:
-        """Add how busy the links are in a step; steps of unequal workers may overlap a little."""
+        """Add the link utilization of one step; consecutive steps may overlap if workers differ in speed."""
         self._links = links
         self._uses.append(use)
 
     def leave_out_links(self, reason: str) -> None:
-        """Say in the file why there are no counters of links."""
+        """Record why the trace has no link counters."""
         self._no_links = reason
 
     def write(self, path: Path) -> None:
         """Write ``trace.json``."""
-        counters, links, load = self._counters()
-        text = {
-            "traceEvents": [*self._names(), *self._durations(), *counters],
+        counters, links, load = self._counter_events()
+        trace = {
+            "traceEvents": [*self._metadata_events(), *self._duration_events(), *counters],
             "displayTimeUnit": "ms",
             "otherData": {
                 "times": "simulated microseconds",
@@ -125,16 +125,16 @@ class PerfettoTrace:
                 LOAD: load,
             },
         }
-        path.write_text(json.dumps(text), encoding="utf-8")
+        path.write_text(json.dumps(trace), encoding="utf-8")
 
     # -- events ------------------------------------------------------------------------------------------------------
 
     def _rows(self) -> dict[str, int]:
-        """Number the rows: computing first, then by name, so that every trace of one kind of run looks alike."""
+        """Number the rows, compute first and then by name, so that similar runs get the same layout."""
         names = sorted({span.row for span in self._spans}, key=lambda row: (row != COMPUTE, row))
         return {name: number for number, name in enumerate(names)}
 
-    def _names(self) -> Iterator[dict[str, Any]]:
+    def _metadata_events(self) -> Iterator[dict[str, Any]]:
         rows = self._rows()
         used = {(span.worker, span.row) for span in self._spans}
         for worker in self._drawn:
@@ -148,7 +148,7 @@ class PerfettoTrace:
             yield _metadata("process_name", self._workers, 0, name="network")
             yield _metadata("process_sort_index", self._workers, 0, sort_index=self._workers)
 
-    def _durations(self) -> Iterator[dict[str, Any]]:
+    def _duration_events(self) -> Iterator[dict[str, Any]]:
         rows = self._rows()
         for worker, row, title, start, end, args in self._spans:
             begin = start * 1e6
@@ -162,19 +162,19 @@ class PerfettoTrace:
                 "args": args,
             }
 
-    def _counters(self) -> tuple[list[dict[str, Any]], str, dict[str, float]]:
-        """Return a counter event per change of the busiest links, which these are, in words, and the load of all."""
+    def _counter_events(self) -> tuple[list[dict[str, Any]], str, dict[str, float]]:
+        """Return counter events for the busiest links, a description of that selection, and all links' mean loads."""
         if not self._uses:
             return [], self._no_links, {}
         seconds = np.unique(np.concatenate([use.seconds for use in self._uses]))
-        # where the end of one step meets the start of the next, the busier of the two is shown
-        percent = np.max([_at(use, seconds) for use in self._uses], axis=0)
+        # where two steps overlap, show the higher utilization
+        percent = np.max([_sample_utilization(use, seconds) for use in self._uses], axis=0)
         carried = np.diff(seconds) @ percent[:-1]
         busiest: list[int] = np.argsort(-carried, kind="stable")[:LINKS].tolist()
         chosen = sorted(link for link in busiest if carried[link] > 0)
         events = []
         for link in chosen:
-            values = np.round(percent[:, link], 6)  # sums of rates may miss 100 by a rounding
+            values = np.round(percent[:, link], 6)  # summed rates may miss 100 because of rounding
             changes = np.flatnonzero(np.diff(values, prepend=0.0))
             events += [
                 {
@@ -188,12 +188,12 @@ class PerfettoTrace:
             ]
         busy = int(np.count_nonzero(carried > 0))
         load = np.round(carried / max(seconds[-1] - seconds[0], 1e-30), 3)
-        told = f"the busiest {len(chosen)} of {busy} in use, of {len(self._links)} in all"
-        return events, told, dict(zip(self._links, load.tolist(), strict=True))
+        description = f"the busiest {len(chosen)} of {busy} in use, of {len(self._links)} in all"
+        return events, description, dict(zip(self._links, load.tolist(), strict=True))
 
 
-def _at(use: LinkUse, seconds: NDArray[np.float64]) -> NDArray[np.float64]:
-    """Return the percentages at some instants, shape [instants, links]; zero before the first change."""
+def _sample_utilization(use: LinkUse, seconds: NDArray[np.float64]) -> NDArray[np.float64]:
+    """Sample link utilization at the given times, shape [times, links]; zero before the first change."""
     at = np.searchsorted(use.seconds, seconds, side="right") - 1
     values: NDArray[np.float64] = np.where(at[:, None] >= 0, use.percent[at], 0.0)
     return values
@@ -208,7 +208,7 @@ def _numbered(stream: str, number: int) -> str:
 
 
 def _stream(op: Op) -> str:
-    """Name the row of something that a worker does by itself."""
+    """Return the name of the timeline row for an asynchronous worker's operation."""
     if isinstance(op, CollectiveOp):
         return op.axis
     if isinstance(op, ComputeOp):

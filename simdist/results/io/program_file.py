@@ -1,7 +1,8 @@
-"""``program.json``: what a run asked for, so that it can be priced again without training.
+"""Serialization of ``program.json``, the log of a run's operations that allows retiming without retraining.
 
-Where all workers ask for the same, equal steps are stored once: ``structures`` lists the distinct ones, ``steps`` names
-one per step. Else equal waves are: ``waves`` lists them, ``workers`` has which each worker asked for, and its reports.
+For lockstep runs, ``structures`` lists the distinct steps and ``steps`` holds one index per step. For asynchronous
+runs, ``waves`` lists the distinct waves (sets of operations that a worker issues together), and ``workers`` holds each
+worker's wave indices and step reports.
 """
 
 from __future__ import annotations
@@ -33,113 +34,113 @@ _AXES = ("replicas", "shards", "workers")
 
 
 class ProgramFile:
-    """The recorded steps of a run, in order."""
+    """The operations of each step of a lockstep run, with identical steps stored once."""
 
     def __init__(self) -> None:
-        self._numbers: dict[StepOps, int] = {}
+        self._indices: dict[StepOps, int] = {}
         self.steps: list[int] = []
 
     def add(self, ops: StepOps) -> None:
-        self.steps.append(self._numbers.setdefault(ops, len(self._numbers)))
+        self.steps.append(self._indices.setdefault(ops, len(self._indices)))
 
     def ops(self) -> list[StepOps]:
-        """Return the descriptors of every step."""
-        structures = list(self._numbers)
+        """Return the operations of every step, in order."""
+        structures = list(self._indices)
         return [structures[number] for number in self.steps]
 
     def to_plain(self) -> dict[str, Any]:
         """Return the recording as plain data."""
-        return {"structures": [list(map(_plain_wave, ops)) for ops in self._numbers], "steps": self.steps}
+        return {"structures": [list(map(_serialize_wave, ops)) for ops in self._indices], "steps": self.steps}
 
     @classmethod
     def from_plain(cls, data: Any) -> ProgramFile:
-        """Return what plain data describes; raise ValueError, KeyError or TypeError where they do not."""
-        structures = [tuple(map(_wave, waves)) for waves in data["structures"]]
+        """Rebuild a recording from :meth:`to_plain` data; raise ValueError, KeyError or TypeError if it is invalid."""
+        structures = [tuple(map(_parse_wave, waves)) for waves in data["structures"]]
         if any(isinstance(op, (SendOp, ReceiveOp)) for ops in structures for wave in ops for op in wave):
-            raise ValueError("got messages between workers in steps of all; expected collectives")
-        found = cls()
+            raise ValueError("got point-to-point messages in a lockstep recording; expected collectives")
+        program = cls()
         for number in data["steps"]:
-            found.add(structures[_number(number, len(structures), "steps")])
-        return found
+            program.add(structures[_check_index(number, len(structures), "steps")])
+        return program
 
 
-#: what a run has recorded: steps of all workers, or turns of each
+#: a run's recorded operations: per step for lockstep runs, per worker for asynchronous ones
 Recording: TypeAlias = "ProgramFile | Transcript"
 
 
 def write_program(path: Path, recording: Recording) -> None:
     """Write ``program.json``."""
-    data = recording.to_plain() if isinstance(recording, ProgramFile) else _plain_transcript(recording)
+    data = recording.to_plain() if isinstance(recording, ProgramFile) else _serialize_transcript(recording)
     with aside(path) as draft:
         draft.write_text(json.dumps(data), encoding="utf-8")
 
 
 def read_program(path: Path) -> Recording:
-    """Read what a run has recorded.
+    """Read the recorded operations from ``program.json``.
 
     Raises:
-        InputError: when the file is missing or damaged.
+        InputError: if the file is missing or damaged.
     """
     if not path.is_file():
         again = f"{command('run', path.with_name('scenario.yaml'))} --set network.KEY=VALUE"
         raise InputError(
-            f"got {str(path.parent)!r}, which has no {path.name}: it was not finished, or its workers took what "
-            "arrived first, so that under another network they would have learned otherwise. Expected a finished run "
-            f"of another schedule; or train again: `{again}`"
+            f"got {str(path.parent)!r}, which has no {path.name}: either the run did not finish, or its results "
+            "depend on message arrival order and so on the network. Expected a finished run with a "
+            f"timing-independent schedule; or train again: `{again}`"
         )
     try:
         data = json.loads(path.read_text(encoding="utf-8"))
-        return _transcript(data) if "waves" in data else ProgramFile.from_plain(data)
+        return _parse_transcript(data) if "waves" in data else ProgramFile.from_plain(data)
     except (OSError, ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
         raise InputError(f"{path} is damaged ({type(error).__name__}: {error}); run the scenario again") from error
 
 
-def _plain_transcript(transcript: Transcript) -> dict[str, Any]:
+def _serialize_transcript(transcript: Transcript) -> dict[str, Any]:
     workers = [
         {"asked": asked.tolist(), "reports": list(reports.items()), "ended": worker in transcript.ended}
         for worker, (asked, reports) in enumerate(zip(transcript.asked, transcript.reports, strict=True))
     ]
-    return {"waves": list(map(_plain_wave, transcript.waves)), "workers": workers}
+    return {"waves": list(map(_serialize_wave, transcript.waves)), "workers": workers}
 
 
-def _transcript(data: Any) -> Transcript:
-    waves, workers = list(map(_wave, data["waves"])), data["workers"]
+def _parse_transcript(data: Any) -> Transcript:
+    waves, workers = list(map(_parse_wave, data["waves"])), data["workers"]
     for op in (op for wave in waves for op in wave):
         other = op.to if isinstance(op, SendOp) else op.source if isinstance(op, ReceiveOp) else None
         if other is not None:
-            _number(other, len(workers), "messages")
-    found = Transcript(len(workers))
+            _check_index(other, len(workers), "messages")
+    transcript = Transcript(len(workers))
     for wave in waves:
-        found.number(wave)
-    for worker, one in enumerate(workers):
-        reports = {turn: [(int(step), dict(numbers)) for step, numbers in ended] for turn, ended in one["reports"]}
-        for turn, number in enumerate(one["asked"]):
-            found.add(worker, Turn(reports.get(turn, ()), waves[_number(number, len(waves), "asked")]))
-        if one["ended"]:
-            found.add(worker, Turn(reports.get(len(one["asked"]), ()), None))
-    return found
+        transcript.number(wave)
+    for worker, entry in enumerate(workers):
+        reports = {turn: [(int(step), dict(numbers)) for step, numbers in ended] for turn, ended in entry["reports"]}
+        for turn, number in enumerate(entry["asked"]):
+            transcript.add(worker, Turn(reports.get(turn, ()), waves[_check_index(number, len(waves), "asked")]))
+        if entry["ended"]:
+            transcript.add(worker, Turn(reports.get(len(entry["asked"]), ()), None))
+    return transcript
 
 
-def _number(value: Any, count: int, where: str) -> int:
+def _check_index(value: Any, count: int, where: str) -> int:
     if type(value) is not int or not 0 <= value < count:
         raise ValueError(f"{where}: got {value!r}; expected a number from 0 to {count - 1}")
     return value
 
 
-def _plain_wave(wave: WaveOps) -> list[dict[str, Any]]:
-    return [{"kind": _NAMES[type(op)], **_given(op)} for op in wave]
+def _serialize_wave(wave: WaveOps) -> list[dict[str, Any]]:
+    return [{"kind": _NAMES[type(op)], **_serialize_fields(op)} for op in wave]
 
 
-def _wave(plain: Any) -> WaveOps:
-    return tuple(map(_op, plain))
+def _parse_wave(plain: Any) -> WaveOps:
+    return tuple(map(_parse_op, plain))
 
 
-def _given(op: Any) -> dict[str, Any]:
-    found = {name: value for name, value in asdict(op).items() if value not in (None, ())}
-    return {**found, "then": _given(op.then)} if "then" in found else found
+def _serialize_fields(op: Any) -> dict[str, Any]:
+    fields = {name: value for name, value in asdict(op).items() if value not in (None, ())}
+    return {**fields, "then": _serialize_fields(op.then)} if "then" in fields else fields
 
 
-def _op(fields: dict[str, Any]) -> Op:
+def _parse_op(fields: dict[str, Any]) -> Op:
     fields = dict(fields)
     kind = _KINDS[fields.pop("kind")]
     if kind is ReceiveOp:
@@ -147,19 +148,21 @@ def _op(fields: dict[str, Any]) -> Op:
     for name in ("encode", "decode"):
         if name in fields:
             fields[name] = ComputeOp(**fields[name])
-            _check(fields[name])
+            _check_types(fields[name])
     if "then" in fields:
-        fields["then"] = _op({**fields["then"], "kind": "collective"})
+        fields["then"] = _parse_op({**fields["then"], "kind": "collective"})
     if "gradients" in fields:
         fields["gradients"] = tuple(Gradient(**gradient) for gradient in fields["gradients"])
         if fields["gradients"] and not fields.get("number_bytes"):
-            raise ValueError("number_bytes: got none beside gradients; expected bytes of each of their numbers")
+            raise ValueError(
+                "number_bytes: got none although gradients are listed; expected the bytes per gradient element"
+            )
         for gradient in fields["gradients"]:
-            _check(gradient)
+            _check_types(gradient)
             if gradient.numbers < 1 or gradient.done > 1:
-                raise ValueError(f"gradients: got {gradient}; expected one number or more, done after a share up to 1")
+                raise ValueError(f"gradients: got {gradient}; expected numbers >= 1 and done <= 1")
     op = kind(**fields)
-    _check(op)
+    _check_types(op)
     if isinstance(op, CollectiveOp):
         for name, known in (("op", OPS), ("axis", _AXES)):
             if getattr(op, name) not in known:
@@ -167,16 +170,17 @@ def _op(fields: dict[str, Any]) -> Op:
     return op
 
 
-def _check(op: Op | Gradient) -> None:
+def _check_types(op: Op | Gradient) -> None:
     for name, kind in _TYPES[type(op)].items():
         value = getattr(op, name)
         if kind is str:
-            right = isinstance(value, str)
+            valid = isinstance(value, str)
         elif kind is bool:
-            right = isinstance(value, bool)
+            valid = isinstance(value, bool)
         elif kind in (int, float):
-            right = type(value) in (int, kind) and 0 <= value <= (2**63 - 1 if kind is int else 1e30)
-        else:  # encode, decode and gradients, checked by themselves, and what a receive may leave open
-            right = True
-        if not right:
-            raise ValueError(f"{name}: got {str(value)[:60]!r}; expected {'a text' if kind is str else 'zero or more'}")
+            valid = type(value) in (int, kind) and 0 <= value <= (2**63 - 1 if kind is int else 1e30)
+        else:  # nested operations are checked separately, and a receive's source and tag are optional
+            valid = True
+        if not valid:
+            expected = "a string" if kind is str else "zero or more"
+            raise ValueError(f"{name}: got {str(value)[:60]!r}; expected {expected}")

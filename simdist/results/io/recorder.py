@@ -1,4 +1,4 @@
-"""Writes run folders: steps, ledger, diagnostics, summary, environment, and the program that ``retime`` prices."""
+"""Writers for the files of a run folder: steps, ledger, diagnostics, summary and environment."""
 
 from __future__ import annotations
 
@@ -52,32 +52,28 @@ LEDGER = pa.schema(
         ("end_seconds", pa.float64()),
     ]
 )
-_OURS = frozenset(STEPS.names)
+_BUILTIN_COLUMNS = frozenset(STEPS.names)
 
 
 class Recorder:
-    """Collects the rows of one run and writes its folder.
-
-    Args:
-        folder: belongs to the run.
-    """
+    """Collects the metrics of one run and writes them to the run folder ``folder``."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self._scenario = ""
-        self._further = False
+        self._extending = False
         self._environment: dict[str, Any] = {}
         self._steps: list[dict[str, Any]] = []
         self._diagnostics: list[dict[str, Any]] = []
-        #: wall seconds of the run at which onlookers get news
-        self._due_at = live_status.EVERY
+        #: wall-clock time of the run at which the progress file is next updated
+        self._next_progress_at = live_status.EVERY
 
     def begin(self, scenario_yaml: str, environment: Mapping[str, Any]) -> None:
-        """Write the files that say what is run, and where.
+        """Write ``scenario.yaml`` and ``environment.json`` for a new run.
 
         Args:
-            scenario_yaml: the resolved scenario, as ``scenario.yaml`` stores it.
-            environment: seed, data hash, arithmetic; versions and host are added here.
+            scenario_yaml: the resolved scenario.
+            environment: the seed, data hash and numerics fingerprint; versions and host are added here.
         """
         self._environment = {
             "format_version": FORMAT_VERSION,
@@ -86,78 +82,78 @@ class Recorder:
             **describe_machine(),
         }
         self._scenario = scenario_yaml
-        self._place = self.folder.stat()
-        self._write_beginning()
+        self._folder_stat = self.folder.stat()
+        self._write_metadata()
 
     def write_scenario(self, scenario_yaml: str) -> None:
-        """Put another scenario in place of a finished run's.
+        """Replace the ``scenario.yaml`` of a finished run and update its recorded hash.
 
         Args:
-            scenario_yaml: the resolved scenario, which leads to the same files from here.
+            scenario_yaml: the resolved scenario, with paths that refer to the same files from this folder.
         """
         self._environment = json.loads((self.folder / "environment.json").read_text(encoding="utf-8"))
         self._scenario = scenario_yaml
-        self._write_beginning()
+        self._write_metadata()
 
     def begin_again(self, scenario_yaml: str, environment: Mapping[str, Any], *, further: bool = False) -> None:
-        """Note that a run goes on, as an item of ``resumed``; nothing is written before it really does.
+        """Prepare to resume a run by adding a ``resumed`` entry; :meth:`computing` writes it to disk.
 
         Args:
-            scenario_yaml: the resolved scenario from here on.
-            environment: what ``environment.json`` holds.
-            further: the run was finished, which it no longer is once it goes on.
+            scenario_yaml: the resolved scenario for the remaining steps.
+            environment: the contents of ``environment.json``.
+            further: whether a finished run is being extended, which invalidates its ``summary.json``.
         """
-        self._further = further
+        self._extending = further
         self._environment = {**environment, "resumed": [*environment.get("resumed", []), describe_machine()]}
         self._scenario = scenario_yaml
-        self._place = self.folder.stat()
+        self._folder_stat = self.folder.stat()
 
     def computing(self, nodes: Sequence[Node], after_step: int, *, refuse: bool) -> list[str]:
-        """Write down on which nodes the steps after one are computed, and return warnings for the user.
+        """Write the nodes that compute the steps after ``after_step`` to ``environment.json``; return any warnings.
 
         Args:
             nodes, after_step: see :func:`simdist.results.io.environment.computing`.
-            refuse: raise the warnings instead.
+            refuse: treat differing numerics as an error.
 
         Raises:
-            InputError: with the warnings, if any; nothing is written then.
+            InputError: if ``refuse`` is set and the numerics differ. Nothing is written in that case.
         """
-        environment, news = computing(self._environment, nodes, after_step)
-        if news and refuse:
+        environment, warnings = computing(self._environment, nodes, after_step)
+        if warnings and refuse:
             raise InputError(
-                f"engine.other_arithmetic: got 'refuse', and {'; '.join(news)}. Expected nodes of one kind, or "
-                "engine.other_arithmetic=warn"
+                f"engine.other_arithmetic: got 'refuse', and {'; '.join(warnings)}. Expected nodes with equal "
+                "numerics, or engine.other_arithmetic=warn"
             )
-        if self._further:
+        if self._extending:
             (self.folder / "summary.json").unlink(missing_ok=True)
         environment, revised = record_revision(environment, _parse_scenario(self._scenario), after_step)
         self._environment = environment | {"format_version": FORMAT_VERSION}
-        self._write_beginning()
-        return revised + news
+        self._write_metadata()
+        return revised + warnings
 
     def code_changed(self, after_step: int, files: Sequence[str]) -> None:
-        """Note which of the user's files are others for the steps after one; :meth:`computing` writes it down."""
-        changes = [one for one in self._environment.get("code_changes", []) if one["after_step"] < after_step]
+        """Record the user files that changed after ``after_step``; :meth:`computing` writes them to disk."""
+        changes = [change for change in self._environment.get("code_changes", []) if change["after_step"] < after_step]
         changes += [{"after_step": after_step, "files": list(files)}] if files else []
         self._environment.pop("code_changes", None)
         self._environment |= {"code_changes": changes} if changes else {}
 
     def check_place(self) -> None:
-        """Make sure that the folder is still the one in which the run began.
+        """Check that the run folder is still the one in which the run started.
 
         Raises:
-            RunError: when it was moved or deleted; another run may be at its old place.
+            RunError: if the folder was moved or deleted; another run may now occupy its path.
         """
-        if self.folder.is_dir() and os.path.samestat(self.folder.stat(), self._place):
+        if self.folder.is_dir() and os.path.samestat(self.folder.stat(), self._folder_stat):
             return
         raise RunError(
-            f"{self.folder} was moved or deleted while the run went on, so that nothing more is written there; "
-            "expected it to stay until the run ends: `simdist resume` goes on in the folder at its new place"
+            f"{self.folder} was moved or deleted during the run, so nothing more is written there; expected it to "
+            "stay in place until the run ends: to continue, use `simdist resume` on the new location"
         )
 
     @property
     def arithmetic(self) -> dict[str, Any]:
-        """The entries of ``environment.json`` on arithmetic, for ``summary.json``."""
+        """The numerics fingerprint entries of ``environment.json``, for ``summary.json``."""
         return {key: self._environment[key] for key in ("arithmetic", "arithmetic_changes") if key in self._environment}
 
     @property
@@ -166,8 +162,8 @@ class Recorder:
         keys = ("format_version", "numerics_revision", "numerics_changes")
         return {key: self._environment[key] for key in keys if key in self._environment}
 
-    def _write_beginning(self) -> None:
-        """Write the scenario, and the environment with its hash: whoever reads the run sees if it was changed."""
+    def _write_metadata(self) -> None:
+        """Write ``scenario.yaml``, then ``environment.json`` with the scenario's hash so that edits can be detected."""
         with aside(self.folder / "scenario.yaml") as draft:
             draft.write_text(self._scenario, encoding="utf-8")
         self._environment["scenario_sha256"] = sha256_of(_parse_scenario(self._scenario))
@@ -182,35 +178,37 @@ class Recorder:
         return self._diagnostics
 
     def refill(self, steps: Iterable[Mapping[str, Any]], diagnostics: Iterable[Mapping[str, Any]]) -> None:
-        """Put other rows in place of those so far."""
+        """Replace all recorded step and diagnostic rows."""
         self._steps = [dict(row) for row in steps]
         self._diagnostics = [dict(row) for row in diagnostics]
 
     def step(self, row: Mapping[str, Any]) -> None:
-        """Note one row of ``steps.parquet``; missing columns are null, and other numbers get columns of their own."""
-        own = {name: float(x) for name, x in row.items() if name not in _OURS and isinstance(x, int | float)}
-        self._steps.append({name: row.get(name) for name in STEPS.names} | own)
+        """Append a ``steps.parquet`` row; missing columns are null, and extra numeric values become new columns."""
+        extra = {
+            name: float(x) for name, x in row.items() if name not in _BUILTIN_COLUMNS and isinstance(x, int | float)
+        }
+        self._steps.append({name: row.get(name) for name in STEPS.names} | extra)
         wall = self._steps[-1]["wall_seconds"]
-        if wall is not None and wall >= self._due_at:
-            self._due_at = wall + live_status.EVERY
-            with suppress(OSError, RunError):  # who looks on is no reason for a run to end
+        if wall is not None and wall >= self._next_progress_at:
+            self._next_progress_at = wall + live_status.EVERY
+            with suppress(OSError, RunError):  # a failed progress update must not stop the run
                 self.check_place()
                 live_status.note(self.folder, self._steps)
 
     def add_columns(self, numbers: Mapping[str, float]) -> None:
-        """Add to the latest row of ``steps.parquet``, in columns of their own."""
+        """Add extra columns to the latest ``steps.parquet`` row."""
         if numbers:
             self._steps[-1] |= numbers
 
     def diagnostics(self, step: int, rows: list[dict[str, Any]]) -> None:
-        """Note rows of ``diagnostics.parquet``; columns are whatever the rules offer."""
+        """Append ``diagnostics.parquet`` rows, whose columns are defined by the optimizers."""
         self._diagnostics.extend({"step": step, **row} for row in rows)
 
     def write(self, ledger: Ledger, summary: Mapping[str, Any], trace: PerfettoTrace | None = None) -> None:
-        """Write all rows so far, the trace where there is one, and the summary: all of them, or none.
+        """Write the tables, the optional trace and the summary; if writing any of them fails, none is replaced.
 
         Raises:
-            RunError: as :meth:`check_place`.
+            RunError: if the folder was moved or deleted.
         """
         self.check_place()
         with together(self.folder, last="summary.json") as draft:
@@ -225,29 +223,29 @@ class Recorder:
 
 @lru_cache(maxsize=1)
 def _parse_scenario(scenario_yaml: str) -> Any:
-    """Cached, as a run writes its beginning twice."""
+    """Parse a scenario; cached because each run writes its metadata twice."""
     return parse(scenario_yaml, "the scenario")
 
 
 def write_steps(path: Path, rows: list[dict[str, Any]]) -> None:
-    """Write ``steps.parquet``; columns that users have added come last."""
-    added = dict.fromkeys(name for row in rows for name in row if name not in _OURS)
+    """Write ``steps.parquet``, with user-added columns last."""
+    added = dict.fromkeys(name for row in rows for name in row if name not in _BUILTIN_COLUMNS)
     schema = pa.schema([*STEPS, *((name, pa.float64()) for name in added)])
     pq.write_table(pa.Table.from_pylist(rows, schema=schema), path)
 
 
 def write_diagnostics(path: Path, rows: list[dict[str, Any]]) -> None:
-    """Write ``diagnostics.parquet``; its columns are all that any row has."""
+    """Write ``diagnostics.parquet`` with the union of all rows' columns."""
     columns = dict.fromkeys(name for row in rows for name in row)
     table = {name: [row.get(name) for row in rows] for name in columns} or {"step": []}
     pq.write_table(pa.table(table), path)
 
 
 def read_rows(path: Path) -> list[dict[str, Any]]:
-    """Read the rows of a Parquet file; what a row lacks is None.
+    """Read a Parquet file as a list of rows, with None for missing values.
 
     Raises:
-        InputError: when it is no Parquet file.
+        InputError: if the file is not valid Parquet.
     """
     try:
         rows: list[dict[str, Any]] = pq.read_table(path).to_pylist()
@@ -262,9 +260,9 @@ def write_ledger(path: Path, ledger: Ledger) -> None:
 
 
 def mean_times(columns: Mapping[str, Sequence[float | None]]) -> dict[str, float | None]:
-    """Return how a step's seconds are spent, on average over the columns of ``steps.parquet``, for ``summary.json``.
+    """Return the mean compute, exposed and hidden communication seconds per step, for ``summary.json``.
 
-    None where a column was not measured in every step.
+    A mean is None unless its ``steps.parquet`` column was measured in every step.
     """
     return {f"{name}_per_step": _mean(columns[name]) for name in SPLIT}
 
@@ -277,7 +275,7 @@ def _mean(values: Sequence[float | None]) -> float | None:
 
 
 def write_json(path: Path, data: Mapping[str, Any]) -> None:
-    """Write a JSON file whole or not at all."""
+    """Write a JSON file atomically, with credentials redacted."""
     with aside(path) as draft:
         draft.write_text(json.dumps(redact_data(data), indent=1) + "\n", encoding="utf-8")
 

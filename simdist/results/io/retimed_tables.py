@@ -1,4 +1,4 @@
-"""The tables of a re-timing: the run's own, read or booked once, with the times of each network put in."""
+"""Tables for retimings: a run's steps and ledger are built once, then written with each network's times."""
 
 from __future__ import annotations
 
@@ -16,13 +16,15 @@ from simdist.results.io.schemas import damaged, read_steps, read_table
 
 
 class StepsTable:
-    """``steps.parquet`` of a finished run, with what users have added; columns that an older run lacks are null.
+    """The ``steps.parquet`` of a finished run, including user-added columns.
+
+    Columns that are missing from runs of older versions are filled with nulls.
 
     Attributes:
-        numbers: of the recorded steps.
+        numbers: the recorded step numbers.
 
     Raises:
-        InputError: when the file is missing or damaged.
+        InputError: if the file is missing or damaged.
     """
 
     def __init__(self, path: Path) -> None:
@@ -42,22 +44,22 @@ class StepsTable:
         """Write the table with some columns replaced."""
         table = self._table
         for name, values in columns.items():
-            place = STEPS.get_field_index(name)
-            table = table.set_column(place, STEPS.field(place), pa.array(values, STEPS.field(place).type))
+            index = STEPS.get_field_index(name)
+            table = table.set_column(index, STEPS.field(index), pa.array(values, STEPS.field(index).type))
         pq.write_table(table, path)
 
 
 class LedgerTable:
-    """``ledger.parquet`` of some steps, all but its times."""
+    """A ledger as an Arrow table, which can be written repeatedly with different start and end times."""
 
     def __init__(self, ledger: Ledger) -> None:
         columns: dict[str, Any] = ledger.columns()
         self._table = pa.table(columns, schema=LEDGER)
 
     def write(self, path: Path, start: NDArray[Any], end: NDArray[Any]) -> None:
-        """Write the table with the times (seconds) of its rows; both of shape [rows]."""
+        """Write the table with the given start and end times in seconds, each of shape [rows]."""
         table = self._table
         for name, values in (("start_seconds", start), ("end_seconds", end)):
-            place = LEDGER.get_field_index(name)
-            table = table.set_column(place, LEDGER.field(place), pa.array(values))
+            index = LEDGER.get_field_index(name)
+            table = table.set_column(index, LEDGER.field(index), pa.array(values))
         pq.write_table(table, path)

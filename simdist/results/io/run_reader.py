@@ -1,7 +1,7 @@
-"""Reads run folders back, and computes the numbers that figures and tables show.
+"""Discovery and loading of run folders and their retimings.
 
-Columns arrive as numpy arrays with one value per recorded step; a value that was not measured is NaN. Simulated
-seconds and bytes are never mixed with wall time.
+Columns are NumPy arrays with one value per recorded step, and NaN where a value was not measured. Simulated time is
+always kept separate from wall-clock time.
 """
 
 from __future__ import annotations
@@ -39,19 +39,19 @@ from simdist.results.io.schemas import (
 from simdist.units import parse_rate
 
 Steps: TypeAlias = "Mapping[str, Column]"
-#: in a folder of tuning trials (:mod:`simdist.results.io.tuning_file`)
+#: marks a folder of tuning trials (:mod:`simdist.results.io.tuning_file`)
 TUNING = "tuning.json"
 
 
 @dataclass(frozen=True, eq=False)
 class Retiming:
-    """The same run priced under another network.
+    """The simulated times of a run under another network.
 
     Attributes:
         path: the folder ``RUN/retimed/<label>``.
-        bandwidth: of its network, in bit/s.
-        conditions: its resolved settings of all that decides seconds.
-        steps: the run's columns with the new times.
+        bandwidth: the network's bandwidth in bit/s.
+        conditions: the resolved network, compute and overlap settings.
+        steps: the run's step columns with the new times.
         bottleneck_bytes_per_step: as :attr:`Run.bottleneck_bytes_per_step`, on this network; None if not recorded.
     """
 
@@ -64,17 +64,17 @@ class Retiming:
 
 @dataclass(frozen=True, eq=False)
 class Run:
-    """One run folder with a summary: of a run that came to its end, or ended early.
+    """The stored results of a run that finished or stopped early.
 
     Attributes:
-        path: the folder.
-        scenario: the resolved scenario in current keys, for comparison with other runs.
-        summary: ``summary.json``.
-        steps: columns of ``steps.parquet``, each of shape [recorded steps].
-        retimed: under networks of one bandwidth, by that, then by folder name.
-        outdated: folders of re-timings of what the run was before it went further.
-        label: short name among the runs it was read with, for people.
-        original: the scenario as stored; None: the same as ``scenario``.
+        path: the run folder.
+        scenario: the resolved scenario, upgraded to the current keys for comparison with other runs.
+        summary: the contents of ``summary.json``.
+        steps: the columns of ``steps.parquet``, each of shape [recorded steps].
+        retimed: retimings with a single bandwidth, sorted by bandwidth and then by folder name.
+        outdated: folders of retimings that were made before the run was resumed.
+        label: a display name that distinguishes the run from those it was loaded with.
+        original: the scenario as stored; None if it equals ``scenario``.
     """
 
     path: Path
@@ -93,7 +93,7 @@ class Run:
 
     @property
     def conditions(self) -> Mapping[str, Any]:
-        """The settings that the run itself was timed under: see :func:`conditions_of`."""
+        """The run's own network, compute and overlap settings; see :func:`conditions_of`."""
         return conditions_of(self.scenario)
 
     @cached_property
@@ -133,31 +133,31 @@ class Run:
 
     @property
     def compresses_free(self) -> bool:
-        """Whether encoding, decoding and compressing were taken to need no time."""
+        """Whether encoding, decoding and compression were simulated as taking no time."""
         return bool((self.scenario.get("compute") or {}).get("codec") == "free")
 
     @property
     def status(self) -> str:
         """``done``, or why and where the run ended early: ``interrupted at step 20 of 60``."""
-        steps, wanted = self.summary.get("steps"), self.scenario.get("steps")
-        # folders without a status are told by their steps
-        status = self.summary.get("status") or ("done" if steps is None or steps == wanted else "stopped")
-        return "done" if status == "done" else f"{status} at step {steps} of {wanted}"
+        steps, planned = self.summary.get("steps"), self.scenario.get("steps")
+        # older folders have no status, so infer it from the step count
+        status = self.summary.get("status") or ("done" if steps is None or steps == planned else "stopped")
+        return "done" if status == "done" else f"{status} at step {steps} of {planned}"
 
     @property
     def finished(self) -> bool:
-        """Whether the run came to its end, so that its last losses, seconds and bytes are final ones."""
+        """Whether the run completed all its steps, so that its last losses, times and bytes are final."""
         return self.status == "done"
 
     @property
     def diverged(self) -> bool:
-        """Whether the run ended as it learned nothing, or its loss was no number any more: a result, no missing one."""
-        status = self.summary.get("status")  # which was "failed" in earlier versions
+        """Whether the run was stopped for failing to learn or for a non-finite loss; this counts as a result."""
+        status = self.summary.get("status")  # older versions reported divergence as "failed"
         return status == "diverged" or (status == "failed" and not np.isfinite(self.steps["train_loss"][-1]))
 
     @property
     def seed(self) -> int:
-        """What start, data and order follow from."""
+        """The seed that determines the initialization, the data and its order."""
         return int(self.scenario.get("seed") or 0)
 
     @cached_property
@@ -175,40 +175,40 @@ class Run:
 
     @property
     def changed_since(self) -> bool:
-        """Whether ``scenario.yaml`` is another than the run was written with; earlier versions did not note it."""
+        """Whether ``scenario.yaml`` was edited after the run; False for older runs that recorded no hash."""
         return self.environment.get("scenario_sha256") not in (None, sha256_of(self.saved))
 
     @cached_property
     def diagnostics(self) -> dict[str, Column]:
-        """Numeric columns of ``diagnostics.parquet``, a value per (step, matrix); empty where there are none."""
+        """The numeric columns of ``diagnostics.parquet``, one value per (step, matrix); empty without that file."""
         path = self.path / "diagnostics.parquet"
         table = read_table(path) if path.exists() else pyarrow.table({})
-        found = {
+        columns = {
             name: numbers(path, table, name, whole=name == "step")
             for name in table.column_names
             if is_number(table.schema.field(name).type)
         }
-        if found and "step" not in found:
-            raise damaged(path, "step: got no numbers; expected the step of each row")
-        return found
+        if columns and "step" not in columns:
+            raise damaged(path, "step: got no numeric column; expected the step of each row")
+        return columns
 
     def mean_seconds(self, column: str) -> float:
-        """Return the mean of a column of seconds over the steps; NaN where it was not measured."""
+        """Return the mean of a time column over all steps; NaN if it was not measured."""
         return float(np.mean(self.steps[column]))
 
     def ledger(self, columns: Sequence[str] | None = None) -> Any:
-        """Read ``ledger.parquet`` (now, not earlier) as a pyarrow table, all columns or the named ones."""
+        """Read all or the given columns of ``ledger.parquet`` as a pyarrow table; the result is not cached."""
         return read_table(self.path / "ledger.parquet", columns)
 
     @cached_property
     def bytes_by_purpose(self) -> dict[tuple[str, ...], float]:
-        """:meth:`bytes_by` purpose and axis."""
+        """Mean bytes per worker per step, by ledger purpose and mesh axis."""
         return self.bytes_by("purpose", "axis")
 
     def bytes_by(self, *columns: str) -> dict[tuple[str, ...], float]:
-        """Return the bytes that a worker sends in an average step, by some columns of the ledger, largest first.
+        """Return the mean bytes per worker per step, grouped by the given ledger columns, largest first.
 
-        The ledger's totals are used, so a message that one worker sends is averaged over all workers too.
+        Totals are divided by the worker count, so a message from a single worker is averaged over all workers too.
         """
         table = self.ledger([*columns, "sent_bytes_total"])
         sent = numbers(self.path / "ledger.parquet", table, "sent_bytes_total", whole=True)
@@ -216,34 +216,33 @@ class Run:
         keys = pyarrow.table({**{name: table[name] for name in columns}, "sent": share})
         sums = keys.group_by([*columns]).aggregate([("sent", "sum")]).to_pylist()
         steps = max(1, len(self.steps["step"]))
-        found = {tuple(str(row[name] or "") for name in columns): row["sent_sum"] / steps for row in sums}
-        return dict(sorted(found.items(), key=lambda item: (-item[1], item[0])))
+        sizes = {tuple(str(row[name] or "") for name in columns): row["sent_sum"] / steps for row in sums}
+        return dict(sorted(sizes.items(), key=lambda item: (-item[1], item[0])))
 
 
 # --- reading -----------------------------------------------------------------------------------------------------
 
 
 def find_runs(paths: Sequence[Path]) -> list[Run]:
-    """Read every run at or below the paths, each once, and label them.
+    """Load and label every run at or below ``paths``, without duplicates.
 
-    They come in the order given; below a folder as its sweep or study asks for them, else by name.
-
-    The label of a run that ended early says so, wherever it is shown.
+    Runs follow the order of ``paths``. Within a folder they follow its sweep or study file, or else their names. The
+    label of a run that stopped early includes its status.
 
     Raises:
-        InputError: for a path that is missing, holds no run with a summary, or holds a damaged one.
+        InputError: if a path is missing, has no run with a summary, or has a damaged run.
     """
     folders: dict[Path, tuple[int, Path]] = {}
     for at, path in enumerate(paths):
         found = [folder for folder, kind in folders_below(path) if kind == "finished"]
         if not found:
-            raise InputError(_no_run(path))
+            raise InputError(_explain_missing_run(path))
         for folder in found:
             folders.setdefault(folder.resolve(), (at, folder))
     runs: list[Run] = []
-    for (_, above), alike in groupby(folders.values(), key=lambda one: (one[0], one[1].parent)):
-        place = asked_order(above)
-        runs += sorted([read_run(folder) for _, folder in alike], key=lambda run: place(run.scenario))
+    for (_, parent), siblings in groupby(folders.values(), key=lambda one: (one[0], one[1].parent)):
+        sort_key = asked_order(parent)
+        runs += sorted([read_run(folder) for _, folder in siblings], key=lambda run: sort_key(run.scenario))
     runs = align_runs(runs)
     names = labels([run.scenario for run in runs], [run.path.resolve().name for run in runs])
     return [
@@ -253,7 +252,7 @@ def find_runs(paths: Sequence[Path]) -> list[Run]:
 
 
 def align_runs(runs: Sequence[Run]) -> list[Run]:
-    """Return the runs without those differences in their settings that only reflect which release stored them."""
+    """Remove differences between the runs' settings that only reflect which release stored them."""
     current = [run.scenario for run in runs if run.scenario == run.saved]
     aligned = list(runs)
     for at, run in enumerate(runs):
@@ -283,30 +282,30 @@ def read_retimed_run(run: Run, folder: Path) -> Run:
 
 
 def unfinished(paths: Sequence[Path]) -> list[Path]:
-    """Return the run folders below the paths that hold a scenario but no summary: stopped, failed, or still going."""
+    """Return the run folders below ``paths`` that have no results: stopped, failed or still running."""
     return [folder for path in paths for folder, kind in folders_below(path) if kind == "unfinished"]
 
 
 def read_run(folder: Path) -> Run:
-    """Read one run folder and its re-timings (the ledger and the diagnostics wait until somebody asks)."""
+    """Load one run folder and its retimings; the ledger and diagnostics are read on demand."""
     check_folder(folder)
     saved = read_yaml(folder / "scenario.yaml")
     scenario = upgrade_scenario(saved)
     summary = read_json(folder / "summary.json", Summary)
     steps = read_steps(folder / "steps.parquet")
     if summary.get("steps", steps["step"][-1]) != steps["step"][-1]:
-        told = f"steps: got {summary['steps']}, but the last row of steps.parquet is step {steps['step'][-1]:.0f}"
-        raise damaged(folder / "summary.json", told)
+        problem = f"steps: got {summary['steps']}, but the last row of steps.parquet is step {steps['step'][-1]:.0f}"
+        raise damaged(folder / "summary.json", problem)
     found = [_read_retiming(path.parent) for path in sorted(folder.glob("retimed/[!.]*/network.yaml"))]
     retimed = [retiming for retiming in found if retiming is not None]
     retimed.sort(key=lambda retiming: (retiming.bandwidth, retiming.path.name))
-    fitting = tuple(one for one in retimed if _is_of(one, summary, steps))
-    outdated = tuple(one.path for one in retimed if one not in fitting)
-    return Run(folder, scenario, summary, steps, _align_retimings(fitting, saved, scenario), outdated, original=saved)
+    current = tuple(one for one in retimed if _is_current(one, summary, steps))
+    outdated = tuple(one.path for one in retimed if one not in current)
+    return Run(folder, scenario, summary, steps, _align_retimings(current, saved, scenario), outdated, original=saved)
 
 
 def _read_retiming(folder: Path) -> Retiming | None:
-    """Read a re-timing; None where its links have no one bandwidth to show it at."""
+    """Load a retiming; return None if its network has no single bandwidth."""
     saved = read_yaml(folder / "network.yaml")
     conditions = conditions_of(saved)
     bandwidth = bandwidth_of(conditions)
@@ -321,25 +320,29 @@ def _read_retiming(folder: Path) -> Retiming | None:
     return Retiming(folder, bandwidth, conditions, steps, summary.get("bottleneck_bytes_per_step"))
 
 
-def _is_of(retiming: Retiming, summary: Mapping[str, Any], steps: Steps) -> bool:
-    """Whether a re-timing is of a run as it is now: it may have gone further since."""
+def _is_current(retiming: Retiming, summary: Mapping[str, Any], steps: Steps) -> bool:
+    """Return whether a retiming still matches its run, which may have been resumed since."""
     if not np.array_equal(retiming.steps["step"], steps["step"]):
         return False
-    told = retiming.path / "summary.json"
-    then = read_json(told, Summary).get("params_sha256") if told.exists() else None
-    return then is None or then == summary.get("params_sha256", then)
+    summary_path = retiming.path / "summary.json"
+    params_hash = read_json(summary_path, Summary).get("params_sha256") if summary_path.exists() else None
+    return params_hash is None or params_hash == summary.get("params_sha256", params_hash)
 
 
 def conditions_of(scenario: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the sections of a resolved scenario that decide seconds; runs of earlier versions overlapped nothing."""
+    """Return the scenario sections that determine simulated time: network, compute and overlap.
+
+    Runs of older versions have no overlap section and get the policy ``none``.
+    """
     sections = {key: scenario.get(key) or {} for key in ("network", "compute")}
     return {**sections, "overlap": scenario.get("overlap") or {"policy": "none"}}
 
 
 def bandwidth_of(conditions: Mapping[str, Any]) -> float | None:
-    """Return ``network.bandwidth`` in bit/s, or None where it is no number that could be one, or links have their own.
+    """Return ``network.bandwidth`` in bit/s, or None if it is invalid or links have individual rates.
 
-    A matrix ``network.bandwidths`` goes before it, and 1e30 is no limit on the links of a file.
+    Links have individual rates if the matrix ``network.bandwidths`` is set, or if the bandwidth is 1e30, which leaves
+    the links of a topology file uncapped.
     """
     network = conditions.get("network", {})
     value = network.get("bandwidth") if network.get("bandwidths") is None else None
@@ -351,45 +354,46 @@ def bandwidth_of(conditions: Mapping[str, Any]) -> float | None:
 
 
 def folders_below(path: Path) -> list[tuple[Path, Literal["finished", "unfinished", "tuning"]]]:
-    """Return the run folders at or below a path, and those with a ``tuning.json``.
+    """Return (folder, kind) for each run folder and tuning folder at or below ``path``.
 
-    A run folder is not searched further, nor are trials of a tuning below the path: they are no results of a study.
+    The search does not descend into run folders. It descends into a tuning folder only if that is ``path`` itself,
+    because tuning trials are not results of a study.
     """
     found: list[tuple[Path, Literal["finished", "unfinished", "tuning"]]] = []
-    for name, below, files in os.walk(path):
+    for name, subfolders, files in os.walk(path):
         folder = Path(name)
-        below[:] = sorted(name for name in below if not name.startswith("."))  # drafts are hidden
+        subfolders[:] = sorted(name for name in subfolders if not name.startswith("."))  # skip hidden temporary folders
         if "scenario.yaml" in files:
             finished = "summary.json" in files and _has_steps(folder / "summary.json")
             found.append((folder, "finished" if finished else "unfinished"))
-            below.clear()
+            subfolders.clear()
         elif TUNING in files:
             found.append((folder, "tuning"))
             if folder != path:
-                below.clear()
+                subfolders.clear()
     return found
 
 
 def _has_steps(path: Path) -> bool:
-    """Whether a summary is of a run that recorded anything; what cannot be read is told when it is read."""
+    """Return whether a summary records any step; True if it is unreadable, so that loading reports the error."""
     try:
         return bool(read_json(path, Summary).get("steps", True))
     except InputError:
         return True
 
 
-def _no_run(path: Path) -> str:
-    expected = "expected a run folder (with scenario.yaml and summary.json) or a folder that holds some"
+def _explain_missing_run(path: Path) -> str:
+    expected = "expected a run folder (with scenario.yaml and summary.json) or a folder of runs"
     if not path.exists():
-        return f"{path} does not exist; {expected}, as `simdist run` and `simdist sweep` write them"
+        return f"{path} does not exist; {expected}, as written by `simdist run` and `simdist sweep`"
     if not path.is_dir():
         return f"{path} is a file; {expected}" + (
-            f": write {str(path.parent)!r}" if (path.parent / "summary.json").exists() else ""
+            f": use {str(path.parent)!r}" if (path.parent / "summary.json").exists() else ""
         )
     if open_runs := unfinished([path]):
         return f"{path} holds no finished run: {open_runs[0]} has no summary.json with a step yet; {expected}"
     if trials := [folder for folder, kind in folders_below(path) if kind == "tuning"]:
-        return f"{path} holds no run but trials of a tuning; to compare these write {str(trials[0])!r}"
+        return f"{path} holds only tuning trials; to compare them, use {str(trials[0])!r}"
     if path.parent.name == "retimed":
-        return f"{path} is a re-timing of a run; {expected}: write {str(path.parent.parent)!r}"
+        return f"{path} is a retiming of a run; {expected}: use {str(path.parent.parent)!r}"
     return f"{path} holds no run; {expected}"

@@ -1,7 +1,7 @@
-"""The door for what a run folder holds: files are read, checked against what simdist writes, and else refused by name.
+"""Schemas and validating readers for the files of a run folder.
 
-Folders are edited by hand, cut short by full disks, and come from strangers. What has passed here has the types that
-the other modules rely on; keys that nobody here knows pass as they are.
+Run folders may be edited by hand, truncated by a full disk, or come from untrusted sources. These readers check the
+types that other modules rely on and name the file and key in their errors. Unknown keys are passed through unchanged.
 """
 
 from __future__ import annotations
@@ -29,27 +29,27 @@ from simdist.settings import Settings
 
 Column: TypeAlias = "NDArray[np.float64]"
 
-#: what every step has; the others may not have been measured
+#: columns with a value in every row; the others may be unmeasured
 WHOLE_COLUMNS = tuple(name for name, column in COLUMNS.items() if column.needed == "every row")
 
-#: what a column of 64-bit integers holds
-_MOST = 2**63 - 1
-Count: TypeAlias = Annotated[int, Field(ge=0, le=_MOST)]
+#: largest int64
+_INT64_MAX = 2**63 - 1
+Count: TypeAlias = Annotated[int, Field(ge=0, le=_INT64_MAX)]
 Amount: TypeAlias = Annotated[float, Field(ge=0, le=1e30)]
 
 
 class Saved(Settings):
-    """A file's known keys. Any may be missing, as folders of earlier versions lack some."""
+    """Base schema for stored files; unknown keys are allowed, and keys that older versions lack have defaults."""
 
     model_config = ConfigDict(extra="allow", strict=True)
 
 
 class Summary(Saved):
-    """``summary.json``."""
+    """Schema of ``summary.json``."""
 
     status: str = ""
     engine: str = ""
-    workers: Annotated[int, Field(ge=1, le=_MOST)] = 1
+    workers: Annotated[int, Field(ge=1, le=_INT64_MAX)] = 1
     steps: Count = 0
     final_train_loss: float | None = None
     final_val_loss: float | None = None
@@ -63,28 +63,28 @@ class Summary(Saved):
 
 
 class ArithmeticChange(Saved):
-    """An item of ``arithmetic_changes``."""
+    """A change of numerics fingerprint on resume; an item of ``arithmetic_changes`` in ``environment.json``."""
 
     after_step: Count
     arithmetic: dict[str, Any]
 
 
 class CodeChange(Saved):
-    """An item of ``code_changes``."""
+    """A change of user code on resume; an item of ``code_changes`` in ``environment.json``."""
 
     after_step: Count
     files: list[str]
 
 
 class NumericsChange(Saved):
-    """An item of ``numerics_changes``."""
+    """A change of numerics revision on resume; an item of ``numerics_changes`` in ``environment.json``."""
 
     after_step: Count
     revision: Count
 
 
 class Environment(Saved):
-    """``environment.json``."""
+    """Schema of ``environment.json``."""
 
     format_version: Count = 0
     numerics_revision: Count = 0
@@ -98,13 +98,13 @@ class Environment(Saved):
 
 
 class Section(Saved):
-    """A section of ``scenario.yaml``, whatever it chooses."""
+    """Schema of a ``scenario.yaml`` section that selects an implementation by name."""
 
     name: str = ""
 
 
 class SavedScenario(Saved):
-    """``scenario.yaml`` and ``network.yaml`` as plain data: what they name is not loaded."""
+    """Schema of ``scenario.yaml`` and ``network.yaml`` that loads none of the code or files they refer to."""
 
     seed: Count = 0
     label: str | None = None
@@ -117,49 +117,56 @@ class SavedScenario(Saved):
     overlap: dict[str, Any] = Field(default_factory=dict)
 
 
+class SavedSweep(Saved):
+    """Schema of ``sweep.yaml``: the methods and the values that are swept."""
+
+    methods: dict[str, Any] = Field(default_factory=dict)
+    over: dict[str, list[Any]] = Field(default_factory=dict)
+
+
 def damaged(path: Path, why: object) -> InputError:
-    """Return the refusal of a file."""
+    """Build the error for a result file that cannot be read."""
     return InputError(f"cannot read {path}: {why}; run it again, or leave this folder out")
 
 
 def read_json(path: Path, model: type[Saved]) -> dict[str, Any]:
-    """Return the object in a JSON file, as it stands there.
+    """Read a JSON object, validate it against ``model``, and return it unchanged.
 
     Raises:
-        InputError: naming the file, and the key that is wrong.
+        InputError: if the file is unreadable or invalid; the message names the file and key.
     """
-    text = _text(path)
+    text = _read_text(path)
     try:
-        found = json.loads(text)
+        data = json.loads(text)
     except (ValueError, RecursionError) as error:
         raise damaged(path, error) from error
-    if isinstance(found, dict):
-        check_format(path, found)
-    return _checked(path, found, model)
+    if isinstance(data, dict):
+        check_format(path, data)
+    return _validate(path, data, model)
 
 
 def read_yaml(path: Path, model: type[Saved] = SavedScenario) -> dict[str, Any]:
-    """Return the keys and values in a YAML file, as they stand there.
+    """Read a YAML mapping, validate it against ``model``, and return it unchanged.
 
     Raises:
-        InputError: naming the file, and the key that is wrong.
+        InputError: if the file is unreadable or invalid; the message names the file and key.
     """
-    text = _text(path)
+    text = _read_text(path)
     try:
-        found = copy.deepcopy(_parsed(text))
+        data = copy.deepcopy(_parse_yaml(text))
     except (ValueError, RecursionError) as error:
         raise damaged(path, error) from error
-    return _checked(path, found, model)
+    return _validate(path, data, model)
 
 
 @lru_cache(maxsize=64)
-def _parsed(text: str) -> Any:
-    """Parse YAML: the runs of a sweep were re-timed under the same networks, and parsing takes most of the reading."""
+def _parse_yaml(text: str) -> Any:
+    """Parse YAML; cached because parsing dominates loading and a sweep's runs share their network files."""
     return parse(text, "its text")
 
 
-def _text(path: Path) -> str:
-    if not path.is_file():  # a pipe would be waited for
+def _read_text(path: Path) -> str:
+    if not path.is_file():  # reading a named pipe would block
         raise damaged(path, "there is no such file")
     try:
         return path.read_text(encoding="utf-8")
@@ -167,7 +174,7 @@ def _text(path: Path) -> str:
         raise damaged(path, error) from error
 
 
-def _checked(path: Path, found: Any, model: type[Saved]) -> dict[str, Any]:
+def _validate(path: Path, found: Any, model: type[Saved]) -> dict[str, Any]:
     if not isinstance(found, dict):
         raise damaged(path, f"expected keys and values, got {type(found).__name__}")
     try:
@@ -181,29 +188,29 @@ def _checked(path: Path, found: Any, model: type[Saved]) -> dict[str, Any]:
 
 
 def sha256_of(data: Any) -> str:
-    """Return a hash of a scenario as plain data, which no order of keys and no way of writing them changes.
+    """Hash a scenario given as plain data, independently of key order and YAML formatting.
 
-    Its ``label`` has no part in it: a method may be named after its runs are done.
+    ``label`` is excluded, so that a method can be renamed after its runs are done.
     """
     if isinstance(data, Mapping):
         data = {key: value for key, value in data.items() if key != "label"}
-    return hashlib.sha256(repr(_ordered(data)).encode()).hexdigest()
+    return hashlib.sha256(repr(_sort_keys(data)).encode()).hexdigest()
 
 
-def _ordered(value: Any) -> Any:
+def _sort_keys(value: Any) -> Any:
     if isinstance(value, Mapping):
-        return sorted((str(key), _ordered(item)) for key, item in value.items())
-    return [_ordered(item) for item in value] if isinstance(value, list) else value
+        return sorted((str(key), _sort_keys(item)) for key, item in value.items())
+    return [_sort_keys(item) for item in value] if isinstance(value, list) else value
 
 
 # --- tables -----------------------------------------------------------------------------------------------------------
 
 
 def read_table(path: Path, columns: Sequence[str] | None = None) -> Any:
-    """Return a Parquet file as a pyarrow table, all columns or the named ones.
+    """Read all or the given columns of a Parquet file as a pyarrow table.
 
     Raises:
-        InputError: for a damaged file, or one without these columns.
+        InputError: if the file is missing or damaged, or lacks a requested column.
     """
     if not path.is_file():
         raise damaged(path, "there is no such file")
@@ -218,14 +225,14 @@ def read_table(path: Path, columns: Sequence[str] | None = None) -> Any:
 
 
 def numbers(path: Path, table: Any, name: str, whole: bool = False) -> Column:
-    """Return a column of a table as float64; what is null is NaN.
+    """Return a table column as a float64 array, with NaN for nulls.
 
     Args:
-        path: of the table, for messages.
-        whole: every row must have a finite number that is not negative.
+        path: the table's file, for error messages.
+        whole: require a finite, nonnegative value in every row.
 
     Raises:
-        InputError: for a column of something else.
+        InputError: if the column is not numeric or violates ``whole``.
     """
     column = table[name]
     if not (is_number(column.type) or pyarrow.types.is_null(column.type)):
@@ -240,15 +247,15 @@ def numbers(path: Path, table: Any, name: str, whole: bool = False) -> Column:
 
 
 def is_number(kind: Any) -> bool:
-    """Whether an Arrow type is one of numbers."""
+    """Return whether an Arrow type is an integer or floating-point type."""
     return bool(pyarrow.types.is_integer(kind) or pyarrow.types.is_floating(kind))
 
 
 def read_steps(path: Path) -> dict[str, Column]:
-    """Return the columns of ``steps.parquet``, each of shape [recorded steps]; what was not measured is NaN.
+    """Return the columns of ``steps.parquet``, each of shape [recorded steps], with NaN for unmeasured values.
 
     Raises:
-        InputError: for a table that no run writes.
+        InputError: if the table is empty, lacks required columns or has invalid values.
     """
     table = read_table(path)
     if missing := {name for name, column in COLUMNS.items() if column.needed != "nothing"} - set(table.column_names):
@@ -256,11 +263,11 @@ def read_steps(path: Path) -> dict[str, Column]:
     if table.num_rows == 0:
         raise damaged(path, "it has no steps")
     unmeasured = np.full(table.num_rows, np.nan)
-    found = {
+    columns = {
         name: numbers(path, table, name, whole=name in WHOLE_COLUMNS) if name in table.column_names else unmeasured
         for name in COLUMNS
     }
     for name in ("step", "simulated_seconds", "sent_bytes_total"):
-        if np.any(np.diff(found[name]) < 0):
-            raise damaged(path, f"{name}: got rows out of order; expected it to rise from step to step")
-    return found
+        if np.any(np.diff(columns[name]) < 0):
+            raise damaged(path, f"{name}: got rows out of order; expected values that never decrease")
+    return columns

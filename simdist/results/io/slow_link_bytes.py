@@ -40,7 +40,7 @@ def recover_slow_link_bytes(folder: Path, scenario: Mapping[str, Any], steps: in
     try:
         with reading():
             return _recover(folder, scenario, steps)
-    except (ValueError, LookupError, TypeError, ArithmeticError):  # the rest of such a folder is still worth reporting
+    except (ValueError, LookupError, TypeError, ArithmeticError):  # the rest of the run can still be reported
         return None
 
 
@@ -51,7 +51,7 @@ def _recover(folder: Path, scenario: Mapping[str, Any], steps: int) -> Column | 
     WORKERS.check(mesh.workers, "mesh")
     topology = topologies.get(scenario["network"]["topology"]).model_validate(scenario["network"])
     network = topology.network(mesh.workers)
-    # Overlap decides which collectives are fused, and so which algorithm a profile chooses; compute speed does not.
+    # Overlap determines which collectives are fused, and so which algorithm is selected. Compute speed is irrelevant.
     section = scenario.get("overlap") or {"policy": "none"}
     overlap = overlaps.get(section["policy"]).model_validate(section)
     compute = ComputeModel(1.0, (1.0,) * mesh.workers)
@@ -79,7 +79,7 @@ def _list_step_entries(program: ProgramFile, ledger: Ledger) -> Iterator[tuple[i
 
 
 def _list_worker_entries(transcript: Transcript, ledger: Ledger, planner: Planner) -> Iterator[tuple[int, Entry]]:
-    """Yield each transfer with the step of its sender, or of the first member of its group."""
+    """Yield (step, ledger entry) per transfer, using the step of the sender or of the collective's group rank 0."""
     for worker, waves in enumerate(transcript.asked):
         step = 1
         for turn, wave in enumerate(waves):

@@ -1,7 +1,7 @@
-"""Where results land: a folder of this machine, or a URL with a local folder in front of it.
+"""Output locations: a local folder, or a remote URL with a local staging folder.
 
-A command writes to the local folder. What is complete is brought to the URL: after each checkpoint of a run, after
-each run of a sweep, and at the end, however that comes.
+Commands always write locally. For a URL, completed files are uploaded after each checkpoint, after each run of a sweep,
+and when the command ends, even on failure.
 """
 
 from __future__ import annotations
@@ -20,16 +20,18 @@ from simdist.machine.tempdirs import keep, own_folder
 from simdist.results.io.output_folder import kind_of
 from simdist.results.io.schemas import Summary, read_json
 
-#: the files of each run in a sweep that tell whether it is finished
-_MARKS = ("sweep.yaml", "scenario.yaml", "environment.json", "summary.json")
+#: the files needed to determine which runs of a sweep are finished
+_STATUS_FILES = ("sweep.yaml", "scenario.yaml", "environment.json", "summary.json")
 
 
 class Landing:
-    """A place for results, as :func:`landing` and :func:`fetched` make it.
+    """A local results folder and the optional URL that it is uploaded to.
+
+    Created by :func:`landing` and :func:`fetched`.
 
     Attributes:
-        folder: where to write; None leaves the choice to who writes.
-        url: where it is to end up; None: in the folder.
+        folder: the local folder to write to; None lets the command choose.
+        url: the upload destination; None if the results stay local.
     """
 
     def __init__(
@@ -38,17 +40,17 @@ class Landing:
         self.folder = folder
         self.url = url
         self._tell = tell
-        # what has not travelled yet: the runs of a sweep, or all that there is as "."
-        self._due: set[str] = set()
+        # names that still need uploading: runs of a sweep, or "." for the whole folder
+        self._pending: set[str] = set()
 
     @property
     def here(self) -> Path:
-        """The folder, where there is one: for results that are fetched, and wherever a place was given."""
+        """The local folder, which must be set; it always is for fetched results or an explicit location."""
         assert self.folder is not None
         return self.folder
 
     def shown(self, text: str | Path) -> str:
-        """Return a text that speaks of the URL in place of the folder in front of it."""
+        """Return ``text`` with paths in the staging folder replaced by their URLs, with credentials redacted."""
         if self.url is None:
             return str(text)
         path, mark, query = redact(self.url).partition("?")
@@ -56,87 +58,89 @@ class Landing:
         return re.sub(local_path, lambda match: f"{path.rstrip('/')}{match[1]}{mark}{query}", str(text))
 
     def publish(self, changed: Path) -> None:
-        """Bring to the URL what is complete, while work goes on; what cannot travel now is told, and travels later.
+        """Upload a completed result while the command runs; on failure, warn and retry with the next upload.
 
         Args:
-            changed: a file or folder in :attr:`folder` that is complete.
+            changed: a completed file or folder inside :attr:`folder`.
         """
         if self.url is None or self.folder is None:
             return
         whole = kind_of(self.folder) != "sweep"
-        self._due.add("." if whole else changed.relative_to(self.folder).parts[0])
+        self._pending.add("." if whole else changed.relative_to(self.folder).parts[0])
         try:
             self.push()
         except SimdistError as error:
-            keep(self.folder.parent)  # it is the only copy
-            self._tell(f"{error}. Work goes on; it is tried again when more is complete, and at the end")
+            keep(self.folder.parent)  # the staging folder holds the only copy
+            self._tell(f"{error}. Continuing; the upload is retried with the next results and at the end")
 
     def push(self, *, mirror: bool = True) -> None:
-        """Bring to the URL what has not travelled yet.
+        """Upload all pending files.
 
         Args:
-            mirror: whether files that are gone here go there, too.
+            mirror: also delete remote files that no longer exist locally.
 
         Raises:
-            RunError: when it could not be written.
+            RunError: if the upload fails.
         """
         if self.url is None or self.folder is None:
             return
-        if self._due:
+        if self._pending:
             check_taken(self.url)
-        for name in sorted(self._due):
+        for name in sorted(self._pending):
             here = self.folder / name
             if here.is_dir():
                 push(here, self.url, mirror=mirror, below=name)
             elif here.is_file():
                 push_file(here, self.url, below=name)
-            self._due.discard(name)
+            self._pending.discard(name)
 
     def everything(self) -> None:
-        """Note that all there is may have changed."""
+        """Mark the whole folder as pending upload."""
         if self.folder is None or not self.folder.is_dir():
             return
         if kind_of(self.folder) == "run":
-            self._due = {"."}
+            self._pending = {"."}
         else:
-            self._due = {path.name for path in self.folder.iterdir() if not path.name.startswith(".")}
+            self._pending = {path.name for path in self.folder.iterdir() if not path.name.startswith(".")}
 
 
 @contextmanager
 def landing(
     out: str | None, kind: Literal["run", "sweep"], tell: Callable[[str], None] = lambda text: None
 ) -> Iterator[Landing]:
-    """Hold a place for new results while they are made.
+    """Yield the output location for new results, and upload them on exit if ``out`` is a URL.
 
     Args:
-        out: a folder or a URL, as ``--out`` gives it; None: no preference.
-        tell: takes a line of news for the user.
+        out: the folder or URL given by ``--out``; None lets the command choose.
+        tell: callback for messages to the user.
 
     Raises:
-        InputError: for a URL that cannot be used, or that holds something.
-        RunError: when results could not be brought to the URL; they are kept on this machine.
+        InputError: if the URL is unusable or already holds other results.
+        RunError: if the upload fails; the results are then kept locally.
     """
     if out is None or not is_url(out):
         yield Landing(None if out is None else Path(out))
         return
     if out.startswith("memory:"):
-        raise InputError(f"--out: got {out!r}, whose results would go with this command; expected another URL")
-    begun = claim_url(out, kind)
+        raise InputError(
+            f"--out: got {out!r}, whose results would be lost when this command exits; expected another URL"
+        )
+    resuming = claim_url(out, kind)
 
     def prepare(folder: Path) -> None:
-        if not begun:
+        if not resuming:
             return
-        # which runs are finished, without what they recorded; all of the others, as they go on
-        pull(out, folder, lambda name: name.rpartition("/")[2] in _MARKS)
+        # Download only the status files of finished runs, but all files of the runs to be resumed.
+        pull(out, folder, lambda name: name.rpartition("/")[2] in _STATUS_FILES)
         for point in folder.glob("*/scenario.yaml"):
-            if not _finished(point.parent):
+            if not _is_finished(point.parent):
                 pull(out, point.parent, below=point.parent.name)
 
-    with _staged(out, tell, prepare, mirror=True, wholly=kind == "run") as place:
-        yield place
+    with _staged(out, tell, prepare, mirror=True, wholly=kind == "run") as location:
+        yield location
 
 
-def _finished(run: Path) -> bool:
+def _is_finished(run: Path) -> bool:
     try:
         return read_json(run / "summary.json", Summary).get("status") == "done"
     except InputError:
@@ -147,16 +151,16 @@ def _finished(run: Path) -> bool:
 def fetched(
     where: str, tell: Callable[[str], None] = lambda text: None, *, checkpoints: bool = False
 ) -> Iterator[Landing]:
-    """Hold a copy of the results at a URL, and bring back there what is added; a folder stays where it is.
+    """Yield a local copy of existing results at a URL, and upload changes on exit; a folder is used in place.
 
     Args:
         where: a folder or a URL.
-        tell: takes a line of news for the user.
-        checkpoints: whether these are needed, too; then files that are deleted here are deleted there.
+        tell: callback for messages to the user.
+        checkpoints: also download checkpoints, and mirror local deletions to the URL.
 
     Raises:
-        InputError: for a URL that cannot be read, or with nothing there.
-        RunError: when changes could not be brought back; they are kept on this machine.
+        InputError: if the URL is unreadable or empty.
+        RunError: if the upload fails; the changes are then kept locally.
     """
     if not is_url(where):
         yield Landing(Path(where))
@@ -164,69 +168,69 @@ def fetched(
 
     def prepare(folder: Path) -> None:
         pull(where, folder, lambda name: checkpoints or "checkpoints" not in name.split("/"))
-        if checkpoints:  # it goes on there
+        if checkpoints:  # the run will be resumed, so become the URL's writer
             take(where)
 
-    with _staged(where, tell, prepare, mirror=checkpoints, wholly=True) as place:
-        yield place
+    with _staged(where, tell, prepare, mirror=checkpoints, wholly=True) as location:
+        yield location
 
 
 @contextmanager
 def all_fetched(
     where: Sequence[str], out: Path | None, tell: Callable[[str], None] = lambda text: None
 ) -> Iterator[tuple[list[Path], Callable[[str | Path], str]]]:
-    """Hold copies of several results (see :func:`fetched`): yield their folders, and how a path is shown.
+    """Apply :func:`fetched` to several locations; yield their local folders and a function mapping paths to URLs.
 
     Args:
-        out: where the outcome goes; needed where several URLs have no folder in common.
+        out: the output folder; required if there are several locations and any is a URL.
 
     Raises:
-        InputError: as :func:`fetched`, or for several places without ``out``.
+        InputError: as :func:`fetched`, or if ``out`` is required but missing.
         RunError: as :func:`fetched`.
     """
     if len(where) > 1 and out is None and any(map(is_url, where)):
-        raise InputError(f"got {len(where)} places, some of them URLs, without --out; expected --out DIR")
+        raise InputError(f"got {len(where)} locations, some of them URLs, without --out; expected --out DIR")
     with ExitStack() as stack:
-        places = [stack.enter_context(fetched(each, tell)) for each in where]
+        locations = [stack.enter_context(fetched(each, tell)) for each in where]
 
         def shown(text: str | Path) -> str:
-            for place in places:
-                text = place.shown(text)
+            for location in locations:
+                text = location.shown(text)
             return str(text)
 
-        yield [place.here for place in places], shown
+        yield [location.here for location in locations], shown
 
 
 @contextmanager
 def _staged(
     url: str, tell: Callable[[str], None], prepare: Callable[[Path], None], *, mirror: bool, wholly: bool
 ) -> Iterator[Landing]:
-    """Hold a local folder in front of a URL and push it at the end; it is kept where something could not travel."""
-    with own_folder() as above:
-        # tables name a run by its folder
-        place = Landing(above / (get_basename(url) or "results"), url, tell)
+    """Yield a temporary staging folder for a URL and upload it on exit; keep the folder if the upload fails."""
+    with own_folder() as temp_dir:
+        # keep the URL's base name, because tables name runs by their folder
+        location = Landing(temp_dir / (get_basename(url) or "results"), url, tell)
 
         def land() -> str:
-            """Push; return what went wrong, or nothing."""
+            """Upload the results; return an error message, or an empty string on success."""
             if wholly:
-                place.everything()
+                location.everything()
             try:
-                place.push(mirror=mirror)
+                location.push(mirror=mirror)
             except SimdistError as error:
-                keep(above)
-                return f"{error}. The results are kept in {place.here}"
-            shutil.rmtree(above, ignore_errors=True)  # at once: it may have been kept for a while
+                keep(temp_dir)
+                return f"{error}. The results are kept in {location.here}"
+            shutil.rmtree(temp_dir, ignore_errors=True)  # explicitly, because an earlier failure may have called keep()
             return ""
 
-        prepare(place.here)
+        prepare(location.here)
         try:
-            yield place
+            yield location
         except BaseException as error:
-            news = land()
+            failure = land()
             if isinstance(error, (SimdistError, KeyboardInterrupt)):
-                raise type(error)("\n".join(filter(None, [place.shown(str(error)), news]))) from error
-            if news:
-                tell(news)
+                raise type(error)("\n".join(filter(None, [location.shown(str(error)), failure]))) from error
+            if failure:
+                tell(failure)
             raise
-        if news := land():
-            raise RunError(news)
+        if failure := land():
+            raise RunError(failure)

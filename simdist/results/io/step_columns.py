@@ -1,4 +1,4 @@
-"""The columns of ``steps.parquet``, declared once: writers, readers, re-timings and trackers follow from this."""
+"""The column definitions of ``steps.parquet``, shared by writers, readers, retiming and trackers."""
 
 from __future__ import annotations
 
@@ -6,13 +6,13 @@ from typing import Literal, NamedTuple
 
 
 class StepColumn(NamedTuple):
-    """A column.
+    """The definition of one ``steps.parquet`` column.
 
     Attributes:
-        chart: the name that charts usually give it.
-        needed: what a run that is not damaged has: a value in ``every row``, or at least the ``column``. A new column
-            needs ``nothing``, as runs of earlier versions lack it; it reads as not measured there.
-        type: Arrow's.
+        chart: the metric name used by experiment trackers.
+        needed: the requirement on a valid file: a value in ``every row``, just the ``column``, or ``nothing``. New
+            columns must use ``nothing``, because older runs lack them; they then read as not measured.
+        type: the Arrow type name.
     """
 
     chart: str
@@ -24,10 +24,10 @@ COLUMNS = {
     "step": StepColumn("step", "every row", "int64"),
     "train_loss": StepColumn("train/loss", "column"),
     "val_loss": StepColumn("val/loss", "column"),
-    # the mean of what each replica has by itself, with evaluation.of both; else null
+    # mean of the replicas' individual losses if evaluation.of is "both"; else null
     "val_loss_each": StepColumn("val/loss_each"),
     "lr": StepColumn("train/lr", "column"),
-    # of the mean gradient before it is clipped; null without clip_grad_norm
+    # norm of the mean gradient before clipping; null without clip_grad_norm
     "grad_norm": StepColumn("train/grad_norm"),
     "simulated_seconds": StepColumn("time/simulated_seconds", "every row"),
     "compute_seconds": StepColumn("time/compute_seconds", "every row"),
@@ -37,7 +37,7 @@ COLUMNS = {
     "sent_bytes_per_worker": StepColumn("sent/bytes_per_worker", "every row"),
     "wall_seconds": StepColumn("time/wall_seconds", "column"),
 }
-#: how a step's time is spent: the first two add up to it, the third is part of the first
+#: step time breakdown: the first two sum to the step time, and the third is part of the first
 SPLIT = ("compute_seconds", "exposed_comm_seconds", "hidden_comm_seconds")
-#: what clocks tell by these names, and a re-timing replaces
+#: the columns that clocks provide under the same names and that a retiming replaces
 TIMES = ("simulated_seconds", *SPLIT)

@@ -1,6 +1,6 @@
-"""``tuning.json``: how the settings of a study's methods were chosen, on seeds that its report does not use.
+"""Reader for ``tuning.json``, which records how a study's hyperparameters were tuned on separate seeds.
 
-What lies beside it are trials. They are no result, and compared only where their folder itself is asked for.
+The runs next to that file are tuning trials. Reports include them only if given the tuning folder itself.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ from simdist.results.config_diff import canonical
 from simdist.results.io.run_reader import TUNING, folders_below
 from simdist.results.io.schemas import Saved, read_json, read_yaml
 
-#: how the name of a study's small form ends
+#: name suffix of a study's reduced (quick) version
 SMALL = "-quick"
 
 
 class Trial(Saved):
-    """One setting that was tried, with a final loss for each of its seeds; null where it diverged."""
+    """One hyperparameter setting that was tried, with its final loss per seed (None if diverged)."""
 
     changes: dict[str, Any]
     seeds: list[int] = Field(default_factory=list)
@@ -36,7 +36,7 @@ class Trial(Saved):
 
 
 class Tuned(Saved):
-    """A method's trials, the values that were chosen, and whether better ones were looked for on both sides."""
+    """The tuning result of one method: its trials, the chosen values, and whether the grid brackets each value."""
 
     chosen: dict[str, Any]
     bracketed: dict[str, bool] = Field(default_factory=dict)
@@ -44,23 +44,25 @@ class Tuned(Saved):
 
     @property
     def best(self) -> Trial | None:
-        """The trial whose values were chosen; None while the search goes on."""
+        """The trial with the chosen values; None while tuning is in progress."""
         return next((one for one in self.trials if canonical(one.changes) == canonical(self.chosen)), None)
 
     @property
     def level(self) -> list[Trial]:
-        """The trials that the chosen one leads by no more than this lead differs between seeds (its deviation)."""
-        return [one for one in self.trials if self.best is not None and one is not self.best and _level(self.best, one)]
+        """The other trials that trail the best by at most one standard deviation of the per-seed differences."""
+        return [
+            one for one in self.trials if self.best is not None and one is not self.best and _is_tied(self.best, one)
+        ]
 
     @property
     def known(self) -> bool:
-        """Whether the chosen values are better than those on all sides, for what a few seeds can tell."""
+        """Whether the optimum is clear: tried on several seeds, bracketed on all sides, and not tied with any trial."""
         tried = self.best is not None and len(self.best.seeds) > 1
         return tried and all(self.bracketed.values()) and not self.level
 
 
 class TuningFile(Saved):
-    """``tuning.json``."""
+    """Schema of ``tuning.json``."""
 
     metric: str = "final_val_loss"
     methods: dict[str, Tuned] = Field(default_factory=dict)
@@ -68,11 +70,11 @@ class TuningFile(Saved):
 
 @dataclass(frozen=True)
 class Tuning:
-    """One ``tuning.json``.
+    """A loaded ``tuning.json`` file.
 
     Attributes:
         path: the file.
-        found: what it says.
+        found: its parsed contents.
     """
 
     path: Path
@@ -86,12 +88,12 @@ class Tuning:
     def rows(self) -> Iterator[tuple[str, Trial, bool, float]]:
         """Yield (method, trial, whether it was chosen, its mean loss), each method's best trial first."""
         for label, tuned in self.found.methods.items():
-            for trial in sorted(tuned.trials, key=_mean):
-                yield label, trial, trial is tuned.best, _mean(trial)
+            for trial in sorted(tuned.trials, key=_mean_loss):
+                yield label, trial, trial is tuned.best, _mean_loss(trial)
 
     @property
     def open_ends(self) -> list[str]:
-        """Say which chosen values are the first or the last that were tried."""
+        """Descriptions of the chosen values that lie on the edge of the tuning grid."""
         return [
             f"{label} ({setting_words({key: tuned.chosen.get(key)})})"
             for label, tuned in self.found.methods.items()
@@ -101,33 +103,33 @@ class Tuning:
 
 
 def tunings(paths: Sequence[Path]) -> list[Tuning]:
-    """Read every ``tuning.json`` at or below some folders.
+    """Load every ``tuning.json`` at or below ``paths``.
 
     Raises:
-        InputError: for one that is damaged.
+        InputError: if a file is damaged.
     """
     files = dict.fromkeys(folder / TUNING for path in paths for folder, kind in folders_below(path) if kind == "tuning")
     return [Tuning(file, TuningFile.model_validate(read_json(file, TuningFile))) for file in files]
 
 
 def small_study(run: Path) -> str:
-    """Return the name of the study that a run is of, if that is the small form of another; else nothing."""
+    """Return the name of the run's study if that is a quick version, else an empty string."""
     file = run.parent.parent / "study.yaml"
     try:
         name = str(read_yaml(file).get("name")) if file.exists() else ""
-    except InputError:  # a broken one: a caution is no reason to show nothing
+    except InputError:  # only a caveat depends on this file, so do not fail the report
         return ""
     return name if name.endswith(SMALL) else ""
 
 
-def _level(best: Trial, other: Trial) -> bool:
+def _is_tied(best: Trial, other: Trial) -> bool:
     losses = dict(zip(best.seeds, best.losses, strict=False))
     both = [(losses.get(seed), loss) for seed, loss in zip(other.seeds, other.losses, strict=False)]
     leads = [second - first for first, second in both if first is not None and second is not None]
-    # a setting that was hopeless on the first seed has no other
+    # a setting that did very badly on the first seed is not run on others
     return len(leads) > 1 and statistics.fmean(leads) <= statistics.stdev(leads)
 
 
-def _mean(trial: Trial) -> float:
+def _mean_loss(trial: Trial) -> float:
     losses = [math.inf if loss is None else loss for loss in trial.losses]
     return interval(losses).mean if losses and trial.status == "done" else math.inf

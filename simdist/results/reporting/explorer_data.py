@@ -1,6 +1,6 @@
-"""What the page's own script draws (``templates/report.js``): curves over any axis and network, and a step's inside.
+"""Data for the report's interactive charts (``templates/report.js``): loss curves and the step breakdown.
 
-The static figures stay for paper, and for browsers without JavaScript.
+The static figures remain for printing and for browsers without JavaScript.
 """
 
 from __future__ import annotations
@@ -22,18 +22,18 @@ from simdist.results.io.run_reader import Run, bandwidth_of
 from simdist.results.io.schemas import Column
 from simdist.results.reporting.step_timeline import inside_step
 
-#: the figures that the curves stand for on a screen
+#: static figures that the interactive curves replace on screen
 REPLACED = ("loss_vs_steps", "loss_vs_bytes", "loss_vs_time")
-#: points of a curve, and rows of a ledger, beyond which nobody sees more
+#: maximum numbers of points per curve and of ledger rows
 POINTS, ROWS = 300, 400
 LEDGER = ("purpose", "axis", "tensor", "codec")
 
 
 def explorer(comparison: Comparison) -> dict[str, Any]:
-    """Return plain data, ready for JSON: ``curves``, and ``steps``, an item for each shown method."""
+    """Return JSON data for the interactive charts: loss ``curves``, and a step breakdown per method in ``steps``."""
     return {
         "curves": _curves(comparison),
-        "steps": [{"name": label, **_inside(run)} for label, run in comparison.first_seeds.items()],
+        "steps": [{"name": label, **_step_breakdown(run)} for label, run in comparison.first_seeds.items()],
     }
 
 
@@ -48,21 +48,23 @@ def _curves(comparison: Comparison) -> dict[str, Any]:
     styles = styles_of(comparison)
 
     def line(method: Method) -> dict[str, Any]:
-        steps, losses = curve(method, own, kind, lambda one: one["step"])
-        sent, _ = curve(method, own, kind, lambda one: one["sent_bytes_total"])
-        seconds = [curve(method, tables, kind, lambda one: one["simulated_seconds"])[0] for tables in networks.values()]
-        slow = curve(method, slow_links, kind, lambda one: one["slow_link_bytes"])[0]
+        steps, losses = curve(method, own, kind, lambda columns: columns["step"])
+        sent, _ = curve(method, own, kind, lambda columns: columns["sent_bytes_total"])
+        seconds = [
+            curve(method, tables, kind, lambda columns: columns["simulated_seconds"])[0] for tables in networks.values()
+        ]
+        slow = curve(method, slow_links, kind, lambda columns: columns["slow_link_bytes"])[0]
         keep = np.unique(np.linspace(0, len(steps) - 1, min(POINTS, len(steps))).astype(int))
         return {
             "name": method.label,
             "color": styles[method.label].color,
-            "dashes": _dashes(styles[method.label].dashes),
-            "loss": _plain(losses.mean[keep]),
-            "half": _plain(losses.half[keep]) if losses.count > 1 else None,
-            "steps": _plain(steps[keep]),
-            "bytes": _plain(sent[keep]),
-            "slowLinkBytes": _plain(slow[keep]) if comparison.uses_slow_links else None,
-            "seconds": [_plain(each[keep]) for each in seconds],
+            "dashes": _svg_dashes(styles[method.label].dashes),
+            "loss": _to_json(losses.mean[keep]),
+            "half": _to_json(losses.half[keep]) if losses.count > 1 else None,
+            "steps": _to_json(steps[keep]),
+            "bytes": _to_json(sent[keep]),
+            "slowLinkBytes": _to_json(slow[keep]) if comparison.uses_slow_links else None,
+            "seconds": [_to_json(each[keep]) for each in seconds],
         }
 
     return {
@@ -74,22 +76,24 @@ def _curves(comparison: Comparison) -> dict[str, Any]:
     }
 
 
-def _dashes(dashes: Any) -> Sequence[float]:
-    """Return matplotlib's dashes as SVG has them: lengths in widths of a line."""
+def _svg_dashes(dashes: Any) -> Sequence[float]:
+    """Convert a Matplotlib dash pattern, in line widths, to an SVG dash array for a 2-pixel line."""
     return [] if dashes == "-" else [2 * length for length in dashes[1]]
 
 
-def _plain(values: Column) -> list[float | None]:
-    """Return numbers in five digits; null for what is none."""
+def _to_json(values: Column) -> list[float | None]:
+    """Round values to five significant digits for JSON, with None for non-finite values."""
     return [float(f"{value:.5g}") if math.isfinite(value) else None for value in values.tolist()]
 
 
-def _inside(run: Run) -> dict[str, Any]:
+def _step_breakdown(run: Run) -> dict[str, Any]:
     rows: list[list[Any]] = []
     if (run.path / "ledger.parquet").exists():
         by = run.bytes_by(*LEDGER).items()
-        found: list[list[Any]] = [[traffic_name(purpose, ""), *names, round(size, 1)] for (purpose, *names), size in by]
-        rows, rest = found[:ROWS], found[ROWS:]
+        entries: list[list[Any]] = [
+            [traffic_name(purpose, ""), *names, round(size, 1)] for (purpose, *names), size in by
+        ]
+        rows, rest = entries[:ROWS], entries[ROWS:]
         if rest:
             rows.append([*("(other)" for _ in LEDGER), round(math.fsum(row[-1] for row in rest), 1)])
     rate = bandwidth_of(run.conditions)

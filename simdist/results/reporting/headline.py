@@ -1,4 +1,4 @@
-"""The short answer of a comparison: a two-sentence conclusion and one compact table."""
+"""The headline of a comparison: a two-sentence conclusion and one compact table."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""One self-contained HTML page and the figures it shows, from run or sweep folders."""
+"""Generation of the self-contained HTML report and its figures from run or sweep folders."""
 
 from __future__ import annotations
 
@@ -35,39 +35,40 @@ __all__ = ["Comparison", "compare", "data", "folder_for", "report", "tables", "w
 
 #: the first of these figures that can be drawn goes on the first screen
 _LEAD_FIGURES = ("time_vs_bandwidth", "nu_vs_rank", "loss_by_rank", "loss_vs_time", "loss_vs_steps")
-_OURS = '<meta name="generator" content="simdist report">'
+_GENERATOR_TAG = '<meta name="generator" content="simdist report">'
 
 
 def report(
     paths: Sequence[Path], out: Path | None = None, target: float | None = None, by: Sequence[str] | None = None
 ) -> Path:
-    """Compare the runs at or below the paths and write the page; see :func:`folder_for` for where.
+    """Compare the runs at or below ``paths``, write the HTML report and return its path.
 
     Args:
+        out: the output folder; see :func:`folder_for` for the default.
         target, by: see :func:`simdist.results.compare.comparison.compare`.
 
     Raises:
-        InputError: for paths without runs, or where the page would replace a file that is not ours.
+        InputError: if a path has no runs, or the report would overwrite a file that simdist did not write.
     """
     return write_report(compare(paths, target, by), folder_for(paths, out))
 
 
 def write_report(comparison: Comparison, folder: Path, used: UtilisationTable | None = None) -> Path:
-    """Write ``figures/`` (with ``tables.md``) and ``report.html`` into a folder and return the page's path.
+    """Write ``report.html`` and ``figures/`` (including ``tables.md``) to a folder; return the report's path.
 
     Args:
-        used: which bandwidth the shown methods need; None: the page does not say.
+        used: the shown methods' compute utilization by bandwidth; None omits those tables and figures.
 
     Raises:
-        InputError: when the folder cannot be written.
+        InputError: if the folder cannot be written.
     """
     used = used or UtilisationTable([], {})
     figures = draw_all(comparison, used)
     page = folder / "report.html"
     try:
-        if not page.exists():  # whoever comes next knows by it whose the figures are
+        if not page.exists():  # a placeholder marks the figures as simdist's if this is interrupted
             folder.mkdir(parents=True, exist_ok=True)
-            page.write_text(f"<!doctype html>{_OURS}<p>This report was not finished.", encoding="utf-8")
+            page.write_text(f"<!doctype html>{_GENERATOR_TAG}<p>This report was not finished.", encoding="utf-8")
         if used.rows:
             used.write(folder / "figures")
         images = {drawn.name: _embedded(drawn, folder / "figures") for drawn in figures if drawn.figure is not None}
@@ -82,21 +83,24 @@ def write_report(comparison: Comparison, folder: Path, used: UtilisationTable | 
 
 
 def folder_for(paths: Sequence[Path], out: Path | None) -> Path:
-    """Return where the report goes: ``out``, else the path itself if there is one, else the nearest common parent.
+    """Return the report's folder: ``out`` if given, else the only path, else the paths' nearest common parent.
 
     Raises:
-        InputError: when that is no folder of the runs, or the page would replace a file that is not ours.
+        InputError: if that is a file or the file system root, or the report would overwrite a symlink or a file that
+            simdist did not write.
     """
     folder = out or (paths[0] if len(paths) == 1 else Path(os.path.commonpath([path.resolve() for path in paths])))
     if folder.exists() and not folder.is_dir():
-        raise InputError(f"{folder} is a file; expected a folder for the report: write another one after --out")
+        raise InputError(f"{folder} is a file; expected a folder for the report: choose another --out")
     if folder.resolve() == Path(folder.anchor or "/").resolve():
-        raise InputError("these runs share no folder but the file system's root; say where to write with --out DIR")
+        raise InputError(
+            "the only folder that these runs share is the file system root; choose a folder with --out DIR"
+        )
     page = folder / "report.html"
     for place in (page, folder / "figures", *folder.glob("figures/*")):
-        if place.is_symlink():  # maybe a stranger's, to a file of yours
-            raise InputError(f"{place} is a link, and what it leads to would be overwritten; choose another --out")
-    ours = page.exists() and _OURS in page.read_text(encoding="utf-8", errors="replace")
+        if place.is_symlink():  # a folder from someone else could link to the user's files
+            raise InputError(f"{place} is a symlink, and its target would be overwritten; choose another --out")
+    ours = page.exists() and _GENERATOR_TAG in page.read_text(encoding="utf-8", errors="replace")
     for other in [page] if page.exists() else folder.glob("figures/*"):
         if not ours:
             raise InputError(f"{other} was not written by `simdist report`; move it away, or choose another --out")
@@ -104,41 +108,41 @@ def folder_for(paths: Sequence[Path], out: Path | None) -> Path:
 
 
 def tables(comparison: Comparison, used: UtilisationTable | None = None) -> list[Table]:
-    """Return all tables that have anything to say, the most important first."""
-    found = [winners(comparison), baseline_table(comparison), method_table(comparison)]
-    found += [*time_tables(comparison), setting_table(comparison)]
-    found += [*map(tuning_table, comparison.tunings), *(used.tables() if used else []), run_table(comparison)]
-    return [table for table in found if table.rows]
+    """Return all nonempty tables of the report, the most important first."""
+    candidates = [winners(comparison), baseline_table(comparison), method_table(comparison)]
+    candidates += [*time_tables(comparison), setting_table(comparison)]
+    candidates += [*map(tuning_table, comparison.tunings), *(used.tables() if used else []), run_table(comparison)]
+    return [table for table in candidates if table.rows]
 
 
 def shortened(table: Table, comparison: Comparison) -> Table:
-    """Return a table with three of the common bandwidths, as there is no room for all of them in a line."""
+    """Drop all but three of a table's bandwidth columns, so that it fits on a line."""
     return table.only({*table.header} - ({*comparison.networks} - {*comparison.places}))
 
 
 def data(comparison: Comparison, used: UtilisationTable | None = None) -> dict[str, Any]:
-    """Return the numbers of all tables, by their names, ready for JSON."""
+    """Return the report as JSON data: the experiment, conclusion, warnings, target and all tables by name."""
     target = comparison.target
-    found = {table.name: table.records() for table in tables(comparison, used)}
+    records = {table.name: table.records() for table in tables(comparison, used)}
     return {
         "experiment": describe_experiment(comparison),
         "conclusion": state_conclusion(comparison),
         "notices": [*comparison.notices(), *comparison.cautions],
         "target": {"loss": target.loss if target.exists else None, "kind": target.kind, "rule": target.rule},
         **{
-            name: [{title: _plain(value) for title, value in row.items()} for row in rows]
-            for name, rows in found.items()
+            name: [{title: _to_json(value) for title, value in row.items()} for row in rows]
+            for name, rows in records.items()
         },
     }
 
 
-def _plain(value: Any) -> Any:
-    """Return a value as JSON can hold it."""
+def _to_json(value: Any) -> Any:
+    """Convert infinity and NaN to strings, because JSON cannot represent them."""
     return str(value) if isinstance(value, float) and not math.isfinite(value) else value
 
 
 def _embedded(drawn: Drawn, folder: Path) -> str:
-    """Save a figure; return its SVG as a data address, so that the page needs no other file."""
+    """Save a figure and return its SVG as a data URL, so that the page is self-contained."""
     assert drawn.figure is not None
     _, svg = save(drawn.figure, folder / drawn.name)
     return "data:image/svg+xml;base64," + base64.b64encode(svg.read_bytes()).decode("ascii")
@@ -167,12 +171,12 @@ def _render(
         comparison=comparison,
         conditions=_flat_text(comparison.timed.conditions or {}),
         used=used,
-        differ=_differ(comparison.runs),
+        differ=_differences_table(comparison.runs),
         commands=_commands(comparison, folder),
         environment=_flat_text(redact_data(comparison.runs[0].environment)),
         notices=comparison.notices(folder),
         cautions=comparison.cautions,
-        losses=_meanings(comparison.runs),
+        losses=_loss_definitions(comparison.runs),
         explorer=explorer(comparison),
         replaced=REPLACED,
     )
@@ -199,8 +203,8 @@ def _title(comparison: Comparison) -> str:
     return f"{methods} on {each} emulated worker{'s' if workers != [1] else ''}"
 
 
-def _differ(runs: Sequence[Run]) -> Table:
-    """Return the settings that differ between runs, a row for each run: there are more runs than settings."""
+def _differences_table(runs: Sequence[Run]) -> Table:
+    """Tabulate the settings that differ, with one row per run because runs usually outnumber settings."""
     differ = settings_that_differ([run.scenario for run in runs])
     rows = [
         [run.label, *("–" if values[at] is None else str(values[at]) for values in differ.values())]
@@ -209,27 +213,33 @@ def _differ(runs: Sequence[Run]) -> Table:
     return Table("differ", "Settings that differ between the runs", ["run", *differ], rows if differ else [])
 
 
-def _meanings(runs: Sequence[Run]) -> dict[str, str]:
-    """Say what the losses in the table are, in the words of the runs' summaries."""
-    found = {}
+def _loss_definitions(runs: Sequence[Run]) -> dict[str, str]:
+    """Return the definitions of the final training and validation losses from the runs' summaries."""
+    definitions = {}
     for kind, key in (("Training loss", "final_train_loss_is"), ("Validation loss", "final_val_loss_is")):
-        told = dict.fromkeys(str(run.summary.get(key, "not recorded")) for run in runs if run.finished)
-        if told:
-            found[kind] = ", or ".join(told)
-    return found
+        texts = dict.fromkeys(str(run.summary.get(key, "not recorded")) for run in runs if run.finished)
+        if texts:
+            definitions[kind] = ", or ".join(texts)
+    return definitions
 
 
 def _commands(comparison: Comparison, folder: Path) -> list[str]:
     lines = []
     for run in comparison.runs:
-        again = Path("again", _slug(run.label))
-        lines.append(command("run", Path(os.path.relpath(run.path, folder), "scenario.yaml"), "--out", again))
-        alike = [one for one in run.retimed if all_but_bandwidth(one.conditions) == all_but_bandwidth(run.conditions)]
+        rerun = Path("again", _slug(run.label))
+        lines.append(command("run", Path(os.path.relpath(run.path, folder), "scenario.yaml"), "--out", rerun))
+        retimings = [
+            retiming
+            for retiming in run.retimed
+            if all_but_bandwidth(retiming.conditions) == all_but_bandwidth(run.conditions)
+        ]
         rates = dict.fromkeys(
-            _exact_rate(one.bandwidth) for one in alike if one.bandwidth != bandwidth_of(run.conditions)
+            _exact_rate(retiming.bandwidth)
+            for retiming in retimings
+            if retiming.bandwidth != bandwidth_of(run.conditions)
         )
         if rates:
-            lines.append(command("retime", again, "--over", f"network.bandwidth={','.join(rates)}"))
+            lines.append(command("retime", rerun, "--over", f"network.bandwidth={','.join(rates)}"))
     return [*lines, "simdist report again"]
 
 
@@ -246,7 +256,7 @@ def _flat_text(value: Mapping[str, Any], prefix: str = "") -> dict[str, str]:
     flat: dict[str, str] = {}
     for key, item in value.items():
         if item is None or item == []:
-            continue  # what is switched off says nothing
+            continue  # omit disabled settings
         if isinstance(item, Mapping):
             flat |= _flat_text(item, f"{prefix}{key}.")
         elif prefix + str(key) not in ("network.bandwidth", "network.mode"):

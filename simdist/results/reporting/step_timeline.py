@@ -1,4 +1,4 @@
-"""What ``trace.json`` tells about a step, small enough for a page: who computes when, and what links carry."""
+"""A compact summary of ``trace.json`` for the HTML report: one step's timeline and the load on each link."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ from simdist.results.figures.bytes import traffic_name
 from simdist.results.io.perfetto import LOAD, WAITS
 from simdist.results.io.schemas import Amount, Count, Saved, damaged, read_json
 
-#: what a page draws at most: workers, and spans of all of them
+#: maximum numbers of workers and of spans (over all workers) in the timeline
 WORKERS, SPANS = 8, 3000
-#: bytes of a trace that a page is worth waiting for
+#: size in bytes above which a trace is not loaded
 LARGEST = 50_000_000
 
 
 class Event(TypedDict, total=False):
-    """An event of Chrome's trace format: there may be a hundred thousand."""
+    """An event in Chrome's trace format; a TypedDict because a trace may hold 100,000 of them."""
 
     ph: str
     name: str
@@ -35,23 +35,23 @@ class Event(TypedDict, total=False):
 
 
 class Other(Saved):
-    """What we say beside the events."""
+    """Schema of the ``otherData`` section of ``trace.json``."""
 
     links: str = ""
     load: dict[str, Annotated[float, Field(ge=0, le=1e9)]] | None = Field(None, alias=LOAD)
 
 
 class Trace(Saved):
-    """``trace.json``."""
+    """Schema of ``trace.json``."""
 
     traceEvents: list[Event] = Field(default_factory=list)
     otherData: Other = Field(default_factory=Other)
 
 
 def inside_step(path: Path) -> dict[str, Any]:
-    """Return what a page draws of a trace: ``timeline``, ``network``, and under ``missing`` why something is not there.
+    """Summarize a trace file as JSON data with the keys ``timeline``, ``network`` and ``missing``.
 
-    A picture that cannot be drawn is no reason to refuse a report.
+    ``missing`` explains any part that is unavailable, so an unreadable trace does not fail the report.
     """
     try:
         if path.is_file() and path.stat().st_size > LARGEST:
@@ -72,14 +72,15 @@ def inside_step(path: Path) -> dict[str, Any]:
 
 
 def timeline(events: Sequence[Event]) -> dict[str, Any] | None:
-    """Return spans ``[worker, row, name, kind, begin, length]``; None: there are none.
+    """Extract one step's timeline from trace events as JSON data; return None if there are no spans.
 
-    Times are in microseconds; row, name and kind are places in lists beside.
+    Each span is ``[worker, row, name, kind, begin, length]``. Times are in microseconds, and row, name and kind are
+    indices into the lists ``rows``, ``names`` and ``kinds``.
     """
     titles = {event["tid"]: str(event["args"].get("name")) for event in events if event.get("name") == "thread_name"}
     spans = [event for event in events if event.get("ph") == "X" and titles.get(event["tid"]) != WAITS]
     in_step = Counter(step for event in spans if isinstance(step := event["args"].get("step"), int))
-    # where workers meet only now and then, the step in which they do
+    # pick the step with the most spans: with periodic synchronization, that is a synchronizing step
     step = max(in_step, key=lambda step: (in_step[step], step), default=None)
     spans = [event for event in spans if event["args"].get("step") == step]
     if not spans:
@@ -89,7 +90,7 @@ def timeline(events: Sequence[Event]) -> dict[str, Any] | None:
     shown = workers[:: -(-len(workers) // count)]
     spans = sorted((event for event in spans if event["pid"] in shown), key=lambda event: event["ts"])[:SPANS]
     begin = spans[0]["ts"]
-    rows, names, kinds = (_Numbers() for _ in range(3))
+    rows, names, kinds = (_Indexer() for _ in range(3))
     for tid in sorted({event["tid"] for event in spans}):
         rows.number(titles.get(tid, str(tid)))
     drawn = [
@@ -104,12 +105,12 @@ def timeline(events: Sequence[Event]) -> dict[str, Any] | None:
         for event in spans
     ]
     length = max(event["ts"] + event["dur"] for event in spans) - begin
-    found = {"rows": [*rows], "names": [*names], "kinds": [*kinds], "spans": drawn}
-    return {"step": step, "workers": shown, "of": len(workers), "length": length, **found}
+    timeline_data = {"rows": [*rows], "names": [*names], "kinds": [*kinds], "spans": drawn}
+    return {"step": step, "workers": shown, "of": len(workers), "length": length, **timeline_data}
 
 
-class _Numbers(dict[str, int]):
-    """Numbers texts in the order in which they come."""
+class _Indexer(dict[str, int]):
+    """Assigns consecutive indices to strings in order of first use."""
 
     def number(self, text: str) -> int:
         return self.setdefault(text, len(self))
@@ -117,45 +118,48 @@ class _Numbers(dict[str, int]):
 
 # --- the network -------------------------------------------------------------------------------------------------
 
-_ENDS = re.compile(r"(.+?)(<?->)(.+)")
+_LINK_NAME = re.compile(r"(.+?)(<?->)(.+)")
 
 
 def network(load: Mapping[str, float]) -> dict[str, Any] | None:
-    """Return a network as the names of its links tell it, without nodes that send nothing; None: there are no links.
+    """Reconstruct the network graph from link names and loads, omitting idle nodes.
 
     Returns:
-        ``levels`` of nodes: hosts, which have one neighbour, then the switches that they are attached to, and so on;
-        one level where all are alike. ``links``: ``[place, place, whether both ways, percent]``.
+        None if there are no links. Otherwise ``levels`` lists node names by layer: hosts (nodes with one neighbor),
+        then their switches, and so on, or a single layer if there is no hierarchy. ``links`` holds ``[source index,
+        target index, bidirectional, load in percent]``.
     """
     links = [
-        (found[1], found[2], found[3], percent) for name, percent in load.items() if (found := _ENDS.fullmatch(name))
+        (match[1], match[2], match[3], percent)
+        for name, percent in load.items()
+        if (match := _LINK_NAME.fullmatch(name))
     ]
-    busy = {end for one, _, other, percent in links if percent > 0 for end in (one, other)}
+    busy = {end for source, _, target, percent in links if percent > 0 for end in (source, target)}
     links = [link for link in links if link[0] in busy and link[2] in busy]
-    neighbours: dict[str, set[str]] = {name: set() for name in sorted(busy, key=_by_number)}
-    for one, _, other, _ in links:
-        neighbours[one].add(other)
-        neighbours[other].add(one)
+    neighbors: dict[str, set[str]] = {name: set() for name in sorted(busy, key=_natural_key)}
+    for source, _, target, _ in links:
+        neighbors[source].add(target)
+        neighbors[target].add(source)
     if not links:
         return None
-    levels = _levels(neighbours)
-    places = {name: place for place, name in enumerate(name for level in levels for name in level)}
-    drawn = [[places[one], places[other], how == "<->", percent] for one, how, other, percent in links]
+    levels = _levels(neighbors)
+    indices = {name: index for index, name in enumerate(name for level in levels for name in level)}
+    drawn = [[indices[source], indices[target], arrow == "<->", percent] for source, arrow, target, percent in links]
     return {"levels": levels, "links": drawn}
 
 
-def _levels(neighbours: Mapping[str, Iterable[str]]) -> list[list[str]]:
-    """Return nodes by how far they are from the nearest host, each level in the order of what is below it."""
-    level = [name for name, others in neighbours.items() if len({*others}) == 1]
-    if not level or len(level) == len(neighbours):
-        return [[*neighbours]]
-    found, seen = [level], {*level}
-    while level := [*dict.fromkeys(other for name in level for other in sorted(neighbours[name]) if other not in seen)]:
+def _levels(neighbors: Mapping[str, Iterable[str]]) -> list[list[str]]:
+    """Group nodes by distance from the nearest host, ordering each level by its neighbors in the level below."""
+    level = [name for name, others in neighbors.items() if len({*others}) == 1]
+    if not level or len(level) == len(neighbors):
+        return [[*neighbors]]
+    levels, seen = [level], {*level}
+    while level := [*dict.fromkeys(other for name in level for other in sorted(neighbors[name]) if other not in seen)]:
         seen.update(level)
-        found.append(level)
-    return found
+        levels.append(level)
+    return levels
 
 
-def _by_number(name: str) -> list[tuple[int, str]]:
-    """Sort ``host10`` behind ``host9``."""
+def _natural_key(name: str) -> list[tuple[int, str]]:
+    """Return a natural sort key, so that ``host10`` follows ``host9``."""
     return [(int(part), "") if part.isdecimal() else (-1, part) for part in re.split(r"(\d+)", name)]

@@ -1,4 +1,4 @@
-"""Tables for people and for programs: each cell has a text, and the numbers that it was made of."""
+"""Tables whose cells hold both display text and numeric values, and helpers that format the cells."""
 
 from __future__ import annotations
 
@@ -30,13 +30,13 @@ _HEADINGS = {
 
 @dataclass(frozen=True)
 class Cell:
-    """What stands in a table.
+    """A table cell with display text and an optional numeric value.
 
     Attributes:
-        text: for people.
-        value: the number, in seconds, bytes or nats; None: there is none.
-        low, high: ends of its interval; None: it has none.
-        decided: whether a difference holds for other seeds, too; None: it is none.
+        text: the display text.
+        value: the number, in seconds, bytes or nats; None if the cell is not numeric.
+        low, high: the bounds of the confidence interval; None if there is none.
+        decided: whether a difference is statistically significant; None if the cell is not a difference.
         exported: replaces ``text`` in JSON and CSV, where programs match on a stable string.
     """
 
@@ -50,14 +50,14 @@ class Cell:
 
 @dataclass(frozen=True)
 class Table:
-    """A table and what a reader must know beside it.
+    """A titled table that can be exported as Markdown, CSV, LaTeX or JSON records.
 
     Attributes:
-        name: file stem.
-        title: what it shows.
+        name: the file stem.
+        title: the caption.
         header: column names, as in JSON and CSV.
-        rows: a cell for each column; a text alone has no number.
-        note: sentences below it, a line each.
+        rows: one cell per column; a plain string is a cell without a numeric value.
+        note: footnotes, one per line.
     """
 
     name: str
@@ -73,17 +73,17 @@ class Table:
 
     @property
     def texts(self) -> list[list[str]]:
-        """Its rows as people read them."""
+        """The display text of every cell, by row."""
         return [[cell if isinstance(cell, str) else cell.text for cell in row] for row in self.rows]
 
     def only(self, titles: Container[str]) -> Table:
-        """Return it with some of its columns, for where there is little room."""
+        """Return a copy of the table with only the columns named in ``titles``."""
         keep = [at for at, title in enumerate(self.header) if title in titles]
         rows = [[row[at] for at in keep] for row in self.rows]
         return replace(self, header=[self.header[at] for at in keep], rows=rows)
 
     def records(self) -> list[dict[str, Any]]:
-        """Return a mapping for each row: texts, numbers, and the ends of intervals as ``TITLE (low)``."""
+        """Return one dict per row, with interval bounds under the keys ``TITLE (low)`` and ``TITLE (high)``."""
         intervals = {
             title
             for row in self.rows
@@ -93,40 +93,40 @@ class Table:
         return [_record(zip(self.header, row, strict=True), intervals) for row in self.rows]
 
     def markdown(self) -> str:
-        """Lay it out for READMEs."""
+        """Format the table as Markdown."""
         return markdown(self.headings, self.texts)
 
     def csv(self) -> str:
-        """Return its numbers, with the ends of intervals in columns of their own."""
+        """Format the table's values as CSV, with interval bounds in separate columns."""
         records = self.records()
         header = list(dict.fromkeys(name for record in records for name in record)) or self.header
         return format_csv(header, ([record.get(name) for name in header] for record in records))
 
     def latex(self) -> str:
-        """Return a ``table`` for the package booktabs."""
+        """Format the table as a LaTeX ``table`` that uses the booktabs package."""
         head, *body = (format_latex_row(map(escape_latex, row)) for row in (self.headings, *self.texts))
         return format_latex_table(self.name, self.title, len(self.header), [head], body)
 
 
 def _record(cells: Iterable[tuple[str, Cell | str]], intervals: set[str]) -> dict[str, Any]:
-    found: dict[str, Any] = {}
+    record: dict[str, Any] = {}
     for title, cell in cells:
         if isinstance(cell, str):
-            found[title] = cell
+            record[title] = cell
             continue
-        found[title] = (cell.exported or cell.text) if cell.value is None else cell.value
+        record[title] = (cell.exported or cell.text) if cell.value is None else cell.value
         if title in intervals:
-            found |= {f"{title} (low)": cell.low, f"{title} (high)": cell.high}
+            record |= {f"{title} (low)": cell.low, f"{title} (high)": cell.high}
         if cell.decided is not None:
-            found[f"{title} (decided)"] = cell.decided
-    return found
+            record[f"{title} (decided)"] = cell.decided
+    return record
 
 
 # --- cells -------------------------------------------------------------------------------------------------------
 
 
 def spread(mean: float, half: float) -> str:
-    """Write a mean with its interval, to as many digits as that leaves a meaning.
+    """Format ``mean ± half``, rounding both to two significant digits of ``half``.
 
     >>> spread(1.96812, 0.0123), spread(1.96812, float("nan"))
     ('1.968 ± 0.012', '1.968')
@@ -138,7 +138,7 @@ def spread(mean: float, half: float) -> str:
 
 
 def mean_cell(found: Interval[float]) -> Cell:
-    """Show a mean over seeds; infinity stands for a run that diverged."""
+    """Return a cell for a mean over seeds with its confidence interval; an infinite mean is shown as "diverged"."""
     if found.count == 0:
         return Cell("–")
     if math.isinf(found.mean):
@@ -147,7 +147,7 @@ def mean_cell(found: Interval[float]) -> Cell:
     return Cell(spread(found.mean, found.half), found.mean, *ends)
 
 
-#: units from large to small, with their size
+#: (scale, name) of each unit, largest first
 TIMES = ((1.0, "s"), (1e-3, "ms"), (1e-6, "µs"))
 SIZES = ((1e12, "TB"), (1e9, "GB"), (1e6, "MB"), (1e3, "kB"), (1.0, "B"))
 RATIO = ((1.0, "×"),)
@@ -156,7 +156,7 @@ TIE = 0.005
 
 
 def log_cell(found: Interval[float], units: Sequence[tuple[float, str]]) -> Cell:
-    """Show a geometric mean over seeds and its interval, given by logarithms.
+    """Return a cell for a geometric mean and its confidence interval, given the interval of the logarithms.
 
     >>> log_cell(Interval(0.0, math.log(2), 3), TIMES).text
     '1 s (0.5 to 2)'
@@ -173,7 +173,7 @@ def log_cell(found: Interval[float], units: Sequence[tuple[float, str]]) -> Cell
 
 
 def one_unit(columns: Iterable[Sequence[float]], units: Sequence[tuple[float, str]]) -> Sequence[tuple[float, str]]:
-    """Return the unit that suits the greatest of some geometric means, given by logarithms, so that all can have it.
+    """Choose a common unit that suits the largest geometric mean; ``columns`` holds the logarithms of the values.
 
     >>> one_unit([[0.0, 1.0], [-3.0]], TIMES), one_unit([[-3.0], [math.inf]], TIMES)
     ([(1.0, 's')], [(0.001, 'ms')])
@@ -183,17 +183,17 @@ def one_unit(columns: Iterable[Sequence[float]], units: Sequence[tuple[float, st
 
 
 def short(value: float) -> str:
-    """Write a number in three digits, or without a fraction."""
+    """Format a number to three significant digits, or as an integer from 1,000 up."""
     return f"{value:,.0f}" if value >= 1000 else f"{value:.3g}"
 
 
 def number(value: Any) -> str:
-    """Write a number in four digits, and a dash for what is none."""
+    """Format a number to four significant digits, or as a dash if it is missing or not finite."""
     return f"{value:.4g}" if isinstance(value, int | float) and math.isfinite(value) else "–"
 
 
 def size(value: Any) -> str:
-    """Write bytes.
+    """Format a byte count with a decimal unit, or as a dash if it is missing.
 
     >>> size(2_390_000), size(None)
     ('2.39 MB', '–')
@@ -205,7 +205,7 @@ def size(value: Any) -> str:
 
 
 def seconds(value: float) -> str:
-    """Write seconds; a dash for what was not measured.
+    """Format a duration in seconds, or as a dash if it was not measured.
 
     >>> seconds(0.0123), seconds(1234.5), seconds(float("nan"))
     ('0.0123 s', '1,234 s', '–')

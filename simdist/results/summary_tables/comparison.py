@@ -39,15 +39,21 @@ Row = list[Cell | str]
 def winners(comparison: Comparison) -> Table:
     """Return the best method, its lead and its significance for each criterion; empty for a single method."""
     rows: list[Row] = [
-        [question, verdict.ahead, value, _lead(verdict, value, better), _decided(verdict, comparison.well_tuned)]
-        for question, verdict, value, better in (_questions(comparison) if len(comparison.shown) > 1 else ())
+        [
+            question,
+            verdict.ahead,
+            value,
+            _lead_cell(verdict, value, better),
+            _describe_significance(verdict, comparison.well_tuned),
+        ]
+        for question, verdict, value, better in (_criteria(comparison) if len(comparison.shown) > 1 else ())
     ]
     return Table(
         "winners", "Best method by criterion", ["question", "ahead", "value", "lead over the next", "decided"], rows
     )
 
 
-def _questions(comparison: Comparison) -> Iterator[tuple[Cell | str, Verdict, Cell, str]]:
+def _criteria(comparison: Comparison) -> Iterator[tuple[Cell | str, Verdict, Cell, str]]:
     """Yield (criterion, verdict, best value, comparative); the comparative is empty if the lead is a difference."""
     if verdict := comparison.least_loss:
         losses = comparison.final_losses[verdict.ahead]
@@ -84,7 +90,7 @@ def _goal(target: Target) -> str:
     return f"{target.kind} loss {target.text}".removeprefix("validation ")
 
 
-def _lead(verdict: Verdict, value: Cell, better: str) -> Cell:
+def _lead_cell(verdict: Verdict, value: Cell, better: str) -> Cell:
     lead, second = verdict.lead, verdict.second
     if not second or math.isinf(lead.mean):
         return Cell("no other method sends zero bytes" if value.value == 0 else "no other method reaches it")
@@ -98,11 +104,11 @@ def _lead(verdict: Verdict, value: Cell, better: str) -> Cell:
     return Cell(text if lead.mean else f"tied with {second}", ratio.value, ratio.low, ratio.high)
 
 
-def _decided(verdict: Verdict, well_tuned: bool) -> str:
+def _describe_significance(verdict: Verdict, well_tuned: bool) -> str:
     if verdict.lead.count < 2:
         return "no, one seed"
     if verdict.winner:
-        # the interval holds what seeds do, not that other settings might have been better
+        # the interval covers seed variance, but not the chance that other hyperparameters are better
         return f"yes, {'' if well_tuned else 'for these settings, '}{verdict.lead.count} seeds"
     if not verdict.behind:
         others = verdict.level[0] if len(verdict.level) == 1 else f"{len(verdict.level)} others"
@@ -111,14 +117,14 @@ def _decided(verdict: Verdict, well_tuned: bool) -> str:
     return f"no, {join_words(verdict.level, 'or')} may be as good; ahead of {behind}"
 
 
-# --- what each method gets to ------------------------------------------------------------------------------------
+# --- results by method ---------------------------------------------------------------------------------------------
 
 
 def method_table(comparison: Comparison) -> Table:
     """Return a row for each shown method: final losses, bytes, and times to the target."""
     target, places = comparison.target, list(comparison.places)
     tuned = any(len(method.settings) > 1 for method in comparison.shown)
-    # where the curves are of another loss than the final values, the target is among neither
+    # if the target uses a different kind of loss than the final values, add a column for that kind
     curves = target.kind != comparison.final_kind
     header = ["method", *(["setting"] if tuned else []), "seeds", f"final {comparison.final_kind} loss"]
     header += [f"final {target.kind} loss ({averaged(comparison.drawn)})"] if curves else []
@@ -134,7 +140,7 @@ def method_table(comparison: Comparison) -> Table:
     rows: list[Row] = []
     for method in comparison.shown:
         best = method.settings[0]
-        row: Row = [method.label, *([best.words or "–"] if tuned else []), _seeds(method)]
+        row: Row = [method.label, *([best.words or "–"] if tuned else []), _seeds_cell(method)]
         row.append(mean_cell(interval([*best.losses.values()])))
         if curves:
             row.append(mean_cell(interval([final_loss(run, target.kind) for run in method.runs if run.finished])))
@@ -151,23 +157,27 @@ def method_table(comparison: Comparison) -> Table:
     return Table("methods", "Methods", header, rows)
 
 
-def _seeds(method: Method) -> Cell:
+def _seeds_cell(method: Method) -> Cell:
     count, ended = len(method.runs), sum(run.finished or run.diverged for run in method.runs)
     return Cell(f"{count}" if ended == count else f"{ended} of {count} ended", count)
 
 
 def until(method: Method, logs: Sequence[float], units: Sequence[tuple[float, str]]) -> Cell:
-    """Show a geometric mean over seeds; where some never get there, how many do."""
-    got = sum(value < math.inf for value in logs)  # minus infinity: reached at no cost
-    if got == len(logs):
+    """Return a cell with the geometric mean cost to the target, or the number of seeds reaching it if not all do.
+
+    Args:
+        logs: the log of the time or bytes to the target, per seed; infinity if never reached.
+    """
+    reached_count = sum(value < math.inf for value in logs)  # minus infinity: reached at no cost
+    if reached_count == len(logs):
         return log_cell(interval(logs), units)
-    if got:
-        return Cell(f"{got} of {len(logs)} seeds reach it")
+    if reached_count:
+        return Cell(f"{reached_count} of {len(logs)} seeds reach it")
     return Cell("never" if all(run.finished or run.diverged for run in method.runs) else "not so far")
 
 
 def time_tables(comparison: Comparison) -> list[Table]:
-    """Return simulated times at every bandwidth that all shown methods were timed at: to the target, and to the end."""
+    """Return two tables of simulated time by method and common bandwidth: to the target, and for the whole run."""
     rates, target = comparison.timed.common, comparison.target
     under = [comparison.timed.under(rate) for rate in rates]
     header, reached, whole = ["method", *map(rate_label, rates)], list[Row](), list[Row]()
@@ -187,11 +197,11 @@ def time_tables(comparison: Comparison) -> list[Table]:
     ]
 
 
-# --- what was tried ----------------------------------------------------------------------------------------------
+# --- tuning --------------------------------------------------------------------------------------------------------
 
 
 def setting_table(comparison: Comparison) -> Table:
-    """Return every setting of the methods that have several, the best first."""
+    """Tabulate the hyperparameter settings, best first, of each method that has several."""
     chosen = Cell("chosen", exported="stands for it")
     rows: list[Row] = [
         [method.label, one.words or "–", Cell(str(len(one.runs)), len(one.runs)),
@@ -205,18 +215,18 @@ def setting_table(comparison: Comparison) -> Table:
 
 
 def tuning_table(tuning: Tuning) -> Table:
-    """Return the trials by which a study chose its settings."""
+    """Tabulate the tuning trials from which a study chose its hyperparameters."""
     rows: list[Row] = []
-    level = [id(trial) for tuned in tuning.found.methods.values() for trial in tuned.level]
+    tied = [id(trial) for tuned in tuning.found.methods.values() for trial in tuned.level]
     for label, trial, chosen, loss in tuning.rows():
         seeds = ", ".join(map(str, trial.seeds))
         value = Cell(f"{loss:.4g}", loss) if math.isfinite(loss) else Cell(trial.status.replace("done", "–"))
-        told = "chosen" if chosen else "may be as good" if id(trial) in level else ""
-        rows.append([modernize_label(label), setting_words(trial.changes) or "unchanged", seeds, value, told])
+        remark = "chosen" if chosen else "may be as good" if id(trial) in tied else ""
+        rows.append([modernize_label(label), setting_words(trial.changes) or "unchanged", seeds, value, remark])
     header = ["method", "trial", "seeds", tuning.found.metric.replace("_", " "), ""]
     notes = []
     if tuning.open_ends:
         notes.append(f"Not bracketed, so a better value may lie outside the grid: {'; '.join(tuning.open_ends)}.")
-    if level:
+    if tied:
         notes.append("May be as good: the chosen setting's lead is within one standard deviation across seeds.")
     return Table("tuning", "Tuning trials", header, rows, modernize_label(" ".join(notes)))

@@ -1,4 +1,4 @@
-"""The one table of a comparison that fits the column of a paper: losses, bytes and times, one unit in each column."""
+"""A compact LaTeX table of losses, bytes and times that fits one column of a paper."""
 
 from __future__ import annotations
 
@@ -13,15 +13,15 @@ from simdist.results.summary_tables.base import SIZES, TIMES, mean_cell, one_uni
 
 
 def paper_table(comparison: Comparison) -> str:
-    """Return a LaTeX ``table`` for the package booktabs, with a row for each shown method.
+    """Return a LaTeX ``table`` (booktabs) with one row per shown method.
 
-    Bold: who may be the best of a column, where others are surely behind.
+    In a column with significant differences, the best value and those not significantly worse are bold.
     """
     target, shown, seeds = comparison.target, comparison.shown, comparison.seeds
     sent = [size for sizes in comparison.traffic.values() for size in sizes.values()]
     [(scale, unit)] = one_unit([[math.log(size)] for size in sent if size > 0], SIZES)
     losses = [mean_cell(interval([*method.settings[0].losses.values()])).text for method in shown]
-    # titles in two lines, texts, and who is ahead
+    # per column: two-line heading, cell texts, and ranking
     columns: list[tuple[tuple[str, str], Sequence[str], Verdict | None]] = [
         (("", "method"), [method.label for method in shown], None),
         (("final", "loss"), losses, comparison.least_loss),

@@ -1,4 +1,4 @@
-"""Every run by itself, as far as it got."""
+"""The table of individual runs, including those that stopped early."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from simdist.results.compare.traffic import get_slow_link_bytes
 from simdist.results.io.run_reader import Run
 from simdist.results.summary_tables.base import Cell, Table, number, seconds, size
 
-#: the columns of a step's time: what is hidden is part of the computing
+#: step time breakdown; hidden communication is included in the compute time
 SPLIT = ("compute_seconds", "hidden_comm_seconds", "exposed_comm_seconds")
 
 
 def run_table(comparison: Comparison) -> Table:
-    """Return a row for each run; times only for those that stand for a shown method."""
+    """Return a table with one row per run; simulated times are given only for the runs drawn in figures."""
     target, places = comparison.target, comparison.places
     header = ["run", "learning rate", "training loss of the last step", "final validation loss",
               "slow-link bytes per step", "total bytes per step",

@@ -1,4 +1,4 @@
-"""How steps go over bandwidth: what each run needs to keep its workers useful, and who is fastest where."""
+"""Tables of the bandwidth that each run needs for a given compute utilization, and of relative throughput."""
 
 from __future__ import annotations
 
@@ -14,30 +14,30 @@ from simdist.results.formats.markdown import escape_markdown, markdown
 from simdist.results.summary_tables.base import Table
 from simdist.units import format_time
 
-#: compute utilisations that the first table asks for
+#: compute utilization targets of the first table
 TARGETS = (0.5, 0.75, 0.9, 0.95, 0.99)
-#: how much longer than on a free network a step may take in the second table
+#: tolerated slowdowns relative to an ideal network, for the second table
 LONGER = (0.5, 0.25, 0.1, 0.05)
 
 
 @dataclass(frozen=True)
 class Utilisation:
-    """An average step of one run over bandwidth, all else about its network being its own.
+    """One run's mean step time and compute utilization as a function of bandwidth.
 
-    Where links have rates of their own (from a file, say), the speed of all of them takes the place of bandwidth, as a
-    multiple. Where rates vary with time, no one number is enough: all needs are NaN.
+    Other network settings keep the run's own values. If links have individual rates (for example from a file), a speed
+    factor applied to all links replaces bandwidth. If rates vary over time, all required bandwidths are NaN.
 
     Attributes:
-        label: of the run.
-        useful: seconds that a worker spends on the model's forward and backward pass.
-        free: seconds of the step on a network that takes no time.
-        curve: bandwidth in bit/s, ascending, to seconds of the step.
-        needed: utilisation (0 to 1) to the bandwidth in bit/s from which on it is met; None: never.
-        within: share by which a step is longer than ``free`` to the bandwidth from which on it is no longer than that.
-        in_the_way: settings of other links, in words, that keep a target from being met; empty: none does.
-        samples: what a step trains on, in a unit that all runs of a table share.
-        over: what ``curve``, ``needed`` and ``within`` are over.
-        own: seconds of the step under its own network, where that varies with time.
+        label: the run's label.
+        useful: seconds per step that a worker spends in the model's forward and backward passes.
+        free: step time in seconds on an ideal network, where communication takes no time.
+        curve: bandwidth in bit/s (ascending) -> step time in seconds.
+        needed: utilization (0 to 1) -> minimum bandwidth in bit/s that achieves it; None if unreachable.
+        within: relative slowdown over ``free`` -> minimum bandwidth that stays within it.
+        in_the_way: a description of other link settings that make a target unreachable; empty if there are none.
+        samples: training samples per step, in a unit shared by all runs of a table.
+        over: whether ``curve``, ``needed`` and ``within`` use bandwidths or speed factors.
+        own: step time in seconds on the run's own network, if its rates vary over time.
     """
 
     label: str
@@ -53,26 +53,26 @@ class Utilisation:
 
     @property
     def shares(self) -> dict[float, float]:
-        """Utilisation by bandwidth: the share of time in which workers run the model forward and backward."""
+        """Compute utilization by bandwidth: the share of step time spent in forward and backward passes."""
         return {rate: self.useful / seconds for rate, seconds in self.curve.items()}
 
     @property
     def most(self) -> float:
-        """Utilisation at the greatest bandwidth; where that varies, on a free network."""
+        """Utilization at the highest bandwidth, or on an ideal network if link rates vary over time."""
         return self.useful / (self.curve[max(self.curve)] if self.curve else self.free)
 
 
 @dataclass(frozen=True)
 class UtilisationTable:
-    """Several runs over bandwidth.
+    """Compute utilization against bandwidth for several runs.
 
     Attributes:
-        rows: of the runs that could be priced.
-        left_out: label of every other run, and why.
-        under: settings that were put in place of the runs' own, as ``key=value``.
-        earlier: labels of runs that were recorded before compressing had a price.
-        unit: what the runs train on: tokens, images, examples.
-        alike: whether all rows train the same model on the same kind of samples, so that their speeds compare.
+        rows: one entry per run that could be retimed.
+        left_out: label -> reason, for each omitted run.
+        under: overrides applied to the runs' settings, as ``key=value``.
+        alike: whether all runs train the same model on the same kind of samples, so throughput is comparable.
+        earlier: labels of runs recorded by versions that did not simulate compression time.
+        unit: the name of the training samples: tokens, images or examples.
     """
 
     rows: Sequence[Utilisation]
@@ -83,28 +83,33 @@ class UtilisationTable:
     unit: str = "examples"
 
     def tables(self) -> list[Table]:
-        """Return what there is to say as tables, none where no run could be priced."""
+        """Return the required-bandwidth tables and, if the runs are comparable, the throughput table."""
         if not self.rows:
             return []
-        speeds = [self._speeds()] if self.alike and len(self.over_bandwidth) > 1 else []
-        return [self._needed(), self._within(), *speeds]
+        speeds = [self._throughput_table()] if self.alike and len(self.over_bandwidth) > 1 else []
+        return [self._needed_table(), self._slowdown_table(), *speeds]
 
     @property
     def over_bandwidth(self) -> list[Utilisation]:
         """The rows with a curve over ``network.bandwidth``."""
         return [row for row in self.rows if row.over == "bandwidth" and row.curve]
 
-    def _needed(self) -> Table:
+    def _needed_table(self) -> Table:
         header = ["run", *(f"{target:.0%}" for target in self.rows[0].needed), "at most"]
         rows = [
-            [row.label, *(_text(row, rate) for rate in row.needed.values()), f"{row.most:.1%}"] for row in self.rows
+            [row.label, *(_format_requirement(row, rate) for rate in row.needed.values()), f"{row.most:.1%}"]
+            for row in self.rows
         ]
         return Table(
-            "bandwidth_needed", f"Bandwidth needed for a compute utilization{self._under}", header, rows, self._never()
+            "bandwidth_needed",
+            f"Bandwidth needed for a compute utilization{self._overrides_suffix}",
+            header,
+            rows,
+            self._footnotes(),
         )
 
-    def _within(self) -> Table:
-        title = f"Bandwidth needed for a step time within X% of that on an ideal network{self._under}"
+    def _slowdown_table(self) -> Table:
+        title = f"Bandwidth needed for a step time within X% of that on an ideal network{self._overrides_suffix}"
         header = [
             "run",
             *(f"{longer:.0%}" for longer in self.rows[0].within),
@@ -112,34 +117,39 @@ class UtilisationTable:
             "of it forward and backward",
         ]
         rows = [
-            [row.label, *(_text(row, rate) for rate in row.within.values()), format_time(row.free), _share(row)]
+            [
+                row.label,
+                *(_format_requirement(row, rate) for rate in row.within.values()),
+                format_time(row.free),
+                _format_ideal_share(row),
+            ]
             for row in self.rows
         ]
         note = "Each run is compared with itself, so a run with slower computation may need less bandwidth"
         return Table("bandwidth_within", title, header, rows, note)
 
-    def _speeds(self) -> Table:
-        """Samples a second of each run over those of the fastest; at the ends one bandwidth stands for those beyond."""
+    def _throughput_table(self) -> Table:
+        """Tabulate throughput relative to the fastest run, dropping repeated columns at both ends of the range."""
         shown = self.over_bandwidth
-        columns = {"free network": _against_the_fastest(shown, [row.free for row in shown])}
+        columns = {"free network": _relative_throughput(shown, [row.free for row in shown])}
         for rate in sorted(set.intersection(*(set(row.curve) for row in shown)), reverse=True):
             if rate == float(f"1e{round(math.log10(rate))}"):
-                columns[rate_label(rate)] = _against_the_fastest(shown, [row.curve[rate] for row in shown])
+                columns[rate_label(rate)] = _relative_throughput(shown, [row.curve[rate] for row in shown])
         names = list(columns)[::-1]
         while len(names) > 2 and columns[names[0]] == columns[names[1]]:
             del names[0]
         while len(names) > 2 and columns[names[-2]] in (columns[names[-1]], columns[names[-3]]):
             del names[-2]
         rows = [[row.label, *(columns[name][at] for name in names)] for at, row in enumerate(shown)]
-        title = f"Training throughput in {self.unit} per second, relative to the fastest run{self._under}"
+        title = f"Training throughput in {self.unit} per second, relative to the fastest run{self._overrides_suffix}"
         return Table("speeds", title, ["run", *names], rows)
 
     @property
-    def _under(self) -> str:
+    def _overrides_suffix(self) -> str:
         return f", with {', '.join(self.under)}" if self.under else ""
 
-    def _never(self) -> str:
-        """Say what stands in place of a bandwidth; nothing where all runs have one."""
+    def _footnotes(self) -> str:
+        """Return footnotes that explain the cells showing ``never``, ``varies`` or a speed factor."""
         own = [row.label for row in self.rows if row.over == "speed"]
         other = [f"×: a multiple of the configured link rates: {', '.join(own)}"] if own else []
         other += [
@@ -161,7 +171,7 @@ class UtilisationTable:
         return "\n".join([*other, *lines])
 
     def write(self, folder: Path) -> None:
-        """Write the tables as Markdown (``bandwidths.md``), the first as CSV, and the steps behind them as CSV."""
+        """Write ``bandwidths.md`` (all tables), ``utilisation.csv`` and ``step_vs_bandwidth.csv`` to ``folder``."""
         folder.mkdir(parents=True, exist_ok=True)
         needed = [
             [row.label, target, "" if rate is None else f"{rate:.4g}"]
@@ -176,7 +186,7 @@ class UtilisationTable:
         ]
         header = ["run", "bandwidth_bit_per_second", "step_seconds", "compute_utilisation"]
         write_csv(folder / "step_vs_bandwidth.csv", header, steps)
-        # rows say by themselves under which settings they are, so that those of several reports make one table
+        # repeat the overrides in each row, so that rows from several reports can be combined
         under = "".join(f", {each}" for each in self.under)
         texts = []
         for table in self.tables():
@@ -185,12 +195,12 @@ class UtilisationTable:
         (folder / "bandwidths.md").write_text("\n".join(texts), encoding="utf-8")
 
 
-def _against_the_fastest(rows: Sequence[Utilisation], seconds: Sequence[float]) -> list[str]:
+def _relative_throughput(rows: Sequence[Utilisation], seconds: Sequence[float]) -> list[str]:
     speeds = [row.samples / taken for row, taken in zip(rows, seconds, strict=True)]
     return [f"{speed / max(speeds):.0%}" for speed in speeds]
 
 
-def _text(row: Utilisation, rate: float | None) -> str:
+def _format_requirement(row: Utilisation, rate: float | None) -> str:
     if rate is None or math.isnan(rate):
         return "never" if rate is None else "varies"
     if rate == min(row.curve):
@@ -198,5 +208,5 @@ def _text(row: Utilisation, rate: float | None) -> str:
     return rate_label(rate) if row.over == "bandwidth" else f"{rate:.3g}×"
 
 
-def _share(row: Utilisation) -> str:
+def _format_ideal_share(row: Utilisation) -> str:
     return f"{row.useful / row.free:.1%}"

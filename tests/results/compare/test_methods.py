@@ -10,10 +10,10 @@ import numpy as np
 import pytest
 
 from simdist.errors import InputError
-from simdist.results.compare.cautions import cautions
 from simdist.results.compare.comparison import compare
 from simdist.results.compare.loss_metrics import Target
 from simdist.results.compare.methods import methods
+from simdist.results.compare.warnings import cautions
 from simdist.results.io.run_reader import find_runs
 from simdist.results.summary_tables.comparison import method_table, setting_table, winners
 

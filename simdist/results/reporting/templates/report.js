@@ -4,23 +4,23 @@ document.documentElement.classList.add("live");
 
 // --- elements and numbers --------------------------------------------------------------------------------------------
 
-const DRAWN = new Set(["svg", "g", "path", "line", "rect", "circle", "text", "title", "clipPath"]);
-const drawing = Object.assign(document.createElement("div"), { innerHTML: "<svg></svg>" }).firstChild.namespaceURI;
+const SVG_TAGS = new Set(["svg", "g", "path", "line", "rect", "circle", "text", "title", "clipPath"]);
+const SVG_NS = Object.assign(document.createElement("div"), { innerHTML: "<svg></svg>" }).firstChild.namespaceURI;
 
 function make(name, look = {}, ...inside) {
-  const made = DRAWN.has(name) ? document.createElementNS(drawing, name) : document.createElement(name);
+  const made = SVG_TAGS.has(name) ? document.createElementNS(SVG_NS, name) : document.createElement(name);
   Object.entries(look).forEach(([key, value]) => key.startsWith("on") ? made[key] = value : made.setAttribute(key, value));
   made.append(...inside);
   return made;
 }
 const short = value => value >= 1000 ? Math.round(value).toLocaleString("en") : String(+value.toPrecision(3));
-// a value in the unit that suits the largest of its kind
-const within = (...units) => (value, largest = value) => {
+// returns a formatter that picks the unit by `largest`, so that related values share one unit
+const unitFormatter = (...units) => (value, largest = value) => {
   const [size, unit] = units.find(one => largest >= one[0]) ?? units.at(-1);
   return `${short(value / size)} ${unit}`;
 };
-const bytes = within([1e12, "TB"], [1e9, "GB"], [1e6, "MB"], [1e3, "kB"], [1, "B"]);
-const seconds = within([1, "s"], [1e-3, "ms"], [1e-6, "µs"]);
+const bytes = unitFormatter([1e12, "TB"], [1e9, "GB"], [1e6, "MB"], [1e3, "kB"], [1, "B"]);
+const seconds = unitFormatter([1, "s"], [1e-3, "ms"], [1e-6, "µs"]);
 const choice = (words, values, change) =>
   make("label", {}, `${words} `, make("select", { onchange: change }, ...values.map((text, at) => make("option", { value: at }, text))));
 const tick = (words, change) => make("label", {}, make("input", { type: "checkbox", onchange: change }), ` ${words}`);
@@ -111,7 +111,7 @@ function curves(box, { lines, networks, loss, limits, target }) {
       cursor.replaceChildren(make("path", { d: `M${at} ${frame[3]}V${frame[2]}`, stroke: "#555" }));
       where.textContent = `at ${axis.text(value)}${axis.text === short ? " steps" : ""}`;
       lines.forEach((line, number) => {
-        const [here, half] = between(drawn.get(line) ?? [], value);
+        const [here, half] = interpolate(drawn.get(line) ?? [], value);
         legend.children[number].lastChild.textContent = here === null ? "–" : here.toPrecision(4) + (half ? ` ± ${half.toPrecision(2)}` : "");
         if (here !== null && here <= top) cursor.append(make("circle", { cx: at, cy: y(here), r: 4, fill: line.color }));
       });
@@ -124,8 +124,8 @@ function curves(box, { lines, networks, loss, limits, target }) {
   }
 }
 
-// what a line says at x, and half its interval; null outside of it
-function between(points, x) {
+// interpolates [loss, interval half-width] at x; the loss is null outside the curve's range
+function interpolate(points, x) {
   const next = points.findIndex(point => point[0] >= x);
   if (next < 0 || (next === 0 && points[0][0] > x)) return [null, 0];
   const [one, other] = [points[Math.max(0, next - 1)], points[next]];
@@ -154,15 +154,16 @@ function scale(low, high, from, to, log) {
   return place;
 }
 
-// --- the inside of a step --------------------------------------------------------------------------------------------
+// --- step breakdown --------------------------------------------------------------------------------------------------
 
-const COMPUTING = ["#0072B2", "#56B4E9", "#009E73", "#7a8fd0", "#444444"], TALKING = ["#D55E00", "#E69F00", "#CC79A7", "#b0904f", "#999999"];
+const COMPUTE_COLORS = ["#0072B2", "#56B4E9", "#009E73", "#7a8fd0", "#444444"];
+const COMMUNICATION_COLORS = ["#D55E00", "#E69F00", "#CC79A7", "#b0904f", "#999999"];
 const key = (color, words) => make("span", { class: "key" }, make("svg", { width: 12, height: 12, class: "drawn" }, make("rect", { width: 12, height: 12, fill: color })), ` ${words}`);
 
 function timeline(box, { step, workers, of, rows, names, kinds, spans, length }) {
   const computing = span => rows[span[1]] === "compute";
   const colors = new Map();
-  for (const [own, palette] of [[true, COMPUTING], [false, TALKING]]) {
+  for (const [own, palette] of [[true, COMPUTE_COLORS], [false, COMMUNICATION_COLORS]]) {
     const found = [...new Set(spans.filter(span => computing(span) === own).map(span => span[3]))];
     found.forEach((kind, at) => colors.set(`${own}${kind}`, palette[Math.min(at, palette.length - 1)]));
   }
@@ -240,11 +241,11 @@ function ledger(box, rows) {
     const sorted = [...sums].sort((one, other) => other[1] - one[1]);
     body.replaceChildren(...sorted.slice(0, 40).map(([name, size]) => make("tr", {}, make("td", { class: "text" }, name), make("td", {}, bytes(size)),
       make("td", {}, `${short(100 * size / total)}%`), make("td", { class: "bar" }, make("div", { style: `width: ${100 * size / sorted[0][1]}%` })))));
-    if (sorted.length > 40) body.append(make("tr", {}, make("td", { class: "text" }, `and ${sorted.length - 40} smaller ones`)));
+    if (sorted.length > 40) body.append(make("tr", {}, make("td", { class: "text" }, `and ${sorted.length - 40} smaller entries`)));
   }
 }
 
-function inside(box) {
+function stepBreakdown(box) {
   const place = make("div"), pick = choice("Method", data.steps.map(step => step.name), draw);
   box.append(make("div", { class: "controls" }, pick), place);
   box.ontoggle = () => box.open && !place.firstChild && draw();
@@ -266,12 +267,12 @@ function inside(box) {
 }
 
 curves(document.getElementById("curves"), data.curves);
-inside(document.getElementById("inside"));
+stepBreakdown(document.getElementById("inside"));
 
 // --- tables ----------------------------------------------------------------------------------------------------------
 
 addEventListener("beforeprint", () => document.querySelectorAll("details:not(.screen)").forEach(each => { each.open = true; }));
-// a click on a title sorts by it, a second one the other way round
+// clicking a heading sorts by that column; clicking again reverses the order
 document.querySelectorAll("table:not(.answers) th").forEach(title => title.addEventListener("click", () => {
   const body = title.closest("table").tBodies[0], up = title.ariaSort !== "ascending" ? 1 : -1;
   const value = row => row.cells[title.cellIndex].dataset.value ?? row.cells[title.cellIndex].textContent;
@@ -279,7 +280,7 @@ document.querySelectorAll("table:not(.answers) th").forEach(title => title.addEv
   title.ariaSort = up > 0 ? "ascending" : "descending";
   body.append(...[...body.rows].sort((a, b) => up * (value(a) - value(b) || String(value(a)).localeCompare(value(b)))));
 }));
-// long tables can be searched: all words must be in a row
+// long tables get a filter that keeps the rows containing every search word
 document.querySelectorAll(".wide:has(tbody tr:nth-child(9))").forEach(wide => wide.before(make("input", {
   type: "search", class: "screen", placeholder: "Filter rows", "aria-label": "Filter rows", oninput() {
     const words = this.value.toLowerCase().split(/\s+/);
