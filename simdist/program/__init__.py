@@ -1,4 +1,7 @@
-"""What a worker may say: requests, axes and the worker handle. Imports nothing else of simdist but errors."""
+"""The interface that worker programs are written against: requests, mesh axes and the worker handle.
+
+This package does not depend on any engine, so the same program runs on all of them.
+"""
 
 from simdist.program.mesh import Axis, Mesh, MeshShape
 from simdist.program.transfer_labels import Label

@@ -1,4 +1,4 @@
-"""A forward pass as a route through FSDP units, some of which call others."""
+"""Segments of a forward pass through FSDP units that may be nested."""
 
 from __future__ import annotations
 
@@ -6,14 +6,17 @@ from typing import NamedTuple
 
 
 class Stretch(NamedTuple):
-    """What a unit computes of one of its calls without a break: others that it calls come in between.
+    """An uninterrupted segment of one call to an FSDP unit.
+
+    A call is split into several segments when the unit calls other units.
 
     Attributes:
-        unit: its name.
-        forward_flops: per worker and step, of this stretch; ``backward_flops`` likewise.
-        begins: whether the call begins here: FSDP2 gathers the unit before.
-        ends: whether it ends here.
-        differentiated: whether a backward pass goes through this call: not where it runs without gradients.
+        unit: Name of the unit.
+        forward_flops: Forward FLOPs of the segment, per worker and step.
+        backward_flops: Backward FLOPs of the segment, per worker and step.
+        begins: Whether this is the first segment of the call. FSDP2 all-gathers the unit before that segment.
+        ends: Whether this is the last segment of the call.
+        differentiated: Whether the call has a backward pass. False if it runs with gradients disabled.
     """
 
     unit: str

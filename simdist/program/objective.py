@@ -1,7 +1,7 @@
-"""What a worker differentiates: the mean loss of its micro-batches in one step, as a value that engines carry out.
+"""The training objective: the mean loss over a worker's micro-batches in one step.
 
-Engines differ in how they run it (one worker at a time, several in one pass), never in what is run: whether batches of
-several workers may be joined is a fact of the objective, not something an engine finds out.
+Engines may evaluate the objective one worker at a time or for several workers in one pass. The objective declares which
+of these strategies are valid; engines never infer it.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ Params: TypeAlias = "dict[str, Tensor]"
 
 
 class Draw(NamedTuple):
-    """What keys everything that is drawn for a micro-batch, besides the seed.
+    """The key that, together with the seed, determines all random numbers of a micro-batch.
 
     Attributes:
-        slot: the micro-batch's place among all of the step: a worker's ``count`` micro-batches stand side by side, so
-            that four workers with two micro-batches each draw what eight workers with one would.
-        step: from 1.
+        slot: Global index of the micro-batch within the step. Each worker's micro-batches have consecutive slots, so
+            four workers with two micro-batches each see the same random numbers as eight workers with one.
+        step: Training step, starting at 1.
     """
 
     slot: int
@@ -31,26 +31,26 @@ class Draw(NamedTuple):
 
 
 class MicroBatch(NamedTuple):
-    """A worker's examples for one forward and backward pass, and what keys the random numbers drawn on the way.
+    """The examples and the RNG key for one forward and backward pass of a worker.
 
-    ``data`` is a nest (tuples, lists, dicts) of tensors whose dimension 0 counts examples.
+    ``data`` is a pytree (tuples, lists, dicts) of tensors with the batch in dimension 0.
     """
 
     data: Any
     draw: Draw
 
 
-#: parameters, a worker's buffers and a micro-batch to the loss, a scalar, and the buffers after it
+#: A forward pass: ``(params, buffers, micro_batch) -> (scalar loss, updated buffers)``.
 Pass: TypeAlias = Callable[[Params, Params, MicroBatch], "tuple[Tensor, Params]"]
 
 
 class Passed(NamedTuple):
-    """What a forward and a backward pass of one micro-batch gave.
+    """The result of the forward and backward pass over one micro-batch.
 
     Attributes:
-        loss: what was differentiated, without its graph.
-        gradients: of the parameters that the loss reached; others are left out, as torch leaves their ``grad`` None.
-        buffers: after the pass.
+        loss: The differentiated loss, detached from the graph.
+        gradients: Gradients by parameter name. Unused parameters, whose ``grad`` torch would leave None, are omitted.
+        buffers: The buffers after the pass.
     """
 
     loss: Tensor
@@ -58,29 +58,31 @@ class Passed(NamedTuple):
     buffers: Params
 
 
-#: as :data:`Pass`, but differentiated: the last argument turns the loss into the part of the step's mean that it is
+#: Like :data:`Pass`, but also runs backward. The last argument scales the loss to its share of the step's mean.
 Differentiate: TypeAlias = Callable[[Params, Params, MicroBatch, Callable[[Tensor], Tensor]], Passed]
 
 
 @dataclass(frozen=True)
 class Objective:
-    """The mean of the losses of a worker's micro-batches, or a part of that mean.
+    """The mean loss over a worker's micro-batches, or the contribution of some of them to that mean.
 
     Attributes:
-        run: one forward pass. Functional: nothing that it is given changes.
-        batches: worker to its micro-batches, in order, of equal number for all workers.
-        count: micro-batches in the whole step: each loss is divided by it.
-        trained: names of the parameters that are differentiated; None: all.
-        unreached: those of them that no loss is to reach: training goes on as if they had no gradient.
-        tells: parameters of which it is told whether a worker's loss reached them: the loss is then a vector, itself
-            and a 1 or 0 for each of them.
-        joins: the loss of several workers' batches joined along dimension 0 is the mean of theirs, whatever the
-            parameters, and draws nothing. Only then may an engine join them.
-        vectorises: ``run`` is safe under ``torch.func.vmap``, and its batches are tuples of tensors of equal shapes.
-        audited: a joined pass is held against the workers' own losses, as ``joins`` is somebody's word.
-        accumulates: number format in which micro-batches' gradients are added up; None: that of the parameters.
-        around: the context of a micro-batch's forward and backward pass.
-        differentiate: a pass that differentiates itself, as a user's module does; None: engines differentiate ``run``.
+        run: The forward pass. Must not modify its arguments.
+        batches: Maps a worker index to its micro-batches, in order. All workers have the same number.
+        count: Number of micro-batches per worker in the whole step. Each loss is divided by it.
+        trained: Names of the parameters that require gradients, or None for all.
+        unreached: Trainable parameters that the loss must never depend on. They are treated as having no gradient.
+        tells: Parameters whose usage is tracked. If not empty, the loss becomes a vector: the loss itself, then a 1 or
+            0 per parameter for whether it received a gradient on this worker.
+        joins: Whether an engine may concatenate several workers' batches along dimension 0. The loss of the
+            concatenated batch must equal the mean of the individual losses for any parameters, and must use no random
+            numbers.
+        vectorises: Whether ``run`` is safe under ``torch.func.vmap`` and batches are equally shaped tuples of tensors.
+        audited: Whether to verify a user's ``joins`` claim against the individual workers' losses.
+        accumulates: The dtype for gradient accumulation over micro-batches, or None for the parameter dtype.
+        around: Returns the context manager that wraps a micro-batch's forward and backward pass.
+        differentiate: A custom forward and backward pass, as used for user modules. If None, the engine differentiates
+            ``run``.
     """
 
     run: Pass
@@ -97,9 +99,9 @@ class Objective:
     differentiate: Differentiate | None = None
 
     def differentiates(self, name: str) -> bool:
-        """Whether a parameter has a gradient."""
+        """Return whether the parameter ``name`` requires a gradient."""
         return self.trained is None or name in self.trained
 
 
-#: parameters, buffers and one batch to its validation loss, a scalar
+#: A validation function: ``(params, buffers, batch) -> scalar loss``.
 Judge: TypeAlias = Callable[[Params, Params, Any], Tensor]

@@ -1,4 +1,4 @@
-"""What an engine runs: a program says what a worker holds, and how a step changes that."""
+"""Base class for worker programs, which define a worker's state and its training step."""
 
 from __future__ import annotations
 
@@ -14,40 +14,43 @@ Report = dict[str, Any]
 
 
 class Program(ABC):
-    """What each worker of a run does.
+    """The code that every worker executes during a run.
 
-    Between two steps a worker is its state and nothing else: that is where checkpoints fall. Whether all workers ask
-    for the same, and whether it matters to them when something arrives, is said by the schedule
-    (:class:`simdist.schedules.schedule.Schedule`); what follows from that is the engines' matter.
+    Between steps a worker is fully described by its state value, so checkpoints are taken there. The
+    :class:`simdist.schedules.schedule.Schedule` declares whether all workers issue the same requests and whether
+    results depend on timing; the engine chooses how to execute the program from those flags.
     """
 
     @abstractmethod
     async def start(self, worker: Worker) -> Any:
-        """Return the worker's state before the first step; nothing that is booked may travel here."""
+        """Return the worker's initial state. Must not issue transfers or compute that would be recorded."""
 
     @abstractmethod
     async def step(self, worker: Worker, state: Any, step: int) -> tuple[Any, Report]:
-        """Run the worker's step ``step`` (from 1) and return the new state and the numbers to report.
+        """Run step ``step`` (starting at 1) and return the new state and the metrics to report.
 
-        Columns of ``steps.parquet`` get the mean of what workers report for a step. Where programs depend on time,
-        steps are those of the one worker that reports anything.
+        Each column of ``steps.parquet`` is the mean of the values that the workers report for a step. In
+        timing-dependent programs only one worker reports metrics, and its steps define the steps of the run.
         """
 
     @abstractmethod
     async def parameters(self, worker: Worker, state: Any) -> dict[str, Tensor] | None:
-        """Return the full parameters of the model as this state has them, by measurements only; None: others do."""
+        """Return the full model parameters, or None if another worker provides them.
+
+        Only diagnostic transfers, which cost no bytes or time, may be used to gather the parameters.
+        """
 
     def over(self, worker: Worker, state: Any, step: int, steps: int) -> bool:
-        """Return whether a worker is done after its step ``step``; asked only where workers may differ.
+        """Return whether the worker is finished after step ``step``. Only called for non-uniform schedules.
 
         Args:
-            steps: of the run.
+            steps: Total number of steps in the run.
         """
         return step >= steps
 
     def held(self, worker: Worker, state: Any) -> dict[str, float]:
-        """Return the bytes that one worker holds between steps, by what they are, for plans.
+        """Return the bytes that a worker keeps between steps, by category, for dry-run estimates.
 
-        Here all of its state under one name. ``state`` is a single worker's, not a cohort's.
+        The default reports the whole state as one category. ``state`` belongs to a single worker, never to a cohort.
         """
         return {"state": float(sum(worker.ops.own_bytes(x) for x in tensors_of(state)))}

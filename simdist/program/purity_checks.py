@@ -1,4 +1,7 @@
-"""What methods must leave alone, or engines would come to different numbers: their arguments, and torch's generator."""
+"""Checks that optimizers and compressors neither modify their inputs nor use torch's global RNG.
+
+Either would make results differ between engines.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ from simdist.program.state_serialization import tensors_of
 
 T = TypeVar("T")
 
-#: :func:`pure` recognizes a plan by a meta tensor.
+#: :func:`pure` recognizes a dry run by a meta tensor.
 _PLAN_MARKER = torch.empty(0, device="meta")
 
 
@@ -27,7 +30,7 @@ def isolate_inputs(method: object, inputs: T) -> tuple[T, Any]:
     if type(method).__module__.startswith("simdist."):
         return inputs, inputs
     if any(x.is_meta for x in tensors_of(inputs)):
-        # A plan has no values to protect, and would count copies as the method's memory.
+        # A dry run has no values to protect, and would count the copies toward the method's memory.
         return inputs, _PLAN_MARKER
     return _clone(inputs), inputs
 
@@ -46,28 +49,28 @@ def _clone(value: Any) -> Any:
 
 @contextmanager
 def pure(who: str, given: Any, what: str) -> Iterator[None]:
-    """Run a method's code on some tensors.
+    """Check that the enclosed code neither modifies ``given`` in place nor uses torch's global RNG.
 
     Args:
-        who: the method, for messages.
-        given: tensors, in tuples, lists and dicts; ``what`` they are, for messages.
+        who: Name of the method being run, for error messages.
+        given: Tensors, possibly nested in tuples, lists and dicts.
+        what: Description of ``given``, for error messages.
 
     Raises:
-        ProgramError: where it has written to them, which others may still read, or has drawn from torch's global
-            generator, which gives other numbers in every run.
+        ProgramError: If a tensor, which other code may still read, was modified, or if the global RNG was used, which
+            makes runs nondeterministic.
     """
     versions = [(x, x._version) for x in tensors_of(given)]
-    # a plan draws no number, and notices who reads one
+    # Skipped in a dry run, which draws no random numbers and tracks every read of a tensor's values.
     generator = None if any(x.is_meta for x, _ in versions) else torch.default_generator.get_state()
     yield
     if any(x._version != version for x, version in versions):
         raise ProgramError(
-            f"{who} has changed {what} in place; expected new tensors: write x - lr * grad in place of "
-            "x.sub_(lr * grad)"
+            f"{who} modified {what} in place; expected new tensors: write x - lr * grad instead of x.sub_(lr * grad)"
         )
     if generator is not None and not generator.equal(torch.default_generator.get_state()):
         raise ProgramError(
-            f"{who} has drawn from torch's global generator, so that no run could be repeated; expected numbers keyed "
-            "by a matrix's name: write normal(shape, worker.seed, name, step=step) of simdist.program.random, in an "
-            "optimizer inside stack.per_matrix"
+            f"{who} used torch's global generator, which makes runs nondeterministic; expected random numbers keyed "
+            "by the matrix name: use normal(shape, worker.seed, name, step=step) from simdist.program.random (in an "
+            "optimizer, inside stack.per_matrix)"
         )

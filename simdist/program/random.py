@@ -1,4 +1,7 @@
-"""Random streams keyed by (seed, what for, worker, step): the same draws on every engine and any number of actors."""
+"""Deterministic random streams keyed by (seed, purpose, worker, step).
+
+The numbers do not depend on the engine or on the number of actors.
+"""
 
 from __future__ import annotations
 
@@ -8,9 +11,9 @@ import torch
 
 
 def stream(seed: int, purpose: str, worker: int | None = None, step: int | None = None) -> torch.Generator:
-    """Return a CPU generator whose state depends on its keys alone.
+    """Return a CPU generator whose state depends only on the arguments.
 
-    ``worker`` None means a stream that all workers share (initial weights, the start of a low-rank basis).
+    Pass ``worker=None`` for a stream that all workers share, such as for initial weights or an initial low-rank basis.
     """
     key = f"{seed}/{purpose}/{worker}/{step}".encode()
     number = int.from_bytes(hashlib.blake2b(key, digest_size=8).digest(), "little") >> 1
@@ -20,5 +23,5 @@ def stream(seed: int, purpose: str, worker: int | None = None, step: int | None 
 def normal(
     shape: tuple[int, ...], seed: int, purpose: str, worker: int | None = None, step: int | None = None
 ) -> torch.Tensor:
-    """Draw float64 standard normals from the keyed stream (float64, so that every dtype sees the same numbers)."""
+    """Sample standard normals from a keyed stream, in float64 so that runs of every dtype get the same values."""
     return torch.randn(shape, generator=stream(seed, purpose, worker, step), dtype=torch.float64)

@@ -1,4 +1,4 @@
-"""How a low-rank method reports an update that lost most of its rank; the driver warns if that persists."""
+"""Reporting of low-rank updates that lost most of their rank. The driver warns if the collapse persists."""
 
 from __future__ import annotations
 
@@ -10,28 +10,28 @@ if TYPE_CHECKING:
 
     from simdist.program.worker import Worker
 
-#: the key of observations that are such reports and stay out of ``diagnostics.parquet``
+#: Marks an observation as a rank-collapse report, which is excluded from ``diagnostics.parquet``.
 RANK_LOSS = "_rank_loss"
 
 
 def report_rank_loss(
     worker: Worker, names: Sequence[str], step: int, kept: Tensor, rank: Tensor | int, nonzero: Tensor
 ) -> None:
-    """Report each matrix whose update has less than half its rank. Nothing is communicated.
+    """Report each matrix whose update has less than half the target rank. Nothing is communicated.
 
-    Only the first worker reports, and a cohort reports for its first member, so all engines agree.
+    Only worker 0 reports, and a cohort reports for its first worker, so all engines give the same reports.
 
     Args:
-        names: the first ``len(names)`` of the c matrices; the others are padding.
-        step: the method's own count of updates.
-        kept: ``[..., c]``, directions in each update.
-        rank: directions that it should have, ``[..., c]`` or one number for all.
-        nonzero: ``[..., c]``, whether the gradient is nonzero.
+        names: Names of the first ``len(names)`` of the c stacked matrices. The rest are padding.
+        step: The optimizer's own update count.
+        kept: Effective rank of each update, ``[..., c]``.
+        rank: Target rank, ``[..., c]`` or one integer for all matrices.
+        nonzero: Whether each gradient is nonzero, ``[..., c]``.
     """
     if worker.index or kept.is_meta:
         return
     ranks = kept.new_full(kept.shape, rank) if isinstance(rank, int) else rank
     columns = (x.reshape(-1, x.shape[-1])[0].tolist() for x in (kept, ranks, nonzero))
-    for name, found, wanted, moves in zip(names, *columns, strict=False):
-        if moves and 2 * found < wanted:
-            worker.observe(matrix=name, update=step, kept=found, rank=wanted, **{RANK_LOSS: True})
+    for name, effective, target, has_gradient in zip(names, *columns, strict=False):
+        if has_gradient and 2 * effective < target:
+            worker.observe(matrix=name, update=step, kept=effective, rank=target, **{RANK_LOSS: True})

@@ -1,4 +1,4 @@
-"""How far the members of a group are apart in what should be one value: a measurement, free of bytes and time."""
+"""A diagnostic for the drift between workers' copies of a tensor. It costs no bytes or simulated time."""
 
 from __future__ import annotations
 
@@ -11,12 +11,14 @@ from simdist.program.worker import Worker
 
 
 class Audit(NamedTuple):
-    """Per thing that was audited; the shape of the tensor without the dims that make up one thing.
+    """The norm of the cross-worker mean of a tensor, and the workers' relative deviation from that mean.
+
+    Both fields have the shape of the measured tensor without the dimensions that the norm reduces.
 
     Attributes:
-        norm: Frobenius norm of the members' mean.
-        drift: root mean square over members of the norm of (member - mean), divided by ``norm``. Zero where all
-            members are equal; infinite where they differ and their mean is zero.
+        norm: Frobenius norm of the mean over workers.
+        drift: Root mean square over workers of ``||x - mean||``, divided by ``norm``. Zero if all copies are equal;
+            infinite if they differ and their mean is zero.
     """
 
     norm: Tensor
@@ -26,23 +28,24 @@ class Audit(NamedTuple):
 async def audit(
     worker: Worker, x: Tensor, *, over: Literal["replicas", "workers"] = "replicas", dims: int = 2
 ) -> Audit:
-    """Return the norm of the mean of ``x`` over the members, and their deviation from it.
+    """Measure the norm of the mean of ``x`` over workers, and the workers' deviation from that mean.
 
     Args:
-        worker: the handle whose mesh is used; with ``measuring`` purpose, whatever its label.
-        x: this worker's part. ``over="replicas"``: its rows (shards hold the others), compared with the same rows of
-            the other replicas. ``over="workers"``: a whole thing of its own, compared with every other worker's.
-        dims: how many trailing dims make up one thing.
+        worker: The calling worker. Transfers are always diagnostic, regardless of its label.
+        x: This worker's tensor.
+        over: With ``"replicas"``, ``x`` is a shard and is compared with the same shard on the other replicas. With
+            ``"workers"``, ``x`` is a full tensor and is compared across all workers.
+        dims: Number of trailing dimensions that the norm reduces.
     """
     assert 0 < dims <= x.ndim
-    mesh, own = worker.mesh.measuring(), x.double()
-    members = mesh.replicas if over == "replicas" else mesh.workers
+    mesh, local = worker.mesh.measuring(), x.double()
+    axis = mesh.replicas if over == "replicas" else mesh.workers
     inner = tuple(range(-dims, 0))
-    mean = await members.mean(own)
-    deviation = await members.mean((own - mean).square().sum(dim=inner))
+    mean = await axis.mean(local)
+    deviation = await axis.mean((local - mean).square().sum(dim=inner))
     square = mean.square().sum(dim=inner)
     if over == "replicas":
         deviation, square = await mesh.shards.sum(deviation), await mesh.shards.sum(square)
-    norm, apart = square.sqrt(), deviation.sqrt()
-    drift = torch.where(apart > 0, apart / norm, torch.zeros_like(apart))
+    norm, rms_deviation = square.sqrt(), deviation.sqrt()
+    drift = torch.where(rms_deviation > 0, rms_deviation / norm, torch.zeros_like(rms_deviation))
     return Audit(norm, drift)

@@ -1,8 +1,8 @@
-"""The closed list of what a worker can ask the world for.
+"""The complete set of requests that a worker can issue to its engine.
 
-Requests are plain frozen values. A worker suspends with a *wave*, a tuple of requests that are in flight together,
-and is resumed with one answer per request. All dimensions are negative (counted from the end), so that the same
-program also runs for a stacked cohort whose tensors carry leading worker axes.
+Requests are immutable values. A worker suspends with a *wave*, a tuple of requests that are in flight concurrently, and
+is resumed with one result per request. All dimension indices are negative, so that the same program also runs on the
+stacked engine, whose tensors have leading worker axes.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from simdist.program.transfer_labels import Label
 
 
 class AxisLike(Protocol):
-    """The axis that a collective goes along: as much of it as matters to those who carry it out."""
+    """The part of a mesh axis that an engine needs to execute a collective."""
 
     @property
     def name(self) -> str:
@@ -23,14 +23,14 @@ class AxisLike(Protocol):
 
     @property
     def size(self) -> int:
-        """Number of members."""
+        """Size of the process group."""
 
 
 @dataclass(frozen=True, eq=False)
 class Reduce:
-    """Every member receives the sum (or mean) of all members' tensors.
+    """An all-reduce request: every rank receives the sum or mean of all ranks' tensors.
 
-    ``gradients`` are those of :class:`simdist.communication.descriptors.CollectiveOp`.
+    For ``gradients``, see :class:`simdist.communication.descriptors.CollectiveOp`.
     """
 
     axis: AxisLike
@@ -42,7 +42,7 @@ class Reduce:
 
 @dataclass(frozen=True, eq=False)
 class AllGather:
-    """Every member receives all members' tensors, concatenated along ``dim`` in member order."""
+    """An all-gather request: every rank receives all ranks' tensors, concatenated along ``dim`` in rank order."""
 
     axis: AxisLike
     tensor: Any
@@ -52,7 +52,7 @@ class AllGather:
 
 @dataclass(frozen=True, eq=False)
 class ReduceScatter:
-    """Member i receives the i-th of ``axis.size`` equal chunks (along ``dim``) of the sum (or mean)."""
+    """A reduce-scatter request: rank i receives chunk i of the sum or mean, split evenly along ``dim``."""
 
     axis: AxisLike
     tensor: Any
@@ -63,7 +63,10 @@ class ReduceScatter:
 
 @dataclass(frozen=True, eq=False)
 class AllToAll:
-    """Member i receives chunk i (of ``split_dim``) of every member, concatenated along ``concat_dim``."""
+    """An all-to-all request.
+
+    Rank i receives chunk i along ``split_dim`` from every rank, concatenated along ``concat_dim``.
+    """
 
     axis: AxisLike
     tensor: Any
@@ -74,7 +77,7 @@ class AllToAll:
 
 @dataclass(frozen=True, eq=False)
 class Broadcast:
-    """Every member receives member ``root``'s tensor."""
+    """A broadcast request: every rank receives the tensor of rank ``root``."""
 
     axis: AxisLike
     tensor: Any
@@ -84,7 +87,7 @@ class Broadcast:
 
 @dataclass(frozen=True, eq=False)
 class Send:
-    """Hand a tensor to another worker; with ``wait`` the sender resumes when the last byte has arrived."""
+    """A point-to-point send request. With ``wait``, the sender blocks until the last byte has arrived."""
 
     to: int
     tensor: Any
@@ -96,7 +99,10 @@ class Send:
 
 @dataclass(frozen=True, eq=False)
 class Receive:
-    """Wait for a message; ``source`` None takes the earliest from anybody (ties: lowest worker)."""
+    """A point-to-point receive request.
+
+    If ``source`` is None, the earliest message from any worker matches. Ties go to the lowest worker index.
+    """
 
     source: int | None
     tag: str | None
@@ -104,9 +110,9 @@ class Receive:
 
 @dataclass(frozen=True, eq=False)
 class Compute:
-    """Be busy for ``flops`` operations on ``memory_bytes`` of memory; the clock turns them into seconds.
+    """A request to simulate ``flops`` operations that read and write ``memory_bytes`` bytes.
 
-    ``work``, ``format``, ``kernels`` and ``numbers`` are those of :class:`simdist.communication.descriptors.ComputeOp`.
+    For ``work``, ``format``, ``kernels`` and ``numbers``, see :class:`simdist.communication.descriptors.ComputeOp`.
     """
 
     flops: float
@@ -121,14 +127,14 @@ class Compute:
 
 @dataclass(frozen=True, eq=False)
 class Sleep:
-    """Be idle for simulated seconds."""
+    """A request to idle for ``seconds`` of simulated time."""
 
     seconds: float
 
 
 @dataclass(frozen=True, eq=False)
 class Message:
-    """The answer to a Receive."""
+    """A received point-to-point message: the result of a :class:`Receive` request."""
 
     source: int
     tag: str

@@ -1,8 +1,8 @@
-"""States as plain data and back, for checkpoints: named tuples become dicts that ``torch.load`` reads as weights only.
+"""Conversion of worker state to and from plain data that ``torch.load(weights_only=True)`` can read.
 
-A state is a nest of named tuples, tuples, lists and dicts (keys are text) around tensors, numbers, booleans and None.
-Classes are not written down: a state is rebuilt along one of the same form, which ``init`` makes. So a file of plain
-data runs no code when it is read, and a renamed class does not break it.
+A state is a nested structure of named tuples, tuples, lists and string-keyed dicts whose leaves are tensors, numbers,
+booleans or None. Classes are not saved: a state is rebuilt from a template of the same structure, created by ``init``.
+Loading a checkpoint therefore runs no code, and renaming a class does not break old checkpoints.
 """
 
 from __future__ import annotations
@@ -15,48 +15,48 @@ from torch import Tensor
 
 from simdist.errors import ProgramError
 
-#: what ``torch.load(..., weights_only=True)`` gives back as it was saved
+#: Types that round-trip through ``torch.save`` and ``torch.load(..., weights_only=True)``.
 Plain: TypeAlias = Union[Tensor, bool, int, float, str, "list[Plain]", "dict[str, Plain]", None]
 
 T = TypeVar("T")
 
 
 class Loose(dict[str, Any]):
-    """A part of a state whose form changes as it fills, such as what a torch optimizer holds: read as it was written.
+    """A state dict whose structure may change during training, such as the state of a torch optimizer.
 
-    It holds plain data only: dicts with text as keys, lists, tensors, numbers, booleans, None, and text. Nothing of it
-    is checked or moved to another device when it is read.
+    It may contain only string-keyed dicts, lists, tensors, numbers, booleans, strings and None. Its contents are
+    restored as saved, without validation against a template and without being moved to another device.
     """
 
 
 def to_plain(state: Any) -> Plain:
-    """Return a state as plain data: named tuples as dicts by field, tuples as lists.
+    """Convert a state to plain data: named tuples become dicts and tuples become lists.
 
-    Tensors are detached but not copied (rules never change a state in place), except those that view a part of a larger
-    storage or repeat numbers: ``torch.save`` would write the whole storage, or lose the repetition.
+    Tensors are detached but not copied, since optimizers never modify state in place. The exceptions are views of a
+    larger storage and expanded tensors: ``torch.save`` would write the whole storage, or lose the expansion.
 
     Raises:
-        ProgramError: naming the field, for anything else than the nests described above.
+        ProgramError: If the state contains an unsupported type. The message names the field.
     """
     return _to_plain(state, "state")
 
 
 def from_plain(like: T, plain: Plain) -> T:
-    """Return the state that :func:`to_plain` had turned into ``plain``, in the form of ``like``.
+    """Rebuild a state from the output of :func:`to_plain`, using ``like`` as a template.
 
-    ``like`` is any state of the same rule and parameters, a fresh one say; of its values only the form counts. Tensors
-    go to the device of their counterpart in ``like``. Their sizes may differ from it, since ranks may adapt; data type
-    and number of dimensions may not. A field that is None in ``like`` must be None.
+    ``like`` is any state for the same optimizer and parameters, such as a freshly initialized one. Each tensor is moved
+    to the device of its counterpart in ``like`` and must match its dtype and number of dimensions. Sizes may differ,
+    because ranks can be adaptive. A field that is None in ``like`` must be None.
 
     Raises:
-        ProgramError: naming the field, for missing or unknown fields, another length, kind of value, data type
-            or number of dimensions.
+        ProgramError: If a field is missing or unknown, or has a different length, type, dtype or number of dimensions.
+            The message names the field.
     """
     return cast("T", _from_plain(like, plain, "state"))
 
 
 def tensors_of(state: Any) -> Iterator[Tensor]:
-    """Yield every tensor of a state, in the order of its fields."""
+    """Yield every tensor in a nested state, in field order."""
     if isinstance(state, Tensor):
         yield state
     elif isinstance(state, (tuple, list)):
@@ -68,12 +68,12 @@ def tensors_of(state: Any) -> Iterator[Tensor]:
 
 
 def copied(state: Any) -> Any:
-    """Return a state with lists and dicts of its own, around the same tensors."""
+    """Copy the containers of a nested state, sharing its tensors with the original."""
     if isinstance(state, dict):
-        own = copy(state)
+        result = copy(state)
         for key, item in state.items():
-            own[key] = copied(item)
-        return own
+            result[key] = copied(item)
+        return result
     if _fields(state) is not None:
         return type(state)(*map(copied, state))
     return type(state)(map(copied, state)) if type(state) in (list, tuple) else state
@@ -82,12 +82,12 @@ def copied(state: Any) -> Any:
 def _to_plain(value: Any, path: str, loose: bool = False) -> Plain:
     if isinstance(value, Tensor):
         tensor = value.detach()
-        own = tensor.numel() * tensor.element_size() == tensor.untyped_storage().nbytes()
-        return tensor if own else tensor.clone()
+        owns_storage = tensor.numel() * tensor.element_size() == tensor.untyped_storage().nbytes()
+        return tensor if owns_storage else tensor.clone()
     if value is None or type(value) in (bool, int, float):
         return cast("Plain", value)
     if isinstance(value, tuple) and loose:
-        raise ProgramError(f"{path}: got a tuple, which would come back as a list; expected a list")
+        raise ProgramError(f"{path}: got a tuple, which would be restored as a list; expected a list")
     fields = _fields(value)
     if fields is not None:
         return {name: _to_plain(getattr(value, name), f"{path}.{name}") for name in fields}
@@ -99,60 +99,61 @@ def _to_plain(value: Any, path: str, loose: bool = False) -> Plain:
         loose = loose or isinstance(value, Loose)
         for key in value:
             if not isinstance(key, str):
-                raise ProgramError(f"{path}: got the key {key!r} in a dict; expected text, or write a list")
+                raise ProgramError(f"{path}: got the key {key!r} in a dict; expected string keys, or use a list")
         return {key: _to_plain(item, f"{path}[{key!r}]", loose) for key, item in value.items()}
     raise ProgramError(
-        f"{path}: got {_kind(value)}, which a checkpoint cannot hold; expected tensors, numbers, booleans or None in "
-        "named tuples, lists or dicts"
+        f"{path}: got {_describe_type(value)}, which a checkpoint cannot hold; expected tensors, numbers, "
+        "booleans or None in named tuples, lists or dicts"
     )
 
 
 def _from_plain(like: Any, plain: Any, path: str) -> Any:
     if isinstance(like, Tensor):
-        return _tensor(like, plain, path)
+        return _restore_tensor(like, plain, path)
     fields = _fields(like)
     if fields is not None:
-        return type(like)(**_items({name: getattr(like, name) for name in fields}, plain, path, "{}.{}"))
+        return type(like)(**_restore_items({name: getattr(like, name) for name in fields}, plain, path, "{}.{}"))
     if isinstance(like, Loose):
         if not isinstance(plain, dict):
-            raise ProgramError(f"{path}: got {_kind(plain)}; expected a dict")
+            raise ProgramError(f"{path}: got {_describe_type(plain)}; expected a dict")
         return Loose(plain)
     if isinstance(like, dict):
-        return _items(like, plain, path, "{}[{!r}]")
+        return _restore_items(like, plain, path, "{}[{!r}]")
     if isinstance(like, (list, tuple)):
         if not isinstance(plain, list) or len(plain) != len(like):
-            got = f"a list of {len(plain)}" if isinstance(plain, list) else _kind(plain)
+            got = f"a list of {len(plain)}" if isinstance(plain, list) else _describe_type(plain)
             raise ProgramError(f"{path}: got {got}; expected a list of {len(like)}")
         pairs = enumerate(zip(like, plain, strict=True))
-        return type(like)(_from_plain(one, other, f"{path}[{i}]") for i, (one, other) in pairs)
+        return type(like)(_from_plain(template, saved, f"{path}[{i}]") for i, (template, saved) in pairs)
     if type(plain) is not type(like):
-        raise ProgramError(f"{path}: got {_kind(plain)}; expected {_kind(like)}")
+        raise ProgramError(f"{path}: got {_describe_type(plain)}; expected {_describe_type(like)}")
     return plain
 
 
-def _items(like: dict[str, Any], plain: Any, path: str, item: str) -> dict[str, Any]:
+def _restore_items(like: dict[str, Any], plain: Any, path: str, item: str) -> dict[str, Any]:
     if not isinstance(plain, dict):
-        raise ProgramError(f"{path}: got {_kind(plain)}; expected a dict of {', '.join(like) or 'nothing'}")
+        raise ProgramError(f"{path}: got {_describe_type(plain)}; expected a dict of {', '.join(like) or 'nothing'}")
     missing, unknown = [key for key in like if key not in plain], [key for key in plain if key not in like]
     if missing or unknown:
-        wrong = [
-            f"{item.format(path, key)} is {what}"
-            for what, keys in (("missing", missing), ("unknown", unknown))
+        problems = [
+            f"{item.format(path, key)} is {problem}"
+            for problem, keys in (("missing", missing), ("unknown", unknown))
             for key in keys
         ]
         raise ProgramError(
-            f"{'; '.join(wrong)}; expected {', '.join(like) or 'nothing'}: the state is torn, or another rule wrote it"
+            f"{'; '.join(problems)}; expected {', '.join(like) or 'nothing'}: the state is corrupt, or was saved by a "
+            "different optimizer"
         )
     return {key: _from_plain(like[key], plain[key], item.format(path, key)) for key in like}
 
 
-def _tensor(like: Tensor, plain: Any, path: str) -> Tensor:
+def _restore_tensor(like: Tensor, plain: Any, path: str) -> Tensor:
     if not isinstance(plain, Tensor):
-        raise ProgramError(f"{path}: got {_kind(plain)}; expected {_kind(like)}")
+        raise ProgramError(f"{path}: got {_describe_type(plain)}; expected {_describe_type(like)}")
     if plain.dtype != like.dtype or plain.ndim != like.ndim:
         raise ProgramError(
-            f"{path}: got {_kind(plain)}; expected {_kind(like)} (sizes may differ): the state was written by "
-            "another rule, engine or precision"
+            f"{path}: got {_describe_type(plain)}; expected {_describe_type(like)} (sizes may differ): the state was "
+            "saved with a different optimizer, engine or precision"
         )
     return plain.to(like.device)
 
@@ -161,7 +162,7 @@ def _fields(value: Any) -> tuple[str, ...] | None:
     return cast("tuple[str, ...]", value._fields) if isinstance(value, tuple) and hasattr(value, "_fields") else None
 
 
-def _kind(value: Any) -> str:
+def _describe_type(value: Any) -> str:
     if isinstance(value, Tensor):
         return f"a tensor of {value.ndim} dimensions in {str(value.dtype).removeprefix('torch.')}"
     return "None" if value is None else f"a value of type {type(value).__name__}"

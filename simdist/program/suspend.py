@@ -1,4 +1,4 @@
-"""The only place where a worker program suspends: all else calls these two functions."""
+"""The two primitives through which a worker program suspends and passes requests to its engine."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from simdist.program.requests import Request, Wave
 
 @types.coroutine
 def ask_wave(wave: Wave) -> Generator[Wave, tuple[Any, ...], tuple[Any, ...]]:
-    """Put several requests in flight together; return their answers in order once all are complete."""
+    """Issue several requests concurrently and return their results, in order, once all have completed."""
     answers = yield wave
     return answers
 
 
 async def ask(request: Request) -> Any:
-    """Ask for one thing and wait for its answer."""
+    """Issue one request and wait for its result."""
     (answer,) = await ask_wave((request,))
     return answer

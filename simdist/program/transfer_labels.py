@@ -1,4 +1,4 @@
-"""What a transfer is for, said once by the program and kept to the ledger."""
+"""Labels that identify a transfer in the communication ledger and select its codec."""
 
 from __future__ import annotations
 
@@ -8,23 +8,27 @@ from typing import Literal, TypeAlias
 
 from simdist.compute_types import CodingCost
 
-#: kinds of payload; ``packed``: bytes that the program encoded by itself, which travel as they are
+#: Payload kinds. ``packed`` payloads were already encoded by the program and are sent unchanged.
 Wire: TypeAlias = Literal["params", "grads", "factors", "statistics", "vectors", "packed"]
 
 
-#: Measurements for the researcher (losses, norms) travel under this purpose: free of bytes, time and rounding.
+#: Purpose of diagnostic transfers (losses, norms), which are exact and cost no bytes or simulated time.
 DIAGNOSTIC = "diagnostic"
 
 
 @dataclass(frozen=True)
 class Label:
-    """What a transfer is for: the ledger's ``purpose`` and ``tensor`` columns, and which codec it uses.
+    """Metadata that identifies a transfer in the ledger and selects its codec.
 
-    ``wire`` names the kind of payload (``params``, ``grads``, ``factors``, ...); the scenario's
-    ``wire.*`` keys say which codec encodes that kind. Payloads that a program encodes by itself are of kind ``packed``,
-    with ``encoding`` saying how, for the ledger's ``codec`` column, and ``encode`` and ``decode`` what that takes a
-    worker before and after they travel. ``method`` is the name of the run's optimizer, where it asks
-    (:mod:`simdist.timing.compute.profiles`).
+    Attributes:
+        purpose: Value of the ledger's ``purpose`` column.
+        tensor: Value of the ledger's ``tensor`` column.
+        wire: Payload kind (``params``, ``grads``, ``factors``, ...), which the scenario's ``wire.*`` keys map to a
+            codec. Use ``packed`` for payloads that the program encodes itself.
+        encoding: For ``packed`` payloads, the value of the ledger's ``codec`` column.
+        encode: For ``packed`` payloads, the compute cost of encoding before the transfer.
+        decode: For ``packed`` payloads, the compute cost of decoding after the transfer.
+        method: Name of the run's optimizer, if it issued the request (see :mod:`simdist.timing.compute.profiles`).
     """
 
     purpose: str = "optimizer"
@@ -50,5 +54,5 @@ def label_of(
     decode: CodingCost | None = None,
     method: str = "",
 ) -> Label:
-    """Return one and the same label for all workers who ask for it: thousands of them do, some 60 times a step."""
+    """Return a cached :class:`Label`, since thousands of workers each build about 60 labels per step."""
     return Label(purpose, tensor, wire, encoding, encode, decode, method)

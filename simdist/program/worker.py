@@ -1,4 +1,4 @@
-"""The handle given to worker programs: who I am, my mesh, my random streams, my gradients, and waiting."""
+"""The worker handle, through which a program communicates, computes gradients and simulates compute time."""
 
 from __future__ import annotations
 
@@ -15,106 +15,107 @@ from simdist.program.requests import Collective, Compute, Message, Receive, Redu
 from simdist.program.suspend import ask, ask_wave
 from simdist.program.transfer_labels import Wire, label_of
 
-if TYPE_CHECKING:  # who only reads what a worker asked for, bytes and seconds, needs no torch
+if TYPE_CHECKING:  # Code that only analyzes bytes and timing should not have to import torch.
     from torch import Tensor
 
     from simdist.program.objective import Judge, Objective, Params
 
 Pack: TypeAlias = "Callable[[Params], Tensor]"
-#: how a value will be asked for: by this request (whose tensor is left out), as every worker's own, or not known yet
+#: Hint for how a value will be consumed: by this reduction (with its tensor omitted), by each worker individually
+#: (``"own"``), or unknown (None).
 Use: TypeAlias = Reduce | ReduceScatter | Literal["own"] | None
 
 
 class Gradients(Protocol):
-    """This worker's gradients, perhaps not computed yet (a stacked cohort defers them until they are reduced)."""
+    """A worker's gradients, which a stacked cohort computes lazily when they are reduced."""
 
     def packed(self, pack: Pack, use: Use = None) -> Any:
-        """Return ``pack(gradients)`` as something that a collective of the mesh takes as its tensor.
+        """Return ``pack(gradients)`` as a possibly deferred value that can be passed to a collective.
 
         Args:
-            use: what it is for. Saves a cohort time and memory, as it then sums while it computes; values do not
-                depend on it.
+            use: Hint for how the value will be consumed. It lets a cohort save time and memory by summing gradients as
+                it computes them, and does not affect the result.
         """
 
     def loss(self) -> Any:
-        """Return this worker's training loss as something that a collective of the mesh takes as its tensor.
+        """Return this worker's training loss as a possibly deferred value that can be passed to a collective.
 
-        In float32 at least, whatever the model computes in; a vector, where the objective tells more than the loss.
+        The dtype is at least float32. The loss is a vector if the objective also tracks which parameters were used.
         """
 
     def buffers(self) -> Params:
-        """Return this worker's buffers after the passes. Asked for last: nothing is packed afterwards."""
+        """Return this worker's updated model buffers. Must be called after all calls to :meth:`packed`."""
 
 
 class WorkerOps(ABC):
-    """What an engine provides beneath a worker handle. Purely local: nothing here suspends."""
+    """The engine-specific local operations behind a :class:`Worker`. None of them suspends the program."""
 
     @abstractmethod
     def each(self, make: Callable[[int], Tensor]) -> Tensor:
-        """Return ``make(w)`` for this worker w; a cohort stacks all of them along its leading worker axes."""
+        """Return ``make(w)`` for this worker ``w``. A cohort stacks the results along its leading worker axes."""
 
     @abstractmethod
     def alike(self, x: Tensor) -> Tensor:
-        """Return a value that all workers hold alike; a cohort adds leading worker axes of size one."""
+        """Mark ``x`` as identical on all workers. A cohort adds leading worker axes of size one."""
 
     @abstractmethod
     def plain(self, params: Params) -> Params:
-        """Return values that all workers hold alike without leading worker axes: the inverse of :meth:`alike`."""
+        """Remove the leading worker axes from values that are identical on all workers (inverse of :meth:`alike`)."""
 
     @abstractmethod
     def own_bytes(self, x: Tensor) -> int:
-        """Return the bytes of this worker's own part of ``x``: of one worker's, for a cohort."""
+        """Return the size of ``x`` in bytes per worker."""
 
     @abstractmethod
     def gradients(self, objective: Objective, params: Params, buffers: Params) -> Gradients:
-        """Return the gradients of an objective with respect to the parameters that it differentiates.
+        """Return the gradients of ``objective`` with respect to its trainable parameters.
 
         Args:
-            params: full parameters, the frozen ones too.
-            buffers: this worker's, as its passes change them; empty for most models.
+            params: Full parameters, including frozen ones.
+            buffers: This worker's mutable model buffers. Empty for most models.
         """
 
     @abstractmethod
     def evaluate(self, judge: Judge, params: Params, buffers: Params, batches: Sequence[Any]) -> Tensor:
-        """Return the losses of ``batches``: this worker's share of them, each in its place, zero elsewhere.
+        """Evaluate this worker's share of ``batches`` and return one loss per batch, zero for the other batches.
 
-        Summed over all workers that is every batch's loss, to the bit whatever the number of workers.
+        Summing the result over all workers gives every batch's loss, bitwise independent of the number of workers.
 
         Args:
-            buffers: the same on all workers.
+            buffers: Model buffers, identical on all workers.
         """
 
     @abstractmethod
     def alone(self) -> WorkerOps:
-        """Return the local work of a worker that has no fellow workers (see :meth:`Worker.alone`)."""
+        """Return the operations for a single-worker mesh (see :meth:`Worker.alone`)."""
 
     def lazily(self, function: Callable[..., Tensor], *operands: Tensor) -> Any:
-        """Return ``function(*operands)`` as something that one collective of the mesh takes as its tensor.
+        """Return ``function(*operands)`` as a possibly deferred value that can be passed to one collective.
 
-        A cohort computes it for a few workers at a time, when the collective's turn comes: what all workers send may be
-        larger than all that they hold.
+        A cohort evaluates it for a few workers at a time when the collective executes, because the data that all
+        workers send can be much larger than their state.
 
         Args:
-            function: sees dimensions from the end only.
-            operands: this worker's, of the same leading axes or of axes of size one.
+            function: Must address dimensions by negative indices only.
+            operands: This worker's tensors. Their leading worker axes must match or have size one.
         """
         return function(*operands)
 
     @abstractmethod
     def realize(self, x: Any) -> Tensor:
-        """Return a deferred value as a tensor; a tensor comes back as it is."""
+        """Materialize a deferred value. A tensor is returned unchanged."""
 
 
 @dataclass(frozen=True, eq=False)
 class Worker:
-    """One emulated training participant, or a whole cohort of them in lock step.
+    """A handle for one emulated training process, or for a cohort of workers that run in lockstep.
 
     Attributes:
-        index: global worker index, 0 to ``count`` - 1; None for a stacked cohort.
-        count: number of workers.
-        mesh: the axes (see :class:`simdist.program.mesh.Mesh`).
-        seed: the scenario's seed; random streams are keyed by (seed, worker, purpose, step).
-        dealer: see :meth:`with_whole_matrices`.
+        index: Global worker index, from 0 to ``count - 1``. None for a stacked cohort.
+        count: Total number of workers (the world size).
+        mesh: The mesh axes and their collectives (see :class:`simdist.program.mesh.Mesh`).
+        seed: The scenario's seed. Random streams are keyed by (seed, worker, purpose, step).
+        dealer: The original shard axis, set by :meth:`with_whole_matrices`.
     """
 
     index: int | None
@@ -129,46 +130,46 @@ class Worker:
     def labelled(
         self, purpose: str, tensor: str = "", wire: Wire = "factors", encoding: str = "", method: str = ""
     ) -> Worker:
-        """Return this worker with every transfer labelled for the ledger (see :class:`simdist.program.mesh.Label`)."""
+        """Return a copy whose transfers are recorded under this label (see :class:`simdist.program.mesh.Label`)."""
         mesh = self.mesh.labelled(label_of(purpose, tensor, wire, encoding, method=method))
-        # not by replace(), which takes longer: every worker does this some twenty times a step
+        # Faster than dataclasses.replace(); every worker calls this about twenty times per step.
         return Worker(self.index, self.count, mesh, self.seed, self.ops, self.observations, self.measures, self.dealer)
 
     def measuring(self, now: bool) -> Worker:
-        """Return this worker with diagnostics switched on or off for the coming step."""
+        """Return a copy with diagnostics enabled or disabled for the coming step."""
         return replace(self, measures=now)
 
     def observe(self, **values: Any) -> None:
-        """Note a diagnostic row (see ``diagnostics.parquet``); values are tensors or numbers."""
+        """Record a row for ``diagnostics.parquet``. Values are tensors or numbers."""
         self.observations.append(values)
 
     def with_whole_matrices(self) -> Worker:
-        """Return this worker as one that shares no matrix with other shards: its axis of shards has size one.
+        """Return a copy whose shard axis has size one, for matrices that are not split across shards.
 
-        So it is where matrices are stacked in one parameter that is cut between them. Each shard holds others; what
-        belongs to one of them is found by :meth:`dealt`.
+        This applies to a parameter that stacks several matrices and is sharded between them, so that each shard holds
+        different, complete matrices. Use :meth:`dealt` to select per-matrix values for the local matrices.
         """
         mesh = replace(self.mesh, shards=replace(self.mesh.shards, size=1))
         return replace(self, mesh=mesh, dealer=self.mesh.shards)
 
     def dealt(self, x: Tensor, dim: int) -> Tensor:
-        """Return this worker's entries of ``x``, which has those of all shards' matrices along ``dim`` (negative)."""
+        """Select the entries for this shard's matrices from ``x``, which indexes all matrices along ``dim`` (< 0)."""
         return x if self.dealer is None else self.dealer.share(x, dim)
 
     def within(self, axis: Literal["replicas", "shards"]) -> Worker:
-        """Return this worker as one who shares its work with the members of its own group on one axis alone.
+        """Return a copy that communicates only along ``axis``.
 
-        The other axis has size one, so that it answers without asking: ``within("shards")`` is a replica that trains by
-        itself. ``mesh.workers`` stays everybody, for measurements.
+        The other axis gets size one, so its collectives are no-ops: ``within("shards")`` is a replica that trains
+        independently. ``mesh.workers`` still spans all workers, for diagnostics.
         """
-        one = replace(self.mesh.shards if axis == "replicas" else self.mesh.replicas, size=1, index=0)
-        mesh = replace(self.mesh, shards=one) if axis == "replicas" else replace(self.mesh, replicas=one)
+        collapsed = replace(self.mesh.shards if axis == "replicas" else self.mesh.replicas, size=1, index=0)
+        mesh = replace(self.mesh, shards=collapsed) if axis == "replicas" else replace(self.mesh, replicas=collapsed)
         return replace(self, mesh=mesh)
 
     def alone(self) -> Worker:
-        """Return this worker on a mesh of its own: every axis has size one, so nothing travels.
+        """Return a copy on a single-worker mesh, where all collectives are no-ops.
 
-        A parameter server applies its rule this way. Not for stacked cohorts.
+        A parameter server runs its optimizer this way. Stacked cohorts do not support it.
         """
         return replace(self, mesh=self.mesh.alone(), count=1, ops=self.ops.alone())
 
@@ -184,20 +185,21 @@ class Worker:
         numbers: int = 0,
         always: bool = False,
     ) -> None:
-        """Be busy for ``flops`` operations of simulated compute that read and write ``memory_bytes`` of memory.
+        """Simulate the time of ``flops`` operations that read and write ``memory_bytes`` bytes.
 
-        The worker's label says for what: the clock lets a unit's ``forward`` and ``backward`` overlap with its traffic.
+        The worker's label identifies the work, which lets the simulator overlap a unit's ``forward`` and ``backward``
+        with its communication.
 
         Args:
-            what: the operation, for people.
-            work: the kind of arithmetic, which decides its rate.
-            format: of the factors of products.
-            kernels: how many are launched, where they may be too small to hide that.
-            numbers: how many are compressed, if that is what is done.
-            always: also say so where it is nothing: what overlaps with passes depends on where each begins.
+            what: Human-readable name of the operation.
+            work: Kind of arithmetic, which selects the device throughput.
+            format: The dtype of the matmul operands.
+            kernels: Number of kernel launches, for kernels that may be too small to hide the launch overhead.
+            numbers: Number of elements compressed, for compression work.
+            always: Record the operation even if it has no cost. Overlap scheduling needs the start of every pass.
 
         Raises:
-            ProgramError: for a kind or format that no device has a rate for, or amounts that are none.
+            ProgramError: If ``work`` or ``format`` is unknown, or an amount is negative or not finite.
         """
         if work not in WORKS or format not in FORMATS:
             raise ProgramError(
@@ -206,85 +208,85 @@ class Worker:
             )
         if not (0 <= flops < inf and 0 <= memory_bytes < inf and 0 <= kernels < inf):
             raise ProgramError(
-                f"got {flops} operations, {memory_bytes} bytes and {kernels} kernels for {what!r}; expected finite "
-                "amounts, zero or more"
+                f"got {flops} operations, {memory_bytes} bytes and {kernels} kernels for {what!r}; expected finite, "
+                "non-negative amounts"
             )
         if always or flops > 0 or memory_bytes > 0:
             label = self.mesh.workers.label
             await ask(Compute(float(flops), float(memory_bytes), what, label, work, format, kernels, numbers))
 
     async def sleep(self, seconds: float) -> None:
-        """Be idle for simulated seconds."""
+        """Idle for ``seconds`` of simulated time."""
         if not 0 <= seconds < inf:
-            raise ProgramError(f"got a sleep of {seconds} seconds; expected a finite time, zero or more")
+            raise ProgramError(f"got a sleep of {seconds} seconds; expected a finite, non-negative duration")
         await ask(Sleep(float(seconds)))
 
     async def send(self, to: int, tensor: Tensor, *, tag: str = "", wait: bool = True, note: Any = None) -> None:
-        """Send a tensor to worker ``to`` point to point.
+        """Send a tensor to worker ``to``.
 
-        With ``wait`` the call returns when the message has arrived; without, at once, and the message travels on.
-        ``note`` is a small value (a step number, a version) that rides along uncounted, like a header.
+        With ``wait``, the call blocks until the message has arrived; otherwise it returns immediately. ``note`` is a
+        small header value, such as a step number or version, whose bytes are not counted.
         """
         label = self.mesh.workers.label
-        await ask(Send(_peer(to, tag), tensor, tag, bool(wait), label, note))
+        await ask(Send(_validate_peer(to, tag), tensor, tag, bool(wait), label, note))
 
     async def receive(self, source: int | None = None, *, tag: str | None = None) -> Message:
-        """Wait for a message from ``source`` (None: anybody, earliest first)."""
+        """Wait for a message from worker ``source``, or for the earliest message from any worker if it is None."""
         message: Message = await ask(
-            Receive(None if source is None else _peer(source, "" if tag is None else tag), tag)
+            Receive(None if source is None else _validate_peer(source, "" if tag is None else tag), tag)
         )
         return message
 
 
-def _peer(worker: Any, tag: Any) -> int:
-    """Return a worker's index as records hold it; numpy's whole numbers will do."""
+def _validate_peer(worker: Any, tag: Any) -> int:
+    """Validate a message's peer and tag, and return the peer as an ``int``. NumPy integers are accepted."""
     if not (isinstance(worker, SupportsIndex) and isinstance(tag, str)):
-        raise ProgramError(f"got a message with worker {worker!r} and tag {tag!r}; expected a whole number and a text")
+        raise ProgramError(f"got a message with worker {worker!r} and tag {tag!r}; expected an integer and a string")
     return int(worker)
 
 
 async def together(*programs: Coroutine[Any, Any, Any], at_once: int | None = None) -> list[Any]:
-    """Run coroutines side by side in waves: what they ask in one round is in flight together.
+    """Run coroutines concurrently and return their results in argument order, like ``asyncio.gather``.
 
-    A wave over all matrices of a model therefore pays latency once. Rounds are in lock step: the next wave starts
-    when every request of the last one is answered. Results come back in the order of the arguments.
+    The requests of each round are merged into one wave, so collectives over all matrices of a model pay latency only
+    once. Rounds run in lockstep: a wave starts when every request of the previous wave has completed.
 
     Args:
-        at_once: how many are under way, as in a queue of asynchronous tasks; the next begins when one has ended. An
-            axis of the mesh then carries one of their collectives at a time, as a communicator does: whoever comes
-            second waits for the next wave. None: all of them, and an axis carries what they ask in a round as one.
+        at_once: Maximum number of active coroutines; the next one starts when one finishes. With a limit, each mesh
+            axis serves one coroutine's collectives at a time, like a communicator, and the others wait for a later
+            wave. If None, all coroutines run at once and their collectives on an axis are fused.
     """
     results: list[Any] = [None] * len(programs)
     waiting: dict[int, Wave] = {}
 
-    def go_on(i: int, answer: tuple[Any, ...] | None) -> None:
+    def advance(i: int, answer: tuple[Any, ...] | None) -> None:
         try:
             waiting[i] = programs[i].send(answer)
         except StopIteration as stop:
             results[i] = stop.value
 
-    begun, most = 0, len(programs) if at_once is None else at_once
+    started, limit = 0, len(programs) if at_once is None else at_once
     try:
         while True:
-            while begun < len(programs) and len(waiting) < most:
-                go_on(begun, None)
-                begun += 1
+            while started < len(programs) and len(waiting) < limit:
+                advance(started, None)
+                started += 1
             if not waiting:
                 break
-            asked = dict(waiting) if at_once is None else _one_an_axis(waiting)
-            flat, at = await ask_wave(tuple(request for wave in asked.values() for request in wave)), 0
-            for i, wave in asked.items():
+            issued = dict(waiting) if at_once is None else _select_one_per_axis(waiting)
+            flat, offset = await ask_wave(tuple(request for wave in issued.values() for request in wave)), 0
+            for i, wave in issued.items():
                 del waiting[i]
-                go_on(i, flat[at : at + len(wave)])
-                at += len(wave)
+                advance(i, flat[offset : offset + len(wave)])
+                offset += len(wave)
     finally:
         for program in programs:
             program.close()
     return results
 
 
-def _one_an_axis(waiting: Mapping[int, Wave]) -> dict[int, Wave]:
-    """Return the waves, first come first served, whose collectives are on different axes."""
+def _select_one_per_axis(waiting: Mapping[int, Wave]) -> dict[int, Wave]:
+    """Select waves in first-come, first-served order such that no two have collectives on the same axis."""
     busy: set[str] = set()
     chosen = {}
     for i, wave in waiting.items():
