@@ -1,4 +1,4 @@
-"""Where parameters live and how gradients reach the rule: sharding as FSDP2 does it."""
+"""FSDP2-style parameter sharding, gradient reduction and the training step of a model replica."""
 
 from simdist.parallelism.buffer_sync import synchronised
 from simdist.parallelism.grad_clipping import clipped

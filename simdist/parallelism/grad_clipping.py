@@ -1,4 +1,4 @@
-"""Clipping gradients by their global norm, as ``torch.nn.utils.clip_grad_norm_`` does under FSDP2."""
+"""Gradient clipping by global norm, matching ``torch.nn.utils.clip_grad_norm_`` under FSDP2."""
 
 from __future__ import annotations
 
@@ -11,24 +11,26 @@ from simdist.parallelism.layout import Values
 from simdist.parallelism.unit_layout import Piece
 from simdist.program import Worker
 
-#: what torch adds to the norm before it divides by it
+#: The epsilon that ``clip_grad_norm_`` adds to the norm before dividing by it.
 EPS = 1e-6
 
 
 async def clipped(values: Values, pieces: Sequence[Piece], limit: float, worker: Worker) -> tuple[Values, Tensor]:
-    """Return gradients scaled to a global norm of at most ``limit``, and the norm as it was.
+    """Clip gradients to a global norm of at most ``limit`` and return them with the norm before clipping.
 
-    Over all parameters, units and shards. What travels is one all-reduce over the shards of a number for each
-    parameter, the square of its part's norm, as torch sends them (DTensor sums the parts when it stacks the norms).
+    The norm covers all parameters, units and shards. It takes one all-reduce over the shards, of one squared local norm
+    per parameter. Torch sends the same data, because DTensor sums the partial norms when it stacks them.
 
     Args:
-        values: this worker's rows ``[..., rows, ...]`` of mean gradients, equal on all replicas.
-        pieces: the parameters that these are of.
-        worker: labelled for the ledger.
+        values: This worker's shards ``[..., rows, ...]`` of the mean gradients, identical on all replicas.
+        pieces: Layouts of the parameters that the gradients belong to.
+        worker: The calling worker, already labeled for the ledger.
     """
     dims = {piece.name: tuple(range(-len(piece.shape), 0)) for piece in pieces}
-    squares = torch.stack([values[name].square().sum(dim=own) for name, own in dims.items()], -1)
+    squares = torch.stack([values[name].square().sum(dim=param_dims) for name, param_dims in dims.items()], -1)
     norm = (await worker.mesh.shards.sum(squares)).sum(-1).sqrt()
     factor = (limit / (norm + EPS)).clamp(max=1.0)
-    found = {name: values[name] * factor.reshape(*factor.shape, *(1,) * len(own)) for name, own in dims.items()}
-    return found, norm
+    scaled = {
+        name: values[name] * factor.reshape(*factor.shape, *(1,) * len(param_dims)) for name, param_dims in dims.items()
+    }
+    return scaled, norm

@@ -1,4 +1,4 @@
-"""When each gradient of a unit is complete, for reductions that need not wait for the whole unit."""
+"""The order in which a unit's gradients become ready, for reductions that start before its backward pass ends."""
 
 from __future__ import annotations
 
@@ -14,26 +14,26 @@ if TYPE_CHECKING:
 
 
 def gradients_of(unit: Unit, names: Collection[str], *, registered: bool) -> tuple[Gradient, ...]:
-    """Return the gradients of some of a unit's parameters, in the order in which they are complete.
+    """Return descriptors for the gradients of the named parameters, in the order in which they become ready.
 
     Args:
-        names: of the parameters, which travel together.
-        registered: whether to keep :attr:`simdist.compute_types.Gradient.registered`.
+        names: Parameters of ``unit`` that are reduced in the same buffer.
+        registered: Whether to keep :attr:`simdist.compute_types.Gradient.registered`.
     """
-    found = []
-    for places, gradient in unit.gradients or _supposed(unit):
-        params = [unit.params[place] for place in places]
+    gradients = []
+    for indices, gradient in unit.gradients or _estimate_readiness(unit):
+        params = [unit.params[index] for index in indices]
         numbers = sum(prod(param.shape) for param in params if param.name in names)
         if numbers:
-            found.append(replace(gradient, numbers=numbers, registered=gradient.registered if registered else 0))
-    return tuple(found)
+            gradients.append(replace(gradient, numbers=numbers, registered=gradient.registered if registered else 0))
+    return tuple(gradients)
 
 
-def _supposed(unit: Unit) -> Sequence[tuple[tuple[int, ...], Gradient]]:
-    """Return what is likely where nothing was measured: the last parameter first, after its share of all numbers.
+def _estimate_readiness(unit: Unit) -> Sequence[tuple[tuple[int, ...], Gradient]]:
+    """Estimate gradient readiness for a unit without measurements, assuming a chain of linear layers.
 
-    So it is in a chain of linear layers.
+    Gradients become ready in reverse parameter order, each after a share of backward proportional to its size.
     """
-    numbers = [prod(param.shape) if param.trained else 0 for param in unit.params]
-    whole = max(1, sum(numbers))
-    return [((place,), Gradient(numbers[place], sum(numbers[place:]) / whole)) for place in range(len(numbers))][::-1]
+    numels = [prod(param.shape) if param.trained else 0 for param in unit.params]
+    total = max(1, sum(numels))
+    return [((i,), Gradient(numels[i], sum(numels[i:]) / total)) for i in range(len(numels))][::-1]

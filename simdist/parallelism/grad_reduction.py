@@ -1,8 +1,9 @@
-"""How gradients reach the rules: one flat buffer per unit, and tensor by tensor where an aggregation is chosen.
+"""Gradient reduction: one flat buffer per FSDP unit, or tensor by tensor when an aggregation is configured.
 
-Shards first, then replicas, as in HSDP. A parameter that no aggregation takes, or whose rule brings the replicas
-together by itself, goes the plain way of :class:`simdist.parallelism.layout.Layout`. An aggregation that compares whole
-models gets the gradients of all units in one call.
+As in HSDP, gradients are reduced over shards first and then over replicas. A parameter that no aggregation accepts, or
+whose optimizer synchronizes the replicas itself, takes the uncompressed path in
+:class:`simdist.parallelism.layout.Layout`. An aggregation that compares full-model gradients receives the gradients of
+all units in one call.
 """
 
 from __future__ import annotations
@@ -25,16 +26,17 @@ from simdist.program.purity_checks import isolate_inputs, pure
 from simdist.program.replica_drift import audit
 from simdist.program.worker import Use
 
-#: state of every compressed (axis, parameter)
+#: Compression state, such as error-feedback residuals, keyed by ``"axis/parameter"``.
 Memories = dict[str, Any]
 
-#: the way over the replicas of gradients that are reduced over shards: this worker's rows of the mean, new memories
+#: The pending cross-replica reduction of a buffer that is already reduced over shards. Returns this worker's shards of
+#: the mean gradients and the new compression state.
 Crossing: TypeAlias = Callable[[], Coroutine[Any, Any, tuple[Values, Memories]]]
 
 
 @dataclass(frozen=True)
 class Compressions:
-    """What makes one gradient of many on each axis of the mesh; None: they are averaged as usual."""
+    """The gradient aggregation for each mesh axis. None means plain averaging."""
 
     replicas: Aggregation | None = None
     shards: Aggregation | None = None
@@ -44,19 +46,19 @@ class Compressions:
 
     @property
     def whole(self) -> bool:
-        """Whether gradients cross replicas only when those of the whole model are there."""
+        """Whether the cross-replica aggregation needs the gradients of the whole model at once."""
         return self.replicas is not None and self.replicas.whole
 
 
 @dataclass(frozen=True)
 class Reduction(LegacyReduction):
-    """The gradients' way from the workers to the rules.
+    """The reduction of per-worker gradients to the mean gradient shards that the optimizers consume.
 
     Attributes:
-        layout: what is reduced.
-        chosen: the compressions.
-        lr: parameter name and step to the scheduled learning rate of its rule.
-        attack: what some workers hand in for their gradients; None: all are honest.
+        layout: The sharded parameter layout.
+        chosen: The aggregation for each mesh axis.
+        lr: Maps a parameter name and a step to the scheduled learning rate of that parameter's optimizer.
+        attack: The attack that replaces the gradients of Byzantine workers, or None if all workers are honest.
     """
 
     layout: Layout
@@ -65,7 +67,7 @@ class Reduction(LegacyReduction):
     attack: Attack | None = None
 
     def compressed(self, axis: str, piece: Piece) -> bool:
-        """Whether a parameter's gradient is compressed on an axis."""
+        """Return whether the gradient of ``piece`` is compressed on ``axis``."""
         method = self.chosen.on(axis)
         if method is None or self.layout.mesh.size(axis) == 1 or not (piece.trained and piece.reached):
             return False
@@ -73,10 +75,10 @@ class Reduction(LegacyReduction):
         return method.takes((rows, *piece.shape[1:])) and (axis == "shards" or piece.synced)
 
     def init(self, worker: Worker, like: Values) -> Memories:
-        """Return the memories before the first step.
+        """Return the initial compression state.
 
         Args:
-            like: this worker's rows of every parameter ``[..., rows, ...]``, for number format and device.
+            like: This worker's shard ``[..., rows, ...]`` of every parameter, used for its dtype and device.
         """
         memories: Memories = {}
         for unit in self.layout.units:
@@ -88,13 +90,13 @@ class Reduction(LegacyReduction):
         return memories
 
     def _zeros(self, link: Link, like: Values) -> Tensor:
-        some = like[link.name]
+        template = like[link.name]
         shape = (link.axis.size, *link.shape) if link.scatter else link.shape
-        # every worker has a gradient of its own, whatever it shares with others: a cohort needs all its worker axes
-        return link.worker.ops.each(lambda _: some.new_zeros(shape))
+        # Gradients differ per worker even when parameters do not, so a cohort needs full-size worker axes.
+        return link.worker.ops.each(lambda _: template.new_zeros(shape))
 
     def use_of(self, buffer: tuple[Piece, ...], worker: Worker) -> Use:
-        """Return what :meth:`over_shards` will do first with a buffer; ``worker`` labelled as there."""
+        """Return a hint for the first operation that :meth:`over_shards` applies to ``buffer`` with this ``worker``."""
         by_replicas = self.layout.mesh.shards == 1 and any(self.compressed("replicas", piece) for piece in buffer)
         if self.attack or by_replicas or any(self.compressed("shards", piece) for piece in buffer):
             return "own"
@@ -103,18 +105,18 @@ class Reduction(LegacyReduction):
     async def over_shards(
         self, buffer: tuple[Piece, ...], packed: Any, memories: Memories, worker: Worker, step: int
     ) -> Crossing:
-        """Reduce one buffer of gradients over shards, and return what is left to do over replicas.
+        """Reduce one gradient buffer over shards and return its pending reduction over replicas.
 
         Args:
-            packed: the buffer of :meth:`Layout.pack`, perhaps deferred.
-            worker: labelled for the ledger.
+            packed: The flat buffer from :meth:`Layout.pack`, possibly deferred.
+            worker: The calling worker, already labeled for the ledger.
         """
         if self.attack is not None:
-            # no attack makes numbers of padding
+            # Padding must stay zero under any attack.
             packed = worker.ops.realize(packed)
             real = self.layout.pack(buffer, {p.name: torch.ones(p.shape, device=packed.device) for p in buffer})
-            wrong = await self.attack.on(packed, worker, buffer[0].name, step)
-            packed = torch.where(real > 0, wrong, 0)
+            attacked = await self.attack.on(packed, worker, buffer[0].name, step)
+            packed = torch.where(real > 0, attacked, 0)
         if not any(self.compressed(axis, piece) for piece in buffer for axis in ("shards", "replicas")):
             return partial(self._plain, buffer, await self.layout.scatter_flat(buffer, packed, worker), worker)
         new: Memories = {}
@@ -134,20 +136,21 @@ class Reduction(LegacyReduction):
     async def over_replicas(
         self, crossings: Mapping[tuple[Piece, ...], Crossing], memories: Memories, worker: Worker, step: int
     ) -> tuple[Values, Memories]:
-        """Return this worker's rows of the mean gradients of some buffers, which travel together, and new memories.
+        """Reduce buffers over replicas concurrently, and return the mean gradient shards and new compression state.
 
         Args:
-            crossings: of all buffers, where an aggregation compares whole models.
-            worker: labelled with the purpose.
+            crossings: Pending reductions from :meth:`over_shards`. Must cover all buffers if the aggregation compares
+                full-model gradients.
+            worker: The calling worker, labeled with the purpose of the transfer.
         """
         values: Values = {}
         new: Memories = {}
-        # Sums are asked for first: a cohort then computes in the same pass what its workers keep for themselves.
-        for crosses in (True, False):
-            chosen = [c for buffer, c in crossings.items() if any(piece.synced for piece in buffer) == crosses]
-            for found, kept in await together(*(crossing() for crossing in chosen)):
-                values |= found
-                new |= kept
+        # Issue the all-reduces first, so that a cohort computes the unreduced gradients in the same backward pass.
+        for synced in (True, False):
+            chosen = [c for buffer, c in crossings.items() if any(piece.synced for piece in buffer) == synced]
+            for means, states in await together(*(crossing() for crossing in chosen)):
+                values |= means
+                new |= states
         if self.chosen.whole:
             pieces = [piece for buffer in crossings for piece in buffer if self.compressed("replicas", piece)]
             compared = {piece: values[piece.name] for piece in pieces}
@@ -157,20 +160,20 @@ class Reduction(LegacyReduction):
     async def average(
         self, values: Values, memories: Memories, purpose: str, worker: Worker, step: int
     ) -> tuple[Values, Memories]:
-        """Average over replicas what is no gradient, but shaped and compressed as one; return new memories, too.
+        """Average gradient-shaped values over replicas with the gradient compression, and return its new state too.
 
-        As with gradients, a parameter whose rule in the layout brings replicas together by itself stays as it is.
+        As with gradients, a parameter is left unchanged if its optimizer synchronizes the replicas itself.
 
         Args:
-            values: this worker's rows of every parameter that moves.
-            purpose: for the ledger.
+            values: This worker's shard of the value for every updated parameter.
+            purpose: Value of the ledger's ``purpose`` column.
         """
         crossings = {}
         for unit in self.layout.units:
             on_wire = worker.labelled(purpose, unit.name, "grads")
             for buffer in unit.buffers:
-                own = {piece.name: values[piece.name] for piece in buffer}
-                crossings[buffer] = partial(self._compressed, buffer, own, memories, {}, on_wire, step)
+                shards = {piece.name: values[piece.name] for piece in buffer}
+                crossings[buffer] = partial(self._compressed, buffer, shards, memories, {}, on_wire, step)
         return await self.over_replicas(crossings, memories, worker.labelled(purpose), step)
 
     async def _plain(self, buffer: tuple[Piece, ...], flat: Any, worker: Worker) -> tuple[Values, Memories]:
@@ -193,7 +196,7 @@ class Reduction(LegacyReduction):
         return values, new
 
     def _slices(self, buffer: tuple[Piece, ...], flat: Tensor) -> dict[Piece, Tensor]:
-        """Cut a realised buffer into ``[..., shards, rows, ...]`` per parameter."""
+        """Split a materialized flat buffer into one ``[..., shards, rows, ...]`` tensor per parameter."""
         chunks = flat.unflatten(-1, (self.layout.mesh.shards, -1)).split([p.size for p in buffer], -1)
         return {p: p.local(x) for p, x in zip(buffer, chunks, strict=True)}
 
@@ -212,13 +215,13 @@ class Reduction(LegacyReduction):
         states = {name: memories[f"{axis}/{name}"] for name in named}
         links = {piece.name: self._link(axis, piece, worker, step, x) for piece, x in gradients.items()}
         (named, states), shared = isolate_inputs(method, (named, states))
-        with pure(f"compression {method.name!r}", shared, "a gradient or its memory"):
+        with pure(f"compression {method.name!r}", shared, "a gradient or its state"):
             means, states = await method.combine(named, states, links)
         new |= {f"{axis}/{name}": state for name, state in states.items()}
         return {piece.name: self._without_padding(piece, means[piece.name], worker) for piece in gradients}
 
     def _real_rows(self, piece: Piece, like: Tensor) -> Tensor | None:
-        """Return which rows of every shard are no padding, ``[shards, rows]``, or None if all are."""
+        """Return a ``[shards, rows]`` mask of the non-padding rows, or None if there is no padding."""
         if piece.rows * self.layout.mesh.shards == piece.shape[0]:
             return None
         rows = torch.arange(self.layout.mesh.shards * piece.rows, device=like.device)
@@ -226,23 +229,23 @@ class Reduction(LegacyReduction):
         return real
 
     def _without_padding(self, piece: Piece, mean: Tensor, worker: Worker) -> Tensor:
-        """Return a mean of rows with zeros in padding rows: no codec may make numbers of nothing."""
+        """Zero the padding rows of ``mean``, which a lossy codec may have made nonzero."""
         rows = self._real_rows(piece, mean)
         if rows is None:
             return mean
-        mine = worker.mesh.shards.share(worker.ops.alike(rows), -2).squeeze(-2)
-        return torch.where(mine.reshape(*mine.shape, *(1 for _ in piece.shape[1:])), mean, 0)
+        mask = worker.mesh.shards.share(worker.ops.alike(rows), -2).squeeze(-2)
+        return torch.where(mask.reshape(*mask.shape, *(1 for _ in piece.shape[1:])), mean, 0)
 
     def _real(self, axis: str, piece: Piece, worker: Worker, like: Tensor) -> Tensor | None:
-        """Return :attr:`Link.real` for a parameter on an axis."""
+        """Return the non-padding mask :attr:`Link.real` for a parameter on ``axis``."""
         rows = self._real_rows(piece, like)
         if rows is None:
             return None
-        numbers = worker.ops.alike(rows.repeat_interleave(piece.size // piece.rows, -1))
+        mask = worker.ops.alike(rows.repeat_interleave(piece.size // piece.rows, -1))
         if axis == "shards":
-            return numbers
-        mine: Tensor = worker.mesh.shards.share(numbers, -2).squeeze(-2)
-        return mine
+            return mask
+        local_mask: Tensor = worker.mesh.shards.share(mask, -2).squeeze(-2)
+        return local_mask
 
     def _method(self, axis: str) -> Aggregation:
         method = self.chosen.on(axis)
@@ -258,12 +261,12 @@ class Reduction(LegacyReduction):
         return Link(on, named, piece.name, piece.local_shape, axis == "shards", step, lr, real)
 
     async def audit(self, memories: Memories, worker: Worker) -> None:
-        """Note norm and spread of what differs between workers on purpose; measuring costs nothing."""
+        """Record the norm and cross-worker drift of the compression state as diagnostics, at no simulated cost."""
         pieces = {piece.name: piece for unit in self.layout.units for piece in unit.pieces}
         for key, state in memories.items():
             axis, _, name = key.partition("/")
             link = self._link(axis, pieces[name], worker, 0)
             for part, x in self._method(axis).memory(state, link).items():
-                # over replicas a worker's memory is of its rows, over shards of the whole tensor
+                # The state covers the local shard on the replica axis, and the full tensor on the shard axis.
                 norm, drift = await audit(worker, x, over="workers" if link.scatter else "replicas", dims=1)
                 worker.observe(matrix=name, **{f"{axis}_{part}_norm": norm, f"{axis}_{part}_drift": drift})

@@ -1,4 +1,4 @@
-"""What is trained, on which mesh, and how: all that a schedule needs to make its worker program."""
+"""The description of a training job, from which a schedule builds its worker program."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from simdist.parallelism.precision import Precision
 from simdist.program import MeshShape
 from simdist.program.objective import Draw, MicroBatch, Objective
 
-#: which model is judged where replicas differ: their mean, each by itself, or both
+#: The model to evaluate when replicas differ: their mean, each replica separately, or both.
 Judged: TypeAlias = Literal["mean", "each", "both"]
 
 if TYPE_CHECKING:
@@ -29,27 +29,29 @@ if TYPE_CHECKING:
 @accept_old_arguments(init_job)
 @dataclass(frozen=True)
 class Job:
-    """One training job.
+    """A training job: the task, optimizer, mesh and training options.
 
     Attributes:
-        evaluate_every: steps between validations, besides the one at the end (0: only that one).
-        judges: which model, where replicas differ (see the scenario's evaluation).
-        measure_every: steps between diagnostics (0: none).
-        gradient_sync: see the scenario's mesh, as ``reshard_after_forward``.
-        uniform: whether all workers of the run ask for the same, so that a measurement may ask them all.
-        batched: whether the rule gets its matrices in batches (``mesh.matrix_batches: owners``).
-        compressions: how gradients become one on each axis.
-        attack: what some workers hand in for their gradients; None: all are honest.
-        vectors_apart: whether biases and norms travel apart from matrices.
-        accumulate: micro-batches of each worker in a step; the loss is their mean.
-        sync_every: whether gradients are reduced after each micro-batch; else once, after the last.
-        clip_grad_norm: global norm that gradients are clipped to; None: not at all.
-        activation_checkpointing: what every unit but the root keeps for its backward pass.
-        ema: decay of the running mean of the parameters by which the model is judged; None: by the parameters.
-        precision: number formats of the passes.
-        computes_in: the format of their products' factors (:attr:`simdist.scenario.scenario.Scenario.computes_in`).
-        weight_decay_groups: parameter name pattern to its weight decay; later ones win.
-        notes: lines that a user should read before the run.
+        evaluate_every: Steps between validations. The last step is always validated; 0 validates only that step.
+        judges: The model to evaluate when replicas differ (``evaluation.of``).
+        measure_every: Steps between diagnostics, or 0 to disable them.
+        reshard_after_forward: See ``mesh.reshard_after_forward``.
+        gradient_sync: See ``mesh.gradient_sync``.
+        uniform: Whether all workers issue the same requests, so that diagnostics may use collectives over all of them.
+        batched: Whether the optimizer processes its matrices in batches (``mesh.matrix_batches: owners``).
+        compressions: The gradient aggregation for each mesh axis.
+        attack: The attack that replaces the gradients of Byzantine workers, or None if all workers are honest.
+        vectors_apart: Whether biases and norm weights are sent separately from matrices.
+        accumulate: Micro-batches per worker and step. The loss is their mean.
+        sync_every: Whether gradients are reduced after every micro-batch instead of only after the last.
+        clip_grad_norm: Maximum global gradient norm, or None to disable clipping.
+        activation_checkpointing: Activation checkpointing mode of every unit except the root.
+        ema: Decay of the exponential moving average of the parameters, which is evaluated in their place. None disables
+            it.
+        precision: The mixed-precision policy.
+        computes_in: The dtype of matmul operands (:attr:`simdist.scenario.scenario.Scenario.computes_in`).
+        weight_decay_groups: Maps parameter name patterns to weight decay. The last match wins.
+        notes: Notices to show the user before the run.
     """
 
     task: Task
@@ -94,18 +96,18 @@ class Job:
         )
 
     def decay_of(self, name: str) -> float | None:
-        """Return the weight decay that ``weight_decay_groups`` say for a parameter; None: nothing."""
-        found = [decay for pattern, decay in self.weight_decay_groups.items() if fnmatchcase(name, pattern)]
-        return found[-1] if found else None
+        """Return the weight decay that ``weight_decay_groups`` assigns to a parameter, or None without a match."""
+        matches = [decay for pattern, decay in self.weight_decay_groups.items() if fnmatchcase(name, pattern)]
+        return matches[-1] if matches else None
 
     @property
     def rounds(self) -> tuple[tuple[int, ...], ...]:
-        """A step's micro-batches, those together whose gradients are reduced together."""
+        """The micro-batch indices of a step, with one group per gradient reduction."""
         micros = tuple(range(self.accumulate))
         return tuple((micro,) for micro in micros) if self.sync_every else (micros,)
 
     def objective(self, step: int, micros: Sequence[int] = (0,)) -> Objective:
-        """Return the loss that a worker differentiates: the mean over its micro-batches, or some of them's part."""
+        """Return the contribution of the micro-batches ``micros`` to a worker's mean loss in ``step``."""
         task, count = self.task, self.accumulate
 
         def batches(worker: int) -> list[MicroBatch]:
@@ -121,7 +123,7 @@ class Job:
             tells=self.told,
             joins=task.joins,
             vectorises=task.vectorises,
-            # at steps 1, 2, 4, 8, ...
+            # Verify only at steps 1, 2, 4, 8, ...
             audited=task.audited and step & (step - 1) == 0,
             accumulates=self.precision.reduce,
             around=task.around,
@@ -130,22 +132,22 @@ class Job:
 
     @cached_property
     def told(self) -> tuple[str, ...]:
-        """The parameters that may sit out a step."""
+        """Names of the parameters that may receive no gradient in a step, and then skip that step's update."""
         return tuple(p.name for unit in self.task.units for p in unit.params if p.moves) if self.task.skips else ()
 
     def reduction(self, layout: Layout) -> Reduction:
-        """Return the gradients' way to the rules, with the job's compressions."""
+        """Build the gradient reduction for ``layout`` with this job's compressions and attack."""
         rules = {name: a.rule for a in layout.assignments for name in a.parameters}
         return Reduction(layout, self.compressions, lambda name, step: self.lr(rules[name], step), self.attack)
 
     def evaluates(self, step: int) -> bool:
-        """Whether step ``step`` (1 to ``steps``) is followed by a validation."""
+        """Return whether validation runs after ``step`` (1 to ``steps``)."""
         return step == self.steps or (self.evaluate_every > 0 and step % self.evaluate_every == 0)
 
     def measures(self, step: int) -> bool:
-        """Whether rules note diagnostics in step ``step``."""
+        """Return whether optimizers record diagnostics in ``step``."""
         return self.measure_every > 0 and (step == 1 or step % self.measure_every == 0)
 
     def lr(self, rule: Rule, step: int) -> float:
-        """Return the scheduled learning rate of a rule at step ``step``."""
+        """Return the scheduled learning rate of the optimizer ``rule`` at ``step``."""
         return self.lr_schedule.at(step - 1, self.steps, rule.lr)

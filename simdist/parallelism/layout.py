@@ -1,10 +1,10 @@
-"""Sharded parameters in FSDP units: gather, reduce, and the way to and from the optimizer's stacks.
+"""Parameter sharding in FSDP units: all-gather, gradient reduction, and stacking for the optimizers.
 
-As in PyTorch's FSDP2 every parameter is cut along dimension 0 in ``shards`` equal chunks, the last ones padded with
-zeros, and each unit travels as one flat buffer: member f's part of it is its chunk of every parameter, one after the
-other. DDP is the same with one shard, HSDP adds an all-reduce of the reduced chunks over ``replicas``. Parameters
-whose rule brings replicas together by itself stay out of that all-reduce. Frozen parameters are cut and gathered like
-the others, and have no gradients.
+As in PyTorch's FSDP2, every parameter is split along dimension 0 into ``shards`` equal chunks, with zero padding at the
+end. Each unit is sent as one flat buffer, in which rank f's part is the concatenation of its chunk of every parameter.
+DDP is the case of one shard, and HSDP adds an all-reduce of the reduced chunks over ``replicas``. That all-reduce
+excludes parameters whose optimizer synchronizes the replicas itself. Frozen parameters are sharded and gathered like
+the others but have no gradients.
 """
 
 from __future__ import annotations
@@ -31,28 +31,28 @@ if TYPE_CHECKING:
     from simdist.workloads.workload import ParamSpec, Unit
 
 Values = dict[str, Tensor]
-#: when gradients are averaged over replicas (see the scenario's mesh); None: as is usual for the rule
+#: When gradients are averaged over replicas (``mesh.gradient_sync``). None selects the optimizer's default.
 GradientSync: TypeAlias = Literal["by_unit", "once"]
 
 
 class Layout(LegacyLayout):
-    """The parameters of a model on a mesh: units for the wire, stacks for the rules.
+    """The layout of a model's parameters on a mesh, as units for communication and as stacks for the optimizers.
 
     Args:
-        reshard_after_forward: see the scenario's mesh.
-        vectors_apart: biases and norms travel as payloads of kind ``vectors``, beside those of the matrices.
-        stretches: see :attr:`simdist.workloads.workload.Task.stretches`.
-        decay_of: weight decay by parameter name.
-        skips: see :attr:`simdist.workloads.workload.Task.skips`.
-        gradient_sync: see the scenario's mesh.
-        batched: whether rules get their matrices in batches (:func:`simdist.optimizers.param_groups.stacks`).
+        reshard_after_forward: See ``mesh.reshard_after_forward``.
+        vectors_apart: Send biases and norm weights as separate payloads of kind ``vectors``.
+        stretches: Forward segments; see :attr:`simdist.workloads.workload.Task.stretches`.
+        decay_of: Returns the weight decay for a parameter name.
+        skips: See :attr:`simdist.workloads.workload.Task.skips`.
+        gradient_sync: See ``mesh.gradient_sync``.
+        batched: Whether optimizers process matrices in batches (:func:`simdist.optimizers.param_groups.stacks`).
 
     Attributes:
-        assignments: the parameters that move, in stacks, and their rules.
-        still: names of the others: frozen ones, and those that no loss reaches.
-        passes: what a micro-batch goes through.
-        batched: whether there are such batches.
-        syncs_once: whether gradients are averaged over replicas after the backward pass, those of all units together.
+        assignments: The stacks of updated parameters, each with its optimizer.
+        still: Names of the parameters that are never updated, because they are frozen or unused.
+        passes: The forward and backward segments of one micro-batch.
+        batched: Whether any optimizer actually processes matrices in batches.
+        syncs_once: Whether the gradients of all units are averaged over replicas together, after the backward pass.
     """
 
     def __init__(
@@ -70,7 +70,10 @@ class Layout(LegacyLayout):
     ) -> None:
         for param in (param for unit in units for param in unit.params):
             if not param.shape:
-                raise InputError(f"got the scalar parameter {param.name!r}; expected shape (1,) or more, to be sharded")
+                raise InputError(
+                    f"got the scalar parameter {param.name!r}, which cannot be sharded; expected at least one "
+                    "dimension, such as shape (1,)"
+                )
         self.mesh = mesh
         self.vectors_apart = vectors_apart
         params = [param for unit in units for param in unit.params]
@@ -83,30 +86,30 @@ class Layout(LegacyLayout):
             for a in self.assignments
             for name in a.parameters
         }
-        # microsoft/dion's Dion gives FSDP the mesh of shards alone, and averages what is left in the optimizer's step
-        usual: GradientSync = "once" if any(self._own_sync.values()) else "by_unit"
-        self.syncs_once = (gradient_sync or usual) == "once"
+        # microsoft/dion gives FSDP only the shard mesh and averages the remaining gradients in the optimizer step.
+        default_sync: GradientSync = "once" if any(self._own_sync.values()) else "by_unit"
+        self.syncs_once = (gradient_sync or default_sync) == "once"
         self.units = tuple(self._unit(unit, reshard_after_forward) for unit in units)
         self.passes = passes_of(self.units, stretches or one_after_the_other(units), mesh.shards)
-        #: trained parameters that not every loss reaches: DDP tells all workers so, in a map that it reduces each step
+        #: Trainable parameters that can go unused. If there are any, DDP all-reduces a usage map in every step.
         self.missed = tuple(param.name for param in params if param.trained and not (param.reached and param.always))
-        #: what each buffer consists of, where a unit's gradients may cross replicas one by one
+        #: The gradients in each buffer, if a unit's gradients can be all-reduced individually.
         self._gradients = {
             buffer: gradients_of(unit, {piece.name for piece in buffer}, registered=bool(self.missed))
-            for unit, laid in zip(units, self.units, strict=True)
-            for buffer in laid.buffers
+            for unit, unit_layout in zip(units, self.units, strict=True)
+            for buffer in unit_layout.buffers
             if mesh.shards == 1 and not self.syncs_once
         }
 
     def _unit(self, unit: Unit, reshard: bool | None) -> UnitLayout:
         pieces = tuple(self._piece(param) for param in unit.params)
         groups = [tuple(p for p in pieces if p.wire == wire) for wire in (None, "vectors")]
-        # FSDP2 scatters the gradients that are there; DDP's buckets hold those of all trained parameters
-        within = self.mesh.shards == 1
-        buffers = [tuple(p for p in group if p.trained and (p.reached or within)) for group in groups]
-        if within:
+        # FSDP2 reduces only the gradients that exist; DDP's buckets cover all trainable parameters.
+        unsharded = self.mesh.shards == 1
+        buffers = [tuple(p for p in group if p.trained and (p.reached or unsharded)) for group in groups]
+        if unsharded:
             buffers = [tuple(p for p in buffer if p.synced == kind) for buffer in buffers for kind in (True, False)]
-        # FSDP2's default frees every unit after its forward pass but the root, which backward needs at once
+        # By default FSDP2 reshards every unit after forward except the root, which backward needs immediately.
         regather = (not unit.root if reshard is None else reshard) and self.mesh.shards > 1
         return UnitLayout(
             unit.name,
@@ -128,7 +131,7 @@ class Layout(LegacyLayout):
         return Piece(param.name, tuple(param.shape), rows, synced, wire, param.trained, param.reached)
 
     def shard(self, full: Values, worker: Worker) -> Values:
-        """Return this worker's rows of every parameter, ``[..., rows, ...]``, from full values."""
+        """Return this worker's shard ``[..., rows, ...]`` of every full parameter."""
         local = {}
         for unit in self.units:
             for piece in unit.pieces:
@@ -137,20 +140,20 @@ class Layout(LegacyLayout):
         return adapt_shards(self, local, worker)
 
     def stack(self, local: Values) -> list[Tensor]:
-        """Stack this worker's rows for the rules, ``[..., count, rows, ...]``, with all-zero dummies at the end."""
+        """Stack local shards into ``[..., count, rows, ...]`` tensors for the optimizers, padded with zero entries."""
         return [assignment.joined(local) for assignment in self.assignments]
 
     def unstack(self, stacked: Iterable[Tensor]) -> Values:
-        """Return this worker's rows ``[..., rows, ...]`` of the parameters in stacks."""
-        found: Values = {}
+        """Split optimizer stacks into local shards ``[..., rows, ...]``, keyed by parameter name."""
+        local: Values = {}
         for assignment, x in zip(self.assignments, stacked, strict=True):
-            found |= assignment.parted(x)
-        return found
+            local |= assignment.parted(x)
+        return local
 
     async def gather(self, unit: UnitLayout, local: Values, worker: Worker) -> Values:
-        """All-gather one unit: full values of its parameters from every shard's chunks."""
-        found = await together(*(self._gather(group, local, worker) for group in unit.groups))
-        return {name: x for group in found for name, x in group.items()}
+        """All-gather one unit and return its full parameters."""
+        gathered = await together(*(self._gather(group, local, worker) for group in unit.groups))
+        return {name: x for group in gathered for name, x in group.items()}
 
     async def _gather(self, group: tuple[Piece, ...], local: Values, worker: Worker) -> Values:
         flat = torch.cat([local[p.name].flatten(-len(p.shape)) for p in group], -1)
@@ -160,21 +163,21 @@ class Layout(LegacyLayout):
 
     @property
     def moving(self) -> tuple[Piece, ...]:
-        """The parameters that training changes."""
+        """The parameters that training updates."""
         return tuple(p for unit in self.units for p in unit.pieces if p.trained and p.reached)
 
     def pack(self, buffer: tuple[Piece, ...], gradients: Values, dtype: torch.dtype | None = None) -> Tensor:
-        """Lay full gradients out as one flat buffer, chunk by chunk of the member that it is for.
+        """Pack full gradients into one flat buffer, ordered by destination rank.
 
         Args:
-            dtype: to cast them to.
+            dtype: If given, the buffer is cast to this dtype.
         """
         shards = self.mesh.shards
         flat = torch.cat([p.chunks(gradients[p.name], shards) for p in buffer], -1).flatten(-2)
         return flat if dtype is None else flat.to(dtype)
 
     def reduction_of(self, buffer: tuple[Piece, ...], worker: Worker) -> Use:
-        """Return what the reduction of a buffer will first ask for."""
+        """Return the first request in the reduction of ``buffer``, or ``"own"`` if it starts without a collective."""
         mesh, wire = worker.mesh, buffer[0].wire
         if mesh.shards.size > 1:
             return mesh.shards.reduce_scatter_request(None, -1, mean=True, wire=wire)
@@ -183,15 +186,18 @@ class Layout(LegacyLayout):
         return "own"
 
     async def scatter_flat(self, buffer: tuple[Piece, ...], packed: Any, worker: Worker) -> Any:
-        """Reduce-scatter one buffer over shards: this worker's rows, flat, perhaps not computed yet."""
+        """Reduce-scatter a flat buffer over shards and return this worker's flat chunk, possibly deferred."""
         return await worker.mesh.shards.reduce_scatter(packed, -1, mean=True, wire=buffer[0].wire)
 
     def cut(self, buffer: tuple[Piece, ...], flat: Any, worker: Worker) -> Values:
-        """Return this worker's rows of each parameter of a scattered buffer."""
+        """Split a reduce-scattered flat chunk into this worker's shard of each parameter."""
         return self._cut(buffer, worker.ops.realize(flat))
 
     async def average_buffer(self, buffer: tuple[Piece, ...], flat: Any, worker: Worker) -> Values:
-        """Average a scattered buffer over replicas, but for what rules bring together; return all of its rows."""
+        """Average a reduce-scattered chunk over replicas and return the shards of all its parameters.
+
+        Parameters whose optimizer synchronizes the replicas itself are returned without averaging.
+        """
         if all(piece.synced for piece in buffer):
             gradients = self._gradients.get(buffer, ())
             mean = await worker.mesh.replicas.mean(flat, wire=buffer[0].wire, gradients=gradients)
@@ -200,7 +206,7 @@ class Layout(LegacyLayout):
         return values | await self.average(tuple(p for p in buffer if p.synced), values, worker)
 
     async def average(self, pieces: tuple[Piece, ...], values: Values, worker: Worker) -> Values:
-        """Average some parameters' rows over replicas, as one flat buffer."""
+        """Average the shards of ``pieces`` over replicas in one flat buffer."""
         if not pieces or self.mesh.replicas == 1:
             return {}
         flat = torch.cat([values[p.name].flatten(-len(p.shape)) for p in pieces], -1)

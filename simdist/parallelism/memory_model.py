@@ -1,13 +1,13 @@
-"""The memory of one worker through a step, moment by moment, where PyTorch's FSDP2 or DDP hold what they hold.
+"""A model of one worker's memory over a training step, following the allocations of PyTorch's FSDP2 and DDP.
 
-With shards, as ``torch.distributed.fsdp._fully_shard`` (2.13) does it: of a unit that runs there are its gathered
-parameters and, in forward, the buffer that they came in; of the units that are gathered in advance the buffer alone. A
-unit's gradients are copied into a buffer of the format in which they are reduced; that buffer lives until the next unit
-is reduced. Reduced gradients are of this worker's rows, in the format of its parameters.
+With sharding, it follows ``torch.distributed.fsdp._fully_shard`` (2.13). The running unit holds its unsharded
+parameters and, in forward, its all-gather buffer. Prefetched units hold only their all-gather buffers. A unit's
+gradients are copied into a reduce-scatter buffer in the reduce dtype, which lives until the next unit is reduced.
+Reduced gradients are sharded and have the parameter dtype.
 
-With one shard as DDP does it: the gradients of all parameters, and buckets that hold a copy of them from the first step
-on (``gradient_as_bucket_view=False``, the default; pytorch/pytorch#41954). Weights that the passes work with in another
-format are copied when they are first used, and live as long as the passes (autocast's cache).
+With one shard, it follows DDP. The worker holds all gradients plus, from the first step on, a copy of them in the
+buckets (the default ``gradient_as_bucket_view=False``; pytorch/pytorch#41954). If the compute dtype differs from the
+parameter dtype, weights are cast on first use and cached until backward ends, as autocast does.
 """
 
 from __future__ import annotations
@@ -26,19 +26,19 @@ if TYPE_CHECKING:
 
 
 class Moment(NamedTuple):
-    """What is there at a moment of a step, in bytes, besides what a worker holds between steps.
+    """A worker's transient memory at one point of a step, in bytes, excluding the state kept between steps.
 
     Attributes:
-        what: ``forward``, ``backward``, ``reduce`` or ``optimizer``.
-        unit: the unit that runs or is reduced; "": all.
-        micro: number of the micro-batch, from 0.
-        stretch: number among the task's stretches; None: of no one.
-        parameters: as the passes work with them: gathered, or copied to another format.
-        buffers: that gathered parameters travel in.
-        unreduced: gradients that are not reduced yet, the buffer that they travel in, and all that DDP has.
-        reduced: reduced gradients of this worker's rows.
-        activations: what other passes have kept for the way back.
-        working: what this pass keeps, makes and frees, the loss among it; or temporaries of the update.
+        what: The phase: ``forward``, ``backward``, ``reduce`` or ``optimizer``.
+        unit: The unit being run or reduced, or ``""`` for all units.
+        micro: Micro-batch index, starting at 0.
+        stretch: Index of the forward segment in the task, or None outside of a segment.
+        parameters: Parameters that are unsharded or cast to the compute dtype.
+        buffers: All-gather buffers.
+        unreduced: Unreduced gradients and their reduce-scatter buffer. Under DDP, all gradients and buckets.
+        reduced: Reduced gradient shards.
+        activations: Activations that other segments have saved for backward.
+        working: This segment's saved activations and temporaries, including the loss, or the optimizer's temporaries.
     """
 
     what: str
@@ -54,27 +54,27 @@ class Moment(NamedTuple):
 
     @property
     def parts(self) -> dict[str, float]:
-        """The sizes by their names."""
+        """Bytes by memory category."""
         return dict(zip(self._fields[4:], self[4:], strict=True))
 
     @property
     def total(self) -> float:
-        """All of it."""
+        """Total bytes over all categories."""
         return sum(self.parts.values())
 
     @property
     def pools(self) -> tuple[float, float, float]:
-        """The same by the stream that it is allocated on: computing, gathering, reducing."""
+        """Bytes by the stream that allocates them: compute, all-gather and reduce-scatter."""
         return self.total - self.buffers - self.reduced, self.buffers, self.reduced
 
 
 class Widths(NamedTuple):
-    """Bytes of a number.
+    """Bytes per element of each dtype in a mixed-precision policy.
 
     Attributes:
-        own: as parameters are held and updated.
-        working: as the passes work with them.
-        reduced: as gradients are reduced.
+        own: The dtype in which parameters are stored and updated.
+        working: The compute dtype of forward and backward.
+        reduced: The dtype in which gradients are reduced.
     """
 
     own: int
@@ -83,8 +83,8 @@ class Widths(NamedTuple):
 
 
 @dataclass
-class _Now:
-    """What is there."""
+class _Allocations:
+    """The bytes currently allocated, by category."""
 
     whole: dict[str, float] = field(default_factory=dict)
     raw: dict[str, float] = field(default_factory=lambda: defaultdict(float))
@@ -96,15 +96,15 @@ class _Now:
 
 
 class Residence:
-    """Follows the memory of one worker through the passes of a step.
+    """A tracker of one worker's memory through the forward, backward and optimizer phases of a step.
 
     Args:
-        footprints: of every stretch of the task, for one worker's batch; None: not known, and counted as nothing.
-        ahead: how many units are gathered in advance.
-        micros: how many micro-batches a step has.
-        reduces_last: whether gradients wait for the last of them.
-        update: bytes that the update collects at once; it makes a copy of this worker's rows besides, as torch's
-            ``foreach`` optimizers do.
+        footprints: Activation memory of each forward segment for one worker's batch. None counts as zero.
+        ahead: Number of prefetched units.
+        micros: Number of micro-batches per step.
+        reduces_last: Whether gradients are reduced only after the last micro-batch.
+        update: Peak bytes that the optimizer step gathers. A copy of the local shards is counted in addition, as
+            allocated by torch's ``foreach`` optimizers.
     """
 
     def __init__(
@@ -120,49 +120,55 @@ class Residence:
         self._layout, self._footprints, self._widths = layout, footprints, widths
         self._ahead, self._micros, self._reduces_last = ahead, micros, reduces_last
         self._update, self._shards = update, layout.mesh.shards
-        self._now = _Now()
+        self._now = _Allocations()
         self._moments: list[Moment] = []
 
     def moments(self) -> list[Moment]:
-        """Return the peak of every pass and reduction of a step, in order."""
+        """Return the peak memory of every segment and reduction in a step, in execution order."""
         now, layout = self._now, self._layout
-        trained = sum(self._trained(unit) for unit in layout.units)
+        trained = sum(self._grad_numel(unit) for unit in layout.units)
         if self._shards == 1 and layout.mesh.replicas > 1:
-            now.ddp = trained * self._widths.own  # the buckets
+            now.ddp = trained * self._widths.own  # DDP's gradient buckets
         for micro in range(self._micros):
             reduces = micro == self._micros - 1 or not self._reduces_last
             self._run(layout.passes.forward, micro, forward=True)
             self._run(layout.passes.backward, micro, forward=False, reduces=reduces)
         rows = trained / self._shards * self._widths.own
-        self._note("optimizer", "", self._micros - 1, None, working=rows + self._update)
+        self._record("optimizer", "", self._micros - 1, None, working=rows + self._update)
         return self._moments
 
     def _run(self, passes: Sequence[Pass], micro: int, forward: bool, reduces: bool = True) -> None:
-        now, gathers = self._now, [unit for one in passes for unit in one.gathers]
-        for one in passes:
-            for unit in one.gathers:
+        now, gathers = self._now, [unit for segment in passes for unit in segment.gathers]
+        for segment in passes:
+            for unit in segment.gathers:
                 self._gather(unit)
                 gathers.pop(0)
-            coming = [self._size(unit) for unit in gathers[: self._ahead]] if self._shards > 1 else []
-            if forward and self._shards > 1 and one.gathers:
-                coming.append(self._size(one.gathers[-1]))  # the buffer that the unit came in
-            own = self._footprint(one)
-            if own is not None and not forward:
-                now.activations -= own.kept - own.held
-            if one.runs:
-                what = "forward" if forward else "backward"
-                working = 0.0 if own is None else own.forward if forward else own.kept - own.held + own.backward
-                self._note(what, one.unit.name, micro, one.stretch, sum(coming), working)
-            if own is not None and forward:
-                now.activations += own.kept
-            elif own is not None:
-                # of a head that is the embedding there is one gradient, too
-                most = self._trained(one.unit) * self._widths.working
-                now.raw[one.unit.name] = min(now.raw[one.unit.name] + own.gradients, most)
-            if one.frees:
-                now.whole.pop(one.unit.name, None)
-            if one.completes:
-                self._complete(one.unit, micro, sum(coming), reduces)
+            gather_buffers = [self._size(unit) for unit in gathers[: self._ahead]] if self._shards > 1 else []
+            if forward and self._shards > 1 and segment.gathers:
+                gather_buffers.append(self._size(segment.gathers[-1]))  # The unit's own all-gather buffer
+            footprint = self._footprint(segment)
+            if footprint is not None and not forward:
+                now.activations -= footprint.kept - footprint.held
+            if segment.runs:
+                phase = "forward" if forward else "backward"
+                working = (
+                    0.0
+                    if footprint is None
+                    else footprint.forward
+                    if forward
+                    else footprint.kept - footprint.held + footprint.backward
+                )
+                self._record(phase, segment.unit.name, micro, segment.stretch, sum(gather_buffers), working)
+            if footprint is not None and forward:
+                now.activations += footprint.kept
+            elif footprint is not None:
+                # Tied weights, such as an embedding reused as the head, have only one gradient.
+                limit = self._grad_numel(segment.unit) * self._widths.working
+                now.raw[segment.unit.name] = min(now.raw[segment.unit.name] + footprint.gradients, limit)
+            if segment.frees:
+                now.whole.pop(segment.unit.name, None)
+            if segment.completes:
+                self._complete(segment.unit, micro, sum(gather_buffers), reduces)
         if not forward:
             now.buffer = now.activations = 0.0
             now.whole.clear()
@@ -171,41 +177,41 @@ class Residence:
         if self._shards > 1 or self._widths.working != self._widths.own:
             self._now.whole[unit.name] = self._size(unit)
 
-    def _complete(self, unit: UnitLayout, micro: int, coming: float, reduces: bool) -> None:
-        """A unit's gradients are complete: reduce them, or let them wait for the last micro-batch."""
-        now, own = self._now, self._trained(unit)
+    def _complete(self, unit: UnitLayout, micro: int, gather_buffers: float, reduces: bool) -> None:
+        """Reduce a unit's finished gradients, or accumulate them until the last micro-batch."""
+        now, numel = self._now, self._grad_numel(unit)
         if self._shards == 1:
             now.raw.pop(unit.name, None)
-            now.ddp += own * self._widths.own if micro == 0 else 0.0
+            now.ddp += numel * self._widths.own if micro == 0 else 0.0
             return
         if not reduces:
-            now.waiting += own * self._widths.reduced if micro == 0 else 0.0
+            now.waiting += numel * self._widths.reduced if micro == 0 else 0.0
             now.raw.pop(unit.name, None)
             return
-        if now.waiting:  # added to what waits
+        if now.waiting:  # Added in place to the accumulated gradients
             now.raw.pop(unit.name, None)
-        now.buffer = own * self._widths.reduced
-        now.reduced += own / self._shards * self._widths.own if micro == 0 or self._reduces_last else 0.0
-        self._note("reduce", unit.name, micro, None, coming)
+        now.buffer = numel * self._widths.reduced
+        now.reduced += numel / self._shards * self._widths.own if micro == 0 or self._reduces_last else 0.0
+        self._record("reduce", unit.name, micro, None, gather_buffers)
         now.raw.pop(unit.name, None)
-        now.waiting = max(0.0, now.waiting - own * self._widths.reduced)
+        now.waiting = max(0.0, now.waiting - numel * self._widths.reduced)
 
-    def _note(
-        self, what: str, unit: str, micro: int, stretch: int | None, coming: float = 0.0, working: float = 0.0
+    def _record(
+        self, what: str, unit: str, micro: int, stretch: int | None, gather_buffers: float = 0.0, working: float = 0.0
     ) -> None:
         now = self._now
         whole, raw = sum(now.whole.values()), sum(now.raw.values()) + now.buffer + now.waiting + now.ddp
         self._moments.append(
-            Moment(what, unit, micro, stretch, whole, coming, raw, now.reduced, now.activations, working)
+            Moment(what, unit, micro, stretch, whole, gather_buffers, raw, now.reduced, now.activations, working)
         )
 
-    def _footprint(self, one: Pass) -> Footprint | None:
-        return None if self._footprints is None or one.stretch is None else self._footprints[one.stretch]
+    def _footprint(self, segment: Pass) -> Footprint | None:
+        return None if self._footprints is None or segment.stretch is None else self._footprints[segment.stretch]
 
     def _size(self, unit: UnitLayout) -> float:
-        """Return the bytes of a unit's gathered parameters, padding included."""
+        """Return the bytes of a unit's unsharded parameters, including padding."""
         return float(sum(piece.size for piece in unit.pieces) * self._shards * self._widths.working)
 
-    def _trained(self, unit: UnitLayout) -> float:
-        """Return how many of a unit's numbers have gradients, padding included."""
+    def _grad_numel(self, unit: UnitLayout) -> float:
+        """Return the number of gradient elements in a unit, including padding."""
         return float(sum(piece.size for piece in unit.pieces if piece.trained and piece.reached) * self._shards)

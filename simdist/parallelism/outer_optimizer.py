@@ -1,4 +1,8 @@
-"""What methods of local steps share: an anchor, the replicas' mean change since, and an outer optimizer's step."""
+"""The outer optimizer shared by local-update methods such as DiLoCo and local SGD.
+
+The *anchor* is the common parameters at the last synchronization. The outer optimizer updates it, using the replicas'
+mean change since then as a pseudo-gradient.
+"""
 
 from __future__ import annotations
 
@@ -16,13 +20,13 @@ from simdist.program.state_serialization import tensors_of
 
 
 class Anchored(NamedTuple):
-    """What a worker holds between steps.
+    """The per-worker state of a local-update method.
 
     Attributes:
-        trained: its part of its own replica.
-        anchor: its rows of the parameters that all replicas had when they last met, as the outer rule's stacks.
-        outer: states of the outer rule.
-        memories: of the compression of what replicas tell each other.
+        trained: The worker's state for inner training of its replica.
+        anchor: Local shards of the parameters at the last synchronization, stacked for the outer optimizer.
+        outer: State of the outer optimizer, per stack.
+        memories: Compression state for the pseudo-gradients, such as error-feedback residuals.
     """
 
     trained: WorkerState
@@ -32,11 +36,11 @@ class Anchored(NamedTuple):
 
 
 class Outer:
-    """An optimizer over replicas that train by themselves, with no say in when it steps.
+    """An outer optimizer over independently training replicas. The schedule decides when it steps.
 
     Args:
-        job: on the whole mesh; its rule is the outer one, at a constant learning rate.
-        replica: trains on the shards alone.
+        job: The job on the full mesh. Its ``rule`` is the outer optimizer, which runs at a constant learning rate.
+        replica: The inner trainer, which communicates over shards only.
     """
 
     def __init__(self, job: Job, replica: Replica) -> None:
@@ -46,7 +50,7 @@ class Outer:
         self.reduction = Reduction(self.layout, Compressions(job.compressions.replicas), lambda name, step: rates[name])
 
     async def start(self, worker: Worker) -> Anchored:
-        """Return what a worker holds before the first step."""
+        """Return the worker's initial state."""
         trained = await self.replica.start(worker.within("shards"))
         local = self.replica.local(trained, trained.params)
         anchor = self.layout.stack(local)
@@ -56,13 +60,13 @@ class Outer:
         return Anchored(trained, anchor, outer, self.reduction.init(worker, local))
 
     async def mean(self, worker: Worker, state: Anchored, step: int) -> tuple[Anchored, Values]:
-        """Return the replicas' mean :meth:`change`, which travels as gradients do, and the state that remembers it."""
+        """Average :meth:`change` over replicas like a gradient, and return the updated state and the mean."""
         change = self.change(state, self.replica.local(state.trained, state.trained.params))
         mean, memories = await self.reduction.average(change, state.memories, "outer_sync", worker, step)
         return state._replace(memories=memories), mean
 
     async def apply(self, worker: Worker, state: Anchored, mean: Values) -> Anchored:
-        """Let the outer rule move the anchor, with ``mean`` for its gradient; the replica goes on from there."""
+        """Step the outer optimizer with ``mean`` as the gradient, and reset the replica to the new anchor."""
         updates = [
             updated(a, x, grad, rule, a.rule.lr, a.worker(worker).labelled("optimizer", a.stack.title))
             for a, x, grad, rule in zip(
@@ -75,18 +79,20 @@ class Outer:
         return Anchored(state.trained._replace(params=params), anchor, [rule for _, rule in results], state.memories)
 
     def change(self, state: Anchored, local: Values) -> Values:
-        """Return how far back the anchor is from some rows of the parameters that move."""
+        """Return the pseudo-gradient ``anchor - local`` for the shard of every updated parameter."""
         return {name: x - local[name] for name, x in self.layout.unstack(state.anchor).items()}
 
     async def parameters(self, worker: Worker, state: Anchored) -> dict[str, Tensor]:
-        """Return the mean of the replicas: just after a meeting, to the bit, what they have in common."""
+        """Return the mean of the replicas' full parameters. Right after a synchronization it is exactly the anchor."""
         local = self.replica.judged(worker, state.trained)
         replicas = worker.mesh.measuring().replicas
-        back = {name: await replicas.mean(x) for name, x in self.change(state, local).items()}
+        mean_change = {name: await replicas.mean(x) for name, x in self.change(state, local).items()}
         anchor = self.layout.unstack(state.anchor)
-        return await self.replica.whole(worker, {**local, **{name: anchor[name] - x for name, x in back.items()}})
+        return await self.replica.whole(
+            worker, {**local, **{name: anchor[name] - x for name, x in mean_change.items()}}
+        )
 
     def held(self, worker: Worker, state: Anchored) -> dict[str, float]:
-        """See :meth:`simdist.program.program.Program.held`."""
-        own = sum(worker.ops.own_bytes(x) for x in tensors_of((state.anchor, state.outer, state.memories)))
-        return {**self.replica.held(worker, state.trained), "outer": float(own)}
+        """Return the bytes kept between steps, by category (see :meth:`simdist.program.program.Program.held`)."""
+        outer_bytes = sum(worker.ops.own_bytes(x) for x in tensors_of((state.anchor, state.outer, state.memories)))
+        return {**self.replica.held(worker, state.trained), "outer": float(outer_bytes)}

@@ -1,10 +1,10 @@
-"""Which units a forward and a backward pass go through, in which order, and what is gathered before each.
+"""The order in which forward and backward visit FSDP units, and the all-gathers before each visit.
 
-As FSDP2 does it: a unit is gathered for each call, unless it still is; after forward it is freed where it reshards,
-after its backward pass always. A unit that calls others runs in stretches around them: the root's embedding comes first
-and its head last, so that backward begins and ends in the root. Where all is frozen up to the end of a unit no backward
-pass goes through it; but FSDP2 gathers one unit in advance in the order of forward, whether it will be needed or not. A
-unit's gradients are complete after the pass of its first call.
+The order follows FSDP2. A unit is gathered for each call unless it is still unsharded. It is freed after forward if it
+reshards, and always after backward. A unit that calls other units runs in segments around them: the root's embedding
+runs first and its head last, so backward begins and ends in the root. Backward skips a unit if all parameters up to its
+end are frozen, but FSDP2 still prefetches one unit in reverse forward order, whether or not it is needed. A unit's
+gradients are complete after the backward pass of its first call.
 """
 
 from __future__ import annotations
@@ -24,17 +24,18 @@ if TYPE_CHECKING:
 
 
 class Pass(NamedTuple):
-    """One stretch of a call of a unit, forward or backward.
+    """The forward or backward execution of one segment of a unit call.
 
     Attributes:
-        gathers: units that are gathered before it.
-        forward_flops: of the stretch; ``backward_flops`` likewise.
-        weights: numbers of the unit's parameters that it works with.
-        runs: whether anything is computed; False where gradients are reduced of a unit that no backward pass goes
-            through: DDP's buckets hold all that is trained.
-        completes: in a backward pass, whether the unit's gradients are complete afterwards.
-        frees: whether the unit's gathered parameters are freed afterwards.
-        stretch: its number among the task's stretches; None: of no one.
+        gathers: Units that are all-gathered before the segment runs.
+        forward_flops: Forward FLOPs of the segment.
+        backward_flops: Backward FLOPs of the segment.
+        weights: Number of the unit's parameter elements that the segment uses.
+        runs: Whether anything is computed. False for a unit that backward skips but whose gradients are still reduced,
+            because DDP's buckets cover all trainable parameters.
+        completes: In backward, whether the unit's gradients are complete after this segment.
+        frees: Whether the unit's unsharded parameters are freed after this segment.
+        stretch: Index of the forward segment in the task, or None if there is none.
     """
 
     unit: UnitLayout
@@ -49,18 +50,18 @@ class Pass(NamedTuple):
 
 
 class Passes(NamedTuple):
-    """Those of one micro-batch, in order."""
+    """The forward and backward segments of one micro-batch, in execution order."""
 
     forward: tuple[Pass, ...]
     backward: tuple[Pass, ...]
 
 
 def one_after_the_other(units: Sequence[Unit]) -> tuple[Stretch, ...]:
-    """Return the stretches of a forward pass that calls each unit in turn, and computes what is the root's last.
+    """Return the forward segments of a model that calls its units sequentially.
 
-    So it is where the root holds a look-up table, which computes nothing, and a head.
+    All of the root unit's FLOPs come last, as for a root that holds an embedding table (no FLOPs) and the output head.
     """
-    within = [
+    segments = [
         Stretch(unit.name, unit.forward_flops / unit.calls, unit.backward_flops / unit.calls)
         for unit in units
         if not unit.root
@@ -68,108 +69,113 @@ def one_after_the_other(units: Sequence[Unit]) -> tuple[Stretch, ...]:
     ]
     for unit in units:
         if unit.root:
-            last = Stretch(unit.name, unit.forward_flops, unit.backward_flops, begins=not within)
-            within = [Stretch(unit.name, 0.0, 0.0, ends=False), *within, last] if within else [last]
-    return tuple(within)
+            last = Stretch(unit.name, unit.forward_flops, unit.backward_flops, begins=not segments)
+            segments = [Stretch(unit.name, 0.0, 0.0, ends=False), *segments, last] if segments else [last]
+    return tuple(segments)
 
 
 def passes_of(units: Sequence[UnitLayout], stretches: Sequence[Stretch], shards: int) -> Passes:
-    """Return the passes of one micro-batch.
+    """Return the forward and backward segments of one micro-batch, with the all-gathers before each.
 
     Args:
-        units: the root first, where there is one.
-        stretches: see :attr:`simdist.workloads.workload.Task.stretches`.
-        shards: with one there is nothing to free: what "gathers" once costs nothing.
+        units: All units, starting with the root if there is one.
+        stretches: Forward segments; see :attr:`simdist.workloads.workload.Task.stretches`.
+        shards: Number of shards. With one shard, units are never freed and their single gather costs nothing.
     """
     by_name = {unit.name: unit for unit in units}
-    parts = _weights(stretches)
-    whole: set[str] = set()
+    fractions = _weight_fractions(stretches)
+    unsharded: set[str] = set()
 
-    def gathered(*wanted: UnitLayout) -> tuple[UnitLayout, ...]:
-        found = tuple(unit for unit in dict.fromkeys(wanted) if unit.name not in whole)
-        whole.update(unit.name for unit in found)
-        return found
+    def gathered(*needed: UnitLayout) -> tuple[UnitLayout, ...]:
+        missing = tuple(unit for unit in dict.fromkeys(needed) if unit.name not in unsharded)
+        unsharded.update(unit.name for unit in missing)
+        return missing
 
-    def of(number: int, gathers: tuple[UnitLayout, ...], frees: bool) -> Pass:
-        one = stretches[number]
-        unit = by_name[one.unit]
+    def of(index: int, gathers: tuple[UnitLayout, ...], frees: bool) -> Pass:
+        segment = stretches[index]
+        unit = by_name[segment.unit]
         if frees:
-            whole.discard(unit.name)
-        work = one.forward_flops, one.backward_flops, parts[number] * unit.numel
-        return Pass(unit, gathers, *work, frees=frees, stretch=number)
+            unsharded.discard(unit.name)
+        work = segment.forward_flops, segment.backward_flops, fractions[index] * unit.numel
+        return Pass(unit, gathers, *work, frees=frees, stretch=index)
 
     forward = []
-    for number, one in enumerate(stretches):
-        unit = by_name[one.unit]
-        forward.append(of(number, gathered(unit) if one.begins else (), one.ends and unit.regather))
+    for index, segment in enumerate(stretches):
+        unit = by_name[segment.unit]
+        forward.append(of(index, gathered(unit) if segment.begins else (), segment.ends and unit.regather))
 
     backward: list[Pass] = []
-    there = [one.differentiated and by_name[one.unit].differentiated for one in stretches]
-    way_back = [number for number in range(len(stretches))[::-1] if there[number]]
-    first = {stretches[number].unit: number for number in way_back if stretches[number].begins}
-    # FSDP2 asks in advance for the unit that forward left before this one, whether it will have a pass or not
-    left = [by_name[one.unit] for one in stretches if one.ends]
-    places: dict[str, list[int]] = {}
-    for place, unit in enumerate(left):
-        places.setdefault(unit.name, []).append(place)
-    in_vain: tuple[UnitLayout, ...] = ()
-    for number, next in zip(way_back, (*way_back[1:], None), strict=True):
-        one, unit = stretches[number], by_name[stretches[number].unit]
-        gathers = (*in_vain, *(gathered(unit) if one.ends else ()))
-        backward.append(of(number, gathers, False)._replace(completes=number == first[unit.name]))
-        in_vain = ()
-        place = places[unit.name].pop() if one.ends else 0
-        if place and (next is None or left[place - 1].name != stretches[next].unit):
-            in_vain = gathered(left[place - 1])
-        if one.begins and shards > 1:
+    has_backward = [segment.differentiated and by_name[segment.unit].differentiated for segment in stretches]
+    backward_order = [index for index in range(len(stretches))[::-1] if has_backward[index]]
+    first = {stretches[index].unit: index for index in backward_order if stretches[index].begins}
+    # FSDP2 prefetches the unit that finished forward just before this one, even if it has no backward pass.
+    post_forward_order = [by_name[segment.unit] for segment in stretches if segment.ends]
+    positions: dict[str, list[int]] = {}
+    for position, unit in enumerate(post_forward_order):
+        positions.setdefault(unit.name, []).append(position)
+    extra_prefetch: tuple[UnitLayout, ...] = ()
+    for index, following in zip(backward_order, (*backward_order[1:], None), strict=True):
+        segment, unit = stretches[index], by_name[stretches[index].unit]
+        gathers = (*extra_prefetch, *(gathered(unit) if segment.ends else ()))
+        backward.append(of(index, gathers, False)._replace(completes=index == first[unit.name]))
+        extra_prefetch = ()
+        position = positions[unit.name].pop() if segment.ends else 0
+        if position and (following is None or post_forward_order[position - 1].name != stretches[following].unit):
+            extra_prefetch = gathered(post_forward_order[position - 1])
+        if segment.begins and shards > 1:
             backward[-1] = backward[-1]._replace(frees=True)
-            whole.discard(unit.name)
-    if in_vain:
-        backward[-1] = backward[-1]._replace(gathers=(*backward[-1].gathers, *in_vain))
-    done = {one.unit.name for one in backward if one.completes}
+            unsharded.discard(unit.name)
+    if extra_prefetch:
+        backward[-1] = backward[-1]._replace(gathers=(*backward[-1].gathers, *extra_prefetch))
+    done = {segment.unit.name for segment in backward if segment.completes}
     backward += [Pass(unit, (), runs=False, completes=True) for unit in units if unit.buffers and unit.name not in done]
     return Passes(tuple(forward), tuple(backward))
 
 
-def _weights(stretches: Sequence[Stretch]) -> list[float]:
-    """Return which part of its unit's weights each stretch of a call works with: by its FLOPs."""
-    parts = [0.0] * len(stretches)
-    under_way: dict[str, list[int]] = {}
-    for number, one in enumerate(stretches):
-        call = under_way.setdefault(one.unit, [])
-        call.append(number)
-        if one.ends:
+def _weight_fractions(stretches: Sequence[Stretch]) -> list[float]:
+    """Return the fraction of its unit's weights that each segment uses, in proportion to its FLOPs."""
+    fractions = [0.0] * len(stretches)
+    open_calls: dict[str, list[int]] = {}
+    for index, segment in enumerate(stretches):
+        call = open_calls.setdefault(segment.unit, [])
+        call.append(index)
+        if segment.ends:
             flops = [stretches[i].forward_flops for i in call]
             for i, work in zip(call, flops, strict=True):
-                parts[i] = work / sum(flops) if sum(flops) else float(i == call[0])
-            del under_way[one.unit]
-    return parts
+                fractions[i] = work / sum(flops) if sum(flops) else float(i == call[0])
+            del open_calls[segment.unit]
+    return fractions
 
 
-async def compute_forward(worker: Worker, one: Pass, format: NumberFormat) -> None:
-    """Let a worker compute a stretch: its weights are read once."""
-    forward = worker.labelled("forward", one.unit.name)
-    weights = one.weights * _bytes(format)
-    await forward.compute(one.forward_flops, "forward", memory_bytes=weights, format=format, always=True)
+async def compute_forward(worker: Worker, segment: Pass, format: NumberFormat) -> None:
+    """Simulate the compute time of a forward segment, which reads its weights once."""
+    forward = worker.labelled("forward", segment.unit.name)
+    weights = segment.weights * _itemsize(format)
+    await forward.compute(segment.forward_flops, "forward", memory_bytes=weights, format=format, always=True)
 
 
-async def compute_backward(worker: Worker, one: Pass, format: NumberFormat, checkpointing: Checkpointing) -> None:
-    """Let a worker compute the way back of a stretch: weights are read, gradients written.
+async def compute_backward(worker: Worker, segment: Pass, format: NumberFormat, checkpointing: Checkpointing) -> None:
+    """Simulate the compute time of a backward segment, which reads weights and writes gradients.
 
     Args:
-        checkpointing: what was not kept is computed once more before (the root keeps all).
+        checkpointing: Activation checkpointing mode, which adds recomputation for every unit except the root.
     """
-    backward = worker.labelled("backward", one.unit.name)
-    weights = one.weights * _bytes(format)
-    own = backward.compute(one.backward_flops, "backward", memory_bytes=2 * weights, format=format, always=True)
-    again = getattr(one.unit.again, checkpointing)
-    if again and not one.unit.root:
-        # in the same wave: to what overlaps with it this is one pass
-        await together(backward.compute(again * one.forward_flops, "forward", memory_bytes=weights, format=format), own)
+    backward = worker.labelled("backward", segment.unit.name)
+    weights = segment.weights * _itemsize(format)
+    gradient_compute = backward.compute(
+        segment.backward_flops, "backward", memory_bytes=2 * weights, format=format, always=True
+    )
+    recomputed = getattr(segment.unit.again, checkpointing)
+    if recomputed and not segment.unit.root:
+        # Issue both in one wave, so that overlap scheduling treats them as a single pass.
+        await together(
+            backward.compute(recomputed * segment.forward_flops, "forward", memory_bytes=weights, format=format),
+            gradient_compute,
+        )
     else:
-        await own
+        await gradient_compute
 
 
-def _bytes(format: NumberFormat) -> int:
+def _itemsize(format: NumberFormat) -> int:
     dtype: torch.dtype = getattr(torch, format)
     return dtype.itemsize

@@ -1,8 +1,8 @@
-"""Mixed precision as FSDP2's ``MixedPrecisionPolicy`` has it: which number formats the passes and the sums have.
+"""Mixed precision, following FSDP2's ``MixedPrecisionPolicy``.
 
-Parameters and optimizer states stay in the run's own format; what is gathered is cast to ``compute``, the passes run in
-it, and gradients are brought to ``reduce`` before they are summed, over micro-batches and over workers, and to the
-run's own format for the rules.
+Parameters and optimizer state stay in the run's dtype. Gathered parameters are cast to ``compute`` for forward and
+backward. Gradients are cast to ``reduce`` before they are summed over micro-batches and workers, and back to the run's
+dtype for the optimizer.
 """
 
 from __future__ import annotations
@@ -15,16 +15,16 @@ from torch import Tensor
 
 @dataclass(frozen=True)
 class Precision:
-    """Number formats beside the run's own; None: no other one.
+    """A mixed-precision policy. A field that is None disables the corresponding cast.
 
     Attributes:
-        compute: of gathered parameters, inputs and gradients (``param_dtype``).
-        reduce: in which gradients are summed (``reduce_dtype``); None: as they come.
+        compute: The dtype of gathered parameters, inputs and gradients (FSDP2's ``param_dtype``).
+        reduce: The dtype in which gradients are summed (FSDP2's ``reduce_dtype``).
     """
 
     compute: torch.dtype | None = None
     reduce: torch.dtype | None = None
 
     def computing(self, x: Tensor) -> Tensor:
-        """Return gathered numbers as the passes work with them."""
+        """Cast a floating-point tensor to the compute dtype. Other tensors are returned unchanged."""
         return x if self.compute is None or not x.is_floating_point() else x.to(self.compute)

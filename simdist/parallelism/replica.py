@@ -1,8 +1,8 @@
-"""A replica of the model that trains: forward, backward, reduction and update, with no say in when replicas talk.
+"""The training step of a model replica: forward, backward, gradient reduction and optimizer update.
 
-On its job's whole mesh it is synchronous training (DDP, FSDP, HSDP by the mesh's shape). On the shards alone, with
-:meth:`Worker.within <simdist.program.worker.Worker.within>`, every replica trains by itself, and a schedule brings them
-together when it wants to.
+On the full mesh this is synchronous training: DDP, FSDP or HSDP, depending on the mesh shape. When restricted to the
+shard axis with :meth:`Worker.within <simdist.program.worker.Worker.within>`, each replica trains independently and the
+schedule decides when to synchronize them.
 """
 
 from __future__ import annotations
@@ -28,20 +28,20 @@ from simdist.program.program import Report
 from simdist.program.state_serialization import tensors_of
 from simdist.program.worker import Gradients
 
-#: ``AsyncRuntime(all_tasks, max_concurrent_tasks=3)`` in microsoft/dion 0a059a4, dion/dion.py
+#: Matches ``AsyncRuntime(all_tasks, max_concurrent_tasks=3)`` in microsoft/dion 0a059a4, dion/dion.py.
 BATCHES_UNDER_WAY = 3
 
 
 class WorkerState(NamedTuple):
-    """What a worker holds between steps.
+    """The training state that a worker keeps between steps.
 
     Attributes:
-        params: its rows of every stack of parameters that move.
-        still: its rows of the others, by name.
-        rules: their rules' states.
-        memories: of gradient compressions.
-        buffers: of the model, by name, where training changes them.
-        averages: of its rows of ``params`` over the steps, where the model is judged by them; else empty.
+        params: Local shards of the updated parameters, stacked for the optimizers.
+        still: Local shards of the frozen and unused parameters, by name.
+        rules: Optimizer state for each stack.
+        memories: Gradient compression state, such as error-feedback residuals.
+        buffers: Mutable model buffers, by name.
+        averages: Exponential moving averages of ``params`` for evaluation, or empty if they are disabled.
     """
 
     params: list[Tensor]
@@ -52,7 +52,7 @@ class WorkerState(NamedTuple):
     averages: list[Tensor]
 
 
-#: what :meth:`Replica.train` can do beyond a plain forward and backward pass (see ``Schedule.trains``)
+#: Optional training features that :meth:`Replica.train` supports (see ``Schedule.trains``).
 TRAINS = frozenset(
     {
         "accumulate",
@@ -69,10 +69,10 @@ TRAINS = frozenset(
 
 
 class Replica:
-    """The FSDP step: gather unit by unit, forward, backward with re-gather and reduce, then the rules together.
+    """The FSDP training step: forward with all-gathers, backward with gradient reduction, and the optimizer update.
 
     Args:
-        job: its mesh is what this replica is spread over: workers handed in have axes of those sizes.
+        job: The training job. The workers passed to the methods must have axes of the sizes in ``job.mesh``.
     """
 
     def __init__(self, job: Job) -> None:
@@ -80,11 +80,11 @@ class Replica:
         self.layout = job.layout()
         self.reduction = job.reduction(self.layout)
         self.constants = job.task.constants()
-        #: parameters that are trained and that forward passes change as well, such as a bounded temperature
+        #: Trainable parameters that forward also modifies in place, such as a clamped temperature.
         self.bounded = tuple(p for p in self.layout.moving if p.name in job.task.buffers())
 
     async def start(self, worker: Worker) -> WorkerState:
-        """Return what a worker holds before the first step."""
+        """Return the worker's initial state."""
         local = self.layout.shard(self.job.task.initial(), worker)
         params = self.layout.stack(local)
         rules = [
@@ -101,7 +101,7 @@ class Replica:
         )
 
     async def train(self, worker: Worker, state: WorkerState, step: int) -> tuple[WorkerState, Report]:
-        """Take one step; report the loss of all workers' batches before it, and nothing of validation."""
+        """Run one training step, without validation, and report the mean training loss before the update."""
         job = self.job
         local = self.local(state, state.params)
         reduced: Values = {}
@@ -109,42 +109,44 @@ class Replica:
         memories, buffers = state.memories, state.buffers
         for micros in job.rounds:
             if buffers or self.constants:
-                # averages of weights that a module keeps as frozen parameters are no buffers to DDP: they stay apart
-                sent = {name: x for name, x in buffers.items() if name not in self.layout.still}
-                buffers = {**buffers, **await synchronised(sent, self.constants, worker)}
+                # DDP does not broadcast frozen parameters that a module updates itself, such as EMA weights.
+                broadcast_buffers = {name: x for name, x in buffers.items() if name not in self.layout.still}
+                buffers = {**buffers, **await synchronised(broadcast_buffers, self.constants, worker)}
             gradients: Gradients | None = None
             for micro in micros:
                 full = await self.forward(worker, local)
                 if gradients is None:
-                    # parameters stay what they are until the update, so that the first gather's bits are all gathers'
-                    given = {piece.name: full[piece.name] for piece in self.bounded}
-                    gradients = worker.ops.gradients(job.objective(step, micros), full, {**buffers, **given})
+                    # Parameters do not change until the update, so the first gather serves all micro-batches.
+                    mutable_params = {piece.name: full[piece.name] for piece in self.bounded}
+                    gradients = worker.ops.gradients(job.objective(step, micros), full, {**buffers, **mutable_params})
                     packed = self.packed(gradients, worker)
                     losses.append(gradients.loss())
                 del full
                 last = micro == micros[-1]
-                found, kept = await self.backward(worker, local, packed if last else {}, memories, step)
-                memories = {**memories, **kept}
-                reduced = {name: reduced[name] + x if name in reduced else x for name, x in found.items()}
+                gradient_shards, new_memories = await self.backward(
+                    worker, local, packed if last else {}, memories, step
+                )
+                memories = {**memories, **new_memories}
+                reduced = {name: reduced[name] + x if name in reduced else x for name, x in gradient_shards.items()}
             assert gradients is not None
             if buffers or self.bounded:
                 after = gradients.buffers()
                 buffers = {name: after[name] for name in buffers}
-                local = {**local, **await self.kept(worker, local, given, after)}
+                local = {**local, **await self.kept(worker, local, mutable_params, after)}
         if self.bounded:
             state = state._replace(params=self.layout.stack(local))
         norm = None
         if job.clip_grad_norm is not None:
             clipping = worker.labelled("grad_clip", "norms", "statistics")
-            numbers = sum(p.size for p in self.layout.moving)
-            # read for the norm, read and written to be scaled
-            moved = 3 * sum(worker.ops.own_bytes(x) for x in reduced.values())
-            await clipping.compute(3.0 * numbers, "norm", memory_bytes=moved, work="elementwise", kernels=2)
+            numel = sum(p.size for p in self.layout.moving)
+            # Gradients are read once for the norm, then read and written for scaling.
+            memory_traffic = 3 * sum(worker.ops.own_bytes(x) for x in reduced.values())
+            await clipping.compute(3.0 * numel, "norm", memory_bytes=memory_traffic, work="elementwise", kernels=2)
             reduced, norm = await clipped(reduced, self.layout.moving, job.clip_grad_norm, clipping)
-        # a replica at its own pace cannot ask the others; the run's record takes the mean of what all report
+        # Replicas that are not in lockstep cannot all-reduce the loss, so the run averages their reports instead.
         mesh = worker.mesh.measuring()
-        among = mesh.workers if job.uniform or job.mesh.replicas > 1 else mesh.shards
-        mean = [worker.ops.realize(await among.mean(loss)) for loss in losses]
+        loss_axis = mesh.workers if job.uniform or job.mesh.replicas > 1 else mesh.shards
+        mean = [worker.ops.realize(await loss_axis.mean(loss)) for loss in losses]
         reached: Values = {}
         if job.told:
             reached = dict(zip(job.told, (torch.stack(mean).sum(0)[..., 1:] > 0).unbind(-1), strict=True))
@@ -164,93 +166,95 @@ class Replica:
         return state, report
 
     async def kept(self, worker: Worker, local: Values, before: Values, after: Values) -> Values:
-        """Return this worker's rows of what passes have changed of trained parameters, alike on all workers."""
-        found = {}
+        """Apply worker 0's in-place forward changes to the local shards of the affected trainable parameters."""
+        shards = {}
         for piece in self.bounded:
-            now = await worker.mesh.measuring().workers.broadcast(after[piece.name], 0)
+            current = await worker.mesh.measuring().workers.broadcast(after[piece.name], 0)
             rows = [
                 piece.local(worker.mesh.shards.share(piece.chunks(x, self.layout.mesh.shards), -2).squeeze(-2))
-                for x in (before[piece.name], now)
+                for x in (before[piece.name], current)
             ]
-            # where nothing was changed, the numbers as they are held, not as passes work with them
-            found[piece.name] = torch.where(rows[0] == rows[1], local[piece.name], rows[1].to(local[piece.name].dtype))
-        return found
+            # Keep unchanged elements at full precision instead of taking their compute-dtype copies.
+            shards[piece.name] = torch.where(rows[0] == rows[1], local[piece.name], rows[1].to(local[piece.name].dtype))
+        return shards
 
     # -- passes -------------------------------------------------------------------------------------------------------
 
     async def forward(self, worker: Worker, local: Values) -> Values:
-        """Gather unit by unit and compute; return the full parameters as the passes work with them."""
+        """Simulate forward unit by unit, and return the gathered parameters in the compute dtype."""
         full: Values = {}
-        for one in self.layout.passes.forward:
-            for unit in one.gathers:
+        for segment in self.layout.passes.forward:
+            for unit in segment.gathers:
                 full |= await self.layout.gather(unit, local, worker.labelled("param_gather", unit.name, "params"))
-            await compute_forward(worker, one, self.job.computes_in)
+            await compute_forward(worker, segment, self.job.computes_in)
         for unit in self.layout.units:
             if unit.pieces[0].name not in full:
-                # nothing calls it, so that FSDP2 leaves it sharded; the module has values for it all the same
+                # FSDP2 never gathers a unit that is not called, but the module still needs its values.
                 full |= await self.layout.gather(unit, local, worker.labelled("diagnostic", unit.name, "params"))
         return {name: self.job.precision.computing(x) for name, x in full.items()}
 
     def packed(self, gradients: Gradients, worker: Worker) -> dict[Any, Any]:
-        """Return every buffer of gradients as it will be reduced, perhaps not computed yet."""
-        found = {}
+        """Pack the gradients into their flat reduction buffers, which may be deferred."""
+        buffers = {}
         for unit in self.layout.units:
             on_wire = worker.labelled("grad_reduce", unit.name, "grads")
             for buffer in unit.buffers:
                 use = self.reduction.use_of(buffer, on_wire)
-                found[buffer] = gradients.packed(
+                buffers[buffer] = gradients.packed(
                     partial(self.layout.pack, buffer, dtype=self.job.precision.reduce), use
                 )
-        return found
+        return buffers
 
     async def backward(
         self, worker: Worker, local: Values, packed: dict[Any, Any], memories: Memories, step: int
     ) -> tuple[Values, Memories]:
-        """Compute unit by unit, gathering again; reduce what is packed as soon as a unit's gradients are complete."""
+        """Simulate backward unit by unit, reducing each unit's ``packed`` gradients as soon as they are complete."""
         reduced: Values = {}
         new: Memories = {}
         crossings: dict[tuple[Piece, ...], Crossing] = {}
-        for one in self.layout.passes.backward:
-            unit = one.unit
-            for needed in one.gathers:
-                # the same bits as in forward, which the gradients already used; here it costs its bytes
+        for segment in self.layout.passes.backward:
+            unit = segment.unit
+            for needed in segment.gathers:
+                # The result equals the forward gather and is discarded; this call only records the traffic.
                 await self.layout.gather(needed, local, worker.labelled("param_gather", needed.name, "params"))
-            if one.runs:
-                await compute_backward(worker, one, self.job.computes_in, self.job.activation_checkpointing)
-            if not (one.completes and packed):
+            if segment.runs:
+                await compute_backward(worker, segment, self.job.computes_in, self.job.activation_checkpointing)
+            if not (segment.completes and packed):
                 continue
             on_wire = worker.labelled("grad_reduce", unit.name, "grads")
-            found = await together(
+            pending = await together(
                 *(self.reduction.over_shards(b, packed.pop(b), memories, on_wire, step) for b in unit.buffers)
             )
-            crossings |= zip(unit.buffers, found, strict=True)
+            crossings |= zip(unit.buffers, pending, strict=True)
             if packed and self.layout.syncs_once:
                 continue
-            values, kept = await self.reduction.over_replicas(crossings, memories, on_wire, step)
+            values, states = await self.reduction.over_replicas(crossings, memories, on_wire, step)
             reduced |= values
-            new |= kept
+            new |= states
             crossings = {}
-        assert not packed, "every unit's gradients are complete at the end"
+        assert not packed, "every gradient buffer must be reduced by the end of backward"
         if reduced and self.layout.missed and self.layout.mesh.shards == 1:
-            telling = worker.labelled("grad_reduce", "unused parameters", "packed", "int32")
-            told = torch.zeros(sum(p.trained for unit in self.layout.units for p in unit.pieces), dtype=torch.int32)
-            await telling.mesh.replicas.sum(worker.ops.alike(told))
-        wide = self.job.precision.reduce is not None or self.job.precision.compute is not None
-        return ({name: x.to(local[name].dtype) for name, x in reduced.items()} if wide else reduced), new
+            sender = worker.labelled("grad_reduce", "unused parameters", "packed", "int32")
+            usage_map = torch.zeros(
+                sum(p.trained for unit in self.layout.units for p in unit.pieces), dtype=torch.int32
+            )
+            await sender.mesh.replicas.sum(worker.ops.alike(usage_map))
+        mixed_precision = self.job.precision.reduce is not None or self.job.precision.compute is not None
+        return ({name: x.to(local[name].dtype) for name, x in reduced.items()} if mixed_precision else reduced), new
 
     # -- updates ------------------------------------------------------------------------------------------------------
 
     async def update(
         self, worker: Worker, state: WorkerState, reduced: Values, reached: Values, step: int
     ) -> tuple[list[Tensor], list[Any]]:
-        """Return the parameters and states after the rules' updates, all of them in flight together."""
+        """Run the optimizers of all stacks concurrently and return the new parameters and optimizer states."""
         job = self.job
         stacked = self.layout.stack(reduced)
-        # with replicas that differ, a cohort holds one of these for each of them
+        # Free the unstacked gradients early: a cohort holds a copy for each replica if the replicas differ.
         reduced.clear()
 
         def named(a: Assignment) -> Worker:
-            # diagnostics are of matrices that all shards hold a part of
+            # Diagnostics cover only matrices that are split across all shards.
             handle = a.worker(worker.measuring(job.measures(step) and not a.whole))
             return handle.labelled("optimizer", a.stack.title, method=job.rule.name)
 
@@ -267,87 +271,87 @@ class Replica:
         return [x for x, _ in results], [rule for _, rule in results]
 
     async def averaged(self, worker: Worker, averages: Sequence[Tensor], params: Sequence[Tensor]) -> list[Tensor]:
-        """Return ``decay average + (1 - decay) parameter`` of each stack: this worker's rows, nothing travels."""
+        """Return the updated moving average ``decay * average + (1 - decay) * param`` of each local stack."""
         decay = self.job.ema
         if decay is None:
             return []
         real = [1 - a.stack.padding for a in self.layout.assignments]
-        numbers = sum(share * a.stack.local_numel for share, a in zip(real, self.layout.assignments, strict=True))
-        moved = sum(share * worker.ops.own_bytes(x) for share, x in zip(real, averages, strict=True))
+        numel = sum(share * a.stack.local_numel for share, a in zip(real, self.layout.assignments, strict=True))
+        nbytes = sum(share * worker.ops.own_bytes(x) for share, x in zip(real, averages, strict=True))
         averaging = worker.labelled("averages")
-        await averaging.compute(3.0 * numbers, "ema", memory_bytes=3 * moved, work="elementwise", kernels=1)
+        await averaging.compute(3.0 * numel, "ema", memory_bytes=3 * nbytes, work="elementwise", kernels=1)
         return [decay * average + (1 - decay) * x for average, x in zip(averages, params, strict=True)]
 
-    # -- judging ------------------------------------------------------------------------------------------------------
+    # -- evaluation ---------------------------------------------------------------------------------------------------
 
     async def validate(self, worker: Worker, state: WorkerState) -> Tensor:
-        """Return the validation loss of what the replica holds."""
+        """Return the validation loss of the replica's evaluation parameters."""
         return await self.loss_of(worker, await self.parameters(worker, state), state.buffers)
 
     async def loss_of(self, worker: Worker, params: Values, buffers: Values) -> Tensor:
-        """Return the validation loss of parameters that all workers hold alike; measuring it costs nothing."""
-        task, everybody = self.job.task, worker.mesh.measuring().workers
+        """Return the validation loss of full parameters that are identical on all workers, at no simulated cost."""
+        task, world = self.job.task, worker.mesh.measuring().workers
         params = {name: self.job.precision.computing(x) for name, x in params.items()}
-        buffers = {name: await everybody.broadcast(x, 0) for name, x in buffers.items()}
-        losses: Tensor = await everybody.sum(worker.ops.evaluate(task.judge, params, buffers, task.validation))
+        buffers = {name: await world.broadcast(x, 0) for name, x in buffers.items()}
+        losses: Tensor = await world.sum(worker.ops.evaluate(task.judge, params, buffers, task.validation))
         return losses.mean(-1)
 
     async def losses(self, worker: Worker, mean: Values, state: WorkerState) -> Report:
-        """Return the validation losses of replicas that may differ, as the job asks for them.
+        """Return validation losses for the mean of the replicas, for each replica, or both, as set by ``job.judges``.
 
         Args:
-            worker: with both axes of the mesh.
-            mean: the mean of the replicas' parameters, which all workers hold alike.
-            state: this replica's.
+            worker: A worker on the full mesh.
+            mean: The mean of the replicas' parameters, identical on all workers.
+            state: This replica's state.
         """
-        found = {} if self.job.judges == "each" else {"val_loss": await self.loss_of(worker, mean, {})}
+        report = {} if self.job.judges == "each" else {"val_loss": await self.loss_of(worker, mean, {})}
         if self.job.judges != "mean":
-            own, replicas, losses = (
+            full, replicas, losses = (
                 await self.whole(worker, self.judged(worker, state)),
                 worker.mesh.measuring().replicas,
                 [],
             )
             for replica in range(replicas.size):
-                # everybody judges one after the other, as the batches are dealt out to all
-                theirs = await together(*(replicas.broadcast(x, replica) for x in own.values()))
-                losses.append(await self.loss_of(worker, dict(zip(own, theirs, strict=True)), {}))
-            found["val_loss" if self.job.judges == "each" else "val_loss_each"] = torch.stack(losses).mean(0)
-        return found
+                # Validation batches are split over all workers, so the replicas are evaluated one at a time.
+                received = await together(*(replicas.broadcast(x, replica) for x in full.values()))
+                losses.append(await self.loss_of(worker, dict(zip(full, received, strict=True)), {}))
+            report["val_loss" if self.job.judges == "each" else "val_loss_each"] = torch.stack(losses).mean(0)
+        return report
 
     def local(self, state: WorkerState, stacked: Sequence[Tensor]) -> Values:
-        """Return this worker's rows of all parameters."""
+        """Return this worker's shards of all parameters, including frozen ones."""
         return {**self.layout.unstack(stacked), **state.still}
 
     def held(self, worker: Worker, state: WorkerState) -> dict[str, float]:
-        """See :meth:`simdist.program.program.Program.held`.
+        """Return the bytes kept between steps, by category (see :meth:`simdist.program.program.Program.held`).
 
-        What stacks hold for their dummies is apart, as they are our choice.
+        Stack padding is reported separately, because it is an artifact of this implementation.
         """
-        found = dict.fromkeys(("parameters", "optimizer_state", "stack_padding", "compression_memory"), 0.0)
-        found["parameters"] = float(sum(worker.ops.own_bytes(x) for x in state.still.values()))
+        sizes = dict.fromkeys(("parameters", "optimizer_state", "stack_padding", "compression_memory"), 0.0)
+        sizes["parameters"] = float(sum(worker.ops.own_bytes(x) for x in state.still.values()))
         averages: Sequence[Tensor | None] = state.averages or [None] * len(state.params)
         for a, x, rule, average in zip(self.layout.assignments, state.params, state.rules, averages, strict=True):
             for kind, tensors in (("parameters", [x]), ("optimizer_state", tensors_of([rule, average]))):
                 for tensor in tensors:
                     size = worker.ops.own_bytes(tensor)
-                    # what has an entry for each matrix of the stack
+                    # Only tensors with one entry per stacked matrix contain padding.
                     padding = a.stack.padding * size if tensor.ndim and tensor.shape[0] == a.stack.count else 0.0
-                    found[kind] += size - padding
-                    found["stack_padding"] += padding
-        found["compression_memory"] = float(sum(worker.ops.own_bytes(x) for x in tensors_of(state.memories)))
+                    sizes[kind] += size - padding
+                    sizes["stack_padding"] += padding
+        sizes["compression_memory"] = float(sum(worker.ops.own_bytes(x) for x in tensors_of(state.memories)))
         if state.buffers:
-            found["buffers"] = float(sum(worker.ops.own_bytes(x) for x in state.buffers.values()))
-        return found
+            sizes["buffers"] = float(sum(worker.ops.own_bytes(x) for x in state.buffers.values()))
+        return sizes
 
     async def parameters(self, worker: Worker, state: WorkerState) -> Values:
-        """Return the full parameters, as the rules hand them out for evaluation, or their averages."""
+        """Return the full parameters for evaluation: the moving averages, or the optimizers' evaluation parameters."""
         full = await self.whole(worker, self.judged(worker, state))
         for name in [name for name in state.buffers if name in full]:
             full[name] = await worker.mesh.measuring().workers.broadcast(state.buffers[name], 0)
         return full
 
     def judged(self, worker: Worker, state: WorkerState) -> Values:
-        """Return this worker's rows of :meth:`parameters`."""
+        """Return this worker's shards of the evaluation parameters (see :meth:`parameters`)."""
         stacked = state.averages or [
             a.rule.evaluated(a.stack, x, rule, a.worker(worker))
             for a, x, rule in zip(self.layout.assignments, state.params, state.rules, strict=True)
@@ -355,7 +359,7 @@ class Replica:
         return self.local(state, stacked)
 
     async def whole(self, worker: Worker, local: Values) -> Values:
-        """Gather full values of all parameters from their rows, by measurements only."""
+        """All-gather the full parameters from their shards, at no simulated cost."""
         measuring = worker.labelled("diagnostic", "params", "params")
         full: Values = {}
         for unit in self.layout.units:

@@ -1,4 +1,4 @@
-"""How the parameters of one FSDP unit lie in the flat buffers that travel."""
+"""The layout of one FSDP unit's parameters in flat communication buffers."""
 
 from __future__ import annotations
 
@@ -15,7 +15,15 @@ from simdist.program.transfer_labels import Wire
 
 @dataclass(frozen=True)
 class Piece:
-    """One parameter's place in a unit's flat buffer; ``wire``: a kind of payload of its own, which travels apart."""
+    """The layout of one sharded parameter in a unit's flat buffer.
+
+    Attributes:
+        rows: Rows per shard, including padding.
+        synced: Whether the gradient is all-reduced over replicas. False if the optimizer synchronizes them itself.
+        wire: Payload kind, if the parameter is sent separately from the rest of its unit.
+        trained: Whether the parameter requires a gradient.
+        reached: Whether the loss ever depends on the parameter.
+    """
 
     name: str
     shape: tuple[int, ...]
@@ -27,16 +35,16 @@ class Piece:
 
     @property
     def size(self) -> int:
-        """Numbers in one worker's (padded) chunk."""
+        """Number of elements in one shard, including padding."""
         return self.rows * prod(self.shape[1:])
 
     @property
     def local_shape(self) -> tuple[int, ...]:
-        """Shape of one worker's (padded) rows."""
+        """Shape of one shard, including padding."""
         return (self.rows, *self.shape[1:])
 
     def chunks(self, x: Tensor, shards: int) -> Tensor:
-        """Cut a full value ``[..., *shape]`` into padded chunks ``[..., shards, size]``."""
+        """Split a full tensor ``[..., *shape]`` into padded flat chunks ``[..., shards, size]``."""
         flat = x.flatten(-len(self.shape))
         missing = shards * self.size - flat.shape[-1]
         if missing:
@@ -45,13 +53,13 @@ class Piece:
         return chunks
 
     def whole(self, chunks: Tensor) -> Tensor:
-        """Join chunks ``[..., shards, size]`` to the full value ``[..., *shape]``, dropping the padding."""
+        """Merge flat chunks ``[..., shards, size]`` into the full tensor ``[..., *shape]``, dropping the padding."""
         flat = chunks.flatten(-2)
         full: Tensor = flat.narrow(-1, 0, prod(self.shape)).unflatten(-1, self.shape)
         return full
 
     def local(self, chunk: Tensor) -> Tensor:
-        """Shape one chunk ``[..., size]`` as this worker's rows ``[..., rows, *shape[1:]]``."""
+        """Reshape a flat chunk ``[..., size]`` to the shard shape ``[..., rows, *shape[1:]]``."""
         rows: Tensor = chunk.unflatten(-1, (self.rows, *self.shape[1:]))
         return rows
 
@@ -59,16 +67,16 @@ class Piece:
 @accept_old_arguments(init_unit_layout)
 @dataclass(frozen=True)
 class UnitLayout:
-    """One FSDP unit: what travels together.
+    """The layout of one FSDP unit, a group of parameters that are gathered and reduced together.
 
     Attributes:
-        groups: what is gathered as one flat buffer: all pieces, or vectors apart.
-        buffers: the flat gradient buffers of the unit. With shards there is one per group; without, there is nothing to
-            scatter, and parameters that replicas sync in different ways are packed apart.
-        regather: whether the unit is freed after a forward pass, and gathered again for the backward pass.
-        differentiated: whether a backward pass goes through it.
-        root: whether it is the root unit.
-        again: what activation checkpointing computes once more.
+        groups: The flat all-gather buffers: one for all parameters, or separate ones for matrices and vectors.
+        buffers: The flat gradient buffers. With sharding there is one per group. Without it, parameters that are
+            all-reduced over replicas are also packed separately from those that the optimizer synchronizes.
+        regather: Whether the unit is resharded after forward and gathered again for backward.
+        differentiated: Whether the unit has a backward pass.
+        root: Whether this is the root unit.
+        again: Fraction of the forward FLOPs that each activation checkpointing mode recomputes.
     """
 
     name: str
@@ -84,5 +92,5 @@ class UnitLayout:
 
     @property
     def numel(self) -> int:
-        """Numbers in the unit's full parameters, without padding."""
+        """Number of elements in the unit's full parameters, excluding padding."""
         return sum(prod(piece.shape) for piece in self.pieces)
