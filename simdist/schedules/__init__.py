@@ -1,4 +1,7 @@
-"""When workers talk: one file per schedule. A new one: a file here, and its import below."""
+"""Synchronization schedules, which decide when workers communicate.
+
+To add a built-in schedule, create a module in this package and import it below.
+"""
 
 from simdist.optimizers.learning_rate import LearningRate
 from simdist.parallelism.job import Job

@@ -1,4 +1,4 @@
-"""Asynchronous parameter server: workers push gradients when they have them and pull what the server then has."""
+"""Asynchronous parameter server: each worker pushes a gradient when it is ready and pulls the latest parameters."""
 
 from __future__ import annotations
 
@@ -19,19 +19,19 @@ from simdist.program.program import Program, Report
 from simdist.schedules.schedule import Schedule, schedules
 
 SERVER = 0
-#: in place of the version that a worker gets: it is not to come again
+#: Sent in place of a parameter version to stop a worker.
 DISMISSED = -1
 
 
 class Serving(NamedTuple):
-    """What the server holds: parameters and their rules' states, by stack."""
+    """The parameter server's state: stacked parameters and the optimizer state of each stack."""
 
     params: list[Tensor]
     rules: list[Any]
 
 
 class Training(NamedTuple):
-    """What another worker holds: the parameters that it has pulled, whole, and how many updates these have had."""
+    """A training worker's state: the full parameters that it last pulled, and their version (update count)."""
 
     params: dict[str, Tensor]
     version: int
@@ -39,13 +39,13 @@ class Training(NamedTuple):
 
 @schedules.register("async_server")
 class AsyncServer(Schedule):
-    """Asynchronous: worker 0 serves parameters, the others push stale gradients at their own pace.
+    """Asynchronous parameter server: worker 0 applies the stale gradients that the other workers push.
 
-    A step is one update on the server. The mesh is R x 1 (no shards): worker 0 and R - 1 workers that train.
+    A step is one update on the server. The mesh must be R x 1 (no sharding): the server and R - 1 training workers.
 
     Attributes:
-        staleness_weight: ``none``, or ``inverse_sqrt``: the learning rate of a gradient that is s versions old is
-            scaled by (1 + s)^(-1/2), a baseline of arXiv 2401.09135.
+        staleness_weight: ``none``, or ``inverse_sqrt`` to scale the learning rate by (1 + s)^(-1/2) for a gradient that
+            is s versions old (a baseline in arXiv 2401.09135).
     """
 
     name: str = "async_server"
@@ -53,17 +53,19 @@ class AsyncServer(Schedule):
     uniform: ClassVar[bool] = False
     timeless: ClassVar[bool] = False
     trains: ClassVar[frozenset[str]] = frozenset({"activation_checkpointing"})
-    train_loss_is: ClassVar[str] = "one worker's batch behind the last update, by the parameters that it had pulled"
+    train_loss_is: ClassVar[str] = (
+        "loss of the batch that produced the last update, at the parameters that its worker had pulled"
+    )
 
     def program(self, job: Job) -> AsyncServerProgram:
         return AsyncServerProgram(job, self.staleness_weight)
 
 
 class AsyncServerProgram(Program):
-    """What the server does with each push, and the workers between two of theirs.
+    """The program of both the parameter server (worker 0) and the training workers.
 
     Raises:
-        InputError: for a mesh with shards, or without a worker that trains.
+        InputError: If the mesh is sharded or has no training worker.
     """
 
     def __init__(self, job: Job, staleness_weight: str) -> None:
@@ -92,14 +94,14 @@ class AsyncServerProgram(Program):
         return await self.train(worker, state, step), {}
 
     def over(self, worker: Worker, state: Serving | Training, step: int, steps: int) -> bool:
-        # the last push of every worker comes after the last update: it is answered by a dismissal
+        # Each worker pushes once more after the last update, and the server replies with DISMISSED.
         return step == steps + worker.count - 2 if isinstance(state, Serving) else state.version == DISMISSED
 
     async def parameters(self, worker: Worker, state: Serving | Training) -> dict[str, Tensor] | None:
         return self.judged(state, worker.alone()) if isinstance(state, Serving) else None
 
     def whole(self, moving: dict[str, Tensor]) -> dict[str, Tensor]:
-        """Return all parameters: what does not move is what everybody began with."""
+        """Return all parameters, filling in the initial values of those that are never updated."""
         return {**self.job.task.initial(), **moving} if self.layout.still else moving
 
     def flat(self, values: dict[str, Tensor]) -> Tensor:
@@ -110,20 +112,23 @@ class AsyncServerProgram(Program):
         return {piece.name: part.view(piece.shape) for piece, part in zip(self.pieces, parts, strict=True)}
 
     async def serve(self, worker: Worker, state: Serving, version: int) -> tuple[Serving, Report]:
-        """Apply the gradient that arrives first and answer with the new parameters; in the end, dismiss who sent it."""
+        """Apply the next gradient to arrive and reply with the new parameters.
+
+        After the last step, discard the gradient and stop its sender.
+        """
         job, layout, alone = self.job, self.layout, worker.alone()
         message = await worker.receive(tag="grads")
-        read, loss, reached = message.note
+        pulled_version, loss, reached = message.note
         report: Report = {}
         if version <= job.steps:
-            staleness = version - 1 - read
+            staleness = version - 1 - pulled_version
             grads = layout.stack(self.unflat(message.tensor))
             new = await self.update(state.params, state.rules, grads, version, staleness, alone)
             if reached:
                 flags = dict(zip(job.told, torch.tensor(reached) > 0, strict=True))
                 before = zip(state.params, state.rules, strict=True)
                 every = zip(layout.assignments, before, new, strict=True)
-                new = [sat_out(a, flags, old, later) for a, old, later in every]
+                new = [sat_out(a, flags, old, after) for a, old, after in every]
             state = Serving([x for x, _ in new], [rule for _, rule in new])
             report = {
                 "train_loss": loss,
@@ -150,18 +155,22 @@ class AsyncServerProgram(Program):
         return a.worker(alone).labelled("optimizer", a.stack.title, method=self.job.rule.name)
 
     async def passes(self, worker: Worker) -> None:
-        """Compute all units forth and back, as one piece of work."""
+        """Simulate the forward and backward compute of all units in a single wave."""
         job, passes = self.job, self.layout.passes
-        forth = [compute_forward(worker, one, job.computes_in) for one in passes.forward]
-        keeps = job.activation_checkpointing
-        back = [compute_backward(worker, one, job.computes_in, keeps) for one in passes.backward if one.runs]
-        await together(*forth, *back)
+        forward = [compute_forward(worker, segment, job.computes_in) for segment in passes.forward]
+        checkpointing = job.activation_checkpointing
+        backward = [
+            compute_backward(worker, segment, job.computes_in, checkpointing)
+            for segment in passes.backward
+            if segment.runs
+        ]
+        await together(*forward, *backward)
 
     def weight(self, staleness: int) -> float:
         return 1.0 if self.staleness_weight == "none" else float((1 + staleness) ** -0.5)
 
     def judged(self, state: Serving, alone: Worker) -> dict[str, Tensor]:
-        """Return the parameters that the rules hand out for evaluation; workers get those that are trained."""
+        """Return the optimizers' evaluation parameters, which may differ from the training parameters workers pull."""
         return self.whole(
             self.layout.unstack(
                 a.rule.evaluated(a.stack, x, rule, a.worker(alone))
@@ -174,7 +183,7 @@ class AsyncServerProgram(Program):
         return alone.ops.evaluate(task.judge, self.judged(state, alone), {}, task.validation).mean()
 
     async def train(self, worker: Worker, state: Training, step: int) -> Training:
-        """Compute a gradient on whatever parameters came last, push it, and pull."""
+        """Compute a gradient at the last pulled parameters, push it to the server and pull new parameters."""
         await self.passes(worker)
         gradients = worker.ops.gradients(self.job.objective(step), state.params, {})
         loss, *reached = gradients.loss().reshape(-1).tolist()

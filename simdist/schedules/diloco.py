@@ -1,4 +1,4 @@
-"""DiLoCo (Douillard et al., arXiv 2311.08105; card 1.3): replicas train by themselves, and meet every so many steps."""
+"""DiLoCo (Douillard et al., arXiv 2311.08105): replicas train independently and synchronize periodically."""
 
 from __future__ import annotations
 
@@ -20,22 +20,23 @@ from simdist.program.program import Program, Report
 from simdist.schedules.schedule import Schedule, schedules
 from simdist.settings import PositiveInt
 
-#: the paper's outer optimizer
+#: The outer optimizer settings from the paper.
 OUTER: dict[str, Any] = {"lr": 0.7, "momentum": 0.9, "nesterov": True}
 
 
 @schedules.register("diloco")
 class DiLoCo(Schedule):
-    """DiLoCo: every replica trains by itself; every so many steps an outer optimizer steps along their mean change.
+    """DiLoCo: replicas train independently, and an outer optimizer periodically applies their mean change.
 
-    The outer optimizer's gradient is the replicas' mean change since they last met, which travels as ``wire.grads`` and
-    ``compression.replicas`` say. All go on from the parameters that it makes; inner optimizer states stay as they are.
-    With ``outer: {name: sgd, lr: 1}`` this is local SGD. Judged is the mean of the replicas, unless
-    ``evaluation.of`` says otherwise.
+    The outer gradient is the replicas' mean parameter change since the last synchronization. It is sent according to
+    ``wire.grads`` and ``compression.replicas``. All replicas continue from the updated parameters and keep their inner
+    optimizer state. With ``outer: {name: sgd, lr: 1}`` this is local SGD. Evaluation uses the mean of the replicas
+    unless ``evaluation.of`` is set.
 
     Attributes:
-        every: steps between meetings (H; 500 in the paper).
-        outer: any optimizer, at a constant learning rate; settings without a name are those of the default one.
+        every: Steps between synchronizations (H in the paper, which uses 500).
+        outer: The outer optimizer, run at a constant learning rate. Any optimizer works; settings given without a
+            ``name`` override those of the default, SGD with Nesterov momentum.
     """
 
     name: str = "diloco"
@@ -55,16 +56,16 @@ class DiLoCo(Schedule):
 
     @field_validator("outer", mode="before")
     @classmethod
-    def _of_the_default(cls, value: Any) -> Any:
+    def _apply_outer_defaults(cls, value: Any) -> Any:
         return {"name": "sgd", **OUTER, **value} if isinstance(value, Mapping) and "name" not in value else value
 
     @field_validator("outer")
     @classmethod
-    def _judged_as_trained(cls, value: Rule) -> Rule:
+    def _reject_eval_modes(cls, value: Rule) -> Rule:
         if value.has_modes:
             raise ValueError(
-                "got an optimizer that judges other parameters than it trains, from which replicas would go on; "
-                "expected one without train() and eval(), such as sgd"
+                "got an optimizer with separate training and evaluation parameters, which is not supported as the "
+                "outer optimizer; expected one without train() and eval(), such as sgd"
             )
         return value
 
@@ -78,7 +79,7 @@ class DiLoCo(Schedule):
 
 
 class DiLoCoProgram(Program):
-    """Steps of a replica on its shards, and the meetings."""
+    """The DiLoCo worker program: local training steps with a periodic outer step."""
 
     def __init__(self, job: Job, settings: DiLoCo) -> None:
         self.job, self.every = job, settings.every

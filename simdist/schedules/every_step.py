@@ -1,4 +1,4 @@
-"""Synchronous training: workers reduce their gradients in every step (DDP, FSDP and HSDP by the shape of the mesh)."""
+"""Synchronous training with a gradient reduction in every step: DDP, FSDP or HSDP, depending on the mesh."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ class EveryStep(Schedule):
     trains: ClassVar[frozenset[str]] = TRAINS
 
     def kind(self, step: int) -> None:
-        """All steps ask for the same."""
+        """Return the same signature for every step, since all steps issue the same requests."""
 
     def program(self, job: Job) -> EveryStepProgram:
         return EveryStepProgram(job)
 
 
 class EveryStepProgram(Program):
-    """One replica on the whole mesh."""
+    """The synchronous worker program: a single :class:`Replica` that spans the whole mesh."""
 
     def __init__(self, job: Job) -> None:
         self.job = job

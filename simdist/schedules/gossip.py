@@ -1,4 +1,4 @@
-"""D-PSGD (Lian et al., arXiv 1705.09056; card 5.1): replicas average with their neighbours on a graph, not with all."""
+"""D-PSGD (Lian et al., arXiv 1705.09056): each replica averages only with its neighbors in a graph."""
 
 from __future__ import annotations
 
@@ -23,19 +23,20 @@ Graph = Literal["ring", "complete", "star", "exponential"]
 
 @schedules.register("gossip")
 class Gossip(Schedule):
-    """D-PSGD: replicas train by themselves and mix their parameters with those of their neighbours on a graph.
+    """D-PSGD: replicas train independently and mix their parameters with their neighbors in a graph.
 
-    Each pulls its parameters towards its neighbours': ``x_i + sum_j W_ij (x_j - x_i)``, with Metropolis-Hastings
-    weights ``W_ij = 1 / (1 + max(deg_i, deg_j))``, so that the mean over replicas stays. They travel as ``wire.params``
-    says, each worker's rows to the same shard of the other replica, and nobody waits for more than its neighbours.
-    Judged is the mean of the replicas, unless ``evaluation.of`` says otherwise.
+    Each replica computes ``x_i + sum_j W_ij (x_j - x_i)`` with Metropolis-Hastings weights ``W_ij = 1 / (1 + max(deg_i,
+    deg_j))``, which preserve the mean over replicas. Each worker sends its shard, encoded with ``wire.params``, to the
+    same shard of the neighboring replicas, and waits only for those neighbors. Evaluation uses the mean of the replicas
+    unless ``evaluation.of`` is set.
 
     Attributes:
-        graph: ``ring``, ``complete``, ``star`` (around replica 0), or ``exponential``: in round t each replica i sends
-            to i + 2^(t mod log2 R) alone, and weighs what it gets by a half (one peer; R is a power of two).
-        every: steps between rounds.
-        order: ``adapt_combine`` mixes parameters after the step; ``combine_adapt``, the paper's, those from before it,
-            so that they travel while the step is computed.
+        graph: ``ring``, ``complete``, ``star`` (centered on replica 0) or ``exponential``. In round t of the one-peer
+            exponential graph, replica i sends only to i + 2^(t mod log2 R) and gives the received parameters a weight
+            of 1/2. The number of replicas R must then be a power of two.
+        every: Steps between gossip rounds.
+        order: ``adapt_combine`` mixes the parameters from after the optimizer step. ``combine_adapt``, as in the paper,
+            mixes those from before the step, so that communication overlaps with compute.
     """
 
     name: str = "gossip"
@@ -58,22 +59,22 @@ class Gossip(Schedule):
         return replace(job, mesh=MeshShape(1, job.mesh.shards))
 
     def program(self, job: Job) -> GossipProgram:
-        """Return what every worker runs.
+        """Build the worker program.
 
         Raises:
-            InputError: for one replica, or a number of them that the graph does not know.
+            InputError: If there is only one replica, or the graph does not support the number of replicas.
         """
         replicas = job.mesh.replicas
         if replicas < 2 or (self.graph == "exponential" and replicas & (replicas - 1)):
-            wanted = "a power of two, from 2 on" if self.graph == "exponential" else "2 or more"
+            expected = "a power of two, at least 2" if self.graph == "exponential" else "2 or more"
             raise InputError(
-                f"mesh.replicas: got {replicas} for schedule gossip on the graph {self.graph!r}; expected {wanted}"
+                f"mesh.replicas: got {replicas} for schedule gossip on the graph {self.graph!r}; expected {expected}"
             )
         return GossipProgram(job, self)
 
 
 class GossipProgram(Program):
-    """Steps of a replica on its shards, and what it tells its neighbours."""
+    """The D-PSGD worker program: local training steps with parameter exchanges between neighbors."""
 
     def __init__(self, job: Job, settings: Gossip) -> None:
         self.job, self.settings = job, settings
@@ -83,16 +84,16 @@ class GossipProgram(Program):
         return await self.replica.start(worker.within("shards"))
 
     async def step(self, worker: Worker, state: WorkerState, step: int) -> tuple[WorkerState, Report]:
-        talks, adapts_first = step % self.settings.every == 0, self.settings.order == "adapt_combine"
+        communicates, adapts_first = step % self.settings.every == 0, self.settings.order == "adapt_combine"
         before = self.moving(state)
-        if talks and not adapts_first:
+        if communicates and not adapts_first:
             await self.tell(worker, before, step)
         state, report = await self.replica.train(worker.within("shards"), state, step)
-        if talks:
-            told = self.moving(state) if adapts_first else before
+        if communicates:
+            sent = self.moving(state) if adapts_first else before
             if adapts_first:
-                await self.tell(worker, told, step)
-            state = await self.mixed(worker, state, told, step)
+                await self.tell(worker, sent, step)
+            state = await self.mixed(worker, state, sent, step)
         if self.job.evaluates(step):
             report |= await self.replica.losses(worker, await self.parameters(worker, state), state)
         return state, report
@@ -101,54 +102,54 @@ class GossipProgram(Program):
         return self.replica.held(worker, state)
 
     def moving(self, state: WorkerState) -> Values:
-        """Return this worker's rows of the parameters that are trained."""
+        """Return this worker's shards of the updated parameters."""
         return self.replica.layout.unstack(state.params)
 
     async def tell(self, worker: Worker, rows: Values, step: int) -> None:
-        """Send rows to the neighbours, which will ask for them when they have time."""
+        """Send parameter shards to the neighbors without blocking."""
         x = torch.cat([part.flatten() for part in rows.values()])
-        sending = worker.labelled("gossip", "params", "params")
-        for neighbour in weights_of(self.settings, self.job.mesh.replicas, self.replica_of(worker), step, "to"):
-            await sending.send(self.member(worker, neighbour), x, tag="gossip", wait=False)
+        sender = worker.labelled("gossip", "params", "params")
+        for neighbor in weights_of(self.settings, self.job.mesh.replicas, self.replica_of(worker), step, "to"):
+            await sender.send(self.member(worker, neighbor), x, tag="gossip", wait=False)
 
-    async def mixed(self, worker: Worker, state: WorkerState, told: Values, step: int) -> WorkerState:
-        """Return the state with parameters drawn towards what the neighbours have told, from what they were told."""
+    async def mixed(self, worker: Worker, state: WorkerState, sent_shards: Values, step: int) -> WorkerState:
+        """Receive each neighbor's shards and add ``weight * (received - sent)`` to the current parameters."""
         rows = self.moving(state)
-        sizes = [x.numel() for x in told.values()]
-        found = weights_of(self.settings, self.job.mesh.replicas, self.replica_of(worker), step, "from")
-        for neighbour, weight in found.items():
-            message = await worker.receive(self.member(worker, neighbour), tag="gossip")
-            for (name, mine), theirs in zip(told.items(), message.tensor.split(sizes), strict=True):
-                rows[name] = rows[name] + weight * (theirs.view(mine.shape) - mine)
+        sizes = [x.numel() for x in sent_shards.values()]
+        weights = weights_of(self.settings, self.job.mesh.replicas, self.replica_of(worker), step, "from")
+        for neighbor, weight in weights.items():
+            message = await worker.receive(self.member(worker, neighbor), tag="gossip")
+            for (name, sent), received in zip(sent_shards.items(), message.tensor.split(sizes), strict=True):
+                rows[name] = rows[name] + weight * (received.view(sent.shape) - sent)
         return state._replace(params=self.replica.layout.stack(rows))
 
     def replica_of(self, worker: Worker) -> int:
-        assert worker.index is not None, "replicas that differ are not stacked"
+        assert worker.index is not None, "gossip does not support stacked cohorts"
         return self.job.mesh.place("replicas", worker.index)
 
     def member(self, worker: Worker, replica: int) -> int:
-        """Return the worker of another replica that holds the same rows."""
+        """Return the index of the worker in ``replica`` that holds the same shard as ``worker``."""
         assert worker.index is not None
         return self.job.mesh.group("replicas", worker.index)[replica]
 
     async def parameters(self, worker: Worker, state: WorkerState) -> dict[str, Tensor]:
-        """Return the mean of the replicas."""
+        """Return the mean of the replicas' full parameters."""
         replicas = worker.mesh.measuring().replicas
         local = self.replica.judged(worker, state)
         return await self.replica.whole(worker, {name: await replicas.mean(x) for name, x in local.items()})
 
 
 def weights_of(settings: Gossip, replicas: int, me: int, step: int, way: Literal["from", "to"]) -> Mapping[int, float]:
-    """Return the neighbours that a replica hears from, or tells, in a round, with the weights of what they tell."""
+    """Return the mixing weight of each neighbor that replica ``me`` receives from or sends to in ``step``."""
     if settings.graph == "exponential":
         hop = 2 ** ((step // settings.every - 1) % (replicas.bit_length() - 1))
         return {(me + (hop if way == "to" else -hop)) % replicas: 0.5}
-    mine = neighbours_of(settings.graph, replicas, me)
-    return {j: 1 / (1 + max(len(mine), len(neighbours_of(settings.graph, replicas, j)))) for j in mine}
+    neighbors = neighbours_of(settings.graph, replicas, me)
+    return {j: 1 / (1 + max(len(neighbors), len(neighbours_of(settings.graph, replicas, j)))) for j in neighbors}
 
 
 def neighbours_of(graph: Graph, replicas: int, me: int) -> list[int]:
-    """Return whom a replica is joined to, both ways, in order.
+    """Return the sorted neighbors of replica ``me`` in an undirected graph.
 
     >>> neighbours_of("ring", 4, 0), neighbours_of("ring", 2, 0), neighbours_of("star", 4, 2)
     ([1, 3], [1], [0])

@@ -1,4 +1,4 @@
-"""When workers talk: a schedule is a worker's outermost loop, and its settings."""
+"""Base class and registry for schedules, which define a worker's outermost training loop."""
 
 from __future__ import annotations
 
@@ -18,42 +18,42 @@ if TYPE_CHECKING:
 
 
 class Schedule(Settings, ABC):
-    """Settings of a worker's outermost loop.
+    """Base class for schedules: the settings of a worker's outermost training loop.
 
-    Two facts about its program decide what can be done with a run:
+    The ``uniform`` and ``timeless`` flags determine which features a run supports:
 
-    ============================ ======== ============= ===========================
-    .                            uniform  timeless only neither
-    ============================ ======== ============= ===========================
-    carried out                  in waves in any order  in the order of time
-    stacked                      yes      no            no
-    planned                      from one from each     no
-    overlapped, by a profile     yes      yes           no
-    re-timed                     yes      yes           no: it would learn otherwise
-    saved and resumed            yes      yes           yes, with its network
-    ============================ ======== ============= ===========================
+    ===================== ============= ============== ============================
+    Feature               uniform       timeless only  neither
+    ===================== ============= ============== ============================
+    Execution order       lockstep      any            by simulated time
+    Stacked engine        yes           no             no
+    Dry-run estimate      one worker    every worker   no
+    Overlap profiles      yes           yes            no
+    Retiming              yes           yes            no (results would change)
+    Checkpoint and resume yes           yes            yes, with the same network
+    ===================== ============= ============== ============================
     """
 
     name: str
 
-    #: all workers ask for the same things in the same order
+    #: Whether all workers issue the same requests in the same order.
     uniform: ClassVar[bool] = True
-    #: no value depends on simulated time: every receive names whose message it takes, and its tag
+    #: Whether results are independent of simulated time. Every receive must then specify its source and tag.
     timeless: ClassVar[bool] = True
-    #: False if the program keeps state outside its state value: it gets no checkpoints and restarts from step 1
+    #: False if the program keeps state outside its state value. It then gets no checkpoints and restarts from step 1.
     resumable: ClassVar[bool] = True
-    #: deprecated: sets the three flags above at once
+    #: Deprecated: sets the three flags above at once.
     lockstep: ClassVar[bool] = True
 
-    #: True when gradients are averaged over the axes of the mesh, where they may be compressed
+    #: Whether gradients are averaged over mesh axes, so that gradient compression can be applied.
     compresses: ClassVar[bool] = False
-    #: what the schedule's training pass can do beyond a plain forward and backward pass: scenario keys, and ``buffers``
+    #: Optional training features that the schedule supports: scenario keys, and ``buffers`` for mutable model buffers.
     trains: ClassVar[frozenset[str]] = frozenset()
 
-    #: whether replicas hold different parameters between their meetings, so that each may be judged
+    #: Whether replicas have their own parameters between synchronizations, so that each can be evaluated separately.
     differs: ClassVar[bool] = False
 
-    #: what the ``train_loss`` of the last step is, in words for ``summary.json`` and the closing table
+    #: Description of the last step's ``train_loss``, for ``summary.json`` and the final table.
     train_loss_is: ClassVar[str] = "mean over all workers of the last step's batches, before that step's update"
 
     @classmethod
@@ -62,36 +62,37 @@ class Schedule(Settings, ABC):
         translate_lockstep(cls)
         if cls.uniform and not cls.timeless:
             raise InputError(
-                f"{cls.__name__}: got timeless = False beside uniform = True; expected uniform = False as well, as "
-                "workers that take what arrives first do not all ask for the same"
+                f"{cls.__name__}: got timeless = False with uniform = True; expected uniform = False as well, because "
+                "workers that react to arrival order do not all issue the same requests"
             )
 
     @property
     def cycle(self) -> int:
-        """Steps after which workers ask for the same again: as many as a plan must look at."""
+        """Period of the request pattern in steps, which is the number of steps that a dry run must cover."""
         return 1
 
     def cycle_on(self, mesh: MeshShape) -> int:
-        """Return the same on a mesh, where it takes longer until everybody talks to the same workers again."""
+        """Return the period of the request pattern on ``mesh``. It exceeds :attr:`cycle` if the peers rotate."""
         return self.cycle
 
     def kind(self, step: int) -> Hashable:
-        """Return what decides a step's requests beside the state: a plan looks once at steps of one kind.
+        """Return a signature of the requests in ``step``, so that a dry run can skip equivalent steps.
 
-        The step's number, unless the schedule knows better. Validations and diagnostics need no mention.
+        Steps with equal signatures must issue the same requests given the same state, ignoring validation and
+        diagnostics. The default is the step number, which makes every step distinct.
         """
         return step
 
     def averages(self, axis: str, job: Job) -> Job:
-        """Return the job whose gradients are averaged over an axis of the mesh: its rule gets their mean."""
+        """Return the job, and thus the optimizer, that consumes the gradients averaged over ``axis``."""
         return job
 
     @abstractmethod
     def program(self, job: Job) -> Program:
-        """Return what every worker runs.
+        """Build the program that every worker runs.
 
         Raises:
-            InputError: when the schedule does not fit the job's mesh.
+            InputError: If the schedule does not support the job's mesh.
         """
 
 
