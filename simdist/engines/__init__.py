@@ -1,1 +1,1 @@
-"""Runs programs: who holds the workers, and the loops that advance them."""
+"""Execution engines, which host the workers and drive their programs."""

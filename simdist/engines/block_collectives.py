@@ -1,10 +1,12 @@
-"""The values of one collective for the workers of a block, exchanging partial results with the other blocks.
+"""Execution of collectives for a block of workers, exchanging partial results with other blocks.
 
-Each class handles one kind of request in two phases: at construction it encodes what the local workers contribute and
-says what must go to (and come from) every other block; ``answers`` then computes what each local worker
-receives. Sums follow the pairwise tree over the whole group, so that the split into blocks never shows in the bits.
-Nor may it show in the layout of an answer, since kernels round differently on other strides or alignments: all that
-arrives is dense and begins at its own storage's start, whether or not it crossed blocks.
+A *block* is the contiguous range of workers that one process hosts. Each class handles one collective type in two
+phases. The constructor encodes the local workers' inputs and lists the tensors to exchange with every other block;
+``answers`` then computes each local worker's output.
+
+Results are bitwise independent of the partition into blocks. Sums follow one pairwise tree over the whole group. Every
+output is also contiguous and starts at storage offset zero, whether or not it crossed blocks, because kernels round
+differently for different strides and alignments.
 """
 
 from __future__ import annotations
@@ -30,17 +32,17 @@ from simdist.program.requests import AllGather, AllToAll, Broadcast, Collective,
 
 
 class Group:
-    """One group of an axis as a block sees it: which members are local, and which are where else."""
+    """One block's view of a process group: its local ranks and the ranks hosted by other blocks."""
 
     def __init__(self, members: range, local: range, blocks: Sequence[range], me: int) -> None:
         self.size = len(members)
         self.local = places(members, local)
-        #: member places held by every other block that has any, in block order
-        self.others = {b: here for b, block in enumerate(blocks) if b != me and len(here := places(members, block))}
+        #: Group ranks hosted by each other block that has any, in block order.
+        self.others = {b: ranks for b, block in enumerate(blocks) if b != me and len(ranks := places(members, block))}
 
 
 def places(members: range, block: range) -> range:
-    """Return the member indices of a group that lie in a contiguous block of workers.
+    """Return the ranks of the group ``members`` that lie in a contiguous block of workers.
 
     >>> places(range(1, 8, 4), range(4, 8))
     range(1, 2)
@@ -50,7 +52,7 @@ def places(members: range, block: range) -> range:
 
 
 class JointRequest(ABC):
-    """One item of a wave: the same collective asked by every local worker."""
+    """One collective, issued by every worker of a block."""
 
     def __init__(
         self,
@@ -61,7 +63,7 @@ class JointRequest(ABC):
         coder: Coder,
     ) -> None:
         self.requests = requests
-        #: position of a group's member among the local workers
+        #: Maps (group index, group rank) to the worker's position in the block.
         self.by = by
         self.first: Any = requests[0]
         self.groups = groups
@@ -74,199 +76,199 @@ class JointRequest(ABC):
         for position, request in enumerate(requests):
             if request.tensor.shape != shape or request.tensor.dtype != self.dtype:
                 raise ProgramError(
-                    f"worker {local[0]} asked for {words(self.first)} but worker {local[position]} for "
+                    f"worker {local[0]} requested {words(self.first)} but worker {local[position]} requested "
                     f"{words(request)}; expected equal shapes and dtypes: pad uneven shards"
                 )
         self.prepare()
 
     def book(self, sent: Sent) -> None:
-        """Note the descriptors of what travels when each member hands in as much."""
+        """Record the collective's descriptors, given the size of each rank's input."""
         self.ops = self.coder.ops(sent)
 
     def tensor(self, number: int, place: int) -> Tensor:
-        """Return what a local member of a group hands in."""
+        """Return the input tensor of local rank ``place`` in group ``number``."""
         x: Tensor = self.requests[self.by(number, place)].tensor
         return x.contiguous()
 
     def encoded(self, number: int, place: int) -> Payload:
-        """Return what a local member of a group puts on the wire."""
+        """Return the encoded payload of local rank ``place`` in group ``number``."""
         return self.coder.encode(self.tensor(number, place), Members([place]))
 
     def decoded(self, payload: Payload, place: int) -> Tensor:
-        """Return what the receivers get of member ``place``'s payload."""
+        """Decode the payload sent by rank ``place``."""
         return self.coder.decode(payload, self.first.tensor.shape, self.dtype, Members([place]))
 
     @abstractmethod
     def prepare(self) -> None:
-        """Encode the local contributions, book them, and list what goes to and comes from the other blocks."""
+        """Encode the local inputs, record the descriptors and fill ``outgoing`` and ``incoming``."""
 
     @abstractmethod
     def answers(self, arrived: dict[int, Iterator[Tensor]]) -> list[Tensor]:
-        """Return what each local worker receives; ``arrived`` yields the other blocks' tensors in order."""
+        """Return each local worker's output. ``arrived`` yields the tensors from each other block, in order."""
 
 
 class ReducePart(JointRequest):
-    """All-reduce: contributions are encoded and summed, and the sum is encoded again to travel back."""
+    """An all-reduce: inputs are encoded and summed, and the sum is encoded again for distribution."""
 
     def prepare(self) -> None:
         self.partial: list[dict[Node, Tensor]] = []
-        for number, group in enumerate(self.groups):
+        for group_index, group in enumerate(self.groups):
             values = []
-            for place in group.local:
-                value, sent = self.coder.contribution(self.tensor(number, place), Members([place]))
+            for rank in group.local:
+                value, sent = self.coder.contribution(self.tensor(group_index, rank), Members([rank]))
                 self.book(sent)
                 values.append(value)
             start = group.local[0]
             nodes = cover(0, group.size, start, group.local[-1] + 1)
             partial = {(a, b): pairwise_sum(values[a - start : b - start]) for a, b in nodes}
             self.partial.append(partial)
-            for block, theirs in group.others.items():
-                self.outgoing[block] += [self.portion(partial[node], theirs, group.size) for node in nodes]
-                mine = Like.of(self.portion(values[0], group.local, group.size))
-                self.incoming[block] += [mine] * len(cover(0, group.size, theirs[0], theirs[-1] + 1))
+            for block, remote_ranks in group.others.items():
+                self.outgoing[block] += [self.portion(partial[node], remote_ranks, group.size) for node in nodes]
+                spec = Like.of(self.portion(values[0], group.local, group.size))
+                self.incoming[block] += [spec] * len(cover(0, group.size, remote_ranks[0], remote_ranks[-1] + 1))
 
     def portion(self, x: Tensor, wanted: range, size: int) -> Tensor:
-        """Return the part of a partial sum that members ``wanted`` need: for an all-reduce, all of it."""
+        """Return the part of a partial sum that the ranks ``wanted`` need. An all-reduce needs all of it."""
         return x
 
     def deliver(self, total: Tensor, group: Group) -> list[Tensor]:
-        """Return what each local member receives of the sum."""
+        """Return each local rank's output, given the reduced tensor."""
         return [self.coder.total(total, lead=0)] * len(group.local)
 
     def answers(self, arrived: dict[int, Iterator[Tensor]]) -> list[Tensor]:
         result: list[Any] = [None] * len(self.requests)
-        for number, group in enumerate(self.groups):
-            partial = self.partial[number]
+        for group_index, group in enumerate(self.groups):
+            partial = self.partial[group_index]
             if group.others:
                 partial = {node: self.portion(x, group.local, group.size) for node, x in partial.items()}
-                for block, theirs in group.others.items():
-                    for node in cover(0, group.size, theirs[0], theirs[-1] + 1):
+                for block, remote_ranks in group.others.items():
+                    for node in cover(0, group.size, remote_ranks[0], remote_ranks[-1] + 1):
                         partial[node] = next(arrived[block])
-            # a format in which sums are taken ends here: what follows is the run's own arithmetic
+            # Leave the accumulation dtype here; the remaining arithmetic uses the run's dtype.
             total = join(0, group.size, partial).to(self.dtype)
             if self.first.mean:
                 total = total / group.size
-            for place, x in zip(group.local, self.deliver(total, group), strict=True):
-                result[self.by(number, place)] = x
+            for rank, x in zip(group.local, self.deliver(total, group), strict=True):
+                result[self.by(group_index, rank)] = x
         return result
 
 
 class ReduceScatterPart(ReducePart):
-    """Reduce-scatter: as the all-reduce, but each member needs, and gets, only its chunk, in full precision."""
+    """A reduce-scatter: each rank receives only its chunk of the sum, which is not encoded again."""
 
     def portion(self, x: Tensor, wanted: range, size: int) -> Tensor:
         dim = self.first.dim
-        each = chunk(x, dim, 0, size).shape[dim]
-        return x.narrow(dim, wanted[0] * each, len(wanted) * each)
+        length = chunk(x, dim, 0, size).shape[dim]
+        return x.narrow(dim, wanted[0] * length, len(wanted) * length)
 
     def deliver(self, total: Tensor, group: Group) -> list[Tensor]:
-        # the total covers all members of a group that is wholly local, else just the local members' chunks
+        # The total has exactly one chunk per local rank.
         return [_dense(chunk(total, self.first.dim, i, len(group.local))) for i in range(len(group.local))]
 
 
 class AllGatherPart(JointRequest):
-    """All-gather: every member's encoded shard goes to everybody; all members share one result."""
+    """An all-gather: every rank's encoded shard is sent to all ranks, and local ranks share one output tensor."""
 
     def prepare(self) -> None:
         self.payloads: list[dict[int, Payload]] = []
-        for number, group in enumerate(self.groups):
-            payloads = {place: self.encoded(number, place) for place in group.local}
+        for group_index, group in enumerate(self.groups):
+            payloads = {rank: self.encoded(group_index, rank) for rank in group.local}
             self.payloads.append(payloads)
             sample = payloads[group.local[0]]
             self.book(Sent.of(self.first.tensor, 0, payload_bytes(sample)))
-            for block, theirs in group.others.items():
+            for block, remote_ranks in group.others.items():
                 self.outgoing[block] += [part for payload in payloads.values() for part in payload]
-                self.incoming[block] += [Like.of(part) for part in sample] * len(theirs)
+                self.incoming[block] += [Like.of(part) for part in sample] * len(remote_ranks)
 
     def answers(self, arrived: dict[int, Iterator[Tensor]]) -> list[Tensor]:
         result: list[Any] = [None] * len(self.requests)
-        for number, group in enumerate(self.groups):
-            payloads = self.payloads[number]
+        for group_index, group in enumerate(self.groups):
+            payloads = self.payloads[group_index]
             parts = len(payloads[group.local[0]])
-            for block, theirs in group.others.items():
-                for place in theirs:
-                    payloads[place] = tuple(next(arrived[block]) for _ in range(parts))
-            values = [self.decoded(payloads[place], place) for place in range(group.size)]
-            whole = torch.cat(values, self.first.dim)
-            for place in group.local:
-                result[self.by(number, place)] = whole
+            for block, remote_ranks in group.others.items():
+                for rank in remote_ranks:
+                    payloads[rank] = tuple(next(arrived[block]) for _ in range(parts))
+            values = [self.decoded(payloads[rank], rank) for rank in range(group.size)]
+            gathered = torch.cat(values, self.first.dim)
+            for rank in group.local:
+                result[self.by(group_index, rank)] = gathered
         return result
 
 
 class AllToAllPart(JointRequest):
-    """All-to-all: chunk j of every member's buffer, encoded by itself, goes to member j."""
+    """An all-to-all: chunk j of every rank's input is encoded separately and sent to rank j."""
 
     def prepare(self) -> None:
-        #: per group: payload by (source place, destination place)
+        #: For each group, the payloads by (source rank, destination rank).
         self.payloads: list[dict[tuple[int, int], Payload]] = []
-        for number, group in enumerate(self.groups):
+        for group_index, group in enumerate(self.groups):
             payloads: dict[tuple[int, int], Payload] = {}
             for source in group.local:
-                cut = self.coder.slices(self.requests[self.by(number, source)].tensor, 0).contiguous()
-                self.slice = cut.shape[1:]
-                encoded = self.coder.encode(cut, Members([source]), slices=1)
+                slices = self.coder.slices(self.requests[self.by(group_index, source)].tensor, 0).contiguous()
+                self.slice = slices.shape[1:]
+                encoded = self.coder.encode(slices, Members([source]), slices=1)
                 for target in range(group.size):
                     payloads[source, target] = tuple(part[target].clone() for part in encoded)
             self.payloads.append(payloads)
             sample = payloads[group.local[0], 0]
             self.book(Sent.of(self.first.tensor, 0, payload_bytes(sample) * group.size))
-            for block, theirs in group.others.items():
+            for block, remote_ranks in group.others.items():
                 for source in group.local:
-                    for target in theirs:
+                    for target in remote_ranks:
                         self.outgoing[block] += list(payloads[source, target])
-                self.incoming[block] += [Like.of(part) for part in sample] * (len(theirs) * len(group.local))
+                self.incoming[block] += [Like.of(part) for part in sample] * (len(remote_ranks) * len(group.local))
 
     def answers(self, arrived: dict[int, Iterator[Tensor]]) -> list[Tensor]:
         result: list[Any] = [None] * len(self.requests)
-        for number, group in enumerate(self.groups):
-            payloads = self.payloads[number]
+        for group_index, group in enumerate(self.groups):
+            payloads = self.payloads[group_index]
             parts = len(payloads[group.local[0], 0])
-            for block, theirs in group.others.items():
-                for source in theirs:
+            for block, remote_ranks in group.others.items():
+                for source in remote_ranks:
                     for target in group.local:
                         payloads[source, target] = tuple(next(arrived[block]) for _ in range(parts))
             for target in group.local:
                 values = [self.unsliced(payloads[source, target], source, target) for source in range(group.size)]
-                result[self.by(number, target)] = torch.cat(values, self.first.concat_dim)
+                result[self.by(group_index, target)] = torch.cat(values, self.first.concat_dim)
         return result
 
     def unsliced(self, payload: Payload, source: int, target: int) -> Tensor:
-        """Return what member ``target`` gets of the slice that ``source`` encoded for it."""
+        """Decode the slice that rank ``source`` encoded for rank ``target``."""
         return self.coder.decode(payload, self.slice, self.dtype, Members([source]), slice_of=target)
 
 
 class BroadcastPart(JointRequest):
-    """Broadcast: the root's encoded tensor goes to everybody; the root itself works with what the others get."""
+    """A broadcast: every rank, including the root, receives the root's tensor after encoding and decoding."""
 
     def prepare(self) -> None:
         root = self.first.root
         self.payloads: list[Payload] = []
-        for number, group in enumerate(self.groups):
-            mine = root if root in group.local else group.local[0]
-            payload = self.encoded(number, mine)
+        for group_index, group in enumerate(self.groups):
+            rank = root if root in group.local else group.local[0]
+            payload = self.encoded(group_index, rank)
             self.payloads.append(payload)
             self.book(Sent.of(self.first.tensor, 0, payload_bytes(payload)))
-            for block, theirs in group.others.items():
+            for block, remote_ranks in group.others.items():
                 if root in group.local:
                     self.outgoing[block] += list(payload)
-                elif root in theirs:
+                elif root in remote_ranks:
                     self.incoming[block] += [Like.of(part) for part in payload]
 
     def answers(self, arrived: dict[int, Iterator[Tensor]]) -> list[Tensor]:
         result: list[Any] = [None] * len(self.requests)
-        for number, group in enumerate(self.groups):
-            payload = self.payloads[number]
-            for block, theirs in group.others.items():
-                if self.first.root in theirs:
+        for group_index, group in enumerate(self.groups):
+            payload = self.payloads[group_index]
+            for block, remote_ranks in group.others.items():
+                if self.first.root in remote_ranks:
                     payload = tuple(next(arrived[block]) for _ in payload)
             x = _dense(self.decoded(payload, self.first.root))
-            for place in group.local:
-                result[self.by(number, place)] = x
+            for rank in group.local:
+                result[self.by(group_index, rank)] = x
         return result
 
 
 def _dense(x: Tensor) -> Tensor:
-    """Return a copy in a storage of its own."""
+    """Return a contiguous copy with its own storage."""
     return x.clone(memory_format=torch.contiguous_format)
 
 
@@ -280,7 +282,7 @@ PARTS: dict[type, Any] = {
 
 
 class LocalGroups:
-    """The groups of every axis, as a block that holds the workers ``local`` sees them."""
+    """The process groups of every mesh axis, as seen by the block that hosts the workers ``local``."""
 
     def __init__(self, mesh: MeshShape, local: range, blocks: Sequence[range], me: int) -> None:
         self.mesh = mesh
@@ -288,7 +290,7 @@ class LocalGroups:
         self._groups: dict[str, list[Group]] = {}
         self._by: dict[str, list[dict[int, int]]] = {}
         for axis in ("replicas", "shards", "workers"):
-            # in one order everywhere, as blocks tell each other's tensors apart by their order alone
+            # All blocks must use the same group order, because exchanged tensors are identified only by position.
             members = sorted({mesh.group(axis, worker) for worker in local}, key=lambda group: group.start)
             self._groups[axis] = [Group(group, local, blocks, me) for group in members]
             self._by[axis] = [
@@ -297,7 +299,7 @@ class LocalGroups:
             ]
 
     def part(self, requests: Sequence[Collective], coder: Coder) -> JointRequest:
-        """Begin one collective; ``requests`` in the order of the local workers."""
+        """Start one collective, given each local worker's request in worker order."""
         axis = requests[0].axis.name
         by = self._by[axis]
         part: JointRequest = PARTS[type(requests[0])](

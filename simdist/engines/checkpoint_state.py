@@ -1,8 +1,8 @@
-"""What a block of workers is between two steps, as bytes: the part of a checkpoint that an engine writes and reads.
+"""Serialization of a block of lockstep workers between steps: the engine's part of a checkpoint.
 
-Random streams are keyed by (seed, purpose, worker, step), so that the number of the step is all their state. What else
-lives on from step to step are the programs' states, which :mod:`simdist.program.state_serialization` turns into plain data. Bytes are
-read as weights only: whatever a file holds, reading it runs no code.
+Random streams are keyed by (seed, purpose, worker, step), so the step number is their entire state. Only the program
+states remain to be saved, and :mod:`simdist.program.state_serialization` converts them to plain data. Files are loaded
+with ``weights_only=True``, so reading one never executes code.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ import torch
 from simdist.errors import InputError
 from simdist.program.state_serialization import Plain
 
-#: one state per worker, or one for a stacked cohort, whose tensors carry leading worker axes
+#: Whether a block saves one state per worker, or one state with leading worker axes for a stacked cohort.
 Form = Literal["workers", "cohort"]
 
 
 class SavedPart(NamedTuple):
-    """A block as it travels: which workers' states the bytes of a :class:`SavedBlock` hold."""
+    """The serialized state of one block (a :class:`SavedBlock`) and the range of workers that it covers."""
 
     workers: range
     data: bytes
@@ -31,12 +31,12 @@ class SavedPart(NamedTuple):
 
 @dataclass(frozen=True)
 class SavedBlock:
-    """The states of contiguous workers after a step.
+    """The states of a contiguous range of workers after a step.
 
     Attributes:
-        workers: which they are.
-        form: what ``states`` holds an item for: each worker, or the cohort as a whole.
-        states: as plain data.
+        workers: The worker indices.
+        form: Whether ``states`` has one entry per worker or one for the whole cohort.
+        states: The states, as plain data.
     """
 
     workers: range
@@ -44,7 +44,7 @@ class SavedBlock:
     states: list[Plain]
 
     def to_bytes(self) -> bytes:
-        """Return the block as a file of ``torch.save``."""
+        """Serialize the block with ``torch.save``."""
         file = io.BytesIO()
         first, end = self.workers.start, self.workers.stop
         torch.save({"workers": [first, end], "form": self.form, "states": self.states}, file)
@@ -52,47 +52,51 @@ class SavedBlock:
 
     @classmethod
     def from_bytes(cls, data: bytes) -> SavedBlock:
-        """Read a block; tensors are placed on the CPU.
+        """Deserialize a block, loading its tensors onto the CPU.
 
         Raises:
-            InputError: for anything that :meth:`to_bytes` has not written.
+            InputError: If ``data`` was not written by :meth:`to_bytes`.
         """
-        found = plain_data(data)
+        saved = plain_data(data)
         try:
-            first, end = found["workers"]
-            return cls(range(first, end), cast(Form, found["form"]), list(found["states"]))
+            first, end = saved["workers"]
+            return cls(range(first, end), cast(Form, saved["form"]), list(saved["states"]))
         except (ValueError, KeyError, TypeError) as error:
-            raise InputError(f"got a block of workers without all that it needs ({type(error).__name__})") from error
+            raise InputError(
+                f"got a saved block of workers with missing or invalid fields ({type(error).__name__})"
+            ) from error
 
 
 def plain_data(data: bytes) -> Any:
-    """Read a file of ``torch.save`` as weights only; tensors are placed on the CPU.
+    """Load ``torch.save`` output onto the CPU with ``weights_only=True``.
 
     Raises:
-        InputError: when it is none, or holds more than plain data.
+        InputError: If ``data`` is not ``torch.save`` output, or contains more than plain data.
     """
     try:
         return torch.load(io.BytesIO(data), map_location="cpu", weights_only=True)
     except (RuntimeError, ValueError, KeyError, TypeError, EOFError, pickle.UnpicklingError) as error:
-        # without torch's own words, which advise to read such files unsafely
+        # Omit torch's message, which recommends loading the file unsafely.
         raise InputError(
             f"got a block of workers that cannot be read as plain data ({type(error).__name__})"
         ) from error
 
 
 def dealt_out(blocks: Sequence[bytes], workers: range, form: Form) -> list[Plain]:
-    """Return the saved states for the workers of one block.
+    """Return the saved states for one block's workers.
 
-    States of single workers may have been saved by other blocks than those that go on with them. A cohort's may not.
+    Per-worker states can be resumed with a different partition into blocks. Cohort states cannot.
 
     Raises:
-        InputError: when the states were saved in another form, or some worker's is missing.
+        InputError: If the states were saved in a different form, or a worker's state is missing.
     """
     saved = [SavedBlock.from_bytes(data) for data in blocks]
     other = next((block for block in saved if block.form != form), None)
     if other is not None:
-        written, here = _engines(other.form), _engines(form)
-        raise InputError(f"the checkpoint was written by {written}; expected the same to go on with it, got {here}")
+        written, current = _describe_form(other.form), _describe_form(form)
+        raise InputError(
+            f"the checkpoint was written by {written}; expected the same kind of engine to resume it, got {current}"
+        )
     if form == "cohort":
         same = [block for block in saved if block.workers == workers]
         if len(same) != 1:
@@ -105,9 +109,11 @@ def dealt_out(blocks: Sequence[bytes], workers: range, form: Form) -> list[Plain
     states = {worker: state for block in saved for worker, state in zip(block.workers, block.states, strict=True)}
     missing = [worker for worker in workers if worker not in states]
     if missing:
-        raise InputError(f"the checkpoint lacks worker {missing[0]} and {len(missing) - 1} more: it belongs elsewhere")
+        raise InputError(
+            f"the checkpoint lacks worker {missing[0]} and {len(missing) - 1} more: it belongs to a different run"
+        )
     return [states[worker] for worker in workers]
 
 
-def _engines(form: Form) -> str:
+def _describe_form(form: Form) -> str:
     return "stacked cohorts (engine.name or engine.block 'stacked')" if form == "cohort" else "unstacked workers"

@@ -1,4 +1,4 @@
-"""What a worker encodes before it sends, and decodes when all has arrived: descriptors for the clock."""
+"""Compute costs of encoding and decoding payloads, as descriptors for the timing simulation."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from simdist.program.requests import AllGather, AllToAll, Broadcast, Collective,
 
 @dataclass(frozen=True)
 class Sent:
-    """What one worker hands in: so many numbers of a format, encoded in so many bytes."""
+    """The size of one worker's input to a transfer: encoded bytes, element count and original dtype."""
 
     payload: int
     numbers: int
@@ -24,44 +24,45 @@ class Sent:
 
     @classmethod
     def of(cls, x: Tensor, lead: int, payload: int) -> Sent:
-        """Return what is sent of a tensor whose first ``lead`` dimensions count workers."""
+        """Return the per-worker size of a tensor whose first ``lead`` dimensions index workers."""
         return cls(payload, x.shape[lead:].numel(), x.dtype)
 
 
 def phase_costs(
     codec: Codec, request: Collective, sent: Sent, passes: torch.dtype | None = None
 ) -> Sequence[tuple[CodingCost | None, CodingCost | None]]:
-    """Return what each member encodes before, and decodes after, each collective that carries a request out.
+    """Return each rank's (encode, decode) cost for every collective that implements ``request``.
 
-    Members of a broadcast are alike: all encode, though one is heard. Sums in a number format are the collective's own.
+    In a broadcast all ranks are charged for encoding, although only the root sends. Sums that the collective performs
+    natively in the wire dtype are not charged here.
 
     Args:
-        passes: see :class:`simdist.engines.payload_encoding.Coder`.
+        passes: Compute dtype of forward and backward; see :class:`simdist.engines.payload_encoding.Coder`.
     """
     count = request.axis.size
     if request.label.wire == "packed":
         return [(request.label.encode, request.label.decode)]
-    own = Messages(sent.numbers, sent.dtype, sent.payload)
-    cut = Messages(-(-sent.numbers // count), sent.dtype, sent.payload / count)
-    slices = replace(cut, count=count)
+    full = Messages(sent.numbers, sent.dtype, sent.payload)
+    one_slice = Messages(-(-sent.numbers // count), sent.dtype, sent.payload / count)
+    slices = replace(one_slice, count=count)
     if isinstance(request, AllGather):
-        return [(encoding(codec, own), decoding(codec, replace(own, dtype=passes or sent.dtype, count=count)))]
+        return [(encoding(codec, full), decoding(codec, replace(full, dtype=passes or sent.dtype, count=count)))]
     if isinstance(request, AllToAll):
         return [(encoding(codec, slices), decoding(codec, slices))]
     if isinstance(request, Broadcast) or (codec.reduction == "sum" and isinstance(request, Reduce)):
-        return [(encoding(codec, own), decoding(codec, own))]
+        return [(encoding(codec, full), decoding(codec, full))]
     if codec.reduction == "gather" and isinstance(request, Reduce):
-        return [(encoding(codec, own), decoding(codec, replace(own, count=count, summed=True)))]
-    made = passes or sent.dtype if isinstance(request, ReduceScatter) else sent.dtype
+        return [(encoding(codec, full), decoding(codec, replace(full, count=count, summed=True)))]
+    source_dtype = passes or sent.dtype if isinstance(request, ReduceScatter) else sent.dtype
     if codec.reduction == "sum":
-        return [(encoding(codec, replace(own, dtype=made)), decoding(codec, cut))]
-    dealt = encoding(codec, replace(slices, dtype=made)), decoding(codec, replace(slices, summed=True))
-    returned = encoding(codec, cut), decoding(codec, slices)
-    return [dealt, returned] if isinstance(request, Reduce) else [dealt]
+        return [(encoding(codec, replace(full, dtype=source_dtype)), decoding(codec, one_slice))]
+    scatter_cost = encoding(codec, replace(slices, dtype=source_dtype)), decoding(codec, replace(slices, summed=True))
+    gather_cost = encoding(codec, one_slice), decoding(codec, slices)
+    return [scatter_cost, gather_cost] if isinstance(request, Reduce) else [scatter_cost]
 
 
 def coding_op(cost: CodingCost | None, purpose: str, tensor: str, codec: str) -> ComputeOp | None:
-    """Return the descriptor of what encoding or decoding costs, as ``purpose`` says; None: nothing."""
+    """Return the compute descriptor for an encoding or decoding cost, or None if there is no cost."""
     if cost is None:
         return None
     return ComputeOp(
@@ -77,21 +78,21 @@ def coding_op(cost: CodingCost | None, purpose: str, tensor: str, codec: str) ->
 
 
 def send_op(request: Send, codec: Codec | None, payload: int) -> SendOp:
-    """Return the descriptor of a message of so many encoded bytes; ``codec`` None: a measurement."""
+    """Return the descriptor of a message of ``payload`` encoded bytes. ``codec`` is None for diagnostics."""
     label, x = request.label, request.tensor
-    shown = label.encoding or (codec.label if codec else "none")
+    codec_label = label.encoding or (codec.label if codec else "none")
     costs: tuple[CodingCost | None, CodingCost | None] = label.encode, label.decode
     if codec is not None and label.wire != "packed":
-        own = Messages(x.numel(), x.dtype, payload)
-        costs = encoding(codec, own), decoding(codec, own)
+        message = Messages(x.numel(), x.dtype, payload)
+        costs = encoding(codec, message), decoding(codec, message)
     return SendOp(
         request.to,
         payload,
         label.purpose,
         label.tensor,
-        shown,
+        codec_label,
         request.tag,
         request.wait,
-        coding_op(costs[0], "encode", label.tensor, shown),
-        coding_op(costs[1], "decode", label.tensor, shown),
+        coding_op(costs[0], "encode", label.tensor, codec_label),
+        coding_op(costs[1], "decode", label.tensor, codec_label),
     )

@@ -1,4 +1,4 @@
-"""Which codec encodes which kind of payload in a run, and descriptors of what is not encoded."""
+"""Selection of the codec for each payload kind, and descriptors for requests that are not encoded."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from simdist.program.transfer_labels import Label
 
 COLLECTIVES = (Reduce, AllGather, ReduceScatter, AllToAll, Broadcast)
 
-#: purposes of what a pass takes, or made
+#: Purposes of the transfers that feed forward and backward (parameters) or come out of them (gradients).
 OF_PASSES = ("param_gather", "grad_reduce")
 
 _PACKED = Packed()
@@ -36,12 +36,12 @@ _PACKED = Packed()
 
 @dataclass(frozen=True)
 class Wiring:
-    """The codecs of a run by kind of payload (``params``, ``grads``, ``factors``, ``statistics``).
+    """The codecs of a run, by payload kind (``params``, ``grads``, ``factors``, ``statistics``).
 
     Attributes:
-        seed: of codecs that round at random.
-        computes: number format of the passes: parameters that arrive in it cost nothing to decode, and gradients that
-            are sent in it nothing to encode. None: the run's.
+        seed: Seed for codecs with stochastic rounding.
+        computes: Compute dtype of forward and backward, or None for the run's dtype. Parameters and gradients that are
+            sent in this dtype cost nothing to decode and encode, respectively.
     """
 
     names: Mapping[str, str]
@@ -50,38 +50,38 @@ class Wiring:
 
     @classmethod
     def from_names(cls, names: Mapping[str, str], seed: int = 0, computes: torch.dtype | None = None) -> Wiring:
-        """Return the wiring of ``wire.*``: kinds of payload to names or import paths of codecs."""
+        """Build from the ``wire.*`` settings, which map payload kinds to codec names or import paths."""
         return cls(dict(names), seed, computes)
 
     @cached_property
     def codecs(self) -> Mapping[str, Codec]:
-        """The codecs themselves. Only names are pickled: a user's class may be unknown in another process."""
+        """The codec instances. Only their names are pickled, since a user's class may be unknown to other processes."""
         return {kind: codec_named(name) for kind, name in self.names.items()}
 
     def __getstate__(self) -> dict[str, Any]:
         return {"names": dict(self.names), "seed": self.seed, "computes": self.computes}
 
     def codec(self, label: Label) -> Codec | None:
-        """Return the codec for a transfer; None for measurements, which travel as they are."""
+        """Return the codec for a transfer, or None for diagnostics, which are sent unencoded."""
         if label.free:
             return None
         return _PACKED if label.wire == "packed" else self.codecs[label.wire]
 
     def coder(self, request: Collective, step: int) -> Coder:
-        """Return what encodes and decodes the tensors of a request in a step."""
+        """Return the :class:`Coder` that encodes and decodes the tensors of ``request`` in ``step``."""
         passes = self.computes if request.label.purpose in OF_PASSES else None
         return Coder(self.codec(request.label), request, self.seed, step, passes)
 
 
 def describe_free(request: Collective) -> CollectiveOp:
-    """Return the descriptor of a measurement: it makes workers meet, but has no bytes and takes no time."""
+    """Return the descriptor of a diagnostic collective, which synchronizes workers but costs no bytes or time."""
     root = request.root if isinstance(request, Broadcast) else 0
     label = request.label
     return CollectiveOp(OPS[type(request)], request.axis.name, label.purpose, label.tensor, "none", 0, root)
 
 
 def describe_local(request: Request) -> ComputeOp | SleepOp:
-    """Return the descriptor of a request that concerns its worker alone."""
+    """Return the descriptor of a compute or sleep request."""
     if isinstance(request, Compute):
         label = request.label
         return ComputeOp(
@@ -99,13 +99,13 @@ def describe_local(request: Request) -> ComputeOp | SleepOp:
     if isinstance(request, Sleep):
         return SleepOp(request.seconds)
     raise ProgramError(
-        f"a lock-step program asked for {type(request).__name__}; expected collectives, compute and sleep only: "
+        f"a lockstep program requested {type(request).__name__}; expected collectives, compute and sleep only: "
         "point-to-point messages need a schedule with uniform = False"
     )
 
 
 def words(request: Request) -> str:
-    """Describe a request in a few words, for messages to people."""
+    """Return a short description of a request for error messages."""
     if isinstance(request, COLLECTIVES):
         shape = tuple(getattr(request.tensor, "shape", ()))
         name = request.label.tensor or "unnamed"

@@ -1,8 +1,8 @@
-"""What each member of a collective receives, as plain tensor functions. No bytes, no seconds.
+"""The numerical semantics of collectives as pure tensor functions, without byte or time accounting.
 
-Sums are pairwise trees over the member index: adjacent pairs first, an odd last one carried up. The tree depends on
-the number of members alone, so any split of the members into contiguous blocks can compute partial sums of whole
-subtrees and still reproduce the undivided sum bit for bit (:func:`cover`, :func:`join`).
+Sums use a pairwise tree over group ranks: adjacent pairs are added first, and an unpaired last value moves up a level.
+The tree depends only on the group size. Any partition of the ranks into contiguous blocks can therefore sum whole
+subtrees locally and still reproduce the full sum bitwise (see :func:`cover` and :func:`join`).
 """
 
 from __future__ import annotations
@@ -15,11 +15,13 @@ from torch import Tensor
 from simdist.errors import ProgramError
 
 Node = tuple[int, int]
-"""A subtree of the summation tree: members low (inclusive) to high (exclusive)."""
+"""A subtree of the summation tree, as the half-open range of ranks ``[low, high)``."""
 
 
 def split(low: int, high: int) -> int:
-    """Return where the tree divides members ``low``..``high``: after the largest power of two below their number.
+    """Return the rank at which the summation tree splits ``[low, high)``.
+
+    The size of the left subtree is the largest power of two below ``high - low``.
 
     >>> split(0, 6), split(4, 7)
     (4, 6)
@@ -29,7 +31,7 @@ def split(low: int, high: int) -> int:
 
 
 def pairwise_sum(values: Sequence[Tensor]) -> Tensor:
-    """Sum tensors by the pairwise tree; one value comes back as it is."""
+    """Sum tensors in pairwise-tree order. A single tensor is returned unchanged."""
     level = list(values)
     while len(level) > 1:
         paired = [level[i] + level[i + 1] for i in range(0, len(level) - 1, 2)]
@@ -38,7 +40,7 @@ def pairwise_sum(values: Sequence[Tensor]) -> Tensor:
 
 
 def stacked_sum(x: Tensor, axis: int) -> Tensor:
-    """Sum along a leading worker axis by the same tree, keeping the axis with size one."""
+    """Sum over a leading worker axis in pairwise-tree order, keeping the axis with size one."""
     while x.shape[axis] > 1:
         even = x.shape[axis] // 2 * 2
         pairs = x.narrow(axis, 0, even).unflatten(axis, (-1, 2))
@@ -48,7 +50,7 @@ def stacked_sum(x: Tensor, axis: int) -> Tensor:
 
 
 def cover(low: int, high: int, first: int, last: int) -> list[Node]:
-    """Return the largest subtrees of the tree over ``low``..``high`` that lie inside members ``first``..``last``.
+    """Return the maximal subtrees of the summation tree over ``[low, high)`` that lie within ``[first, last)``.
 
     >>> cover(0, 8, 2, 5)
     [(2, 4), (4, 5)]
@@ -62,7 +64,7 @@ def cover(low: int, high: int, first: int, last: int) -> list[Node]:
 
 
 def join(low: int, high: int, partial: dict[Node, Tensor]) -> Tensor:
-    """Sum the tree over ``low``..``high`` from partial sums of a cover of all its members."""
+    """Complete the tree sum over ``[low, high)`` from subtree sums that together cover all of its ranks."""
     if (low, high) in partial:
         return partial[low, high]
     middle = split(low, high)
@@ -70,12 +72,12 @@ def join(low: int, high: int, partial: dict[Node, Tensor]) -> Tensor:
 
 
 class TreeSum:
-    """The pairwise tree's sum of members who come in chunks, in order: one partial sum for each level of the tree.
+    """A streaming pairwise-tree sum over ranks that are added in consecutive chunks.
 
-    Whatever the chunks, the bits are those of :func:`stacked_sum` over all members at once.
+    It stores one partial sum per tree level. The result is bitwise equal to :func:`stacked_sum` for any chunking.
 
     Attributes:
-        waiting: subtrees, as (low, high, sum), whose sisters have not come yet.
+        waiting: Subtrees ``(low, high, sum)`` whose siblings have not been added yet.
     """
 
     def __init__(self, members: int) -> None:
@@ -83,82 +85,85 @@ class TreeSum:
         self.waiting: list[tuple[int, int, Tensor]] = []
 
     def add(self, values: Tensor) -> None:
-        """Add the next members' values, ``[members of the chunk, ...]``."""
+        """Add the values of the next ranks, ``[chunk_size, ...]``."""
         first = self.waiting[-1][1] if self.waiting else 0
         for low, high in cover(0, self.members, first, first + len(values)):
-            own = values[low - first : high - first]
-            # a lone row is copied, so that it does not keep its whole chunk in memory
-            self.waiting.append((low, high, own[0].clone() if high - low == 1 else stacked_sum(own, 0)[0]))
+            rows = values[low - first : high - first]
+            # Copy a single row, since a view would keep the whole chunk in memory.
+            self.waiting.append((low, high, rows[0].clone() if high - low == 1 else stacked_sum(rows, 0)[0]))
             while len(self.waiting) > 1 and self._siblings():
                 (low, _, left), (_, high, right) = self.waiting[-2:]
                 self.waiting[-2:] = [(low, high, left + right)]
 
     def _siblings(self) -> bool:
-        """Whether the last two partial sums are those of a node's two children."""
+        """Return whether the last two partial sums are children of the same tree node."""
         (low, middle, _), (_, high, _) = self.waiting[-2:]
-        # left children have a power of two of members, at a multiple of twice that; only the last right one is smaller
+        # A left child has a power-of-two size and is aligned to twice that size. Only the last right child is smaller.
         count = middle - low
         return low % (2 * count) == 0 and (high - middle == count or high == self.members)
 
     def total(self) -> Tensor:
-        """Return the sum of all members."""
-        ((low, high, found),) = self.waiting
-        assert (low, high) == (0, self.members), "every member has been added"
-        return found
+        """Return the sum over all ranks."""
+        ((low, high, total),) = self.waiting
+        assert (low, high) == (0, self.members), "all ranks must be added first"
+        return total
 
 
 def chunk(x: Tensor, dim: int, index: int, size: int) -> Tensor:
-    """Return the ``index``-th of ``size`` equal chunks along ``dim`` (a view).
+    """Return a view of chunk ``index`` of ``size`` equal chunks along ``dim``.
 
     Raises:
-        ProgramError: when ``dim`` does not divide into ``size`` equal chunks.
+        ProgramError: If the length of ``dim`` is not divisible by ``size``.
     """
-    each = chunk_length(x, dim, size)
-    return x.narrow(dim, index * each, each)
+    length = chunk_length(x, dim, size)
+    return x.narrow(dim, index * length, length)
 
 
 def chunk_length(x: Tensor, dim: int, size: int) -> int:
     """Return the length of each of ``size`` equal chunks along ``dim``.
 
     Raises:
-        ProgramError: when ``dim`` does not divide.
+        ProgramError: If the length of ``dim`` is not divisible by ``size``.
     """
-    each, rest = divmod(x.shape[dim], size)
+    length, rest = divmod(x.shape[dim], size)
     if rest:
         raise ProgramError(
             f"got shape {tuple(x.shape)}, whose dimension {dim} does not divide into {size} equal chunks; "
             f"expected a multiple of {size}: pad it with {size - rest} more"
         )
-    return each
+    return length
 
 
 def stacked_chunks(x: Tensor, dim: int, size: int, axis: int) -> Tensor:
-    """Deal ``size`` equal chunks of ``dim`` to the members of leading worker axis ``axis``.
+    """Scatter ``size`` equal chunks of ``dim`` over the leading worker axis ``axis``, so that rank i keeps chunk i.
 
-    ``x`` holds one value for all members (size one on ``axis``) or each member's own; member i keeps chunk i.
+    ``x`` has either one value for all ranks (size one on ``axis``) or one value per rank.
     """
     parts = x.unflatten(dim, (size, chunk_length(x, dim, size)))
-    at = dim - 1 if dim < 0 else dim
+    chunk_dim = dim - 1 if dim < 0 else dim
     if x.shape[axis] == 1:
-        dealt: Tensor = parts.squeeze(axis).movedim(at, axis)
-        return dealt
-    own: Tensor = torch.diagonal(parts, dim1=axis, dim2=at)
-    return own.movedim(-1, axis)
+        scattered: Tensor = parts.squeeze(axis).movedim(chunk_dim, axis)
+        return scattered
+    diagonal: Tensor = torch.diagonal(parts, dim1=axis, dim2=chunk_dim)
+    return diagonal.movedim(-1, axis)
 
 
 def stacked_gather(x: Tensor, dim: int, size: int, axis: int) -> Tensor:
-    """Concatenate along ``dim`` what the members of leading worker axis ``axis`` hold; the axis stays with size one."""
+    """All-gather along ``dim`` over the leading worker axis ``axis``, which is kept with size one."""
     if x.shape[axis] == 1:
         x = x.expand(*(size if i == axis else n for i, n in enumerate(x.shape)))
     return x.movedim(axis, dim - 1).flatten(dim - 1, dim).unsqueeze(axis)
 
 
 def stacked_all_to_all(x: Tensor, split_dim: int, concat_dim: int, size: int, axis: int) -> Tensor:
-    """Member i receives chunk i of every member's ``split_dim``, joined along ``concat_dim``."""
+    """Perform an all-to-all over the leading worker axis ``axis``.
+
+    Rank i receives chunk i along ``split_dim`` from every rank, concatenated along ``concat_dim``.
+    """
     if x.shape[axis] == 1:
         x = x.expand(*(size if i == axis else n for i, n in enumerate(x.shape)))
     parts = x.unflatten(split_dim, (size, chunk_length(x, split_dim, size)))
-    # now: [.., source, .., destination, chunk, ..]; the destination becomes the worker axis, the source is joined
+    # parts is [.., source, .., destination, chunk, ..]. Make destination the worker axis and concatenate over source.
     moved = parts.transpose(axis, split_dim - 1)
     joined: Tensor = moved.movedim(split_dim - 1, concat_dim - 1).flatten(concat_dim - 1, concat_dim)
     return joined

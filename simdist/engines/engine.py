@@ -1,4 +1,4 @@
-"""Engines for lock-step programs: who holds the workers, and how a step of all of them is run."""
+"""Engines for lockstep programs, in which all workers issue the same requests in the same order."""
 
 from __future__ import annotations
 
@@ -22,32 +22,35 @@ from simdist.machine.numerics_fingerprint import Node, arithmetic, versions
 from simdist.program import MeshShape, Worker
 from simdist.program.program import Program
 
-#: whether a step may be begun
+#: Callback that returns whether the given step may start.
 MayBegin = Callable[[int], bool]
 
 
 class Holder(ABC):
-    """Holds workers, here or in other processes. Use as a context manager; leaving it frees whatever it holds."""
+    """Base class for engines, which host workers in this process or in others.
+
+    Use it as a context manager. Exiting the context releases all resources.
+    """
 
     @abstractmethod
     def start(self) -> None:
-        """Make the workers and their initial states.
+        """Create the workers and their initial states.
 
         Raises:
-            InputError: when their processes cannot be had (no answer from a Ray address, no GPU, ...).
+            InputError: If the worker processes cannot be started, for example without a reachable Ray cluster or a GPU.
         """
 
     def nodes(self) -> list[Node]:
-        """Return what each process that computes says of its machine: this one, if no others hold the workers."""
+        """Return machine information for each compute process. The default describes only the current process."""
         return [Node(platform.node(), versions(), arithmetic())]
 
     @abstractmethod
     def peak_rss_bytes(self) -> int:
-        """Return the largest resident memory so far, summed over the processes."""
+        """Return the peak resident memory so far in bytes, summed over all processes."""
 
     @abstractmethod
     def close(self) -> None:
-        """Free processes and connections."""
+        """Release all processes and connections."""
 
     def __enter__(self) -> Self:
         try:
@@ -62,47 +65,49 @@ class Holder(ABC):
 
 
 class Engine(Holder):
-    """Runs the workers of one lock-step program."""
+    """An engine that runs the workers of a lockstep program step by step."""
 
     @abstractmethod
     def steps(self, first: int, last: int, may_begin: MayBegin = lambda step: True) -> Iterator[StepOutcome]:
-        """Run steps ``first`` to ``last`` and yield what each did.
+        """Run steps ``first`` to ``last`` inclusive and yield the outcome of each.
 
         Args:
-            may_begin: asked before each step; on the first no the steps under way are finished, and that is all.
+            may_begin: Called before each step. Once it returns False, steps in progress finish and no new ones start.
 
         Raises:
-            WorkersLost: when a worker's process is gone.
+            WorkersLost: If a worker process has died.
         """
 
     @abstractmethod
     def save(self) -> Iterator[SavedPart]:
-        """Yield the states of all workers, block by block, as they are after the last step that was run.
+        """Yield the serialized worker states after the last completed step, one block at a time.
 
         Raises:
-            ProgramError: for a program whose state is no plain data (see :mod:`simdist.program.state_serialization`).
+            ProgramError: If a state cannot be converted to plain data (see :mod:`simdist.program.state_serialization`).
         """
 
     @abstractmethod
     def restore(self, parts: Sequence[SavedPart], step: int) -> None:
-        """Go on from what :meth:`save` gave after ``step``; only between :meth:`start` and the first step.
+        """Restore the states that :meth:`save` produced after ``step``.
+
+        Call this after :meth:`start` and before the first step.
 
         Raises:
-            InputError: when that was another program, or another kind of engine.
+            InputError: If the states were saved by a different program or kind of engine.
         """
 
     @property
     @abstractmethod
     def intact_after(self) -> int | None:
-        """The step whose states :meth:`save` would give although a later one failed; None where they are gone."""
+        """The last step whose states :meth:`save` can still write after a failure, or None if they are lost."""
 
     @abstractmethod
     def parameters(self) -> dict[str, Tensor]:
-        """Return the full parameters as they are now."""
+        """Return the current full model parameters."""
 
 
 class LocalEngine(Engine):
-    """All workers in this process: one coroutine each (``inline``) or one for the whole cohort (``stacked``)."""
+    """A lockstep engine that runs all workers in the current process."""
 
     def __init__(self, program: Program, workers: list[Worker], resolver: Resolver, hold: Hold | None) -> None:
         self._block = LockstepBlock(program, workers, resolver, hold)
@@ -112,7 +117,7 @@ class LocalEngine(Engine):
     def inline(
         cls, program: Program, mesh: MeshShape, wiring: Wiring, seed: int, hold: Hold | None = None
     ) -> LocalEngine:
-        """One coroutine per worker: the reference."""
+        """Create the reference engine, which runs one coroutine per worker."""
         workers = [inline_worker(mesh, index, seed) for index in range(mesh.workers)]
         return cls(program, workers, BlockResolver(mesh, wiring, Alone(mesh.workers)), hold)
 
@@ -126,7 +131,7 @@ class LocalEngine(Engine):
         hold: Hold | None = None,
         chunk: int | None = None,
     ) -> LocalEngine:
-        """One coroutine for all workers; ``chunk`` bounds how many workers' gradients exist at a time."""
+        """Create an engine that runs all workers as one coroutine, computing ``chunk`` workers' gradients at a time."""
         return cls(program, [cohort(mesh, seed, chunk)], StackedResolver(mesh, wiring), hold)
 
     def start(self) -> None:
@@ -155,25 +160,25 @@ class LocalEngine(Engine):
         return peak_rss_bytes()
 
     def close(self) -> None:
-        """Nothing is held outside this process."""
+        """Do nothing, since this engine has no external resources."""
 
     @property
     def states(self) -> list[object]:
-        """The states between steps: one per worker, or one with leading worker axes."""
+        """The current program states: one per worker, or a single one with leading worker axes."""
         return self._block.states
 
 
 def peak_rss_bytes() -> int:
-    """Return this process's largest resident memory so far."""
+    """Return the peak resident memory of the current process in bytes."""
     peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
     return peak if sys.platform == "darwin" else peak * 1024
 
 
-#: torch's own choice, before anybody here changes it: ``OMP_NUM_THREADS``, or the cores that this process may use
+#: Torch's default thread count, read before simdist changes it: ``OMP_NUM_THREADS`` or the available cores.
 OWN_THREADS = torch.get_num_threads()
 
 
 def set_threads(threads: int) -> None:
-    """Give torch this many threads; one keeps sums in the same order on every engine."""
+    """Set torch's thread count. A single thread gives the same summation order on every engine."""
     if torch.get_num_threads() != threads:
         torch.set_num_threads(threads)

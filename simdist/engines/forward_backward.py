@@ -1,4 +1,4 @@
-"""One worker's forward and backward passes, micro-batch by micro-batch: what every engine runs where workers differ."""
+"""Forward and backward passes over one worker's micro-batches, shared by all engines."""
 
 from __future__ import annotations
 
@@ -13,9 +13,12 @@ from simdist.program.objective import Judge, MicroBatch, Objective, Params, Pass
 
 
 class Found(NamedTuple):
-    """Gradients of the parameters that are differentiated (zeros where no loss reaches one), and the objective.
+    """The result of forward and backward over all of a worker's micro-batches.
 
-    ``loss`` is with what :attr:`Objective.tells`; ``buffers`` are those after the last micro-batch.
+    Attributes:
+        gradients: Gradients of all trainable parameters, with zeros for unused ones.
+        loss: The loss, followed by the usage flags for :attr:`Objective.tells` if there are any.
+        buffers: Model buffers after the last micro-batch.
     """
 
     gradients: Params
@@ -24,54 +27,55 @@ class Found(NamedTuple):
 
 
 def backward(objective: Objective, params: Params, buffers: Params, worker: int) -> Found:
-    """Run all micro-batches of a worker.
+    """Run forward and backward on all micro-batches of a worker and accumulate the gradients.
 
     Args:
-        params: full parameters, without leading worker axes.
-        worker: as :attr:`Objective.batches` counts them.
+        params: Full parameters, without leading worker axes.
+        worker: The worker index to pass to :attr:`Objective.batches`.
     """
     total: Params = {}
     losses = []
     for micro in objective.batches(worker):
-        loss, found, buffers = passed(objective, params, buffers, micro)
+        loss, gradients, buffers = passed(objective, params, buffers, micro)
         losses.append(wide(loss))
-        for name, grad in found.items():
+        for name, grad in gradients.items():
             add(total, name, grad, objective)
     return Found(complete(total, objective, params), told(summed(losses), total, objective), buffers)
 
 
 def passed(objective: Objective, params: Params, buffers: Params, micro: MicroBatch, workers: int = 1) -> Passed:
-    """Run a micro-batch forward and backward.
+    """Run forward and backward on one micro-batch.
 
     Args:
-        workers: whose batches are joined in it: their losses' sum is differentiated.
+        workers: Number of workers whose batches are concatenated in ``micro``. The sum of their losses is
+            differentiated.
 
     Raises:
-        RunError: when a loss reaches what it was not to reach.
+        RunError: If a parameter that was assumed to be unused receives a gradient.
     """
 
     def part(loss: Tensor) -> Tensor:
-        mine = divided(loss, objective)
-        return mine * workers if workers > 1 else mine
+        scaled = divided(loss, objective)
+        return scaled * workers if workers > 1 else scaled
 
     with objective.around(micro.draw):
         if objective.differentiate is not None:
-            found = objective.differentiate(params, buffers, micro, part)
+            result = objective.differentiate(params, buffers, micro, part)
         else:
             leaves = leaves_of(objective, params)
-            wanted = {name: x for name, x in leaves.items() if x.requires_grad}
+            trainable = {name: x for name, x in leaves.items() if x.requires_grad}
             value, after = objective.run(leaves, buffers, micro)
             value = part(value)
-            grads = torch.autograd.grad(value, list(wanted.values()), allow_unused=True)
-            reached = {name: grad for name, grad in zip(wanted, grads, strict=True) if grad is not None}
-            found = Passed(value.detach(), reached, after)
-    for name in found.gradients:
+            grads = torch.autograd.grad(value, list(trainable.values()), allow_unused=True)
+            reached = {name: grad for name, grad in zip(trainable, grads, strict=True) if grad is not None}
+            result = Passed(value.detach(), reached, after)
+    for name in result.gradients:
         check_reached(name, micro, objective)
-    return found
+    return result
 
 
 def complete(total: Params, objective: Objective, params: Params) -> Params:
-    """Return gradients of all that is differentiated, zeros where no loss came."""
+    """Return gradients for all trainable parameters, filling in zeros for those missing from ``total``."""
     return {
         name: total[name] if name in total else torch.zeros_like(x, dtype=objective.accumulates)
         for name, x in params.items()
@@ -80,50 +84,50 @@ def complete(total: Params, objective: Objective, params: Params) -> Params:
 
 
 def told(loss: Tensor, reached: Params, objective: Objective) -> Tensor:
-    """Return the loss with what :attr:`Objective.tells`."""
+    """Append a usage flag to ``loss`` for each parameter in :attr:`Objective.tells`."""
     if not objective.tells:
         return loss
     return torch.cat([loss.reshape(1), loss.new_tensor([float(name in reached) for name in objective.tells])])
 
 
 def check_reached(name: str, micro: MicroBatch, objective: Objective) -> None:
-    """Refuse a gradient where there was to be none: optimizer and traffic were laid out without it.
+    """Reject a gradient for a parameter that was excluded from the optimizer and the reduction as unused.
 
     Raises:
-        RunError: naming the parameter and what to write.
+        RunError: If ``name`` is in ``objective.unreached``.
     """
     if name in objective.unreached:
         raise RunError(
-            f"the loss reached parameter {name!r} in step {micro.draw.step}, which it had not done in a trial at the "
-            "start; expected workload.unreached: the patterns of those parameters that no loss ever reaches ([] for "
-            "none)"
+            f"the loss reached parameter {name!r} in step {micro.draw.step}, although it was unused in the trial pass "
+            "at startup; expected workload.unreached to list the patterns of the parameters that the loss never uses "
+            "([] for none)"
         )
 
 
 def leaves_of(objective: Objective, params: Params) -> Params:
-    """Return the parameters as leaves of a graph; frozen ones are constants."""
+    """Detach the parameters into autograd leaves, with ``requires_grad`` set only for trainable ones."""
     return {name: x.detach().requires_grad_(objective.differentiates(name)) for name, x in params.items()}
 
 
 def divided(loss: Tensor, objective: Objective) -> Tensor:
-    """Return a micro-batch's part of the step's mean, as one divides the loss before ``backward()``."""
+    """Divide a micro-batch loss by the number of micro-batches per step, for gradient accumulation."""
     return loss / objective.count if objective.count > 1 else loss
 
 
 def add(total: Params, name: str, grad: Tensor, objective: Objective) -> None:
-    """Add a micro-batch's gradient to those before it."""
+    """Accumulate a micro-batch gradient into ``total[name]``."""
     if objective.accumulates is not None:
         grad = grad.to(objective.accumulates)
     total[name] = total[name] + grad if name in total else grad
 
 
 def wide(loss: Tensor) -> Tensor:
-    """Return a loss for reports: in float32 at least, as a mean over workers in bfloat16 would have three digits."""
+    """Detach a loss and upcast it to at least float32, since a bfloat16 mean has only three significant digits."""
     return loss.detach().to(torch.promote_types(loss.dtype, torch.float32))
 
 
 def summed(losses: Sequence[Tensor]) -> Tensor:
-    """Return the sum, in order."""
+    """Sum losses from left to right."""
     total = losses[0]
     for loss in losses[1:]:
         total = total + loss
@@ -131,13 +135,13 @@ def summed(losses: Sequence[Tensor]) -> Tensor:
 
 
 def judged(judge: Judge, params: Params, buffers: Params, batches: Sequence[Any], mine: Iterable[int]) -> Tensor:
-    """Return the validation losses of some batches in their places among all, zeros elsewhere, in float64.
+    """Evaluate the batches at the indices ``mine`` and return one float64 loss per batch, zero for the others.
 
-    The others' places are filled by their workers, so that the sum over all is each batch's loss, exactly.
+    Each batch is evaluated by one worker, so summing the results over all workers gives every loss exactly.
     """
-    some = next(iter(params.values()))
-    found = torch.zeros(len(batches), dtype=torch.float64, device=some.device)
+    template = next(iter(params.values()))
+    losses = torch.zeros(len(batches), dtype=torch.float64, device=template.device)
     with torch.no_grad():
-        for place in mine:
-            found[place] = judge(params, buffers, batches[place])
-    return found
+        for i in mine:
+            losses[i] = judge(params, buffers, batches[i])
+    return losses

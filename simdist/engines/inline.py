@@ -1,4 +1,4 @@
-"""The reference engine's view of a worker: one coroutine per worker, plain tensors without leading axes."""
+"""Worker handles for the inline reference engine: one coroutine per worker, on tensors without worker axes."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from simdist.program.worker import Pack, Use, WorkerOps
 
 
 class EagerGradients:
-    """Gradients that exist: the backward passes have been run."""
+    """Gradients that have already been computed, as opposed to a cohort's deferred gradients."""
 
     def __init__(self, found: Found) -> None:
         self._found = found
@@ -31,7 +31,7 @@ class EagerGradients:
 
 
 class SingleOps(WorkerOps):
-    """Base of local work on one worker's own tensors: there are no leading worker axes."""
+    """Base class for local operations on a single worker's tensors, which have no leading worker axes."""
 
     def alike(self, x: Tensor) -> Tensor:
         return x
@@ -48,7 +48,7 @@ class SingleOps(WorkerOps):
 
 
 class InlineOps(SingleOps):
-    """Local work of one worker."""
+    """Local operations for one worker of the inline engine."""
 
     def __init__(self, index: int, count: int) -> None:
         self.index = index
@@ -68,11 +68,11 @@ class InlineOps(SingleOps):
 
 
 def inline_worker(mesh: MeshShape, index: int, seed: int) -> Worker:
-    """Return the handle of worker ``index``."""
+    """Create the :class:`Worker` handle for worker ``index``."""
 
     def axis(name: str) -> Axis:
-        size, place = mesh.size(name), mesh.place(name, index)
-        return Axis(name, size, place, lambda x, dim: chunk(x, dim, place, size))
+        size, rank = mesh.size(name), mesh.place(name, index)
+        return Axis(name, size, rank, lambda x, dim: chunk(x, dim, rank, size))
 
     axes = Mesh(axis("replicas"), axis("shards"), axis("workers"))
     return Worker(index, mesh.workers, axes, seed, InlineOps(index, mesh.workers))

@@ -1,7 +1,7 @@
-"""The lock-step loop: a block of worker coroutines advances wave by wave, and records what it asked for.
+"""The lockstep loop, which advances a block of worker coroutines together and records their requests.
 
-All blocks of a run execute the same loop on their own; they meet only in :class:`Exchange.swap`, so no central
-process stands between two collectives.
+Workers advance one *wave*, a set of concurrent requests, at a time. Every block of a run executes this loop
+independently. Blocks synchronize only through :class:`Exchange.swap`, so collectives need no central coordinator.
 """
 
 from __future__ import annotations
@@ -29,16 +29,16 @@ from simdist.program.program import Program
 from simdist.program.requests import Request, Wave
 from simdist.program.state_serialization import from_plain, to_plain
 
-#: Called after every wave with the descriptors of the step so far; a paced run holds the transfers back here.
+#: Called after every wave with the step's descriptors so far. A paced run sleeps here to delay transfers.
 Hold = Callable[[StepOps], None]
 
 
 class Resolver(ABC):
-    """Computes what the workers of a block receive for one wave.
+    """Base class for executing one wave of concurrent requests on behalf of a block's workers.
 
     Attributes:
-        step: the step under way (0 before the first): random roundings of a wire differ from step to step.
-        wave: number of the wave under way within the step, from 0.
+        step: The current step (0 before the first), which seeds stochastic rounding in codecs.
+        wave: Index of the current wave within the step, starting at 0.
     """
 
     step: int = 0
@@ -46,31 +46,31 @@ class Resolver(ABC):
 
     @abstractmethod
     def resolve(self, waves: Sequence[Wave]) -> tuple[list[tuple[Any, ...]], StepOps]:
-        """Return each worker's answers and the descriptors of the wave, measurements left out.
+        """Execute one wave per worker, and return each worker's results and the descriptors, excluding diagnostics.
 
-        A wave becomes several where one collective is carried out as two, one after the other.
+        The descriptors span several waves if a collective is implemented as two consecutive collectives.
         """
 
-    def finish(self) -> None:  # noqa: B027 - not abstract: a resolver that has all workers has nobody to wait for
-        """End a step: together with the other blocks, where there are any.
+    def finish(self) -> None:  # noqa: B027 - not abstract: a single block needs no barrier
+        """End the step with a barrier across all blocks.
 
         Raises:
-            ProgramError: when they are not at their step's end.
+            ProgramError: If another block has not reached the end of the step.
         """
 
     def topic(self, wave: Wave) -> Topic:
-        """Return what a wave is about: the same for all blocks of a lock-step program."""
+        """Return the header that identifies ``wave``, which must be the same on all blocks."""
         return Topic(self.step, self.wave, [_kind(request) for request in wave])
 
 
 def in_phases(items: Sequence[Sequence[CollectiveOp | ComputeOp | SleepOp]]) -> StepOps:
-    """Turn the descriptors of a wave's items, each a sequence of phases, into waves: all first phases, all second."""
+    """Regroup each request's sequence of phase descriptors into waves: all first phases, then all second phases."""
     phases = zip_longest(*items)
     return tuple(wave for phase in phases if (wave := tuple(op for op in phase if op is not None)))
 
 
 class BlockResolver(Resolver):
-    """One coroutine per worker: every request holds that worker's own tensor."""
+    """A resolver for one coroutine per worker, where each request carries that worker's own tensor."""
 
     def __init__(self, mesh: MeshShape, wiring: Wiring, exchange: Exchange) -> None:
         self.exchange = exchange
@@ -81,7 +81,7 @@ class BlockResolver(Resolver):
     def resolve(self, waves: Sequence[Wave]) -> tuple[list[tuple[Any, ...]], StepOps]:
         items: list[JointRequest | None] = []
         ops: list[Sequence[CollectiveOp | ComputeOp | SleepOp]] = []
-        for requests in self._aligned(waves):
+        for requests in self._align_requests(waves):
             first = requests[0]
             if isinstance(first, COLLECTIVES):
                 part = self.groups.part(requests, self.wiring.coder(first, self.step))
@@ -97,23 +97,23 @@ class BlockResolver(Resolver):
     def finish(self) -> None:
         self.exchange.meet(Topic(self.step, END))
 
-    def _aligned(self, waves: Sequence[Wave]) -> list[Any]:
-        """Regroup the waves of all workers by item, after checking that they ask for the same things."""
+    def _align_requests(self, waves: Sequence[Wave]) -> list[Any]:
+        """Check that all workers issued the same requests, and group them by position in the wave."""
         first = waves[0]
         for position, wave in enumerate(waves):
-            mine = [_signature(request) for request in wave]
-            if mine != [_signature(request) for request in first]:
+            signatures = [_signature(request) for request in wave]
+            if signatures != [_signature(request) for request in first]:
                 raise ProgramError(
-                    f"workers of a lock-step program must ask for the same things: worker {self.local[0]} asks for "
-                    f"[{'; '.join(map(words, first))}], worker {self.local[position]} for "
-                    f"[{'; '.join(map(words, wave))}]. Expected one sequence of collectives for all workers; "
-                    "workers that differ need a schedule with uniform = False"
+                    f"workers of a lockstep program must issue the same requests: worker {self.local[0]} requested "
+                    f"[{'; '.join(map(words, first))}], worker {self.local[position]} requested "
+                    f"[{'; '.join(map(words, wave))}]. Expected one sequence of collectives for all workers; workers "
+                    "that differ need a schedule with uniform = False"
                 )
         return list(zip(*waves, strict=True))
 
 
 def swap_parts(exchange: Exchange, parts: Sequence[JointRequest], topic: Topic) -> dict[int, Iterator[Tensor]]:
-    """Exchange what the items of one wave need, in one message per pair of blocks."""
+    """Exchange the tensors for all collectives of a wave, in one message per pair of blocks."""
     blocks = range(len(exchange.blocks))
     outgoing = {b: [x for part in parts for x in part.outgoing.get(b, [])] for b in blocks}
     incoming = {b: [x for part in parts for x in part.incoming.get(b, [])] for b in blocks}
@@ -126,33 +126,33 @@ def swap_parts(exchange: Exchange, parts: Sequence[JointRequest], topic: Topic) 
 
 
 def _kind(request: Request) -> str:
-    """Describe a request without its sizes, which a cohort's leading axes are part of."""
+    """Describe a request without its shape, which for a cohort depends on the block's leading axes."""
     if isinstance(request, COLLECTIVES):
         label = request.label
         return f"{OPS[type(request)]} of {label.tensor!r} on axis {request.axis.name!r} ({label.purpose})"
     return type(request).__name__
 
 
-def _said(kind: type) -> Callable[[Any], tuple[Any, ...]]:
-    """Return a function from a request to what all workers of a lock-step program must say alike."""
+def _signature_getter(kind: type) -> Callable[[Any], tuple[Any, ...]]:
+    """Return a getter for the fields of a request type that must match on all lockstep workers."""
     names = [part.name for part in fields(kind) if part.name not in ("axis", "tensor")]
     if kind in COLLECTIVES:
         names.append("axis.name")
-    # two at least, as one attribute alone would not come as a tuple
+    # Repeat the first name, because attrgetter returns a tuple only for two or more attributes.
     return attrgetter(names[0], *names)
 
 
-_SAID = {kind: _said(kind) for kind in get_args(Request)}
+_SIGNATURE_GETTERS = {kind: _signature_getter(kind) for kind in get_args(Request)}
 
 
 def _signature(request: Request) -> tuple[Any, ...]:
     kind = type(request)
-    return (kind, *_SAID[kind](request))
+    return (kind, *_SIGNATURE_GETTERS[kind](request))
 
 
 @dataclass
 class StepOutcome:
-    """What one step did: its descriptors, and the numbers that its program reported."""
+    """The result of one step: its operation descriptors, reported metrics and diagnostic rows."""
 
     step: int
     ops: StepOps
@@ -161,7 +161,7 @@ class StepOutcome:
 
 
 class LockstepBlock:
-    """The workers of one block, their states, and the loop that drives them through a step."""
+    """A block of workers with their states, and the loop that runs them through a step in lockstep."""
 
     def __init__(
         self, program: Program, workers: Sequence[Worker], resolver: Resolver, hold: Hold | None = None
@@ -171,18 +171,20 @@ class LockstepBlock:
         self.resolver = resolver
         self.hold = hold
         self.states: list[Any] = []
-        #: the last step that all workers have finished; ``states`` are those after it
+        #: The last step that all workers completed. ``states`` are the states after that step.
         self.completed = 0
 
     @contained(ProgramError)
     def start(self) -> None:
-        """Make the initial states."""
+        """Create the workers' initial states."""
         self.states, ops = self._drive([self.program.start(worker) for worker in self.workers])
         if any(ops):
-            raise ProgramError("a program's start() asked for transfers or compute; expected the first in step 1")
+            raise ProgramError(
+                "a program's start() requested transfers or compute; expected the first request in step 1"
+            )
 
     def step(self, step: int) -> StepOutcome:
-        """Run one step of all workers."""
+        """Run one step on all workers."""
         self.resolver.step = step
         for worker in self.workers:
             worker.observations.clear()
@@ -195,30 +197,30 @@ class LockstepBlock:
         self.states = [state for state, _ in results]
         self.completed = step
         report = {key: scalar(value) for key, value in results[0][1].items()}
-        seen = [{k: scalar(v) for k, v in row.items()} for row in self.workers[0].observations]
-        return StepOutcome(step, ops, report, seen)
+        observations = [{k: scalar(v) for k, v in row.items()} for row in self.workers[0].observations]
+        return StepOutcome(step, ops, report, observations)
 
     def save(self, workers: range) -> bytes:
-        """Return the states as they are between two steps.
+        """Serialize the worker states after the last completed step.
 
         Args:
-            workers: whose they are.
+            workers: The indices of this block's workers.
 
         Raises:
-            ProgramError: for a state that is no plain data.
+            ProgramError: If a state cannot be converted to plain data.
         """
         return SavedBlock(workers, self._form, [to_plain(state) for state in self.states]).to_bytes()
 
     def restore(self, blocks: Sequence[bytes], workers: range, step: int) -> None:
-        """Go on from saved states; after :meth:`start`, whose states say what form they have.
+        """Restore saved states. Call :meth:`start` first, because the initial states serve as templates.
 
         Args:
-            blocks: all that were saved together, or those with this block's workers.
-            workers: of this block.
-            step: the step after which they were saved.
+            blocks: The serialized blocks of one checkpoint. Only those that contain this block's workers are required.
+            workers: The indices of this block's workers.
+            step: The step after which the states were saved.
 
         Raises:
-            InputError: when they are not these workers' states of this program.
+            InputError: If the checkpoint belongs to different workers or a different program.
         """
         saved = dealt_out(blocks, workers, self._form)
         try:
@@ -232,18 +234,18 @@ class LockstepBlock:
         return "cohort" if self.workers[0].index is None else "workers"
 
     def parameters(self) -> dict[str, Tensor]:
-        """Return the full parameters, as the first worker of the block sees them."""
+        """Return the full model parameters as seen by the block's first worker."""
         results, _ = self._drive(
             [self.program.parameters(worker, state) for worker, state in zip(self.workers, self.states, strict=True)]
         )
-        found: dict[str, Tensor] = results[0]
-        return self.workers[0].ops.plain(found)
+        params: dict[str, Tensor] = results[0]
+        return self.workers[0].ops.plain(params)
 
     @contained(ProgramError)
     def _drive(
         self, programs: Sequence[Coroutine[Any, Any, Any]], hold: Hold | None = None
     ) -> tuple[list[Any], StepOps]:
-        """Run coroutines to their end, all workers wave by wave."""
+        """Run one coroutine per worker to completion, one wave at a time."""
         answers: list[Any] = [None] * len(programs)
         record: list[WaveOps] = []
         try:
@@ -257,7 +259,7 @@ class LockstepBlock:
                         results.append(stop.value)
                 if results and waves:
                     raise ProgramError(
-                        f"{len(results)} of {len(programs)} workers ended their step while the others still ask for "
+                        f"{len(results)} of {len(programs)} workers ended their step while the others still request "
                         f"[{'; '.join(map(words, waves[0]))}]; expected the same sequence of requests on all workers"
                     )
                 if results:
@@ -274,9 +276,9 @@ class LockstepBlock:
 
 
 def scalar(value: Any) -> Any:
-    """Return a reported tensor as a number (a cohort's copies of it are averaged); other values as they are.
+    """Convert a reported tensor to a float by averaging over a cohort's workers.
 
-    None for a tensor without values, as a plan has them.
+    Meta tensors, as in a dry run, become None. Values that are not tensors are returned unchanged.
     """
     if not isinstance(value, Tensor):
         return value

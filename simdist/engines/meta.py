@@ -1,11 +1,11 @@
-"""A run of shapes: the worker programs themselves on meta tensors, which have shapes and number formats but no values.
+"""The dry-run engine, which executes worker programs on meta tensors (shapes and dtypes without values).
 
-In lock step all workers ask for the same shapes, so that one worker stands for all of them. What its requests put on
-the wire is encoded by the run's own codecs, which makes payloads without values, of the right size. Nothing is stored,
-computed or drawn, and a model of any size takes as long as a small one with as many tensors.
+Lockstep workers all request the same shapes, so one worker represents all of them. Its requests are encoded with the
+run's real codecs, which produce meta payloads of the correct size. No values are stored, computed or sampled, so the
+run time depends only on the number of tensors and not on their size.
 
-A program that steers by values meets :func:`simdist.linalg.control_flow.decide`, which says what a plan assumes. One that
-reads them otherwise cannot be planned.
+Data-dependent branches must use :func:`simdist.linalg.control_flow.decide`, which specifies the outcome that a dry run
+assumes. A program that reads tensor values in any other way does not support dry runs.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ META = torch.device("meta")
 
 
 class ShapeGradients:
-    """Gradients like the parameters, of a backward pass that nobody runs."""
+    """Placeholder gradients with the shapes of the parameters, created without running backward."""
 
     def __init__(self, gradients: Params, buffers: Params, tells: int) -> None:
         self._gradients, self._tells = gradients, tells
@@ -55,7 +55,7 @@ class ShapeGradients:
 
 
 class ShapeOps(SingleOps):
-    """Local work of the worker ``index``, without values."""
+    """Local operations on meta tensors for the worker ``index``."""
 
     def __init__(self, index: int = 0) -> None:
         self._index = index
@@ -64,12 +64,12 @@ class ShapeOps(SingleOps):
         return make(self._index)
 
     def gradients(self, objective: Objective, params: Params, buffers: Params) -> ShapeGradients:
-        found = {
+        gradients = {
             name: torch.empty_like(x, dtype=objective.accumulates)
             for name, x in params.items()
             if objective.differentiates(name)
         }
-        return ShapeGradients(found, buffers, len(objective.tells))
+        return ShapeGradients(gradients, buffers, len(objective.tells))
 
     def evaluate(self, judge: Judge, params: Params, buffers: Params, batches: Sequence[Any]) -> Tensor:
         return torch.empty(max(1, len(batches)), device=META)
@@ -79,11 +79,11 @@ class ShapeOps(SingleOps):
 
 
 class ShapeResolver(Resolver):
-    """Answers of the right shape, and the descriptors that the engines themselves would book."""
+    """A resolver that returns correctly shaped meta tensors and the same descriptors as a real engine."""
 
     def __init__(self, mesh: MeshShape, wiring: Wiring) -> None:
         self._wiring = wiring
-        # the parts of a collective encode what their local members hand in, and that is all that a plan needs of them
+        # A dry run needs only the first phase of each collective, which encodes the local input.
         self._groups = LocalGroups(mesh, range(1), [range(mesh.workers)], 0)
 
     def resolve(self, waves: Sequence[Wave]) -> tuple[list[tuple[Any, ...]], StepOps]:
@@ -92,27 +92,27 @@ class ShapeResolver(Resolver):
         ops: list[Sequence[CollectiveOp | ComputeOp | SleepOp]] = []
         for request in wave:
             if isinstance(request, COLLECTIVES):
-                ops.append(self._booked(request))
+                ops.append(self._descriptors(request))
                 answers.append(request.tensor.new_empty(answer_shape(request)))
             else:
                 ops.append((describe_local(request),))
                 answers.append(None)
         return [tuple(answers)], in_phases(ops)
 
-    def _booked(self, request: Collective) -> Sequence[CollectiveOp]:
+    def _descriptors(self, request: Collective) -> Sequence[CollectiveOp]:
         coder = self._wiring.coder(request, self.step)
         if isinstance(request, AllToAll):
-            # all slices at once, where the part makes a payload for each of perhaps thousands of members
+            # Encode all slices at once. AllToAllPart would create a payload for each of possibly thousands of ranks.
             payload = coder.encode(coder.slices(request.tensor, 0), Members([0]), slices=1)
             return coder.ops(Sent.of(request.tensor, 0, payload_bytes(payload)))
         return self._groups.part([request], coder).ops
 
 
 def answer_shape(request: Collective) -> tuple[int, ...]:
-    """Return the shape of what every member receives.
+    """Return the shape of each rank's output for a collective.
 
     Raises:
-        ProgramError: when a dimension does not divide into a chunk per member.
+        ProgramError: If a dimension to be split is not divisible by the group size.
     """
     shape, size = list(request.tensor.shape), request.axis.size
     if isinstance(request, AllGather):
@@ -125,7 +125,7 @@ def answer_shape(request: Collective) -> tuple[int, ...]:
     return tuple(shape)
 
 
-#: what tells a program the values of a tensor; on meta tensors they all raise
+#: Functions that read a tensor's values. All of them raise on meta tensors.
 READS = {
     *(getattr(Tensor, f"__{kind}__") for kind in ("array", "bool", "float", "index", "int")),
     *(getattr(Tensor, name) for name in ("allclose", "equal", "is_nonzero", "item", "numpy", "tolist")),
@@ -134,10 +134,12 @@ READS = {
 
 
 class NothingDrawn(TorchFunctionMode):
-    """Draws from keyed streams have their shape and number format, but no numbers: 405e9 of them would take hours.
+    """A torch function mode that makes keyed random streams return meta tensors, and tracks reads of values.
+
+    Sampling real values for a model with 405e9 parameters would take hours.
 
     Attributes:
-        read: whether a program has looked at a value, such as a counter of steps, since this was last set to False.
+        read: Whether the program has read a tensor value, such as a step counter, since this flag was last reset.
     """
 
     read = False
@@ -146,28 +148,28 @@ class NothingDrawn(TorchFunctionMode):
         self, func: Any, types: Any, args: tuple[Any, ...] = (), kwargs: Mapping[str, Any] | None = None
     ) -> Any:
         self.read |= func in READS
-        given = dict(kwargs or {})
-        if func in (torch.rand, torch.randn) and given.pop("generator", None) is not None:
-            given["device"] = META
-        return func(*args, **given)
+        options = dict(kwargs or {})
+        if func in (torch.rand, torch.randn) and options.pop("generator", None) is not None:
+            options["device"] = META
+        return func(*args, **options)
 
 
 @contextmanager
 def nothing_drawn() -> Iterator[NothingDrawn]:
-    """Draw nothing from keyed streams for the while: ``simdist.program.random`` and noise give meta tensors."""
-    with NothingDrawn() as watched:
-        yield watched
+    """Make ``simdist.program.random`` and codec noise return meta tensors within the context."""
+    with NothingDrawn() as mode:
+        yield mode
 
 
 def shape_worker(mesh: MeshShape, index: int, seed: int) -> Worker:
-    """Return the handle of a worker that computes nothing; in lock step the first one stands for all."""
+    """Create a :class:`Worker` handle that operates on meta tensors. In lockstep, worker 0 represents all workers."""
     return Worker(index, mesh.workers, inline_worker(mesh, index, seed).mesh, seed, ShapeOps(index))
 
 
 def shape_engine(program: Program, mesh: MeshShape, wiring: Wiring, seed: int) -> LocalEngine:
-    """Return the engine of a plan; run it under :func:`nothing_drawn`.
+    """Create the dry-run engine, which must be run inside :func:`nothing_drawn`.
 
-    Its steps have the descriptors of those on other engines, as long as values steer as ``decide`` assumes. Its states
-    are those of one worker, on the meta device.
+    It records the same descriptors as the other engines, provided that data-dependent branches go the way ``decide``
+    assumes. Its state is that of a single worker, on the meta device.
     """
     return LocalEngine(program, [shape_worker(mesh, 0, seed)], ShapeResolver(mesh, wiring), None)

@@ -1,9 +1,9 @@
-"""How the tensors of one request pass its codec: cut into messages, encoded with keyed noise, put together again.
+"""Application of a codec to a request's tensors: splitting into messages, encoding, decoding and reassembly.
 
-A tensor here is ``[lead..., own...]``: ``lead`` dimensions count workers (none for one worker's tensor, replicas and
-shards for a cohort's), the others are one worker's message. Noise is keyed by (seed, step, what travels, place on the
-axis of the collective), hence the same on every engine, for a second gather of the same value in a step, and for the
-groups of an axis: replicas that hold the same values send the same payloads.
+Tensors have shape ``[lead..., own...]``. The ``lead`` dimensions index workers (none for a single worker; replicas and
+shards for a stacked cohort), and the rest are one worker's message. Codec noise is keyed by (seed, step, transfer
+label, group rank). It is therefore identical on every engine, for repeated gathers of a value within a step, and across
+the groups of an axis, so replicas with equal values send equal payloads.
 """
 
 from __future__ import annotations
@@ -33,13 +33,13 @@ OPS: dict[type, str] = {
 
 @dataclass(frozen=True)
 class Members:
-    """Whose messages a tensor holds.
+    """The group ranks whose messages a tensor contains.
 
     Attributes:
-        places: their places on the collective's axis.
-        lead: leading dimensions that count workers.
-        dim: which of them counts ``places``; along the others are groups, whose members draw the same noise. None:
-            the tensor is one member's.
+        places: The ranks on the collective's axis.
+        lead: Number of leading dimensions that index workers.
+        dim: The leading dimension that indexes ``places``, or None if the tensor belongs to a single rank. The other
+            leading dimensions index process groups, which share the same noise.
     """
 
     places: Sequence[int]
@@ -49,11 +49,11 @@ class Members:
 
 @dataclass(frozen=True)
 class Coder:
-    """The codec of one request; ``codec`` None (a measurement) leaves tensors as they are.
+    """A codec bound to one collective request. If ``codec`` is None (diagnostics), tensors pass through unchanged.
 
     Attributes:
-        passes: number format in which a pass takes what is gathered, or made what is scattered; None: that of what was
-            handed in.
+        passes: The compute dtype in which gathered parameters are consumed and scattered gradients are produced, or
+            None for the dtype of the input.
     """
 
     codec: Codec | None
@@ -65,11 +65,11 @@ class Coder:
     # -- reductions -------------------------------------------------------------------------------------------------
 
     def contribution(self, x: Tensor, members: Members) -> tuple[Tensor, Sent]:
-        """Return what a sum receives of every worker, in the sum's dtype, and what one worker sends for it."""
+        """Return each worker's input after the codec round trip, in the accumulation dtype, and its payload size."""
         if self.codec is None:
             return x, _sent(x, (x,), members)
         dtype = self.codec.sum_dtype(x.dtype)
-        x = self._spread(x, members)
+        x = self._expand_ranks(x, members)
         if self.codec.pointwise:
             payload = self.codec.to_wire(x, silent)
             value = self.codec.from_wire(payload, x.shape[-1] if x.ndim else 1, dtype, silent)
@@ -78,30 +78,30 @@ class Coder:
         rows = rows.flatten(members.lead + 1) if rows.ndim > members.lead + 1 else rows.unsqueeze(-1)
         payload = self.codec.to_wire(rows, self._noise(members))
         value = self.codec.from_wire(payload, rows.shape[-1], dtype, self._noise(members))
-        return self._unrowed(value, x.shape, members.lead), _sent(x, payload, members)
+        return self._reassemble(value, x.shape, members.lead), _sent(x, payload, members)
 
     def total(self, x: Tensor, lead: int) -> Tensor:
-        """Return what everybody receives of the sum (or mean) of an all-reduce, after its way back."""
+        """Apply the codec to the sum or mean of an all-reduce, as it is distributed to all ranks."""
         if self.codec is None or self.codec.reduction == "gather":
             return x
         if self.codec.pointwise:
             return self.codec.returned(x)
         if self.codec.reduction == "sum":
-            everybody = Members([0], lead)
+            shared = Members([0], lead)
             flat = x.flatten(lead) if x.ndim > lead else x.unsqueeze(-1)
-            return self.codec.returned(flat, lambda: self._noise(everybody)).reshape(x.shape)
+            return self.codec.returned(flat, lambda: self._noise(shared)).reshape(x.shape)
         rows = self.slices(x, lead)
         owners = Members(range(rows.shape[lead]), lead + 1, lead)
-        return self._unrowed(self.codec.round_trip(rows, lambda: self._noise(owners, "/sum")), x.shape, lead)
+        return self._reassemble(self.codec.round_trip(rows, lambda: self._noise(owners, "/sum")), x.shape, lead)
 
     @property
     def reads_numbers_only(self) -> bool:
-        """Whether what a sum receives depends on the numbers alone: not on how they are cut, nor on noise."""
+        """Whether the codec is elementwise and deterministic, so that sums do not depend on slicing or noise."""
         return self.codec is None or (self.codec.pointwise and self.codec.random == "no")
 
     @property
     def order_shows(self) -> bool:
-        """Whether sums are taken in a coarse number format, in which the order of additions is seen."""
+        """Whether sums are accumulated in a low-precision wire dtype, so that the order of additions matters."""
         return self.codec is not None and self.codec.sum_dtype(torch.float64) != torch.float64
 
     @property
@@ -109,37 +109,41 @@ class Coder:
         assert self.codec is not None
         return isinstance(self.request, ReduceScatter) or self.codec.reduction == "two_shot"
 
-    def _unrowed(self, rows: Tensor, shape: Sequence[int], lead: int) -> Tensor:
-        """Return messages ``[lead..., n, length]`` in the shape that they were cut from."""
-        own = torch.Size(shape[lead:])
+    def _reassemble(self, rows: Tensor, shape: Sequence[int], lead: int) -> Tensor:
+        """Reassemble messages ``[lead..., n, length]`` into the ``shape`` that they were split from."""
+        message_shape = torch.Size(shape[lead:])
         if isinstance(self.request, ReduceScatter):
             dim, size = self.request.dim, self.request.axis.size
-            at = len(own) + dim
-            cut = (*own[:at], own[at] // size, *own[at + 1 :])
-            slices = rows.reshape(*rows.shape[: lead + 1], *cut)
+            split_index = len(message_shape) + dim
+            slice_shape = (
+                *message_shape[:split_index],
+                message_shape[split_index] // size,
+                *message_shape[split_index + 1 :],
+            )
+            slices = rows.reshape(*rows.shape[: lead + 1], *slice_shape)
             return slices.movedim(lead, dim - 1).flatten(dim - 1, dim)
-        flat = rows.flatten(lead).narrow(lead, 0, own.numel())
-        return flat.reshape((*flat.shape[:lead], *own))
+        flat = rows.flatten(lead).narrow(lead, 0, message_shape.numel())
+        return flat.reshape((*flat.shape[:lead], *message_shape))
 
-    # -- messages that are only moved ---------------------------------------------------------------------------------
+    # -- collectives without a reduction ------------------------------------------------------------------------------
 
     def slices(self, x: Tensor, lead: int) -> Tensor:
-        """Cut into ``[lead..., members, slice...]``, by destination; an all-reduce is padded to equal slices."""
+        """Split ``x`` by destination rank into ``[lead..., ranks, slice...]``, padding all-reduce inputs as needed."""
         size = self.request.axis.size
         if isinstance(self.request, Reduce):
             flat = x.flatten(lead) if x.ndim > lead else x.unsqueeze(-1)
-            cut: Tensor = pad(flat, (0, -flat.shape[-1] % size)).unflatten(-1, (size, -1))
-            return cut
+            padded: Tensor = pad(flat, (0, -flat.shape[-1] % size)).unflatten(-1, (size, -1))
+            return padded
         assert isinstance(self.request, (ReduceScatter, AllToAll))
         dim = self.request.dim if isinstance(self.request, ReduceScatter) else self.request.split_dim
-        dealt: Tensor = x.unflatten(dim, (size, chunk_length(x, dim, size))).movedim(dim - 1, lead)
-        return dealt
+        slices: Tensor = x.unflatten(dim, (size, chunk_length(x, dim, size))).movedim(dim - 1, lead)
+        return slices
 
     def encode(self, x: Tensor, members: Members, slices: int = 0) -> Payload:
-        """Return the payload of every worker; the first ``slices`` dimensions after the workers' count messages."""
+        """Encode every worker's tensor. The ``slices`` dimensions after the worker axes index separate messages."""
         if self.codec is None:
             return (x,)
-        return encode(self.codec, self._spread(x, members), members.lead + slices, self._noise(members))
+        return encode(self.codec, self._expand_ranks(x, members), members.lead + slices, self._noise(members))
 
     def decode(
         self,
@@ -149,42 +153,42 @@ class Coder:
         members: Members,
         slice_of: int | None = None,
     ) -> Tensor:
-        """Return what the receivers get of messages that have the given ``shape`` each.
+        """Decode a payload into messages that each have the given ``shape``.
 
         Args:
-            slice_of: the payload is one slice of several that were encoded together: the one for this destination.
+            slice_of: The destination rank, if the payload is one of several slices that were encoded together.
         """
         if self.codec is None:
             return payload[0]
         noise, slices = self._noise(members), self.request.axis.size
         if slice_of is not None:
-            whole = noise
+            full_noise = noise
 
             def noise(shape: Sequence[int]) -> Tensor:
-                return whole((slices, *shape))[slice_of]
+                return full_noise((slices, *shape))[slice_of]
 
         return decode(self.codec, payload, shape, dtype, noise)
 
     # -- noise and descriptors ----------------------------------------------------------------------------------------
 
-    def _spread(self, x: Tensor, members: Members) -> Tensor:
-        """Members that hold the same value still draw noise of their own, and round in a sum one by one."""
+    def _expand_ranks(self, x: Tensor, members: Members) -> Tensor:
+        """Expand a value that all ranks share, if they use per-rank noise or round after every addition."""
         assert self.codec is not None
-        alike = self.codec.random != "own" and self.codec.sum_dtype(x.dtype) == x.dtype
-        if members.dim is None or alike:
+        can_share = self.codec.random != "own" and self.codec.sum_dtype(x.dtype) == x.dtype
+        if members.dim is None or can_share:
             return x
         return x.expand(*(len(members.places) if i == members.dim else n for i, n in enumerate(x.shape)))
 
     def _noise(self, members: Members, what: str = "") -> Noise:
-        """Begin the noise of some members' messages."""
+        """Return a fresh noise stream for the messages of ``members``."""
         assert self.codec is not None
         if self.codec.random == "no":
             return silent
-        own = self.codec.random == "own"
+        per_rank = self.codec.random == "own"
         label, lead = self.request.label, members.lead
         purpose = f"wire/{label.purpose}/{label.tensor}/{label.wire}/{self.request.axis.name}{what}"
-        generators = [stream(self.seed, purpose, place, self.step) for place in (members.places if own else [0])]
-        dim = members.dim if own else None
+        generators = [stream(self.seed, purpose, rank, self.step) for rank in (members.places if per_rank else [0])]
+        dim = members.dim if per_rank else None
 
         def draw(shape: Sequence[int]) -> Tensor:
             drawn = torch.stack([torch.rand(tuple(shape[lead:]), generator=generator) for generator in generators])
@@ -196,7 +200,7 @@ class Coder:
 
     @property
     def phases(self) -> tuple[str, ...]:
-        """The collectives, one after the other, that carry the request out."""
+        """The names of the consecutive collectives that implement the request."""
         if self.codec is None:
             return ()
         reduction = self.codec.reduction
@@ -207,14 +211,14 @@ class Coder:
         return (OPS[type(self.request)],)
 
     def ops(self, sent: Sent) -> tuple[CollectiveOp, ...]:
-        """Return the ledger's and the clock's view of :attr:`phases`, for what one worker hands in."""
+        """Return a descriptor for each of :attr:`phases`, given the size of one worker's input."""
         if self.codec is None:
             return ()
         request, label, phases = self.request, self.request.label, self.phases
         size = sent.payload * (request.axis.size if phases == ("all_gather",) else 1)
         root = request.root if isinstance(request, Broadcast) else 0
-        shown = label.encoding or self.codec.label
-        # what takes several collectives stays whole
+        codec_label = label.encoding or self.codec.label
+        # A reduction with several phases is not split by gradient.
         gradients = request.gradients if isinstance(request, Reduce) and len(phases) == 1 else ()
         return tuple(
             CollectiveOp(
@@ -222,11 +226,11 @@ class Coder:
                 request.axis.name,
                 label.purpose,
                 label.tensor,
-                shown,
+                codec_label,
                 size,
                 root,
-                coding_op(encode, "encode", label.tensor, shown),
-                coding_op(decode, "decode", label.tensor, shown),
+                coding_op(encode, "encode", label.tensor, codec_label),
+                coding_op(decode, "decode", label.tensor, codec_label),
                 gradients,
                 sent.dtype.itemsize if gradients else 0,
             )
@@ -235,19 +239,19 @@ class Coder:
 
 
 def encode(codec: Codec, x: Tensor, lead: int, noise: Noise) -> Payload:
-    """Encode messages ``x``, whose first ``lead`` dimensions count them."""
+    """Encode ``x``, whose first ``lead`` dimensions index messages."""
     if codec.pointwise:
         return codec.to_wire(x, noise)
     return codec.to_wire(x.flatten(lead) if x.ndim > lead else x.unsqueeze(-1), noise)
 
 
 def decode(codec: Codec, payload: Payload, shape: Sequence[int], dtype: torch.dtype, noise: Noise) -> Tensor:
-    """Decode messages that have the given ``shape`` each; what counted them stands in front."""
-    own = torch.Size(shape)
+    """Decode a payload into messages of the given ``shape``, keeping the leading dimensions that index them."""
+    message_shape = torch.Size(shape)
     if codec.pointwise:
-        return codec.from_wire(payload, own.numel(), dtype, noise)
-    flat = codec.from_wire(payload, own.numel(), dtype, noise)
-    return flat.reshape((*flat.shape[:-1], *own))
+        return codec.from_wire(payload, message_shape.numel(), dtype, noise)
+    flat = codec.from_wire(payload, message_shape.numel(), dtype, noise)
+    return flat.reshape((*flat.shape[:-1], *message_shape))
 
 
 def _sent(x: Tensor, payload: Payload, members: Members) -> Sent:

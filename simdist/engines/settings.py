@@ -1,4 +1,4 @@
-"""Which engine runs the workers, and with what of this machine."""
+"""Settings that select the execution engine and its resources."""
 
 from __future__ import annotations
 
@@ -12,23 +12,24 @@ from simdist.settings import NaturalInt, PositiveInt, Settings
 
 
 class EngineSettings(Settings):
-    """How the worker programs are executed; values do not depend on it, but for the rounding of ``stacked``.
+    """Settings for executing the worker programs. Results do not depend on them, except for rounding in ``stacked``.
 
     Attributes:
-        name: ``inline`` (one coroutine per worker in this process), ``stacked`` (one coroutine for all workers, whose
-            tensors carry leading worker axes) or ``ray`` (actors, each holding a block of workers).
-        actors: number of Ray actors; default one per core or GPU, and never more than workers.
-        workers_per_actor: the same from the other side; the last actor may hold fewer.
-        block: how a Ray actor runs its block.
-        device: where the tensors live.
-        threads: torch threads of each process; default one, which keeps sums in the same order on every machine, and
-            torch's own choice (``OMP_NUM_THREADS``, or all cores) where one stacked cohort has the process to itself.
-        retries: how often a run on Ray starts again from its last checkpoint when an actor or node is lost; null: 3.
-        ports: range of TCP ports at which Ray actors take connections of each other, such as ``20000-20099``, for
-            clusters with firewalls between nodes; default: whichever are free.
-        other_arithmetic: what happens where parameters would not be the bits of one kind of processor and one build of
-            torch, as nodes of a cluster differ or a run goes on elsewhere: ``warn``, or ``refuse``.
-        chunk: workers whose gradients a stacked engine computes at a time; default: chosen by the engine.
+        name: The engine: ``inline`` (one coroutine per worker, in this process), ``stacked`` (all workers vectorized
+            along leading tensor dimensions, in this process) or ``ray`` (Ray actors that each host a block of workers).
+        actors: Number of Ray actors. Defaults to one per core or GPU, and never exceeds the number of workers.
+        workers_per_actor: Workers per Ray actor, as an alternative to ``actors``. The last actor may have fewer.
+        block: The engine that each Ray actor uses for its block of workers: ``inline`` or ``stacked``.
+        device: The device on which tensors are stored and computed.
+        threads: Torch threads per process. Defaults to one, which gives the same summation order on every machine. If a
+            single stacked cohort has the process to itself, torch's default applies (``OMP_NUM_THREADS`` or all cores).
+        retries: Number of times that a Ray run restarts from its last checkpoint after losing an actor or node. Null
+            means 3.
+        ports: TCP port range for connections between Ray actors, such as ``20000-20099``, for clusters with firewalls
+            between nodes. Defaults to any free ports.
+        other_arithmetic: Whether to ``warn`` or ``refuse`` when a run mixes processor types or torch builds, across
+            cluster nodes or on resume. Such a run is not bitwise reproducible on a single machine.
+        chunk: Number of workers whose gradients a stacked engine computes at a time. Chosen automatically by default.
     """
 
     name: Literal["inline", "stacked", "ray"] = "inline"
@@ -43,7 +44,7 @@ class EngineSettings(Settings):
     chunk: PositiveInt | None = None
 
     @model_validator(mode="after")
-    def _keys_mean_something(self) -> EngineSettings:
+    def _reject_inapplicable_keys(self) -> EngineSettings:
         THREADS.check(self.threads or 1, "threads")
         if self.ports is not None:
             port_range(self.ports)
@@ -72,5 +73,5 @@ class EngineSettings(Settings):
 
     @property
     def stacked(self) -> bool:
-        """Whether workers run as stacked cohorts, here or inside Ray actors."""
+        """Whether workers run as stacked cohorts, in this process or inside Ray actors."""
         return self.name == "stacked" or self.block == "stacked"

@@ -1,4 +1,4 @@
-"""How many workers go into each block, and how many blocks there are."""
+"""Partitioning of workers into contiguous blocks, one per actor."""
 
 from __future__ import annotations
 
@@ -6,9 +6,10 @@ import itertools
 
 
 def split_into_blocks(workers: int, actors: int | None, workers_per_actor: int | None, default: int) -> list[range]:
-    """Deal workers out to actors in contiguous blocks.
+    """Partition the workers into one contiguous block per actor.
 
-    With ``workers_per_actor`` the last block may be smaller; with ``actors`` (or ``default``) sizes differ by one.
+    With ``workers_per_actor``, the last block may be smaller. Otherwise there are ``actors`` (or ``default``) blocks,
+    whose sizes differ by at most one.
 
     >>> split_into_blocks(8, None, 3, 2)
     [range(0, 3), range(3, 6), range(6, 8)]

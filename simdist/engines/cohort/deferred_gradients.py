@@ -1,14 +1,14 @@
-"""Gradients of a cohort that are not computed before it is known how they are summed.
+"""Lazy gradients for a cohort of stacked workers, computed once their reduction is known.
 
-The mean over N workers needs one accumulator, not N gradients. A :class:`DeferredGradients` therefore waits until a
-collective asks for a sum over some axis and then makes one pass over the workers in bounded chunks:
+A mean over N workers needs one accumulator, not N gradients. :class:`DeferredGradients` therefore waits until a
+collective requests a sum over some axis, and then makes one pass over the workers in chunks of bounded size:
 
-* when batches may be joined, nothing is lost on the wire and a group's members hold the same parameters, joined batches
-  give the sum of their gradients at once;
-* otherwise workers have gradients of their own, a chunk at a time: each is encoded and decoded by itself as the wire
-  would, and the chunk is added to the tree of partial sums.
+* If batches can be concatenated, the codec is lossless and a group's ranks have identical parameters, backward passes
+over the concatenated batches give the sum of the gradients directly.
+* Otherwise per-worker gradients are computed one chunk at a time. Each is encoded and decoded separately, as it would
+be when sent, and the chunk is added to the tree of partial sums.
 
-A pass serves all values whose way to the wire is known by then: a program says it when it packs them.
+One pass computes every value whose reduction is already known from the hint that the program gave when packing it.
 """
 
 from __future__ import annotations
@@ -31,20 +31,20 @@ from simdist.program.requests import Reduce, ReduceScatter
 from simdist.program.worker import Pack, Use
 
 Sum: TypeAlias = "Reduce | ReduceScatter"
-#: what encodes a request in the step under way
+#: Returns the :class:`Coder` for a request in the current step.
 CoderFor: TypeAlias = Callable[[Any], Coder]
 _LEAD = {"replicas": 0, "shards": 1}
 
 
 @dataclass(eq=False)
 class Deferred:
-    """One packed value of every worker, computed when somebody asks; what was computed lives as long as this does.
+    """A lazily computed per-worker value: a packed gradient buffer or the loss. Results are cached on the handle.
 
     Attributes:
-        pack: of the gradients; None: the loss.
-        use: how it will be asked for, as far as the program has said.
-        sums: by :func:`_key` of a request, ``[R or 1, F or 1, ...]`` and what one worker sends.
-        own: every worker's own value ``[R, F, ...]``, once it is there.
+        pack: The function that packs the gradients, or None for the loss.
+        use: The program's hint for how the value will be consumed.
+        sums: Cached sums ``[R or 1, F or 1, ...]`` and per-worker payload sizes, keyed by :func:`_key`.
+        own: The per-worker values ``[R, F, ...]``, once materialized.
     """
 
     owner: DeferredGradients
@@ -55,35 +55,34 @@ class Deferred:
 
     @property
     def dtype(self) -> torch.dtype:
-        if self.pack is None:  # losses are wide
+        if self.pack is None:  # Losses are at least float32.
             return torch.promote_types(self.owner.dtype, torch.float32)
         return self.owner.dtype
 
     def summed(self, request: Sum, coder_for: CoderFor) -> tuple[Tensor, Sent]:
-        """Return the sum that a request asks for, whole, and what one worker sends for it.
+        """Return the full sum for ``request`` and the size of one worker's payload.
 
-        The request's axis is kept, with size one. Numbers are in the format in which the codec sums.
+        The reduced axis is kept with size one. The sum has the codec's accumulation dtype.
         """
         return self.owner.summed(self, request, coder_for)
 
     def realize(self) -> Tensor:
-        """Return every worker's own value, ``[R, F, ...]``."""
+        """Materialize the per-worker values, ``[R, F, ...]``."""
         return self.owner.realized(self)
 
     def of(self, chunk: Chunk) -> Tensor:
-        """Return the value of some workers."""
+        """Return this value for one chunk of workers."""
         return chunk.losses if self.pack is None else self.pack(chunk.gradients)
 
 
 class DeferredGradients:
-    """The gradients of all workers of a cohort (see the module's docstring).
+    """The gradients of all workers in a cohort, computed lazily so that sums need not store them all.
 
     Args:
-        objective: of the cohort's workers, counted from 0.
-        params: ``[R or 1, F or 1, ...]``.
-        buffers: of every worker, likewise.
-        places: where a cohort that is one block of a larger mesh begins on each axis; its own groups' members are
-            counted from there.
+        objective: The objective, with the cohort's workers indexed from 0.
+        params: Full parameters, ``[R or 1, F or 1, ...]``.
+        buffers: Model buffers, with the same leading axes.
+        places: Rank of the cohort's first worker on each axis, if the cohort is one block of a larger mesh.
     """
 
     def __init__(
@@ -97,118 +96,124 @@ class DeferredGradients:
     ) -> None:
         self.mesh = mesh
         self._work = WorkerGradients(mesh, objective, params, buffers, sizes)
-        self._carries = bool(buffers)
+        self._has_buffers = bool(buffers)
         self._places = places or dict.fromkeys(("replicas", "shards", "workers"), 0)
-        # weak: what nobody can ask for any more is neither computed nor kept
+        # Weak references, so that values whose handles were dropped are neither computed nor stored.
         self._registered: list[weakref.ref[Deferred]] = []
-        self._begun = False
+        self._started = False
         self._mean_loss: Tensor | None = None
         self.dtype = self._work.dtype
 
     def packed(self, pack: Pack, use: Use = None) -> Deferred:
-        """Register a linear function of the gradients; it sees dimensions from the end only."""
+        """Register a linear function of the gradients, which must address dimensions by negative indices."""
         return self._register(pack, use)
 
     def loss(self) -> Deferred:
         return self._register(None, None)
 
     def buffers(self) -> Params:
-        """Return every worker's buffers after its passes, ``[R, F, ...]``."""
-        if not self._carries:
+        """Return every worker's updated model buffers, ``[R, F, ...]``."""
+        if not self._has_buffers:
             return {}
         workers = range(self.mesh.workers)
         if any(worker not in self._work.after for worker in workers):
             self._pass_over("workers", {}, [])
         grid = (self.mesh.replicas, self.mesh.shards)
-        found = [self._work.after[worker] for worker in workers]
-        return {name: torch.stack([one[name] for one in found]).unflatten(0, grid) for name in found[0]}
+        per_worker = [self._work.after[worker] for worker in workers]
+        return {
+            name: torch.stack([buffers[name] for buffers in per_worker]).unflatten(0, grid) for name in per_worker[0]
+        }
 
     def _register(self, pack: Pack | None, use: Use) -> Deferred:
-        assert not self._begun, "everything is packed before the first sum or value is asked for"
+        assert not self._started, "all values must be packed before the first one is computed"
         handle = Deferred(self, pack, use)
         self._registered.append(weakref.ref(handle))
         return handle
 
-    def _alive(self) -> Iterable[Deferred]:
+    def _live_handles(self) -> Iterable[Deferred]:
         return (handle for ref in self._registered if (handle := ref()) is not None)
 
     def summed(self, handle: Deferred, request: Sum, coder_for: CoderFor) -> tuple[Tensor, Sent]:
         """See :meth:`Deferred.summed`."""
         coder = coder_for(request)
-        measured = coder.codec is None and request.axis.name == "workers"
-        if handle.pack is None and measured and self._mean_loss is not None:
-            # every pass has computed it
+        is_diagnostic = coder.codec is None and request.axis.name == "workers"
+        if handle.pack is None and is_diagnostic and self._mean_loss is not None:
+            # Any earlier pass has already computed the mean loss.
             total = self._mean_loss * self.mesh.workers
             return total[None, None], Sent.of(total, 0, total.nbytes)
         if (key := _key(coder)) not in handle.sums:
             served = {handle: coder}
-            for other in self._alive():
+            for other in self._live_handles():
                 if isinstance(other.use, (Reduce, ReduceScatter)):
-                    theirs = coder_for(other.use)
+                    other_coder = coder_for(other.use)
                 elif other.use is None and other.pack is not None and coder.reads_numbers_only:
-                    # nothing was said; most likely the same is wanted of it
-                    theirs = coder
+                    # No hint was given, so assume the same reduction as this request.
+                    other_coder = coder
                 else:
                     continue
-                if theirs.request.axis.name == request.axis.name and _key(theirs) not in other.sums:
-                    served.setdefault(other, theirs)
-            self._pass_over(request.axis.name, served, [h for h in self._alive() if h.use == "own" and h.own is None])
+                if other_coder.request.axis.name == request.axis.name and _key(other_coder) not in other.sums:
+                    served.setdefault(other, other_coder)
+            self._pass_over(
+                request.axis.name, served, [h for h in self._live_handles() if h.use == "own" and h.own is None]
+            )
         return handle.sums[key]
 
     def realized(self, handle: Deferred) -> Tensor:
         """See :meth:`Deferred.realize`."""
         if handle.own is None:
-            self._pass_over("workers", {}, [h for h in self._alive() if h.use in (None, "own") and h.own is None])
-        if handle.own is None:  # it was to be summed
+            self._pass_over(
+                "workers", {}, [h for h in self._live_handles() if h.use in (None, "own") and h.own is None]
+            )
+        if handle.own is None:  # The hint announced a sum, so the pass above skipped it.
             self._pass_over("workers", {}, [handle])
         assert handle.own is not None
         return handle.own
 
     def _pass_over(self, axis: str, served: dict[Deferred, Coder], whole: list[Deferred]) -> None:
-        """Compute all gradients once: sums over the groups of an axis, and values of every worker's own."""
-        self._begun = True
+        """Compute all gradients once, summing ``served`` over ``axis`` and materializing ``whole`` per worker."""
+        self._started = True
         groups = list(dict.fromkeys(self.mesh.group(axis, worker) for worker in range(self.mesh.workers)))
         lossless = all(coder.codec is None or coder.codec.lossless(self._work.dtype) for coder in served.values())
         joined = self._work.objective.joins and lossless and not whole and self._work.agree(axis)
         losses = []
         totals: dict[Deferred, Tensor] = {}
         sent: dict[Deferred, Sent] = {}
-        for number, group in enumerate(groups):
+        for group_index, group in enumerate(groups):
             if joined:
                 chunk = self._work.joined(group)
                 losses.append(chunk.losses)
                 for handle, coder in served.items():
                     value = handle.of(chunk)
-                    _put(totals, handle, number, len(groups), value)
+                    _store_sum(totals, handle, group_index, len(groups), value)
                     _, sent[handle] = coder.contribution(value, Members([0]))
                 continue
             trees = {handle: TreeSum(len(group)) for handle in served}
-            at = 0
+            offset = 0
             for chunk in self._work.apart(group):
                 losses.append(chunk.losses.sum(0))
-                here = range(at, at + len(chunk.losses))
+                positions = range(offset, offset + len(chunk.losses))
                 for handle, coder in served.items():
-                    places = range(here.start + self._places[axis], here.stop + self._places[axis])
-                    value, sent[handle] = coder.contribution(handle.of(chunk), Members(places, 1, 0))
+                    ranks = range(positions.start + self._places[axis], positions.stop + self._places[axis])
+                    value, sent[handle] = coder.contribution(handle.of(chunk), Members(ranks, 1, 0))
                     trees[handle].add(value)
                 for handle in whole:
-                    self._keep(handle, [group[i] for i in here], handle.of(chunk))
-                at = here.stop
+                    self._store_per_worker(handle, [group[i] for i in positions], handle.of(chunk))
+                offset = positions.stop
             for handle, tree in trees.items():
-                _put(totals, handle, number, len(groups), tree.total())
+                _store_sum(totals, handle, group_index, len(groups), tree.total())
         self._mean_loss = torch.stack(losses).sum(0) / self.mesh.workers
         for handle, coder in served.items():
             handle.sums[_key(coder)] = totals.pop(handle).unsqueeze(_LEAD.get(axis, 1)), sent[handle]
 
-    def _keep(self, handle: Deferred, workers: list[int], values: Tensor) -> None:
+    def _store_per_worker(self, handle: Deferred, workers: list[int], values: Tensor) -> None:
         if handle.own is None:
             grid = (self.mesh.replicas, self.mesh.shards)
             handle.own = values.new_empty((*grid, *values.shape[1:]))
         handle.own.flatten(0, 1)[workers] = values
 
 
-def _put(totals: dict[Deferred, Tensor], handle: Deferred, number: int, groups: int, total: Tensor) -> None:
-    """Note one group's sum in its place among all groups': in one piece of memory, which may be large."""
+def _store_sum(totals: dict[Deferred, Tensor], handle: Deferred, number: int, groups: int, total: Tensor) -> None:
+    """Store one group's sum in a preallocated tensor for all groups, which avoids a large concatenation."""
     if groups == 1:
         totals[handle] = total.unsqueeze(0)
         return
@@ -218,7 +223,7 @@ def _put(totals: dict[Deferred, Tensor], handle: Deferred, number: int, groups: 
 
 
 def _key(coder: Coder) -> tuple[Any, ...]:
-    """Return what a sum depends on, besides the values."""
+    """Return the cache key of a sum: everything except the values that affects its result."""
     request = coder.request
     codec = coder.codec.label if coder.codec else ""
     if coder.reads_numbers_only:

@@ -1,13 +1,11 @@
-"""How a cohort's gradients are computed: by joined batches where the objective allows it, else worker by worker.
+"""Gradient computation for a cohort of stacked workers: on concatenated batches if possible, otherwise per worker.
 
-* Where the loss of joined batches is the mean of their losses (:attr:`Objective.joins`) and only a sum is wanted, the
-  sum of the gradients of workers that hold the same parameters is the gradient of their summed loss: one ordinary
-  backward pass over the joined batches of a chunk of workers.
-* Gradients of their own come from one backward pass each, as on the engine ``inline``, and, where the objective can be
-  vectorised and a pass is so small that starting it would take most of the time, from ``torch.func.vmap`` over a chunk
-  of workers.
+* If batches can be concatenated (:attr:`Objective.joins`) and only the sum is needed, workers with identical parameters
+share one ordinary backward pass over their concatenated batches, a chunk of workers at a time.
+* Per-worker gradients take one backward pass each, as on the ``inline`` engine. If the objective is vectorizable and a
+pass is small enough for overhead to dominate, ``torch.func.vmap`` computes a chunk of workers at once.
 
-Chunks are chosen by what a worker's forward pass keeps for its backward pass, which is measured once.
+Chunk sizes follow from the activation memory of one worker's forward pass, which is measured once.
 """
 
 from __future__ import annotations
@@ -24,18 +22,18 @@ from simdist.errors import RunError
 from simdist.program import MeshShape
 from simdist.program.objective import MicroBatch, Objective, Params
 
-#: Bytes that one joined backward pass may keep. More makes nothing faster: matrices are large enough long before.
+#: Activation budget in bytes for one concatenated backward pass. Matmuls reach full speed well below it.
 JOINED_BYTES = 128 * 2**20
-#: Bytes of one chunk of workers' own gradients. For a decoder of a million parameters and 128 tokens a worker, vmap
-#: over 8 took 0.91 of the time of a pass for each; for 1,024 tokens vmap over any number took a seventh more, or worse.
+#: Memory budget in bytes for one vmap chunk. For a 1M-parameter decoder with 128 tokens per worker, vmap over 8 workers
+#: took 0.91 times as long as separate passes. With 1,024 tokens it was at least 1/7 slower at every chunk size.
 VMAP_BYTES = 128 * 2**20
 
 
 class Sizes:
-    """How many workers' gradients are computed at a time.
+    """The policy for how many workers' gradients are computed at a time.
 
     Args:
-        chunk: the number that the user asked for; None: chosen by bytes.
+        chunk: A fixed number of workers, or None to derive it from a memory budget.
     """
 
     def __init__(self, chunk: int | None = None) -> None:
@@ -43,56 +41,56 @@ class Sizes:
         self._kept: dict[tuple[Any, ...], int] = {}
 
     def kept(self, objective: Objective, params: Params, micro: MicroBatch) -> int:
-        """Return the bytes that a forward pass keeps for its backward pass, without the parameters.
+        """Return the bytes that a forward pass saves for backward, excluding parameters.
 
-        Measured for the first batch of its form: all workers of a cohort have batches of one form.
+        The result is cached by batch shapes and dtypes, which are the same for all workers of a cohort.
         """
-        form = tuple((x.shape, x.dtype) for x in tree_leaves(micro.data) if isinstance(x, Tensor))
-        if form not in self._kept:
+        signature = tuple((x.shape, x.dtype) for x in tree_leaves(micro.data) if isinstance(x, Tensor))
+        if signature not in self._kept:
             leaves = leaves_of(objective, params)
-            own = {x.untyped_storage().data_ptr() for x in leaves.values()}
-            found: dict[int, int] = {}
+            param_storages = {x.untyped_storage().data_ptr() for x in leaves.values()}
+            saved: dict[int, int] = {}
 
             def note(x: Tensor) -> Tensor:
                 storage = x.untyped_storage()
-                if storage.data_ptr() not in own:
-                    found[storage.data_ptr()] = storage.nbytes()
+                if storage.data_ptr() not in param_storages:
+                    saved[storage.data_ptr()] = storage.nbytes()
                 return x
 
-            # the loss lives until all is counted, so that no address is used twice
+            # Keep the loss alive until counting is done, so that no storage address is reused.
             with objective.around(micro.draw), torch.autograd.graph.saved_tensors_hooks(note, lambda x: x):
                 value = objective.run(leaves, {}, micro)
-            self._kept[form] = sum(found.values())
+            self._kept[signature] = sum(saved.values())
             del value
-        return self._kept[form]
+        return self._kept[signature]
 
     def joined(self, kept: int) -> int:
-        """Return how many workers' batches are joined in one pass."""
+        """Return the number of workers whose batches are concatenated in one pass."""
         return self.chunk or max(1, JOINED_BYTES // max(1, kept))
 
     def apart(self, kept: int, params: Params) -> int:
-        """Return how many workers' own gradients are computed by one ``vmap``: one is a pass without it."""
+        """Return the number of workers per ``vmap`` call. One means a plain pass without ``vmap``."""
         size = sum(x.numel() * x.element_size() for x in params.values())
-        # gradients, the same packed for the wire, and what an encoder makes of them
+        # Three copies: the gradients, their packed buffer and the encoder's output.
         return self.chunk or max(1, VMAP_BYTES // (kept + 3 * size))
 
 
 class Chunk(NamedTuple):
-    """Some workers' gradients, each ``[count, ...]``, and their losses ``[count, ...]``, or the sums of them all."""
+    """Gradients and losses for a chunk of workers: either per worker, ``[count, ...]``, or summed over the chunk."""
 
     gradients: Params
     losses: Tensor
 
 
 class WorkerGradients:
-    """Computes the gradients of some workers of a cohort.
+    """Gradient computation for subsets of a cohort's workers.
 
     Args:
-        params: ``[R or 1, F or 1, ...]``.
-        buffers: of every worker, likewise.
+        params: Full parameters, ``[R or 1, F or 1, ...]``.
+        buffers: Model buffers, with the same leading axes.
 
     Attributes:
-        after: workers' buffers after their passes, as far as these have been run.
+        after: Updated model buffers of the workers whose passes have run.
     """
 
     def __init__(self, mesh: MeshShape, objective: Objective, params: Params, buffers: Params, sizes: Sizes) -> None:
@@ -105,37 +103,37 @@ class WorkerGradients:
 
     @property
     def dtype(self) -> torch.dtype:
-        """Number format of the gradients."""
+        """The dtype of the gradients."""
         return self.objective.accumulates or next(iter(self._params.values())).dtype
 
     def agree(self, axis: str) -> bool:
-        """Whether all members of a group along ``axis`` hold the same parameters."""
+        """Return whether all ranks of each group along ``axis`` have identical parameters."""
         return all(
             (axis == "replicas" or x.shape[1] == 1) and (axis == "shards" or x.shape[0] == 1)
             for x in self._params.values()
         )
 
     def joined(self, workers: Sequence[int]) -> Chunk:
-        """Return the sums over workers that hold the same parameters; only where the objective joins."""
+        """Return the summed gradients and loss of workers with identical parameters, by concatenating batches."""
         assert self.objective.joins
-        assert not self._buffers, "batches that change buffers are never joined"
+        assert not self._buffers, "batches cannot be concatenated if the model updates buffers"
         params = self._at_worker(self._params, workers[0])
         total: Params = {}
         losses = []
         for first in range(0, len(workers), step := self._sizes.joined(self._kept(workers[0]))):
             members = workers[first : first + step]
-            for number, micro in enumerate(self._joined_batches(members)):
+            for micro_index, micro in enumerate(self._joined_batches(members)):
                 if self.objective.audited:
-                    self._audit(params, members, number, micro)
-                # each worker's loss is a mean over its examples, and all have as many
-                found = passed(self.objective, params, {}, micro, len(members))
-                losses.append(wide(found.loss))
-                for name, grad in found.gradients.items():
+                    self._verify_joined_loss(params, members, micro_index, micro)
+                # Each worker's loss is a mean over its examples, and all workers have equal batch sizes.
+                result = passed(self.objective, params, {}, micro, len(members))
+                losses.append(wide(result.loss))
+                for name, grad in result.gradients.items():
                     add(total, name, grad, self.objective)
         return Chunk(complete(total, self.objective, params), told(summed(losses), total, self.objective))
 
     def apart(self, workers: Sequence[int]) -> Iterator[Chunk]:
-        """Yield the workers' own, a chunk at a time, in order."""
+        """Yield per-worker gradients in order, one chunk at a time."""
         step = 1
         if self.objective.vectorises:
             kept = self._kept(workers[0])
@@ -146,33 +144,33 @@ class WorkerGradients:
 
     def _single(self, worker: int) -> Chunk:
         params, buffers = (self._at_worker(values, worker) for values in (self._params, self._buffers))
-        found = backward(self.objective, params, buffers, worker)
-        self.after[worker] = found.buffers
-        gradients = {name: x.unsqueeze(0) for name, x in found.gradients.items()}
-        return Chunk(gradients, found.loss.unsqueeze(0))
+        result = backward(self.objective, params, buffers, worker)
+        self.after[worker] = result.buffers
+        gradients = {name: x.unsqueeze(0) for name, x in result.gradients.items()}
+        return Chunk(gradients, result.loss.unsqueeze(0))
 
     def _by_vmap(self, workers: Sequence[int]) -> Chunk:
-        own = {name: x.shape[0] * x.shape[1] > 1 for name, x in self._params.items()}
+        per_worker = {name: x.shape[0] * x.shape[1] > 1 for name, x in self._params.items()}
         params = {
-            name: torch.stack([self._at(x, worker) for worker in workers]) if own[name] else x[0, 0]
+            name: torch.stack([self._at(x, worker) for worker in workers]) if per_worker[name] else x[0, 0]
             for name, x in self._params.items()
         }
-        wanted = {name: x for name, x in params.items() if self.objective.differentiates(name)}
-        fixed = {name: x for name, x in params.items() if name not in wanted}
-        dims = [{name: 0 if own[name] else None for name in part} for part in (wanted, fixed)]
+        trainable = {name: x for name, x in params.items() if self.objective.differentiates(name)}
+        frozen = {name: x for name, x in params.items() if name not in trainable}
+        dims = [{name: 0 if per_worker[name] else None for name in part} for part in (trainable, frozen)]
 
-        def loss(wanted: Params, fixed: Params, data: tuple[Tensor, ...]) -> Tensor:
-            # nothing is drawn where passes are vectorised, so that any worker's key will do
-            value, _ = self.objective.run({**wanted, **fixed}, {}, MicroBatch(data, batches[0][0].draw))
+        def loss(trainable: Params, frozen: Params, data: tuple[Tensor, ...]) -> Tensor:
+            # Vectorized passes use no random numbers, so any worker's RNG key works.
+            value, _ = self.objective.run({**trainable, **frozen}, {}, MicroBatch(data, batches[0][0].draw))
             return divided(value, self.objective)
 
         batches = [self.objective.batches(worker) for worker in workers]
-        one = torch.func.vmap(torch.func.grad_and_value(loss), in_dims=(*dims, 0))
+        grad_and_loss = torch.func.vmap(torch.func.grad_and_value(loss), in_dims=(*dims, 0))
         total: Params = {}
         losses = []
         for micros in zip(*batches, strict=True):
             data = tuple(torch.stack(parts) for parts in zip(*(micro.data for micro in micros), strict=True))
-            gradients, values = one(wanted, fixed, data)
+            gradients, values = grad_and_loss(trainable, frozen, data)
             losses.append(wide(values))
             for name, grad in gradients.items():
                 add(total, name, grad, self.objective)
@@ -182,27 +180,27 @@ class WorkerGradients:
         with self.objective.around(micro.draw):
             return self.objective.run(params, {}, micro)[0]
 
-    def _audit(self, params: Params, workers: Sequence[int], number: int, joined: MicroBatch) -> None:
-        """Hold the loss of workers' joined micro-batches of one number against their own losses.
+    def _verify_joined_loss(self, params: Params, workers: Sequence[int], number: int, joined: MicroBatch) -> None:
+        """Verify that the loss of a concatenated micro-batch equals the mean of the workers' individual losses.
 
         Raises:
-            RunError: when they do not have that mean, although somebody said so.
+            RunError: If it does not, although the workload declares ``joins``.
         """
         with torch.no_grad():
-            own = [self._loss(params, self.objective.batches(worker)[number]).double() for worker in workers]
-            together = self._loss(params, joined)
-        mean, got = torch.stack(own).mean(), together.double()
-        # rounding of sums of some thousand terms, far below what a mask or another weighting makes
-        tolerance = {torch.float64: 1e-10, torch.float32: 3e-5}.get(together.dtype, 3e-2)
+            losses = [self._loss(params, self.objective.batches(worker)[number]).double() for worker in workers]
+            joined_loss = self._loss(params, joined)
+        mean, got = torch.stack(losses).mean(), joined_loss.double()
+        # Covers rounding in sums of a few thousand terms, far below the effect of masking or reweighting.
+        tolerance = {torch.float64: 1e-10, torch.float32: 3e-5}.get(joined_loss.dtype, 3e-2)
         if torch.isfinite(mean) and not torch.isclose(got, mean, rtol=tolerance, atol=tolerance):
             raise RunError(
-                f"workload.joins says that the loss of joined batches is the mean of their losses, but {len(workers)} "
-                f"workers' losses have the mean {mean.item():.9g} and their joined batches the loss {got.item():.9g}; "
-                "write workload.joins: false, which differentiates every worker's loss by itself"
+                "workload.joins declares that the loss of concatenated batches is the mean of their losses, but the "
+                f"mean loss of {len(workers)} workers is {mean.item():.9g} and their concatenated batch gives "
+                f"{got.item():.9g}; set workload.joins: false to differentiate each worker's loss separately"
             )
 
     def _joined_batches(self, workers: Sequence[int]) -> Iterator[MicroBatch]:
-        """Yield each micro-batch of all workers as one."""
+        """Yield each micro-batch concatenated over ``workers``."""
         for micros in zip(*(self.objective.batches(worker) for worker in workers), strict=True):
             data = tree_map(lambda *parts: torch.cat(parts), *(micro.data for micro in micros))
             yield MicroBatch(data, micros[0].draw)

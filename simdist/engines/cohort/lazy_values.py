@@ -1,7 +1,7 @@
-"""Values of a cohort that exist only while a collective takes them: group by group, not all workers' at once.
+"""Lazy inputs to a cohort's collectives, materialized a few process groups at a time.
 
-Programs ask for many things in one wave. What each of many workers would send can be several times what they hold, so
-a :class:`Lazy` value is computed when its collective's turn comes, a few groups at a time.
+A program issues many requests at once, and the data that all workers send can be several times larger than their state.
+A :class:`Lazy` value is therefore computed in pieces, only when its collective executes.
 """
 
 from __future__ import annotations
@@ -14,34 +14,34 @@ from torch import Tensor
 
 T = TypeVar("T")
 
-#: Bytes of one piece. Pieces far larger than the processor's cache make nothing faster.
+#: Target size of one piece in bytes. Pieces much larger than the CPU cache are no faster.
 PIECE_BYTES = 64 * 2**20
 
 
 @dataclass(frozen=True, eq=False)
 class Lazy:
-    """``function(*operands)``, not computed yet; each operand is ``[R or 1, F or 1, ...]``."""
+    """An unevaluated call ``function(*operands)``. Each operand has shape ``[R or 1, F or 1, ...]``."""
 
     function: Callable[..., Tensor]
     operands: tuple[Tensor, ...]
 
     def whole(self) -> Tensor:
-        """Return the value, ``[R or 1, F or 1, ...]``."""
+        """Evaluate the whole value, ``[R or 1, F or 1, ...]``."""
         return self.function(*self.operands)
 
     def by_pieces(self, axis: int, use: Callable[[Tensor], T]) -> list[T]:
-        """Return what ``use`` makes of each piece of the value, cut along a leading axis, in order.
+        """Evaluate the value in pieces along the leading ``axis`` and return ``use(piece)`` for each, in order.
 
-        The first piece is one place of the axis; its size decides how many the others are.
+        The first piece covers one index of the axis, and its size in bytes determines the length of later pieces.
         """
-        found: list[T] = []
+        results: list[T] = []
         first, count, step = 0, max(x.shape[axis] for x in self.operands), 1
         while first < count:
-            here = min(step, count - first)
-            cut = [x.narrow(axis, first, here) if x.shape[axis] > 1 else x for x in self.operands]
-            piece = self.function(*cut)
-            first += here
-            step = max(1, PIECE_BYTES // max(1, piece.numel() * piece.element_size() // here))
-            found.append(use(piece))
-            del piece  # before the next one is made
-        return found
+            length = min(step, count - first)
+            operands = [x.narrow(axis, first, length) if x.shape[axis] > 1 else x for x in self.operands]
+            piece = self.function(*operands)
+            first += length
+            step = max(1, PIECE_BYTES // max(1, piece.numel() * piece.element_size() // length))
+            results.append(use(piece))
+            del piece  # Free it before computing the next piece.
+        return results

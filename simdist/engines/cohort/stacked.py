@@ -1,7 +1,7 @@
-"""The stacked engine: one coroutine stands for a whole cohort, whose tensors carry leading worker axes.
+"""The stacked engine, which runs a *cohort* of workers as one coroutine over tensors with leading worker axes.
 
-A tensor of the cohort is ``[R or 1, F or 1, ...]``: size one where all workers along that axis hold the same value, so
-that work which every worker would repeat is done once.
+A cohort tensor has shape ``[R or 1, F or 1, ...]`` for R replicas and F shards. An axis has size one if all workers
+along it hold the same value, so work that every worker would repeat is done only once.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ LEAD = {"replicas": 0, "shards": 1}
 
 
 class StackedResolver(Resolver):
-    """Values of collectives along the leading worker axes."""
+    """A resolver that executes collectives as tensor operations over the leading worker axes."""
 
     def __init__(self, mesh: MeshShape, wiring: Wiring) -> None:
         self.mesh = mesh
@@ -68,11 +68,11 @@ class StackedResolver(Resolver):
         return [tuple(answers)], in_phases(ops)
 
     def coder_for(self, request: Collective) -> Coder:
-        """Return what encodes a request in the step under way."""
+        """Return the :class:`Coder` for ``request`` in the current step."""
         return self.wiring.coder(request, self.step)
 
     def collective(self, request: Collective, coder: Coder) -> tuple[Tensor, Sent]:
-        """Return the answer and what one worker hands in."""
+        """Execute one collective and return its result and the size of one worker's payload."""
         if isinstance(request.tensor, Lazy):
             return self._by_pieces(request, request.tensor, coder)
         if request.axis.name == "workers":
@@ -80,16 +80,16 @@ class StackedResolver(Resolver):
         return self._along(LEAD[request.axis.name], request, coder)
 
     def _by_pieces(self, request: Collective, x: Lazy, coder: Coder) -> tuple[Tensor, Sent]:
-        """Carry a collective out for some of its groups at a time: they have nothing to do with each other."""
+        """Execute a collective on a lazy input, a few independent process groups at a time."""
         if request.axis.name == "workers":
             return self._over_workers(replace(request, tensor=x.whole()), coder)
         axis = LEAD[request.axis.name]
-        found = x.by_pieces(1 - axis, lambda piece: self._along(axis, replace(request, tensor=piece), coder))
-        answers = [answer for answer, _ in found]
-        return answers[0] if len(answers) == 1 else torch.cat(answers, 1 - axis), found[0][1]
+        results = x.by_pieces(1 - axis, lambda piece: self._along(axis, replace(request, tensor=piece), coder))
+        answers = [answer for answer, _ in results]
+        return answers[0] if len(answers) == 1 else torch.cat(answers, 1 - axis), results[0][1]
 
     def _along(self, axis: int, request: Collective, coder: Coder) -> tuple[Tensor, Sent]:
-        """Carry a collective out over the members that a leading axis counts."""
+        """Execute a collective over the ranks along one leading worker axis."""
         size = request.axis.size
         members = Members(range(size), 2, axis)
         x = request.tensor
@@ -103,9 +103,9 @@ class StackedResolver(Resolver):
             total = stacked_sum(contribution, axis) if contribution.shape[axis] > 1 else contribution * size
             return self._reduced(request, total.to(x.dtype), coder, axis), sent
         if isinstance(request, AllToAll):
-            cut = coder.slices(x, 2)
-            payload = coder.encode(cut, members, slices=1)
-            arrived = coder.decode(payload, cut.shape[3:], x.dtype, members).movedim(2, request.split_dim - 1)
+            slices = coder.slices(x, 2)
+            payload = coder.encode(slices, members, slices=1)
+            arrived = coder.decode(payload, slices.shape[3:], x.dtype, members).movedim(2, request.split_dim - 1)
             arrived = arrived.flatten(request.split_dim - 1, request.split_dim)
             answer = stacked_all_to_all(arrived, request.split_dim, request.concat_dim, size, axis)
             return answer, Sent.of(x, 2, payload_bytes(payload, copies(payload[0])))
@@ -124,7 +124,7 @@ class StackedResolver(Resolver):
         return coder.total(total, lead=2)
 
     def _over_workers(self, request: Collective, coder: Coder) -> tuple[Tensor, Sent]:
-        """Collectives over all workers: the two leading axes are treated as one."""
+        """Execute a collective over all workers by flattening the two leading axes."""
         x = request.tensor
         if isinstance(x, Deferred):
             if isinstance(request, Reduce) and x.own is None:
@@ -140,17 +140,17 @@ class StackedResolver(Resolver):
 
 
 def copies(x: Tensor) -> int:
-    """Count the workers' values that are stacked in a cohort tensor."""
+    """Return the number of per-worker values stored in a cohort tensor."""
     return x.shape[0] * x.shape[1]
 
 
 class StackedOps(WorkerOps):
-    """Local work of all workers of a cohort."""
+    """Local operations for all workers of a cohort at once."""
 
     def __init__(self, mesh: MeshShape, chunk: int | None) -> None:
         self.mesh = mesh
         self.sizes = Sizes(chunk)
-        #: where the cohort begins on each axis
+        #: Rank of the cohort's first worker on each axis.
         self.places = dict.fromkeys(("replicas", "shards", "workers"), 0)
 
     def each(self, make: Callable[[int], Tensor]) -> Tensor:
@@ -168,7 +168,7 @@ class StackedOps(WorkerOps):
         return {name: x[0, 0] for name, x in params.items()}
 
     def own_bytes(self, x: Tensor) -> int:
-        # a number without dimensions is every worker's own, such as a counter of steps
+        # A tensor without worker axes, such as a step counter, counts in full for every worker.
         return x.numel() // max(1, copies(x) if x.ndim >= 2 else 1) * x.element_size()
 
     def gradients(self, objective: Objective, params: Params, buffers: Params) -> DeferredGradients:
@@ -183,10 +183,10 @@ class StackedOps(WorkerOps):
     def _in_the_first(
         self, judge: Judge, params: Params, buffers: Params, batches: Sequence[Any], mine: Iterable[int]
     ) -> Tensor:
-        """Book losses on the cohort's first worker, zeros on the others, so that their sum is exact."""
-        found = judged(judge, self.plain(params), self.plain(buffers), batches, mine)
-        grid = found.new_zeros((self.mesh.replicas, self.mesh.shards, len(found)))
-        grid[0, 0] = found
+        """Evaluate the batches ``mine`` and assign their losses to the first worker, so that the sum is exact."""
+        losses = judged(judge, self.plain(params), self.plain(buffers), batches, mine)
+        grid = losses.new_zeros((self.mesh.replicas, self.mesh.shards, len(losses)))
+        grid[0, 0] = losses
         return grid
 
     def alone(self) -> WorkerOps:
@@ -197,7 +197,7 @@ class StackedOps(WorkerOps):
 
 
 def cohort(mesh: MeshShape, seed: int, chunk: int | None = None) -> Worker:
-    """Return the handle that stands for all workers of a mesh at once."""
+    """Return a :class:`Worker` handle that represents all workers of ``mesh`` at once."""
 
     def axis(name: str) -> Axis:
         size = mesh.size(name)
@@ -211,5 +211,5 @@ def cohort(mesh: MeshShape, seed: int, chunk: int | None = None) -> Worker:
 
 
 def refuse_share(x: Any, dim: int) -> Any:
-    """Stand in for ``share`` on an axis that has no leading axis of its own."""
+    """Reject ``share`` on the ``workers`` axis, which has no leading dimension of its own."""
     raise ProgramError("share() works on the axes 'replicas' and 'shards'; got axis 'workers'")

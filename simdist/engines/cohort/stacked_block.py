@@ -1,8 +1,8 @@
-"""A cohort that is one block of several: stacked workers here, more workers in other processes.
+"""A cohort of stacked workers that forms one block of a mesh spanning several processes.
 
-Collectives whose groups lie inside the block are done along the leading worker axes, as in
-:mod:`simdist.engines.cohort.stacked`. The others are taken apart into one request per local worker, go through
-:mod:`simdist.engines.block_collectives` like those of any block, and are stacked again.
+Collectives whose groups lie inside the block run over the leading worker axes, as in
+:mod:`simdist.engines.cohort.stacked`. All others are split into one request per local worker, executed by
+:mod:`simdist.engines.block_collectives`, and their results are stacked again.
 """
 
 from __future__ import annotations
@@ -32,10 +32,10 @@ from simdist.program.requests import AllGather, Broadcast, Collective, Reduce, R
 
 
 def part_of_mesh(mesh: MeshShape, block: range) -> MeshShape:
-    """Return the shape of a block's own piece of the mesh, which must be a rectangle.
+    """Return the shape of the rectangular submesh that ``block`` covers.
 
     Raises:
-        InputError: for a block that is neither whole replicas nor part of one.
+        InputError: If the block is neither a set of whole replicas nor part of a single replica.
     """
     first, last = block[0], block[-1]
     if first // mesh.shards == last // mesh.shards:
@@ -50,8 +50,8 @@ def part_of_mesh(mesh: MeshShape, block: range) -> MeshShape:
 
 
 @dataclass(frozen=True)
-class _Crossing:
-    """A collective that leaves the block, and how its answers are stacked again."""
+class _CrossBlockCollective:
+    """A collective that spans several blocks, with the leading shape needed to restack its results."""
 
     part: JointRequest
     request: Collective
@@ -59,7 +59,7 @@ class _Crossing:
 
 
 class StackedBlockResolver(Resolver):
-    """Values of one wave for a block whose workers are stacked."""
+    """A resolver for one block of stacked workers, which exchanges tensors with the other blocks."""
 
     def __init__(self, mesh: MeshShape, wiring: Wiring, exchange: Exchange) -> None:
         self.exchange = exchange
@@ -72,67 +72,69 @@ class StackedBlockResolver(Resolver):
     def resolve(self, waves: Sequence[Wave]) -> tuple[list[tuple[Any, ...]], StepOps]:
         (wave,) = waves
         self.inside.step = self.step
-        found: list[Any] = []
+        results: list[Any] = []
         ops: list[Sequence[CollectiveOp | ComputeOp | SleepOp]] = []
         for request in wave:
             if not isinstance(request, COLLECTIVES):
                 ops.append((describe_local(request),))
-                found.append(None)
+                results.append(None)
                 continue
             coder = self.inside.coder_for(request)
             if request.axis.size == self.shape.size(request.axis.name):
                 answer, sent = self.inside.collective(request, coder)
                 ops.append(coder.ops(sent))
-                found.append(answer)
+                results.append(answer)
             else:
-                crossing = self._leave(request, coder)
+                crossing = self._start_cross_block(request, coder)
                 ops.append(crossing.part.ops)
-                found.append(crossing)
-        parts = [answer.part for answer in found if isinstance(answer, _Crossing)]
+                results.append(crossing)
+        parts = [answer.part for answer in results if isinstance(answer, _CrossBlockCollective)]
         arrived = swap_parts(self.exchange, parts, self.topic(wave))
-        answers = [self._return(a, arrived) if isinstance(a, _Crossing) else a for a in found]
+        answers = [self._restack(a, arrived) if isinstance(a, _CrossBlockCollective) else a for a in results]
         return [tuple(answers)], in_phases(ops)
 
     def finish(self) -> None:
         self.exchange.meet(Topic(self.step, END))
 
-    def _leave(self, request: Collective, coder: Coder) -> _Crossing:
+    def _start_cross_block(self, request: Collective, coder: Coder) -> _CrossBlockCollective:
         x = request.tensor
         if isinstance(x, Deferred):
             if isinstance(request, (Reduce, ReduceScatter)) and x.own is None and not coder.order_shows:
-                return self._leave_summed(request, x, coder)
+                return self._start_cross_block_sum(request, x, coder)
             x = x.realize()
         if isinstance(x, Lazy):
             x = x.whole()
-        requests = [replace(request, tensor=self._mine(x, i)) for i in range(len(self.local))]
-        return _Crossing(self.groups.part(requests, coder), request, (x.shape[0], x.shape[1]))
+        requests = [replace(request, tensor=self._worker_slice(x, i)) for i in range(len(self.local))]
+        return _CrossBlockCollective(self.groups.part(requests, coder), request, (x.shape[0], x.shape[1]))
 
-    def _leave_summed(self, request: Reduce | ReduceScatter, x: Deferred, coder: Coder) -> _Crossing:
-        """Hand in the sum over the local members of each group as the first one's contribution, zeros as the others'.
+    def _start_cross_block_sum(
+        self, request: Reduce | ReduceScatter, x: Deferred, coder: Coder
+    ) -> _CrossBlockCollective:
+        """Start a cross-block reduction in which each group's first local rank contributes the local sum.
 
-        Each worker's value has already been through the codec where that loses anything.
+        The other local ranks contribute zeros. A lossy codec has already been applied to each worker's value.
         """
         total, sent = x.summed(request, self.inside.coder_for)
         r, f = total.shape[:2]
-        nothing = torch.zeros_like(total[0, 0])
+        zeros = torch.zeros_like(total[0, 0])
         requests = []
         for i in range(len(self.local)):
             row, column = divmod(i, self.shape.shards)
-            requests.append(replace(request, tensor=total[row, column] if row < r and column < f else nothing))
+            requests.append(replace(request, tensor=total[row, column] if row < r and column < f else zeros))
         part = self.groups.part(requests, replace(coder, codec=None))
         part.coder = coder
         part.book(sent)
-        return _Crossing(part, request, (self.shape.replicas, self.shape.shards))
+        return _CrossBlockCollective(part, request, (self.shape.replicas, self.shape.shards))
 
-    def _mine(self, x: Tensor, i: int) -> Tensor:
+    def _worker_slice(self, x: Tensor, i: int) -> Tensor:
         row, column = divmod(i, self.shape.shards)
         return x[row if x.shape[0] > 1 else 0, column if x.shape[1] > 1 else 0]
 
-    def _return(self, crossing: _Crossing, arrived: dict[int, Iterator[Tensor]]) -> Tensor:
+    def _restack(self, crossing: _CrossBlockCollective, arrived: dict[int, Iterator[Tensor]]) -> Tensor:
         answers = crossing.part.answers(arrived)
         kept = [self.shape.replicas, self.shape.shards]
         if isinstance(crossing.request, (Reduce, AllGather, Broadcast)):
-            # all members of a group receive the same; other axes keep what they had
+            # All ranks of a group receive the same result; the other axis keeps its input size.
             shared = [LEAD[crossing.request.axis.name]] if crossing.request.axis.name in LEAD else [0, 1]
             kept = [1 if axis in shared or crossing.lead[axis] == 1 else kept[axis] for axis in (0, 1)]
         rows = [torch.stack([answers[r * self.shape.shards + f] for f in range(kept[1])]) for r in range(kept[0])]
@@ -140,7 +142,7 @@ class StackedBlockResolver(Resolver):
 
 
 class StackedBlockOps(StackedOps):
-    """Local work of the workers of one block of a larger mesh."""
+    """Local operations for the stacked workers of one block of a larger mesh."""
 
     def __init__(self, mesh: MeshShape, block: range, chunk: int | None) -> None:
         super().__init__(part_of_mesh(mesh, block), chunk)
@@ -152,20 +154,20 @@ class StackedBlockOps(StackedOps):
         return super().each(lambda worker: make(self.first + worker))
 
     def gradients(self, objective: Objective, params: Params, buffers: Params) -> DeferredGradients:
-        own = replace(objective, batches=lambda worker: objective.batches(self.first + worker))
-        return super().gradients(own, params, buffers)
+        local_objective = replace(objective, batches=lambda worker: objective.batches(self.first + worker))
+        return super().gradients(local_objective, params, buffers)
 
     def evaluate(self, judge: Judge, params: Params, buffers: Params, batches: Sequence[Any]) -> Tensor:
-        mine = range(self.first, self.first + self.mesh.workers)
-        places = (place for place in range(len(batches)) if place % self.count in mine)
-        return self._in_the_first(judge, params, buffers, batches, places)
+        local_workers = range(self.first, self.first + self.mesh.workers)
+        indices = (i for i in range(len(batches)) if i % self.count in local_workers)
+        return self._in_the_first(judge, params, buffers, batches, indices)
 
 
 def block_cohort(mesh: MeshShape, block: range, seed: int, chunk: int | None = None) -> Worker:
-    """Return the handle that stands for all workers of one block.
+    """Return a :class:`Worker` handle that represents all workers of one block.
 
     Raises:
-        InputError: when the block is no rectangle of the mesh.
+        InputError: If the block is not a rectangular submesh.
     """
     shape = part_of_mesh(mesh, block)
 
@@ -173,16 +175,17 @@ def block_cohort(mesh: MeshShape, block: range, seed: int, chunk: int | None = N
         size = mesh.size(name)
         if name == "workers":
             return Axis(name, size, None, refuse_share)
-        lead, first, here = LEAD[name], mesh.place(name, block[0]), shape.size(name)
+        lead, first, local_size = LEAD[name], mesh.place(name, block[0]), shape.size(name)
 
         def take(x: Any, dim: int) -> Any:
             if x.shape[lead] == 1:
-                return stacked_chunks(x, dim, size, lead).narrow(lead, first, here)
-            # every local member holds a value of its own and keeps its own chunk of it
-            own = [
-                stacked_chunks(x.narrow(lead, i, 1), dim, size, lead).narrow(lead, first + i, 1) for i in range(here)
+                return stacked_chunks(x, dim, size, lead).narrow(lead, first, local_size)
+            # Each local rank has a different value and keeps its own chunk of it.
+            chunks = [
+                stacked_chunks(x.narrow(lead, i, 1), dim, size, lead).narrow(lead, first + i, 1)
+                for i in range(local_size)
             ]
-            return torch.cat(own, lead)
+            return torch.cat(chunks, lead)
 
         return Axis(name, size, None, take)
 

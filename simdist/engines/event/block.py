@@ -1,8 +1,9 @@
-"""A block of workers that talk at different times: one coroutine each, resumed one by one when the clock says so.
+"""A block of asynchronous workers, each a coroutine that is resumed in simulated-time order.
 
-Tensors stay in the block that made them. What leaves is a *parcel*, an opaque handle on an encoded payload, and a
-descriptor for the clock; what comes back are the parcels that a worker's requests are answered with. In one process a
-parcel is the payload itself; between Ray actors it is an object reference, so tensors do not pass through the driver.
+Tensors stay in the block that created them. For each transfer the block returns a descriptor for the timing simulation
+and a *parcel*, an opaque reference to the encoded payload. The event loop later passes that reference to the receiving
+workers. In a single process the reference is the payload itself; between Ray actors it is an object reference, so
+tensors never pass through the driver.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ from simdist.program.transfer_labels import label_of
 
 @dataclass(frozen=True)
 class Mail:
-    """The answer to a receive: whose message, and the parcel that holds it."""
+    """The delivery for a receive request: the sender and a reference to the message."""
 
     source: int
     parcel: Any
@@ -43,9 +44,13 @@ class Mail:
 
 @dataclass(frozen=True)
 class Meeting:
-    """The answer to a collective: all members' parcels, and which workers these are, in member order.
+    """The delivery for a collective request: the inputs of all ranks in the group.
 
-    ``turn`` counts the collectives before it on its axis. ``step`` is its first member's.
+    Attributes:
+        turn: Number of earlier collectives on this axis.
+        parcels: Payload references, in rank order.
+        members: Worker indices, in rank order.
+        step: The current step of the group's first rank.
     """
 
     axis: str
@@ -60,13 +65,13 @@ Delivery = Mail | Meeting | None
 
 @dataclass(frozen=True)
 class Asked:
-    """What a worker did when it was resumed.
+    """The output of a worker between being resumed and suspending again.
 
     Attributes:
-        ops: descriptors of its next wave; None when its program has ended.
-        parcels: per item a handle on what it hands in (sends, collectives), else None.
-        reports: of the steps that it has ended since it last suspended.
-        observed: diagnostic rows noted since then.
+        ops: Descriptors of the worker's next requests, or None if its program has finished.
+        parcels: A payload reference for each send or collective request, and None for other requests.
+        reports: Reports of the steps that the worker completed.
+        observed: Diagnostic rows that the worker recorded.
     """
 
     worker: int
@@ -81,12 +86,12 @@ Wrap = Callable[[Any], Any]
 
 @dataclass(frozen=True)
 class Script:
-    """What a block runs.
+    """The specification of the program that an event-driven block runs.
 
     Attributes:
-        program: every worker's.
-        steps: of the run.
-        timeless: whether no value may depend on time.
+        program: The program of every worker.
+        steps: Total number of steps in the run.
+        timeless: Whether results must be independent of simulated time.
     """
 
     program: Program
@@ -94,23 +99,23 @@ class Script:
     timeless: bool
 
 
-class _Life:
-    """One worker under way: its state after its last step, and the answers that it has had since.
+class _WorkerRunner:
+    """A running worker: its state after the last completed step and the request results received since.
 
-    From these its coroutine can be had again, to the bit.
+    Replaying these results from that state reconstructs the coroutine exactly.
     """
 
     def __init__(self, script: Script, worker: Worker) -> None:
         self.script = script
         self.worker = worker
-        self.state: Any = _begun(script.program, worker)
+        self.state: Any = _initial_state(script.program, worker)
         self._versions: list[int] = []
         self.step = 0
         self.since: list[tuple[Any, ...]] = []
         self.sent = 0
         self.reports: list[Reported] = []
         self.wave: Wave = ()
-        #: the full parameters at the end, from a worker that has them
+        #: The final full parameters, if this worker provides them.
         self.params: dict[str, Tensor] | None = None
         self.ended = False
         self.coroutine = self._run()
@@ -118,7 +123,7 @@ class _Life:
     async def _run(self) -> None:
         program, steps = self.script.program, self.script.steps
         while not program.over(self.worker, self.state, self.step, steps):
-            # a checkpoint may fall into the step, and needs the state as it was before
+            # A checkpoint can be taken mid-step and needs the unmodified state from before the step.
             self._versions = [x._version for x in tensors_of(self.state)]
             self.state, report = await program.step(self.worker, copied(self.state), self.step + 1)
             self._versions = []
@@ -128,7 +133,7 @@ class _Life:
         self.params = await program.parameters(self.worker, self.state)
 
     def go_on(self, answers: tuple[Any, ...] | None) -> None:
-        """Run to the next wave, or to the end."""
+        """Resume the coroutine until it issues its next wave or finishes."""
         if answers is not None:
             self.since.append(answers)
         try:
@@ -138,13 +143,13 @@ class _Life:
             self.wave, self.ended = (), True
 
     def plain_state(self) -> Any:
-        """Return the state after the last step; raise ProgramError if the step under way has written to it."""
+        """Return the last completed step's state as plain data, checking that it was not modified in place."""
         if any(x._version != version for x, version in zip(tensors_of(self.state), self._versions, strict=False)):
-            raise ProgramError("a step has changed its state in place; expected new tensors: write x + y, not x += y")
+            raise ProgramError("a step modified its state in place; expected new tensors: write x + y, not x += y")
         return to_plain(self.state)
 
     def go_back_to(self, saved: SavedWorker) -> None:
-        """Be where a worker was when it was saved: waiting for the answers to a wave, or at its end."""
+        """Restore a saved worker by replaying its current step up to the point at which it was saved."""
         self.state = from_plain(self.state, saved.state)
         self.step = saved.step
         for answers in (None, *saved.since):
@@ -154,10 +159,11 @@ class _Life:
 
 
 class EventBlock:
-    """Holds and resumes the coroutines of some workers.
+    """A set of worker coroutines that the event loop resumes individually.
 
     Args:
-        wrap: turns a payload into a parcel; ``unwrap`` is its inverse.
+        wrap: Converts a payload to a reference that can leave the block.
+        unwrap: The inverse of ``wrap``.
     """
 
     def __init__(
@@ -172,58 +178,60 @@ class EventBlock:
         self._wrap = wrap
         self._unwrap = unwrap
         self._timeless = script.timeless
-        self._lives = {worker.index: _Life(script, worker) for worker in workers if worker.index is not None}
+        self._runners = {worker.index: _WorkerRunner(script, worker) for worker in workers if worker.index is not None}
         self._met: dict[tuple[str, int, int], tuple[list[Tensor], int]] = {}
 
     def resume(self, deliveries: Mapping[int, tuple[Delivery, ...] | None]) -> list[Asked]:
-        """Resume workers with their answers (None: for the first time) and return what each asks next."""
+        """Resume workers with their deliveries (None to start a worker) and return their next requests."""
         return [self._resume(worker, answers) for worker, answers in deliveries.items()]
 
     def close(self) -> None:
-        for life in self._lives.values():
-            life.coroutine.close()
+        for runner in self._runners.values():
+            runner.coroutine.close()
 
     def _resume(self, index: int, deliveries: tuple[Delivery, ...] | None) -> Asked:
-        life = self._lives[index]
+        runner = self._runners[index]
         answers = None
         if deliveries is not None:
-            pairs = zip(life.wave, deliveries, strict=True)
+            pairs = zip(runner.wave, deliveries, strict=True)
             answers = tuple(self._answer(index, request, delivery) for request, delivery in pairs)
         try:
-            life.go_on(answers)
+            runner.go_on(answers)
         except SimdistError:
             raise
-        except Exception as error:  # whatever a user's program raises
+        except Exception as error:  # User programs can raise anything.
             text = str(error).strip().partition("\n")[0]
             raise ProgramError(f"worker {index} raised {type(error).__name__}: {text}") from error
-        reports, life.reports = tuple(life.reports), []
-        if life.ended:
-            return Asked(index, None, (), reports, self._observed(life.worker))
-        handed = [self._hand_in(life, request) for request in life.wave]
-        ops = tuple(op for op, _ in handed)
-        return Asked(index, ops, tuple(parcel for _, parcel in handed), reports, self._observed(life.worker))
+        reports, runner.reports = tuple(runner.reports), []
+        if runner.ended:
+            return Asked(index, None, (), reports, self._take_observations(runner.worker))
+        submitted = [self._submit(runner, request) for request in runner.wave]
+        ops = tuple(op for op, _ in submitted)
+        return Asked(
+            index, ops, tuple(parcel for _, parcel in submitted), reports, self._take_observations(runner.worker)
+        )
 
     @staticmethod
-    def _observed(worker: Worker) -> list[dict[str, Any]]:
-        found = [{name: scalar(value) for name, value in row.items()} for row in worker.observations]
+    def _take_observations(worker: Worker) -> list[dict[str, Any]]:
+        rows = [{name: scalar(value) for name, value in row.items()} for row in worker.observations]
         worker.observations.clear()
-        return found
+        return rows
 
-    # -- what travels -------------------------------------------------------------------------------------------------
+    # -- payloads -----------------------------------------------------------------------------------------------------
 
-    def _hand_in(self, life: _Life, request: Request) -> tuple[Any, Any]:
-        """Return a request's descriptor and parcel."""
-        index = life.worker.index
+    def _submit(self, runner: _WorkerRunner, request: Request) -> tuple[Any, Any]:
+        """Return the descriptor and the payload reference for a request."""
+        index = runner.worker.index
         assert index is not None
         if isinstance(request, COLLECTIVES):
-            joint = _joint([request], [index], self._wiring.coder(request, 0), request.axis.size)
+            joint = _start_collective([request], [index], self._wiring.coder(request, 0), request.axis.size)
             op, *second = joint.ops or [describe_free(request)]
             return replace(op, then=second[0]) if second else op, self._wrap(request.tensor)
         if isinstance(request, Send):
             codec, x = self._wiring.codec(request.label), request.tensor.detach()
-            life.sent += 1
-            key = (index, life.sent)
-            # a copy: the sender may go on at once and change its tensor in place
+            runner.sent += 1
+            key = (index, runner.sent)
+            # Copy, because the sender may continue immediately and modify its tensor in place.
             payload = (x.clone(),) if codec is None else encode(codec, x.clone(), 0, self._noise(codec, *key))
             label = request.label
             letter = Letter(payload, label.purpose, label.wire, x.shape, x.dtype, key, request.tag, request.note)
@@ -231,9 +239,9 @@ class EventBlock:
         if isinstance(request, Receive):
             if self._timeless and (request.source is None or request.tag is None):
                 raise ProgramError(
-                    f"worker {index} asks for a message by receive(source={request.source!r}, tag={request.tag!r}); "
-                    "None takes whatever comes first, which depends on time. Expected both as they are sent (tag='' "
-                    "for none), or a schedule with timeless = False"
+                    f"worker {index} called receive(source={request.source!r}, tag={request.tag!r}); None matches the "
+                    "first message to arrive, which depends on timing. Expected the source and tag of the send "
+                    "(tag='' if it has none), or a schedule with timeless = False"
                 )
             return ReceiveOp(request.source, request.tag), None
         return describe_local(request), None
@@ -241,96 +249,96 @@ class EventBlock:
     def _answer(self, worker: int, request: Request, delivery: Delivery) -> Any:
         if isinstance(delivery, Mail):
             letter: Letter = self._unwrap(delivery.parcel)
-            return Message(delivery.source, letter.tag, self._opened(letter), letter.note)
+            return Message(delivery.source, letter.tag, self._decode_message(letter), letter.note)
         if isinstance(delivery, Meeting):
             assert isinstance(request, COLLECTIVES)
             key = (delivery.axis, delivery.members[0], delivery.turn)
             if key not in self._met:
                 tensors = [self._unwrap(parcel) for parcel in delivery.parcels]
                 members = [replace(request, tensor=tensor) for tensor in tensors]
-                # noise as in lock step, where workers have their steps in common
+                # Key the codec noise by step where possible, to match the lockstep engines.
                 coder = self._wiring.coder(request, delivery.step if self._timeless else delivery.turn)
-                joint = _joint(members, delivery.members, coder, request.axis.size)
+                joint = _start_collective(members, delivery.members, coder, request.axis.size)
                 self._met[key] = joint.answers({}), 0
             values, taken = self._met.pop(key)
-            if taken + 1 < sum(member in self._lives for member in delivery.members):
+            if taken + 1 < sum(member in self._runners for member in delivery.members):
                 self._met[key] = values, taken + 1
             return values[delivery.members.index(worker)]
         return None
 
-    def _opened(self, letter: Letter) -> Tensor:
+    def _decode_message(self, letter: Letter) -> Tensor:
         codec = self._wiring.codec(label_of(letter.purpose, "", letter.wire))
         if codec is None:
             return letter.payload[0]
         return decode(codec, letter.payload, letter.shape, letter.dtype, self._noise(codec, *letter.key))
 
     def _noise(self, codec: Codec, worker: int, number: int) -> Noise:
-        """Begin the noise of a worker's n-th message."""
+        """Return a fresh noise stream for message ``number`` of ``worker``."""
         if codec.random == "no":
             return silent
         generator = stream(self._wiring.seed, "wire/message", worker, number)
         return lambda shape: torch.rand(tuple(shape), generator=generator)
 
     def state(self, worker: int) -> Any:
-        """Return what a worker held after its last step."""
-        return self._lives[worker].state
+        """Return a worker's state after its last completed step."""
+        return self._runners[worker].state
 
     def parameters(self) -> dict[str, Tensor] | None:
-        """Return the final parameters, if they are one of these workers'."""
-        return next((life.params for life in self._lives.values() if life.params is not None), None)
+        """Return the final parameters if a worker in this block provides them, otherwise None."""
+        return next((runner.params for runner in self._runners.values() if runner.params is not None), None)
 
     # -- checkpoints --------------------------------------------------------------------------------------------------
 
     def save(self, parcels: Parcels) -> bytes:
-        """Return where these workers are, and what they have sent that is under way.
+        """Serialize this block's workers and the in-flight payloads that they sent.
 
         Raises:
-            ProgramError: for a state or an answer that is no plain data.
+            ProgramError: If a state or a request result cannot be converted to plain data.
         """
         workers = [
-            SavedWorker(index, life.step, life.plain_state(), life.since, life.sent)
-            for index, life in self._lives.items()
+            SavedWorker(index, runner.step, runner.plain_state(), runner.since, runner.sent)
+            for index, runner in self._runners.items()
         ]
-        mine = {place: self._unwrap(parcel) for place, parcel in parcels.items() if place.worker in self._lives}
-        return SavedEvents(workers, mine).to_bytes()
+        in_flight = {place: self._unwrap(parcel) for place, parcel in parcels.items() if place.worker in self._runners}
+        return SavedEvents(workers, in_flight).to_bytes()
 
     def restore(self, blocks: Sequence[bytes]) -> Parcels:
-        """Go on from saved workers, and return the parcels of what they had sent that was under way.
+        """Restore this block's workers and return references to their in-flight payloads.
 
         Raises:
-            InputError: when they are not these workers of this program.
+            InputError: If the checkpoint belongs to different workers or a different program.
         """
         saved = [SavedEvents.from_bytes(data) for data in blocks]
-        found = {one.worker: one for block in saved for one in block.workers}
-        for index, life in self._lives.items():
-            if index not in found:
-                raise InputError(f"the checkpoint lacks worker {index}: it belongs elsewhere")
+        by_index = {worker.worker: worker for block in saved for worker in block.workers}
+        for index, runner in self._runners.items():
+            if index not in by_index:
+                raise InputError(f"the checkpoint lacks worker {index}: it belongs to a different run")
             try:
-                life.go_back_to(found[index])
+                runner.go_back_to(by_index[index])
             except ProgramError as error:
                 raise InputError(f"the checkpoint does not fit this program: {error}") from error
-        letters = {place: x for block in saved for place, x in block.letters.items() if place.worker in self._lives}
+        letters = {place: x for block in saved for place, x in block.letters.items() if place.worker in self._runners}
         return {place: self._wrap(letter) for place, letter in letters.items()}
 
 
-def _begun(program: Program, worker: Worker) -> Any:
-    """Return a worker's state before the first step."""
-    beginning: Coroutine[Any, Any, Any] = program.start(worker)
+def _initial_state(program: Program, worker: Worker) -> Any:
+    """Run ``program.start``, which must not issue requests, and return the worker's initial state."""
+    coroutine: Coroutine[Any, Any, Any] = program.start(worker)
     try:
         with contained(ProgramError):
-            wave = beginning.send(None)
+            wave = coroutine.send(None)
     except StopIteration as stop:
         return stop.value
     finally:
-        beginning.close()
+        coroutine.close()
     raise ProgramError(
-        f"a program's start() asked for {'; '.join(map(words, wave))}, where workers do not all ask for the same; "
+        f"a program's start() requested {'; '.join(map(words, wave))}, which a non-uniform schedule does not allow; "
         "expected the first request in step 1"
     )
 
 
-def _joint(requests: Sequence[Any], workers: Sequence[int], coder: Coder, size: int) -> JointRequest:
-    """Begin a collective of which this block knows all members, or just one, to see what it encodes."""
+def _start_collective(requests: Sequence[Any], workers: Sequence[int], coder: Coder, size: int) -> JointRequest:
+    """Start a collective from all ranks' requests, or from a single request to obtain only its descriptors."""
     members = range(len(requests))
     group = Group(range(size), members, [members], 0)
     joint: JointRequest = PARTS[type(requests[0])](requests, workers, [group], lambda number, place: place, coder)
@@ -338,5 +346,5 @@ def _joint(requests: Sequence[Any], workers: Sequence[int], coder: Coder, size: 
 
 
 def block_of(script: Script, mesh: MeshShape, workers: range, wiring: Wiring, seed: int, *wrapping: Wrap) -> EventBlock:
-    """Return the block of some workers of a mesh."""
+    """Create an :class:`EventBlock` for a range of workers of ``mesh``."""
     return EventBlock(script, [inline_worker(mesh, index, seed) for index in workers], wiring, *wrapping)

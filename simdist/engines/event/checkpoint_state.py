@@ -1,8 +1,8 @@
-"""What workers that are never between two steps at once are, as bytes: their part of a checkpoint.
+"""Serialization of checkpoint state for asynchronous workers, which have no common step boundary.
 
-Each is its state after its own last step, and the answers that it has had since: its program, run from there with these
-answers, is where it was, to the bit. Beside that there is what they have sent and nobody has yet. As with
-:mod:`simdist.engines.checkpoint_state`, bytes are read as weights only.
+Each worker is saved as its state after its last completed step plus the request results received since. Replaying its
+program with those results restores it exactly. In-flight payloads are saved as well. As in
+:mod:`simdist.engines.checkpoint_state`, files are loaded with ``weights_only=True``.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from simdist.timing.event.types import Place
 
 
 class Letter(NamedTuple):
-    """A message under way; ``key``: whose and the how manieth it is, which keys its noise."""
+    """An encoded point-to-point message in flight. ``key`` is (sender, sequence number) and seeds the codec noise."""
 
     payload: Payload
     purpose: str
@@ -38,13 +38,13 @@ class Letter(NamedTuple):
 
 
 class SavedWorker(NamedTuple):
-    """A worker under way.
+    """The checkpoint state of one asynchronous worker.
 
     Attributes:
-        step: its last one that has ended.
-        state: after that, as plain data.
-        since: the answers to each wave since then.
-        sent: how many messages it has sent in all.
+        step: The last completed step.
+        state: The program state after that step, as plain data.
+        since: The results of each wave of requests since that step.
+        sent: Total number of messages that the worker has sent.
     """
 
     worker: int
@@ -56,73 +56,80 @@ class SavedWorker(NamedTuple):
 
 @dataclass(frozen=True)
 class SavedEvents:
-    """Some workers, and what they have sent that is under way: letters or tensors, by where in their programs."""
+    """The checkpoint state of a block of asynchronous workers.
+
+    ``letters`` contains their in-flight messages and collective inputs, keyed by the request that sent them.
+    """
 
     workers: list[SavedWorker]
     letters: Mapping[Place, Any]
 
     def to_bytes(self) -> bytes:
-        """Return them as a file of ``torch.save``.
+        """Serialize the block with ``torch.save``.
 
         Raises:
-            ProgramError: for an answer or a note that is no plain data.
+            ProgramError: If a request result or a message note is not plain data.
         """
-        workers = [tuple(one._replace(since=[tuple(map(_packed, wave)) for wave in one.since])) for one in self.workers]
-        letters = [(tuple(place), _packed(x)) for place, x in self.letters.items()]
+        workers = [
+            tuple(worker._replace(since=[tuple(map(_pack, wave)) for wave in worker.since])) for worker in self.workers
+        ]
+        letters = [(tuple(place), _pack(x)) for place, x in self.letters.items()]
         file = io.BytesIO()
         torch.save({"events": workers, "letters": letters}, file)
         return file.getvalue()
 
     @classmethod
     def from_bytes(cls, data: bytes) -> SavedEvents:
-        """Read them; tensors are placed on the CPU.
+        """Deserialize a block, loading its tensors onto the CPU.
 
         Raises:
-            InputError: for anything that :meth:`to_bytes` has not written.
+            InputError: If ``data`` was not written by :meth:`to_bytes`.
         """
-        found = plain_data(data)
+        saved = plain_data(data)
         try:
-            workers = [SavedWorker(*one) for one in found["events"]]
+            workers = [SavedWorker(*worker) for worker in saved["events"]]
             return cls(
-                [one._replace(since=[tuple(map(_unpacked, wave)) for wave in one.since]) for one in workers],
-                {Place(*place): _unpacked(x) for place, x in found["letters"]},
+                [worker._replace(since=[tuple(map(_unpack, wave)) for wave in worker.since]) for worker in workers],
+                {Place(*place): _unpack(x) for place, x in saved["letters"]},
             )
         except (KeyError, TypeError, ValueError, AttributeError) as error:
-            raise InputError("got states of another kind of schedule; expected those of workers that differ") from error
+            raise InputError(
+                "got states of another kind of schedule; expected states of a non-uniform schedule"
+            ) from error
 
 
-#: handles on what has been handed in and not taken, by the place of who did
+#: References to in-flight payloads, keyed by the request that sent them.
 Parcels: TypeAlias = Mapping[Place, Any]
 
 _KINDS: dict[str, type] = {"letter": Letter, "message": Message}
 
 
-def _packed(value: Any) -> Any:
-    """Return an answer, or what is under way, as plain data."""
+def _pack(value: Any) -> Any:
+    """Convert a request result or an in-flight payload to plain data."""
     if isinstance(value, Letter):
-        return "letter", *value._replace(note=_checked(value.note))
+        return "letter", *value._replace(note=_validate_note(value.note))
     if isinstance(value, Message):
-        return "message", value.source, value.tag, value.tensor.detach(), _checked(value.note)
+        return "message", value.source, value.tag, value.tensor.detach(), _validate_note(value.note)
     return value if value is None else value.detach()
 
 
-def _unpacked(value: Any) -> Any:
+def _unpack(value: Any) -> Any:
     return _KINDS[value[0]](*value[1:]) if isinstance(value, tuple) else value
 
 
-def _checked(note: Any) -> Any:
-    """Return a message's note, which comes back as it is.
+def _validate_note(note: Any) -> Any:
+    """Return a message note after checking that a checkpoint can restore it unchanged.
 
     Raises:
-        ProgramError: when it would not.
+        ProgramError: If the note contains an unsupported type.
     """
     if note is None or type(note) in (bool, int, float, str) or isinstance(note, Tensor):
         return note
     if type(note) in (tuple, list):
-        return type(note)(map(_checked, note))
+        return type(note)(map(_validate_note, note))
     if type(note) is dict:
-        return {_checked(key): _checked(value) for key, value in note.items()}
+        return {_validate_note(key): _validate_note(value) for key, value in note.items()}
     raise ProgramError(
-        f"got a message's note of type {type(note).__name__}, which a checkpoint cannot hold; expected numbers, text, "
-        "tensors, None, or tuples, lists and dicts of these"
+        f"got a message note of type {type(note).__name__}, which a checkpoint cannot hold; expected numbers, "
+        "strings, tensors, None, or tuples, lists and dicts of these"
     )

@@ -1,4 +1,4 @@
-"""Who holds workers that talk at different times."""
+"""Engines for asynchronous workers, which are resumed individually by the event loop."""
 
 from __future__ import annotations
 
@@ -18,35 +18,39 @@ from simdist.program import MeshShape, Worker
 
 
 class EventEngine(Holder):
-    """Holds all the coroutines of a run whose workers talk at different times."""
+    """An engine that hosts the worker coroutines of an event-driven run."""
 
     @abstractmethod
     def resume(self, deliveries: Mapping[int, tuple[Delivery, ...] | None]) -> list[Asked]:
-        """Resume some workers with their answers and return what each asks next, in worker order."""
+        """Resume the given workers with their deliveries and return their next requests, in worker order."""
 
     @abstractmethod
     def save(self, parcels: Parcels) -> Iterator[SavedPart]:
-        """Yield where all workers are, block by block, and what is under way.
+        """Yield the serialized workers and their in-flight payloads, one block at a time.
 
         Raises:
-            ProgramError: for a program whose state is no plain data (see :mod:`simdist.program.state_serialization`).
+            ProgramError: If a state cannot be converted to plain data (see :mod:`simdist.program.state_serialization`).
         """
 
     @abstractmethod
     def restore(self, parts: Sequence[SavedPart]) -> Parcels:
-        """Go on from what :meth:`save` gave, and return handles on what was under way.
+        """Restore the output of :meth:`save` and return references to the in-flight payloads.
 
         Raises:
-            InputError: when that was another program.
+            InputError: If the states were saved by a different program.
         """
 
     @abstractmethod
     def parameters(self) -> dict[str, Tensor] | None:
-        """Return the full parameters after the end; None where no worker had them."""
+        """Return the final full parameters, or None if no worker provides them."""
 
 
 class LocalEventEngine(EventEngine):
-    """All coroutines in this process; ``handle`` makes a worker from the mesh, its index and the seed."""
+    """An event-driven engine that runs all workers in the current process.
+
+    Args:
+        handle: Creates a :class:`Worker` from the mesh shape, the worker index and the seed.
+    """
 
     def __init__(
         self,
@@ -62,7 +66,7 @@ class LocalEventEngine(EventEngine):
 
     @property
     def block(self) -> EventBlock:
-        assert self._block is not None, "start() comes first"
+        assert self._block is not None, "call start() first"
         return self._block
 
     def start(self) -> None:

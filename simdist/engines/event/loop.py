@@ -1,10 +1,10 @@
-"""The event loop: workers that talk at different times go on in the order of simulated time.
+"""The discrete-event loop that resumes asynchronous workers in simulated-time order.
 
-The loop of SimPy and SimGrid: let every worker that is awake go on until it asks for something, hand the descriptors to
-the virtual clock, move the clock to the next instant at which a worker can go on, and give that worker its answers.
-Real completion order never enters, so results are the same in one process and on any number of Ray actors.
+As in SimPy and SimGrid, each iteration runs every ready worker until it issues requests, submits their descriptors to
+the virtual clock, and advances the clock to the next time at which a worker can be resumed with its results. Wall-clock
+completion order is never used, so results are identical in one process and on any number of Ray actors.
 
-What workers do is written down. So the same loop comes back to where a checkpoint was written, without any worker.
+All worker actions are logged. Replaying the log brings the loop back to a checkpoint without running any worker.
 """
 
 from __future__ import annotations
@@ -23,33 +23,33 @@ if TYPE_CHECKING:
 
 
 class Listener(Protocol):
-    """Hears what happens, in the order of simulated time."""
+    """Callbacks for the events of a run, invoked in simulated-time order."""
 
     def asked(self, worker: int, step: int, ops: WaveOps) -> None:
-        """Hear what a worker asks for in its step ``step``."""
+        """Handle the requests that ``worker`` issued in ``step``."""
 
     def over(self, event: Event, step: int) -> None:
-        """Hear that something has ended which the first of its workers had asked for in that step."""
+        """Handle a completed operation. ``step`` is the step in which its first participant issued it."""
 
     def reported(self, worker: int, report: Reported) -> None:
-        """Hear that a worker has just ended a step."""
+        """Handle the report of a step that ``worker`` just completed."""
 
     def noted(self, worker: int, step: int, row: dict[str, Any]) -> None:
-        """Hear of a diagnostic row that a worker has noted, in its step ``step``."""
+        """Handle a diagnostic row that ``worker`` recorded in ``step``."""
 
 
 class EventLoop:
-    """Drives one run.
+    """The discrete-event loop of one run.
 
     Args:
-        engine: holds the workers.
-        transcript: what has been done already; what the workers do from there on is added.
-        parcels: what was under way when the transcript ended, by the place of who had sent it.
-        hold: called with the simulated time after every move of the clock; a paced run waits here.
+        engine: The engine that hosts the workers.
+        transcript: The log of worker actions. Existing entries are replayed and new ones are appended.
+        parcels: References to the payloads in flight at the end of the log, keyed by the request that sent them.
+        hold: Called with the simulated time after every clock advance. A paced run sleeps in this callback.
 
     Attributes:
-        awake: whose programs can go on, with the answers that they get.
-        parcels: handles on what is under way, by the place of who has sent it.
+        awake: The workers that are ready to resume, with the results of their requests.
+        parcels: References to the payloads in flight, keyed by the request that sent them.
     """
 
     def __init__(
@@ -76,19 +76,19 @@ class EventLoop:
 
     @property
     def replaying(self) -> bool:
-        """Whether somebody who is awake has done before what comes next."""
+        """Whether the next action of any ready worker is already in the log."""
         return any(self._transcript.turn(worker, self._turns[worker]) is not None for worker in self.awake)
 
     def run(self) -> None:
-        """Go on until all programs have ended."""
+        """Run until all programs have finished."""
         while self.awake:
             self.turn()
 
     def turn(self) -> None:
-        """Let all who are awake go on, and move the clock to where somebody can.
+        """Resume all ready workers, then advance the clock until another worker is ready.
 
         Raises:
-            DeadlockError: when workers wait for each other for ever.
+            DeadlockError: If the workers are deadlocked.
         """
         for worker, turn in self._next_turns().items():
             for report in turn.reports:
@@ -97,10 +97,10 @@ class EventLoop:
             if turn.ops is not None:
                 self._listener.asked(worker, self._steps[worker], turn.ops)
                 self._timeline.submit(worker, turn.ops, self._steps[worker])
-        self.awake = {one.worker: one.answers for one in advanced(self._timeline, self._listener, self._hold)}
+        self.awake = {woken.worker: woken.answers for woken in advanced(self._timeline, self._listener, self._hold)}
 
     def _next_turns(self) -> dict[int, Turn]:
-        """Return what everybody who is awake does next."""
+        """Return the next action of every ready worker, from the log or by resuming the worker."""
         turns, live = {}, {}
         for worker, answers in self.awake.items():
             turn = self._transcript.turn(worker, self._turns[worker])
@@ -112,25 +112,25 @@ class EventLoop:
                 parcels = [self._before.get(place._replace(item=item)) for item in range(len(turn.ops or ()))]
                 self._keep(worker, turn, parcels)
             self._release(answers)
-        for one in self._engine.resume(live) if live else ():
-            for row in one.observed:
-                self._listener.noted(one.worker, self._steps[one.worker], row)
-            turns[one.worker] = turn = Turn(one.reports, one.ops)
-            self._transcript.add(one.worker, turn)
-            self._keep(one.worker, turn, one.parcels)
+        for output in self._engine.resume(live) if live else ():
+            for row in output.observed:
+                self._listener.noted(output.worker, self._steps[output.worker], row)
+            turns[output.worker] = turn = Turn(output.reports, output.ops)
+            self._transcript.add(output.worker, turn)
+            self._keep(output.worker, turn, output.parcels)
         return dict(sorted(turns.items()))
 
-    # -- what travels -------------------------------------------------------------------------------------------------
+    # -- payloads -----------------------------------------------------------------------------------------------------
 
     def _keep(self, worker: int, turn: Turn, parcels: Any) -> None:
-        """Keep what a worker hands in until whoever gets it has it."""
+        """Store a worker's outgoing payloads until they are delivered."""
         for item, op in enumerate(turn.ops or ()):
             if isinstance(op, (CollectiveOp, SendOp)):
                 self.parcels[Place(worker, self._turns[worker], item)] = parcels[item]
         self._turns[worker] += 1
 
     def _delivery(self, answer: Answer) -> Any:
-        from simdist.engines.event.block import Mail, Meeting  # not before there are workers: they bring torch
+        from simdist.engines.event.block import Mail, Meeting  # Imported lazily: it loads torch.
 
         if isinstance(answer, Place):
             return Mail(answer.worker, self.parcels[answer])
@@ -141,7 +141,7 @@ class EventLoop:
         return Meeting(answer.op.axis, answer.turn, parcels, answer.members, answer.step)
 
     def _release(self, answers: tuple[Answer, ...] | None) -> None:
-        """Drop what everybody has who gets it: a message's one receiver, or all members of a collective."""
+        """Drop payloads that have been delivered to their receiver, or to all ranks of their collective."""
         for answer in answers or ():
             if isinstance(answer, Place):
                 del self.parcels[answer]
@@ -155,10 +155,10 @@ class EventLoop:
 
 
 def advanced(timeline: Timeline, listener: Listener, hold: Callable[[float], None] | None) -> list[Woken]:
-    """Move the clock to where somebody can go on, tell what has ended until then, and return who wakes."""
+    """Advance the clock until a worker is ready, report the completed events, and return the ready workers."""
     try:
         return timeline.advance()
-    finally:  # of a deadlock, too, what has been delivered until then is part of the record
+    finally:  # Record the completed events even after a deadlock.
         if hold is not None:
             hold(timeline.now)
         for event in timeline.take():

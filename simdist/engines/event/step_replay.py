@@ -1,7 +1,7 @@
-"""Seconds of programs whose values do not depend on time: what each worker asked for, played step by step.
+"""Timing simulation for programs whose results do not depend on time, by replaying each worker's logged steps.
 
-A whole step is known before it is priced, so its waves may overlap, and measured seconds and stragglers go by the step
-as they do in lock step. A run, its re-timing and its plan are all priced by this loop.
+A whole step is known before it is simulated, so its requests can overlap, and measured times and stragglers apply per
+step as in a lockstep run. Runs, retiming and dry-run estimates all use this loop.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ from simdist.timing.event.types import DIAGNOSTIC
 
 
 class StepListener(Listener, Protocol):
-    """Hears of the ends of programs, too."""
+    """A :class:`Listener` that is also notified when a worker's program finishes."""
 
     def left(self, worker: int) -> None:
-        """Hear that a worker takes no further step."""
+        """Handle the end of ``worker``'s program."""
 
 
-class _Next(NamedTuple):
-    """The steps that a worker has ended, all that it asks for in the one after, and the turn at which that is over."""
+class _NextStep(NamedTuple):
+    """A worker's completed-step reports, the requests of its next step, and the log position at which it ends."""
 
     reports: list[Reported]
     waves: StepOps
@@ -34,10 +34,10 @@ class _Next(NamedTuple):
 
 
 class StepReplay:
-    """Plays a transcript, without its measurements, as far as it goes; it may grow meanwhile.
+    """A replay of a worker log on the virtual clock, skipping diagnostics. The log may grow during the replay.
 
     Args:
-        hold: called with the simulated time after every move of the clock; a paced run waits here.
+        hold: Called with the simulated time after every clock advance. A paced run sleeps in this callback.
     """
 
     def __init__(
@@ -57,25 +57,25 @@ class StepReplay:
         self._cut_off = False
 
     def run(self) -> None:
-        """Go on until all programs have ended, or the transcript has."""
+        """Replay until all programs have finished or the log is exhausted."""
         while self.turn():
             pass
 
     def run_out(self) -> None:
-        """Play the steps that were begun, too: the run has ended early, and those before need their times."""
+        """Replay incomplete steps as well, so that the preceding steps of an aborted run get their times."""
         self._cut_off = True
-        with suppress(DeadlockError):  # the others wait for the one that failed
+        with suppress(DeadlockError):  # The other workers wait for the one that failed.
             self.run()
 
     def turn(self) -> bool:
-        """Let all who are awake go on, and move the clock to where somebody can; return False where that is not known.
+        """Submit the next step of each ready worker and advance the clock. Return False if there is none to replay yet.
 
         Raises:
-            DeadlockError: when workers wait for each other for ever.
+            DeadlockError: If the workers are deadlocked.
         """
-        if not self._awake or not all(map(self._known, self._awake)):
+        if not self._awake or not all(map(self._step_is_logged, self._awake)):
             return False
-        going = []
+        still_ready = []
         for worker in self._awake:
             reports, waves, self._turns[worker] = self._next(worker)
             for report in reports:
@@ -86,26 +86,26 @@ class StepReplay:
             if waves:
                 self._timeline.submit_step(worker, waves, self._steps[worker])
             elif self._turns[worker] in self._transcript.reports[worker]:
-                going.append(worker)  # a step that takes no time
+                still_ready.append(worker)  # The step takes no time.
             elif worker in self._transcript.ended:
                 self._listener.left(worker)
-        self._awake = going or [one.worker for one in advanced(self._timeline, self._listener, self._hold)]
-        if not self._awake:  # what nobody has asked for has its bytes under every library
+        self._awake = still_ready or [woken.worker for woken in advanced(self._timeline, self._listener, self._hold)]
+        if not self._awake:  # Send messages that were never received, so that their bytes count with every library.
             self._timeline.release()
             advanced(self._timeline, self._listener, self._hold)
         return True
 
-    def _known(self, worker: int) -> bool:
-        """Whether the step that a worker begins is written down to its end."""
+    def _step_is_logged(self, worker: int) -> bool:
+        """Return whether the log contains all of the worker's next step."""
         last = next(reversed(self._transcript.reports[worker]), 0)
         return last > self._turns[worker] or worker in self._transcript.ended or self._cut_off
 
-    def _next(self, worker: int) -> _Next:
+    def _next(self, worker: int) -> _NextStep:
         asked, reports, first = self._transcript.asked[worker], self._transcript.reports[worker], self._turns[worker]
         end = next((turn for turn in range(first + 1, len(asked) + 1) if turn in reports), len(asked) + 1)
-        waves = (_unmeasured(self._transcript.waves[number]) for number in asked[first:end])
-        return _Next(reports.get(first, []), tuple(filter(None, waves)), end)
+        waves = (_without_diagnostics(self._transcript.waves[number]) for number in asked[first:end])
+        return _NextStep(reports.get(first, []), tuple(filter(None, waves)), end)
 
 
-def _unmeasured(wave: WaveOps) -> WaveOps:
+def _without_diagnostics(wave: WaveOps) -> WaveOps:
     return tuple(op for op in wave if not (isinstance(op, CollectiveOp) and op.purpose == DIAGNOSTIC))

@@ -1,4 +1,4 @@
-"""How blocks of workers hand tensors to each other, and the trivial case of one block that holds all workers."""
+"""The interface for exchanging tensors between worker blocks, and its trivial single-block implementation."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from simdist.engines.ipc.desync_check import Topic
 
 @dataclass(frozen=True)
 class Like:
-    """Shape and dtype of a tensor that is about to arrive, and where: lock-step blocks know what the others send."""
+    """The shape, dtype and device of an incoming tensor, which lockstep blocks know in advance."""
 
     shape: tuple[int, ...]
     dtype: torch.dtype
@@ -30,11 +30,11 @@ class Like:
 
 
 class Exchange(ABC):
-    """Moves tensors between the blocks of a lock-step run.
+    """A transport for tensors between the blocks of a lockstep run.
 
     Attributes:
-        blocks: the workers of every block, contiguous and in order.
-        me: index of this block.
+        blocks: The worker range of every block, contiguous and in order.
+        me: Index of this block.
     """
 
     blocks: Sequence[range]
@@ -44,23 +44,23 @@ class Exchange(ABC):
     def swap(
         self, outgoing: Mapping[int, Sequence[Tensor]], incoming: Mapping[int, Sequence[Like]], topic: Topic
     ) -> dict[int, list[Tensor]]:
-        """Send ``outgoing[b]`` to every block b and return what each sent here, shaped as ``incoming[b]``.
+        """Send ``outgoing[b]`` to each block b and return the tensors received from it, described by ``incoming[b]``.
 
         Raises:
-            ProgramError: when a block sends something on another topic: the programs disagree.
+            ProgramError: If another block sends a different ``topic``, which means that the programs have diverged.
         """
 
     @abstractmethod
     def meet(self, topic: Topic) -> None:
-        """Hear from all other blocks that they are there too.
+        """Wait until all other blocks reach this barrier.
 
         Raises:
-            ProgramError: when one is not.
+            ProgramError: If another block is at a different point in the program.
         """
 
 
 class Alone(Exchange):
-    """One block holds all workers; there is nobody to talk to."""
+    """The no-op transport for a single block that hosts all workers."""
 
     def __init__(self, workers: int) -> None:
         self.blocks = [range(workers)]
@@ -69,9 +69,9 @@ class Alone(Exchange):
     def swap(
         self, outgoing: Mapping[int, Sequence[Tensor]], incoming: Mapping[int, Sequence[Like]], topic: Topic
     ) -> dict[int, list[Tensor]]:
-        assert not outgoing, "a single block has nobody to send to"
-        assert not incoming, "a single block has nobody to hear from"
+        assert not outgoing, "a single block has no peer to send to"
+        assert not incoming, "a single block has no peer to receive from"
         return {}
 
     def meet(self, topic: Topic) -> None:
-        """Nobody else is there."""
+        """Return immediately, since there are no other blocks."""

@@ -1,7 +1,7 @@
-"""Whether blocks in different processes are at the same place of the same program, told by a few bytes per message.
+"""Detection of lockstep blocks that have diverged, using a short header on each message.
 
-Lock-step blocks know what the others send, so that messages have no headers of their own. If their programs disagree,
-they would wait for each other for ever, or take one tensor for another. So each message is led by its :class:`Topic`.
+Lockstep blocks know each other's tensor shapes, so messages carry no other metadata. If their programs diverged, they
+would deadlock or misinterpret tensors. Each message therefore starts with a :class:`Topic` that the receiver checks.
 """
 
 from __future__ import annotations
@@ -13,23 +13,23 @@ from dataclasses import dataclass
 
 from simdist.errors import ProgramError
 
-_FORM = struct.Struct("<iiI")
+_HEADER = struct.Struct("<iiI")
 
-#: bytes of a topic that travels
-SIZE = _FORM.size
+#: Size of an encoded header in bytes.
+SIZE = _HEADER.size
 
-#: in place of a wave's number: the step is over
+#: Wave index that marks the end of a step.
 END = -1
 
 
 @dataclass(frozen=True)
 class Topic:
-    """What a block is about to exchange.
+    """A message header that identifies a block's position in the program.
 
     Attributes:
-        step: the step under way.
-        wave: number of the wave within the step, or END.
-        asked: what the wave asks for, an item per request, the same for all workers.
+        step: The current step.
+        wave: Index of the current wave of concurrent requests within the step, or END.
+        asked: A description of each request in the wave, identical on all workers.
     """
 
     step: int
@@ -37,35 +37,35 @@ class Topic:
     asked: Sequence[str] = ()
 
     def encoded(self) -> bytes:
-        """Return the topic as SIZE bytes; of what is asked only a check sum."""
-        return _FORM.pack(self.step, self.wave, zlib.crc32("\n".join(self.asked).encode()))
+        """Serialize the header to SIZE bytes, reducing the request descriptions to a checksum."""
+        return _HEADER.pack(self.step, self.wave, zlib.crc32("\n".join(self.asked).encode()))
 
     def compare(self, theirs: bytes, workers: range, others: range) -> None:
-        """Compare with what another block sent.
+        """Check that another block's header matches this one.
 
         Args:
-            theirs: the other block's topic, encoded.
-            workers: of this block.
-            others: the other block's workers.
+            theirs: The other block's encoded header.
+            workers: This block's workers.
+            others: The other block's workers.
 
         Raises:
-            ProgramError: when the two are not at the same place.
+            ProgramError: If the blocks are at different points in the program.
         """
         if theirs == self.encoded():
             return
-        step, wave, _ = _FORM.unpack(theirs)
+        step, wave, _ = _HEADER.unpack(theirs)
         if (step, wave) == (self.step, self.wave):
-            elsewhere = "ask for something else there"
+            remote = "request something else at that point"
         elif wave == END:
-            elsewhere = f"have ended step {step}"
+            remote = f"have ended step {step}"
         else:
-            elsewhere = f"are at request {wave + 1} of step {step}"
-        mine = f"have ended step {self.step}"
+            remote = f"are at request {wave + 1} of step {step}"
+        local = f"have ended step {self.step}"
         if self.wave != END:
-            mine = f"ask for [{'; '.join(self.asked)}] as request {self.wave + 1} of step {self.step}"
+            local = f"issue [{'; '.join(self.asked)}] as request {self.wave + 1} of step {self.step}"
         raise ProgramError(
-            f"workers of a lock-step program must ask for the same things: {_named(workers)} {mine}, while "
-            f"{_named(others)} {elsewhere}. Expected one sequence of collectives for all workers; workers that differ "
+            f"workers of a lockstep program must issue the same requests: {_named(workers)} {local}, while "
+            f"{_named(others)} {remote}. Expected one sequence of collectives for all workers; workers that differ "
             "need a schedule with uniform = False"
         )
 

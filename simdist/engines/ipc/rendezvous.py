@@ -1,7 +1,7 @@
-"""How blocks in different processes find each other: each listens at a door, and every pair opens one connection.
+"""Rendezvous of blocks in different processes: each block listens on a port, and each pair opens one connection.
 
-The doors' addresses travel by whoever started the processes, so that no rendezvous server is needed. All of them are
-open before anybody knocks: what does not get through then is a closed path, not somebody who is late.
+The launcher distributes the addresses, so no rendezvous server is needed. All blocks are listening before any block
+connects, so a failed connection indicates a blocked network path rather than a late peer.
 """
 
 from __future__ import annotations
@@ -18,44 +18,45 @@ from dataclasses import dataclass
 
 from simdist.errors import InputError
 
-#: for all blocks to find each other; those that are called wait somewhat longer, as the callers know more
+#: Timeout for the whole rendezvous. Accepting blocks wait an extra grace period, because a connecting block can report
+#: a more precise error.
 MEET_SECONDS = 60
 GRACE_SECONDS = 10
-#: for a caller to say who it is
+#: Timeout for a connecting peer to identify itself.
 HELLO_SECONDS = 5
-#: before a block tells of a connection that broke off early: whoever gave up first tells of the cause
+#: Delay before reporting a broken handshake, so that the block that failed first can report the root cause.
 AFTER_SECONDS = 1
 
-#: names the interface at which a node's blocks are reached, where Ray's choice is wrong; as for gloo
+#: Environment variable, shared with gloo, that overrides the network interface that Ray chose for a node.
 INTERFACE = "GLOO_SOCKET_IFNAME"
 
-#: bytes of the secret by which blocks of one run know each other
+#: Length in bytes of the shared secret that authenticates the blocks of a run.
 SECRET = 16
 
 _HELLO = struct.Struct(f"<{SECRET}sI")
 
 
 class Parted(RuntimeError):
-    """Another block is not heard any more: its process has ended, or the network between the two is gone."""
+    """The connection to another block was lost because its process exited or the network failed."""
 
 
 class Unreachable(RuntimeError):
-    """No connection could be opened between two blocks: a message for people."""
+    """A connection between two blocks could not be established. The message is suitable for users."""
 
 
 @dataclass(frozen=True)
 class Door:
-    """Where a block takes connections."""
+    """The address at which a block accepts connections."""
 
     host: str
     port: int
 
 
 def port_range(text: str) -> range:
-    """Return the ports that ``FIRST-LAST`` means.
+    """Parse an inclusive port range of the form ``FIRST-LAST``.
 
     Raises:
-        ValueError: for something else.
+        ValueError: If ``text`` is not a valid range.
 
     >>> port_range("20000-20099")
     range(20000, 20100)
@@ -63,18 +64,18 @@ def port_range(text: str) -> range:
     first, _, last = text.partition("-")
     if first.isdecimal() and last.isdecimal() and 0 < int(first) <= int(last) < 1 << 16:
         return range(int(first), int(last) + 1)
-    raise ValueError(f"got ports {text!r}; expected FIRST-LAST, such as '20000-20099', of 1 to 65535")
+    raise ValueError(f"got ports {text!r}; expected FIRST-LAST between 1 and 65535, such as '20000-20099'")
 
 
 def open_door(host: str, ports: str | None = None) -> tuple[socket.socket, Door]:
-    """Listen on this machine.
+    """Open a listening socket and return it with its address.
 
     Args:
-        host: an address of it.
-        ports: a range to take one of; None: whichever the system gives.
+        host: An address of this machine.
+        ports: A ``FIRST-LAST`` range to pick the port from, or None to let the operating system choose.
 
     Raises:
-        InputError: when all of the range are taken, or may not be.
+        InputError: If ``host`` cannot be bound, or every port in the range is in use or not permitted.
     """
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     for port in port_range(ports) if ports else [0]:
@@ -84,140 +85,151 @@ def open_door(host: str, ports: str | None = None) -> tuple[socket.socket, Door]
             if error.errno in (errno.EADDRINUSE, errno.EACCES):
                 continue
             raise InputError(
-                f"got the address {host} for this node, at which nothing can listen ({error.strerror}); expected "
-                f"one of its own: {INTERFACE}=INTERFACE in the environment of its `ray start` chooses"
+                f"got the address {host} for this node, but cannot listen on it ({error.strerror}); expected one of "
+                f"the node's own addresses: set {INTERFACE}=INTERFACE in the environment of its `ray start`"
             ) from error
         return listening, Door(host, listening.getsockname()[1])
     raise InputError(
-        f"engine.ports: got {ports!r}, of which none is free on {host}; expected a port for each actor there"
+        f"engine.ports: got {ports!r}, of which none is free on {host}; expected a free port for each actor on that "
+        "node"
     )
 
 
 def chosen_address() -> str | None:
-    """Return the IPv4 address of the interface that the environment names by INTERFACE; None where it names none.
+    """Return the IPv4 address of the interface named by ``GLOO_SOCKET_IFNAME``, or None if it is unset.
 
     Raises:
-        InputError: when there is no such interface, or it has no address.
+        InputError: If the interface does not exist or has no IPv4 address.
     """
     name = os.environ.get(INTERFACE, "").split(",")[0]
     if not name:
         return None
     import fcntl
 
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as asking:
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
         try:
-            # SIOCGIFADDR of Linux; the address is in bytes 20 to 24 of its answer
-            answer = fcntl.ioctl(asking.fileno(), 0x8915, name.encode()[:15].ljust(256, b"\0"))
+            # Linux's SIOCGIFADDR; the address is in bytes 20 to 24 of the result.
+            result = fcntl.ioctl(sock.fileno(), 0x8915, name.encode()[:15].ljust(256, b"\0"))
         except OSError as error:
-            there = ", ".join(name for _, name in socket.if_nameindex())
+            interfaces = ", ".join(name for _, name in socket.if_nameindex())
             raise InputError(
                 f"{INTERFACE}: got {name!r}, which has no IPv4 address on {socket.gethostname()}; "
-                f"expected one of {there}"
+                f"expected one of {interfaces}"
             ) from error
-    return socket.inet_ntoa(answer[20:24])
+    return socket.inet_ntoa(result[20:24])
 
 
 def refuse_shared_addresses(doors: Sequence[Door], nodes: Sequence[str]) -> None:
-    """Refuse doors of different machines at one address, where a block would find somebody else, or itself.
+    """Reject endpoints on different nodes that share an address, since blocks would connect to the wrong peer.
 
     Args:
-        nodes: the address by which Ray knows the node of each door.
+        nodes: Ray's address for the node of each endpoint.
 
     Raises:
-        InputError: naming two such nodes.
+        InputError: If two nodes share an address.
 
     >>> refuse_shared_addresses([Door("127.0.0.1", 1), Door("127.0.0.1", 2)], ["10.0.0.1", "10.0.0.1"])
     """
     seen: dict[str, str] = {}
-    for door, node in zip(doors, nodes, strict=True):
-        if (other := seen.setdefault(door.host, node)) != node:
+    for endpoint, node in zip(doors, nodes, strict=True):
+        if (other := seen.setdefault(endpoint.host, node)) != node:
             raise InputError(
-                f"{INTERFACE}: got an interface with the same address on two nodes, {door.host} on {other} and on "
-                f"{node}; expected one at which the nodes reach each other, so no loopback and no bridge of "
-                f"containers: set it in the environment of each `ray start`, or leave it out there"
+                f"{INTERFACE}: got an interface with the same address on two nodes, {endpoint.host} on {other} and on "
+                f"{node}; expected an interface on which the nodes reach each other, not loopback or a container "
+                "bridge: set it in the environment of each `ray start`, or unset it there"
             )
 
 
 def meet(listening: socket.socket, doors: Sequence[Door], me: int, secret: bytes) -> dict[int, socket.socket]:
-    """Return a connection to each other block: opened by the later one of every pair, and answered by the other.
+    """Connect to every other block and return the sockets by block index.
 
-    Without an answer nobody could tell a block from a proxy that takes every call, as those of service meshes do.
+    In each pair, the block with the higher index connects and the other acknowledges. The acknowledgment distinguishes
+    a real peer from a proxy that accepts every connection, as service meshes do.
 
     Args:
-        listening: what :func:`open_door` gave this block.
-        doors: of all blocks.
-        secret: the run's, of SECRET bytes; whoever does not know it is no block.
+        listening: This block's listening socket, from :func:`open_door`.
+        doors: The endpoints of all blocks.
+        secret: The run's shared secret of SECRET bytes. Connections that do not present it are dropped.
 
     Raises:
-        Unreachable: naming the two addresses, after MEET_SECONDS at most (GRACE_SECONDS more for those called).
+        Unreachable: If a connection is not established within MEET_SECONDS (plus GRACE_SECONDS when accepting). The
+            message names both addresses.
     """
     deadline = time.monotonic() + MEET_SECONDS
-    mine = _HELLO.pack(secret, me)
-    found = {}
-    with ExitStack() as held:  # nobody waits for a block that has given up
-        held.enter_context(listening)
-        for other, door in enumerate(doors[:me]):
-            found[other] = held.enter_context(_call(door, doors[me].host, mine, deadline))
+    hello = _HELLO.pack(secret, me)
+    connections = {}
+    with ExitStack() as stack:  # Close all sockets on failure, so that peers do not keep waiting.
+        stack.enter_context(listening)
+        for other, endpoint in enumerate(doors[:me]):
+            connections[other] = stack.enter_context(_connect(endpoint, doors[me].host, hello, deadline))
         deadline += GRACE_SECONDS
-        while missing := [block for block in range(me + 1, len(doors)) if block not in found]:
-            listening.settimeout(_left(deadline))
+        while missing := [block for block in range(me + 1, len(doors)) if block not in connections]:
+            listening.settimeout(_seconds_left(deadline))
             try:
-                calling, _ = listening.accept()
+                connection, _ = listening.accept()
             except TimeoutError:
-                raise Unreachable(_closed(doors[missing[0]].host, doors[me], "it never came")) from None
-            who = _hear(calling, secret, HELLO_SECONDS)
-            if who in missing and _say(calling, mine):
-                found[who] = held.enter_context(calling)
-            else:  # a stranger, such as a scanner of ports
-                calling.close()
+                raise Unreachable(
+                    _unreachable_message(doors[missing[0]].host, doors[me], "no connection arrived")
+                ) from None
+            peer = _receive_hello(connection, secret, HELLO_SECONDS)
+            if peer in missing and _send_hello(connection, hello):
+                connections[peer] = stack.enter_context(connection)
+            else:  # Not a peer; for example, a port scanner.
+                connection.close()
         listening.close()
-        for other in range(me):  # only now, as everybody calls first
-            if _hear(found[other], secret, _left(deadline)) != other:
+        for other in range(me):  # Read acknowledgments last, because every block connects before it accepts.
+            if _receive_hello(connections[other], secret, _seconds_left(deadline)) != other:
                 time.sleep(AFTER_SECONDS)
-                raise Unreachable(_closed(doors[me].host, doors[other], "what took the call is not the other actor"))
-        held.pop_all()
-    return found
+                raise Unreachable(
+                    _unreachable_message(
+                        doors[me].host, doors[other], "the connection was accepted by something other than the actor"
+                    )
+                )
+        stack.pop_all()
+    return connections
 
 
-def _left(deadline: float) -> float:
+def _seconds_left(deadline: float) -> float:
     return max(0.01, deadline - time.monotonic())
 
 
-def _call(door: Door, from_host: str, hello: bytes, deadline: float) -> socket.socket:
+def _connect(door: Door, from_host: str, hello: bytes, deadline: float) -> socket.socket:
     try:
-        calling = socket.create_connection((door.host, door.port), timeout=_left(deadline))
+        connection = socket.create_connection((door.host, door.port), timeout=_seconds_left(deadline))
     except OSError as error:
-        why = f"no answer within {MEET_SECONDS} s" if isinstance(error, TimeoutError) else str(error.strerror or error)
-        raise Unreachable(_closed(from_host, door, why)) from error
-    _say(calling, hello)  # where that fails, no answer will come
-    return calling
+        reason = (
+            f"no answer within {MEET_SECONDS} s" if isinstance(error, TimeoutError) else str(error.strerror or error)
+        )
+        raise Unreachable(_unreachable_message(from_host, door, reason)) from error
+    _send_hello(connection, hello)  # A failure surfaces later as a missing acknowledgment.
+    return connection
 
 
-def _say(calling: socket.socket, hello: bytes) -> bool:
-    """Say who this is; return whether the call still stands."""
+def _send_hello(sock: socket.socket, hello: bytes) -> bool:
+    """Send this block's handshake and return whether the connection is still open."""
     try:
-        calling.sendall(hello)
+        sock.sendall(hello)
     except OSError:
         return False
     return True
 
 
-def _hear(calling: socket.socket, secret: bytes, seconds: float) -> int | None:
-    """Return which block is at the other end; None for a stranger, or where nothing comes."""
-    calling.settimeout(seconds)
+def _receive_hello(sock: socket.socket, secret: bytes, seconds: float) -> int | None:
+    """Read a handshake and return the peer's block index, or None if it is invalid or times out."""
+    sock.settimeout(seconds)
     with suppress(OSError):
-        heard = calling.recv(_HELLO.size, socket.MSG_WAITALL)
-        if len(heard) == _HELLO.size:
-            theirs, block = _HELLO.unpack(heard)
-            if hmac.compare_digest(theirs, secret):
+        data = sock.recv(_HELLO.size, socket.MSG_WAITALL)
+        if len(data) == _HELLO.size:
+            peer_secret, block = _HELLO.unpack(data)
+            if hmac.compare_digest(peer_secret, secret):
                 return int(block)
     return None
 
 
-def _closed(from_host: str, door: Door, why: str) -> str:
+def _unreachable_message(from_host: str, door: Door, why: str) -> str:
     return (
-        f"got a closed path between two nodes: {from_host} cannot open a TCP connection to {door.host}, "
-        f"port {door.port} ({why}). Expected nodes that reach each other: open the ports between them in the "
-        f"firewall, of which engine.ports=20000-20099 chooses a range; or, where a node has several "
-        f"networks, name the interface by {INTERFACE}=INTERFACE in the environment of its `ray start`"
+        f"got a blocked path between two nodes: {from_host} cannot open a TCP connection to {door.host}, port "
+        f"{door.port} ({why}). Expected nodes that reach each other: open the ports between them in the firewall "
+        f"(engine.ports=20000-20099 selects a range), or, if a node has several networks, set {INTERFACE}=INTERFACE "
+        "in the environment of its `ray start`"
     )

@@ -1,4 +1,4 @@
-"""Exchange between blocks in different processes: a TCP connection for each pair, without a coordinator."""
+"""Tensor exchange between processes over one TCP connection per pair of blocks, without a coordinator."""
 
 from __future__ import annotations
 
@@ -15,129 +15,133 @@ from simdist.engines.ipc.base import Exchange, Like
 from simdist.engines.ipc.desync_check import SIZE, Topic
 from simdist.engines.ipc.rendezvous import Parted
 
-#: how long a block waits for another: paced transfers can be slow, but a block that never comes must not hang for ever
+#: Timeout for waiting on another block. It is long because paced transfers can be slow.
 PATIENCE_SECONDS = 3600
 
-#: of a connection on which nothing comes: seconds until the other machine is asked for a sign of life, between two
-#: questions, and how many stay unanswered before it is given up
-_ALIVE = {"TCP_KEEPIDLE": 15, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 6}
-#: as long may what was sent stay unacknowledged, and so often that is looked at
-SILENCE_SECONDS, _LOOK_SECONDS = 45, 1
-#: of Linux's ``struct tcp_info``: unanswered retransmissions and probes, and milliseconds since an acknowledgement
+#: TCP keep-alive: idle seconds before the first probe, seconds between probes, and failed probes before giving up.
+_KEEPALIVE_OPTIONS = {"TCP_KEEPIDLE": 15, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 6}
+#: Timeout for sent data to be acknowledged, and the interval at which it is checked.
+SILENCE_SECONDS, _POLL_SECONDS = 45, 1
+#: Fields of Linux's ``struct tcp_info``: unanswered retransmissions, unanswered probes and ms since the last ACK.
 _TCP_INFO = struct.Struct("2xBB52xI")
 
-#: buffers that one call of the system takes (IOV_MAX is 1024)
-_AT_ONCE = 512
+#: Maximum number of buffers per ``sendmsg`` call (IOV_MAX is 1024).
+_MAX_BUFFERS = 512
 
 
 class SocketExchange(Exchange):
-    """One flat message per pair of blocks and wave, whose size is known on both sides, after its topic.
+    """A TCP transport that sends one flat message per pair of blocks and wave of requests.
+
+    Each message is a :class:`Topic` header followed by a body whose size both sides know in advance.
 
     Args:
-        connections: to each other block (see :func:`simdist.engines.ipc.rendezvous.meet`).
+        connections: A socket to every other block (see :func:`simdist.engines.ipc.rendezvous.meet`).
     """
 
     def __init__(self, blocks: Sequence[range], me: int, connections: Mapping[int, socket.socket]) -> None:
         self.blocks = blocks
         self.me = me
         self._connections = connections
-        self._hosts = {block: _other_end(block, connection) for block, connection in connections.items()}
+        self._hosts = {block: _peer_host(block, connection) for block, connection in connections.items()}
         for connection in connections.values():
             connection.setblocking(False)
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-            for name, value in _ALIVE.items():
-                if hasattr(socket, name):  # not everywhere
+            for name, value in _KEEPALIVE_OPTIONS.items():
+                if hasattr(socket, name):  # Not available on every platform
                     connection.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
 
     def swap(
         self, outgoing: Mapping[int, Sequence[Tensor]], incoming: Mapping[int, Sequence[Like]], topic: Topic
     ) -> dict[int, list[Tensor]]:
         sizes = {block: sum(like.nbytes for like in likes) for block, likes in incoming.items()}
-        arrived = self._carry(outgoing, sizes, topic)
+        arrived = self._transfer(outgoing, sizes, topic)
         return {block: _unpack(arrived[block], likes) for block, likes in incoming.items()}
 
     def meet(self, topic: Topic) -> None:
-        self._carry(dict.fromkeys(self._connections, ()), dict.fromkeys(self._connections, 0), topic)
+        self._transfer(dict.fromkeys(self._connections, ()), dict.fromkeys(self._connections, 0), topic)
 
-    def _carry(
+    def _transfer(
         self, outgoing: Mapping[int, Sequence[Tensor]], sizes: Mapping[int, int], topic: Topic
     ) -> dict[int, Tensor]:
-        """Send and receive at the same time, as nobody could go on if all sent first."""
-        word = memoryview(topic.encoded())
-        to_send = {block: [word, *(_as_bytes(x) for x in tensors if x.numel())] for block, tensors in outgoing.items()}
-        arriving = {block: _Arrival(size) for block, size in sizes.items()}
-        to_come = dict(arriving)
-        while to_send or to_come:
-            moved = False
+        """Send and receive concurrently, since sending first on all blocks would deadlock."""
+        header = memoryview(topic.encoded())
+        to_send = {
+            block: [header, *(_as_bytes(x) for x in tensors if x.numel())] for block, tensors in outgoing.items()
+        }
+        arriving = {block: _IncomingMessage(size) for block, size in sizes.items()}
+        to_receive = dict(arriving)
+        while to_send or to_receive:
+            progressed = False
             for block in list(to_send):
-                moved |= self._send(block, to_send[block])
+                progressed |= self._send(block, to_send[block])
                 if not to_send[block]:
                     del to_send[block]
-            for block in list(to_come):
-                moved |= self._receive(block, to_come[block], topic)
-                if not to_come[block].left:
-                    del to_come[block]
-            if not moved:
-                self._wait(to_send.keys(), to_come.keys())
+            for block in list(to_receive):
+                progressed |= self._receive(block, to_receive[block], topic)
+                if not to_receive[block].left:
+                    del to_receive[block]
+            if not progressed:
+                self._wait(to_send.keys(), to_receive.keys())
         return {block: arrival.body for block, arrival in arriving.items()}
 
     def _send(self, block: int, parts: list[memoryview]) -> bool:
-        """Send as much as the system takes; return whether that was anything."""
+        """Send as much as the socket accepts and return whether any progress was made."""
         try:
-            sent = self._connections[block].sendmsg(parts[:_AT_ONCE])
+            sent = self._connections[block].sendmsg(parts[:_MAX_BUFFERS])
         except BlockingIOError:
             return False
         except OSError as error:
-            raise self._parted(block, error.strerror) from error
+            raise self._disconnect_error(block, error.strerror) from error
         while parts and sent >= len(parts[0]):
             sent -= len(parts.pop(0))
         if sent:
             parts[0] = parts[0][sent:]
         return True
 
-    def _receive(self, block: int, arrival: _Arrival, topic: Topic) -> bool:
-        """Take what has come; return whether that was anything."""
+    def _receive(self, block: int, arrival: _IncomingMessage, topic: Topic) -> bool:
+        """Read the available bytes and return whether any progress was made."""
         try:
-            came = self._connections[block].recv_into(arrival.left[0])
+            nbytes = self._connections[block].recv_into(arrival.left[0])
         except BlockingIOError:
             return False
         except OSError as error:
-            raise self._parted(block, error.strerror) from error
-        if came == 0:
-            raise self._parted(block, "it has closed the connection")
-        arrival.left[0] = arrival.left[0][came:]
+            raise self._disconnect_error(block, error.strerror) from error
+        if nbytes == 0:
+            raise self._disconnect_error(block, "it closed the connection")
+        arrival.left[0] = arrival.left[0][nbytes:]
         if not arrival.left[0]:
             arrival.left.pop(0)
-            if not arrival.told:
-                # first: what does not fit together must not be waited for
-                arrival.told = True
+            if not arrival.header_received:
+                # Check the header before waiting for a body that a diverged peer may never send.
+                arrival.header_received = True
                 topic.compare(bytes(arrival.topic), self.blocks[self.me], self.blocks[block])
         return True
 
-    def _wait(self, to_send: Collection[int], to_come: Collection[int]) -> None:
-        """Wait until something can be sent or has come."""
-        waiting = select.poll()
-        for block in {*to_send, *to_come}:
-            events = (select.POLLOUT if block in to_send else 0) | (select.POLLIN if block in to_come else 0)
-            waiting.register(self._connections[block], events)
-        for _ in range(0, PATIENCE_SECONDS, _LOOK_SECONDS):
-            if waiting.poll(_LOOK_SECONDS * 1000):
+    def _wait(self, to_send: Collection[int], to_receive: Collection[int]) -> None:
+        """Block until a socket is ready to send or receive."""
+        poller = select.poll()
+        for block in {*to_send, *to_receive}:
+            events = (select.POLLOUT if block in to_send else 0) | (select.POLLIN if block in to_receive else 0)
+            poller.register(self._connections[block], events)
+        for _ in range(0, PATIENCE_SECONDS, _POLL_SECONDS):
+            if poller.poll(_POLL_SECONDS * 1000):
                 return
             for block, connection in self._connections.items():
-                if _unanswered(connection):
-                    raise self._parted(block, f"its machine has not answered for {SILENCE_SECONDS} s")
-        raise self._parted(min({*to_send, *to_come}), f"nothing came for {PATIENCE_SECONDS} s")
+                if _peer_unresponsive(connection):
+                    raise self._disconnect_error(block, f"its machine has not answered for {SILENCE_SECONDS} s")
+        raise self._disconnect_error(min({*to_send, *to_receive}), f"nothing received for {PATIENCE_SECONDS} s")
 
-    def _parted(self, block: int, why: object) -> Parted:
-        return Parted(f"lost touch with actor {block} on {self._hosts[block]} ({why})")
+    def _disconnect_error(self, block: int, why: object) -> Parted:
+        return Parted(f"lost connection to actor {block} on {self._hosts[block]} ({why})")
 
 
-def _unanswered(connection: socket.socket) -> bool:
-    """Whether the other machine has long been asked in vain; only Linux tells.
+def _peer_unresponsive(connection: socket.socket) -> bool:
+    """Return whether the peer's machine has stopped acknowledging data. Always False outside Linux.
 
-    Keep-alive rests while data is under way, and the system sends that again for a quarter of an hour.
-    ``TCP_USER_TIMEOUT`` would also end a connection to a block that merely computes for long before it reads.
+    Keep-alive is inactive while data is in flight, and the kernel retransmits for about 15 minutes.
+    ``TCP_USER_TIMEOUT`` is unsuitable because it would also disconnect a block that computes for a long time before it
+    reads.
     """
     if sys.platform != "linux":
         return False
@@ -145,41 +149,41 @@ def _unanswered(connection: socket.socket) -> bool:
     return bool(max(tries) >= 3 and since >= SILENCE_SECONDS * 1000)
 
 
-def _other_end(block: int, connection: socket.socket) -> str:
+def _peer_host(block: int, connection: socket.socket) -> str:
     try:
         return str(connection.getpeername()[0])
-    except OSError as error:  # not connected any more
-        raise Parted(f"lost touch with actor {block} ({error.strerror})") from error
+    except OSError as error:  # Already disconnected
+        raise Parted(f"lost connection to actor {block} ({error.strerror})") from error
 
 
-class _Arrival:
-    """A message on its way.
+class _IncomingMessage:
+    """A partially received message.
 
     Attributes:
-        left: what is still to be filled.
-        told: whether the topic has come.
+        left: The buffers that remain to be filled.
+        header_received: Whether the header has been received.
     """
 
     def __init__(self, nbytes: int) -> None:
         self.topic = bytearray(SIZE)
         self.body = torch.empty(nbytes, dtype=torch.uint8)
-        self.told = False
+        self.header_received = False
         self.left = [memoryview(self.topic)]
         if nbytes:
             self.left.append(self.body.numpy().data)
 
 
 def _as_bytes(x: Tensor) -> memoryview:
-    # clone() gives a fresh dense layout; views with odd strides or offsets cannot be reinterpreted as bytes
+    # Clone to a dense layout, because views with unusual strides or offsets cannot be reinterpreted as bytes.
     flat = x.detach().to("cpu").clone(memory_format=torch.contiguous_format).reshape(-1).view(torch.uint8)
     return flat.numpy().data
 
 
-def _unpack(buffer: Tensor, likes: Sequence[Like]) -> list[Tensor]:
-    result, at = [], 0
-    for like in likes:
-        # clone: a slice at an odd offset is not aligned for wider numbers
-        arrived = buffer[at : at + like.nbytes].clone().view(like.dtype).reshape(like.shape)
-        result.append(arrived.to(like.device))
-        at += like.nbytes
+def _unpack(buffer: Tensor, specs: Sequence[Like]) -> list[Tensor]:
+    result, offset = [], 0
+    for spec in specs:
+        # Clone, because a slice at an arbitrary offset may be misaligned for wider dtypes.
+        arrived = buffer[offset : offset + spec.nbytes].clone().view(spec.dtype).reshape(spec.shape)
+        result.append(arrived.to(spec.device))
+        offset += spec.nbytes
     return result
