@@ -1,4 +1,7 @@
-"""Codecs by name: pure functions from tensors to payloads and back. A new one: a file here, and its import below."""
+"""Codecs: pure functions that encode tensors into payloads and decode them again, registered by name.
+
+To add a built-in codec, create a module in this package and import it below.
+"""
 
 from simdist.codecs import casts as casts
 from simdist.codecs import float8 as float8

@@ -1,4 +1,4 @@
-"""Bit packing: non-negative integers below 2^bits, one after the other without gaps, least significant bit first."""
+"""Dense bit packing of non-negative integers below 2^bits, least significant bit first."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from torch.nn.functional import pad
 
 
 def pack(numbers: Tensor, bits: int) -> Tensor:
-    """Pack integers ``[..., count]`` from 0 to 2^bits - 1 into bytes ``[..., ceil(count bits / 8)]``.
+    """Pack integers ``[..., count]`` in the range 0 to 2^bits - 1 into bytes ``[..., ceil(count * bits / 8)]``.
 
     >>> pack(torch.tensor([1, 2, 3]), 4).tolist()
     [33, 3]
@@ -16,19 +16,21 @@ def pack(numbers: Tensor, bits: int) -> Tensor:
     if bits == 8:
         return numbers.to(torch.uint8)
     if bits in (1, 2, 4):
-        per = 8 // bits
-        groups = pad(numbers.to(torch.uint8), (0, -numbers.shape[-1] % per))
-        groups = groups.unflatten(-1, (groups.shape[-1] // per, per))
+        per_byte = 8 // bits
+        groups = pad(numbers.to(torch.uint8), (0, -numbers.shape[-1] % per_byte))
+        groups = groups.unflatten(-1, (groups.shape[-1] // per_byte, per_byte))
         packed: Tensor = groups[..., 0].clone()
-        for place in range(1, per):
-            packed |= groups[..., place] << (place * bits)
+        for i in range(1, per_byte):
+            packed |= groups[..., i] << (i * bits)
         return packed
-    places = torch.arange(bits, device=numbers.device)
-    return pack((numbers.unsqueeze(-1) >> places).bitwise_and(1).flatten(-2), 1)
+    shifts = torch.arange(bits, device=numbers.device)
+    return pack((numbers.unsqueeze(-1) >> shifts).bitwise_and(1).flatten(-2), 1)
 
 
 def unpack(data: Tensor, bits: int, count: int) -> Tensor:
-    """Return the ``count`` integers ``[..., count]`` that :func:`pack` packed: uint8 for 1, 2, 4 or 8 bits, else int64.
+    """Unpack the output of :func:`pack` into integers ``[..., count]``.
+
+    The result is uint8 for 1, 2, 4 or 8 bits, and int64 otherwise.
 
     >>> unpack(pack(torch.tensor([5, 0, 7, 2]), 3), 3, 4).tolist()
     [5, 0, 7, 2]

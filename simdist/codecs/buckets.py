@@ -1,4 +1,4 @@
-"""Buckets: pieces of a message that have a scale each; and how scales and codes are rounded."""
+"""Helpers for quantization with one scale per bucket: bucketing, scale selection and rounding."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ Rounding = Literal["stochastic", "nearest"]
 
 _DTYPES = {"fp32": torch.float32, "bf16": torch.bfloat16}
 
-#: numbers that the threads of one block hold while they look for the largest: 64 KiB of them in single precision
+#: Elements that one GPU thread block can keep on chip while finding their maximum (64 KiB in float32).
 HELD = 2**14
 
 
 def cut(x: Tensor, bucket: int) -> Tensor:
-    """Cut messages ``[..., length]`` into ``[..., buckets, bucket]``; the last bucket is filled up with zeros.
+    """Split messages ``[..., length]`` into ``[..., buckets, bucket]``, padding the last bucket with zeros.
 
-    Messages shorter than a bucket are one bucket of their own length.
+    A message shorter than ``bucket`` becomes a single unpadded bucket.
     """
     length = x.shape[-1]
     size = min(bucket, length)
@@ -32,15 +32,15 @@ def cut(x: Tensor, bucket: int) -> Tensor:
 
 
 def joined(rows: Tensor, length: int) -> Tensor:
-    """Undo :func:`cut`: return messages ``[..., length]``."""
+    """Merge buckets into messages ``[..., length]``, dropping the padding added by :func:`cut`."""
     return rows.flatten(-2)[..., :length]
 
 
 def scale_for(peak: Tensor, top: float, scale_format: ScaleFormat) -> Tensor:
-    """Return the least scale s of a format with ``s top >= peak``, so that codes up to ``top`` reach the peak.
+    """Return the smallest scale ``s`` representable in ``scale_format`` such that ``s * top >= peak``.
 
-    Rounded to nearest, a scale could end below: the peak would then be cut off. Zero for zeros; infinite or NaN for a
-    peak that is, or that the format cannot hold, so that a diverged run is seen.
+    Rounding to nearest could give a smaller scale, which would clip the peak. The scale is zero for a zero peak. It is
+    infinite or NaN if the peak is, or if it overflows the format, so that divergence stays visible.
     """
     dtype = _DTYPES[scale_format]
     scale = (peak.double() / top).to(dtype)
@@ -48,9 +48,10 @@ def scale_for(peak: Tensor, top: float, scale_format: ScaleFormat) -> Tensor:
 
 
 def peak_cost(sent: Messages, bucket: int | None) -> CodingCost:
-    """Return what it costs to know the largest number of each bucket (None: of each message) before encoding.
+    """Return the cost of finding the maximum of each bucket, or of each message if ``bucket`` is None.
 
-    Nothing where a kernel holds a bucket, and encodes it at once; else all numbers are read once more.
+    The cost is zero if a bucket fits in one thread block of the encoding kernel. Otherwise it is one extra read of all
+    elements.
     """
     return (
         CodingCost()
@@ -60,15 +61,15 @@ def peak_cost(sent: Messages, bucket: int | None) -> CodingCost:
 
 
 def quotient(rows: Tensor, scale: Tensor) -> Tensor:
-    """Return ``rows / scale`` per bucket, ``[..., buckets, bucket]``; zeros where that is no number."""
+    """Divide ``rows`` ``[..., buckets, bucket]`` by their per-bucket scales, giving zero instead of NaN."""
     divisor = scale.to(rows.dtype).unsqueeze(-1)
     return (rows / torch.where(divisor == 0, 1, divisor)).nan_to_num(0.0)
 
 
 def rounded(z: Tensor, rounding: Rounding, noise: Noise) -> Tensor:
-    """Round to integers: to the nearest (ties to even), or up with a probability equal to the fraction.
+    """Round to integers, either to nearest (ties to even) or up with probability equal to the fractional part.
 
-    The fraction is compared with the noise, not added to it, so that integers stay what they are.
+    The noise is compared with the fractional part rather than added to the value, so integers never change.
     """
     if rounding == "nearest":
         return z.round()

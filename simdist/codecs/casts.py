@@ -1,4 +1,4 @@
-"""Wire casts (card 15): the number format of the payload."""
+"""Codecs that cast the payload to another floating-point dtype."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from simdist.codecs.codec import Cast, Noise, Payload, codecs
 
 @codecs.register("fp32")
 class Float32(Cast):
-    """4 bytes a number; lossless for float32 runs."""
+    """Cast to float32: 4 bytes per element, lossless for float32 runs."""
 
     name: ClassVar[str] = "fp32"
     dtype: ClassVar[torch.dtype] = torch.float32
@@ -20,7 +20,10 @@ class Float32(Cast):
 
 @codecs.register("bf16")
 class BFloat16(Cast):
-    """2 bytes a number: 8 significant bits, the range of float32; sums in fp32 or (accumulate=wire) in bf16."""
+    """Cast to bfloat16: 2 bytes per element, 8 significant bits and the range of float32.
+
+    Sums are accumulated in the run's dtype, or in bfloat16 with ``accumulate=wire``.
+    """
 
     name: ClassVar[str] = "bf16"
     dtype: ClassVar[torch.dtype] = torch.bfloat16
@@ -28,27 +31,27 @@ class BFloat16(Cast):
 
 @codecs.register("fp16")
 class Float16(Cast):
-    """2 bytes a number: 11 significant bits, saturating at +-65504 instead of overflowing to infinity."""
+    """Cast to float16: 2 bytes per element, 11 significant bits, saturating at +-65504 instead of overflowing."""
 
     name: ClassVar[str] = "fp16"
     dtype: ClassVar[torch.dtype] = torch.float16
 
     def encode(self, x: Tensor, noise: Noise) -> Payload:
         limit = torch.finfo(torch.float16).max
-        # clamp keeps NaN, so that a diverged run is still seen as diverged
+        # clamp preserves NaN, so divergence stays visible.
         return (x.clamp(-limit, limit).to(self.dtype),)
 
 
 @codecs.register("fp64")
 class Float64(Cast):
-    """8 bytes a number; lossless for float64 runs (reference and tests)."""
+    """Cast to float64: 8 bytes per element, lossless for float64 runs (for references and tests)."""
 
     name: ClassVar[str] = "fp64"
     dtype: ClassVar[torch.dtype] = torch.float64
 
 
 def native(dtype: torch.dtype | str) -> str:
-    """Return the codec that sends numbers of a format as they are.
+    """Return the name of the codec that sends ``dtype`` unchanged.
 
     >>> native("bfloat16"), native(torch.float64)
     ('bf16', 'fp64')

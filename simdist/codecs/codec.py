@@ -1,7 +1,8 @@
-"""Codecs: what is really put on the wire for a tensor, and what the receiver makes of it.
+"""Base classes and registry for codecs, which encode tensors into the payloads that are sent.
 
-A codec is a value: its fields are its settings, and a scenario names it as ``int8`` or ``int8(bucket=256)``. Codecs are
-pure tensor functions, so that algorithms with memory (error feedback) may use them as well as the wire does.
+A codec is an immutable value whose fields are its settings. A scenario refers to it as ``int8`` or
+``int8(bucket=256)``. Codecs are stateless tensor functions, so stateful algorithms such as error feedback can use them
+too.
 """
 
 from __future__ import annotations
@@ -26,34 +27,34 @@ Payload: TypeAlias = "tuple[Tensor, ...]"
 
 
 class Noise(Protocol):
-    """What codecs draw random numbers from: ``noise(shape)`` returns float32, uniform in [0, 1).
+    """A codec's source of randomness: ``noise(shape)`` returns float32 samples, uniform in [0, 1).
 
-    The stream is keyed by the run's seed, the step, what travels and, for ``random = "own"``, the worker: the same run
-    draws the same numbers on every engine. ``decode`` is given the stream of the message's sender from its start, so
-    that what both sides draw, in the same order and of the same shapes, need not travel. A codec whose ``random`` is
-    ``"no"`` draws nothing.
+    The stream is keyed by the run's seed, the step, the transfer and, for ``random = "own"``, the worker, so every
+    engine draws the same numbers. ``decode`` receives the sender's stream from its start. It can therefore regenerate
+    random values instead of receiving them, by drawing the same shapes in the same order. A codec with ``random =
+    "no"`` must not draw.
     """
 
     def __call__(self, shape: Sequence[int], /) -> Tensor:
-        """Draw numbers for messages ``x``.
+        """Draw uniform samples for the messages ``x``.
 
         Args:
-            shape: the dimensions of ``x`` that count messages, then how many numbers each takes: ``x.shape``, say. What
-                ``decode`` draws again has one such last dimension.
+            shape: The leading dimensions of ``x``, followed by the number of samples per message; for example,
+                ``x.shape``. A draw that ``decode`` repeats must have exactly one dimension after the leading ones.
         """
         ...
 
 
 @dataclass(frozen=True)
 class Messages:
-    """Messages of equal size, as far as it decides what encoding or decoding them costs.
+    """The sizes of a batch of equally long messages, for estimating encoding and decoding costs.
 
     Attributes:
-        length: numbers of each.
-        dtype: their format, before they are encoded or after they are decoded.
-        payload: encoded bytes of each.
-        count: how many there are.
-        summed: whether they are added up to one, as they are decoded.
+        length: Elements per message.
+        dtype: The dtype before encoding or after decoding.
+        payload: Encoded bytes per message.
+        count: Number of messages.
+        summed: Whether the messages are summed into one while they are decoded.
     """
 
     length: int
@@ -64,34 +65,36 @@ class Messages:
 
     @property
     def numbers(self) -> int:
-        """Numbers in all of them."""
+        """Total number of elements in all messages."""
         return self.count * self.length
 
     @property
     def plain_bytes(self) -> int:
-        """Bytes of all numbers when they are not encoded."""
+        """Total bytes of all messages before encoding."""
         return self.numbers * self.dtype.itemsize
 
     @property
     def payload_bytes(self) -> float:
-        """Encoded bytes of all of them."""
+        """Total bytes of all messages after encoding."""
         return self.count * self.payload
 
 
 class Codec(Settings, ABC):
-    """Encodes messages into the tensors that travel, and back.
+    """Base class for codecs, which encode messages into payload tensors and decode them again.
 
-    A message is the last dimension of ``x``; all dimensions before it count messages (of workers, of destinations),
-    and each is treated by itself.
+    A message is a vector along the last dimension of ``x``. All leading dimensions index messages (by worker or by
+    destination), and each message is encoded independently.
 
     Attributes:
-        name: what scenarios and the ledger's ``codec`` column call it.
-        reduction: how sums of encoded messages are formed. ``sum``: payloads may be summed hop by hop, as any plan
-            does. ``two_shot``: slices go to their owners (all-to-all), who decode, sum in the run's dtype, encode the
-            sum anew and give it to all (all-gather). ``gather``: everybody receives all payloads and sums them.
-        pointwise: whether every number is encoded by itself, to a payload of one tensor of the same shape; then
-            messages of any shape are passed as they are.
-        random: whether encoding draws ``noise``: each member its ``own``, or all the same (``shared``).
+        name: The codec's name in scenarios and in the ledger's ``codec`` column.
+        reduction: The method for reducing encoded messages. ``sum``: payloads can be summed hop by hop, so any
+            collective algorithm works. ``two_shot``: an all-to-all sends each slice to its owner, which decodes, sums
+            in the run's dtype and encodes the sum for an all-gather. ``gather``: every rank receives all payloads and
+            sums them.
+        pointwise: Whether elements are encoded independently into a single tensor of the same shape. Inputs of any
+            shape are then passed without flattening.
+        random: Whether encoding draws from ``noise``: ``no``, a separate stream per rank (``own``), or one stream for
+            all ranks (``shared``).
     """
 
     name: ClassVar[str]
@@ -101,178 +104,178 @@ class Codec(Settings, ABC):
 
     @abstractmethod
     def encode(self, x: Tensor, noise: Noise) -> Payload:
-        """Return the tensors that travel for messages ``x`` ``[..., length]``; their bytes are the payload.
+        """Encode messages ``x`` of shape ``[..., length]`` into the tensors to send, whose bytes are counted.
 
-        Each has the leading dimensions of ``x``, so that one message's part can be cut out.
+        Every returned tensor must keep the leading dimensions of ``x``, so that individual messages can be sliced out.
         """
 
     @abstractmethod
     def decode(self, payload: Payload, length: int, dtype: torch.dtype, noise: Noise) -> Tensor:
-        """Return what the receiver gets, ``[..., length]`` in the run's ``dtype``."""
+        """Decode a payload into messages ``[..., length]`` of the given ``dtype``."""
 
     def encode_slices(self, x: Tensor, noise: Noise) -> Payload:
-        """Return payloads of messages that travel cut in slices ``[..., slices, length]``, each to another receiver.
+        """Encode messages that are split into slices ``[..., slices, length]``, one for each receiver.
 
-        As a rule, every slice is a message of its own; a codec whose statistics are the whole message's says so here.
-        The bytes are those of :meth:`encode`, and :meth:`decode` takes each slice by itself.
+        By default, each slice is encoded as a separate message. Override this to compute statistics over the whole
+        message. The payload size must match :meth:`encode`, and :meth:`decode` must work on each slice alone.
         """
         return self.encode(x, noise)
 
     def to_wire(self, x: Tensor, noise: Noise, slices: bool = False) -> Payload:
-        """Return :meth:`encode` of messages of any floating type: codecs are given single precision or better.
+        """Call :meth:`encode`, first upcasting ``x`` to at least float32 if the codec is lossy.
 
-        A code above 256 or a scale would be rounded in bfloat16, and 32767 becomes 32768, which no int16 holds.
+        In bfloat16, scales and codes above 256 would be rounded, and 32767 would become 32768 and overflow int16.
 
         Args:
-            slices: of one message; :meth:`encode_slices` is asked.
+            slices: Whether ``x`` contains slices of one message, in which case :meth:`encode_slices` is called.
         """
         inner = x.dtype if self.lossless(x.dtype) else torch.promote_types(x.dtype, torch.float32)
         payload = (self.encode_slices if slices else self.encode)(x.to(inner), noise)
         if not self.pointwise:
-            self._hold_to_size(payload, x)
+            self._check_payload_size(payload, x)
         return payload
 
     @cached_property
     def sizes_seen(self) -> dict[tuple[int, torch.dtype], int]:
-        """Bytes of a message by length and dtype, as they were first seen."""
+        """The first observed payload size in bytes for each message length and dtype."""
         return {}
 
-    def _hold_to_size(self, payload: Payload, x: Tensor) -> None:
-        """Refuse payloads whose size depends on what is in them: engines encode other messages together, and pad them.
+    def _check_payload_size(self, payload: Payload, x: Tensor) -> None:
+        """Reject data-dependent payload sizes, because engines batch and pad messages in different ways.
 
         Raises:
-            InputError: with both sizes.
+            InputError: If the size differs from that of an earlier message with the same length and dtype.
         """
         size = payload_bytes(payload) // max(1, x.shape[:-1].numel())
         first = self.sizes_seen.setdefault((x.shape[-1], x.dtype), size)
         if size != first:
             raise InputError(
-                f"got codec {self.label!r}, which makes {size} bytes of {x.shape[-1]} numbers here and {first} before; "
-                "expected a size that follows from how many numbers there are: always send as many entries, as "
-                "topk(k=3) does"
+                f"got codec {self.label!r}, which encoded {x.shape[-1]} elements in {size} bytes here and in {first} "
+                "bytes before; expected a size that depends only on the number of elements: always send the same "
+                "number of entries, as topk(k=3) does"
             )
 
     def from_wire(self, payload: Payload, length: int, dtype: torch.dtype, noise: Noise) -> Tensor:
-        """Return :meth:`decode` in the run's ``dtype``, computed in single precision or better."""
+        """Call :meth:`decode`, in at least float32 if the codec is lossy, and cast the result to ``dtype``."""
         inner = dtype if self.lossless(dtype) else torch.promote_types(dtype, torch.float32)
         return self.decode(payload, length, inner, noise).to(dtype)
 
     def encode_cost(self, sent: Messages) -> CodingCost:
-        """Return what encoding takes a device that has a kernel for it: numbers are read once, payloads written.
+        """Return the compute cost of encoding. The default is one kernel that reads the input and writes the payload.
 
-        For a codec that reads the numbers more often, or takes more kernels, say so here. One that loses nothing is
-        never asked (:func:`encoding`).
+        Override this if the codec reads its input more than once or launches more kernels. It is not called for
+        lossless codecs (see :func:`encoding`).
         """
         return CodingCost(sent.numbers, sent.plain_bytes + sent.payload_bytes, 1)
 
     def decode_cost(self, received: Messages) -> CodingCost:
-        """Return what decoding takes: payloads are read, numbers written, or where they are added up their sums only.
+        """Return the compute cost of decoding. The default is one kernel that reads the payloads and writes the output.
 
-        So it is in kernels that read all members' payloads of a number before they write it (DeepSpeed's
-        ``dequant_reduce``).
+        If the messages are summed, only their sum is written, as in fused kernels like DeepSpeed's ``dequant_reduce``.
         """
         written = received.plain_bytes // (received.count if received.summed else 1)
         return CodingCost(received.numbers, received.payload_bytes + written, 1)
 
     def lossless(self, dtype: torch.dtype) -> bool:
-        """Return True when values of ``dtype`` arrive unchanged (payloads may then be summed before encoding)."""
+        """Return whether values of ``dtype`` are decoded unchanged, which allows summing them before encoding."""
         return False
 
     def sum_dtype(self, dtype: torch.dtype) -> torch.dtype:
-        """Return the number format in which decoded messages are summed, in a run of ``dtype``."""
+        """Return the dtype in which decoded messages are summed, given the run's ``dtype``."""
         return dtype
 
     def returned(self, total: Tensor, noise: Callable[[], Noise] | None = None) -> Tensor:
-        """Return what everybody gets of a sum of decoded messages ``[..., length]``, for ``reduction = "sum"``.
+        """Return the all-reduce output for ``total``, the sum of decoded messages ``[..., length]``.
 
-        As a rule, the sum encoded like any message. Otherwise where encoding a second time would change more than the
-        number format: what travels back is the sum of the payloads.
+        Used only with ``reduction = "sum"``. By default the sum is encoded and decoded like any message. Override this
+        if a second encoding would do more than change the dtype, because a real all-reduce returns the sum of the
+        payloads.
         """
         return self.round_trip(total, noise)
 
     @property
     def memory(self) -> Literal["optional", "needed", "harmful"]:
-        """Whether what encoding leaves out should be remembered and sent later.
+        """Whether the codec should be combined with error feedback.
 
-        ``needed`` where much is left out in one direction; ``harmful`` where numbers are blown up to be right on
-        average, so that a remembered error grows without bound.
+        ``needed`` for strongly biased codecs. ``harmful`` for codecs that scale values up to be unbiased, which makes
+        the error-feedback residual grow without bound. ``optional`` otherwise.
         """
         return "optional"
 
     @property
     def label(self) -> str:
-        """The name, with the settings that are not the defaults; :func:`codec_named` understands it.
+        """The codec's name with its non-default settings, in the syntax that :func:`codec_named` parses.
 
         >>> codec_named("bf16(accumulate=wire)").label
         'bf16(accumulate=wire)'
         """
-        given = [f"{key}={value}" for key, value in self.model_dump(exclude_defaults=True).items()]
-        return f"{self.name}({', '.join(given)})" if given else self.name
+        settings = [f"{key}={value}" for key, value in self.model_dump(exclude_defaults=True).items()]
+        return f"{self.name}({', '.join(settings)})" if settings else self.name
 
     def as_text(self) -> str:
-        """Return the label; of a user's class it begins with the import path."""
-        own = type(self)
-        name = self.name if own in dict(codecs.items()).values() else name_of(own)
+        """Return :attr:`label`, with the import path in place of the name for a user-defined class."""
+        cls = type(self)
+        name = self.name if cls in dict(codecs.items()).values() else name_of(cls)
         return f"{name}{self.label.removeprefix(self.name)}"
 
     def round_trip(self, x: Tensor, noise: Callable[[], Noise] | None = None) -> Tensor:
-        """Return what becomes of messages ``x`` on their way; ``noise()`` begins the stream anew."""
-        begin = noise or (lambda: silent)
-        return self.from_wire(self.to_wire(x, begin()), x.shape[-1] if x.ndim else 1, x.dtype, begin())
+        """Encode and then decode the messages ``x``. Each call of ``noise()`` must restart the same stream."""
+        restart = noise or (lambda: silent)
+        return self.from_wire(self.to_wire(x, restart()), x.shape[-1] if x.ndim else 1, x.dtype, restart())
 
 
 def encoding(codec: Codec, sent: Messages) -> CodingCost | None:
-    """Return what it costs to encode messages; None where their numbers travel as they are.
+    """Return the compute cost of encoding messages, or None if the codec is lossless for their dtype.
 
     Raises:
-        InputError: where the codec states a cost that is none.
+        InputError: If the codec returns an invalid cost.
     """
     if codec.lossless(sent.dtype):
         return None
-    return _stated(codec, "encode_cost", codec.encode_cost(sent), sent.numbers)
+    return _validate_cost(codec, "encode_cost", codec.encode_cost(sent), sent.numbers)
 
 
 def decoding(codec: Codec, received: Messages) -> CodingCost | None:
-    """Return what it costs to decode messages, and to add them up; None where neither is done.
+    """Return the compute cost of decoding and summing messages, or None if neither is needed.
 
     Raises:
-        InputError: as :func:`encoding`.
+        InputError: If the codec returns an invalid cost.
     """
     if codec.lossless(received.dtype):
         if not received.summed or received.count == 1:
             return None
-        one = received.plain_bytes // received.count
-        return CodingCost(received.numbers, received.payload_bytes + one, 1, received.numbers)
-    return _stated(codec, "decode_cost", codec.decode_cost(received), received.numbers)
+        output_bytes = received.plain_bytes // received.count
+        return CodingCost(received.numbers, received.payload_bytes + output_bytes, 1, received.numbers)
+    return _validate_cost(codec, "decode_cost", codec.decode_cost(received), received.numbers)
 
 
-def _stated(codec: Codec, method: str, cost: Any, numbers: int) -> CodingCost:
+def _validate_cost(codec: Codec, method: str, cost: Any, numbers: int) -> CodingCost:
     if isinstance(cost, CodingCost) and all(
         0 <= each < float("inf") for each in (cost.flops, cost.memory_bytes, cost.kernels)
     ):
         return replace(cost, numbers=numbers)
-    raise InputError(f"{codec.name}.{method}: got {cost!r}; expected a CodingCost of finite amounts, zero or more")
+    raise InputError(f"{codec.name}.{method}: got {cost!r}; expected a CodingCost with finite, non-negative amounts")
 
 
 def silent(shape: Sequence[int]) -> Tensor:
-    """Stand in as the noise of codecs that draw none."""
-    raise AssertionError(f"a codec that says random = 'no' draws noise of shape {tuple(shape)}")
+    """Raise on any draw. This is the noise source for codecs that declare ``random = "no"``."""
+    raise AssertionError(f"a codec that declares random = 'no' drew noise of shape {tuple(shape)}")
 
 
 def payload_bytes(payload: Payload, copies: int = 1) -> int:
-    """Count the bytes of an encoded payload; ``copies`` is the number of workers stacked in it."""
+    """Return the bytes of a payload per worker, where ``copies`` is the number of workers stacked in it."""
     total = sum(part.numel() * part.element_size() for part in payload)
     assert total % copies == 0, "stacked workers have equal payloads"
     return total // copies
 
 
 class Cast(Codec):
-    """Base of the codecs that change the number format only (card 15).
+    """Base class for codecs that only change the dtype.
 
     Attributes:
-        accumulate: where sums are taken: in the ``run``'s dtype (what an all-to-all with local sums gives), or in the
-            ``wire``'s, rounding after every addition, as native low-precision reductions do. Additions follow the
-            pairwise tree over the members; a ring's order would round differently.
+        accumulate: The dtype in which sums are accumulated. ``run`` uses the run's dtype, like an all-to-all followed
+            by local sums. ``wire`` rounds to the wire dtype after every addition, like a native low-precision
+            reduction. Additions follow a pairwise tree over the ranks; a ring would round differently.
     """
 
     accumulate: Literal["run", "wire"] = "run"
@@ -298,36 +301,37 @@ codecs: Registry[type[Codec]] = Registry("codec")
 
 
 def codec_named(text: str) -> Codec:
-    """Return a codec by name or import path, with settings in parentheses if need be.
+    """Create a codec from its name or import path, with optional settings in parentheses.
 
-    ``fp32``, ``int8(bucket=256)``, ``path/to/file.py:MyCodec(levels=3)``; a path may also lead to an instance.
+    Examples are ``fp32``, ``int8(bucket=256)`` and ``path/to/file.py:MyCodec(levels=3)``. An import path may also refer
+    to an instance.
 
     Raises:
-        InputError: for an unknown name or setting, or a path to something that is no codec.
+        InputError: If the name or a setting is unknown, or the path does not refer to a codec.
 
     >>> codec_named("bf16") == codec_named("bf16(accumulate=run)")
     True
     """
     name, settings = called("codec", text)
-    found: Any = codecs.get(name)
-    if isinstance(found, Codec) and not settings:
-        return _checked(found, text)
-    if not (isinstance(found, type) and issubclass(found, Codec)):
+    entry: Any = codecs.get(name)
+    if isinstance(entry, Codec) and not settings:
+        return _check_signature(entry, text)
+    if not (isinstance(entry, type) and issubclass(entry, Codec)):
         raise InputError(
-            f"got codec {text!r}, which is {found!r}; expected a subclass of simdist.codecs.Codec, or an "
+            f"got codec {text!r}, which is {entry!r}; expected a subclass of simdist.codecs.Codec, or an "
             f"instance of one (without settings in parentheses)"
         )
     try:
-        return _checked(found(**settings), text)
+        return _check_signature(entry(**settings), text)
     except ValidationError as error:
-        raise InputError(f"got codec {text!r}: {first_problem(error, found)}") from None
+        raise InputError(f"got codec {text!r}: {first_problem(error, entry)}") from None
 
 
-def _checked(codec: Codec, text: str) -> Codec:
+def _check_signature(codec: Codec, text: str) -> Codec:
     if list(inspect.signature(codec.encode).parameters) != ["x", "noise"]:
         raise InputError(
             f"got codec {text!r}, whose encode has the parameters {list(inspect.signature(codec.encode).parameters)}; "
-            f"expected encode(self, x, noise) and decode(self, payload, length, dtype, noise): write those (the "
-            f"noise is for codecs that round at random), and `reduction` in place of `linear`"
+            "expected encode(self, x, noise) and decode(self, payload, length, dtype, noise): use these signatures "
+            "(noise is for stochastic rounding), and `reduction` instead of `linear`"
         )
     return codec

@@ -1,4 +1,4 @@
-"""A codec as a setting: given as itself or by its name, checked and kept as text."""
+"""Setting types for codecs, which accept a codec or its name and store a validated string."""
 
 from __future__ import annotations
 
@@ -15,18 +15,18 @@ from simdist.settings import Taking
 
 
 def known_codec(text: str) -> Codec:
-    """Return :func:`simdist.codecs.codec_named`, for who asks for every tensor of every worker in every step."""
-    # a notebook's cell may have been run again since, with another class of that name
-    return _known(text, codecs.get(called("codec", text)[0]) if text.startswith(MAIN) else None)
+    """Return a cached :func:`simdist.codecs.codec_named`, for lookups on the hot path."""
+    # Key the cache by class too, because rerunning a notebook cell redefines the class under the same name.
+    return _cached_codec(text, codecs.get(called("codec", text)[0]) if text.startswith(MAIN) else None)
 
 
 @cache
-def _known(text: str, typed: Any) -> Codec:
+def _cached_codec(text: str, typed: Any) -> Codec:
     return codec_named(text)
 
 
 def _as_text(value: Any) -> Any:
-    """Return how a scenario writes a codec that is given as itself, or as its class."""
+    """Convert a codec instance or class to its scenario string. Other values are returned unchanged."""
     if inspect.isclass(value) and issubclass(value, Codec):
         value = value()
     return value.as_text() if isinstance(value, Codec) else value
@@ -37,11 +37,11 @@ def _absolute(name: str) -> str:
     return absolute(name)
 
 
-#: ``topk(fraction=0.1)``, ``path/to/file.py:MyCodec``, or a codec itself; an unknown one is refused
+#: A codec setting: ``topk(fraction=0.1)``, ``path/to/file.py:MyCodec`` or an instance. Unknown codecs are rejected.
 CodecName = Annotated[Taking[str], BeforeValidator(_as_text), AfterValidator(_absolute)]
 
 
-def _remembered(name: str) -> str:
+def _warn_if_residual_diverges(name: str) -> str:
     codec = codec_named(name)
     if codec.memory == "harmful":
         warn_caller(
@@ -51,5 +51,5 @@ def _remembered(name: str) -> str:
     return name
 
 
-#: the codec of a method that remembers errors
-RememberedCodec = Annotated[CodecName, AfterValidator(_remembered)]
+#: A codec setting for a method with error feedback. Warns if the codec makes the residual diverge.
+RememberedCodec = Annotated[CodecName, AfterValidator(_warn_if_residual_diverges)]

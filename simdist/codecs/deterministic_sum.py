@@ -1,4 +1,4 @@
-"""Sums over a message whose bits depend on its numbers alone, not on the layout or on other messages."""
+"""A summation whose result is bitwise independent of memory layout and batch dimensions."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ from torch.nn.functional import pad
 
 
 def tree_sum(x: Tensor) -> Tensor:
-    """Sum the last dimension of ``[..., length]`` by halves, in float64; returns ``[...]``.
+    """Sum ``[..., length]`` over its last dimension in float64, by repeatedly adding the two halves.
 
-    torch's own sums add in an order that depends on strides and on the other dimensions, so that a worker alone and
-    the same worker in a cohort would send different scales.
+    The order of ``torch.sum`` depends on strides and on the other dimensions, so a worker would compute different
+    scales alone than in a stacked cohort.
     """
     x = x.double()
     while x.shape[-1] > 1:

@@ -1,4 +1,4 @@
-"""8-bit floating point with dynamic scales (card 15): e4m3 and e5m2, saturating."""
+"""Saturating 8-bit floating-point codecs (e4m3 and e5m2) with dynamic scaling."""
 
 from __future__ import annotations
 
@@ -15,16 +15,16 @@ from simdist.settings import PositiveInt
 
 
 class Float8(Codec, ABC):
-    """Base of the 8-bit floating-point codecs: ``x / s`` in the format, ``s = max|x| / largest``, one s per block.
+    """Base class for FP8 codecs, which send ``x / s`` with one scale ``s = max|x| / fp8_max`` per block.
 
-    Payload of a message of ``length`` numbers: ``length + 4 ceil(length / block)`` bytes; the scale (fp32) is of this
-    very message (dynamic scaling; delayed scaling, from earlier maxima, would need memory). Numbers below the format's
-    normal range, relative to the largest of their block, lose precision and then vanish. Blocks that hold a NaN or an
-    infinity arrive as NaN.
+    A message of ``length`` elements takes ``length + 4 ceil(length / block)`` bytes. The fp32 scales are computed from
+    the current message (dynamic scaling), since delayed scaling would need state. Elements that fall below the format's
+    normal range after scaling lose precision and eventually underflow to zero. A block that contains a NaN or an
+    infinity decodes to NaN.
 
     Attributes:
-        block: numbers that share a scale; by default the message is one block.
-        rounding: ``nearest`` (ties to even), or ``stochastic``: between the two neighbours, without bias.
+        block: Number of elements that share a scale. By default the whole message shares one.
+        rounding: ``nearest`` (ties to even) or ``stochastic`` (unbiased, between the two adjacent values).
     """
 
     block: PositiveInt | None = None
@@ -41,7 +41,7 @@ class Float8(Codec, ABC):
         if self.rounding == "stochastic":
             quantum = self._quantum(z)
             z = rounded(z / quantum, "stochastic", noise) * quantum
-        # e4m3 has no infinity, and torch casts what is beyond its range to NaN
+        # e4m3 has no infinity, and torch casts out-of-range values to NaN.
         return z.clamp(-limit, limit).to(self.dtype), scales
 
     def decode(self, payload: Payload, length: int, dtype: torch.dtype, noise: Noise) -> Tensor:
@@ -53,7 +53,7 @@ class Float8(Codec, ABC):
         return super().encode_cost(sent) + peak_cost(sent, self.block)
 
     def _quantum(self, z: Tensor) -> Tensor:
-        """Return the distance between the format's neighbours around each number; powers of two, so exact."""
+        """Return the spacing of representable values around each element, which is an exact power of two."""
         info = torch.finfo(self.dtype)
         # frexp's mantissas are in [1/2, 1)
         lowest = torch.tensor(info.tiny, dtype=z.dtype, device=z.device).frexp().exponent
@@ -63,7 +63,7 @@ class Float8(Codec, ABC):
 
 @codecs.register("fp8_e4m3")
 class Float8E4M3(Float8):
-    """1 byte a number: 4 significant bits, 18 octaves below a message's largest (FP8 formats, arXiv 2209.05433)."""
+    """FP8 e4m3: 1 byte per element, 4 significant bits and a dynamic range of 2^18 (arXiv 2209.05433)."""
 
     name: ClassVar[str] = "fp8_e4m3"
     dtype: ClassVar[torch.dtype] = torch.float8_e4m3fn
@@ -71,7 +71,7 @@ class Float8E4M3(Float8):
 
 @codecs.register("fp8_e5m2")
 class Float8E5M2(Float8):
-    """1 byte a number: 3 significant bits, 32 octaves below a message's largest (FP8 formats, arXiv 2209.05433)."""
+    """FP8 e5m2: 1 byte per element, 3 significant bits and a dynamic range of 2^32 (arXiv 2209.05433)."""
 
     name: ClassVar[str] = "fp8_e5m2"
     dtype: ClassVar[torch.dtype] = torch.float8_e5m2

@@ -1,4 +1,4 @@
-"""Integers with a scale per bucket (card 13): the quantisation of QSGD, with 4, 8 or 16 bits."""
+"""Integer quantization to 4, 8 or 16 bits with one scale per bucket, in the style of QSGD (arXiv 1610.02132)."""
 
 from __future__ import annotations
 
@@ -17,18 +17,18 @@ from simdist.settings import PositiveInt
 
 
 class Integers(Codec, ABC):
-    """Base of the integer codecs: ``code = round(x / s)``, ``xhat = s code``, one scale s per bucket.
+    """Base class for integer codecs: ``code = round(x / s)`` and ``xhat = s * code``, with one scale s per bucket.
 
-    Payload of a message of ``length`` numbers: ``ceil(length bits / 8) + ceil(length / bucket) b_scale`` bytes, with
-    b_scale = 4 (fp32) or 2 (bf16). Codes are from ``-top`` to ``top = 2^(bits-1) - 1``; the error of a number is below
-    s (stochastic) or at most s / 2 (nearest). Buckets that hold a NaN or an infinity arrive as NaN.
+    A message of ``length`` elements takes ``ceil(length bits / 8) + ceil(length / bucket) b_scale`` bytes, where
+    b_scale is 4 (fp32) or 2 (bf16). Codes range from ``-top`` to ``top = 2^(bits-1) - 1``. The error per element is
+    below s (stochastic) or at most s / 2 (nearest). A bucket that contains a NaN or an infinity decodes to NaN.
 
     Attributes:
-        bucket: numbers that share a scale; the last bucket of a message may be shorter, and no padding travels.
-        rounding: ``stochastic``: up with a probability equal to the fraction, hence unbiased, with a variance of at
-            most s^2/4 a number; ``nearest``: for error feedback.
-        scale: ``max``: ``max|x| / top``; ``norm``: ``||x||_2 / top`` as in QSGD (arXiv 1610.02132), which is coarser.
-        scale_format: number format of the scales, rounded up so that the largest number is not cut off.
+        bucket: Number of elements that share a scale. The last bucket may be shorter; padding is not sent.
+        rounding: ``stochastic`` rounds up with probability equal to the fractional part, which is unbiased with a
+            variance of at most s^2/4 per element. ``nearest`` suits error feedback.
+        scale: ``max`` uses ``max|x| / top``. ``norm`` uses the coarser ``||x||_2 / top`` of QSGD (arXiv 1610.02132).
+        scale_format: The dtype of the scales, which are rounded up so that the largest element is not clipped.
     """
 
     bucket: PositiveInt = 1024
@@ -71,7 +71,7 @@ class Integers(Codec, ABC):
 
 @codecs.register("int8")
 class Int8(Integers):
-    """1 byte a number and a scale per bucket of 1024, rounded at random without bias (QSGD style, arXiv 1610.02132)."""
+    """8-bit integers with unbiased stochastic rounding and a scale per 1024 elements (QSGD style, arXiv 1610.02132)."""
 
     name: ClassVar[str] = "int8"
     bits: ClassVar[int] = 8
@@ -79,7 +79,7 @@ class Int8(Integers):
 
 @codecs.register("int4")
 class Int4(Integers):
-    """Half a byte a number and a scale per bucket of 1024, rounded at random (QSGD style, arXiv 1610.02132)."""
+    """4-bit integers with unbiased stochastic rounding and a scale per 1024 elements (QSGD style, arXiv 1610.02132)."""
 
     name: ClassVar[str] = "int4"
     bits: ClassVar[int] = 4
@@ -87,7 +87,7 @@ class Int4(Integers):
 
 @codecs.register("int16")
 class Int16(Integers):
-    """2 bytes a number and a scale per bucket of 1024: the nearly exact limit of int8 (arXiv 1610.02132)."""
+    """16-bit integers with a scale per 1024 elements: a nearly lossless variant of int8 (arXiv 1610.02132)."""
 
     name: ClassVar[str] = "int16"
     bits: ClassVar[int] = 16

@@ -1,4 +1,4 @@
-"""Payloads as bytes: what an algorithm encoded by itself travels as it is, and is counted byte by byte."""
+"""Raw-byte payloads for algorithms that do their own encoding. They are sent unchanged and counted exactly."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from simdist.codecs.codec import Codec, Noise, Payload
 
 
 class Packed(Codec):
-    """Payloads as they are: the wire of algorithms that encode for themselves (not for scenarios to name)."""
+    """The identity codec for payloads that an algorithm has already encoded. Scenarios cannot select it."""
 
     name: ClassVar[str] = "packed"
     reduction: ClassVar[Literal["sum", "two_shot", "gather"]] = "sum"
@@ -29,14 +29,14 @@ class Packed(Codec):
 
 
 def to_bytes(payload: Payload) -> Tensor:
-    """Lay a payload's tensors ``[..., k_i]`` out one after the other as one uint8 tensor ``[..., bytes]``."""
+    """Concatenate the bytes of a payload's tensors ``[..., k_i]`` into one uint8 tensor ``[..., bytes]``."""
     return torch.cat([part.contiguous().view(torch.uint8) for part in payload], -1)
 
 
 def from_bytes(data: Tensor, like: Sequence[Tensor]) -> Payload:
-    """Return the payload of :func:`to_bytes`; ``like`` gives each tensor's dtype and last dimension."""
+    """Invert :func:`to_bytes`, taking each tensor's dtype and last dimension from ``like``."""
     sizes = [part.shape[-1] * part.element_size() for part in like]
     parts = data.split(sizes, -1)
-    # a copy, as a view of another dtype needs an aligned start, and plain strides even where a dimension has one entry
+    # Copy, because viewing as another dtype needs an aligned offset and standard strides, even in size-one dimensions.
     copies = (part.clone(memory_format=torch.contiguous_format) for part in parts)
     return tuple(part.view(sample.dtype) for part, sample in zip(copies, like, strict=True))

@@ -1,4 +1,4 @@
-"""The weight quantiser of QSDP (card 14): rounding to a lattice that is shifted at random, bucket by bucket."""
+"""The weight quantizer of QSDP (arXiv 2302.02390): rounding to a lattice with a random shift per bucket."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from simdist.compute_types import CodingCost
 from simdist.settings import PositiveInt
 
 
-def _width(bits: int) -> int:
+def _validate_bits(bits: int) -> int:
     if not 2 <= bits <= 16:
         raise ValueError(f"got {bits}; expected 2 to 16 bits")
     return bits
@@ -24,26 +24,28 @@ def _width(bits: int) -> int:
 
 @codecs.register("qsdp")
 class ShiftedLattice(Codec):
-    """1 byte a number and a scale per bucket, on a randomly shifted lattice: QSDP's weights (arXiv 2302.02390).
+    """QSDP weight quantization: a randomly shifted lattice, 1 byte per element by default (arXiv 2302.02390).
 
-    ``xhat = s (round(x / s - u) + u)`` with u uniform in [-1/2, 1/2), one per bucket, which the receiver draws again
-    from the shared seed, and ``s = max|x| / (2^(bits-1) - 1)``. Unbiased over u; the error is at most s / 2. Payload of
-    a message of ``length`` numbers: ``ceil(length bits / 8) + ceil(length / bucket) b_scale`` bytes.
+    ``xhat = s (round(x / s - u) + u)``, where ``s = max|x| / (2^(bits-1) - 1)`` and u is uniform in [-1/2, 1/2), both
+    per bucket. The receiver regenerates u from the shared seed. The result is unbiased over u, with an error of at most
+    s / 2. A message of ``length`` elements takes ``ceil(length bits / 8) + ceil(length / bucket) b_scale`` bytes.
 
-    For ``wire.params``: a second gather in a step meets the same u, hence gives the same weights. Zeros among other
-    numbers arrive as ``s u``, so it is not for payloads whose zero padding is computed with. The abstract speaks of a
-    random shift; scale, bucket and bits are unconfirmed, as is the rest of this formula (card 14).
+    This codec is intended for ``wire.params``: repeated gathers in a step use the same u and give the same weights.
+    Zeros in a nonzero bucket decode to ``s u``, so do not use it where zero padding enters a computation.
+
+    Only the random shift is confirmed by the paper's abstract. The scale, bucket size, bit width and the rest of the
+    formula have not been checked against the paper.
 
     Attributes:
-        bits: of each number.
-        bucket: numbers that share a scale.
-        scale_format: in which a scale travels.
+        bits: Bits per element, from 2 to 16.
+        bucket: Number of elements that share a scale.
+        scale_format: The dtype in which scales are sent.
     """
 
     name: ClassVar[str] = "qsdp"
     random: ClassVar[Literal["no", "own", "shared"]] = "own"
 
-    bits: Annotated[int, AfterValidator(_width)] = 8
+    bits: Annotated[int, AfterValidator(_validate_bits)] = 8
     bucket: PositiveInt = 1024
     scale_format: ScaleFormat = "fp32"
 

@@ -1,4 +1,4 @@
-"""Signs with one scale (card 12): the compressors of EF-signSGD and of 1-bit Adam."""
+"""Scaled sign compression, as used by EF-signSGD (arXiv 1901.09847) and 1-bit Adam (arXiv 2102.02888)."""
 
 from __future__ import annotations
 
@@ -15,16 +15,18 @@ from simdist.compute_types import CodingCost
 
 @codecs.register("sign")
 class Sign(Codec):
-    """1 bit a number and one scale: ``(||x||_1 / d) sign(x)``; use with error feedback (EF-signSGD, arXiv 1901.09847).
+    """Scaled sign ``(||x||_1 / d) sign(x)``, 1 bit per element; use with error feedback (arXiv 1901.09847).
 
-    Payload of a message of ``length`` numbers: ``ceil(length / 8) + 4`` bytes. ``sign(0)`` is +1, as one bit has no
-    third value; a message of zeros has the scale 0. ``||C(x) - x||^2 = ||x||^2 - ||x||_1^2 / d``. On the stateless wire
-    each slice of a two-shot sum has a scale of its own; what a worker with a memory sends to slices' owners has one
-    (zeros that pad the last slice count in its d).
+    This is the compressor of EF-signSGD. A message of ``length`` elements takes ``ceil(length / 8) + 4`` bytes.
+    ``sign(0)`` is +1, and an all-zero message has scale 0. The error is ``||C(x) - x||^2 = ||x||^2 - ||x||_1^2 / d``.
+
+    As a stateless wire codec, each slice of a two-shot reduction has its own scale. With error feedback, all slices
+    that a worker sends share one scale, and the padding of the last slice counts toward d.
 
     Attributes:
-        norm: ``l1`` as above, or ``l2``, which 1-bit Adam takes (arXiv 2102.02888): ``(||x||_2 / sqrt(d)) sign(x)``
-            keeps the size of x, but is no contraction: the error may be larger than x where few numbers are not small.
+        norm: ``l1`` scales by ``||x||_1 / d``. ``l2`` scales by ``||x||_2 / sqrt(d)``, as in 1-bit Adam (arXiv
+            2102.02888). That preserves the norm of x but is not contractive: the error can exceed x if a few elements
+            dominate.
     """
 
     name: ClassVar[str] = "sign"
@@ -36,14 +38,14 @@ class Sign(Codec):
         return "needed"
 
     def encode(self, x: Tensor, noise: Noise) -> Payload:
-        return pack(x < 0, 1), self._scale(tree_sum(self._sizes(x)) / x.shape[-1])
+        return pack(x < 0, 1), self._scale(tree_sum(self._magnitudes(x)) / x.shape[-1])
 
     def encode_slices(self, x: Tensor, noise: Noise) -> Payload:
         slices, length = x.shape[-2:]
-        scale = self._scale(tree_sum(tree_sum(self._sizes(x))) / (slices * length))
+        scale = self._scale(tree_sum(tree_sum(self._magnitudes(x))) / (slices * length))
         return pack(x < 0, 1), scale.unsqueeze(-2).expand(*x.shape[:-1], 1)
 
-    def _sizes(self, x: Tensor) -> Tensor:
+    def _magnitudes(self, x: Tensor) -> Tensor:
         return x.abs() if self.norm == "l1" else x.double().square()
 
     def _scale(self, mean: Tensor) -> Tensor:
@@ -55,5 +57,5 @@ class Sign(Codec):
         return torch.where(unpack(negative, 1, length) > 0, -scale, scale)
 
     def encode_cost(self, sent: Messages) -> CodingCost:
-        # the norm first, by a kernel of its own
+        # A separate kernel computes the norm first.
         return super().encode_cost(sent) + CodingCost(sent.numbers, sent.plain_bytes, 1)

@@ -1,4 +1,4 @@
-"""Sparse messages (card 11): top-k with positions, and random-k, whose positions come from a shared stream."""
+"""Sparsifying codecs: top-k, which sends indices, and random-k, which regenerates them from a shared seed."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ _DTYPES = {"fp32": torch.float32, "bf16": torch.bfloat16, "fp16": torch.float16,
 
 
 class Sparse(Codec, ABC):
-    """Base of the codecs that keep some numbers and drop the others.
+    """Base class for codecs that send a subset of the elements and drop the rest.
 
     Attributes:
-        fraction: share of a message's numbers that is kept, rounded up: ``ceil(fraction length)``, at least 1.
-        k: how many are kept, in place of ``fraction``; messages that are shorter are kept whole.
-        values: number format of what is kept.
+        fraction: Fraction of the elements to keep: ``ceil(fraction * length)`` per message, and at least 1.
+        k: Number of elements to keep, as an alternative to ``fraction``. Shorter messages are kept in full.
+        values: The dtype in which the kept values are sent.
     """
 
     fraction: Share = 0.01
@@ -36,7 +36,7 @@ class Sparse(Codec, ABC):
     values: ValueFormat = "fp32"
 
     @model_validator(mode="after")
-    def _one_count(self) -> Self:
+    def _reject_k_with_fraction(self) -> Self:
         if self.k is not None and "fraction" in self.model_fields_set:
             raise ValueError(f"got both k = {self.k} and fraction = {self.fraction}; expected one of them")
         return self
@@ -46,7 +46,7 @@ class Sparse(Codec, ABC):
         return "optional" if self.k is None and self.fraction == 1 else "needed"
 
     def formatted(self, values: Tensor) -> Tensor:
-        """Return kept numbers in the format that travels: fp16 saturates, but infinities stay what they are."""
+        """Cast kept values to the wire dtype. In fp16, finite values saturate and infinities are preserved."""
         dtype = _DTYPES[self.values]
         if dtype == torch.float16:
             limit = torch.finfo(dtype).max
@@ -56,16 +56,16 @@ class Sparse(Codec, ABC):
 
 @codecs.register("topk")
 class TopK(Sparse):
-    """The k largest numbers (1 % by default) and where they are, for error feedback (arXiv 1809.07599, 1901.09847).
+    """Top-k by magnitude (1% by default), sent with indices; use with error feedback (arXiv 1809.07599, 1901.09847).
 
-    Payload of a message: ``kept (b_value + b_position)`` bytes, ``b_position`` = 4 (int32) or 8 (int64); packed
-    positions take ``ceil(kept ceil(log2 chunk) / 8)`` in all. Of numbers of equal size the first are kept, so that all
-    engines choose alike. ``||C(x) - x||^2 <= (1 - k/d) ||x||^2`` up to the values' rounding.
+    A message takes ``kept (b_value + b_index)`` bytes, where ``b_index`` is 4 (int32) or 8 (int64). Packed indices take
+    ``ceil(kept ceil(log2 chunk) / 8)`` bytes in total. Ties go to the lowest index, so all engines select the same
+    elements. Up to rounding of the values, ``||C(x) - x||^2 <= (1 - k/d) ||x||^2``.
 
     Attributes:
-        chunk: choose within every ``chunk`` numbers by themselves (``k`` then counts per chunk), with positions in the
-            chunk; by default the message is one chunk. A short last chunk keeps the same share, rounded up.
-        index: number format of the positions; ``packed``: in as many bits as the chunk needs.
+        chunk: Select independently within each chunk of this many elements; ``k`` and the indices are then per chunk.
+            By default the whole message is one chunk. A shorter last chunk keeps the same fraction, rounded up.
+        index: The dtype of the indices. ``packed`` uses the fewest bits that can address a chunk.
     """
 
     name: ClassVar[str] = "topk"
@@ -77,7 +77,7 @@ class TopK(Sparse):
     @model_validator(mode="after")
     def _within_chunk(self) -> Self:
         if self.k is not None and self.chunk is not None and self.k > self.chunk:
-            raise ValueError(f"got k = {self.k} of every chunk of {self.chunk}; expected at most {self.chunk}")
+            raise ValueError(f"got k = {self.k} for chunks of {self.chunk}; expected at most {self.chunk}")
         return self
 
     def encode(self, x: Tensor, noise: Noise) -> Payload:
@@ -106,15 +106,15 @@ class TopK(Sparse):
 
 @codecs.register("randk")
 class RandomK(Sparse):
-    """k numbers at random positions (1 % by default) that all workers draw alike, sent as values (arXiv 1809.07599).
+    """Random-k (1% by default): all workers draw the same indices, so only values are sent (arXiv 1809.07599).
 
-    Payload of a message: ``kept b_value`` bytes. Linear, so sums travel as those of any dense tensor (all-reduce,
-    reduce-scatter) of ``kept`` numbers. Positions are drawn anew in every step, for every message. A message that holds
-    a NaN or an infinity anywhere is sent as NaN, so that it is seen.
+    A message takes ``kept b_value`` bytes. The codec is linear, so all-reduce and reduce-scatter treat the payload as a
+    dense tensor of ``kept`` elements. Indices are redrawn for every message in every step. A message that contains a
+    NaN or an infinity anywhere is sent as NaN, so that divergence stays visible.
 
     Attributes:
-        rescale: multiply by d/k, which makes it unbiased; without (the default, for error feedback)
-            ``E ||C(x) - x||^2 = (1 - k/d) ||x||^2``.
+        rescale: Multiply by d/k to make the codec unbiased. The default, False, suits error feedback and gives ``E
+            ||C(x) - x||^2 = (1 - k/d) ||x||^2``.
     """
 
     name: ClassVar[str] = "randk"
@@ -139,15 +139,15 @@ class RandomK(Sparse):
 
     @property
     def memory(self) -> Literal["optional", "needed", "harmful"]:
-        # an error's square grows by (1 - f) / f on average, f the share that is kept
+        # With rescaling, the squared residual grows by a factor of (1 - f) / f on average, for a kept fraction f.
         return "harmful" if self.rescale and (self.k is not None or self.fraction <= 0.5) else super().memory
 
     def returned(self, total: Tensor, noise: Callable[[], Noise] | None = None) -> Tensor:
-        # zeros stay zeros, and the factor d/k is already in
+        # The sum is already sparse and rescaled, so only the cast remains.
         return self.formatted(total).to(total.dtype)
 
     def encode_cost(self, sent: Messages) -> CodingCost:
-        # positions are drawn, and no other number is read
+        # Draw the indices and read only the selected elements.
         return CodingCost(sent.numbers, sent.payload_bytes + SECTOR * sent.count * self._kept(sent.length), 2)
 
     def decode_cost(self, received: Messages) -> CodingCost:
@@ -158,5 +158,5 @@ class RandomK(Sparse):
 
     def _positions(self, shape: Sequence[int], noise: Noise, device: torch.device) -> Tensor:
         kept = self._kept(shape[-1])
-        # where the largest of as many uniform draws stand is a random subset
+        # The top-k indices of i.i.d. uniform samples are a uniformly random subset.
         return largest(noise(shape).to(device), kept).expand(*shape[:-1], kept)

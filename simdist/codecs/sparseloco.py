@@ -1,4 +1,4 @@
-"""The wire of SparseLoCo (card 10): the largest numbers of every chunk, in 2 bits each, and where they are."""
+"""The wire format of SparseLoCo (arXiv 2508.15706): chunked top-k with 2-bit values and 12-bit indices."""
 
 from __future__ import annotations
 
@@ -16,50 +16,49 @@ from simdist.codecs.topk_selection import Chunks, placing_cost, selection_cost
 from simdist.compute_types import CodingCost
 from simdist.settings import PositiveInt
 
-#: 2 bits a value, and the number whose bin is around the mean
+#: Number of quantization bins (2 bits per value), and the code of the bin centered on the mean.
 _BINS = 4
-_CENTRE = 2
-#: standard deviations that the bins span
+_CENTER = 2
+#: Total width of the bins, in standard deviations.
 _SPAN = 6
 
 
-def _short(chunk: int) -> int:
+def _validate_chunk(chunk: int) -> int:
     if not 1 <= chunk <= 4096:
-        raise ValueError(f"got {chunk}; expected 1 to 4096, as positions have 12 bits")
+        raise ValueError(f"got {chunk}; expected 1 to 4096, because indices have 12 bits")
     return chunk
 
 
 @codecs.register("sparseloco")
 class SparseLoCo(Codec):
-    """Top 64 of every 4096 with 12-bit positions and 2-bit values: only the wire of SparseLoCo (arXiv 2508.15706).
+    """SparseLoCo's wire format: top 64 of every 4096 elements, 12-bit indices and 2-bit values (arXiv 2508.15706).
 
-    The method is the gradient compression of this name, which cuts blocks of 64 x 64, remembers what was not sent, and
-    averages over senders. Here a chunk is so many numbers in a row, whatever the tensor's shape.
+    This is only the codec. For the full method, with 64 x 64 blocks, error feedback and averaging over senders, use the
+    gradient compression of the same name. Here a chunk is a run of consecutive elements, regardless of tensor shape.
 
-    Payload of a message: ``ceil(12 kept / 8) + ceil(2 kept / 8) + 24`` bytes, the last for six fp32 numbers: mean,
-    scale and the means of four bins. The quantiser takes the kept values v of the whole message together:
-    ``scale = 6 std / 4`` with the sample standard deviation, ``code = clamp(round((v - mean) / scale + 2), 0, 3)``, and
-    the receiver takes ``mean`` plus the mean of that code's bin. (The scale travels as the format has it, though the
-    bins suffice.)
+    A message takes ``ceil(12 kept / 8) + ceil(2 kept / 8) + 24`` bytes. The last 24 are six fp32 values: the mean, the
+    scale and the means of the four bins. All kept values v of a message are quantized together, with ``scale = 6 std /
+    4`` (sample standard deviation) and ``code = clamp(round((v - mean) / scale + 2), 0, 3)``. A code decodes to
+    ``mean`` plus the mean of its bin. The scale is not needed for decoding but is part of the format.
 
-    A short last chunk keeps the same share, rounded up. Without 2-bit values it is
-    ``topk(k=64, chunk=4096, index=packed, values=bf16)``.
+    A shorter last chunk keeps the same fraction, rounded up. Without the 2-bit quantization, this codec is ``topk(k=64,
+    chunk=4096, index=packed, values=bf16)``.
 
     Attributes:
-        chunk: numbers in a row of which the largest are taken.
-        k: how many of them.
+        chunk: Number of consecutive elements per chunk, at most 4096.
+        k: Number of largest-magnitude elements to keep per chunk.
     """
 
     name: ClassVar[str] = "sparseloco"
     reduction: ClassVar[Literal["sum", "two_shot", "gather"]] = "gather"
 
-    chunk: Annotated[int, AfterValidator(_short)] = 4096
+    chunk: Annotated[int, AfterValidator(_validate_chunk)] = 4096
     k: PositiveInt = 64
 
     @model_validator(mode="after")
     def _within_chunk(self) -> Self:
         if self.k > self.chunk:
-            raise ValueError(f"got k = {self.k} of every chunk of {self.chunk}; expected at most {self.chunk}")
+            raise ValueError(f"got k = {self.k} for chunks of {self.chunk}; expected at most {self.chunk}")
         return self
 
     @property
@@ -71,16 +70,16 @@ class SparseLoCo(Codec):
         values, positions = chunks.largest(x)
         kept = chunks.total
         mean = (tree_sum(values) / kept).float()
-        centred = values.double() - mean.unsqueeze(-1)
-        deviation = (tree_sum(centred.square()) / max(1, kept - 1)).sqrt()
+        centered = values.double() - mean.unsqueeze(-1)
+        deviation = (tree_sum(centered.square()) / max(1, kept - 1)).sqrt()
         scale = (_SPAN * deviation / _BINS).float()
         divisor = torch.where(scale > 0, scale, 1).double().unsqueeze(-1)
-        codes = (centred / divisor + _CENTRE).round().nan_to_num(_CENTRE).clamp(0, _BINS - 1)
+        codes = (centered / divisor + _CENTER).round().nan_to_num(_CENTER).clamp(0, _BINS - 1)
         statistics = [mean, scale]
         for code in range(_BINS):
             inside = codes == code
-            found = tree_sum(torch.where(inside, centred, 0)) / inside.sum(-1).clamp(min=1)
-            statistics.append(found.float())
+            bin_mean = tree_sum(torch.where(inside, centered, 0)) / inside.sum(-1).clamp(min=1)
+            statistics.append(bin_mean.float())
         return pack(positions, 12), pack(codes, 2), torch.stack(statistics, -1)
 
     def decode(self, payload: Payload, length: int, dtype: torch.dtype, noise: Noise) -> Tensor:
@@ -91,7 +90,7 @@ class SparseLoCo(Codec):
         return chunks.placed(values, unpack(positions, 12, chunks.total))
 
     def encode_cost(self, sent: Messages) -> CodingCost:
-        # mean, spread, codes and the means of four bins: passes over what is kept, 4 bytes each
+        # One pass over the kept values (4 bytes each) for the mean, the deviation, the codes and each bin mean.
         passes = 3 + _BINS
         kept = sent.count * self._chunks(sent.length).total
         return selection_cost(sent, self.chunk) + CodingCost(passes * kept, passes * 4 * kept, passes)
