@@ -1,4 +1,4 @@
-"""simdist: distributed training without a cluster. Real training, provable bytes, simulated network time.
+"""A testbed for distributed training without a cluster: real training, exact byte counts, simulated network time.
 
 >>> import simdist
 >>> run = simdist.run("scenarios/quickstart.py", steps=20, settings={"optimizer.lr": 0.02})  # doctest: +SKIP
@@ -44,7 +44,7 @@ if TYPE_CHECKING:
 
 __version__ = "0.2.0"
 
-#: The module that defines each public name.
+#: Public names, grouped by the module that defines them.
 _PLACES = {
     "simdist.api.results": ("Run", "Study", "retime"),
     "simdist.api.planning": ("plan",),
@@ -68,20 +68,20 @@ _PLACES = {
     "simdist.studies.settings": ("StudySettings", "TuningSettings"),
     "simdist.timing.compute.settings": ("ComputeSettings",),
 }
-_PLACE_OF = {name: place for place, names in _PLACES.items() for name in names}
+_MODULE_OF = {name: place for place, names in _PLACES.items() for name in names}
 
-__all__ = [*_PLACE_OF, "__version__"]
+__all__ = [*_MODULE_OF, "__version__"]
 
 
 def __getattr__(name: str) -> Any:
-    # lazily, so that `simdist --help` does not wait for torch
-    if name in _PLACE_OF:
-        return getattr(importlib.import_module(_PLACE_OF[name]), name)
+    # Import lazily so that `simdist --help` does not load torch.
+    if name in _MODULE_OF:
+        return getattr(importlib.import_module(_MODULE_OF[name]), name)
     raise AttributeError(f"module 'simdist' has no attribute {name!r}")
 
 
 def __dir__() -> list[str]:
-    return sorted({*globals(), *_PLACE_OF})
+    return sorted({*globals(), *_MODULE_OF})
 
 
 install_import_hook()

@@ -1,16 +1,16 @@
-"""What a device has to do, whatever the device: kinds of arithmetic, number formats, amounts."""
+"""Device-independent descriptions of compute work: operation classes, dtypes and costs."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 from typing import Literal, NamedTuple, TypeAlias, get_args
 
-#: ``training``: the products of forward and backward passes; ``products``: other large products of matrices;
-#: ``solves``: triangular, with many right-hand sides; ``factorisation``: QR, Cholesky, singular values;
-#: ``elementwise``: number by number
+#: Operation class. ``training``: matmuls of the forward and backward passes; ``products``: other large matmuls;
+#: ``solves``: triangular solves with many right-hand sides; ``factorisation``: QR, Cholesky and SVD; ``elementwise``:
+#: pointwise operations.
 Work: TypeAlias = Literal["training", "products", "solves", "factorisation", "elementwise"]
 
-#: of the factors of a matrix product; "": the fastest of a device that has 16 bits or more
+#: Dtype of a matmul's operands. "" selects the device's fastest dtype of at least 16 bits.
 NumberFormat: TypeAlias = Literal["", "float8", "float16", "bfloat16", "tf32", "float32", "float64"]
 
 WORKS: tuple[Work, ...] = get_args(Work)
@@ -18,24 +18,24 @@ FORMATS: tuple[NumberFormat, ...] = get_args(NumberFormat)
 
 
 def format_of(dtype: object) -> NumberFormat:
-    """Return the number format of a torch dtype, or of its name; "" for one that no device multiplies in.
+    """Return the matmul dtype name for a torch dtype or its name, or "" if devices have no matmul rate for it.
 
     >>> format_of("torch.bfloat16"), format_of("float8_e4m3fn"), format_of("int8")
     ('bfloat16', 'float8', '')
     """
     name = str(dtype).removeprefix("torch.").partition("_")[0]
-    return next((one for one in FORMATS if one == name), "")
+    return next((known for known in FORMATS if known == name), "")
 
 
 @dataclass(frozen=True)
 class CodingCost:
-    """Amounts of work; how long they take is for a device to say.
+    """Device-independent cost of encoding, decoding or compressing a tensor.
 
     Attributes:
-        flops: operations on numbers.
-        memory_bytes: what is read from and written to the device's memory.
-        kernels: how many are launched.
-        numbers: how many numbers are encoded, decoded or compressed, by which measured times are looked up.
+        flops: floating-point operations.
+        memory_bytes: bytes read from and written to device memory.
+        kernels: number of kernel launches.
+        numbers: number of elements processed, used to look up measured times.
     """
 
     flops: float = 0.0
@@ -44,7 +44,7 @@ class CodingCost:
     numbers: int = 0
 
     def __add__(self, other: CodingCost) -> CodingCost:
-        """Return the cost of both, one after the other; of the same numbers."""
+        """Return the cost of running both operations in sequence on the same elements."""
         return CodingCost(
             self.flops + other.flops,
             self.memory_bytes + other.memory_bytes,
@@ -55,15 +55,15 @@ class CodingCost:
 
 @dataclass(frozen=True)
 class Gradient:
-    """The gradient of one parameter, and when it is complete.
+    """Size of one parameter's gradient and the point in the backward pass at which it is ready.
 
     Attributes:
-        numbers: how many it has.
-        done: share of the backward pass of its FSDP unit, from 0 to 1, that is over by then.
-        passes_left: how many more backward passes the unit has after that one; where it has fewer in all, it is the
-            first. The root may have two, before and after those of all other units.
-        registered: number of the parameter, from 1, in the order in which the model has them, where a step may leave
-            out gradients; else 0.
+        numbers: number of elements.
+        done: fraction of the FSDP unit's backward pass that has run when the gradient is ready.
+        passes_left: number of backward passes of the unit that follow that one. If the unit has too few passes, its
+            first is used. The root unit can have two: one before and one after all other units.
+        registered: 1-based position of the parameter in the model's registration order if a step can leave gradients
+            unused, otherwise 0.
     """
 
     numbers: int
@@ -72,15 +72,16 @@ class Gradient:
     registered: int = 0
 
 
-#: what a unit keeps for its backward pass: all; what attention and every other matrix product return; or its input
+#: Activation checkpointing mode. A unit saves all activations (``none``), the outputs of attention and of every second
+#: matmul (``selective``), or only its input (``full``).
 Checkpointing: TypeAlias = Literal["none", "selective", "full"]
 
 
 class Again(NamedTuple):
-    """Which part of a unit's forward FLOPs its backward pass does once more, by :data:`Checkpointing`.
+    """Fraction of a unit's forward FLOPs that the backward pass recomputes, for each :data:`Checkpointing` mode.
 
-    With ``full`` it is less than all: torch's checkpoints stop when they have what is needed, mostly before the last
-    matrix product.
+    The fraction for ``full`` can be below 1, because torch stops recomputing once it has all saved tensors, usually
+    before the last matmul.
     """
 
     none: float = 0.0
@@ -88,5 +89,5 @@ class Again(NamedTuple):
     full: float = 1.0
 
 
-#: where nothing is known of a unit but its FLOPs
+#: Default for a unit of which only the FLOP count is known: checkpointing recomputes the whole forward pass.
 NOTHING_SPARED = Again()

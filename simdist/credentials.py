@@ -43,7 +43,7 @@ _remembered: dict[str, str] = {}
 
 
 def redact(text: str) -> str:
-    """Mask the credentials of every URL in a text.
+    """Mask the credentials of every URL in a string.
 
     >>> redact("simplecache::sftp://me:pw@host/run and https://host/a.txt?v=2&token=abc")
     'simplecache::sftp://***@host/run and https://host/a.txt?v=2&token=***'
@@ -73,7 +73,7 @@ def is_redacted(url: str) -> bool:
 
 
 def remember(url: str) -> None:
-    """Let this process restore a URL, so that a Python session can resume the runs that it started."""
+    """Store a full URL in memory, so that this process can resume runs that saved only its redacted form."""
     if (redacted := redact(url)) != url:
         _remembered[redacted] = url
 

@@ -1,4 +1,4 @@
-"""The exceptions that a user may meet, each with the exit status that the command line gives it."""
+"""User-facing exceptions with their command-line exit statuses, and helpers for error messages."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from pathlib import Path
 
 from simdist.credentials import redact, redact_data
 
-#: what pip calls this project: ``simdist`` on PyPI is another one
+#: The distribution name for pip. ``simdist`` on PyPI is an unrelated project.
 DISTRIBUTION = "simdist-testbed"
 
 
 def installing(extra: str) -> str:
-    """Return the command that installs an extra, for messages.
+    """Return the pip command that installs an extra, for use in error messages.
 
     >>> installing("kjv")
     "pip install 'simdist-testbed[kjv]'"
@@ -24,7 +24,7 @@ def installing(extra: str) -> str:
 
 
 class SimdistError(Exception):
-    """Base class: a message for people (what was got, what was expected, what to write instead)."""
+    """Base class of simdist's errors. Messages give the offending value, the expected value and a remedy."""
 
     exit_status = 3
 
@@ -33,45 +33,45 @@ class SimdistError(Exception):
 
 
 class InputError(SimdistError, ValueError):
-    """The scenario, a command-line value or a file is wrong; nothing has been run (exit status 2)."""
+    """An invalid scenario, command-line value or file, detected before anything runs (exit status 2)."""
 
     exit_status = 2
 
 
 class RunError(SimdistError, RuntimeError):
-    """The run itself failed (exit status 3): what failed, at which step, what was saved."""
+    """A failure during a run (exit status 3). The message gives the cause, the step and the results that were saved."""
 
     exit_status = 3
 
 
 class WorkersLost(RunError):
-    """Processes that held workers are gone (killed, their node lost, out of memory): a fresh set may go on.
+    """A loss of worker processes, because they were killed, ran out of memory or lost their node.
 
-    A run goes on by itself from its last checkpoint, ``engine.retries`` times at most.
+    The run restarts from its last checkpoint on new processes, at most ``engine.retries`` times.
     """
 
 
 class Diverged(RunError):
-    """The loss is no number any more, or far above where it began: with these settings it always comes to that."""
+    """A loss that is not finite or far above its initial value. Retrying with the same settings cannot help."""
 
 
 class ProgramError(RunError):
-    """A worker program broke a rule of the engine (workers disagree on a collective, bad shape, ...)."""
+    """A violation of the engine's contract by a worker program, such as mismatched collectives or a wrong shape."""
 
 
 class DeadlockError(ProgramError):
-    """No worker can wake any more; the message lists every waiting worker and what it waits for."""
+    """A deadlock among workers. The message lists each blocked worker and the operation that it is waiting for."""
 
 
 @contextmanager
 def contained(kind: type[SimdistError]) -> Iterator[None]:
-    """Run code that users bring: it may fail, but not end the program.
+    """Convert attempts by user code to exit the process into simdist errors.
 
-    ``sys.exit(0)`` in a scenario or an optimizer would look like success. It becomes an error, as does whatever else is
-    no ``Exception``, but for Ctrl-C.
+    Otherwise ``sys.exit(0)`` in a scenario or an optimizer would look like success. ``Exception``,
+    ``KeyboardInterrupt`` and ``GeneratorExit`` propagate unchanged.
 
     Args:
-        kind: what such an end is: bad input before a run, a failure of the run later.
+        kind: the error to raise: :class:`InputError` before a run, :class:`RunError` during one.
     """
     try:
         yield
@@ -79,14 +79,14 @@ def contained(kind: type[SimdistError]) -> Iterator[None]:
         raise
     except BaseException as error:
         got = f"{type(error).__name__}({error})"
-        told = kind(
-            f"got {got} from a user's code, which would end the program; expected it to return, or an Exception"
+        converted = kind(
+            f"user code raised {got}, which would exit the program; expected it to return or raise an Exception"
         )
-        raise told.with_traceback(error.__traceback__) from error
+        raise converted.with_traceback(error.__traceback__) from error
 
 
 def suggest(got: str, known: Iterable[str]) -> str:
-    """Return ``" Did you mean 'x'?"`` for the nearest known word, or an empty string.
+    """Return ``" Did you mean 'x'?"`` for the closest known word, or an empty string if none is close.
 
     >>> suggest("sharts", ["shards", "replicas"])
     " Did you mean 'shards'?"
@@ -96,11 +96,11 @@ def suggest(got: str, known: Iterable[str]) -> str:
 
 
 def command(*words: str | Path) -> str:
-    """Return a ``simdist`` command for people to copy: a shell reads each word as it is, whatever is in it.
+    """Return a shell-quoted ``simdist`` command that users can copy from a message.
 
     >>> command("resume", Path("runs/my run")), command("report", Path("-x"))
     ("simdist resume 'runs/my run'", 'simdist report ./-x')
     """
-    # a path that begins like an option would be taken for one
-    plain = [f"./{word}" if isinstance(word, Path) and str(word).startswith("-") else str(word) for word in words]
-    return shlex.join(["simdist", *map(redact, plain)])
+    # A path that starts with "-" would be parsed as an option.
+    arguments = [f"./{word}" if isinstance(word, Path) and str(word).startswith("-") else str(word) for word in words]
+    return shlex.join(["simdist", *map(redact, arguments)])

@@ -1,7 +1,8 @@
-"""Settings chosen by name: ``optimizer: {name: muon, lr: 0.02}`` becomes a ``Muon(lr=0.02)``, and back.
+"""Conversion between named config sections and objects: ``{name: muon, lr: 0.02}`` and ``Muon(lr=0.02)``.
 
-A field of such a kind takes an instance, a name, or a section with the name and the chosen class' own keys. A user's
-class goes by its import path, ``package.module:Name`` or ``file.py:Name``, so that a saved scenario finds it again.
+Such a field accepts an instance, a name, or a mapping with the name and the settings of the selected class. A
+user-defined class is named by its import path, ``package.module:Name`` or ``file.py:Name``, so that a saved scenario
+can load it again.
 """
 
 from __future__ import annotations
@@ -21,38 +22,38 @@ from simdist.registry import Registry, name_of
 from simdist.settings import Settings, whole_path
 from simdist.units import Rate, Seconds, format_rate, format_time, parse_rate, parse_time
 
-#: type of the errors made here; their message is complete as it stands
+#: Pydantic error type for errors whose message is shown to the user unchanged.
 PROBLEM = "simdist_problem"
 
 
 def problem(title: str, key: str, got: Any, message: str) -> ValidationError:
-    """Return a pydantic error at ``key``, to be raised inside a validator: outer keys are put in front by pydantic."""
+    """Build a pydantic error for ``key``. When raised inside a validator, pydantic prepends the enclosing keys."""
     error = PydanticCustomError(PROBLEM, "{message}", {"message": message})
     return ValidationError.from_exception_data(title, [{"type": error, "loc": (key,), "input": got}])
 
 
 def unknown_key(key: str, settings: type[BaseModel] | None) -> str:
-    """Return the message for a key that settings do not have, or have no more."""
+    """Return the error message for a key that is unknown to a settings class or was removed from it."""
     if settings is not None and issubclass(settings, Settings) and key in settings.former:
         return settings.former[key]
     known = list(settings.model_fields) if settings else []
-    expected = f"one of {', '.join(known)}" if known else "no key there"
+    expected = f"one of {', '.join(known)}" if known else "no keys in this section"
     return f"got an unknown key; expected {expected}.{suggest(key, known)}"
 
 
 @dataclass(frozen=True)
 class Kind:
-    """One kind of thing that is chosen by name.
+    """A family of components that a scenario selects by name, such as optimizers or topologies.
 
     Attributes:
-        registry: names to classes.
-        base: what the classes derive from.
-        package: its import fills the registry.
+        registry: maps names to classes.
+        base: base class of all components in the family.
+        package: the package to import to populate the registry.
         key: the field that holds the name.
-        default: name that is meant when none is given.
-        adapt: returns a class derived from ``base`` for a thing that stands behind an import path and is none (the same
-            class each time), or None. Raises InputError where the thing cannot be adapted, with the reason.
-        adapts: what ``adapt`` takes, for messages.
+        default: the name to use if none is given.
+        adapt: wraps an imported object that is not a subclass of ``base``. Returns a subclass (the same one on every
+            call), or None for an unrelated object. Raises InputError if the object is related but unsupported.
+        adapts: description of the objects that ``adapt`` accepts, for error messages.
     """
 
     registry: Registry[Any]
@@ -68,84 +69,84 @@ class Kind:
         return self.registry.kind
 
     def filled(self) -> Registry[Any]:
-        """Return the registry with everything that simdist brings along."""
+        """Return the registry after importing all built-in components."""
         importlib.import_module(self.package)
         return self.registry
 
     def class_of(self, name: Any) -> type[Settings]:
-        """Return the class that ``name`` stands for.
+        """Return the class for a registered name or an import path.
 
         Raises:
-            InputError: for an unknown name, or an import path to something else.
+            InputError: if the name is unknown, or does not refer to a concrete class of this family.
         """
         try:
-            found = self.filled().get(name)
+            resolved = self.filled().get(name)
         except InputError as error:
             if isinstance(error.__cause__, ImportError):
                 raise InputError(f"{error}; expected package.module:Name or file.py:Name") from error
             raise
-        if not (inspect.isclass(found) and issubclass(found, self.base)):
-            adapted = self.adapt(found) if self.adapt else None
+        if not (inspect.isclass(resolved) and issubclass(resolved, self.base)):
+            adapted = self.adapt(resolved) if self.adapt else None
             if adapted is None:
-                expected = " or ".join(each for each in (self.base.__name__, self.adapts) if each)
+                expected = " or ".join(title for title in (self.base.__name__, self.adapts) if title)
                 raise InputError(f"got {name!r} as {self.title}; expected a class derived from {expected}")
-            found = adapted
-        if inspect.isabstract(found):
-            missing = ", ".join(sorted(found.__abstractmethods__))
+            resolved = adapted
+        if inspect.isabstract(resolved):
+            missing = ", ".join(sorted(resolved.__abstractmethods__))
             raise InputError(f"got {name!r} as {self.title}, which is abstract; expected it to define {missing}")
-        return found
+        return resolved
 
     def choose(self, value: Any) -> Any:
-        """Return an instance for what stands in a scenario (the validator of the field)."""
+        """Validate a field value (an instance, a name or a mapping) and return the component instance."""
         if isinstance(value, self.base):
             return value
         if isinstance(value, str):
             value = {self.key: value}
         if not isinstance(value, Mapping):
             raise ValueError(f"got {value!r}; expected the {self.title}'s name, or a section with {self.key!r}")
-        rest = dict(value)
-        name = rest.pop(self.key, self.default)
+        fields = dict(value)
+        name = fields.pop(self.key, self.default)
         if name is None:
             known = ", ".join(self.filled().names())
-            raise problem(self.title, self.key, value, f"got nothing; expected the {self.title}'s name: {known}")
+            raise problem(self.title, self.key, value, f"got no value; expected the {self.title}'s name: {known}")
         try:
-            chosen = self.class_of(name)
+            selected = self.class_of(name)
         except InputError as error:
             raise problem(self.title, self.key, name, str(error)) from error
-        rest = {key: each for key, each in rest.items() if each is not None or key not in chosen.former}
-        for key in rest:
-            if key not in chosen.model_fields and key not in chosen.deprecated_keys:
-                raise problem(self.title, str(key), rest[key], unknown_key(str(key), chosen))
-        if chosen.model_fields[self.key].is_required():
-            rest[self.key] = name
-        return chosen.model_validate(rest)
+        fields = {key: item for key, item in fields.items() if item is not None or key not in selected.former}
+        for key in fields:
+            if key not in selected.model_fields and key not in selected.deprecated_keys:
+                raise problem(self.title, str(key), fields[key], unknown_key(str(key), selected))
+        if selected.model_fields[self.key].is_required():
+            fields[self.key] = name
+        return selected.model_validate(fields)
 
-    def name(self, thing: Settings) -> str:
-        """Return the name that leads back to an instance's class."""
-        own = type(thing)
+    def name(self, instance: Settings) -> str:
+        """Return the registered name or the import path of an instance's class."""
+        cls = type(instance)
         for name, registered in self.filled().items():
-            if registered is own:
+            if registered is cls:
                 return name
-        path = name_of(own)
+        path = name_of(cls)
         if "<locals>" in path:
             raise InputError(
-                f"got the {self.title} class {own.__qualname__}, defined inside a function, so that a saved scenario "
-                f"could not find it; expected a class at the top level of its file"
+                f"the {self.title} class {cls.__qualname__} is defined inside a function, so a saved scenario could "
+                "not import it; expected a class at the top level of its file"
             )
         return path
 
 
 def plain(value: Any, kinds: Iterable[Kind]) -> Any:
-    """Return settings as plain data (dicts, lists, texts, numbers) that validate to equal settings.
+    """Serialize settings to plain data (dicts, lists, strings, numbers) that validates back to equal settings.
 
-    Rates and times become readable texts where these parse back exactly.
+    Rates and times become strings with units if those parse back to exactly the same value.
     """
     if isinstance(value, Settings) and (text := value.as_text()) is not None:
         return text
     if isinstance(value, BaseModel):
         data = {}
         for key, field in type(value).model_fields.items():
-            data[key] = _readable(field.metadata, plain(getattr(value, key), kinds))
+            data[key] = _format_with_unit(field.metadata, plain(getattr(value, key), kinds))
         for kind in kinds:
             if isinstance(value, kind.base):
                 data[kind.key] = kind.name(value)
@@ -159,15 +160,15 @@ def plain(value: Any, kinds: Iterable[Kind]) -> Any:
     return to_jsonable_python(value)
 
 
-# an Annotated alias has its metadata at run time only, which typing does not tell
-_READABLE = [
+# Type checkers do not know that an Annotated alias has __metadata__ at run time.
+_UNIT_FORMATS = [
     (Rate.__metadata__[0], format_rate, parse_rate),  # type: ignore[attr-defined]
     (Seconds.__metadata__[0], format_time, parse_time),  # type: ignore[attr-defined]
 ]
 
 
-def _readable(metadata: list[Any], value: Any) -> Any:
-    for marker, write, read in _READABLE:
+def _format_with_unit(metadata: list[Any], value: Any) -> Any:
+    for marker, write, read in _UNIT_FORMATS:
         if isinstance(value, float) and marker in metadata:
             text = write(value)
             return text if read(text) == value else value

@@ -1,8 +1,8 @@
-"""Names to things: the one mechanism behind ``optimizer.name``, ``wire.*``, ``network.topology`` and ``simdist list``.
+"""Registries that map names to components, used by ``optimizer.name``, ``wire.*``, ``simdist list`` and others.
 
-A registry is filled by decorator, one line per thing. A name with a colon is an import path,
-``package.module:Name`` or ``path/to/file.py:Name``, so that a user's own class needs no registration. What was typed
-into a notebook or a console is in no file: ``__main__:Name`` leads there, in that process only.
+Built-in components register with a decorator. A name that contains a colon is an import path, ``package.module:Name``
+or ``path/to/file.py:Name``, so user-defined classes need no registration. ``__main__:Name`` refers to a definition in a
+notebook or console and resolves only in that session.
 """
 
 from __future__ import annotations
@@ -27,18 +27,18 @@ from simdist.settings import whole_path
 T = TypeVar("T")
 Own = TypeVar("Own")
 
-#: packages whose classes are named by import path, and the extra that installs them
+#: Optional packages whose classes are selected by import path, and the extra that installs each.
 EXTRAS = {"pytorch_optimizer": "torch-optimizers", "transformers": "transformers"}
-#: the module of what was typed into a notebook or a console, and of the script that Python was started with
+#: The module of a notebook, a console or the script that Python was started with.
 MAIN = "__main__"
 
-#: users' files that are being imported, the innermost last
+#: Stack of user files that are being imported, innermost last.
 _importing: list[str] = []
-#: what was typed into another process' notebook, and has travelled here
+#: Notebook definitions received from another process.
 _arrived: dict[str, Any] = {}
-#: names that were asked for in this process' notebook
+#: Names that were resolved in this process's notebook.
 _looked_up: set[str] = set()
-#: folders of the scripts that called ``simdist.main``
+#: Folders of the scripts that called ``simdist.main``.
 _script_folders: set[Path] = set()
 
 
@@ -64,15 +64,15 @@ def _find_script_siblings() -> dict[str, Path]:
 
 
 def load_file(path: Path) -> ModuleType:
-    """Import a Python file as a module, once per path.
+    """Import a Python file as a module, at most once per path.
 
     Raises:
-        InputError: when the file is missing, raises while it is imported, or may not be (:mod:`simdist.files.import_trust`).
+        InputError: if the file is missing, raises on import, or is untrusted (:mod:`simdist.files.import_trust`).
     """
     path = Path(whole_path(str(path)))
     admit(str(path), str(path))
     if not path.is_file():
-        reason = "is no regular file" if path.exists() else "does not exist"
+        reason = "is not a regular file" if path.exists() else "does not exist"
         raise InputError(f"got the file {str(path)!r}, which {reason}; expected a Python file")
     for sibling, file in _find_script_siblings().items():
         if file == path:
@@ -80,7 +80,7 @@ def load_file(path: Path) -> ModuleType:
     name = module_name(path)
     if name in sys.modules:
         return sys.modules[name]
-    if path == _main_file():  # it runs already: a second time it would do again what it does
+    if path == _main_file():  # Importing the running script again would repeat its side effects.
         sys.modules[name] = sys.modules[MAIN]
         return sys.modules[name]
     spec = importlib.util.spec_from_file_location(name, path)
@@ -93,10 +93,10 @@ def load_file(path: Path) -> ModuleType:
     try:
         with contained(InputError):
             spec.loader.exec_module(module)
-    except Exception as error:  # whatever a user's file raises
+    except Exception as error:  # User code can raise anything.
         del sys.modules[name]
         raise InputError(
-            f"{path} raised {type(error).__name__} while it was loaded: {error}{_to_install(error)}"
+            f"{path} raised {type(error).__name__} while it was loaded: {error}{_torch_install_hint(error)}"
         ) from error
     finally:
         _importing.pop()
@@ -104,28 +104,28 @@ def load_file(path: Path) -> ModuleType:
 
 
 def refuse_in_imports(what: str) -> None:
-    """Refuse to work for a file that is only being imported, for a class in it say: it would work once more each time.
+    """Reject an API call made while simdist imports a user file, because every import would repeat the call.
 
     Raises:
-        InputError: naming the file.
+        InputError: if a user file is being imported.
     """
     if _importing:
         raise InputError(
-            f"got {what} at the top level of {_importing[-1]}, which is being imported for what it defines; expected "
-            'it below `if __name__ == "__main__":`'
+            f"{what} was called at the top level of {_importing[-1]}, which simdist is importing; move the call under "
+            '`if __name__ == "__main__":`'
         )
 
 
 def _main_file() -> Path | None:
-    """Return the script that Python was started with; None in a notebook or a console."""
+    """Return the script that Python was started with, or None in a notebook or console."""
     file = getattr(sys.modules[MAIN], "__file__", None)
     return Path(whole_path(file)) if file else None
 
 
 def loaded_files() -> dict[str, str]:
-    """Return the users' files that this process has imported by their paths, with the sha256 of each as it is now.
+    """Return the current SHA-256 of each user file that this process imported by path.
 
-    Classes and functions of a notebook stand beside them, each with that of its cell.
+    Classes and functions defined in a notebook are included, each with the hash of its cell.
     """
     loaded = [module for name, module in list(sys.modules.items()) if name.startswith(PREFIX)]
     paths = {str(getattr(module, "__file__", None)) for module in loaded}
@@ -136,10 +136,10 @@ def loaded_files() -> dict[str, str]:
 
 
 def cell_of(name: str) -> bytes:
-    """Return the text of the cell that defined a class or function; nothing where nobody knows it any more."""
-    thing = getattr(sys.modules[MAIN], name, None)
-    inside = vars(thing).values() if inspect.isclass(thing) else [thing]
-    files = [one.__code__.co_filename for one in inside if inspect.isfunction(one)]
+    """Return the source of the notebook cell that defined a class or function, or ``b""`` if it is unavailable."""
+    definition = getattr(sys.modules[MAIN], name, None)
+    members = vars(definition).values() if inspect.isclass(definition) else [definition]
+    files = [member.__code__.co_filename for member in members if inspect.isfunction(member)]
     return "".join(linecache.getlines(files[0])).encode() if files else b""
 
 
@@ -147,10 +147,10 @@ _CALL = re.compile(r"(?P<name>[^()]+?)\s*\((?P<args>.*)\)")
 
 
 def called(kind: str, text: str) -> tuple[str, dict[str, str]]:
-    """Split a name with settings; their values stay text, as each setting's type says what it becomes.
+    """Parse ``name(key=value, ...)`` into the name and its arguments, leaving the values as strings.
 
     Raises:
-        InputError: for something in the parentheses that is not ``key=value``.
+        InputError: if an argument is not of the form ``key=value``.
 
     >>> called("codec", "int8(bucket=256)"), called("codec", "fp32")
     (('int8', {'bucket': '256'}), ('fp32', {}))
@@ -168,7 +168,7 @@ def called(kind: str, text: str) -> tuple[str, dict[str, str]]:
 
 
 def absolute(name: str) -> str:
-    """Return an import path that holds in every folder: ``file.py:Name`` with the whole path of the file.
+    """Make the file in a ``file.py:Name`` import path absolute. Other names are returned unchanged.
 
     >>> absolute("fp32"), absolute("package.module:Name")
     ('fp32', 'package.module:Name')
@@ -178,134 +178,134 @@ def absolute(name: str) -> str:
 
 
 class Registry(Generic[T]):
-    """Classes or values of one kind, by name, in the order they were registered."""
+    """A mapping from names to classes or values of one kind, in registration order."""
 
     def __init__(self, kind: str) -> None:
         self.kind = kind
-        self._things: dict[str, T] = {}
+        self._entries: dict[str, T] = {}
 
     def register(self, name: str) -> Callable[[Own], Own]:
-        """Return a decorator that files a thing under ``name``."""
+        """Return a decorator that registers an object under ``name``."""
 
-        # to type checkers a class stays what it is, with its own settings, not one of the registry's kind
-        def add(thing: Own) -> Own:
-            if name in self._things:
-                raise AssertionError(f"two {self.kind}s are called {name!r}")
-            self._things[name] = cast(T, thing)
-            return thing
+        # A separate type variable preserves the decorated class's own type, and so its fields, for type checkers.
+        def add(entry: Own) -> Own:
+            if name in self._entries:
+                raise AssertionError(f"two {self.kind}s are registered as {name!r}")
+            self._entries[name] = cast(T, entry)
+            return entry
 
         return add
 
     def names(self) -> list[str]:
-        return list(self._things)
+        return list(self._entries)
 
     def items(self) -> Iterator[tuple[str, T]]:
-        return iter(self._things.items())
+        return iter(self._entries.items())
 
     def get(self, name: str) -> T:
-        """Look a name up; ``module:Name`` and ``file.py:Name`` are imported where they may be (``trust.py``).
+        """Return the entry for a name, importing ``module:Name`` or ``file.py:Name`` if the code is trusted.
 
         Raises:
-            InputError: for an unknown name (with the nearest known one) or an import path that leads nowhere.
+            InputError: if the name is unknown or the import fails.
         """
         if not isinstance(name, str):
-            raise InputError(f"got {name!r} as {self.kind}; expected one of {', '.join(self._things)}")
-        if name in self._things:
-            return self._things[name]
+            raise InputError(f"got {name!r} as {self.kind}; expected one of {', '.join(self._entries)}")
+        if name in self._entries:
+            return self._entries[name]
         if ":" in name:
             return self._import(name)
-        known = f"one of {', '.join(self._things)}" if self._things else "module:Name or path/to/file.py:Name"
-        raise InputError(f"got unknown {self.kind} {name!r}; expected {known}.{suggest(name, self._things)}")
+        known = f"one of {', '.join(self._entries)}" if self._entries else "module:Name or path/to/file.py:Name"
+        raise InputError(f"got unknown {self.kind} {name!r}; expected {known}.{suggest(name, self._entries)}")
 
     def _import(self, path: str) -> T:
-        where, _, attribute = path.rpartition(":")
-        if where == MAIN:
-            typed: T = _typed(self.kind, attribute)
-            return typed
-        if where.partition(".")[0] != "simdist":
-            admit(where, path)
+        source, _, attribute = path.rpartition(":")
+        if source == MAIN:
+            definition: T = _get_notebook_definition(self.kind, attribute)
+            return definition
+        if source.partition(".")[0] != "simdist":
+            admit(source, path)
         try:
             with contained(InputError):
-                module = load_file(Path(where)) if where.endswith(".py") else importlib.import_module(where)
+                module = load_file(Path(source)) if source.endswith(".py") else importlib.import_module(source)
         except ImportError as error:
-            extra = EXTRAS.get(where.partition(".")[0])
-            remedy = f"; expected it installed: {installing(extra)}" if extra else _to_install(error)
+            extra = EXTRAS.get(source.partition(".")[0])
+            remedy = f"; install it with: {installing(extra)}" if extra else _torch_install_hint(error)
             raise InputError(
-                f"got {self.kind} {path!r}, but {where!r} cannot be imported: {error}"
+                f"got {self.kind} {path!r}, but {source!r} cannot be imported: {error}"
                 f"{remedy or '; expected module:Name or path/to/file.py:Name'}"
             ) from error
         except InputError:
             raise
-        except Exception as error:  # whatever a module raises, or the name of none
+        except Exception as error:  # The module can raise anything, and so can a malformed module name.
             raise InputError(
-                f"got {self.kind} {path!r}, but importing {where!r} raised {type(error).__name__}: {error}"
-                f"{_to_install(error) or '; expected module:Name or path/to/file.py:Name'}"
+                f"got {self.kind} {path!r}, but importing {source!r} raised {type(error).__name__}: {error}"
+                f"{_torch_install_hint(error) or '; expected module:Name or path/to/file.py:Name'}"
             ) from error
         if not hasattr(module, attribute):
             known = [name for name in vars(module) if not name.startswith("_")]
             raise InputError(
-                f"got {self.kind} {path!r}, but {where!r} has no {attribute!r}; expected a name that it defines."
+                f"got {self.kind} {path!r}, but {source!r} has no {attribute!r}; expected a name that it defines."
                 f"{suggest(attribute, known)}"
             )
-        found: T = getattr(module, attribute)
-        return found
+        entry: T = getattr(module, attribute)
+        return entry
 
 
-def _to_install(error: Exception) -> str:
-    """Return what to install where one of torch's companions is missing, or was built for another torch."""
-    unfit = re.match(r"operator (\w+)::", str(error))
-    name = unfit[1] if unfit else str(getattr(error, "name", "")).partition(".")[0]
+def _torch_install_hint(error: Exception) -> str:
+    """Return an installation hint if torchvision or torchaudio is missing or was built for another torch version."""
+    missing_op = re.match(r"operator (\w+)::", str(error))
+    name = missing_op[1] if missing_op else str(getattr(error, "name", "")).partition(".")[0]
     if name not in ("torchvision", "torchaudio"):
         return ""
     return (
-        f"; expected {name} of the same build as torch: install both at once from one place, such as "
-        f"pip install torch {name} --index-url https://download.pytorch.org/whl/cpu"
+        f"; expected {name} from the same build as torch: install both together from one index, for example pip "
+        f"install torch {name} --index-url https://download.pytorch.org/whl/cpu"
     )
 
 
 def typed_in(data: Any) -> dict[str, Any]:
-    """Return what plain data name of a notebook or a console, by its name there, so that it can travel along.
+    """Return the notebook definitions that plain data refers to, by name, for sending to other processes.
 
     Raises:
-        InputError: for a name that is not there.
+        InputError: if a name is not defined in the notebook.
     """
     if isinstance(data, str):
         name = data.partition("(")[0].removeprefix(f"{MAIN}:")
-        return {name: _typed("thing", name)} if data.startswith(f"{MAIN}:") else {}
-    inside = data.values() if isinstance(data, Mapping) else data if isinstance(data, list | tuple) else ()
-    return {name: thing for one in inside for name, thing in typed_in(one).items()}
+        return {name: _get_notebook_definition("object", name)} if data.startswith(f"{MAIN}:") else {}
+    children = data.values() if isinstance(data, Mapping) else data if isinstance(data, list | tuple) else ()
+    return {name: definition for child in children for name, definition in typed_in(child).items()}
 
 
-def arrive(things: Mapping[str, Any]) -> None:
-    """Let names lead to what another process' notebook has defined."""
-    _arrived.update(things)
+def arrive(definitions: Mapping[str, Any]) -> None:
+    """Register notebook definitions received from another process, so that ``__main__:Name`` resolves here."""
+    _arrived.update(definitions)
 
 
-def _typed(kind: str, name: str) -> Any:
-    """Return what was typed into a notebook or a console under a name; nothing is imported for it."""
-    found = _arrived.get(name) if _main_file() else getattr(sys.modules[MAIN], name, None)
-    if getattr(found, "__module__", None) == MAIN:
+def _get_notebook_definition(kind: str, name: str) -> Any:
+    """Look up a definition from a notebook or console without importing anything."""
+    definition = _arrived.get(name) if _main_file() else getattr(sys.modules[MAIN], name, None)
+    if getattr(definition, "__module__", None) == MAIN:
         _looked_up.add(name)
-        return found
+        return definition
     raise InputError(
-        f"got {kind} '{MAIN}:{name}', which was defined in a notebook or a console, and is not there in this process; "
-        f"expected that cell to be run first, or {name} in a file, which every process finds: begin its cell with "
-        f"%%writefile mine.py, and write 'mine.py:{name}'"
+        f"got {kind} '{MAIN}:{name}', which was defined in a notebook or console and does not exist in this process; "
+        f"run its cell first, or move {name} to a file that every process can import: start the cell with %%writefile "
+        f"mine.py and use 'mine.py:{name}'"
     )
 
 
-def name_of(thing: Any) -> str:
-    """Return the import path that leads back to a user's class or function, as a scenario file stores it."""
-    module, name = thing.__module__, thing.__qualname__
+def name_of(obj: Any) -> str:
+    """Return the import path under which a scenario file stores a user-defined class or function."""
+    module, name = obj.__module__, obj.__qualname__
     file = _main_file() if module == MAIN and name not in _arrived else _find_script_siblings().get(module)
     if module.startswith(PREFIX):
         file = Path(str(sys.modules[module].__file__))
     return f"{file or module}:{name}"
 
 
-def summary_of(thing: Any) -> str:
-    """Return the first line of a thing's docstring, for ``simdist list``; Python drops them under ``-OO``."""
+def summary_of(obj: Any) -> str:
+    """Return the first line of an object's docstring for ``simdist list``, or a placeholder under ``python -OO``."""
     if sys.flags.optimize > 1:
         return "(no description: PYTHONOPTIMIZE is 2)"
-    lines = (inspect.getdoc(thing) or "").strip().splitlines()
+    lines = (inspect.getdoc(obj) or "").strip().splitlines()
     return lines[0] if lines else ""

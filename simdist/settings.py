@@ -1,7 +1,7 @@
-"""Base class of every piece of configuration: frozen, strict, and without surprises.
+"""Base class and validated field types for all configuration.
 
-Optimizers, workloads, topologies and the scenario itself are pydantic models: their fields *are* the
-hyper-parameters, so a resolved scenario prints, saves, compares and is checked in one way.
+Optimizers, workloads, topologies and the scenario itself are frozen pydantic models whose fields are the
+hyperparameters, so all of them are printed, saved, compared and validated in the same way.
 """
 
 from __future__ import annotations
@@ -18,62 +18,62 @@ from simdist.errors import suggest
 T = TypeVar("T")
 
 if TYPE_CHECKING:
-    #: a setting that holds a T and is made from more than that, a text with a unit say: type checkers know what comes
-    #: out, and take whatever goes in, as pydantic's types cannot tell them what a validator takes
+    #: A field that stores a T but accepts other inputs, such as a string with a unit. Pydantic cannot expose a
+    #: validator's input type to type checkers, so they accept any input and see a T when the field is read.
     Taking: TypeAlias = T | Any
 else:
 
     class Taking:
-        """Stands for the type inside, which is what pydantic is told."""
+        """Run-time form of the type alias: subscripting it with ``T`` returns ``T`` for pydantic to validate."""
 
-        def __class_getitem__(cls, inside: Any) -> Any:
-            return inside
+        def __class_getitem__(cls, item: Any) -> Any:
+            return item
 
 
 class Settings(BaseModel):
-    """A frozen settings object that refuses unknown keys, NaN and infinity.
+    """A frozen settings object that rejects unknown keys, NaN and infinity.
 
     Attributes:
-        former: keys of earlier versions, to what is said to who writes them still. Where a saved scenario has null for
-            one, it is passed over.
+        former: removed keys, each with the error message to show when it is used. A removed key whose value is null in
+            a saved scenario is ignored.
     """
 
     model_config = ConfigDict(frozen=True, extra="forbid", allow_inf_nan=False, validate_default=True)
     former: ClassVar[Mapping[str, str]] = {}
-    #: deprecated key to its current name; :class:`simdist.compat.keys.KeyAliases` translates them
+    #: Maps each deprecated key to its current name; applied by :class:`simdist.compat.keys.KeyAliases`.
     deprecated_keys: ClassVar[Mapping[str, str]] = {}
 
     def as_text(self) -> str | None:
-        """Return how a scenario writes it, where that is one text; None: by its keys."""
+        """Return the single-string form used in scenario files, or None to serialize the fields as a mapping."""
         return None
 
 
 def first_problem(error: ValidationError, settings: type[Settings]) -> str:
-    """Return the first thing that is wrong with the settings of a named thing, in one sentence."""
+    """Describe the first validation error of a named component's settings in one sentence."""
     problem = error.errors()[0]
     key = ".".join(map(str, problem["loc"]))
     if problem["type"] == "extra_forbidden":
         if key in settings.former:
             return settings.former[key]
         known = list(settings.model_fields)
-        return f"it has no setting {key!r}; expected one of {', '.join(known) or 'none'}.{suggest(key, known)}"
+        return f"unknown setting {key!r}; expected one of {', '.join(known) or 'none'}.{suggest(key, known)}"
     message: str = problem["msg"].removeprefix("Value error, ")
     return f"{key}: {message}" if key else message
 
 
-def _no_text_number(value: Any) -> Any:
-    # ``--set optimizer.lr=abc`` should say "expected a number", not try to coerce booleans and dates.
+def _reject_bool(value: Any) -> Any:
+    # Pydantic would otherwise coerce True and False to 1 and 0.
     if isinstance(value, bool):
         raise ValueError(f"got {value!r}; expected a number")
     return value
 
 
-#: counts, sizes and seeds are kept in 64 bits by files and libraries
+#: File formats and libraries store counts, sizes and seeds in 64 bits.
 LARGEST = 2**64 - 1
-#: iterations converge after tens
-_MOST_REPEATS = 1000
-#: the smallest and the largest normal numbers in single precision
-_FLOAT32 = (2.0**-126, 2.0**127)
+#: Iterative methods converge within tens of iterations.
+_MAX_REPEATS = 1000
+#: Range of normal float32 magnitudes.
+_FLOAT32_RANGE = (2.0**-126, 2.0**127)
 
 
 def _in_64_bits(value: int) -> int:
@@ -83,7 +83,7 @@ def _in_64_bits(value: int) -> int:
 
 
 def _above_zero(value: float) -> float:
-    # compared, as a whole number may be larger than floating-point numbers are
+    # Use comparisons, because math.isfinite overflows on integers beyond the float range.
     if not 0 < value < math.inf:
         raise ValueError(f"got {value!r}; expected a number above zero")
     return value
@@ -95,17 +95,17 @@ def _zero_or_more(value: float) -> float:
     return value
 
 
-def _as_float32(value: float) -> float:
-    """Refuse what tensors in single precision cannot hold: it would be zero or infinite there."""
-    least, most = _FLOAT32
+def _in_float32_range(value: float) -> float:
+    """Reject values that would underflow or overflow in a float32 tensor."""
+    least, most = _FLOAT32_RANGE
     if value and not least <= value <= most:
-        raise ValueError(f"got {value!r}; expected a number from {least:g} to {most:g}, as float32 holds them")
+        raise ValueError(f"got {value!r}; expected a number from {least:g} to {most:g}, the range of float32")
     return value
 
 
-def _not_endless(value: int) -> int:
-    if value > _MOST_REPEATS:
-        raise ValueError(f"got {value}; expected at most {_MOST_REPEATS}, as every step waits for them")
+def _within_max_repeats(value: int) -> int:
+    if value > _MAX_REPEATS:
+        raise ValueError(f"got {value}; expected at most {_MAX_REPEATS}, because the iterations run in every step")
     return value
 
 
@@ -122,7 +122,7 @@ def _not_zero(value: float) -> float:
 
 
 def whole_path(value: str) -> str:
-    """Return a path that leads to the same file from every folder.
+    """Return the absolute form of a path, with ``~`` and symbolic links resolved.
 
     >>> whole_path("/a/../b")
     '/b'
@@ -130,25 +130,25 @@ def whole_path(value: str) -> str:
     if not value.strip():
         raise ValueError(f"got {value!r}; expected the path of a file")
     try:
-        return os.path.realpath(os.path.expanduser(value))  # unlike Path.resolve it takes links in a circle
+        return os.path.realpath(os.path.expanduser(value))  # Unlike Path.resolve, this tolerates symlink loops.
     except OSError as error:
-        raise ValueError(f"got {value!r}, but the working directory is gone; expected a whole path") from error
+        raise ValueError(
+            f"got {value!r}, but the working directory no longer exists; expected an absolute path"
+        ) from error
 
 
-PositiveInt = Annotated[int, BeforeValidator(_no_text_number), AfterValidator(_above_zero), AfterValidator(_in_64_bits)]
-NaturalInt = Annotated[
-    int, BeforeValidator(_no_text_number), AfterValidator(_zero_or_more), AfterValidator(_in_64_bits)
-]
+PositiveInt = Annotated[int, BeforeValidator(_reject_bool), AfterValidator(_above_zero), AfterValidator(_in_64_bits)]
+NaturalInt = Annotated[int, BeforeValidator(_reject_bool), AfterValidator(_zero_or_more), AfterValidator(_in_64_bits)]
 PositiveFloat = Annotated[
-    float, BeforeValidator(_no_text_number), AfterValidator(_above_zero), AfterValidator(_as_float32)
+    float, BeforeValidator(_reject_bool), AfterValidator(_above_zero), AfterValidator(_in_float32_range)
 ]
 NaturalFloat = Annotated[
-    float, BeforeValidator(_no_text_number), AfterValidator(_zero_or_more), AfterValidator(_as_float32)
+    float, BeforeValidator(_reject_bool), AfterValidator(_zero_or_more), AfterValidator(_in_float32_range)
 ]
-Fraction = Annotated[float, BeforeValidator(_no_text_number), AfterValidator(_at_most_one)]
-#: how often a computation is repeated within a step, one time after the other
-Repeats = Annotated[PositiveInt, AfterValidator(_not_endless)]
-#: a share of something, of which there must be some: above 0, at most 1
-Share = Annotated[Fraction, AfterValidator(_not_zero), AfterValidator(_as_float32)]
-#: a file, relative to the working directory; kept with its whole path, so that a saved scenario works from any folder
+Fraction = Annotated[float, BeforeValidator(_reject_bool), AfterValidator(_at_most_one)]
+#: Number of sequential iterations of a computation within one step.
+Repeats = Annotated[PositiveInt, AfterValidator(_within_max_repeats)]
+#: A fraction in (0, 1].
+Share = Annotated[Fraction, AfterValidator(_not_zero), AfterValidator(_in_float32_range)]
+#: A file path, stored as an absolute path so that a saved scenario works from any directory.
 AbsolutePath = Annotated[str, AfterValidator(whole_path)]

@@ -1,8 +1,7 @@
-"""Rates in bits per second, sizes in bytes, times in seconds: strict parsing and readable printing.
+"""Strict parsing and readable formatting of rates (bit/s), sizes (bytes) and times (seconds).
 
-Plain numbers mean bit/s, bytes and seconds. A text must carry a unit of the right kind. A rate written in
-bytes (``100MB/s``) is refused with the value in bits that was probably meant, since a silent factor of eight is
-the classic mistake of this field.
+Plain numbers are in these base units; other strings must have a unit of the right kind. A rate in bytes (``100MB/s``)
+is rejected with a message that gives the equivalent in bits, to prevent silent errors by a factor of eight.
 """
 
 from __future__ import annotations
@@ -35,12 +34,12 @@ TIME_UNITS = {
     **dict.fromkeys(("min", "minute", "minutes"), 60.0),
     **dict.fromkeys(("h", "hour", "hours"), 3600.0),
 }
-#: what is below or beyond is a slip, and its sums and quotients leave the numbers that a clock can tell apart
-_RATES = (1e-12, 1e30)
-_SECONDS = (0.0, 1e15)
-_MOST_BYTES = 2**63 - 1
-#: what makers say of the NVLink of a V100, A100, H100 and B200, B/s: both directions together
-_BOTH_WAYS = (300e9, 600e9, 900e9, 1800e9)
+#: Values outside these ranges are typos, and would exceed the precision of the simulated clock.
+_RATE_RANGE = (1e-12, 1e30)
+_TIME_RANGE = (0.0, 1e15)
+_MAX_BYTES = 2**63 - 1
+#: Advertised NVLink bandwidths of the V100, A100, H100 and B200 in B/s, summed over both directions.
+_NVLINK_BIDIRECTIONAL = (300e9, 600e9, 900e9, 1800e9)
 _NUMBER = r"\+?((?:[0-9]+(?:\.[0-9]*)?|\.[0-9]+)(?:[eE][+-]?[0-9]+)?)\s*"
 # Case matters only in a lone b (bits) or B (bytes).
 _RATE = re.compile(_NUMBER + r"(?ai:([kmgt]?)(?:bits?|(?-i:b))(?:/s(?:ec)?|ps))$")
@@ -81,23 +80,23 @@ def _separator_hint(text: str) -> str:
     return ": use a decimal point and no thousands separators" if found else ""
 
 
-def _number(value: Any, kind: str, example: str) -> float | None:
-    """Return a plain number as a float, or None for a text that still has to be parsed."""
+def _parse_plain_number(value: Any, kind: str, example: str) -> float | None:
+    """Return a plain number as a float, or None for a string that needs unit parsing."""
     if isinstance(value, bool) or not isinstance(value, (int, float, str)):
         raise ValueError(f"got {value!r}; expected a {kind} such as {example}")
     try:
         number = float(value)
     except ValueError:
         return None
-    except OverflowError:  # a whole number may be larger than any other
+    except OverflowError:  # Python integers can exceed the float range.
         number = math.inf
     if not math.isfinite(number):
         raise ValueError(f"got {number!r}; expected a finite {kind} such as {example}")
     return number
 
 
-def _within(number: float, limits: tuple[float, float], value: Any, kind: str, unit: str) -> float:
-    """Return a number that is zero or as large as such things are; its sign is for others to judge."""
+def _check_range(number: float, limits: tuple[float, float], value: Any, kind: str, unit: str) -> float:
+    """Return a number after checking that it is zero or that its magnitude is within ``limits``."""
     least, most = limits
     if number and not least <= abs(number) <= most:
         raise ValueError(f"got {value!r}; expected a {kind} from {least:g} to {most:g} {unit}")
@@ -108,24 +107,26 @@ def parse_rate(value: Any) -> float:
     """Parse a bandwidth into bits per second; plain numbers are bit/s.
 
     Raises:
-        ValueError: for a unit that is not a bit rate; a byte rate is answered with its value in bits.
+        ValueError: if the unit is not a bit rate. For a byte rate, the message gives the value in bits.
 
     >>> parse_rate("100Mbit/s"), parse_rate("2.5Gbps"), parse_rate(1e6)
     (100000000.0, 2500000000.0, 1000000.0)
     """
     example = '"100Mbit/s" or "10Gbit/s" (a plain number means bit/s)'
-    plain = _number(value, "rate", example)
+    plain = _parse_plain_number(value, "rate", example)
     if plain is None and (match := _RATE.match(normalize_number(value))):
         plain = float(match[1]) * _PREFIXES[match[2].lower()]
     if plain is not None:
-        return _within(plain, _RATES, value, "rate", "bit/s")
+        return _check_range(plain, _RATE_RANGE, value, "rate", "bit/s")
     if match := _BYTE_RATE.match(normalize_number(value)):
         size = float(match[1]) * _PREFIXES[match[2].lower()]
-        meant = f"{format_rate(size * 8)!r} if you meant bytes"
-        if size in _BOTH_WAYS:  # as a link between GPUs is sold; rates here are of one direction
-            meant = f"{format_rate(size * 4)!r} for NVLink, whose {format_size(size)}/s count both directions"
+        suggestion = f"{format_rate(size * 8)!r} if you meant bytes"
+        if size in _NVLINK_BIDIRECTIONAL:  # Vendors quote both directions together; simdist's rates are per direction.
+            suggestion = (
+                f"{format_rate(size * 4)!r} for NVLink, whose {format_size(size)}/s is the sum of both directions"
+            )
         raise ValueError(
-            f"got {value!r}, which counts bytes; rates here are in bits, each direction: write {meant}, "
+            f"got {value!r}, which is in bytes; rates are in bits per direction: write {suggestion}, "
             f"'{match[1]}{match[2][:1]}bit/s' if you meant bits"
         )
     raise ValueError(f"got {value!r}; expected a rate in bits per second such as {example}{_separator_hint(value)}")
@@ -138,14 +139,14 @@ def parse_size(value: Any) -> int:
     (4194304, 10000, 12)
     """
     example = '"4MiB" or "64kB" (a plain number means bytes)'
-    plain = _number(value, "size", example)
+    plain = _parse_plain_number(value, "size", example)
     if plain is None:
         match = _SIZE.match(normalize_number(value))
         if match is None:
             raise ValueError(f"got {value!r}; expected a size in bytes such as {example}{_separator_hint(value)}")
         plain = float(match[1]) * _PREFIXES[match[2].lower()]
-    if abs(plain) > _MOST_BYTES:
-        raise ValueError(f"got {value!r}; expected at most {_MOST_BYTES} bytes")
+    if abs(plain) > _MAX_BYTES:
+        raise ValueError(f"got {value!r}; expected at most {_MAX_BYTES} bytes")
     if plain != int(plain):
         raise ValueError(f"got {value!r}; expected a whole number of bytes")
     return int(plain)
@@ -158,16 +159,16 @@ def parse_time(value: Any) -> float:
     (0.005, 0.25)
     """
     example = '"5ms" or "1.5s" (a plain number means seconds)'
-    plain = _number(value, "time", example)
+    plain = _parse_plain_number(value, "time", example)
     if plain is None:
         match = _TIME.match(normalize_number(value))
         if match is None:
             raise ValueError(f"got {value!r}; expected a time such as {example}{_separator_hint(value)}")
         plain = float(match[1]) * TIME_UNITS[match[2].lower()]
-    return _within(plain, _SECONDS, value, "time", "seconds")
+    return _check_range(plain, _TIME_RANGE, value, "time", "seconds")
 
 
-def _scaled(value: float, steps: list[tuple[float, str]], unit: str) -> str:
+def _format_with_prefix(value: float, steps: list[tuple[float, str]], unit: str) -> str:
     for scale, prefix in steps:
         if abs(value) >= scale:
             return f"{value / scale:.6g}{prefix}{unit}"
@@ -175,25 +176,25 @@ def _scaled(value: float, steps: list[tuple[float, str]], unit: str) -> str:
 
 
 def format_rate(bits_per_second: float) -> str:
-    """Write a rate with a decimal prefix.
+    """Format a rate with a decimal prefix.
 
     >>> format_rate(1e8)
     '100Mbit/s'
     """
-    return _scaled(bits_per_second, [(1e12, "T"), (1e9, "G"), (1e6, "M"), (1e3, "k")], "bit/s")
+    return _format_with_prefix(bits_per_second, [(1e12, "T"), (1e9, "G"), (1e6, "M"), (1e3, "k")], "bit/s")
 
 
 def format_size(size: float) -> str:
-    """Write a size in bytes with a decimal prefix.
+    """Format a size in bytes with a decimal prefix.
 
     >>> format_size(1_500_000)
     '1.5MB'
     """
-    return _scaled(float(size), [(1e15, "P"), (1e12, "T"), (1e9, "G"), (1e6, "M"), (1e3, "k")], "B")
+    return _format_with_prefix(float(size), [(1e15, "P"), (1e12, "T"), (1e9, "G"), (1e6, "M"), (1e3, "k")], "B")
 
 
 def format_time(seconds: float) -> str:
-    """Write a time with a fitting unit.
+    """Format a duration in s, ms, us or ns, depending on its magnitude.
 
     >>> format_time(0.0042), format_time(75)
     ('4.2ms', '75s')
@@ -218,7 +219,7 @@ def _not_negative(value: float) -> float:
     return value
 
 
-# Annotated field types for settings: they parse on input and stay plain numbers in the resolved scenario.
+# Field types that accept strings with units and store plain numbers in the resolved scenario.
 Rate = Annotated[Taking[float], BeforeValidator(lambda v: _positive(parse_rate(v)))]
 Seconds = Annotated[Taking[float], BeforeValidator(lambda v: _not_negative(parse_time(v)))]
 Bytes = Annotated[Taking[int], BeforeValidator(lambda v: int(_positive(parse_size(v)))), PlainSerializer(int)]

@@ -1,1 +1,1 @@
-"""What ``import simdist`` offers: functions that return runs as objects, with tables as pandas frames."""
+"""The Python API: functions that train or load runs and return objects with pandas DataFrames."""

@@ -1,4 +1,4 @@
-"""The door to pandas: tables of run folders as frames."""
+"""Conversion of result tables to pandas DataFrames, importing pandas on first use."""
 
 from __future__ import annotations
 
@@ -13,28 +13,28 @@ if TYPE_CHECKING:
 
 
 def read_frame(path: Path) -> DataFrame:
-    """Return a Parquet file as a frame; what was not measured is NaN.
+    """Read a Parquet file into a DataFrame. Values that were not measured are NaN.
 
     Raises:
-        InputError: for a file that is missing or damaged.
+        InputError: if the file is missing or corrupt.
     """
     frame: DataFrame = read_table(path).to_pandas()
     return frame
 
 
 def frame_of(rows: Sequence[Mapping[str, Any]]) -> DataFrame:
-    """Return a frame with a row for each mapping."""
+    """Return a DataFrame with one row per mapping."""
     import pandas
 
     return pandas.DataFrame([dict(row) for row in rows])
 
 
 def stacked(parts: Iterable[tuple[Mapping[str, Any], DataFrame]]) -> DataFrame:
-    """Return frames one below the other, each behind columns that tell it from the others."""
+    """Concatenate DataFrames vertically, prepending to each the constant columns that identify it."""
     import pandas
 
-    marked = []
-    for marks, frame in parts:
-        columns = {name: [value] * len(frame) for name, value in marks.items() if name not in frame}
-        marked.append(pandas.concat([pandas.DataFrame(columns, index=frame.index), frame], axis="columns"))
-    return pandas.concat(marked, ignore_index=True) if marked else pandas.DataFrame()
+    labeled = []
+    for identifiers, frame in parts:
+        columns = {name: [value] * len(frame) for name, value in identifiers.items() if name not in frame}
+        labeled.append(pandas.concat([pandas.DataFrame(columns, index=frame.index), frame], axis="columns"))
+    return pandas.concat(labeled, ignore_index=True) if labeled else pandas.DataFrame()

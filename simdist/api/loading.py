@@ -1,4 +1,4 @@
-"""Results read back from folders, reports of them, and their way into tools in which others are watched."""
+"""Python API for loading saved results, writing reports and exporting runs to experiment trackers."""
 
 from __future__ import annotations
 
@@ -14,10 +14,13 @@ from simdist.results.reporting.html_report import folder_for, write_report
 
 
 def load(*places: str | Path) -> Run | Study:
-    """Read results: the run in a folder, or all runs below one folder or several. No code that they name is loaded.
+    """Load the run in a folder, or all runs below one or more folders. No user code is imported.
+
+    Returns:
+        A :class:`Run` if the only argument is a run folder, otherwise a :class:`Study`.
 
     Raises:
-        InputError: for a folder without any, or with a damaged one.
+        InputError: if a folder contains no runs or a corrupt run.
     """
     folders = [Path(place) for place in places]
     records = find_runs(folders)
@@ -27,19 +30,19 @@ def load(*places: str | Path) -> Run | Study:
 
 
 def export(runs: Run | Study | str | Path | Sequence[str | Path], to: str | Sequence[str]) -> None:
-    """Bring runs that have ended to tools in which you watch others (docs/tracking.md).
+    """Export finished runs to experiment trackers (docs/tracking.md).
 
     Args:
-        runs: runs, or folders with some.
-        to: ``"tensorboard"``, ``"wandb"``, ``"mlflow"``, ``"trackio"`` or several.
+        runs: a run, a study, or folders that contain runs.
+        to: ``"tensorboard"``, ``"wandb"``, ``"mlflow"``, ``"trackio"``, or a list of these.
 
     Raises:
-        InputError: for folders without runs, or a tool whose package is not installed, with the extra that brings it.
-        RunError: when a tool failed.
+        InputError: if a folder contains no runs, or a tracker's package is not installed.
+        RunError: if a tracker fails.
     """
     from simdist.tracking import exporter
 
-    exporter.export(_folders_of(runs), to)
+    exporter.export(_run_folders(runs), to)
 
 
 def report(
@@ -50,30 +53,30 @@ def report(
     by: Sequence[str] | None = None,
     settings: Mapping[str, Any] | None = None,
 ) -> Path:
-    """Write one self-contained page that compares runs, with figures and tables, and return its path.
+    """Write a self-contained HTML report that compares runs, and return its path.
 
     Args:
-        runs: runs, or folders with some.
-        out: a folder for ``report.html`` and ``figures/``; None: the nearest that all runs are in.
-        target: the loss that methods are timed to; None: the highest final one.
-        by: dotted keys that make a method; None: all that is neither tuned nor a seed.
-        settings: dotted keys of ``network``, ``compute`` and ``overlap``, for the table of bandwidths.
+        runs: a run, a study, or folders that contain runs.
+        out: folder for ``report.html`` and ``figures/``. Defaults to the closest folder that contains all runs.
+        target: the loss used for time-to-target comparisons. Defaults to the highest final loss.
+        by: dotted keys that define a method. Defaults to all keys except the seed and tuned hyperparameters.
+        settings: overrides of ``network``, ``compute`` and ``overlap`` keys for the table of required bandwidths.
 
     Raises:
-        InputError: for folders without runs, or where the page would replace a file that is not ours.
+        InputError: if a folder contains no runs, or the report would overwrite a file that simdist did not write.
     """
     from simdist.runs.retime.utilization import utilisations_of
 
-    folders = _folders_of(runs)
+    folders = _run_folders(runs)
     comparison = compare(folders, target, by)
     folder = folder_for(folders, None if out is None else Path(out))
     return write_report(comparison, folder, utilisations_of(comparison, settings))
 
 
-def _folders_of(runs: Run | Study | str | Path | Sequence[str | Path]) -> list[Path]:
+def _run_folders(runs: Run | Study | str | Path | Sequence[str | Path]) -> list[Path]:
     if isinstance(runs, Run | Study):
         return runs.folders
     folders = [Path(runs)] if isinstance(runs, str | Path) else [Path(place) for place in runs]
     if not folders:
-        raise InputError("got no runs; expected runs, or folders with some")
+        raise InputError("got no runs; expected runs, or folders that contain runs")
     return folders

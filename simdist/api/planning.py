@@ -1,4 +1,4 @@
-"""Plans from Python: what training a model would send, take and need."""
+"""Python API for estimating the traffic, step time and memory of training without running it."""
 
 from __future__ import annotations
 
@@ -13,17 +13,17 @@ from simdist.scenario import Scenario
 
 
 def plan(model: str | Scenario, settings: Mapping[str, Any] | None = None) -> Planned:
-    """Return bytes, simulated step time and memory of a model that may fit no machine, from shapes alone.
+    """Estimate bytes sent, step time and memory from tensor shapes alone, without allocating the model.
 
     ``simdist.plan("llama3-8b", {"mesh.shards": 64}).memory``
 
     Args:
-        model: one of ``simdist list models``; a scenario, or the path of one; or, for an ``nn.Module``, that of a
-            function that returns it: ``FILE.py:FUNCTION``.
-        settings: dotted keys to values.
+        model: a name from ``simdist list models``, a scenario, the path of a scenario, or ``FILE.py:FUNCTION`` for a
+            function that returns an ``nn.Module``.
+        settings: overrides, as a mapping from dotted keys to values.
 
     Raises:
-        InputError: for a model that is not known, a key or value that does not fit, or a method that needs values.
+        InputError: if the model is unknown, a setting is invalid, or the method depends on tensor values.
     """
     scenario, *others = combinations(model, settings or {}, {}).values()
     if others:

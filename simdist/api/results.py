@@ -1,4 +1,4 @@
-"""What runs have come to, as objects: one run, and several that are looked at together."""
+"""Result objects of the Python API: :class:`Run` for one run and :class:`Study` for a collection of runs."""
 
 from __future__ import annotations
 
@@ -32,16 +32,16 @@ if TYPE_CHECKING:
 
 
 class Run:
-    """One run, as its folder has it. Tables are read when they are first asked for.
+    """The results of one run, backed by its folder. Tables are loaded on first access.
 
-    A run that was priced under another network is one, too: its seconds and bytes are those there, all else is that of
-    the run which trained.
+    A retimed run is also a ``Run``: its times and bytes are those under the new network, and everything else comes from
+    the original training run.
 
     Args:
-        record: what was read of the folder.
-        parameters: those that the run has just ended with; None: looked for in the folder.
-        trained: the folder of the run that trained; None: the same.
-        asked: whether this process was asked to run it, with the code that it names.
+        record: the metadata read from the folder.
+        parameters: the final parameters, if they are still in memory. Otherwise they are loaded from the folder.
+        trained: the folder of the original training run. Defaults to this run's folder.
+        asked: whether this process started the run, in which case the user code that it refers to is trusted.
     """
 
     def __init__(
@@ -55,68 +55,68 @@ class Run:
         self.record = record
         self.folder = record.path
         self._parameters = parameters
-        self._trained = trained or record.path
-        self._asked = asked
+        self._training_folder = trained or record.path
+        self._trusted = asked
 
     @cached_property
     def steps(self) -> DataFrame:
-        """A row for each step: ``steps.parquet``, with the columns that ``on_step`` has added."""
+        """One row per step (``steps.parquet``), including any columns added by ``on_step``."""
         return read_frame(self.folder / "steps.parquet")
 
     @cached_property
     def ledger(self) -> DataFrame:
-        """A row for each collective or message: ``ledger.parquet``."""
+        """One row per collective or point-to-point message (``ledger.parquet``)."""
         return read_frame(self.folder / "ledger.parquet")
 
     @cached_property
     def diagnostics(self) -> DataFrame:
-        """A row for each step and matrix, as far as ``diagnostics.every`` asked for them: ``diagnostics.parquet``."""
-        return read_frame(self._trained / "diagnostics.parquet")
+        """One row per matrix and step selected by ``diagnostics.every`` (``diagnostics.parquet``)."""
+        return read_frame(self._training_folder / "diagnostics.parquet")
 
     @property
     def summary(self) -> Mapping[str, Any]:
-        """What the run came to: ``summary.json``."""
+        """The status, final losses and totals of the run (``summary.json``)."""
         return self.record.summary
 
     @cached_property
     def scenario(self) -> Scenario:
-        """The whole scenario, which :func:`simdist.run` takes to run it again. What it names is loaded for it.
+        """The resolved scenario, which :func:`simdist.run` accepts. Accessing it imports any user code it names.
 
         Raises:
-            InputError: where that is code which came along with the folder (SECURITY.md).
+            InputError: if the scenario refers to untrusted code stored with the folder (SECURITY.md).
         """
-        with running_from(self._trained, trusted=self._asked):
+        with running_from(self._training_folder, trusted=self._trusted):
             return Scenario.from_dict(self.record.saved)
 
     @property
     def parameters(self) -> Mapping[str, Tensor]:
-        """The parameters that the run ended with, by name.
+        """The final model parameters, by name.
 
         Raises:
-            InputError: when another process ran it, and its folder does not keep them, with what to set.
+            InputError: if another process ran the training and the folder has no final parameters.
         """
         if self._parameters is None:
             from simdist.runs.final_parameters import kept_parameters
 
-            self._parameters = kept_parameters(self._trained, self.scenario)
+            self._parameters = kept_parameters(self._training_folder, self.scenario)
         return self._parameters
 
     @property
     def folders(self) -> list[Path]:
-        """Of the run that trained."""
-        return [self._trained]
+        """A one-element list with the folder of the original training run."""
+        return [self._training_folder]
 
     @property
     def plot(self) -> Plots:
-        """The figures of a report, as matplotlib axes."""
+        """Plotting methods for the figures of a report."""
         return Study([self]).plot
 
     def retime(self, settings: Mapping[str, Any] | None = None, **network: Any) -> Study:
-        """Price the run under other networks, without training; see :func:`simdist.retime`."""
+        """Simulate the run's timing under other networks, without training. See :func:`simdist.retime`."""
         return retime(self, settings, **network)
 
     @property
-    def _facts(self) -> dict[str, str]:
+    def _display_fields(self) -> dict[str, str]:
         summary, unit = self.summary, self.summary.get("loss_unit", "")
         losses = {kind: summary.get(f"final_{kind}_loss") for kind in ("train", "val")}
         return {
@@ -127,23 +127,24 @@ class Run:
         }
 
     def __repr__(self) -> str:
-        return f"<Run {str(self.folder)!r}: {', '.join(f'{key} {text}' for key, text in self._facts.items())}>"
+        return f"<Run {str(self.folder)!r}: {', '.join(f'{key} {text}' for key, text in self._display_fields.items())}>"
 
     def _repr_html_(self) -> str:
-        return _html([{"run": str(self.folder), **self._facts}])
+        return _html_table([{"run": str(self.folder), **self._display_fields}])
 
 
 class Study(Sequence[Run]):
-    """Runs that are looked at together: those of a sweep, or any others.
+    """A sequence of runs that are analyzed together, such as those of a sweep.
 
-    Frames have the rows of all runs behind columns that tell them apart: ``run``, ``method`` (what was trained, but for
-    seeds and tuned numbers), ``seed``, and each setting that differs by its dotted key, rates in bit/s.
+    Each DataFrame contains the rows of all runs. The leading columns identify the run: ``run``, ``method`` (the
+    training configuration apart from the seed and tuned hyperparameters), ``seed``, and one column per setting that
+    differs, named by its dotted key. Rates are in bit/s.
 
     Args:
-        runs: at least one.
+        runs: one or more runs.
 
     Raises:
-        InputError: for none.
+        InputError: if ``runs`` is empty.
     """
 
     def __init__(self, runs: Sequence[Run]) -> None:
@@ -152,66 +153,68 @@ class Study(Sequence[Run]):
         records = align_runs([run.record for run in runs])
         scenarios = [record.scenario for record in records]
         names = labels(scenarios, [run.folder.resolve().name for run in runs])
-        for notice in describe_revisions([replace(one, label=name) for one, name in zip(records, names, strict=True)]):
+        for notice in describe_revisions(
+            [replace(entry, label=name) for entry, name in zip(records, names, strict=True)]
+        ):
             warn_caller(notice, NumericsWarning)
         self._runs = tuple(runs)
-        # the network that a run was priced under is no part of what trained; it has columns of its own
-        trained = places([{key: one[key] for key in one if key not in SECONDS} for one in scenarios])
-        # a setting that only some have belongs to what they have chosen, which the method's name says
-        differ = {key: row for key, row in settings_that_differ(scenarios).items() if None not in row}
-        self._marks: list[dict[str, Any]] = [
+        # Timing settings do not define the method; they get their own columns.
+        groups = places([{key: entry[key] for key in entry if key not in SECONDS} for entry in scenarios])
+        # A setting that only some runs have is specific to a component, which the method name already identifies.
+        varying = {key: row for key, row in settings_that_differ(scenarios).items() if None not in row}
+        self._identifiers: list[dict[str, Any]] = [
             {"run": name, "method": place.method, "seed": place.seed}
-            | {key: _number(key, row[at]) for key, row in differ.items()}
-            for at, (name, place) in enumerate(zip(names, trained, strict=True))
+            | {key: _parse_timing_value(key, row[index]) for key, row in varying.items()}
+            for index, (name, place) in enumerate(zip(names, groups, strict=True))
         ]
 
     @cached_property
     def steps(self) -> DataFrame:
-        """A row for each run and step; see :attr:`Run.steps`."""
-        return self._stacked("steps")
+        """One row per run and step. See :attr:`Run.steps`."""
+        return self._concat_tables("steps")
 
     @cached_property
     def ledger(self) -> DataFrame:
-        """A row for each run and collective or message; see :attr:`Run.ledger`."""
-        return self._stacked("ledger")
+        """One row per run and collective or message. See :attr:`Run.ledger`."""
+        return self._concat_tables("ledger")
 
     @cached_property
     def diagnostics(self) -> DataFrame:
-        """A row for each run, step and matrix; see :attr:`Run.diagnostics`."""
-        return self._stacked("diagnostics")
+        """One row per run, step and matrix. See :attr:`Run.diagnostics`."""
+        return self._concat_tables("diagnostics")
 
     @cached_property
     def summary(self) -> DataFrame:
-        """A row for each run: what it came to."""
-        plain_ones = (str, int, float, type(None))
+        """One row per run, with the scalar entries of its ``summary.json``."""
+        scalar_types = (str, int, float, type(None))
         return frame_of(
             [
-                marks | {key: value for key, value in run.summary.items() if isinstance(value, plain_ones)}
-                for marks, run in zip(self._marks, self._runs, strict=True)
+                identifiers | {key: value for key, value in run.summary.items() if isinstance(value, scalar_types)}
+                for identifiers, run in zip(self._identifiers, self._runs, strict=True)
             ]
         )
 
     @cached_property
     def methods(self) -> DataFrame:
-        """A row for each method at its best setting, or for each setting of the only one: means over seeds.
+        """Means over seeds with 95% confidence intervals, one row per method at its best setting.
 
-        The ends of their 95 % intervals are beside them.
+        If there is only one method, each of its settings gets a row.
         """
         return frame_of(method_table(self.plot.comparison).records())
 
     @property
     def folders(self) -> list[Path]:
-        """Of the runs that trained."""
-        return list(dict.fromkeys(run._trained for run in self))
+        """The folders of the original training runs, without duplicates."""
+        return list(dict.fromkeys(run._training_folder for run in self))
 
     @property
     def plot(self) -> Plots:
-        """The figures of a report, as matplotlib axes."""
-        records = [replace(run.record, label=mark["run"]) for run, mark in zip(self, self._marks, strict=True)]
+        """Plotting methods for the figures of a report."""
+        records = [replace(run.record, label=mark["run"]) for run, mark in zip(self, self._identifiers, strict=True)]
         return Plots(records, self.folders)
 
     def retime(self, settings: Mapping[str, Any] | None = None, **network: Any) -> Study:
-        """Price all runs under other networks, without training; see :func:`simdist.retime`."""
+        """Simulate the timing of all runs under other networks, without training. See :func:`simdist.retime`."""
         return retime(self, settings, **network)
 
     @overload
@@ -230,56 +233,59 @@ class Study(Sequence[Run]):
         return iter(self._runs)
 
     def __repr__(self) -> str:
-        methods = dict.fromkeys(mark["method"] for mark in self._marks)
+        methods = dict.fromkeys(mark["method"] for mark in self._identifiers)
         return f"<Study of {len(self)} runs: {', '.join(methods)}>"
 
     def _repr_html_(self) -> str:
-        return _html([{"run": mark["run"], **run._facts} for run, mark in zip(self, self._marks, strict=True)])
+        return _html_table(
+            [{"run": mark["run"], **run._display_fields} for run, mark in zip(self, self._identifiers, strict=True)]
+        )
 
-    def _stacked(self, table: str) -> DataFrame:
-        return stacked((marks, getattr(run, table)) for marks, run in zip(self._marks, self._runs, strict=True))
+    def _concat_tables(self, table: str) -> DataFrame:
+        return stacked((marks, getattr(run, table)) for marks, run in zip(self._identifiers, self._runs, strict=True))
 
 
 def retime(runs: Run | Study | str | Path, settings: Mapping[str, Any] | None = None, **network: Any) -> Study:
-    """Price recorded runs under every combination of some settings, without training; times are those of full runs.
+    """Simulate the timing of recorded runs under every combination of the given settings, without training.
+
+    The times equal those of a full run with the same settings.
 
     ``simdist.retime(run, bandwidth=["10Mbit/s", "1Gbit/s"], topology="ring")``
 
     Args:
-        runs: runs, or a folder with some.
-        settings: dotted keys of ``network``, ``compute`` and ``overlap`` to a value, or a list of them.
-        network: the same for keys of ``network``, without that in front.
+        runs: a run, a study, or a folder that contains runs.
+        settings: dotted ``network``, ``compute`` and ``overlap`` keys, each with a value or a list of values.
+        network: shorthand for ``network`` keys, without the ``network.`` prefix.
 
     Returns:
-        the runs as they would have been there, by run, then by combination; also in ``RUN/retimed``.
+        The retimed runs, ordered by run and then by combination. They are also saved in ``RUN/retimed``.
 
     Raises:
-        InputError: for settings that change more than time, and for runs that recorded nothing to price.
+        InputError: if a setting affects more than timing, or a run has no recording to retime.
     """
     from simdist.runs.retime.runner import finished_runs, reprice
 
     given = {**(settings or {}), **{f"network.{key}": value for key, value in network.items()}}
     if not given:
-        raise InputError("got nothing to change; expected a setting such as bandwidth=['10Mbit/s', '1Gbit/s']")
+        raise InputError("got no settings to change; expected one such as bandwidth=['10Mbit/s', '1Gbit/s']")
     over = {key: list(value) if isinstance(value, list | tuple) else [value] for key, value in given.items()}
     if isinstance(runs, str | Path):
         runs = Study([Run(record) for record in find_runs([Path(runs)])])
-    found = []
+    retimed = []
     for run in [runs] if isinstance(runs, Run) else runs:
-        [folder] = finished_runs(run._trained)
-        with reading([plain(over, KINDS), run.record.scenario if run._asked else None]):
-            found += [_priced(run, place) for place in reprice(folder, over).folders]
-    return Study(found)
+        [folder] = finished_runs(run._training_folder)
+        with reading([plain(over, KINDS), run.record.scenario if run._trusted else None]):
+            retimed += [_load_retimed(run, place) for place in reprice(folder, over).folders]
+    return Study(retimed)
 
 
-def _priced(run: Run, folder: Path) -> Run:
-    """Return a run as it was priced in a folder."""
+def _load_retimed(run: Run, folder: Path) -> Run:
     record = read_retimed_run(run.record, folder)
-    return Run(record, run._parameters, run._trained, asked=run._asked)
+    return Run(record, run._parameters, run._training_folder, asked=run._trusted)
 
 
-def _number(key: str, value: Any) -> Any:
-    """Return a setting that decides seconds as a number, in bit/s or seconds; any other as it is."""
+def _parse_timing_value(key: str, value: Any) -> Any:
+    """Convert a timing setting with a unit to bit/s or seconds. Other values are returned unchanged."""
     if isinstance(value, str) and key.partition(".")[0] in SECONDS:
         for parse in (parse_rate, parse_time):
             try:
@@ -289,8 +295,8 @@ def _number(key: str, value: Any) -> Any:
     return value
 
 
-def _html(rows: Sequence[Mapping[str, str]]) -> str:
-    """Return a small table; whatever stands in it is text."""
+def _html_table(rows: Sequence[Mapping[str, str]]) -> str:
+    """Render rows as an HTML table with escaped cells."""
     titles = dict.fromkeys(title for row in rows for title in row)
     head = "".join(f"<th>{escape(title)}</th>" for title in titles)
     body = "".join(

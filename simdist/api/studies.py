@@ -1,4 +1,4 @@
-"""Fair comparisons from Python: what ``simdist tune`` and ``simdist study`` do."""
+"""Python equivalents of ``simdist tune`` and ``simdist study``."""
 
 from __future__ import annotations
 
@@ -25,13 +25,14 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Tuned:
-    """What tuning has chosen.
+    """The result of hyperparameter tuning.
 
     Attributes:
-        methods: by name what makes each method, with the chosen values: :func:`simdist.sweep` takes it as it is.
-        trials: a row for each setting that was tried, the best of each method first.
-        open_ends: chosen values beyond which a better one may lie, as nothing was tried there.
-        folder: where all trials are.
+        methods: each method's overrides, including the chosen values, by label. Can be passed to :func:`simdist.sweep`
+            as ``methods``.
+        trials: one row per configuration tried, with each method's best first.
+        open_ends: chosen values at the edge of the searched range, beyond which a better value may exist.
+        folder: the folder that contains all trials.
     """
 
     methods: Mapping[str, Mapping[str, Any]]
@@ -45,7 +46,7 @@ def tune(
     over: Mapping[str, Iterable[Any]],
     out: Place | None = None,
     *,
-    methods: Mapping[str, Any] | None = None,  # see simdist.sweep
+    methods: Mapping[str, Any] | None = None,  # See simdist.sweep for why the values are Any.
     seeds: Iterable[int] = (100, 101),
     trials: int = 24,
     metric: str = "final_val_loss",
@@ -55,22 +56,22 @@ def tune(
     ray_address: str | None = None,
     trust: bool = False,
 ) -> Tuned:
-    """Choose settings on tuning seeds, by one rule and one budget for every method (docs/studies.md).
+    """Tune hyperparameters with the same search, budget and seeds for every method (docs/studies.md).
 
     Args:
-        scenario: of all methods, or its path.
-        over: dotted keys to the values that are tried first, the most important key first. Numbers go on by their own
-            ratio until the best is bracketed.
-        out: a folder for the trials, or that of a tuning to go on with; None: a new ``runs/NAME-tuning``.
-        methods: by name what makes each method: dotted keys to values; None: the scenario is the only one.
-        seeds: to try each setting on; report others.
-        trials: at most so many settings for each method.
-        metric: the entry of ``summary.json`` that is to be small.
+        scenario: the base scenario of all methods, or its path.
+        over: dotted keys and their initial grids, most important key first. A numeric grid is extended geometrically
+            until the best value is bracketed.
+        out: folder for the trials, or an existing tuning folder to resume. Defaults to a new ``runs/NAME-tuning``.
+        methods: each method's overrides (dotted keys and values), by label. If None, the scenario is the only method.
+        seeds: the seeds on which each configuration is tried. Report final results on different seeds.
+        trials: maximum number of configurations per method.
+        metric: the entry of ``summary.json`` to minimize.
         parallel, track, progress, ray_address, trust: see :func:`simdist.sweep`.
 
     Raises:
-        InputError: for values that do not fit; nothing was run.
-        RunError: when runs failed for another reason than their settings, or all settings of a method diverged.
+        InputError: if a value is invalid. Nothing has run in that case.
+        RunError: if a run fails for a reason other than divergence, or all configurations of a method diverge.
     """
     from simdist.studies.study import carry_out_tuning
     from simdist.tracking.exporter import Exporter
@@ -78,22 +79,29 @@ def tune(
     values = values_of(over)
     with working("tune", scenario, [values, methods], trust):
         base = scenario if isinstance(scenario, Scenario) else load_scenario(str(scenario))
-        wanted = {"over": values, "seeds": tuple(seeds), "trials": trials, "metric": metric}
-        settings = checked(TuningSettings, wanted)
-        made = checked(Sweep, {"base": base, "methods": methods or {base.label or base.name: {}}}).methods
+        fields = {"over": values, "seeds": tuple(seeds), "trials": trials, "metric": metric}
+        settings = checked(TuningSettings, fields)
+        method_overrides = checked(Sweep, {"base": base, "methods": methods or {base.label or base.name: {}}}).methods
         folder = folder_of(out) or new_folder(Path("runs") / f"{base.name}-tuning")
         with shown(progress) as board:
             publish = Exporter(track, board.news)
             carry_out_tuning(
-                base, made, settings, folder, parallel=parallel, ray_address=ray_address, board=board, publish=publish
+                base,
+                method_overrides,
+                settings,
+                folder,
+                parallel=parallel,
+                ray_address=ray_address,
+                board=board,
+                publish=publish,
             )
-    [told] = tunings([folder])
+    [result] = tunings([folder])
     rows = [
         {"method": label, **trial.changes, "loss": loss, "seeds": len(trial.seeds), "chosen": chosen}
-        for label, trial, chosen, loss in told.rows()
+        for label, trial, chosen, loss in result.rows()
     ]
-    chosen = {label: {**keys, **told.found.methods[label].chosen} for label, keys in made.items()}
-    return Tuned(chosen, frame_of(rows), told.open_ends, folder)
+    chosen = {label: {**keys, **result.found.methods[label].chosen} for label, keys in method_overrides.items()}
+    return Tuned(chosen, frame_of(rows), result.open_ends, folder)
 
 
 def study(
@@ -107,33 +115,34 @@ def study(
     ray_address: str | None = None,
     trust: bool = False,
 ) -> Study:
-    """Carry out a whole study: tune every method alike, run what was chosen on fresh seeds, price it everywhere.
+    """Run a study: tune every method with the same budget, train on fresh seeds, and retime under each network.
 
     Args:
-        settings: what the study is; or the path of a Python file with ``study()``, or of a study's folder.
-        out: a new folder, or that of the study to go on with; None: a new ``runs/NAME``, or the folder in ``settings``.
-        quick: in the small form that the study describes.
+        settings: the study's settings, the path of a Python file that defines ``study()``, or a study folder.
+        out: a new folder, or an existing study folder to resume. Defaults to ``settings`` if that is a folder,
+            otherwise to a new ``runs/NAME``.
+        quick: whether to run the reduced version defined by the study's ``quick`` overrides.
         parallel, track, progress, ray_address, trust: see :func:`simdist.sweep`.
 
     Returns:
-        the runs that are reported.
+        The final runs, without the tuning trials.
 
     Raises:
-        InputError: before anything is trained.
-        RunError: when runs failed by anything but their settings; the same call goes on.
+        InputError: if the study is invalid. Nothing has been trained in that case.
+        RunError: if a run fails for a reason other than divergence. Repeat the call to resume.
     """
     from simdist.studies.study import carry_out_study
     from simdist.tracking.exporter import Exporter
 
     with working("study", settings, None, trust), shown(progress) as board:
-        home = None
+        existing_folder = None
         if isinstance(settings, StudySettings):
-            wanted = in_small(settings) if quick else settings
+            resolved = in_small(settings) if quick else settings
         else:
-            wanted, home = load_study(str(settings), quick=quick), home_of(str(settings), quick=quick)
-        folder = folder_of(out) or home or new_folder(Path("runs") / wanted.name)
+            resolved, existing_folder = load_study(str(settings), quick=quick), home_of(str(settings), quick=quick)
+        folder = folder_of(out) or existing_folder or new_folder(Path("runs") / resolved.name)
         publish = Exporter(track, board.news)
         outcomes = carry_out_study(
-            wanted, folder, parallel=parallel, ray_address=ray_address, board=board, publish=publish
+            resolved, folder, parallel=parallel, ray_address=ray_address, board=board, publish=publish
         )
     return Study([Run(read_run(folder / "runs" / outcome.point.name), asked=True) for outcome in outcomes])

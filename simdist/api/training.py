@@ -1,4 +1,4 @@
-"""Training from Python: what ``simdist run``, ``resume`` and ``sweep`` do, with objects for what comes of it."""
+"""Python equivalents of ``simdist run``, ``simdist resume`` and ``simdist sweep``."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from simdist.settings import Settings
 if TYPE_CHECKING:
     from torch import Tensor
 
-#: a folder, or a file
+#: The path of a folder or file.
 Place: TypeAlias = str | Path
 
 
@@ -45,40 +45,44 @@ def run(
     ray_address: str | None = None,
     trust: bool = False,
 ) -> Run:
-    """Train once: real values, counted bytes, simulated seconds.
+    """Train a scenario once, counting the bytes sent and simulating the time taken.
 
-    Ctrl-C, or a notebook's stop button, ends the run after the step under way and saves it: :func:`resume` goes on.
+    Ctrl-C or a notebook's stop button finishes the current step and saves the run, which :func:`resume` can continue.
 
     Args:
-        scenario: what to run; or the path of a Python file with ``scenario()``, of a YAML file, or of a run folder.
-        out: a new folder for the results; None: ``runs/NAME``, with a number where that exists, so that a notebook's
-            cell may be run again.
-        steps: in place of the scenario's.
-        settings: dotted keys to values that replace the scenario's, such as ``{"optimizer.lr": 0.01, "seed": 1}``.
-        on_step: called with each row of ``steps.parquet`` after its step. It may return True, to end the run there; a
-            dictionary of numbers, which become columns of that table; or a pair of both. The bits are the same with it.
-        track: tools in which to watch it: ``"tensorboard"``, ``"wandb"``, ``"mlflow"``, ``"trackio"`` or several
-            (docs/tracking.md). One that fails is told, and changes nothing.
-        progress: whether a bar is shown.
-        ray_address: of a Ray cluster to attach to, for engine ``ray``.
-        trust: run the code that a saved scenario names in its own folder (SECURITY.md).
+        scenario: a scenario, or the path of a Python file that defines ``scenario()``, a YAML file or a run folder.
+        out: a new folder for the results. Defaults to ``runs/NAME``, with a numeric suffix if that exists, so that a
+            notebook cell can be rerun.
+        steps: overrides the scenario's number of steps.
+        settings: overrides by dotted key, such as ``{"optimizer.lr": 0.01, "seed": 1}``.
+        on_step: callback that receives each row of ``steps.parquet`` after its step. It can return True to stop the
+            run, a dict of numbers to add as columns, or a pair of both. It does not affect the numerical results.
+        track: experiment trackers to log to: ``"tensorboard"``, ``"wandb"``, ``"mlflow"``, ``"trackio"``, or a list of
+            these (docs/tracking.md). A tracker failure prints a warning and does not affect the run.
+        progress: whether to show a progress bar.
+        ray_address: address of the Ray cluster to attach to when the engine is ``ray``.
+        trust: whether to run code that is stored in the folder of a saved scenario (SECURITY.md).
 
     Raises:
-        InputError: for whatever is wrong with the scenario or the settings; nothing was run.
-        RunError: when the run failed; what it recorded so far is in its folder.
+        InputError: if the scenario or an override is invalid. Nothing has run in that case.
+        RunError: if the run fails. The results recorded so far remain in its folder.
     """
     changes = {**(settings or {}), **({} if steps is None else {"steps": steps})}
     with working("run", scenario, changes, trust):
-        found = scenario if isinstance(scenario, Scenario) else load_scenario(str(scenario))
-        wanted = override(found, changes)
+        base = scenario if isinstance(scenario, Scenario) else load_scenario(str(scenario))
+        resolved = override(base, changes)
         from simdist.runs import runner
 
-        ended: dict[str, Tensor] = {}
-        with Progress(wanted.name, wanted.steps, progress) as bar:
+        final_parameters: dict[str, Tensor] = {}
+        with Progress(resolved.name, resolved.steps, progress) as bar:
             folder = runner.run(
-                wanted, folder_of(out), bar, ray_address=ray_address, hooks=Hooks(on_step, ended.update, track)
+                resolved,
+                folder_of(out),
+                bar,
+                ray_address=ray_address,
+                hooks=Hooks(on_step, final_parameters.update, track),
             )
-    return Run(read_run(folder), ended or None, asked=True)
+    return Run(read_run(folder), final_parameters or None, asked=True)
 
 
 def resume(
@@ -92,31 +96,35 @@ def resume(
     ray_address: str | None = None,
     trust: bool = False,
 ) -> Run:
-    """Go on with a run that was interrupted, stopped or has failed, or that shall go further: to the same bits.
+    """Resume an interrupted, stopped or failed run, or extend a finished one.
+
+    On the same kind of processor, the result is bitwise identical to an uninterrupted run.
 
     Args:
-        run: the run, or its folder.
-        steps: how many there shall be in all.
-        settings: dotted keys to values, of what the steps so far do not depend on: how the run is carried out
-            (``engine``, ``checkpoint``), and what decides seconds (``network``, ``compute``, ``overlap``).
+        run: the run or its folder.
+        steps: the new total number of steps.
+        settings: overrides by dotted key. Only keys that do not affect the completed steps are allowed: execution
+            settings (``engine``, ``checkpoint``) and timing settings (``network``, ``compute``, ``overlap``).
         on_step, track, progress, ray_address, trust: see :func:`run`.
 
     Raises:
-        InputError: for a folder that holds no run, other keys, or data that have changed.
-        RunError: when the run failed again.
+        InputError: if the folder contains no run, another key is overridden, or the training data has changed.
+        RunError: if the run fails again.
     """
     folder = run.folder if isinstance(run, Run) else Path(run)
     changes = {**(settings or {}), **({} if steps is None else {"steps": steps})}
     with working("resume", folder, changes, trust):
         from simdist.runs.resume import resume as resume_run
 
-        ended: dict[str, Tensor] = {}
-        last = steps or read_yaml(folder / "scenario.yaml").get("steps", 1)
-        with Progress(folder.name, last, progress) as bar:
-            went_on = resume_run(folder, changes, bar, ray_address, hooks=Hooks(on_step, ended.update, track))
-    if isinstance(run, Run) and not went_on:
+        final_parameters: dict[str, Tensor] = {}
+        total_steps = steps or read_yaml(folder / "scenario.yaml").get("steps", 1)
+        with Progress(folder.name, total_steps, progress) as bar:
+            resumed = resume_run(
+                folder, changes, bar, ray_address, hooks=Hooks(on_step, final_parameters.update, track)
+            )
+    if isinstance(run, Run) and not resumed:
         return run
-    return Run(read_run(folder), ended or None, asked=True)
+    return Run(read_run(folder), final_parameters or None, asked=True)
 
 
 def sweep(
@@ -124,7 +132,8 @@ def sweep(
     over: Mapping[str, Iterable[Any]] | None = None,
     out: Place | None = None,
     *,
-    methods: Mapping[str, Any] | None = None,  # of mappings: what a variable holds is dict[str, object] to mypy
+    # The values are mappings, but mypy infers dict[str, object] for a typical argument.
+    methods: Mapping[str, Any] | None = None,
     settings: Mapping[str, Any] | None = None,
     parallel: int | None = None,
     track: str | Sequence[str] = (),
@@ -132,64 +141,65 @@ def sweep(
     ray_address: str | None = None,
     trust: bool = False,
 ) -> Study:
-    """Run every combination of some values, each in its own folder.
+    """Train every combination of the given values, each in its own folder.
 
     ``simdist.sweep(scenario, over={"optimizer.lr": [0.01, 0.02], "seed": range(3)})``
 
     Args:
-        scenario: what is varied; or a sweep, or the path of either.
-        over: dotted keys to the values that they take.
-        out: a folder for the results. Runs that are finished there are skipped, so that a sweep can be taken up again.
-            None: a new ``runs/NAME``, with a number where that exists.
-        methods: what is compared, by its name in tables and figures: dotted keys to values that belong together.
-        settings: dotted keys to one value each, for all runs.
-        parallel: at most so many runs at a time, as Ray tasks; None: one, or on a cluster as many as it has room for.
-        track: tools that get each run as it ends; see :func:`run`.
-        progress: whether runs are told as they end.
+        scenario: the base scenario, a sweep, or the path of either.
+        over: dotted keys and the values to try for each.
+        out: folder for the results. Finished runs in it are skipped, so repeating the call resumes the sweep. Defaults
+            to a new ``runs/NAME``, with a numeric suffix if that exists.
+        methods: the methods to compare. Maps the label used in tables and figures to that method's overrides.
+        settings: overrides by dotted key that apply to all runs.
+        parallel: maximum number of concurrent runs, executed as Ray tasks. Defaults to one, or to the capacity of a
+            cluster.
+        track: experiment trackers that receive each finished run. See :func:`run`.
+        progress: whether to show progress.
         ray_address, trust: see :func:`run`.
 
     Returns:
-        the runs, in the order of the combinations. One that diverged is a result, too: ``summary`` says ``diverged``.
+        The runs in the order of the combinations. Diverged runs are included, with the status ``diverged``.
 
     Raises:
-        InputError: for a combination that is no valid scenario, or a folder that holds something else; nothing was run.
-        RunError: naming the runs that failed before they recorded anything; the others are in the folder.
+        InputError: if a combination is invalid or the folder contains other results. Nothing has run in that case.
+        RunError: if any run fails before it records a step. The other runs remain in the folder.
     """
     changes, values = dict(settings or {}), values_of(over or {})
     with working("sweep", scenario, [changes, values, methods or {}], trust):
-        found = scenario if isinstance(scenario, Scenario | Sweep) else load(str(scenario), prefer="sweep")
-        if isinstance(found, Scenario):
-            found = Sweep(base=found, name=f"{found.name}-sweep")
+        base = scenario if isinstance(scenario, Scenario | Sweep) else load(str(scenario), prefer="sweep")
+        if isinstance(base, Scenario):
+            base = Sweep(base=base, name=f"{base.name}-sweep")
         if methods:
-            found = checked(Sweep, {**dict(found), "methods": methods})
-        wanted = varied(found, changes, values)
-        if not wanted.over and not wanted.methods:
+            base = checked(Sweep, {**dict(base), "methods": methods})
+        resolved = varied(base, changes, values)
+        if not resolved.over and not resolved.methods:
             raise InputError("got nothing to vary; expected over={KEY: [VALUE, ...]}, or methods={NAME: {KEY: VALUE}}")
-        from simdist.runs.sweep.runner import points, run_sweep
         from simdist.runs.sweep.launcher import carrying_out
+        from simdist.runs.sweep.runner import points, run_sweep
         from simdist.tracking.exporter import Exporter
 
-        folder = folder_of(out) or new_folder(Path("runs") / wanted.name)
-        scenarios = [point.scenario for point in points(wanted)]
+        folder = folder_of(out) or new_folder(Path("runs") / resolved.name)
+        scenarios = [point.scenario for point in points(resolved)]
         with (
             carrying_out(scenarios, parallel=parallel, ray_address=ray_address) as carry_out,
             shown(progress) as board,
         ):
-            outcomes = run_sweep(wanted, folder, carry_out, board=board, publish=Exporter(track, board.news))
+            outcomes = run_sweep(resolved, folder, carry_out, board=board, publish=Exporter(track, board.news))
     if failed := [outcome for outcome in outcomes if not outcome.summary.get("steps")]:
-        named = "\n".join(f"  {outcome.point.name}: {outcome.message}" for outcome in failed)
+        details = "\n".join(f"  {outcome.point.name}: {outcome.message}" for outcome in failed)
         raise RunError(
-            f"{len(failed)} of {len(outcomes)} runs failed; the same call with out={str(folder)!r} tries them again, "
-            f"and simdist.load({str(folder)!r}) has the others:\n{named}"
+            f"{len(failed)} of {len(outcomes)} runs failed; repeat the call with out={str(folder)!r} to retry them, "
+            f"or load the others with simdist.load({str(folder)!r}):\n{details}"
         )
     return Study([Run(read_run(folder / outcome.point.name), asked=True) for outcome in outcomes])
 
 
 def values_of(over: Mapping[str, Iterable[Any]]) -> dict[str, list[Any]]:
-    """Return the values of each key as a list.
+    """Convert the values of each swept key to a list.
 
     Raises:
-        InputError: for a key with one value in place of several: a text would fall into letters, settings into keys.
+        InputError: if a key has a single value. Strings, mappings and settings are iterable but count as single values.
     """
     for key, given in over.items():
         if isinstance(given, str | Mapping | Settings) or not isinstance(given, Iterable):
@@ -199,28 +209,29 @@ def values_of(over: Mapping[str, Iterable[Any]]) -> dict[str, list[Any]]:
 
 @contextmanager
 def working(what: str, source: object, asked: Any, trust: bool) -> Iterator[None]:
-    """Let code in as the command line does, and hear Ctrl-C as if it were the first."""
+    """Set up an API call: apply the command line's rules for trusting user code, and reset the Ctrl-C state."""
     refuse_in_imports(f"simdist.{what}()")
     begin_anew()
     with running_from(source, asked, trust) if isinstance(source, str | Path) else nullcontext():
-        if isinstance(source, str | Path) and what != "resume":  # a resumed run reports its own change of revision
+        # A resumed run reports a changed numerics revision itself.
+        if isinstance(source, str | Path) and what != "resume":
             warn_of_rerun(source)
         yield
 
 
 def shown(progress: bool) -> AbstractContextManager[Board]:
-    """Return who tells how several runs go, or nobody."""
+    """Return a context manager for a multi-run progress display, which is silent if ``progress`` is False."""
     return LiveBoard() if progress else nullcontext(Board())
 
 
 def folder_of(out: Place | None) -> Path | None:
-    """Return a folder for results.
+    """Convert the ``out`` argument to a local path.
 
     Raises:
-        InputError: for a URL.
+        InputError: if ``out`` is a URL.
     """
     if out is not None and is_url(str(out)):
         raise InputError(
-            f"out: got {str(out)!r}, a URL; expected a folder of this machine: `simdist run --out URL` writes there"
+            f"out: got {str(out)!r}, a URL; expected a local folder. To write to a URL, use `simdist run --out URL`"
         )
     return None if out is None else Path(out)
