@@ -1,4 +1,4 @@
-"""The scenario: everything that decides what a run computes, sends and how long that takes. Where all axes meet."""
+"""The scenario: the complete configuration of a run's training, communication and simulated timing."""
 
 from __future__ import annotations
 
@@ -53,15 +53,15 @@ __all__ = [
     "torch_dtype",
 ]
 
-#: where the names above are from, if not from ``scenario``
-_PLACES = {
+#: Modules of the exported names that do not come from ``simdist.scenario.scenario``.
+_MODULE_OF = {
     **dict.fromkeys(("NETWORK", "OVERLAP", "Conditions", "MeshSettings"), "simdist.scenario.timing_config"),
     "OPTIMIZER": "simdist.optimizers.config",
 }
 
 
 def __getattr__(name: str) -> Any:
-    # lazily, as who only asks for seconds needs no optimizer, and so no torch
+    # Import lazily: retiming needs no optimizer and therefore no torch.
     if name in __all__:
-        return getattr(importlib.import_module(_PLACES.get(name, "simdist.scenario.scenario")), name)
+        return getattr(importlib.import_module(_MODULE_OF.get(name, "simdist.scenario.scenario")), name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -1,4 +1,4 @@
-"""Dotted keys of a scenario: which of them choose what a section is, and which speak of the same."""
+"""Dotted scenario keys: the selector key of each section, and checks for conflicting overrides."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from simdist.compat.keys import DOTTED_KEYS
 from simdist.errors import InputError
 from simdist.network.topology import Topology
 
-#: section -> the key that chooses what it is, and the keys that every choice shares
+#: Maps each section to its selector key (which picks the class) and to the keys that all its classes share.
 CHOICES: dict[str, tuple[str, frozenset[str]]] = {
     "workload": ("name", frozenset()),
     "optimizer": ("name", frozenset()),
@@ -21,22 +21,22 @@ CHOICES: dict[str, tuple[str, frozenset[str]]] = {
     "network": ("topology", frozenset(Topology.model_fields) - {"topology"}),
     "overlap": ("policy", frozenset()),
     "engine": ("name", frozenset({"device", "threads", "chunk"})),
-    # a profile is measured on a device
+    # ``profile`` is not shared, because it was measured on a specific device.
     "compute": ("device", frozenset({"mfu", "mbu", "codec", "speeds", "stragglers"})),
     "compute.stragglers": ("name", frozenset()),
 }
 
-#: the key that chooses what a section is, to that section: it says all of it anew
+#: Maps each selector key to its section. Changing a selector resets the whole section.
 _SECTION_OF = {f"{section}.{choice}": section for section, (choice, _) in CHOICES.items()}
 
 
 def full_key(key: str, value: Any) -> str:
-    """Read ``optimizer=muon`` as ``optimizer.name=muon``."""
+    """Return the canonical form of a key, expanding ``optimizer=muon`` to ``optimizer.name`` and resolving aliases."""
     return f"{key}.{CHOICES[key][0]}" if key in CHOICES and isinstance(value, str) else DOTTED_KEYS.get(key, key)
 
 
 def check_apart(fixed: Mapping[str, Any], over: Mapping[str, Sequence[Any]]) -> None:
-    """Raise InputError for a key that is both fixed and varied, itself or with its section, or varied by two names."""
+    """Raise InputError if a key is both fixed and varied (directly or through its section), or is varied twice."""
     given = {leaf: f"--set {key}" for key, value in fixed.items() for leaf in _list_leaves(key, value)}
     seen: dict[str, str] = {}
     for key, values in over.items():
@@ -44,8 +44,8 @@ def check_apart(fixed: Mapping[str, Any], over: Mapping[str, Sequence[Any]]) -> 
         option = seen.get(name) or next((given[other] for other in given if _overlap(name, other)), None)
         if option is not None:
             raise InputError(
-                f"got both {option} and --over {key}, which speak of the same; expected one of them: what is varied "
-                "gets all its values from --over"
+                f"got both {option} and --over {key}, which set the same key; expected only one of them: give all "
+                "values of a varied key with --over"
             )
         seen[name] = f"--over {key}"
 
@@ -53,20 +53,23 @@ def check_apart(fixed: Mapping[str, Any], over: Mapping[str, Sequence[Any]]) -> 
 def check_methods(
     methods: Mapping[str, Mapping[str, Any]], fixed: Mapping[str, Any], over: Mapping[str, Sequence[Any]]
 ) -> None:
-    """Raise InputError for a key of a method that is fixed or varied for all of them.
+    """Raise InputError if a method sets a key that is also fixed or varied for all methods.
 
-    A key inside of a section that a method gives as a whole may be: a learning rate for each of several optimizers.
+    A key inside a section that a method sets as a whole is allowed, such as a learning rate for several optimizers.
     """
     given = {_SECTION_OF.get(key, key): f"--set {key}" for key in fixed}
     given |= {_SECTION_OF.get(key, key): f"--over {key}" for key in over}
     for label, keys in methods.items():
         if "label" in keys:
-            raise InputError(f"methods.{label}: got a label inside; expected it in front only, which is {label!r}")
+            raise InputError(
+                f"methods.{label}: got a 'label' key; expected none, because the method's name {label!r} is its label"
+            )
         for key in ["label", *keys]:
-            whole = f"{_SECTION_OF.get(key, key)}."
-            if option := next((given[other] for other in given if whole.startswith(f"{other}.")), None):
+            prefix = f"{_SECTION_OF.get(key, key)}."
+            if option := next((given[other] for other in given if prefix.startswith(f"{other}.")), None):
                 raise InputError(
-                    f"got both {option} and {key} of method {label!r}, which speak of the same; expected one of them"
+                    f"got both {option} and {key} of method {label!r}, which set the same key; expected only one of "
+                    "them"
                 )
 
 
@@ -78,5 +81,5 @@ def _list_leaves(key: str, value: Any) -> list[str]:
 
 
 def _overlap(one: str, other: str) -> bool:
-    """Whether two dotted keys are the same, or one is a section that the other is in."""
+    """Return whether two dotted keys are equal or one is a section that contains the other."""
     return f"{one}.".startswith(f"{other}.") or f"{other}.".startswith(f"{one}.")

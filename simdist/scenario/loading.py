@@ -1,6 +1,7 @@
-"""From a path and ``--set KEY=VALUE`` texts to a checked scenario or sweep.
+"""Loading of validated scenarios and sweeps from a path and ``--set KEY=VALUE`` overrides.
 
-A path is a Python file with ``scenario()`` or ``sweep()``, a YAML file, or a run folder (its ``scenario.yaml``).
+The path is a Python file that defines ``scenario()`` or ``sweep()``, a YAML file, or a run folder with a
+``scenario.yaml``.
 """
 
 from __future__ import annotations
@@ -37,94 +38,94 @@ __all__ = [
 def load(
     path: str, overrides: Sequence[str] = (), prefer: Literal["scenario", "sweep"] = "scenario"
 ) -> Scenario | Sweep:
-    """Read a scenario or sweep and put overrides in (into a sweep's base).
+    """Load a scenario or sweep and apply overrides. For a sweep, the overrides apply to every point.
 
     Args:
         path: a Python file, a YAML file, or a run or sweep folder.
-        overrides: ``KEY=VALUE`` texts.
-        prefer: which function of a Python file to call when it has both.
+        overrides: ``KEY=VALUE`` strings.
+        prefer: the function to call if a Python file defines both.
 
     Raises:
-        InputError: for whatever is wrong with the file or the overrides.
+        InputError: if the file or an override is invalid.
     """
-    found = _read(path, prefer)
+    loaded = _read(path, prefer)
     changes = parse_set(overrides)
-    return varied(found, changes, {}) if isinstance(found, Sweep) else override(found, changes)
+    return varied(loaded, changes, {}) if isinstance(loaded, Sweep) else override(loaded, changes)
 
 
 def load_sweep(path: str, overrides: Sequence[str], over: Sequence[str]) -> Sweep:
-    """Read a sweep, or a scenario to be varied, and put in what is fixed and what is varied.
+    """Load a sweep, or build one from a scenario, and apply the fixed and varied keys.
 
     Args:
         path: a Python file, a YAML file, or a run or sweep folder.
-        overrides: ``KEY=VALUE`` texts, for every point.
-        over: ``KEY=V1,V2,...`` texts; a key that the sweep varies already gets these values instead.
+        overrides: ``KEY=VALUE`` strings that apply to every point.
+        over: ``KEY=V1,V2,...`` strings. They replace the values of a key that the sweep already varies.
 
     Raises:
-        InputError: for whatever is wrong with them, and when nothing is varied.
+        InputError: if the file or an option is invalid, or nothing is varied.
     """
-    found = _read(path, "sweep")
+    loaded = _read(path, "sweep")
     changes = parse_set(overrides)
-    if isinstance(found, Scenario):
-        found = Sweep(base=found, name=f"{changes.get('name', found.name)}-sweep")
-    wanted = varied(found, changes, parse_over(over))
-    if not wanted.over and not wanted.methods:
+    if isinstance(loaded, Scenario):
+        loaded = Sweep(base=loaded, name=f"{changes.get('name', loaded.name)}-sweep")
+    sweep = varied(loaded, changes, parse_over(over))
+    if not sweep.over and not sweep.methods:
         raise InputError(f"got the scenario {path!r} without --over; expected --over KEY=V1,V2,... or a sweep()")
-    return wanted
+    return sweep
 
 
 def load_scenario(path: str, overrides: Sequence[str] = ()) -> Scenario:
-    """Read what must be a single scenario (see :func:`load`)."""
-    found = load(path, overrides)
-    if isinstance(found, Sweep):
+    """Load a single scenario as :func:`load` does, rejecting sweeps."""
+    loaded = load(path, overrides)
+    if isinstance(loaded, Sweep):
         instead = command("sweep", Path(path))
-        raise InputError(f"got {path!r}, which describes a sweep; expected a scenario: write `{instead}`")
-    return found
+        raise InputError(f"got {path!r}, which describes a sweep; expected a scenario: use `{instead}`")
+    return loaded
 
 
 def varied(sweep: Sweep, fixed: Mapping[str, Any], over: Mapping[str, list[Any]]) -> Sweep:
-    """Return a sweep with more keys fixed and varied.
+    """Return a copy of a sweep with additional fixed and varied keys.
 
-    Keys of sections in which something is varied are put in with every point, as they may need each other: an optimizer
-    is no optimizer without its learning rate. All others are put into the base at once.
+    A fixed key in a section that is also varied is applied per point, because the keys can depend on each other: an
+    optimizer is invalid without its learning rate. Other fixed keys are applied to the base scenario immediately.
 
     Raises:
-        InputError: when the same key is fixed and varied, there are too many points, or a fixed key does not fit.
+        InputError: if a key is both fixed and varied, there are too many points, or a fixed value is invalid.
     """
     over = {**sweep.over, **over}
     check_apart(fixed, over)
     check_methods(sweep.methods, fixed, over)
     sections = {key.partition(".")[0] for keys in (over, *sweep.methods.values()) for key in keys}
-    later = {key: value for key, value in fixed.items() if key.partition(".")[0] in sections}
-    now = {key: value for key, value in fixed.items() if key not in later}
-    data = {"base": override(sweep.base, now), "over": over, "fixed": {**sweep.fixed, **later}}
+    per_point = {key: value for key, value in fixed.items() if key.partition(".")[0] in sections}
+    for_base = {key: value for key, value in fixed.items() if key not in per_point}
+    data = {"base": override(sweep.base, for_base), "over": over, "fixed": {**sweep.fixed, **per_point}}
     return checked(Sweep, {**data, "name": sweep.name, "methods": sweep.methods})
 
 
 def _read(path: str, prefer: str) -> Scenario | Sweep:
-    file = _file_of(path)
+    file = _resolve_file(path)
     if file.suffix.lower() == ".py":
         return _from_python(file, prefer)
     data = read_data(path)
     if is_study(data):
         raise InputError(
-            f"got {path!r}, which describes a study; expected a scenario: write `{command('study', Path(path))}`"
+            f"got {path!r}, which describes a study; expected a scenario: use `{command('study', Path(path))}`"
         )
     return checked(Sweep, data, str(file)) if "base" in data else checked(Scenario, data, str(file))
 
 
-def _file_of(path: str) -> Path:
+def _resolve_file(path: str) -> Path:
     file = Path(path)
     if file.is_dir():
-        inside = [file / name for name in ("scenario.yaml", "sweep.yaml", "study.yaml") if (file / name).is_file()]
-        if not inside:
+        candidates = [file / name for name in ("scenario.yaml", "sweep.yaml", "study.yaml") if (file / name).is_file()]
+        if not candidates:
             raise InputError(f"got the folder {path!r} without scenario.yaml; expected a run folder or a scenario file")
-        file = inside[0]
+        file = candidates[0]
     if not file.exists():
         raise InputError(
             f"got the scenario {path!r}, which does not exist; expected a .py or .yaml file or a run folder"
             + (
-                " (`simdist init examples` writes those of the documentation)"
+                " (`simdist init examples` creates the scenarios used in the documentation)"
                 if file.parent.name == "scenarios"
                 else ""
             )
@@ -135,12 +136,12 @@ def _file_of(path: str) -> Path:
 
 
 def read_data(path: str) -> dict[str, Any]:
-    """Return a scenario or sweep from a YAML file or a folder as plain data, as it stands there.
+    """Read a scenario or sweep from a YAML file or folder as plain data, without validating it.
 
     Raises:
-        InputError: for a file that is missing, or holds something else.
+        InputError: if the file is missing or does not contain a mapping.
     """
-    file = _file_of(path)
+    file = _resolve_file(path)
     if file.name in ("scenario.yaml", "sweep.yaml", "study.yaml"):
         check_folder(file.parent)
     data = restore_data(parse(read_text(file, "the scenario", "YAML text"), str(file)))
@@ -150,75 +151,75 @@ def read_data(path: str) -> dict[str, Any]:
 
 
 def is_study(data: Mapping[str, Any]) -> bool:
-    """Whether plain data are those of a study, and not of a sweep: it says how methods are tuned and compared."""
+    """Return whether plain data describes a study rather than a sweep or a scenario."""
     return "base" in data and bool({"tuning", "seeds", "networks", "target", "quick"} & data.keys())
 
 
 def _from_python(file: Path, prefer: str) -> Scenario | Sweep:
     if defined_in(file, ["scenario", "sweep", "study"]) == ["study"]:
         raise InputError(
-            f"got {str(file)!r}, which has a study() alone; expected scenario() or sweep(): write "
+            f"got {str(file)!r}, which defines only study(); expected scenario() or sweep(): use "
             f"`{command('study', file)}`"
         )
-    name, found = called_in(file, [prefer, "sweep" if prefer == "scenario" else "scenario"], "a Scenario")
-    if not isinstance(found, (Scenario, Sweep)):
+    name, result = called_in(file, [prefer, "sweep" if prefer == "scenario" else "scenario"], "a Scenario")
+    if not isinstance(result, (Scenario, Sweep)):
         raise InputError(
-            f"got {type(found).__name__} from {name}() of {str(file)!r}; expected a simdist.Scenario or Sweep"
+            f"got {type(result).__name__} from {name}() of {str(file)!r}; expected a simdist.Scenario or Sweep"
         )
-    return found
+    return result
 
 
 def called_in(file: Path, names: Sequence[str], wanted: str) -> tuple[str, Any]:
-    """Call the first function of some names that a Python file has, and return its name and what it returns.
+    """Call the first of the functions ``names`` that a Python file defines, and return its name and result.
 
     Args:
-        wanted: what that should be, for messages.
+        wanted: description of the expected result, for error messages.
 
     Raises:
-        InputError: when there is none, or the file or the function raises anything, with the line.
+        InputError: if the file defines none of the functions, or if importing it or calling the function raises.
     """
-    module = _imported(file, wanted)
-    name = next((name for name in names if _is_own(getattr(module, name, None))), None)
+    module = _import_file(file, wanted)
+    name = next((name for name in names if _is_user_function(getattr(module, name, None))), None)
     if name is None:
-        none = " nor ".join(f"{name}()" for name in sorted(names))
+        missing = " nor ".join(f"{name}()" for name in sorted(names))
         raise InputError(
-            f"{file}: got {'neither ' if len(names) > 1 else 'no '}{none}; expected a function that returns {wanted}"
+            f"{file}: got {'neither ' if len(names) > 1 else 'no '}{missing}; expected a function that returns {wanted}"
         )
     try:
         with contained(InputError):
             return name, getattr(module, name)()
-    except Exception as error:  # whatever a user's function raises
-        raise InputError(_blame(file, error, wanted)) from error
+    except Exception as error:  # User code can raise anything.
+        raise InputError(_format_file_error(file, error, wanted)) from error
 
 
 def defined_in(file: Path, names: Sequence[str]) -> list[str]:
-    """Return which functions of some names a Python file has; see :func:`called_in` for errors."""
-    module = _imported(file, "a Scenario")
-    return [name for name in names if _is_own(getattr(module, name, None))]
+    """Return the subset of ``names`` that a Python file defines as functions. See :func:`called_in` for errors."""
+    module = _import_file(file, "a Scenario")
+    return [name for name in names if _is_user_function(getattr(module, name, None))]
 
 
-def _imported(file: Path, wanted: str) -> Any:
+def _import_file(file: Path, wanted: str) -> Any:
     try:
         return load_file(file)
     except InputError as error:
         cause = error.__cause__
         if cause is None:
             raise
-        raise InputError(_blame(file, cause, wanted)) from cause
+        raise InputError(_format_file_error(file, cause, wanted)) from cause
 
 
-def _is_own(thing: Any) -> bool:
-    """Whether something is a function, and not simdist's own of that name, imported to be called."""
-    return callable(thing) and not str(getattr(thing, "__module__", "")).startswith("simdist.api.")
+def _is_user_function(obj: Any) -> bool:
+    """Return whether an object is callable and not an imported API function such as ``simdist.sweep``."""
+    return callable(obj) and not str(getattr(obj, "__module__", "")).startswith("simdist.api.")
 
 
-def _blame(file: Path, error: BaseException, wanted: str) -> str:
-    """Say where a scenario file raised, and what: without a traceback."""
+def _format_file_error(file: Path, error: BaseException, wanted: str) -> str:
+    """Format an error from a scenario file with its line number and without a traceback."""
     if isinstance(error, SyntaxError):
         return f"{file}, line {error.lineno}: got a syntax error ({error.msg}); expected valid Python"
     frames = traceback.extract_tb(error.__traceback__)
-    own = [frame.lineno for frame in frames if os.path.abspath(frame.filename) == os.path.abspath(file)]
-    where = f"{file}, line {own[-1]}" if own else str(file)
+    lines = [frame.lineno for frame in frames if os.path.abspath(frame.filename) == os.path.abspath(file)]
+    where = f"{file}, line {lines[-1]}" if lines else str(file)
     if isinstance(error, ValidationError):
         return prefixed(where, explain(error))
     if isinstance(error, SimdistError):

@@ -1,7 +1,7 @@
-"""Settings that fit together but are not the method that one of them is named after: one line each, before the run.
+"""Warnings for valid settings that differ from the published method whose name they use.
 
-What belongs together is said by the things themselves: a gradient compression by ``Aggregation.completed_by``, a codec
-by ``Codec.memory``.
+Each component declares its requirements: a compressor lists its reference optimizers in ``Aggregation.completed_by``,
+and a codec states in ``Codec.memory`` whether it needs error feedback.
 """
 
 from __future__ import annotations
@@ -19,80 +19,81 @@ if TYPE_CHECKING:
 
 
 def other_methods(scenario: Scenario, job: Job) -> list[str]:
-    """Return a line for every combination that makes another method than its name says."""
-    lines, bare = [], []
+    """Return a warning for each combination of settings that deviates from the published method."""
+    lines, uncompressed_axes = [], []
     for axis in ("replicas", "shards"):
         method = job.compressions.on(axis)
         if job.mesh.size(axis) == 1:
             continue
         if method is None:
-            bare.append(axis)
+            uncompressed_axes.append(axis)
             continue
         averaged = scenario.schedule.averages(axis, job)
         layout = averaged.layout()
         reduction = averaged.reduction(layout)
         compressed = {piece.name for piece in layout.moving if reduction.compressed(axis, piece)}
         rules = {a.rule.name: a.rule for a in layout.assignments if not compressed.isdisjoint(a.parameters)}
-        lines += [*_steps(axis, method, rules.values()), *_wire_alone(axis, method)]
-    if bare and scenario.wire.grads is not None:
-        lines += _without_memory(scenario.wire.grads, bare[0])
+        lines += [*_check_optimizer(axis, method, rules.values()), *_check_codec_only(axis, method)]
+    if uncompressed_axes and scenario.wire.grads is not None:
+        lines += _check_error_feedback(scenario.wire.grads, uncompressed_axes[0])
     return lines
 
 
-def _steps(axis: str, method: Aggregation, rules: Iterable[Rule]) -> list[str]:
-    """Say where the optimizer adds to the steps of a compression that is a whole method."""
-    wanted = method.completed_by()
-    # of a user's own rule, or torch's, nothing is known
-    known = [rule for rule in rules if rule.name in optimizers.names()]
-    others = [rule for rule in known if not any(_is(rule, settings) for settings in wanted)]
-    if not wanted or not others:
+def _check_optimizer(axis: str, method: Aggregation, rules: Iterable[Rule]) -> list[str]:
+    """Warn if a compressor is paired with a different optimizer than in its paper."""
+    references = method.completed_by()
+    # The behavior of user-defined and torch optimizers is unknown, so check only the built-in ones.
+    builtin = [rule for rule in rules if rule.name in optimizers.names()]
+    mismatched = [rule for rule in builtin if not any(_matches(rule, settings) for settings in references)]
+    if not references or not mismatched:
         return []
-    other = {key: getattr(others[0], key) for key in wanted[0] if hasattr(others[0], key)}
+    actual = {key: getattr(mismatched[0], key) for key in references[0] if hasattr(mismatched[0], key)}
     line = (
-        f"compression.{axis}: {method.name} is the published method with optimizer {_written(wanted[0])}; with "
-        f"{_written(other)} it is another one"
+        f"compression.{axis}: the published {method.name} uses optimizer {_format_mapping(references[0])}; with "
+        f"{_format_mapping(actual)} it is a different method"
     )
     return [line]
 
 
-def _is(rule: Rule, settings: Mapping[str, Any]) -> bool:
+def _matches(rule: Rule, settings: Mapping[str, Any]) -> bool:
     return all(getattr(rule, key, None) == value for key, value in settings.items())
 
 
-def _written(settings: Mapping[str, Any]) -> str:
+def _format_mapping(settings: Mapping[str, Any]) -> str:
     return "{" + ", ".join(f"{key}: {value}" for key, value in settings.items()) + "}"
 
 
-def _wire_alone(axis: str, method: Aggregation) -> list[str]:
-    """Say where a codec was named after a method that is more than its wire."""
+def _check_codec_only(axis: str, method: Aggregation) -> list[str]:
+    """Warn if a compressor uses only the codec of a method that also exists as a full compressor."""
     codec = getattr(method, "codec", None)
     name = known_codec(codec).name if isinstance(codec, str) else method.name
     if name == method.name or name not in compressions.names():
         return []
-    return [f"compression.{axis}: {method.name} takes the wire of {name} alone; the method is {{name: {name}}}"]
+    return [
+        f"compression.{axis}: {method.name} uses only the codec of {name}; for the full method, use {{name: {name}}}"
+    ]
 
 
-def _without_memory(text: str, axis: str) -> list[str]:
-    """Say where the wire loses for good what a codec's method sends later."""
+def _check_error_feedback(text: str, axis: str) -> list[str]:
+    """Warn if gradients use a codec that needs error feedback, without error feedback."""
     codec = known_codec(text)
     if codec.memory == "optional":
         return []
     if codec.memory == "harmful":
         line = (
-            f"wire.grads: {codec.label} is right on average only, and its noise is stronger than the gradient; "
-            f"the published methods remember errors and do not rescale: compression.{axis}: "
-            f"{{name: error_feedback, codec: {codec.name}}}"
+            f"wire.grads: {codec.label} is unbiased, but its noise is larger than the gradient; the published methods "
+            f"use error feedback without rescaling: compression.{axis}: {{name: error_feedback, codec: {codec.name}}}"
         )
         return [line]
-    own = codec.name in compressions.names() and axis in compressions.get(codec.name).axes
-    method = f"{{name: {codec.name}}}" if own else f"{{name: error_feedback, codec: {_quoted(codec.label)}}}"
+    has_compressor = codec.name in compressions.names() and axis in compressions.get(codec.name).axes
+    method = f"{{name: {codec.name}}}" if has_compressor else f"{{name: error_feedback, codec: {_quoted(codec.label)}}}"
     line = (
-        f"wire.grads: what {codec.label} leaves out of a gradient is lost for good; the published methods send it "
-        f"later: compression.{axis}: {method}"
+        f"wire.grads: the compression error of {codec.label} is discarded; the published methods use error feedback: "
+        f"compression.{axis}: {method}"
     )
     return [line]
 
 
 def _quoted(label: str) -> str:
-    """A comma would end the value in YAML."""
+    """Quote a label that contains a comma, which would otherwise end a YAML flow value."""
     return f'"{label}"' if "," in label else label

@@ -1,13 +1,14 @@
-"""Settings changed by dotted keys: a scenario, or only what decides its seconds.
+"""Dotted-key overrides for a scenario or for its timing settings.
 
-Overrides are dotted keys with YAML values, in any order. Some keys choose what a section is: ``workload.name``,
+Overrides have YAML values and can be given in any order. Selector keys pick the class of a section: ``workload.name``,
 ``optimizer.name``, ``schedule.name``, ``schedule.outer.name``, ``compression.replicas.name``,
-``compression.shards.name``, ``attack.name``, ``network.topology``, ``engine.name``, ``compute.device``,
-``compute.stragglers.name``.
-Setting one of them to something new starts that section afresh, from the new choice's own defaults and the other
-overrides. Only keys that all choices share keep their values, where these are not just the old choice's defaults
-(network: bandwidth, latency, collectives, mode; engine: device, threads, chunk; compute: mfu, mbu, speeds, stragglers).
-An optimizer shares nothing: a learning rate means something else under every rule.
+``compression.shards.name``, ``attack.name``, ``network.topology``, ``overlap.policy``, ``engine.name``,
+``compute.device`` and ``compute.stragglers.name``.
+
+Changing a selector resets its section to the new class's defaults before the other overrides apply. Only keys that all
+classes share keep their values, and only if those differ from the old class's defaults (network: bandwidth, latency,
+collectives, mode; engine: device, threads, chunk; compute: mfu, mbu, codec, speeds, stragglers). Optimizers share no
+keys, because a learning rate does not transfer between optimizers.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ S = TypeVar("S", "Scenario", Conditions)
 
 
 def parse_set(texts: Iterable[str]) -> dict[str, Any]:
-    """Parse ``KEY=VALUE`` texts; of several with the same key the last one counts.
+    """Parse ``KEY=VALUE`` strings. If a key is repeated, the last value wins.
 
     >>> parse_set(["optimizer.lr=1e-3", "network.bandwidth=100Mbit/s"])
     {'optimizer.lr': 0.001, 'network.bandwidth': '100Mbit/s'}
@@ -56,7 +57,7 @@ def parse_over(texts: Iterable[str], option: str = "--over") -> dict[str, list[A
     for text in texts:
         key, values = _split(text, option)
         if key in over:
-            raise InputError(f"got {option} {key} twice; expected all its values in one: {option} {key}=V1,V2,V3")
+            raise InputError(f"got {option} {key} twice; expected all values in one option: {option} {key}=V1,V2,V3")
         over[key] = parse(f"[{values}]", f"{option} {text}")
         if not over[key]:
             raise InputError(f"got {option} {text!r} without values; expected KEY=V1,V2,...")
@@ -72,7 +73,8 @@ def _split(text: str, option: str) -> tuple[str, str]:
     return key, value.strip()
 
 
-#: where topologies have what a server is, which it stays when another network joins the servers
+#: Maps each topology's intra-server keys to those of ``RailOptimised``, so that switching away from that topology keeps
+#: the servers unchanged.
 INNER = {
     "wan": {"local_bandwidth": "server_bandwidth", "local_latency": "server_latency"},
     "two-level": {
@@ -84,51 +86,52 @@ INNER = {
 
 
 def override(scenario: S, changes: Mapping[str, Any]) -> S:
-    """Return the scenario with dotted keys set to new values (see the head of this file).
+    """Return a copy of a scenario with dotted-key overrides applied. Changing a section's class resets that section.
 
     Raises:
-        InputError: for a key that is not known, or a value that does not fit.
+        InputError: if a key is unknown or a value is invalid.
     """
     if not changes:
         return scenario
     changes = rename_keys(changes, DOTTED_KEYS)
-    places = {key: value for key, value in changes.items() if key.rpartition(".")[2].isdecimal()}
-    if 0 < len(places) < len(changes):  # their list may be a default of what the other keys choose
-        return override(override(scenario, {key: changes[key] for key in changes if key not in places}), places)
+    indexed = {key: value for key, value in changes.items() if key.rpartition(".")[2].isdecimal()}
+    # Apply list indices last: the list may be a default of a class that another key selects.
+    if 0 < len(indexed) < len(changes):
+        return override(override(scenario, {key: changes[key] for key in changes if key not in indexed}), indexed)
     data: dict[str, Any] = {key: getattr(scenario, key) for key in type(scenario).model_fields}
     changes = {full_key(key, value): plain(value, scenario.kinds) for key, value in changes.items()}
-    for section, (choice, _) in CHOICES.items():  # a saved scenario names files by their whole paths
+    for section, (choice, _) in CHOICES.items():  # Saved scenarios refer to files by absolute path.
         if isinstance(name := changes.get(f"{section}.{choice}"), str):
             changes[f"{section}.{choice}"] = absolute(name)
     for section in {key.split(".", 1)[0] for key in changes if "." in key}:
-        # untouched sections stay the objects they are
+        # Serialize only the modified sections; the others keep their identity.
         if isinstance(data.get(section), BaseModel):
             data[section] = plain(data[section], scenario.kinds)
-    # first what a section is, then its keys: so the order of the arguments does not matter
+    # Apply selectors before the other keys, so that the order of the overrides does not matter.
     for section, (choice, shared) in CHOICES.items():
         key, (*outer, last) = f"{section}.{choice}", section.split(".")
         if key not in changes:
             continue
-        inside: Any = data
+        parent: Any = data
         old: Any = scenario
         for part in outer:
-            inside, old = inside[part], getattr(old, part)
-        if not isinstance(inside.get(last), dict):
-            inside[last] = {}
-        elif changes[key] != inside[last].get(choice):
-            was = getattr(old, last)
+            parent, old = parent[part], getattr(old, part)
+        if not isinstance(parent.get(last), dict):
+            parent[last] = {}
+        elif changes[key] != parent[last].get(choice):
+            previous = getattr(old, last)
             if key == "network.topology" and _has_own_links(changes[key]):
                 shared = shared - {"bandwidth", "latency"}
-            inside[last] = {k: inside[last][k] for k in shared if getattr(was, k) != _default(was, k)}
-            if isinstance(was, RailOptimised):
-                inside[last] |= {k: getattr(was, own) for k, own in INNER.get(str(changes[key]), {}).items()}
+            parent[last] = {k: parent[last][k] for k in shared if getattr(previous, k) != _default(previous, k)}
+            if isinstance(previous, RailOptimised):
+                parent[last] |= {k: getattr(previous, source) for k, source in INNER.get(str(changes[key]), {}).items()}
     for key in sorted(changes, key=lambda key: key.count(".")):
-        _put(data, key.split("."), changes[key], key)
+        _set_nested(data, key.split("."), changes[key], key)
     return checked(type(scenario), data)
 
 
 def _has_own_links(topology: Any) -> bool:
-    """Whether a topology's name stands for one with links of its own; a wrong name is for its field to refuse."""
+    """Return whether a topology defines its own link rates. Invalid names are rejected later, during validation."""
     try:
         return isinstance(topology, str) and getattr(NETWORK.class_of(topology), "has_own_links", False)
     except SimdistError:
@@ -139,18 +142,18 @@ def _default(settings: BaseModel, key: str) -> Any:
     return type(settings).model_fields[key].get_default(call_default_factory=True)
 
 
-def _put(data: dict[str, Any], path: list[str], value: Any, key: str) -> None:
+def _set_nested(data: dict[str, Any], path: list[str], value: Any, key: str) -> None:
     *outer, last = path
     inner: Any = data
     for i, part in enumerate(outer):
-        if inner.get(part) is None:  # a section that is off until one of its keys is set
+        if inner.get(part) is None:  # Setting a key enables a section that is null by default.
             inner[part] = {}
-        above, inner, section = inner, inner[part], ".".join(path[: i + 1])
+        parent, inner, section = inner, inner[part], ".".join(path[: i + 1])
         if isinstance(inner, list | tuple) and i == len(outer) - 1 and last.isdecimal():  # optimizer.betas.0
             if int(last) >= len(inner):
-                raise InputError(f"{key}: got a place beyond {list(inner)}; expected less than {len(inner)}, from 0")
-            inner = above[part] = list(inner)
+                raise InputError(f"{key}: index out of range for {list(inner)}; expected 0 to {len(inner) - 1}")
+            inner = parent[part] = list(inner)
         elif not isinstance(inner, dict):
-            raise InputError(f"{key}: got a key inside of {section!r}, which is {inner!r}; expected {section}=VALUE")
-    # workers are counted by whole numbers: compute.speeds.3
+            raise InputError(f"{key}: {section!r} is {inner!r} and has no nested keys; expected {section}=VALUE")
+    # Worker indices are integer keys, as in compute.speeds.3.
     inner[int(last) if last.isdecimal() else last] = value

@@ -1,7 +1,7 @@
-"""What every setting is, from the class that has it: type in words, unit, default, and what it changes.
+"""Documentation of each setting (type, unit, default and description), extracted from its settings class.
 
-``simdist list NAME`` and docs/reference.md show the same. What a setting changes stands in the docstring of its class,
-under ``Attributes:`` or in a list of keys.
+``simdist list`` and docs/reference.md are both generated from it. Descriptions come from the class docstring: its
+``Attributes:`` section or a bulleted list of keys.
 """
 
 from __future__ import annotations
@@ -34,13 +34,13 @@ from simdist.units import Bytes, Rate, Seconds, format_rate, format_size, format
 
 
 class Key(NamedTuple):
-    """A setting, in words.
+    """The documentation of one setting.
 
     Attributes:
-        name: as it stands in a scenario, below its section.
-        kind: what values it takes, with their unit.
-        default: as a scenario would write it.
-        meaning: what it changes.
+        name: the key, relative to its section.
+        kind: the accepted values and their unit.
+        default: the default value in scenario syntax.
+        meaning: the description from the docstring.
     """
 
     name: str
@@ -49,11 +49,11 @@ class Key(NamedTuple):
     meaning: str
 
 
-#: annotated types with what people call them; later ones are narrower
-_KINDS: Sequence[tuple[Any, str]] = (
-    (PositiveInt, "whole number above 0"),
-    (NaturalInt, "whole number, 0 or more"),
-    (Repeats, "whole number above 0"),
+#: Annotated types and their display names. If several match, the last is the most specific.
+_ANNOTATED_NAMES: Sequence[tuple[Any, str]] = (
+    (PositiveInt, "integer above 0"),
+    (NaturalInt, "integer, 0 or more"),
+    (Repeats, "integer above 0"),
     (PositiveFloat, "number above 0"),
     (NaturalFloat, "number, 0 or more"),
     (Fraction, "0 to 1"),
@@ -65,8 +65,8 @@ _KINDS: Sequence[tuple[Any, str]] = (
     (AbsolutePath, "file"),
     (CodecName, "codec"),
 )
-_PLAIN: Mapping[Any, str] = {bool: "true or false", int: "whole number", float: "number", str: "text", Any: "any"}
-_WRITTEN: Mapping[str, Callable[[float], str]] = {
+_BUILTIN_NAMES: Mapping[Any, str] = {bool: "true or false", int: "integer", float: "number", str: "string", Any: "any"}
+_FORMATTERS: Mapping[str, Callable[[float], str]] = {
     "rate, bit/s": format_rate,
     "time, s": format_time,
     "size, bytes": format_size,
@@ -74,81 +74,81 @@ _WRITTEN: Mapping[str, Callable[[float], str]] = {
 
 
 def keys_of(settings: type[BaseModel]) -> list[Key]:
-    """Return what the settings of a class are, in their order; those of sections within have dotted names.
+    """Return the documentation of a class's settings in field order, with dotted names for nested sections.
 
-    What names the class itself is left out, and so are the settings of what is chosen by name: there are several.
+    The class's selector key is omitted, as are the keys of nested sections whose class is selected by name.
     """
-    chosen_by = next((kind.key for kind in KINDS if issubclass(settings, kind.base)), None)
-    hints, meanings = typing.get_type_hints(settings, include_extras=True), _meanings(settings)
-    found = []
+    selector = next((kind.key for kind in KINDS if issubclass(settings, kind.base)), None)
+    hints, meanings = typing.get_type_hints(settings, include_extras=True), _collect_descriptions(settings)
+    keys = []
     for name, field in settings.model_fields.items():
-        if name == chosen_by:
+        if name == selector:
             continue
-        kind = _kind(hints[name])
+        kind = _describe_type(hints[name])
         default = field.get_default(call_default_factory=True, validated_data={})
-        text = "has to be given" if default is PydanticUndefined else _text(default, kind.removesuffix(" or null"))
-        found.append(Key(name, kind, text, meanings.get(name, "")))
-        if (section := _section(hints[name])) is not None:
-            found += [inner._replace(name=f"{name}.{inner.name}") for inner in keys_of(section)]
-    return found
+        text = "required" if default is PydanticUndefined else _format_value(default, kind.removesuffix(" or null"))
+        keys.append(Key(name, kind, text, meanings.get(name, "")))
+        if (section := _section_class(hints[name])) is not None:
+            keys += [inner._replace(name=f"{name}.{inner.name}") for inner in keys_of(section)]
+    return keys
 
 
-def _section(hint: Any) -> type[BaseModel] | None:
-    """Return the class whose keys a setting has, where it can be one class only."""
+def _section_class(hint: Any) -> type[BaseModel] | None:
+    """Return the settings class of a nested section, or None if there is none or it is selected by name."""
     if inspect.isclass(hint) and issubclass(hint, BaseModel):
         return None if any(issubclass(hint, kind.base) for kind in KINDS) else hint
-    return next(filter(None, map(_section, typing.get_args(hint))), None)
+    return next(filter(None, map(_section_class, typing.get_args(hint))), None)
 
 
-def _kind(hint: Any) -> str:
-    """Say what values a type takes.
+def _describe_type(hint: Any) -> str:
+    """Describe the values that a type accepts.
 
-    >>> _kind(PositiveInt | None), _kind(Literal["full", "half"]), _kind(tuple[Rate, ...])
-    ('whole number above 0 or null', 'full, half', 'list of: rate, bit/s')
+    >>> _describe_type(PositiveInt | None), _describe_type(Literal["full", "half"]), _describe_type(tuple[Rate, ...])
+    ('integer above 0 or null', 'full, half', 'list of: rate, bit/s')
     """
     origin: Any = typing.get_origin(hint)
-    inside = typing.get_args(hint)
+    args = typing.get_args(hint)
     if origin is Annotated:
-        base, own = inside[0], hint.__metadata__
-        fitting = [
+        base, metadata = args[0], hint.__metadata__
+        matches = [
             words
-            for known, words in _KINDS
-            if base == typing.get_args(known)[0] and own[: len(known.__metadata__)] == known.__metadata__
+            for known, words in _ANNOTATED_NAMES
+            if base == typing.get_args(known)[0] and metadata[: len(known.__metadata__)] == known.__metadata__
         ]
-        return fitting[-1] if fitting else _kind(base)
+        return matches[-1] if matches else _describe_type(base)
     if origin in (Union, UnionType):
-        words = list(dict.fromkeys(_kind(one) for one in inside if one is not NoneType))
-        return " or ".join([*words, *(["null"] if NoneType in inside else [])])
+        words = list(dict.fromkeys(_describe_type(arg) for arg in args if arg is not NoneType))
+        return " or ".join([*words, *(["null"] if NoneType in args else [])])
     if origin is Literal:
-        return ", ".join(_text(one) for one in inside)
+        return ", ".join(_format_value(arg) for arg in args)
     if origin is tuple:
-        return f"list of: {', '.join(dict.fromkeys(_kind(one) for one in inside if one is not ...))}"
+        return f"list of: {', '.join(dict.fromkeys(_describe_type(arg) for arg in args if arg is not ...))}"
     if origin in (dict, Mapping):
-        return f"section, each value: {_kind(inside[1])}"
+        return f"section with values: {_describe_type(args[1])}"
     if inspect.isclass(hint) and issubclass(hint, BaseModel):
         return "section"
-    return _PLAIN.get(hint, "text")
+    return _BUILTIN_NAMES.get(hint, "string")
 
 
-def _text(value: Any, kind: str = "") -> str:
-    """Write a value as a scenario does, in one line.
+def _format_value(value: Any, kind: str = "") -> str:
+    """Format a value on one line in scenario (YAML) syntax.
 
-    >>> _text(None), _text((0.9, 0.95)), _text(1e8, "rate, bit/s"), _text({})
+    >>> _format_value(None), _format_value((0.9, 0.95)), _format_value(1e8, "rate, bit/s"), _format_value({})
     ('null', '[0.9, 0.95]', '100Mbit/s', '{}')
     """
     if value is None or isinstance(value, bool):
         return {None: "null", True: "true", False: "false"}[value]
-    if kind in _WRITTEN and isinstance(value, int | float):
-        return _WRITTEN[kind](value)
+    if kind in _FORMATTERS and isinstance(value, int | float):
+        return _FORMATTERS[kind](value)
     if isinstance(value, Settings):
         given = {
             key: getattr(value, key) for key in type(value).model_fields if key in ("name", *value.model_fields_set)
         }
-        return _text(given) if given else "its defaults"
+        return _format_value(given) if given else "section defaults"
     if isinstance(value, Mapping):
-        return "{" + ", ".join(f"{key}: {_text(item)}" for key, item in value.items()) + "}"
+        return "{" + ", ".join(f"{key}: {_format_value(item)}" for key, item in value.items()) + "}"
     if isinstance(value, list | tuple):
-        return "[" + ", ".join(map(_text, value)) + "]"
+        return "[" + ", ".join(map(_format_value, value)) + "]"
     return str(value)
 
 
@@ -156,39 +156,39 @@ _ATTRIBUTE = re.compile(r"^    (\w[\w, ]*): (.*)$")
 _BULLET = re.compile(r"^- ``(\w+)``: (.*)$")
 
 
-def _meanings(settings: type) -> dict[str, str]:
-    """Return what docstrings say of a class' settings: its own first, then those that it derives from."""
-    found: dict[str, str] = {}
-    for one in settings.__mro__:
-        for key, text in _described(inspect.cleandoc(one.__doc__ or "")).items():
-            found.setdefault(key, _plainly(text))
-    return found
+def _collect_descriptions(settings: type) -> dict[str, str]:
+    """Collect field descriptions from the docstrings of a class and its bases. Subclasses take precedence."""
+    descriptions: dict[str, str] = {}
+    for cls in settings.__mro__:
+        for key, text in _parse_attributes(inspect.cleandoc(cls.__doc__ or "")).items():
+            descriptions.setdefault(key, _to_markdown(text))
+    return descriptions
 
 
-def _plainly(text: str) -> str:
-    """Write a docstring's marks as Markdown and terminals have them, and Python's None as YAML does.
+def _to_markdown(text: str) -> str:
+    """Convert reStructuredText markup to Markdown, and ``None`` to YAML's ``null``.
 
-    >>> _plainly("``a`` or :class:`simdist.B`; None: neither")
+    >>> _to_markdown("``a`` or :class:`simdist.B`; None: neither")
     '`a` or `simdist.B`; null: neither'
     """
     return re.sub(r"\bNone\b", "null", re.sub(r":\w+:(`[^`]+`)", r"\1", text.replace("``", "`")))
 
 
-def _described(doc: str) -> dict[str, str]:
-    """Read the keys of a docstring, each with its text in one line.
+def _parse_attributes(doc: str) -> dict[str, str]:
+    """Parse the documented keys of a docstring, joining each description into one line.
 
-    >>> _described("A thing.\\n\\nAttributes:\\n    rank: columns of\\n        both factors.")
+    >>> _parse_attributes("A thing.\\n\\nAttributes:\\n    rank: columns of\\n        both factors.")
     {'rank': 'columns of both factors.'}
     """
-    found: dict[str, str] = {}
-    now: list[str] = []
+    descriptions: dict[str, str] = {}
+    current: list[str] = []
     for line in doc.splitlines():
         start = _ATTRIBUTE.match(line) or _BULLET.match(line)
         if start:
-            now = [key.strip() for key in start[1].split(",")]
-            found.update(dict.fromkeys(now, start[2]))
-        elif now and line.startswith("  ") and line.strip():
-            found.update({key: f"{found[key]} {line.strip()}" for key in now})
+            current = [key.strip() for key in start[1].split(",")]
+            descriptions.update(dict.fromkeys(current, start[2]))
+        elif current and line.startswith("  ") and line.strip():
+            descriptions.update({key: f"{descriptions[key]} {line.strip()}" for key in current})
         else:
-            now = []
-    return found
+            current = []
+    return descriptions

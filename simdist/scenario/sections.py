@@ -1,4 +1,4 @@
-"""The sections of a scenario that are no choice among kinds of things: mesh, wire, precision, what is measured."""
+"""Scenario sections for codecs, precision, gradient compression, evaluation, diagnostics and checkpoints."""
 
 from __future__ import annotations
 
@@ -24,18 +24,19 @@ Format = Literal["float32", "bfloat16", "float16"]
 
 
 class WireSettings(Settings):
-    """The codec of each kind of payload (``simdist list codecs``); null sends numbers in the format that they have.
+    """The codec for each kind of payload (``simdist list codecs``). Null sends a tensor in its own dtype.
 
-    That is the run's ``dtype``, of parameters ``precision.param_dtype`` where it is given, and of gradients
-    ``precision.reduce_dtype`` or else ``param_dtype``. Statistics have single precision or better.
+    Parameters then use ``precision.param_dtype``, gradients use ``precision.reduce_dtype`` or else ``param_dtype``, and
+    both fall back to the run's ``dtype``. Statistics use at least float32.
 
     Attributes:
-        params: gathered parameters.
-        grads: reduced gradients.
-        factors: what an optimizer sends: low-rank factors, whole updates, ...
-        statistics: small sums such as Gram matrices and norms.
-        vectors: biases and norms, parameters and gradients: where given they travel apart from the matrices, as QSDP
-            keeps them in full precision; null: with the others.
+        params: codec for all-gathered parameters.
+        grads: codec for gradient reductions.
+        factors: codec for tensors that the optimizer sends, such as low-rank factors or full updates.
+        statistics: codec for small reductions such as Gram matrices and norms.
+        vectors: codec for the parameters and gradients of biases and normalization layers. If set, they are sent
+            separately from the matrices, as in QSDP, which keeps them in full precision. If null, they are sent
+            together with the matrices.
     """
 
     params: Codec | None = None
@@ -46,14 +47,15 @@ class WireSettings(Settings):
 
 
 class PrecisionSettings(Settings):
-    """Mixed precision, as FSDP2's ``MixedPrecisionPolicy``; null: the run's ``dtype``, or what comes before.
+    """Mixed precision, as in FSDP2's ``MixedPrecisionPolicy``.
 
-    Parameters and optimizer states stay in ``dtype``. There is no loss scaling: gradients below 6e-8 vanish in float16.
+    Sharded parameters and optimizer state stay in the run's ``dtype``. There is no loss scaling, so gradients below
+    6e-8 underflow in float16.
 
     Attributes:
-        param_dtype: of gathered parameters, of the inputs of the passes, and of gradients.
-        reduce_dtype: in which gradients are summed, over micro-batches and over workers.
-        output_dtype: of the model's output, as the loss gets it.
+        param_dtype: dtype of all-gathered parameters, forward inputs and gradients. Null uses the run's ``dtype``.
+        reduce_dtype: dtype in which gradients are summed over micro-batches and workers. Null uses ``param_dtype``.
+        output_dtype: dtype to which the model output is cast before the loss. Null leaves the output unchanged.
     """
 
     param_dtype: Format | None = None
@@ -74,15 +76,14 @@ AttackSetting: TypeAlias = Annotated[
 
 
 class CompressionSettings(Settings):
-    """How gradients become one, by axis: compressed with a memory, or by a robust rule; null averages them as usual.
+    """Gradient aggregation on each mesh axis: a stateful compressor or a robust aggregator. Null is a plain average.
 
-    On an axis of size one there is nothing to compress, and the section changes nothing, so that one scenario serves
-    any mesh.
+    The setting has no effect on an axis of size one, so the same scenario works on any mesh.
 
     Attributes:
-        replicas: in place of the all-reduce over replicas (DDP, HSDP). Parameters whose rule brings replicas together
-            by itself (Dion's factors) are left to it.
-        shards: in place of FSDP's reduce-scatter.
+        replicas: replaces the gradient all-reduce over replicas (DDP, HSDP). It skips parameters whose optimizer
+            synchronizes replicas itself, as Dion does with its factors.
+        shards: replaces FSDP's gradient reduce-scatter over shards.
     """
 
     replicas: Compressed = None
@@ -90,37 +91,37 @@ class CompressionSettings(Settings):
 
     @field_validator("replicas", "shards")
     @classmethod
-    def _defined_there(cls, value: Aggregation | None, info: ValidationInfo) -> Aggregation | None:
+    def _check_axis(cls, value: Aggregation | None, info: ValidationInfo) -> Aggregation | None:
         if value is not None:
             value.check(str(info.field_name))
         return value
 
     def check_mesh(self, mesh: MeshSettings, schedule: str, compresses: bool) -> None:
-        """Raise ValueError for a method that does not fit the members of its axis, or the schedule.
+        """Raise ValueError if a compression method is incompatible with the mesh or the schedule.
 
         Args:
-            schedule: its name.
-            compresses: whether it averages gradients over the mesh.
+            schedule: the schedule's name.
+            compresses: whether the schedule averages gradients over the mesh.
         """
         for axis, method in (("replicas", self.replicas), ("shards", self.shards)):
             if method is None:
                 continue
             if not compresses:
                 raise ValueError(
-                    f"compression.{axis}: got {method.name!r} with schedule {schedule!r}, which averages no gradients "
-                    f"over {axis}; expected schedule 'every_step', or a codec such as wire.grads='int8'"
+                    f"compression.{axis}: got {method.name!r} with schedule {schedule!r}, which does not average "
+                    f"gradients over {axis}; expected schedule 'every_step', or a codec such as wire.grads='int8'"
                 )
             if (members := mesh.shape.size(axis)) > 1:
                 check_number(f"compression.{axis}", method.check_members, members)
             if method.whole and mesh.gradient_sync == "by_unit":
                 raise ValueError(
-                    f"mesh.gradient_sync: got 'by_unit' with compression.{axis} {method.name!r}, which compares whole "
-                    "models; expected 'once', or null"
+                    f"mesh.gradient_sync: got 'by_unit' with compression.{axis} {method.name!r}, which needs the "
+                    "gradients of the whole model at once; expected 'once' or null"
                 )
 
 
 def check_number(section: str, check: Callable[[int], None], number: int) -> None:
-    """Let a section check itself against the mesh, and put its key in front of what it says."""
+    """Run a section's check of a worker count, and re-raise its error as a ValueError prefixed with ``section``."""
     try:
         check(number)
     except InputError as error:
@@ -128,16 +129,17 @@ def check_number(section: str, check: Callable[[int], None], number: int) -> Non
 
 
 class EvaluationSettings(Settings):
-    """How often the validation loss is measured, in steps (0: only at the end); on what, the workload says.
+    """When and on which parameters the validation loss is computed. The workload defines the validation data.
 
     Attributes:
-        every: steps from one measurement to the next.
-        ema: decay of a running mean of the parameters, ``ema <- decay ema + (1 - decay) parameter`` after every step,
-            from the start's; the model is judged by it, and it is what a run ends with. Each worker averages its own
-            shards: nothing travels. Null: the parameters themselves.
-        of: which model is judged where replicas differ between their meetings (``diloco``, ``gossip``): their ``mean``,
-            with which a run ends; ``each`` as it is, where ``val_loss`` is the mean of their losses; or ``both``, where
-            that is another column, ``val_loss_each``. Each takes as many evaluations as there are replicas.
+        every: number of steps between evaluations. 0 evaluates only at the end.
+        ema: decay of an exponential moving average of the parameters, ``ema <- decay ema + (1 - decay) parameter``,
+            updated every step from the initial parameters. The average is used for evaluation and as the final model.
+            Each worker averages its own shards, without communication. Null disables it.
+        of: the model to evaluate when replicas differ between synchronizations (``diloco``, ``gossip``). ``mean``
+            evaluates the averaged parameters, which are also the final model. ``each`` evaluates every replica and
+            reports their mean loss as ``val_loss``. ``both`` reports that mean in an extra column, ``val_loss_each``.
+            The last two cost one evaluation per replica.
     """
 
     every: NaturalInt = 0
@@ -146,24 +148,24 @@ class EvaluationSettings(Settings):
 
 
 class DiagnosticsSettings(Settings):
-    """How often rules note their diagnostics, in steps (0: never).
+    """How often optimizers record diagnostics.
 
     Attributes:
-        every: steps from one note to the next.
+        every: number of steps between diagnostics records. 0 disables them.
     """
 
     every: NaturalInt = 0
 
 
 class CheckpointSettings(Settings):
-    """When the state of a run is written to its folder, so that ``simdist resume`` can go on from there.
+    """When to write checkpoints to the run folder for ``simdist resume``.
 
-    An interrupted run (Ctrl-C, SIGTERM) is saved in any case. Values do not depend on any of this.
+    An interrupted run (Ctrl-C, SIGTERM) always writes one. Checkpointing does not affect numerical results.
 
     Attributes:
-        every: steps between checkpoints; null: only by time.
-        every_seconds: wall seconds between checkpoints; null: only by steps.
-        keep: how many of the latest are kept.
+        every: number of steps between checkpoints. Null disables step-based checkpoints.
+        every_seconds: wall-clock seconds between checkpoints. Null disables time-based checkpoints.
+        keep: number of most recent checkpoints to keep.
     """
 
     every: PositiveInt | None = None

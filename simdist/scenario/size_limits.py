@@ -1,25 +1,25 @@
-"""Whether a scenario is of a size that can be run or planned here, told by its settings before anything is built."""
+"""Size limits that reject an oversized scenario from its settings alone, before anything is built."""
 
 from __future__ import annotations
 
 from simdist.machine.limits import MICRO_BATCHES, PLANNED_STEPS, TENSORS, check_memory
 from simdist.scenario.scenario import Scenario
 
-#: bytes that a step leaves in memory until the run is over, at least: a row of ``steps.parquet`` as Python holds it
-_ROW = 1000
+#: Lower bound on the bytes that each step keeps in memory: one row of ``steps.parquet`` as Python objects.
+_BYTES_PER_STEP = 1000
 
 
 def check_size(scenario: Scenario, *, planned: bool = False) -> None:
-    """Check the numbers of a scenario against what is known to work, and against this machine's memory.
+    """Check a scenario's sizes against the supported limits and this machine's memory.
 
-    What a model needs is a lower bound: its parameters and a gradient once, where each worker runs by itself the
-    parameters of every replica, and what a worker's passes keep of its batch. Of users' own models nothing is known.
+    The memory estimate is a lower bound: the parameters, one gradient (one per replica with the ``inline`` engine), and
+    one worker's activations. User-defined models have no size estimate.
 
     Args:
-        planned: nothing is allocated or trained.
+        planned: whether the scenario is only estimated (``simdist plan``), so that nothing is allocated or trained.
 
     Raises:
-        InputError: naming the key, what was got and the limit.
+        InputError: if a limit is exceeded. The message gives the key, the value and the limit.
     """
     MICRO_BATCHES.check(scenario.accumulate, "accumulate")
     size = scenario.workload.size()
@@ -27,13 +27,17 @@ def check_size(scenario: Scenario, *, planned: bool = False) -> None:
     if planned:
         PLANNED_STEPS.check(scenario.steps * scenario.accumulate, "steps")
         return
-    check_memory(scenario.steps * _ROW, f"steps {scenario.steps:,}, of which each leaves a record", "fewer steps")
-    mesh, engine = scenario.mesh, scenario.engine
-    numbers = size.parameters  # drawn here, wherever they go
-    if engine.device == "cpu":
-        numbers += size.parameters * (mesh.replicas if engine.name == "inline" else 1) + size.batch
     check_memory(
-        numbers * scenario.torch_dtype.itemsize,
+        scenario.steps * _BYTES_PER_STEP,
+        f"steps {scenario.steps:,}, each of which keeps a record in memory",
+        "fewer steps",
+    )
+    mesh, engine = scenario.mesh, scenario.engine
+    elements = size.parameters  # Parameters are initialized on this machine, whatever the device.
+    if engine.device == "cpu":
+        elements += size.parameters * (mesh.replicas if engine.name == "inline" else 1) + size.batch
+    check_memory(
+        elements * scenario.torch_dtype.itemsize,
         f"workload {scenario.workload.name!r} of {size.parameters:,} parameters with {mesh.replicas} replicas",
-        "a smaller model or batch, fewer replicas, or `simdist plan`, which needs its shapes only",
+        "a smaller model or batch, fewer replicas, or `simdist plan`, which needs only shapes",
     )
