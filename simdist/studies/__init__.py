@@ -1,1 +1,1 @@
-"""Studies: every method tuned alike, then compared on fresh seeds, under the networks that are asked for."""
+"""Studies: tune each method with the same budget, then compare the methods on fresh seeds and across networks."""

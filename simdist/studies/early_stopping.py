@@ -1,8 +1,8 @@
-"""When a run of the tuning is not worth its time: it has diverged, though its loss is still a number.
+"""Early stopping of tuning trials that diverge while their loss is still finite.
 
-Once for a fifth of all its steps every training loss has been clearly above that of the first step, a run ends: by more
-than half of what they differ by, as a run that learns slowly may have been lucky in its first batch. Nothing else ends
-one early: losses half way say little of those at the end, as high learning rates look bad until they decay.
+A trial stops once its training loss has stayed above the first step's loss for a fifth of all steps. The margin must
+exceed half the range of those losses, because a slowly learning run may have had an easy first batch. No other trial
+stops early: intermediate losses predict final ones poorly, since high learning rates look bad until they decay.
 """
 
 from __future__ import annotations
@@ -18,12 +18,15 @@ from simdist.runs.observers import Watch
 if TYPE_CHECKING:
     from simdist.scenario import Scenario
 
-#: the share of a run's steps that may go by without a loss below the first one, and the least number of them
+#: Patience as a fraction of the run's steps, and the minimum patience in steps.
 PATIENCE, LEAST = 0.2, 5
 
 
 class StopDiverged:
-    """Stands between a run and who hears how it goes; a :class:`simdist.runs.sweep.runner.Rule`."""
+    """A progress observer that stops a diverging run and forwards all updates to another observer.
+
+    Implements :class:`simdist.runs.sweep.runner.Rule`.
+    """
 
     def __init__(self, scenario: Scenario, progress: bool | Watch) -> None:
         silent = Progress(scenario.name, scenario.steps, visible=False)
@@ -34,15 +37,15 @@ class StopDiverged:
         self._above: list[float] = []
 
     def show(self, row: Mapping[str, Any]) -> None:
-        """Take a row of ``steps.parquet``.
+        """Process one row of ``steps.parquet``.
 
         Raises:
-            Diverged: when the run is over.
+            Diverged: if the run meets the stopping criterion.
         """
         self._watch.show(row)
         loss, step = row.get("train_loss"), row["step"]
         if self._first is None:
-            # a run that goes on begins in its middle, where nobody here knows its first loss
+            # A resumed run starts after step 1, so its first loss is unknown and it is never stopped.
             self._first, self._since = loss if step == 1 and loss is not None else math.inf, step
             return
         if loss is None or loss < self._first:
@@ -57,5 +60,5 @@ class StopDiverged:
             )
 
     def tell(self, news: str) -> None:
-        """Pass on a line of news."""
+        """Forward a status message to the wrapped observer."""
         self._watch.tell(news)

@@ -1,4 +1,4 @@
-"""The values of one key that tuning tries, and which one comes next where the best is the last of them."""
+"""The tuning grid of one hyperparameter, which grows when the best value lies at its edge."""
 
 from __future__ import annotations
 
@@ -8,17 +8,17 @@ from typing import Any
 
 from simdist.errors import InputError
 
-#: from here to 1 a number may be a share, such as a momentum, whose distance from 1 is what matters
+#: Values from here to 1 may be fractions such as a momentum, whose grid is geometric in ``1 - value``.
 _NEAR_ONE = 0.5
 
 
 @dataclass(frozen=True)
 class Grid:
-    """Numbers in order, which go on by their own ratio; or words, of which there are no more.
+    """Candidate values for one key: sorted numbers that can be extended geometrically, or a fixed set of categories.
 
     Attributes:
-        values: what is tried at first.
-        fits: whether the key may have a value.
+        values: the initial values.
+        fits: returns whether a value is valid for the key.
     """
 
     values: tuple[Any, ...]
@@ -26,39 +26,41 @@ class Grid:
 
     @classmethod
     def of(cls, key: str, values: Sequence[Any], fits: Callable[[Any], bool]) -> Grid:
-        """Return the grid of some values.
+        """Build a grid from the given values, dropping duplicates and sorting numbers.
 
         Raises:
-            InputError: for less than two, and for numbers without a ratio.
+            InputError: if there are fewer than two values, or a numeric grid has a negative value or fewer than two
+                positive ones.
         """
-        given = [value for at, value in enumerate(values) if value not in values[:at]]
-        if len(given) < 2:
+        unique = [value for index, value in enumerate(values) if value not in values[:index]]
+        if len(unique) < 2:
             raise InputError(f"{key}: got {list(values)}; expected at least two values to choose from")
-        if not all(map(_is_number, given)):
-            return cls(tuple(given), fits)
-        if min(given) < 0 or sum(value > 0 for value in given) < 2:
+        if not all(map(_is_number, unique)):
+            return cls(tuple(unique), fits)
+        if min(unique) < 0 or sum(value > 0 for value in unique) < 2:
             raise InputError(
-                f"{key}: got {given}; expected at least two numbers above zero, whose ratio says how the grid goes on"
+                f"{key}: got {unique}; expected no negative values and at least two positive ones, whose ratio is used "
+                "to extend the grid"
             )
-        return cls(tuple(sorted(given)), fits)
+        return cls(tuple(sorted(unique)), fits)
 
     @property
     def ordered(self) -> bool:
-        """Whether the values are numbers, with more of them beyond the ends."""
+        """Whether the values are numeric, so that the grid can be extended."""
         return _is_number(self.values[0]) and _is_number(self.values[-1])
 
     def beyond(self, inner: float, end: float) -> float | None:
-        """Return the value that follows an end of the grid, or None where the key ends there, too.
+        """Return the next value past the edge ``end`` of the grid, or None if there is no valid one.
 
         Args:
-            inner: the end's neighbour.
+            inner: the grid value next to ``end``.
         """
         for value in self._candidates(inner, end):
-            whole = round(value)
-            # whole numbers stay so, and stand in where only these fit
-            for one in [whole] if whole == value and isinstance(end, int) else [value, whole]:
-                if (one - end) * (end - inner) > 0 and self.fits(one):
-                    return one
+            integer = round(value)
+            # Keep integer grids integer, and fall back to the rounded value for keys that accept only integers.
+            for candidate in [integer] if integer == value and isinstance(end, int) else [value, integer]:
+                if (candidate - end) * (end - inner) > 0 and self.fits(candidate):
+                    return candidate
         return None
 
     def _candidates(self, inner: float, end: float) -> Iterator[float]:

@@ -1,4 +1,4 @@
-"""From a path to a study: a Python file with ``study()``, a YAML file, or the folder of an earlier one."""
+"""Loading of a study from a Python file that defines ``study()``, a YAML file, or an existing study folder."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ FILE = "study.yaml"
 
 
 def load_study(path: str, *, quick: bool = False) -> StudySettings:
-    """Read a study.
+    """Load and validate a study.
 
     Args:
-        quick: in its small form.
+        quick: whether to apply the study's ``quick`` overrides.
 
     Raises:
-        InputError: for whatever is wrong with the file.
+        InputError: if the file is missing or invalid.
     """
     file = Path(path) / FILE if Path(path).is_dir() else Path(path)
     if not file.exists() or (file.suffix != ".py" and file.suffix.lower() not in (".yaml", ".yml")):
@@ -46,45 +46,47 @@ def load_study(path: str, *, quick: bool = False) -> StudySettings:
 
 
 def described(path: str) -> dict[str, Scenario | Sweep | StudySettings]:
-    """Return all that a file or folder describes: what each function of a Python file returns, by its name.
+    """Load every scenario, sweep and study that a file or folder defines, keyed by the defining function's name.
 
     Raises:
-        InputError: for whatever is wrong with it, or if it describes nothing.
+        InputError: if the path is invalid or defines none of them.
     """
     file = Path(path)
     if file.suffix == ".py" and file.is_file():
-        found: dict[str, Scenario | Sweep | StudySettings] = {}
+        loaded: dict[str, Scenario | Sweep | StudySettings] = {}
         for name in defined_in(file, ["scenario", "sweep", "study"]):
-            found[name] = (
+            loaded[name] = (
                 load_study(path) if name == "study" else load(path, prefer="sweep" if name == "sweep" else "scenario")
             )
-        if found:
-            return found
+        if loaded:
+            return loaded
     elif file.exists() and is_study(read_data(path)):
         return {"study": load_study(path)}
     return {"scenario": load(path)}
 
 
 def home_of(path: str, *, quick: bool = False) -> Path | None:
-    """Return where a study goes on that is named by its folder; None for a file, and for the small form of another."""
+    """Return the folder in which to resume a study, or None if ``path`` is a file or ``quick`` is set."""
     return Path(path) if Path(path).is_dir() and not quick else None
 
 
 def in_small(study: StudySettings) -> StudySettings:
-    """Return a study as its ``quick`` says; a key of ``base`` is one of its scenario, which ``--set`` would take.
+    """Return the reduced version of a study by applying its ``quick`` overrides.
+
+    Keys prefixed with ``base.`` apply to the base scenario, as with ``--set``.
 
     Raises:
-        InputError: where it says nothing, or a key or value is wrong.
+        InputError: if the study has no ``quick`` overrides, or one of them is invalid.
     """
     if not study.quick:
-        raise InputError("got --quick, but the study has no quick form; expected quick={'base.steps': 20, ...} there")
+        raise InputError("got --quick, but the study has no quick version; add one such as quick={'base.steps': 20}")
     data = {**plain(study, KINDS), "name": f"{study.name}{SMALL}", "quick": {}}
-    of_base = {}
+    base_overrides = {}
     for name, value in study.quick.items():
         section, _, key = name.partition(".")
         if section == "base":
-            of_base[key] = value
+            base_overrides[key] = value
         else:
             data[section] = {**(data.get(section) or {}), key: value} if key else value
-    data["base"] = override(study.base, of_base)
+    data["base"] = override(study.base, base_overrides)
     return checked(StudySettings, data, "quick")

@@ -1,4 +1,4 @@
-"""A few steps of every method before a study begins: whether all of it will work, and about how long it takes."""
+"""A short dry run of every method before a study starts, to catch errors and estimate the duration."""
 
 from __future__ import annotations
 
@@ -18,17 +18,17 @@ from simdist.scenario.loading import override
 from simdist.studies.settings import StudySettings
 from simdist.studies.tuning import Candidate
 
-#: the first of them is slower than the others, and the last one is judged
+#: The first step includes warm-up and the last includes evaluation, so three are needed to time a plain step.
 STEPS = 3
 
 
 @dataclass(frozen=True)
 class Outlook:
-    """What a study will take, with one run at a time.
+    """The estimated cost of a study when its runs execute one at a time.
 
     Attributes:
-        runs: how many, at least and at most.
-        seconds: of wall time, for these.
+        runs: minimum and maximum number of runs.
+        seconds: wall-clock time for each of those two counts.
     """
 
     runs: tuple[int, int]
@@ -36,33 +36,35 @@ class Outlook:
 
 
 def rehearse(study: StudySettings, methods: Sequence[Candidate]) -> Outlook:
-    """Run a few steps of each method, price them under the study's networks, and return what the whole will take.
+    """Train each method for a few steps, retime it under the study's networks, and estimate the study's total cost.
 
     Raises:
-        InputError: for what would fail later: it says which method.
+        InputError: if a method fails.
     """
     runs, seconds = [0, 0], [0.0, 0.0]
     for method in methods:
-        with own_folder() as above:
+        with own_folder() as scratch:
             try:
-                trial, reported = _seconds(method.scenario, above / "run", study.networks)
+                trial, reported = _estimate_wall_times(method.scenario, scratch / "run", study.networks)
             except SimdistError as error:
-                # nobody can go on with what is deleted
-                told = "\n".join(line for line in str(error).splitlines() if str(above) not in line)
-                raise InputError(f"method {method.label!r}, rehearsed for {STEPS} steps: {told or error}") from None
+                # Drop hints that refer to the temporary folder, which is about to be deleted.
+                message = "\n".join(line for line in str(error).splitlines() if str(scratch) not in line)
+                raise InputError(
+                    f"method {method.label!r} failed in a {STEPS}-step dry run: {message or error}"
+                ) from None
         least, most = (0, 0) if method.search is None else method.search.size
-        for at, tuning in enumerate((least, most)):
-            runs[at] += tuning + len(study.seeds)
-            seconds[at] += trial * tuning + reported * len(study.seeds)
+        for bound, tuning_runs in enumerate((least, most)):
+            runs[bound] += tuning_runs + len(study.seeds)
+            seconds[bound] += trial * tuning_runs + reported * len(study.seeds)
     return Outlook((runs[0], runs[1]), (seconds[0], seconds[1]))
 
 
-def _seconds(scenario: Scenario, folder: Path, networks: Mapping[str, list[Any]]) -> tuple[float, float]:
-    """Return about how long a trial takes and a reported run, after a few steps; a trial is validated only once."""
+def _estimate_wall_times(scenario: Scenario, folder: Path, networks: Mapping[str, list[Any]]) -> tuple[float, float]:
+    """Estimate the wall time of a tuning trial (evaluated once) and of a final run from a few steps."""
     steps = min(scenario.steps, max(STEPS, scenario.schedule.cycle))
     try:
         runner.run(override(scenario, {"steps": steps}), out=folder, progress=Board().begin("", steps))
-    except Diverged:  # which is a result, and the first value of a grid may well be too large
+    except Diverged:  # Not an error: the first value of a grid may well be too large.
         pass
     else:
         if networks:
@@ -71,7 +73,7 @@ def _seconds(scenario: Scenario, folder: Path, networks: Mapping[str, list[Any]]
     if len(wall) < STEPS:
         return (float(wall[-1]) * scenario.steps / len(wall),) * 2
     step = float(wall[-2] - wall[0]) / (len(wall) - 2)
-    judging = max(0.0, float(wall[-1] - wall[-2]) - step)
-    times = scenario.steps / scenario.evaluation.every if scenario.evaluation.every else 1
+    evaluation = max(0.0, float(wall[-1] - wall[-2]) - step)
+    evaluations = scenario.steps / scenario.evaluation.every if scenario.evaluation.every else 1
     training = float(wall[0]) + step * (scenario.steps - 1)
-    return training + judging, training + judging * times
+    return training + evaluation, training + evaluation * evaluations

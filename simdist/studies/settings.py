@@ -1,4 +1,4 @@
-"""What a study is: methods, how each is tuned, on which seeds and networks they are compared."""
+"""Settings of a study: its methods, their tuning grids, and the seeds and networks used to compare them."""
 
 from __future__ import annotations
 
@@ -17,36 +17,38 @@ from simdist.settings import NaturalInt, PositiveFloat, PositiveInt, Settings
 Metric = Literal["final_val_loss", "final_train_loss"]
 
 
-def _each_once(seeds: tuple[int, ...]) -> tuple[int, ...]:
+def _check_distinct(seeds: tuple[int, ...]) -> tuple[int, ...]:
     if len(set(seeds)) < len(seeds):
-        raise ValueError(f"got {list(seeds)}; expected each once")
+        raise ValueError(f"got {list(seeds)}; expected distinct seeds")
     return seeds
 
 
-Seeds: TypeAlias = Annotated[tuple[NaturalInt, ...], Field(min_length=1), AfterValidator(_each_once)]
-#: dotted keys to what they may be
+Seeds: TypeAlias = Annotated[tuple[NaturalInt, ...], Field(min_length=1), AfterValidator(_check_distinct)]
+#: Dotted keys and the candidate values of each.
 Values: TypeAlias = dict[str, Annotated[list[Any], Field(min_length=1)]]
 
 
-def _no_seeds(values: dict[str, Any]) -> dict[str, Any]:
+def _reject_seed_key(values: dict[str, Any]) -> dict[str, Any]:
     if "seed" in values:
-        raise ValueError("got values for 'seed'; expected settings: each is tried on all tuning seeds")
+        raise ValueError(
+            "got values for 'seed', which cannot be tuned; every configuration is tried on all tuning seeds"
+        )
     return values
 
 
-Grids: TypeAlias = Annotated[Values, AfterValidator(_no_seeds)]
+Grids: TypeAlias = Annotated[Values, AfterValidator(_reject_seed_key)]
 
 
 class TuningSettings(Settings):
-    """How each method's keys are chosen, by the rule of :mod:`simdist.studies.search`.
+    """Hyperparameter tuning by coordinate search (see :mod:`simdist.studies.search`).
 
     Attributes:
-        over: keys to the values that are tried first for every method, the most important key first. Numbers go on by
-            their own ratio until the best is bracketed.
-        methods: the same by a method's label, besides those of ``over`` or in their place.
-        seeds: that each setting is tried on.
-        trials: at most so many settings for each method.
-        metric: the entry of ``summary.json`` that is to be small.
+        over: dotted keys and their initial grids for all methods, most important key first. A numeric grid is extended
+            geometrically until the best value is bracketed.
+        methods: grids for individual methods, by label. They add to or replace the grids in ``over``.
+        seeds: the seeds on which each configuration is tried.
+        trials: maximum number of configurations per method.
+        metric: the entry of ``summary.json`` to minimize.
     """
 
     over: Grids = Field(default_factory=dict)
@@ -56,22 +58,24 @@ class TuningSettings(Settings):
     metric: Metric = "final_val_loss"
 
     def grids(self, label: str) -> Mapping[str, list[Any]]:
-        """Return the keys of one method that are tuned, with their first values."""
+        """Return the tuned keys of one method and their initial grids."""
         return {**self.over, **self.methods.get(label, {})}
 
 
 class StudySettings(Settings):
-    """A whole study, as ``simdist study`` carries it out.
+    """The configuration of a study, as run by ``simdist study``.
 
     Attributes:
-        base: the scenario of all methods.
-        methods: labels to what makes each method: dotted keys to values. Reports keep their order: the baseline first.
-        tuning: null: the methods are compared as they stand.
-        seeds: that are reported, none of them a tuning seed.
-        networks: keys that decide seconds, such as ``network.bandwidth``, to values: every run is priced under every
-            combination.
-        target: the loss to which times are told; null: the report chooses one.
-        quick: what ``--quick`` changes, by dotted keys of the study: ``base.steps``, ``seeds``, ``tuning.trials``.
+        base: the scenario that all methods share.
+        methods: each method's overrides (dotted keys and values), by label. Reports keep this order and treat the first
+            method as the baseline.
+        tuning: the hyperparameter search. If null, the methods are compared without tuning.
+        seeds: the seeds of the final runs. They must differ from the tuning seeds.
+        networks: timing keys such as ``network.bandwidth``, each with a list of values. Every run is retimed under
+            every combination.
+        target: the loss used for time-to-target comparisons. If null, the report chooses one.
+        quick: the overrides that ``--quick`` applies, by dotted study key, such as ``base.steps``, ``seeds`` or
+            ``tuning.trials``.
     """
 
     name: FolderName = "study"
@@ -85,18 +89,18 @@ class StudySettings(Settings):
 
     @field_validator("networks")
     @classmethod
-    def _decide_seconds(cls, value: dict[str, list[Any]]) -> dict[str, list[Any]]:
+    def _check_timing_keys(cls, value: dict[str, list[Any]]) -> dict[str, list[Any]]:
         check_keys(value)
         return value
 
     @model_validator(mode="after")
-    def _is_fair(self) -> StudySettings:
+    def _check_tuning(self) -> StudySettings:
         if self.tuning is None:
             return self
-        if twice := sorted({*self.seeds} & {*self.tuning.seeds}):
+        if shared := sorted({*self.seeds} & {*self.tuning.seeds}):
             raise ValueError(
-                f"seeds: got {twice}, which settings are chosen on (tuning.seeds); expected others: what was chosen "
-                "looks better there than it is"
+                f"seeds: got {shared}, which tuning.seeds also contains; expected different seeds, because results on "
+                "the tuning seeds are optimistically biased"
             )
         if unknown := self.tuning.methods.keys() - self.methods.keys():
             known = ", ".join(self.methods)
@@ -105,12 +109,12 @@ class StudySettings(Settings):
 
     @property
     def untuned(self) -> Sweep:
-        """Its methods before anything is tuned: every key that will be has the first of its values."""
+        """A sweep of the study's methods, with each tuned key set to the first value of its grid."""
         tuning = self.tuning or TuningSettings()
-        first = {label: {key: one[0] for key, one in tuning.grids(label).items()} for label in self.methods}
+        first = {label: {key: values[0] for key, values in tuning.grids(label).items()} for label in self.methods}
         methods = {label: {**keys, **first[label]} for label, keys in self.methods.items()}
         return Sweep(name=self.name, base=self.base, methods=methods)
 
     def to_yaml(self) -> str:
-        """Return the text of ``study.yaml``, which ``simdist study`` reads."""
+        """Serialize the study as the ``study.yaml`` that ``simdist study`` reads."""
         return dump(plain(self, KINDS))

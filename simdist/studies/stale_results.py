@@ -1,4 +1,4 @@
-"""What a study's folder holds from before the study was changed: no report may take it for what is asked for now."""
+"""Detection of results left in a folder by an earlier version of a study, which must not reach its report."""
 
 from __future__ import annotations
 
@@ -17,20 +17,20 @@ from simdist.studies.tuning import Candidate, describe_mismatch, find_method
 
 
 def check_earlier(study: StudySettings, methods: Sequence[Candidate], out: Path) -> None:
-    """Make sure that the runs in a study's folder are its own: methods, seeds and networks may have been added since.
+    """Check that the runs in a study folder match the study. Added methods, seeds and networks are allowed.
 
     Raises:
-        InputError: naming all others at once, of which nothing is changed.
+        InputError: if any run does not match. The message lists all such runs, and none is modified.
     """
     tuning = study.tuning or TuningSettings()
     stale: list[Path] = []
-    strange: list[Path] = []
-    why = ""
+    orphaned: list[Path] = []
+    reason = ""
     runs = sorted(file.parent for file in (*out.glob("tuning/*/*/scenario.yaml"), *out.glob("runs/*/scenario.yaml")))
     results = [read_yaml(run / "scenario.yaml") for run in runs if run.parent == out / "runs" and not vacant(run)]
     taken = {(saved.get("label"), saved.get("seed")) for saved in results}
     for run in runs:
-        if vacant(run):  # killed while it was being made: the next run takes its place
+        if vacant(run):  # The run was killed while its folder was being created; the next run reuses the folder.
             continue
         saved = read_yaml(run / "scenario.yaml", SavedScenario)
         reported = run.parent == out / "runs"
@@ -43,47 +43,48 @@ def check_earlier(study: StudySettings, methods: Sequence[Candidate], out: Path)
         ):
             method = None  # that method has runs of its own, so this one was removed, not renamed
         if method is None or (reported and saved.get("seed") not in study.seeds):
-            strange += [run] if reported else []  # nobody reads the trials of a method that is gone
-        elif unlike := describe_mismatch(run, method, tuning, trial=not reported):
-            stale, why = [*stale, run if reported else run.parent], why or unlike
+            orphaned += [run] if reported else []  # Reports ignore the trials of a removed method.
+        elif mismatch := describe_mismatch(run, method, tuning, trial=not reported):
+            stale, reason = [*stale, run if reported else run.parent], reason or mismatch
     if stale:
         raise InputError(
-            f"got a changed study for {str(out)!r}, where {len(stale)} runs are of what it was before ({why}); "
-            f"expected another --out, or none of them: the same command makes them anew after `{_removing(stale)}`"
+            f"{str(out)!r} contains {len(stale)} runs from an earlier version of this study ({reason}); use another "
+            f"--out, or delete them with `{_format_rm_command(stale)}` and rerun the command"
         )
-    if strange:
+    if orphaned:
         raise InputError(
-            f"got a study without {', '.join(run.name for run in strange)}, which {str(out / 'runs')!r} holds and a "
-            f"report would compare; expected another --out, or these runs elsewhere, or `{_removing(strange)}`"
+            f"{str(out / 'runs')!r} contains runs that are no longer in the study but would appear in its report: "
+            f"{', '.join(run.name for run in orphaned)}; use another --out, move them, or delete them with "
+            f"`{_format_rm_command(orphaned)}`"
         )
 
 
 def check_chosen(tuning: TuningSettings, methods: Sequence[Candidate], out: Path) -> None:
-    """Make sure that a tuning's folder holds no choice that this tuning would not make anew: its file is replaced.
+    """Check that overwriting a folder's ``tuning.json`` loses no result for a method or key that is no longer tuned.
 
     Raises:
-        InputError: naming what was chosen there.
+        InputError: if a result would be lost.
     """
     if kind_of(out) != "tuning":
         return
-    now = {method.label: tuning.grids(method.label) for method in methods}
+    current = {method.label: tuning.grids(method.label) for method in methods}
     try:
         earlier = TuningFile.model_validate(read_json(out / TUNING, TuningFile)).methods
-    except InputError:  # damaged: it is made anew from the trials
+    except InputError:  # A corrupt file is rebuilt from the trials.
         return
-    for label in earlier.keys() - now.keys():
+    for label in earlier.keys() - current.keys():
         folders = {trial.folder for trial in earlier[label].trials}
         run = next((run for run in find_run_folders(out) if run.parent.name in folders), None)
         if run and (renamed := find_method(run, methods, tuning, trial=True)) and renamed.label not in earlier:
-            now[label] = now[renamed.label]
-    chosen = [(label, key) for label, one in earlier.items() for key in one.chosen]
-    lost = [f"{key} of {label}" for label, key in chosen if key not in now.get(label, ())]
+            current[label] = current[renamed.label]
+    chosen = [(label, key) for label, result in earlier.items() for key in result.chosen]
+    lost = [f"{key} of {label}" for label, key in chosen if key not in current.get(label, ())]
     if lost:
         raise InputError(
-            f"--out: got {str(out)!r}, which says what was chosen for {', '.join(lost)}; expected a tuning of these as "
-            "well, or another --out"
+            f"--out: got {str(out)!r}, which contains tuning results for {', '.join(lost)}; tune these too, or use "
+            "another --out"
         )
 
 
-def _removing(folders: Sequence[Path]) -> str:
+def _format_rm_command(folders: Sequence[Path]) -> str:
     return shlex.join(["rm", "-r", *map(str, dict.fromkeys(folders))])

@@ -1,10 +1,10 @@
-"""A whole study: methods are tuned alike, then compared on fresh seeds, and priced under all networks.
+"""Execution of a study: tune each method, train the chosen settings on fresh seeds, and retime the runs.
 
-One folder holds all of it, and the same call goes on wherever it was left::
+All results go into one folder, and repeating the call resumes an interrupted study::
 
-    study.yaml      what was asked for
-    tuning/         every setting that was tried; tuning.json says which was chosen
-    runs/           the chosen settings on the seeds that are reported, a sweep with its re-timings
+    study.yaml      the study's settings
+    tuning/         all trials; tuning.json records the chosen settings
+    runs/           the final runs, as a sweep with its retimings
 """
 
 from __future__ import annotations
@@ -43,21 +43,21 @@ def carry_out_study(
     publish: Callable[[Path], None] = lambda path: None,
     begins: Callable[[Outlook], None] = lambda outlook: None,
 ) -> list[Outcome]:
-    """Carry out a study; a report on ``out`` then compares its methods.
+    """Run a study and save its results in ``out``, ready for a report.
 
     Args:
-        out: a new folder, or that of the study to go on with.
+        out: a new folder, or an existing study folder to resume.
         parallel, ray_address: see :func:`simdist.runs.sweep.launcher.carrying_out`.
-        board: hears how it goes.
-        publish: called with the folder of each run that has ended, trials too.
-        begins: hears what a new study will take, after all of it was checked.
+        board: receives progress updates.
+        publish: called with the folder of each finished run, including trials.
+        begins: called with the cost estimate of a new study, after validation.
 
     Returns:
-        what became of the runs that are reported.
+        The outcomes of the final runs.
 
     Raises:
-        InputError: before anything is trained.
-        RunError: when runs failed by anything but their settings; the same call goes on.
+        InputError: if the study is invalid. Nothing has been trained in that case.
+        RunError: if a run fails for a reason other than divergence. Repeat the call to resume.
     """
     board = board or Board()
     tuning = study.tuning or TuningSettings()
@@ -67,23 +67,28 @@ def carry_out_study(
         if vacant(out):
             begins(rehearse(study, methods))
         with claimed(out, "study", several=True) as claim:
-            check_earlier(study, methods, out)  # held: another study may have come and ended during the rehearsal
+            # Check under the lock: another study may have written here during the dry run.
+            check_earlier(study, methods, out)
             with claim.beginning(), aside(out / FILE) as draft:
                 draft.write_text(study.to_yaml(), encoding="utf-8")
-            found = {}
+            results = {}
             if any(method.search for method in methods):
-                # on the Ray that is open already
-                with carrying_out(scenarios, parallel=parallel, ray_address=ray_address, rule=StopDiverged) as trying:
-                    after = len(study.seeds) * sum(method.scenario.steps for method in methods)
-                    found = tune(methods, tuning, out / "tuning", trying, board, publish, after)
-            chosen = {label: one.chosen.changes for label, one in found.items()}
-            settled = {label: {**keys, **chosen.get(label, {})} for label, keys in study.methods.items()}
-            sweep = Sweep(name=study.name, base=study.base, methods=settled, over={"seed": list(study.seeds)})
-            _check_settled(sweep, out / "runs")
+                # This reuses the Ray session opened above.
+                with carrying_out(
+                    scenarios, parallel=parallel, ray_address=ray_address, rule=StopDiverged
+                ) as run_trials:
+                    final_steps = len(study.seeds) * sum(method.scenario.steps for method in methods)
+                    results = tune(methods, tuning, out / "tuning", run_trials, board, publish, final_steps)
+            chosen = {label: item.chosen.changes for label, item in results.items()}
+            tuned_methods = {label: {**keys, **chosen.get(label, {})} for label, keys in study.methods.items()}
+            sweep = Sweep(name=study.name, base=study.base, methods=tuned_methods, over={"seed": list(study.seeds)})
+            _check_tuned_values(sweep, out / "runs")
             board.restart()
             outcomes = run_sweep(sweep, out / "runs", carry_out, board=board, publish=publish, or_diverged=True)
-            _check(outcomes)
-            _price(study, [out / "runs" / one.point.name for one in outcomes if one.summary["status"] == "done"], board)
+            _raise_on_failures(outcomes)
+            _retime_runs(
+                study, [out / "runs" / item.point.name for item in outcomes if item.summary["status"] == "done"], board
+            )
     return outcomes
 
 
@@ -98,57 +103,59 @@ def carry_out_tuning(
     board: Board | None = None,
     publish: Callable[[Path], None] = lambda path: None,
 ) -> list[Candidate]:
-    """Tune methods, and return them with their searches: what was tried, and what is chosen.
+    """Tune the given methods and return them with their finished searches.
 
     Args:
-        base: the scenario of all methods.
-        methods: labels to what makes each method: dotted keys to values.
-        out: a new folder, or that of the tuning to go on with.
+        base: the scenario that all methods share.
+        methods: each method's overrides (dotted keys and values), by label.
+        out: a new folder, or an existing tuning folder to resume.
         parallel, ray_address, board, publish: see :func:`carry_out_study`.
 
     Raises:
-        InputError: before anything is trained.
-        RunError: when nothing can be chosen.
+        InputError: if the settings are invalid. Nothing has been trained in that case.
+        RunError: if a trial fails, or all trials of a method diverge.
     """
     tuned = candidates(base, methods, tuning)
     check_chosen(tuning, tuned, out)
-    scenarios = [one.scenario for one in tuned]
+    scenarios = [method.scenario for method in tuned]
     with carrying_out(scenarios, parallel=parallel, ray_address=ray_address, rule=StopDiverged) as carry_out:
         tune(tuned, tuning, out, carry_out, board, publish)
     return tuned
 
 
-def _check_settled(sweep: Sweep, out: Path) -> None:
-    """Raise InputError for runs of settings that were chosen before, naming them all."""
+def _check_tuned_values(sweep: Sweep, out: Path) -> None:
+    """Raise InputError if existing final runs use hyperparameters other than those that tuning now selects."""
     stale: list[str] = []
-    why = ""
-    wanted = in_place(points(sweep), out)
-    names = {point.name for point in (*wanted, *match_renamed(wanted, sweep, out).values())}
+    reason = ""
+    expected = in_place(points(sweep), out)
+    names = {point.name for point in (*expected, *match_renamed(expected, sweep, out).values())}
     for run in find_run_folders(out):
         if run.name not in names and not vacant(run):
-            stale, why = [*stale, str(run)], f"got {str(run)!r}, which holds a renamed method with other tuned values"
-    for point in wanted:
+            stale, reason = (
+                [*stale, str(run)],
+                f"got {str(run)!r}, which contains a renamed method with different tuned values",
+            )
+    for point in expected:
         try:
             finished(out / point.name, point.scenario.to_dict(), or_diverged=True)
         except InputError as error:
-            stale, why = [*stale, str(out / point.name)], why or str(error).partition(";")[0]
+            stale, reason = [*stale, str(out / point.name)], reason or str(error).partition(";")[0]
     if stale:
         raise InputError(
-            f"{why}; expected the settings that tuning chooses now: delete {len(stale)} runs, and the same command "
-            f"makes them anew: {shlex.join(['rm', '-r', *stale])}"
+            f"{reason}; expected the settings that tuning now selects: delete these {len(stale)} runs and rerun the "
+            f"command: {shlex.join(['rm', '-r', *stale])}"
         )
 
 
-def _check(outcomes: Sequence[Outcome]) -> None:
-    """Raise RunError for runs that failed, but for those that diverged: that is a result."""
-    failed = [one for one in outcomes if one.summary.get("status") not in ("done", "diverged")]
+def _raise_on_failures(outcomes: Sequence[Outcome]) -> None:
+    """Raise RunError if any run failed. Divergence counts as a result, not a failure."""
+    failed = [outcome for outcome in outcomes if outcome.summary.get("status") not in ("done", "diverged")]
     if failed:
-        named = "\n".join(f"  {one.point.name}: {one.message}" for one in failed)
-        raise RunError(f"{len(failed)} of {len(outcomes)} runs failed; the same command tries them again:\n{named}")
+        details = "\n".join(f"  {outcome.point.name}: {outcome.message}" for outcome in failed)
+        raise RunError(f"{len(failed)} of {len(outcomes)} runs failed; rerun the command to retry them:\n{details}")
 
 
-def _price(study: StudySettings, runs: Sequence[Path], board: Board) -> None:
-    """Price runs under the study's networks."""
+def _retime_runs(study: StudySettings, runs: Sequence[Path], board: Board) -> None:
     if not study.networks:
         return
     notes = dict.fromkeys(note for run in runs for note in reprice(run, study.networks).notes)

@@ -1,11 +1,11 @@
-"""Tuning: every method's keys are chosen by the same search, the same budget, and the same seeds.
+"""Hyperparameter tuning with the same search, budget and seeds for every method.
 
-All trials are kept, a folder each with a run for every seed, and ``tuning.json`` says what came of them::
+Each trial is kept in its own folder, with one run per seed. ``tuning.json`` summarizes the results::
 
     {"metric": "final_val_loss", "methods": {LABEL: {"chosen": {KEY: VALUE}, "bracketed": {KEY: true}, "trials": [
         {"changes": {KEY: VALUE}, "seeds": [100], "losses": [2.5], "status": "done", "folder": "LABEL,lr=0.01"}]}}}
 
-A loss is null where the run diverged; ``status`` is then ``diverged``. While a search is under way, nothing is chosen.
+A diverged run has a null loss and gives its trial the status ``diverged``. ``chosen`` is empty until the search ends.
 """
 
 from __future__ import annotations
@@ -35,17 +35,17 @@ from simdist.studies.search import Ended, Found, Search, Trial
 from simdist.studies.settings import Metric, TuningSettings
 
 FILE = "tuning.json"
-#: a trial is judged by its end, and validated only there
+#: Overrides for all trials: only the final loss matters, so intermediate evaluations are skipped.
 OF_TRIALS = {"evaluation.every": 0}
 
 
 @dataclass(frozen=True)
 class Candidate:
-    """A method that is tuned.
+    """A method to tune, with the state of its search.
 
     Attributes:
-        scenario: with the method's own keys, and some value of those that are searched for.
-        search: for the others; None: there are none.
+        scenario: the base scenario with the method's overrides and the first value of each tuned key.
+        search: the search over the tuned keys, or None if there are none.
         stored: existing trial folders, which may be named after a former label, by their canonical tuned values.
     """
 
@@ -60,47 +60,47 @@ class Candidate:
         return name if name in self.stored.values() else self.stored.get(canonical(trial.changes), name)
 
     def point(self, trial: Trial, seed: int) -> Point:
-        """Return the run of a trial on one seed."""
+        """Return the sweep point that runs a trial on one seed."""
         changes = {**trial.changes, "seed": seed}
         scenario = override(self.scenario, {**OF_TRIALS, **changes})
         return Point(f"{self.folder(trial)}/seed={seed}", changes, scenario)
 
     def mixed(self, grids: Mapping[str, Sequence[Any]]) -> Iterator[str]:
-        """Say where a fixed weight decay makes something else of each learning rate."""
+        """Yield a warning for each tuned learning rate whose weight decay is fixed, which confounds the two."""
         settings = flat(self.scenario.to_dict())
         for key, values in grids.items():
             decay = key.removesuffix(".lr") + ".weight_decay"
             if key.endswith(".lr") and settings.get(decay) and decay not in grids:
                 least, most = (value * settings[decay] for value in (min(values), max(values)))
                 yield (
-                    f"{self.label}: {decay} is {settings[decay]:g} at every learning rate, and what acts is their "
-                    f"product, {least:g} to {most:g}: tune it as well to tell the two apart"
+                    f"{self.label}: {decay} is fixed at {settings[decay]:g}, so the effective decay (lr x "
+                    f"weight_decay) varies from {least:g} to {most:g}; tune it too to separate the two effects"
                 )
 
 
 def candidates(base: Scenario, methods: Mapping[str, Mapping[str, Any]], tuning: TuningSettings) -> list[Candidate]:
-    """Return the methods, after whatever would stop one of their runs before its first step was looked for.
+    """Validate each method and its grid values, and return the methods with their searches set up.
 
     Raises:
-        InputError: naming the method.
+        InputError: if a method or one of its grids is invalid.
     """
-    found = []
+    result = []
     folders: dict[str, str] = {}
     for label, keys in methods.items():
         if (other := folders.setdefault(folder_name({LABEL: label}), label)) != label:
             raise InputError(
-                f"methods: got the labels {other!r} and {label!r}, whose runs would have the same folders; expected "
-                "labels that differ in letters or digits"
+                f"methods: got the labels {other!r} and {label!r}, which map to the same folder name; expected labels "
+                "that differ in letters or digits"
             )
         try:
             over = tuning.grids(label)
-            # an optimizer is none without its learning rate, which may come from a grid alone
+            # Apply the first grid values too: a required key such as the learning rate may be set only by a grid.
             scenario = override(base, {**keys, **{key: values[0] for key, values in over.items()}, LABEL: label})
             task = build_task(scenario)
             scenario.schedule.program(build_job(scenario, task))
             grids = {}
             for key, values in over.items():
-                # a model of another width has other parameters
+                # Changing the workload changes the parameters, so the existing units do not apply.
                 units = [] if key.startswith("workload") else task.units
 
                 def checked(value: Any, key: str = key, units: Sequence[Any] = units, on: Scenario = scenario) -> None:
@@ -108,20 +108,20 @@ def candidates(base: Scenario, methods: Mapping[str, Mapping[str, Any]], tuning:
 
                 for value in values:
                     checked(value)
-                grids[key] = Grid.of(key, [plain(value, KINDS) for value in values], _without_error(checked))
+                grids[key] = Grid.of(key, [plain(value, KINDS) for value in values], _as_predicate(checked))
         except InputError as error:
             raise InputError(f"method {label!r}: {error}") from None
-        least = 1 + sum(len(grid.values) - 1 for grid in grids.values())
-        if grids and least > tuning.trials:
+        min_trials = 1 + sum(len(grid.values) - 1 for grid in grids.values())
+        if grids and min_trials > tuning.trials:
             raise InputError(
-                f"trials: got {tuning.trials}, where the grids of {label!r} take {least} by themselves; expected more, "
-                "so that they can widen"
+                f"trials: got {tuning.trials}, but the initial grids of {label!r} alone need {min_trials}; "
+                "expected more, so that the grids can be extended"
             )
-        found.append(Candidate(label, scenario, Search(grids, tuning.seeds, tuning.trials) if grids else None))
-    return found
+        result.append(Candidate(label, scenario, Search(grids, tuning.seeds, tuning.trials) if grids else None))
+    return result
 
 
-def _without_error(check: Callable[[Any], None]) -> Callable[[Any], bool]:
+def _as_predicate(check: Callable[[Any], None]) -> Callable[[Any], bool]:
     def fits(value: Any) -> bool:
         try:
             check(value)
@@ -141,48 +141,48 @@ def tune(
     publish: Callable[[Path], None] = lambda path: None,
     after: int = 0,
 ) -> dict[str, Found]:
-    """Choose each method's keys; what was tried before is not run again.
+    """Run the searches of all methods, reusing the trials that already exist in ``out``.
 
     Args:
-        methods: as :func:`candidates` returns them; their searches go side by side.
-        out: a new folder, or that of a tuning to go on with.
-        carry_out: runs the trials, best with :class:`simdist.studies.early_stopping.StopDiverged` for its rule.
-        board: hears how they go.
-        publish: called with the folder of each trial's run that has ended.
-        after: steps of the runs that follow the tuning, for the time that is left.
+        methods: the result of :func:`candidates`. Their searches advance together.
+        out: a new folder, or an existing tuning folder to resume.
+        carry_out: runs the trials, preferably with :class:`simdist.studies.early_stopping.StopDiverged`.
+        board: receives progress updates.
+        publish: called with the folder of each finished run.
+        after: total steps of the runs that follow tuning, used to estimate the remaining time.
 
     Returns:
-        what was found by label, for methods with anything to tune.
+        The search result of each method that has tuned keys, by label.
 
     Raises:
-        InputError: for a folder that holds something else.
-        RunError: when runs failed for another reason than their settings, or all settings of a method diverged.
+        InputError: if the folder contains other results.
+        RunError: if a run fails for a reason other than divergence, or all configurations of a method diverge.
     """
     board = board or Board()
     board.restart(open_end=True)
-    searches = {one.label: (one, one.search) for one in methods if one.search is not None}
+    searches = {item.label: (item, item.search) for item in methods if item.search is not None}
     with claimed(out, "tuning", several=True) as claim:
         warn_of_reuse(out)
         _adopt_trials(methods, tuning, out)
         with claim.beginning():
-            _write(out, searches, tuning)
-        for one, _ in searches.values():
-            for line in one.mixed(tuning.grids(one.label)):
+            _write_results(out, searches, tuning)
+        for item, _ in searches.values():
+            for line in item.mixed(tuning.grids(item.label)):
                 board.say(line)
-        while asked := {label: search.asked for label, (_, search) in searches.items() if search.asked}:
-            left = [[one.scenario.steps * runs for runs in search.later] for one, search in searches.values()]
+        while pending := {label: search.asked for label, (_, search) in searches.items() if search.asked}:
+            left = [[item.scenario.steps * runs for runs in search.later] for item, search in searches.values()]
             board.foresee(*(after + sum(steps) for steps in zip(*left, strict=True)))
-            points = {label: [searches[label][0].point(*one) for one in runs] for label, runs in asked.items()}
-            outcomes = _carried_out(
-                [point for some in points.values() for point in some], out, carry_out, board, publish
+            points = {label: [searches[label][0].point(*item) for item in runs] for label, runs in pending.items()}
+            outcomes = _run_trials(
+                [point for batch in points.values() for point in batch], out, carry_out, board, publish
             )
             claim.check_place()
-            for label, some in points.items():
+            for label, batch in points.items():
                 search = searches[label][1]
-                search.answer([_ended(out / point.name, outcomes[point.name], tuning.metric) for point in some])
+                search.answer([_read_losses(out / point.name, outcomes[point.name], tuning.metric) for point in batch])
                 if search.found is not None:
-                    board.say(_told(label, search, tuning.trials))
-            _write(out, searches, tuning)
+                    board.say(_describe_result(label, search, tuning.trials))
+            _write_results(out, searches, tuning)
     return {label: search.found for label, (_, search) in searches.items() if search.found is not None}
 
 
@@ -217,70 +217,72 @@ def _adopt_trials(methods: Sequence[Candidate], tuning: TuningSettings, out: Pat
                 relabel(run, method.label)
 
 
-def _carried_out(
+def _run_trials(
     points: Sequence[Point], out: Path, carry_out: CarryOut, board: Board, publish: Callable[[Path], None]
 ) -> dict[str, Mapping[str, Any]]:
-    """Run the points that have no end yet, and return the summaries of all by name.
+    """Run the unfinished points and return the summaries of all points by name.
 
     Raises:
-        RunError: when one failed, and not by its settings.
+        RunError: if a run fails for a reason other than divergence.
     """
     ready = [point for point in points if finished(out / point.name, point.scenario.to_dict(), or_diverged=True)]
     names = {point.name for point in ready}
     outcomes = run_points([point for point in points if point.name not in names], (), out, carry_out, board, publish)
-    failed = [one for one in outcomes if one.status == "failed" and one.summary.get("status") != "diverged"]
+    failed = [
+        outcome for outcome in outcomes if outcome.status == "failed" and outcome.summary.get("status") != "diverged"
+    ]
     if failed:
-        named = "\n".join(f"  {one.point.name}: {one.message}" for one in failed)
+        details = "\n".join(f"  {outcome.point.name}: {outcome.message}" for outcome in failed)
         raise RunError(
-            f"{len(failed)} runs failed, so that nothing can be chosen; the same command tries them again:\n{named}"
+            f"{len(failed)} runs failed, so tuning cannot continue; rerun the command to retry them:\n{details}"
         )
-    summaries = {one.point.name: one.summary for one in outcomes}
+    summaries = {outcome.point.name: outcome.summary for outcome in outcomes}
     return summaries | {point.name: read_summary(out / point.name) for point in ready}
 
 
-def _ended(folder: Path, summary: Mapping[str, Any], metric: Metric) -> Ended:
-    """Return how a run ended, as a search hears it."""
+def _read_losses(folder: Path, summary: Mapping[str, Any], metric: Metric) -> Ended:
+    """Read a run's final metric and first-step loss for the search."""
     first = float(read_steps(folder / "steps.parquet")["train_loss"][0])
     loss = summary.get(metric) if summary["status"] == "done" else math.inf
     if loss is None:
-        raise InputError(f"--metric: got {metric!r}, which {folder} has not measured; expected another one")
+        raise InputError(f"--metric: got {metric!r}, which {folder} did not record; expected another metric")
     return Ended(loss, first if math.isfinite(first) else math.inf)
 
 
-def _told(label: str, search: Search, most: int) -> str:
-    """Say what a method's search has come to.
+def _describe_result(label: str, search: Search, most: int) -> str:
+    """Describe the result of a method's search in one line.
 
     Raises:
-        RunError: when that is nothing.
+        RunError: if all trials diverged.
     """
     assert search.found is not None
     chosen, open_ends = search.found.chosen, [key for key, closed in search.found.bracketed.items() if not closed]
     if not math.isfinite(chosen.loss):
         raise RunError(
-            f"{label}: all {len(search.trials)} settings that were tried diverged; expected a grid of smaller values, "
-            "first of all of the learning rate"
+            f"{label}: all {len(search.trials)} trials diverged; try a grid of smaller values, starting with the "
+            "learning rate"
         )
     values = ", ".join(f"{key}={value_label(value)}" for key, value in chosen.changes.items())
-    known = f"not bracketed within {most}: {', '.join(open_ends)}" if open_ends else "bracketed"
-    known += " on one seed" if len(chosen.ended) == 1 else ""
-    return f"{label}: chosen {values} (loss {chosen.loss:.4f}; {len(search.trials)} settings tried, {known})"
+    status = f"not bracketed within {most} trials: {', '.join(open_ends)}" if open_ends else "bracketed"
+    status += " on one seed" if len(chosen.ended) == 1 else ""
+    return f"{label}: chose {values} (loss {chosen.loss:.4f}; {len(search.trials)} trials, {status})"
 
 
-def _write(out: Path, searches: Mapping[str, tuple[Candidate, Search]], tuning: TuningSettings) -> None:
-    """Write down what is known."""
+def _write_results(out: Path, searches: Mapping[str, tuple[Candidate, Search]], tuning: TuningSettings) -> None:
+    """Write the current state of all searches to ``tuning.json``."""
     methods = {}
-    for label, (one, search) in searches.items():
+    for label, (method, search) in searches.items():
         found = search.found
         methods[label] = {
             "chosen": found.chosen.changes if found else {},
             "bracketed": found.bracketed if found else {},
-            "trials": [_row(trial, one.folder(trial)) for trial in search.trials if trial.ended],
+            "trials": [_serialize_trial(trial, method.folder(trial)) for trial in search.trials if trial.ended],
         }
     settings = {"metric": tuning.metric, "seeds": list(tuning.seeds), "budget": tuning.trials}
     write_json(out / FILE, {**settings, "methods": methods})
 
 
-def _row(trial: Trial, folder: str) -> dict[str, Any]:
+def _serialize_trial(trial: Trial, folder: str) -> dict[str, Any]:
     losses = [run.loss if math.isfinite(run.loss) else None for run in trial.ended.values()]
     status = "diverged" if None in losses else "done"
     return {"changes": trial.changes, "seeds": list(trial.ended), "losses": losses, "status": status, "folder": folder}

@@ -1,4 +1,4 @@
-"""Whether a study can begin: everything that can be said of its methods, grids and networks without a step."""
+"""Validation of a study's methods, grids and networks without training."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from simdist.studies.tuning import Candidate, candidates
 
 
 def check_study(study: StudySettings) -> list[Candidate]:
-    """Return a study's methods, after all was looked for that would stop one of their runs, or its pricing.
+    """Check that every method of a study can be trained and retimed, and return the methods.
 
     Raises:
-        InputError: naming the method.
+        InputError: if a method, grid or network is invalid.
     """
     methods = candidates(study.base, study.methods, study.tuning or TuningSettings())
     for method in methods:
@@ -33,13 +33,13 @@ def _check_networks(scenario: Scenario, networks: Mapping[str, list[Any]]) -> No
         return
     if not scenario.schedule.timeless:
         raise InputError(
-            f"got {', '.join(networks)} with schedule {scenario.schedule.name!r}, which learns otherwise under another "
-            "network, so that no run can be priced anew; expected no networks, or one method for each"
+            f"cannot retime schedule {scenario.schedule.name!r} over {', '.join(networks)}: its results depend on "
+            "network timing; remove `networks`, or define one method per network"
         )
-    priced = [point.scenario for point in combined(scenario, networks)]
-    for one in priced:
-        one.network.network(one.workers)
+    variants = [point.scenario for point in combined(scenario, networks)]
+    for variant in variants:
+        variant.network.network(variant.workers)
     if "network.bandwidth" in networks:
-        check_followed(priced, scenario.network.bandwidth)
+        check_followed(variants, scenario.network.bandwidth)
     if "network.latency" in networks:
-        check_delays(priced, scenario.network.latency)
+        check_delays(variants, scenario.network.latency)

@@ -1,4 +1,4 @@
-"""Where the numbers of runs go as well: the tools in which people watch them. A new one is a file and a line here."""
+"""Integrations with experiment trackers. To add one, write a module and import it here."""
 
 from simdist.tracking.mlflow import MLflow
 from simdist.tracking.tensorboard import TensorBoard

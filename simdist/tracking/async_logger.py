@@ -1,7 +1,7 @@
-"""Brings the numbers of a run to trackers while it goes on, or of one that has ended all at once.
+"""Logging of a run's metrics to experiment trackers from a background thread.
 
-A tool may be slow, full or gone. So it is spoken to from a thread of its own: the run never waits for it before its
-end, and never ends by it.
+A tracker can be slow or fail. With a separate thread, training never blocks on a tracker before the run ends, and a
+tracker failure never stops the run.
 """
 
 from __future__ import annotations
@@ -16,50 +16,49 @@ from typing import Any
 from simdist.credentials import redact, redact_data
 from simdist.tracking.tracker import About, Tracker, about, numbers_of
 
-#: seconds without any progress after which a tool is not waited for any more
+#: Seconds without progress after which a tracker is abandoned at the end of a run.
 PATIENCE = 60.0
 
-#: takes the name of a tool that failed, and why
+#: Callback that receives the name of a failed tracker and the reason.
 Failed = Callable[[str, str], None]
 
 
 class Following:
-    """Brings one run to trackers, as a context: leaving it waits until they have everything.
+    """A context manager that logs one run to trackers in the background and flushes them on exit.
 
     Args:
-        chosen: by their names; none: nothing is done.
-        run: says what they are told before the first step.
-        failed: hears once of each tool that failed; nothing more is brought there.
+        chosen: tracker classes by name. If empty, nothing is logged.
+        run: returns the run's metadata, which the trackers receive before the first step.
+        failed: called once for each tracker that fails. That tracker receives no further data.
     """
 
     def __init__(self, chosen: Mapping[str, type[Tracker]], run: Callable[[], About], failed: Failed) -> None:
         self._trackers = {name: tracker() for name, tracker in chosen.items()}
         self._run = run
         self._failed = failed
-        self._shown = 0
+        self._logged_rows = 0
         self._jobs: SimpleQueue[Callable[[Tracker], None] | None] = SimpleQueue()
         self._thread = Thread(target=self._work, name="simdist-tracking", daemon=True)
 
     def show(self, rows: Sequence[Mapping[str, Any]]) -> None:
-        """Take all rows of ``steps.parquet`` so far: those that are new are brought.
+        """Queue the rows that have not been logged yet, given all rows of ``steps.parquet`` so far.
 
-        A run that goes on from a checkpoint shows the steps before it, too, or some a second time, with the same
-        values.
+        A run resumed from a checkpoint also passes its earlier steps, and may repeat some with identical values.
         """
-        if not self._trackers or len(rows) <= self._shown:
+        if not self._trackers or len(rows) <= self._logged_rows:
             return
-        if not self._shown:
+        if not self._logged_rows:
             run = self._run()
             self._jobs.put(lambda tracker: tracker.begin(run))
             self._thread.start()
-        for row in rows[self._shown :]:
+        for row in rows[self._logged_rows :]:
             self._jobs.put(partial(_log, row=dict(row)))
-        self._shown = len(rows)
+        self._logged_rows = len(rows)
 
     def end(self, rows: Sequence[Mapping[str, Any]], summary: Mapping[str, Any]) -> None:
-        """Take all rows, and what ``summary.json`` says; a run without a step is not brought anywhere."""
+        """Queue the remaining rows and the run's summary. A run without any steps is not logged."""
         self.show(rows)
-        if self._shown:
+        if self._logged_rows:
             self._jobs.put(lambda tracker: tracker.end(redact_data(summary)))
 
     def _work(self) -> None:
@@ -67,12 +66,12 @@ class Following:
             for name, tracker in list(self._trackers.items()):
                 try:
                     job(tracker)
-                except BaseException as error:  # whatever a tool raises: sys.exit() would end the thread without a word
-                    told = redact(str(error)).strip().partition("\n")[0]
-                    self._give_up(name, f"{type(error).__name__}: {told}" if told else type(error).__name__)
+                except BaseException as error:  # Includes SystemExit, which would end the thread silently.
+                    message = redact(str(error)).strip().partition("\n")[0]
+                    self._drop_tracker(name, f"{type(error).__name__}: {message}" if message else type(error).__name__)
 
-    def _give_up(self, name: str, why: str) -> None:
-        if self._trackers.pop(name, None):  # else it was given up already, as it did not answer
+    def _drop_tracker(self, name: str, why: str) -> None:
+        if self._trackers.pop(name, None):  # The tracker may already have been dropped after a timeout.
             self._failed(name, why)
 
     def __enter__(self) -> Following:
@@ -85,11 +84,11 @@ class Following:
             self._thread.join(PATIENCE)
             if self._thread.is_alive() and self._jobs.qsize() == left:
                 for name in list(self._trackers):
-                    self._give_up(name, f"no answer for {PATIENCE:g} s")
+                    self._drop_tracker(name, f"no response for {PATIENCE:g} s")
                 return
 
 
-#: brings nothing anywhere
+#: A logger without trackers, which discards everything.
 NOWHERE = Following({}, partial(about, Path(), {}), lambda name, why: None)
 
 

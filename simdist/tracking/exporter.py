@@ -1,4 +1,4 @@
-"""Brings runs that have ended to trackers, from their folders."""
+"""Export of finished runs from their folders to experiment trackers."""
 
 from __future__ import annotations
 
@@ -15,56 +15,59 @@ from simdist.tracking.tracker import about, chosen
 
 
 class Exporter:
-    """Brings runs that have ended to trackers, one after the other. A tool that has failed once gets no more of them.
+    """A callable that exports finished runs to trackers. A tracker that fails is skipped for all later runs.
 
     Args:
-        track: names of tools.
-        tell: hears of each that fails, with the run's name.
+        track: tracker names.
+        tell: called with the run's name and a warning when a tracker fails.
 
     Attributes:
-        failures: why tools failed, by their names.
+        failures: the reason for each failure, by tracker name.
 
     Raises:
-        InputError: for tools that cannot be used.
+        InputError: if a tracker is unknown or not installed.
     """
 
     def __init__(self, track: str | Iterable[str], tell: Callable[[str, str], None] = lambda run, news: None) -> None:
-        self._chosen = chosen(track)
-        self._tell = tell
+        self._trackers = chosen(track)
+        self._warn = tell
         self.failures: dict[str, str] = {}
 
     def __call__(self, folder: Path) -> None:
-        """Bring the run in a folder; any other file or folder is nothing to bring.
+        """Export the run in a folder. Paths that are not finished runs are ignored.
 
         Raises:
-            InputError: for a damaged run folder.
+            InputError: if the run folder is corrupt.
         """
-        if not self._chosen or kind_of(folder) != "run" or not (folder / "summary.json").is_file():
+        if not self._trackers or kind_of(folder) != "run" or not (folder / "summary.json").is_file():
             return
 
-        def failed(name: str, why: str) -> None:
-            self.failures[name] = why
-            again = command("export", folder, "--to", name)
-            self._tell(folder.name, f"warning: {name} failed ({why}) and gets no more of these runs; later: `{again}`")
+        def failed(name: str, reason: str) -> None:
+            self.failures[name] = reason
+            retry = command("export", folder, "--to", name)
+            self._warn(
+                folder.name,
+                f"warning: {name} failed ({reason}) and is skipped for the remaining runs; retry with `{retry}`",
+            )
 
         scenario = read_yaml(folder / "scenario.yaml")
-        with Following(self._chosen, lambda: about(folder, scenario), failed) as following:
-            following.end(read_rows(folder / "steps.parquet"), read_json(folder / "summary.json", Summary))
-        self._chosen = {name: tracker for name, tracker in self._chosen.items() if name not in self.failures}
+        with Following(self._trackers, lambda: about(folder, scenario), failed) as logger:
+            logger.end(read_rows(folder / "steps.parquet"), read_json(folder / "summary.json", Summary))
+        self._trackers = {name: tracker for name, tracker in self._trackers.items() if name not in self.failures}
 
 
 def export(places: Sequence[Path], to: str | Iterable[str]) -> list[Path]:
-    """Bring all runs at or below some folders to trackers, and return their folders.
+    """Export all runs at or below the given folders to trackers, and return the run folders.
 
     Raises:
-        InputError: for tools that cannot be used, or folders without runs.
-        RunError: when a tool failed.
+        InputError: if a tracker is unknown or not installed, or a folder contains no runs.
+        RunError: if a tracker fails.
     """
     exporter = Exporter(to)
     folders = [run.path for run in find_runs(places)]
     for folder in folders:
         exporter(folder)
         if exporter.failures:
-            told = "; ".join(f"{name}: {why}" for name, why in exporter.failures.items())
-            raise RunError(f"{folder} could not be brought to a tool for watching it: {told}")
+            reasons = "; ".join(f"{name}: {reason}" for name, reason in exporter.failures.items())
+            raise RunError(f"could not export {folder}: {reasons}")
     return folders

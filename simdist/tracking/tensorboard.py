@@ -1,4 +1,4 @@
-"""TensorBoard."""
+"""TensorBoard integration."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from simdist.tracking.tracker import About, Tracker, trackers
 
 @trackers.register("tensorboard")
 class TensorBoard(Tracker):
-    """TensorBoard: an event file in the run folder, whose relative time is simulated time."""
+    """TensorBoard: writes an event file to the run folder; relative time is simulated time."""
 
     package: ClassVar[str] = "tensorboard"
 
@@ -19,7 +19,7 @@ class TensorBoard(Tracker):
         from tensorboard.plugins.hparams.summary_v2 import hparams_pb
         from tensorboard.summary.writer.event_file_writer import EventFileWriter
 
-        for earlier in run.folder.glob("events.out.tfevents.*"):  # of this run before it went on, or exported before
+        for earlier in run.folder.glob("events.out.tfevents.*"):  # Left from before a resume, or by an earlier export.
             earlier.unlink()
         self._file = EventFileWriter(str(run.folder), flush_secs=2)
         self._last = (0, 0.0)

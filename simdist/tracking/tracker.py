@@ -1,4 +1,4 @@
-"""What a tool for watching runs is asked to do, and what it is told of a run."""
+"""The experiment tracker interface and the run metadata that trackers receive."""
 
 from __future__ import annotations
 
@@ -16,23 +16,23 @@ from simdist.results.config_diff import flat
 from simdist.results.io.output_folder import kind_of
 from simdist.results.io.step_columns import COLUMNS
 
-#: what runs are filed under in tools that have projects, unless the user's own settings of the tool say another
+#: Default project name, for trackers that group runs into projects.
 PROJECT = "simdist"
 
-#: folders between that of a study and one of its runs' own, at most
-_DEEPEST = 3
+#: Maximum depth of a run folder below its study folder.
+_MAX_DEPTH = 3
 
-#: columns of ``steps.parquet`` by the names that charts usually have; those that users add keep theirs
+#: Conventional chart names for the columns of ``steps.parquet``. User-added columns keep their own names.
 NAMES = {name: column.chart for name, column in COLUMNS.items() if name != "step"}
 
 
 @dataclass(frozen=True)
 class About:
-    """What a tool is told of a run before its first step.
+    """Metadata that a tracker receives before a run's first step.
 
     Attributes:
-        name: the scenario's label, or the folder's name; that of its point for a run of a sweep, which tells it apart.
-        group: the sweep or study that it belongs to; empty: none.
+        name: the point's name for a run in a sweep, otherwise the scenario's label or the folder's name.
+        group: the name of the enclosing sweep or study, or an empty string.
         folder: the run folder.
         scenario: the resolved scenario as plain data.
     """
@@ -44,7 +44,7 @@ class About:
 
     @property
     def settings(self) -> dict[str, bool | int | float | str]:
-        """The scenario by dotted keys, for tools that know single values only; without what is not set."""
+        """The scenario flattened to dotted keys and scalar values, without null entries."""
         return {
             key: value if isinstance(value, bool | int | float | str) else str(value)
             for key, value in flat(self.scenario).items()
@@ -53,78 +53,82 @@ class About:
 
 
 def about(folder: Path, scenario: Mapping[str, Any]) -> About:
-    """Return what there is to tell of the run in a folder."""
-    above = [one for one in [*folder.resolve().parents][:_DEEPEST] if kind_of(one) in ("sweep", "study", "tuning")]
-    # a trial of a tuning is a setting's folder with a run for each seed
-    point = ",".join(folder.resolve().relative_to(above[0]).parts) if above else ""
+    """Build the tracker metadata for the run in a folder."""
+    groups = [
+        parent for parent in [*folder.resolve().parents][:_MAX_DEPTH] if kind_of(parent) in ("sweep", "study", "tuning")
+    ]
+    # Join the path components, because a tuning trial nests one run per seed inside its folder.
+    point = ",".join(folder.resolve().relative_to(groups[0]).parts) if groups else ""
     name = point or scenario.get("label") or folder.resolve().name
-    return About(name, above[-1].name if above else "", folder, redact_data(scenario))
+    return About(name, groups[-1].name if groups else "", folder, redact_data(scenario))
 
 
 class Tracker(ABC):
-    """One run in one tool. Whatever a method raises is told, and ends no run.
+    """Base class for logging one run to an experiment tracker.
+
+    An exception from any method is reported as a warning and does not stop the run.
 
     Attributes:
-        package: what must be installed, and the extra that installs it; empty: nothing.
+        package: the required package, which is also the name of the extra that installs it. Empty if there is none.
     """
 
     package: ClassVar[str] = ""
 
     @abstractmethod
     def begin(self, run: About) -> None:
-        """Open the run in the tool."""
+        """Create the run in the tracker."""
 
     @abstractmethod
     def log(self, step: int, seconds: float, numbers: Mapping[str, float]) -> None:
-        """Take the numbers of a step, which may not be finite.
+        """Log the metrics of one step. Values can be NaN or infinite.
 
         Args:
-            step: counted from 1.
-            seconds: simulated, since the run began.
-            numbers: by the names of :data:`NAMES`.
+            step: the step number, starting at 1.
+            seconds: simulated time since the start of the run.
+            numbers: the metrics, keyed by the chart names in :data:`NAMES`.
         """
 
     @abstractmethod
     def end(self, summary: Mapping[str, Any]) -> None:
-        """Take ``summary.json``, and write or send all that is still under way."""
+        """Log the contents of ``summary.json`` and flush all pending data."""
 
 
 trackers: Registry[type[Tracker]] = Registry("tracker")
 
 
 def chosen(names: str | Iterable[str]) -> dict[str, type[Tracker]]:
-    """Return trackers by their names, with their packages loaded.
+    """Look up tracker classes by name and import their packages.
 
     Raises:
-        InputError: for an unknown name, or a package that is not installed, with the extra that brings it.
+        InputError: if a name is unknown or a package is not installed.
     """
-    found = {name: trackers.get(name) for name in ([names] if isinstance(names, str) else names)}
-    for name, tracker in found.items():
+    classes = {name: trackers.get(name) for name in ([names] if isinstance(names, str) else names)}
+    for name, tracker in classes.items():
         if not (isinstance(tracker, type) and issubclass(tracker, Tracker)):
             raise InputError(f"got tracker {name!r}, which is {tracker!r}; expected a class derived from Tracker")
-        if tracker.package and not _is_there(tracker.package):
+        if tracker.package and not _is_installed(tracker.package):
             raise InputError(
-                f"got tracker {name!r}, but the package {tracker.package!r} is not installed; expected the extra "
-                f"{tracker.package!r}: {installing(tracker.package)}"
+                f"got tracker {name!r}, but the package {tracker.package!r} is not installed; install it with: "
+                f"{installing(tracker.package)}"
             )
-    return found
+    return classes
 
 
-def _is_there(package: str) -> bool:
+def _is_installed(package: str) -> bool:
     try:
-        # W&B writes into a folder ``wandb``, which Python takes for a package without files where the real one is not
+        # W&B creates a ``wandb`` output folder, which imports as a namespace package if W&B is not installed.
         return importlib.import_module(package).__file__ is not None
     except ImportError:
         return False
 
 
 def ended_well(summary: Mapping[str, Any]) -> bool:
-    """Return whether a run came to its end, or was ended on purpose."""
+    """Return whether a run finished or was stopped deliberately."""
     return summary.get("status", "done") in ("done", "stopped")
 
 
 def numbers_of(row: Mapping[str, Any]) -> dict[str, float]:
-    """Return what was measured in a row of ``steps.parquet``, by the names that charts have.
+    """Return the non-null metrics of a ``steps.parquet`` row, keyed by chart name.
 
     >>> numbers_of({"step": 3, "train_loss": 2.5, "val_loss": None, "mine": 1.0})
     {'train/loss': 2.5, 'mine': 1.0}

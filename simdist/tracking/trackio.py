@@ -1,4 +1,4 @@
-"""Trackio."""
+"""Trackio integration."""
 
 from __future__ import annotations
 
@@ -10,16 +10,16 @@ from simdist.tracking.tracker import PROJECT, About, Tracker, trackers
 
 @trackers.register("trackio")
 class Trackio(Tracker):
-    """Trackio: its local store, or what TRACKIO_SPACE_ID or TRACKIO_SERVER_URL names."""
+    """Trackio: logs to its local store, or to TRACKIO_SPACE_ID or TRACKIO_SERVER_URL."""
 
     package: ClassVar[str] = "trackio"
 
     def begin(self, run: About) -> None:
         import trackio
 
-        # what this machine is busy with says nothing about the emulated ones
-        apart = {"auto_log_cpu": False, "auto_log_gpu": False, "embed": False}
-        self._run = trackio.init(PROJECT, run.name, run.group or None, config=dict(run.scenario), **apart)
+        # This machine's system metrics do not describe the emulated workers.
+        options = {"auto_log_cpu": False, "auto_log_gpu": False, "embed": False}
+        self._run = trackio.init(PROJECT, run.name, run.group or None, config=dict(run.scenario), **options)
         self._last = 0
 
     def log(self, step: int, seconds: float, numbers: Mapping[str, float]) -> None:
@@ -27,7 +27,7 @@ class Trackio(Tracker):
         self._run.log(dict(numbers), step=step)
 
     def end(self, summary: Mapping[str, Any]) -> None:
-        # it knows no summary, so that the last step has it
+        # Trackio has no run summary, so log it with the last step.
         final = {f"summary/{key}": value for key, value in summary.items() if isinstance(value, int | float | str)}
         self._run.log(final, step=self._last)
         self._run.finish()

@@ -1,4 +1,4 @@
-"""Weights & Biases."""
+"""Weights & Biases integration."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def _redact_argv() -> Iterator[None]:
 
 @trackers.register("wandb")
 class WandB(Tracker):
-    """Weights & Biases: offline, for `wandb sync`, unless WANDB_MODE says otherwise."""
+    """Weights & Biases: logs offline for `wandb sync`, unless WANDB_MODE is set."""
 
     package: ClassVar[str] = "wandb"
 
@@ -38,8 +38,8 @@ class WandB(Tracker):
             name=run.name,
             config=dict(run.scenario),
             mode=None if "WANDB_MODE" in os.environ else "offline",
-            reinit="create_new",  # a run of the user's own stays as it is
-            # what this machine is busy with says nothing about the emulated ones
+            reinit="create_new",  # Leave any W&B run that the user started untouched.
+            # This machine's system metrics do not describe the emulated workers.
             settings=wandb.Settings(console="off", silent=True, x_disable_stats=True),
         )
 
