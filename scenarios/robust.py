@@ -38,7 +38,7 @@ def sweep() -> Sweep:
         name="robust",
         base=scenario(),
         methods={
-            "mean, nobody wrong": {"attack": None},
+            "mean, no attack": {"attack": None},
             "mean": {"compression.replicas": None},
             "multi-krum": {"compression.replicas": {"name": "krum", "faulty": 1, "best": 7}},
             **{rule.replace("_", " "): {"compression.replicas": rule} for rule in rules},

@@ -1,1 +1,1 @@
-"""The command line: one function per command, and the tables that they print."""
+"""The ``simdist`` command line: command declarations, their implementations and table output."""

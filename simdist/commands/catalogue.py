@@ -1,4 +1,4 @@
-"""All that can be chosen by name, with its settings, read from the classes themselves."""
+"""The catalog of components that can be selected by name, with their settings, built from the registries."""
 
 from __future__ import annotations
 
@@ -19,22 +19,22 @@ from simdist.tracking import trackers
 Rows = list[tuple[str, str]]
 
 
-def _of(kind: Kind) -> Callable[[], Rows]:
-    return lambda: [(name, summary_of(thing)) for name, thing in kind.filled().items()]
+def _rows_for(kind: Kind) -> Callable[[], Rows]:
+    return lambda: [(name, summary_of(cls)) for name, cls in kind.filled().items()]
 
 
 def _codecs() -> Rows:
-    stateless = [(name, summary_of(thing)) for name, thing in codecs.items()]
-    # the other half of the catalogue: methods with a memory and robust rules, which go under compression.<axis>
-    return stateless + [(f"compression: {name}", summary_of(thing)) for name, thing in COMPRESSION.filled().items()]
+    stateless = [(name, summary_of(cls)) for name, cls in codecs.items()]
+    # Also list stateful compressors and robust aggregators, which are set under compression.<axis>.
+    return stateless + [(f"compression: {name}", summary_of(cls)) for name, cls in COMPRESSION.filled().items()]
 
 
 def _devices() -> Rows:
-    own = (
-        "your own numbers: compute.peak_flops, peak_memory, memory; one rate for all arithmetic and no launches until "
-        "peaks, products, factorisation and launch say more"
+    custom_summary = (
+        "user-defined device: set compute.peak_flops, peak_memory and memory; uses one FLOP rate and no launch "
+        "overhead unless peaks, products, factorisation or launch are set"
     )
-    return [*((name, device.summary) for name, device in devices.items()), (CUSTOM, own)]
+    return [*((name, device.summary) for name, device in devices.items()), (CUSTOM, custom_summary)]
 
 
 def _models() -> Rows:
@@ -44,38 +44,38 @@ def _models() -> Rows:
 
 
 def _collectives() -> Rows:
-    return [(name, summary_of(thing)) for name, thing in collectives.items()]
+    return [(name, summary_of(cls)) for name, cls in collectives.items()]
 
 
 LISTS: dict[str, Callable[[], Rows]] = {
-    "optimizers": _of(OPTIMIZER),
+    "optimizers": _rows_for(OPTIMIZER),
     "codecs": _codecs,
-    "compressions": _of(COMPRESSION),
-    "topologies": _of(NETWORK),
+    "compressions": _rows_for(COMPRESSION),
+    "topologies": _rows_for(NETWORK),
     "collectives": _collectives,
-    "overlap": _of(OVERLAP),
-    "workloads": _of(WORKLOAD),
+    "overlap": _rows_for(OVERLAP),
+    "workloads": _rows_for(WORKLOAD),
     "models": _models,
-    "schedules": _of(SCHEDULE),
+    "schedules": _rows_for(SCHEDULE),
     "devices": _devices,
-    "stragglers": _of(STRAGGLERS),
+    "stragglers": _rows_for(STRAGGLERS),
     "trackers": lambda: [(name, summary_of(tracker)) for name, tracker in trackers.items()],
-    "attacks": _of(ATTACK),
+    "attacks": _rows_for(ATTACK),
 }
 
 
 def named() -> list[tuple[str, Any]]:
-    """Return all that ``simdist list NAME`` shows by itself; a codec may be called as the method that sends by it."""
+    """Return the (name, class) pairs that ``simdist list NAME`` accepts. A codec and a compressor can share a name."""
     kinds = (OPTIMIZER, COMPRESSION, ATTACK, SCHEDULE, WORKLOAD, OVERLAP, NETWORK)
     return [*(pair for kind in kinds for pair in kind.filled().items()), *codecs.items()]
 
 
 def catalogue() -> dict[str, Any]:
-    """Return ``lists`` of names with a line each, and ``settings`` by name: (title, keys) of each so called."""
-    title = "a scenario's keys; `simdist list muon` has those of an optimizer called muon"
+    """Return the data behind ``simdist list``: summaries by category, settings by component, and scenario keys."""
+    title = "Scenario keys. For the keys of a component, use `simdist list NAME`, such as `simdist list muon`."
     settings: dict[str, list[Any]] = {}
-    for name, thing in named():
-        settings.setdefault(name, []).append([f"{name}: {summary_of(thing)}", _keys(thing)])
+    for name, cls in named():
+        settings.setdefault(name, []).append([f"{name}: {summary_of(cls)}", _keys(cls)])
     lists = {kind: dict(rows()) for kind, rows in LISTS.items()}
     return {"lists": lists, "settings": settings, "keys": [title, _keys(Scenario)]}
 

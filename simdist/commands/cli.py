@@ -45,15 +45,15 @@ def _check_names() -> None:
         here = os.getcwd()
     except OSError as error:
         raise InputError(
-            f"the working directory is gone ({error.strerror}); expected an existing one: go to another folder"
+            f"the working directory no longer exists ({error.strerror}); change to another folder"
         ) from None
     for name in (*sys.argv[1:], here):
         try:
             name.encode()
         except UnicodeEncodeError:
             raise InputError(
-                f"got the name {name!a}, whose bytes are no text in {sys.getfilesystemencoding()}; expected names "
-                "in UTF-8: rename what is called so, or set LC_ALL=C.UTF-8 if they are"
+                f"got the name {name!a}, which is not valid {sys.getfilesystemencoding()}; expected UTF-8 names: "
+                "rename the file or folder, or set LC_ALL=C.UTF-8 if the name is already UTF-8"
             ) from None
 
 
@@ -64,7 +64,7 @@ def common(
     completion: COMPLETION = None,
     debug: Annotated[bool, typer.Option("--debug", help="Show tracebacks (also: SIMDIST_DEBUG=1).")] = False,
 ) -> None:
-    """Run, re-time and compare distributed training without a cluster."""
+    """Run, retime and compare distributed training without a cluster."""
     options["debug"] = debug or os.environ.get("SIMDIST_DEBUG", "") not in ("", "0")
     _check_names()
     remove_abandoned()

@@ -1,4 +1,4 @@
-"""``simdist compare A B``: in what two runs differ, from what their folders hold. Nothing is imported or run."""
+"""``simdist compare A B``: show the differences between two saved runs, without importing or running user code."""
 
 from __future__ import annotations
 
@@ -19,36 +19,36 @@ from simdist.results.io.run_reader import Run, align_runs, read_retimed_run, rea
 from simdist.results.summary_tables.sweep import varied_tables
 from simdist.units import format_size, format_time
 
-#: rows of the table of numbers: key of ``summary.json``, title, how a value is written
+#: Rows of the results table: ``summary.json`` key, title and formatter.
 NUMBERS: Sequence[tuple[str, str, Callable[[float], str]]] = (
     ("final_val_loss", "validation loss", "{:.4f}".format),
     ("final_train_loss", "train loss", "{:.4f}".format),
     ("steps", "steps", "{:,}".format),
     ("workers", "workers", "{:,}".format),
     ("simulated_seconds", "simulated time", format_time),
-    ("compute_seconds_per_step", "a step: computing", format_time),
-    ("exposed_comm_seconds_per_step", "a step: exposed traffic", format_time),
-    ("hidden_comm_seconds_per_step", "a step: hidden traffic", format_time),
+    ("compute_seconds_per_step", "compute per step", format_time),
+    ("exposed_comm_seconds_per_step", "exposed comm per step", format_time),
+    ("hidden_comm_seconds_per_step", "hidden comm per step", format_time),
     ("wall_seconds", "wall time", format_time),
     ("bottleneck_bytes_per_step", "slow-link bytes per step", format_size),
     ("sent_bytes_total", "sent, all workers", format_size),
     ("sent_bytes_per_worker_per_step", "sent, per worker and step", format_size),
 )
-#: what says by itself whether two runs are one, with where it stands
+#: Hashes that identify a run's results and inputs: title and key in ``summary.json`` or ``environment.json``.
 HASHES = (("parameters", "params_sha256"), ("ledger", "ledger_sha256"), ("data", "data_sha256"))
-#: of ``environment.json``: what last bits depend on, besides the code
+#: Sections of ``environment.json`` that can affect floating-point rounding.
 MACHINE = ("versions", "arithmetic")
 
 
 def compare_command(one: Path, other: Path, names: tuple[str, str]) -> dict[str, Any]:
-    """Print in what two runs differ, and return the same as plain data.
+    """Print the differences between two runs and return them as plain data.
 
     Args:
-        one, other: run folders, or folders of re-timings inside one.
-        names: what they are called on the command line.
+        one, other: run folders, or retiming folders inside a run.
+        names: the two paths as given on the command line.
 
     Raises:
-        InputError: for a folder that is no run with results.
+        InputError: if a folder is not a run with results.
     """
     first, second = align_runs([replace(_read(one), label="A"), replace(_read(other), label="B")])
     notices = describe_revisions([first, second])
@@ -58,8 +58,8 @@ def compare_command(one: Path, other: Path, names: tuple[str, str]) -> dict[str,
     purposes = dict.fromkeys([*first.bytes_by_purpose, *second.bytes_by_purpose])
     sent = {key: (first.bytes_by_purpose.get(key, 0.0), second.bytes_by_purpose.get(key, 0.0)) for key in purposes}
     hashes = {title: (_hash(first, key), _hash(second, key)) for title, key in HASHES}
-    machines = {key: pair for part in MACHINE for key, pair in _machine(part, first, second).items()}
-    parted = _parted(first, second)
+    machines = {key: pair for part in MACHINE for key, pair in _environment_diff(part, first, second).items()}
+    first_difference = _first_loss_difference(first, second)
 
     console = Console()
     for letter, name in zip("AB", names, strict=True):
@@ -69,7 +69,7 @@ def compare_command(one: Path, other: Path, names: tuple[str, str]) -> dict[str,
     if settings:
         print("\nSettings that differ")
         texts: list[tuple[dict[str, str], dict[str, str]]] = [
-            ({"key": key, "A": _short(a), "B": _short(b)}, {}) for key, (a, b) in settings.items()
+            ({"key": key, "A": _format_setting(a), "B": _format_setting(b)}, {}) for key, (a, b) in settings.items()
         ]
         for table in varied_tables(texts, console.width):
             console.print(table)
@@ -78,16 +78,16 @@ def compare_command(one: Path, other: Path, names: tuple[str, str]) -> dict[str,
     print("\nResults")
     rows = [_row(title, numbers[key], write) for key, title, write in NUMBERS if numbers[key] != (None, None)]
     for (purpose, axis), pair in sent.items():
-        rows.append(_row(f"  of it {purpose}{f' over {axis}' if axis else ''}", pair, format_size))
+        rows.append(_row(f"  {purpose}{f' over {axis}' if axis else ''}", pair, format_size))
     for table in varied_tables(rows, console.width):
         console.print(table)
     print()
     for title, (a, b) in hashes.items():
         if a is not None and b is not None:
-            print(f"{title}: {'the same' if a == b else 'differ'} ({a[:12]}{'' if a == b else f', {b[:12]}'})")
-    print(_said(parted, first, second))
+            print(f"{title}: {'identical' if a == b else 'different'} ({a[:12]}{'' if a == b else f', {b[:12]}'})")
+    print(_describe_losses(first_difference, first, second))
     for key, (a, b) in machines.items():
-        print(f"computed with another {key}: {a} and {b}")
+        print(f"environments differ in {key}: {a} and {b}")
     return {
         "a": names[0],
         "b": names[1],
@@ -97,7 +97,7 @@ def compare_command(one: Path, other: Path, names: tuple[str, str]) -> dict[str,
             {"purpose": purpose, "axis": axis, "a": a, "b": b} for (purpose, axis), (a, b) in sent.items()
         ],
         "hashes": {title: {"a": a, "b": b, "same": a == b} for title, (a, b) in hashes.items()},
-        "losses_differ_from_step": parted,
+        "losses_differ_from_step": first_difference,
         "numerics_revisions": [infer_revision(run.training_environment) for run in (first, second)],
         "notices": notices,
         "machine": {key: list(pair) for key, pair in machines.items()},
@@ -105,13 +105,15 @@ def compare_command(one: Path, other: Path, names: tuple[str, str]) -> dict[str,
 
 
 def _read(folder: Path) -> Run:
-    """Read a run, or one of its re-timings as the run that it would have been there."""
+    """Read a run folder or a retiming folder as a run."""
     if (folder / "network.yaml").is_file() and (folder.parents[1] / "scenario.yaml").is_file():
         return read_retimed_run(read_run(folder.parents[1]), folder)
     if not (folder / "scenario.yaml").is_file():
         below = sorted(path.parent.name for path in folder.glob("[!.]*/scenario.yaml"))
-        instead = f"one of the runs in it, such as {str(folder / below[0])!r}" if below else "one that simdist wrote"
-        raise InputError(f"got {str(folder)!r}, which is no run folder; expected {instead}")
+        instead = (
+            f"one of the runs in it, such as {str(folder / below[0])!r}" if below else "a folder that simdist wrote"
+        )
+        raise InputError(f"got {str(folder)!r}, which is not a run folder; expected {instead}")
     return read_run(folder)
 
 
@@ -120,51 +122,51 @@ def _hash(run: Run, key: str) -> str | None:
     return None if found is None else str(found)
 
 
-def _machine(part: str, first: Run, second: Run) -> dict[str, tuple[Any, Any]]:
-    """Return what differs of a part of ``environment.json`` that both have noted."""
+def _environment_diff(part: str, first: Run, second: Run) -> dict[str, tuple[Any, Any]]:
+    """Return the entries of one ``environment.json`` section that both runs recorded with different values."""
     a, b = first.environment.get(part) or {}, second.environment.get(part) or {}
     return {key: pair for key, pair in differing(a, b).items() if None not in pair}
 
 
-def _parted(first: Run, second: Run) -> int | None:
-    """Return the first step whose training losses differ, None where no common step does."""
+def _first_loss_difference(first: Run, second: Run) -> int | None:
+    """Return the first step at which the training losses differ, or None if all common steps agree."""
     a, b = first.steps["train_loss"], second.steps["train_loss"]
     common = min(len(a), len(b))
-    apart = np.flatnonzero((a[:common] != b[:common]) & ~(np.isnan(a[:common]) & np.isnan(b[:common])))
-    return int(first.steps["step"][apart[0]]) if len(apart) else None
+    unequal = np.flatnonzero((a[:common] != b[:common]) & ~(np.isnan(a[:common]) & np.isnan(b[:common])))
+    return int(first.steps["step"][unequal[0]]) if len(unequal) else None
 
 
-def _said(parted: int | None, first: Run, second: Run) -> str:
-    if parted is None:
-        return "training losses: the same in every step that both have"
-    place = int(np.searchsorted(first.steps["step"], parted))
-    a, b = first.steps["train_loss"][place], second.steps["train_loss"][place]
-    before = "from the first step on" if place == 0 else f"the same up to step {parted - 1}, then"
+def _describe_losses(first_difference: int | None, first: Run, second: Run) -> str:
+    if first_difference is None:
+        return "training losses: identical in all common steps"
+    index = int(np.searchsorted(first.steps["step"], first_difference))
+    a, b = first.steps["train_loss"][index], second.steps["train_loss"][index]
+    before = "different from the first step:" if index == 0 else f"identical up to step {first_difference - 1}, then"
     return f"training losses: {before} {a:.9g} and {b:.9g}"
 
 
 def _row(title: str, pair: tuple[Any, Any], write: Callable[[Any], str]) -> tuple[dict[str, str], dict[str, str]]:
     texts = ["-" if value is None else write(value) for value in pair]
     both = None not in pair
-    # a loss has no zero to count from
-    change = f"{pair[1] - pair[0]:+.4f}" if both and title.endswith("loss") else _change(*pair)
-    return {"": title}, {"A": texts[0], "B": texts[1], "B against A": change}
+    # Losses have no natural zero, so show a difference instead of a ratio.
+    change = f"{pair[1] - pair[0]:+.4f}" if both and title.endswith("loss") else _format_change(*pair)
+    return {"": title}, {"A": texts[0], "B": texts[1], "B vs. A": change}
 
 
-def _change(a: float | None, b: float | None) -> str:
-    """Write how much larger the second is.
+def _format_change(a: float | None, b: float | None) -> str:
+    """Format the change from ``a`` to ``b`` as a percentage, or as a factor if it is large.
 
-    >>> _change(2.0, 2.5), _change(2.0, 2.0), _change(0, 1), _change(1.0, 30.0)
+    >>> _format_change(2.0, 2.5), _format_change(2.0, 2.0), _format_change(0, 1), _format_change(1.0, 30.0)
     ('+25 %', '=', '', 'x 30')
     """
     if a is None or b is None:
         return ""
-    if math.isclose(a, b, rel_tol=1e-9):  # seconds of another network are added up in another order
+    if math.isclose(a, b, rel_tol=1e-9):  # Retiming sums the same durations in a different order.
         return "="
     if a <= 0 or b < 0 or not math.isfinite(b / a):
         return ""
     return f"x {b / a:.3g}" if b / a > 3 else f"{100 * (b / a - 1):+.3g} %"
 
 
-def _short(value: Any) -> str:
+def _format_setting(value: Any) -> str:
     return "-" if value is None else str(value)

@@ -1,4 +1,4 @@
-"""``simdist doctor``: what is installed and on which machine, and a small run whose bytes are held to their formula."""
+"""``simdist doctor``: report the installation and hardware, and check a small run's bytes against the closed form."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ from simdist.runs.builders import build_task
 from simdist.scenario import Scenario
 from simdist.units import format_size
 
-#: a clone, or where packages are installed
+#: The source checkout or site-packages folder that contains simdist.
 HOME = Path(__file__).parents[2]
-#: a decoder whose every dimension the shards divide, so that nothing is padded
+#: The self-test scenario. Every dimension is divisible by the number of shards, so nothing is padded.
 TRIAL: dict[str, Any] = {
     "name": "doctor",
     "steps": 20,
@@ -35,70 +35,70 @@ TRIAL: dict[str, Any] = {
 
 
 def doctor_command() -> dict[str, Any]:
-    """Print what there is and how a small run went, and return the same as plain data.
+    """Print the result of each check and return the results as plain data.
 
     Raises:
-        InputError: when something is wrong, with what to do about each thing.
+        InputError: if any check fails, with a remedy for each.
     """
-    found: dict[str, Any] = {}
-    wrong: list[str] = []
+    results: dict[str, Any] = {}
+    problems: list[str] = []
     for title, value, problem in _checks():
-        found[title] = value
+        results[title] = value
         print(f"{title:<24}{value}{' (!)' if problem else ''}")
         if problem:
-            wrong.append(problem)
-    if wrong:
-        raise InputError("something is wrong here:\n" + "\n".join(f"  {one}" for one in wrong))
-    print("All is well.")
-    return found
+            problems.append(problem)
+    if problems:
+        raise InputError("some checks failed:\n" + "\n".join(f"  {line}" for line in problems))
+    print("All checks passed.")
+    return results
 
 
 def _checks() -> Iterator[tuple[str, str, str]]:
-    """Yield what is looked at, what was found, and what to do where that is wrong."""
+    """Yield a (title, result, remedy) tuple for each check. The remedy is empty if the check passed."""
     try:
-        own = metadata.metadata(DISTRIBUTION)
+        package = metadata.metadata(DISTRIBUTION)
     except metadata.PackageNotFoundError:
         raise InputError(
-            f"got simdist from {HOME}, where it is not installed; expected it installed, as pip knows what it needs: "
-            f"pip install {shlex.quote(str(HOME))}"
+            f"simdist was imported from {HOME} but is not installed, so its requirements are unknown; install it "
+            f"with: pip install {shlex.quote(str(HOME))}"
         ) from None
-    wanted = str(own["Requires-Python"])
-    problem = f"Python: expected {wanted}: make install PYTHON=python3.12"
+    python_range = str(package["Requires-Python"])
+    problem = f"Python: expected {python_range}: make install PYTHON=python3.12"
     yield (
         "Python",
         f"{platform.python_version()} in {sys.prefix}",
-        "" if _fits(platform.python_version(), wanted) else problem,
+        "" if _satisfies(platform.python_version(), python_range) else problem,
     )
-    yield "simdist", f"{own['Version']} in {HOME / 'simdist'}", ""
+    yield "simdist", f"{package['Version']} in {HOME / 'simdist'}", ""
     needed, extras = _requirements()
     for name, range_ in needed.items():
         version = _version(name)
-        well = version is not None and _fits(version, range_)
-        if not well or name in ("torch", "ray"):
-            yield name, version or "missing", "" if well else f"{name}: pip install '{name}{range_}'"
+        satisfied = version is not None and _satisfies(version, range_)
+        if not satisfied or name in ("torch", "ray"):
+            yield name, version or "missing", "" if satisfied else f"{name}: pip install '{name}{range_}'"
     for extra, names in extras.items():
         missing = [name for name in names if _version(name) is None]
-        yield f"extra {extra}", f"not there: pip install {' '.join(missing)}" if missing else "there", ""
+        yield f"extra {extra}", f"not installed: pip install {' '.join(missing)}" if missing else "installed", ""
     yield "cores", str(len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()), ""
     yield "memory", f"{machine_memory() / 1e9:.1f} GB", ""
     yield "GPU", _gpu(), ""
-    yield _trial()
+    yield _self_test()
 
 
 def _requirements() -> tuple[dict[str, str], dict[str, list[str]]]:
-    """Return the ranges of what simdist needs, and what its extras for users bring, as its metadata has them."""
+    """Return the version range of each requirement and the packages of each user-facing extra."""
     from packaging.requirements import Requirement
 
     needed: dict[str, str] = {}
     extras: dict[str, list[str]] = {}
     for line in metadata.requires(DISTRIBUTION) or []:
-        one = Requirement(line)
-        if one.marker is None or one.marker.evaluate({"extra": ""}):
-            needed[one.name] = str(one.specifier)
+        requirement = Requirement(line)
+        if requirement.marker is None or requirement.marker.evaluate({"extra": ""}):
+            needed[requirement.name] = str(requirement.specifier)
             continue
         for extra in metadata.metadata(DISTRIBUTION).get_all("Provides-Extra") or []:
-            if extra not in ("all", "dev", "docs") and one.marker.evaluate({"extra": extra}):
-                extras.setdefault(extra, []).append(one.name)
+            if extra not in ("all", "dev", "docs") and requirement.marker.evaluate({"extra": extra}):
+                extras.setdefault(extra, []).append(requirement.name)
     return needed, extras
 
 
@@ -109,7 +109,7 @@ def _version(package: str) -> str | None:
         return None
 
 
-def _fits(version: str, range_: str) -> bool:
+def _satisfies(version: str, range_: str) -> bool:
     from packaging.specifiers import SpecifierSet
 
     return SpecifierSet(range_).contains(version, prereleases=True)
@@ -119,34 +119,39 @@ def _gpu() -> str:
     import torch
 
     if not torch.cuda.is_available():
-        return "none that torch can use; everything runs without"
-    one = torch.cuda.get_device_properties(0)
-    return f"{torch.cuda.device_count()} x {one.name}, {format_size(one.total_memory)}: engine.device=cuda uses it"
+        return "none available to torch; simdist does not need one"
+    device = torch.cuda.get_device_properties(0)
+    return f"{torch.cuda.device_count()} x {device.name}, {format_size(device.total_memory)} (engine.device=cuda)"
 
 
-def _trial() -> tuple[str, str, str]:
-    """Train on four emulated workers, and hold what they sent to the closed form of FSDP."""
+def _self_test() -> tuple[str, str, str]:
+    """Train on four emulated workers and compare the bytes sent with FSDP's closed form."""
     scenario = Scenario.from_dict(TRIAL)
     try:
-        with own_folder() as above:
-            run = read_run(runner.run(scenario, out=above / "run", progress=False))
+        with own_folder() as scratch:
+            run = read_run(runner.run(scenario, out=scratch / "run", progress=False))
             summary = read_json(run.path / "summary.json", Summary)
     except SimdistError as error:
         return "self-test", "failed", f"self-test: {error}"
-    # each unit is gathered, again for the backward pass but for the root, and reduced: (F - 1) S bytes each time
-    travels = sum(
+    # A unit of S bytes on F shards costs (F - 1) S bytes per collective: a forward all-gather, a backward all-gather
+    # (except for the root) and a reduce-scatter.
+    payload_bytes = sum(
         (2 if unit.root else 3) * 4 * math.prod(param.shape)
         for unit in build_task(scenario).units
         for param in unit.params
     )
-    expected = scenario.steps * (scenario.mesh.shards - 1) * travels
+    expected = scenario.steps * (scenario.mesh.shards - 1) * payload_bytes
     sent, losses = summary["sent_bytes_total"], run.steps["train_loss"]
-    told = (
+    description = (
         f"{scenario.workers} workers, {scenario.steps} steps in {summary['wall_seconds']:.1f} s, loss "
         f"{losses[0]:.2f} to {losses[-1]:.2f}, {sent:,} bytes sent"
     )
     if sent != expected:
-        return "self-test", told, f"self-test: got {sent:,} bytes in the ledger; expected {expected:,}: report this"
+        return (
+            "self-test",
+            description,
+            f"self-test: got {sent:,} bytes in the ledger; expected {expected:,}: please report this bug",
+        )
     if not losses[-1] < losses[0]:
-        return "self-test", told, "self-test: the loss did not fall; install torch anew"
-    return "self-test", f"{told}, as the formula says", ""
+        return "self-test", description, "self-test: the loss did not decrease; reinstall torch"
+    return "self-test", f"{description}, matching the closed form", ""

@@ -1,4 +1,4 @@
-"""``simdist export``: runs that have ended, in a tool in which others are watched."""
+"""``simdist export``: send finished runs to experiment trackers."""
 
 from __future__ import annotations
 
@@ -10,16 +10,16 @@ from simdist.tracking.exporter import export
 
 
 def export_command(paths: list[str], to: list[str]) -> dict[str, Any]:
-    """Bring all runs at or below some folders or URLs to trackers, and return which.
+    """Export all runs at or below the given folders or URLs, and return the tracker names and run locations.
 
     Raises:
-        InputError: for tools that cannot be used, or folders without runs.
-        RunError: when a tool failed.
+        InputError: if a tracker is unknown or not installed, or a folder contains no runs.
+        RunError: if a tracker fails.
     """
     with ExitStack() as stack:
         places = [stack.enter_context(fetched(path)) for path in paths]
         runs = [str(run) for run in export([place.here for place in places], to)]
         for place in places:
             runs = [place.shown(run) for run in runs]
-    print(f"Brought to {', '.join(to)}: {len(runs)} run{'s' if len(runs) > 1 else ''}")
+    print(f"Exported {len(runs)} run{'s' if len(runs) > 1 else ''} to {', '.join(to)}")
     return {"to": to, "runs": runs}

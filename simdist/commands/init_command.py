@@ -1,4 +1,4 @@
-"""``simdist init``: a scenario to start from, with comments, in the current folder; or all examples of the guides."""
+"""``simdist init``: write a commented starter scenario, the examples or the documentation to the current folder."""
 
 from __future__ import annotations
 
@@ -9,25 +9,25 @@ from string import Template
 from simdist.errors import InputError, suggest
 
 FILE = Path("scenario.py")
-#: the kind that is a folder: the guides' scenarios, for those who have no clone
+#: Kinds that copy a folder, for users without a source checkout.
 DOCS = "docs"
 EXAMPLES, FOLDER = "examples", Path("scenarios")
-#: where they lie: in an installed package, or in a clone
-_HOMES = (Path(__file__).parents[1] / "examples", Path(__file__).parents[2] / "scenarios")
+#: Locations of the examples in an installed package and in a source checkout.
+_EXAMPLE_FOLDERS = (Path(__file__).parents[1] / "examples", Path(__file__).parents[2] / "scenarios")
 
-#: kind -> replicas, shards, and what the workers then do
+#: Maps each kind to its replicas, its shards and the comment that explains the mesh.
 MESHES = {
-    "ddp": (4, 1, "DDP: every worker has the whole model, gradients are averaged between all"),
-    "fsdp": (1, 4, "FSDP: parameters are sharded over the workers, and gathered unit by unit"),
-    "hsdp": (2, 4, "HSDP: two replicas, each sharded over four workers that have fast links among themselves"),
-    "model": (4, 1, "DDP; 1 x 4 is FSDP, 2 x 4 is HSDP"),
+    "ddp": (4, 1, "DDP: every worker holds the whole model, and gradients are averaged across workers"),
+    "fsdp": (1, 4, "FSDP: parameters are sharded across the workers and all-gathered one unit at a time"),
+    "hsdp": (2, 4, "HSDP: two replicas, each sharded across four workers that are connected by fast links"),
+    "model": (4, 1, "DDP; use replicas=1, shards=4 for FSDP, or replicas=2, shards=4 for HSDP"),
 }
 
-#: what is trained: the imports it takes, what stands above the scenario, and the setting
+#: Template parts for each workload: its import, top-level definitions and the ``workload`` argument.
 BUILT_IN = (
     "from simdist.workloads import ByteGPT",
     "",
-    """# a small decoder on the Python standard library's sources; corpus="file:my.txt" uses your own text
+    """# a small decoder trained on Python's standard library; corpus="file:my.txt" uses your own text
         workload=ByteGPT(width=64, depth=2, heads=4, context=64, batch=8),""",
 )
 OWN = (
@@ -38,13 +38,13 @@ def make_model() -> nn.Module:
 
 
 def make_data() -> Dataset[tuple[Tensor, ...]]:
-    """Any map-style dataset of (input, target); a tenth is held out for validation."""
+    """Return a map-style dataset of (input, target) pairs. A tenth is held out for validation."""
     x = torch.randn(2000, 20, generator=torch.Generator().manual_seed(0))
     return TensorDataset(x, x[:, :3].prod(dim=1, keepdim=True))
 
 
 def loss(output: Tensor, target: Tensor) -> Tensor:
-    """The mean over a worker's batch."""
+    """Return the mean loss over one worker's batch."""
     return nn.functional.mse_loss(output, target)
 
 ''',
@@ -56,7 +56,7 @@ from torch import Tensor, nn
 from torch.utils.data import Dataset, TensorDataset
 
 """
-#: islands of four workers for HSDP, else one switch
+#: Topology class and constructor call: islands of four workers for HSDP, otherwise a single switch.
 NETWORKS = {
     "hsdp": (
         "TwoLevel",
@@ -71,9 +71,9 @@ python scenario.py --out runs/first      # train; --set optimizer.lr=0.003 overr
 python scenario.py check                 # print all settings with their defaults
 python scenario.py study                 # tune the methods, compare them over seeds, and report
 
-simdist retime runs/first --over network.bandwidth=10Mbit/s,1Gbit/s   # the same run on other links
-simdist report runs/first                # figures on one page
-simdist list keys                        # all keys; `simdist list muon` shows those of one method
+simdist retime runs/first --over network.bandwidth=10Mbit/s,1Gbit/s   # its timing at other bandwidths
+simdist report runs/first                # write an HTML report with figures
+simdist list keys                        # list all keys; `simdist list muon` lists one method's
 """
 
 ${torch}import simdist
@@ -99,7 +99,7 @@ def scenario() -> Scenario:
         $workload
         # $meaning
         mesh=MeshSettings(replicas=$replicas, shards=$shards),
-        # `simdist list optimizers` has the others, such as Muon(lr=0.02) and Dion(lr=0.02, rank=16)
+        # `simdist list optimizers` lists alternatives, such as Muon(lr=0.02) and Dion(lr=0.02, rank=16)
         optimizer=AdamW(lr=0.003),
         # encoding of communicated tensors: `simdist list codecs`
         wire=WireSettings(params="bf16", grads="fp32"),
@@ -112,7 +112,7 @@ def scenario() -> Scenario:
 
 
 def study() -> StudySettings:
-    """The methods to compare; the first is the baseline."""
+    """Define the methods to compare. The first is the baseline."""
     return StudySettings(
         name="mine-study",
         base=scenario(),
@@ -131,13 +131,13 @@ if __name__ == "__main__":
 
 
 def init_command(kind: str) -> None:
-    """Write ``scenario.py``, or the folder ``scenarios`` with all examples, into the current folder.
+    """Write ``scenario.py``, or copy the examples or the documentation, into the current folder.
 
     Args:
-        kind: of :data:`MESHES`, ``examples``, or ``docs`` for a folder of the pages.
+        kind: a key of :data:`MESHES`, ``examples`` or ``docs``.
 
     Raises:
-        InputError: for an unknown kind, or where that file or folder is there already.
+        InputError: if the kind is unknown, or the target exists or cannot be written.
     """
     if kind == EXAMPLES:
         _copy_examples()
@@ -148,16 +148,16 @@ def init_command(kind: str) -> None:
     if kind not in MESHES:
         known = [*MESHES, EXAMPLES, DOCS]
         raise InputError(f"got {kind!r}; expected one of {', '.join(known)}.{suggest(kind, known)}")
-    replicas, shards, meaning = MESHES[kind]
-    imported, above, workload = OWN if kind == "model" else BUILT_IN
+    replicas, shards, mesh_comment = MESHES[kind]
+    imported, definitions, workload = OWN if kind == "model" else BUILT_IN
     topology, network = NETWORKS.get(kind, NETWORKS[""])
     text = TEXT.substitute(
         torch=TORCH if kind == "model" else "",
         topology=topology,
         workload_import=imported,
-        above=above,
+        above=definitions,
         workload=workload,
-        meaning=meaning,
+        meaning=mesh_comment,
         replicas=replicas,
         shards=shards,
         network=network,
@@ -166,13 +166,13 @@ def init_command(kind: str) -> None:
         with FILE.open("x", encoding="utf-8") as file:
             file.write(text)
     except OSError as error:
-        raise _unwritten(FILE, error) from error
+        raise _write_error(FILE, error) from error
     print(f"Wrote {FILE}. Run it with: python {FILE}")
 
 
 def find_examples() -> Path:
     """Return the folder of example scenarios, in an installed wheel or a source checkout."""
-    return next(folder for folder in _HOMES if folder.is_dir())
+    return next(folder for folder in _EXAMPLE_FOLDERS if folder.is_dir())
 
 
 def _copy_examples() -> None:
@@ -183,7 +183,7 @@ def _copy_examples() -> None:
             if file.suffix in (".py", ".ipynb"):
                 shutil.copyfile(file, FOLDER / file.name)
     except OSError as error:
-        raise _unwritten(FOLDER, error) from error
+        raise _write_error(FOLDER, error) from error
     print(f"Wrote {FOLDER}/. Start with: python {FOLDER}/quickstart.py")
 
 
@@ -192,11 +192,11 @@ def _copy_docs() -> None:
     try:
         shutil.copytree(home, DOCS)
     except OSError as error:
-        raise _unwritten(Path(DOCS), error) from error
+        raise _write_error(Path(DOCS), error) from error
     print(f"Wrote {DOCS}/. Start with {DOCS}/index.md")
 
 
-def _unwritten(place: Path, error: OSError) -> InputError:
+def _write_error(place: Path, error: OSError) -> InputError:
     if isinstance(error, FileExistsError):
-        return InputError(f"{place} is here already; expected none: rename it, or go to another folder")
-    return InputError(f"cannot write {place} here: {error.strerror}; expected a folder of yours")
+        return InputError(f"{place} already exists; rename it, or change to another folder")
+    return InputError(f"cannot write {place} here: {error.strerror}; change to a writable folder")

@@ -1,7 +1,7 @@
-"""``simdist list``.
+"""``simdist list``: print the available components and their settings.
 
-A method's settings stand beside its code, which imports torch. So this reads what ``make reference`` has written down
-of them, unless a room has made something else known since.
+Importing the components loads torch, which is slow. The command therefore reads the ``catalogue.json`` that ``make
+reference`` generates, and rebuilds the catalog only if a subpackage's ``__init__.py`` has changed since then.
 """
 
 from __future__ import annotations
@@ -16,49 +16,49 @@ from typing import Any
 from simdist.errors import InputError, suggest
 
 WRITTEN = Path(__file__).with_name("catalogue.json")
-#: all keys of a scenario
+#: The argument that lists all scenario keys.
 KEYS = "keys"
-#: columns beyond which lines of text are hard to follow
-_WIDEST = 110
+#: Maximum width of wrapped text, for readability.
+_MAX_WIDTH = 110
 
 
 def list_command(what: str | None) -> dict[str, Any]:
-    """Print one list, all of them, or the settings of one thing by its name; return the same as plain data.
+    """Print one category, all categories or one component's settings, and return the same as plain data.
 
     Raises:
-        InputError: for what does not exist.
+        InputError: if ``what`` is neither a category nor a component.
     """
     known = json.loads(WRITTEN.read_text(encoding="utf-8"))
-    if known["rooms"] != _rooms():
+    if known["rooms"] != _hash_package_inits():
         known = json.loads(written_anew())
     lists, settings = known["lists"], known["settings"]
     if what == KEYS:
-        return {KEYS: _settings(*known[KEYS])}
+        return {KEYS: _print_settings(*known[KEYS])}
     if what is None or what in lists:
-        return {title: _list(title, lists[title]) for title in (lists if what is None else [what])}
+        return {title: _print_names(title, lists[title]) for title in (lists if what is None else [what])}
     if what not in settings:
         raise InputError(
             f"got {what!r}; expected one of {', '.join([KEYS, *lists])}, or a method's name such as "
             f"adamw.{suggest(what, [KEYS, *lists, *settings])}"
         )
-    return {what: [_settings(*thing) for thing in settings[what]]}
+    return {what: [_print_settings(*entry) for entry in settings[what]]}
 
 
 def written_anew() -> str:
-    """Return the text of :data:`WRITTEN` as the classes have it now."""
+    """Build the contents of ``catalogue.json`` from the current classes."""
     from simdist.commands.catalogue import catalogue
 
-    return json.dumps({"rooms": _rooms(), **catalogue()}, indent=0) + "\n"
+    return json.dumps({"rooms": _hash_package_inits(), **catalogue()}, indent=0) + "\n"
 
 
-def _rooms() -> str:
-    """Return a hash of the files whose import lines make things known."""
+def _hash_package_inits() -> str:
+    """Hash the subpackages' ``__init__.py`` files, whose imports register the components."""
     files = sorted(Path(__file__).parents[1].glob("*/**/__init__.py"))
     return hashlib.sha256("".join(file.read_text(encoding="utf-8") for file in files).encode()).hexdigest()
 
 
-def _list(title: str, rows: dict[str, str]) -> dict[str, str]:
-    """Print names with a line each."""
+def _print_names(title: str, rows: dict[str, str]) -> dict[str, str]:
+    """Print a table of names and their summaries."""
     from rich.console import Console
     from rich.markup import escape
     from rich.table import Table
@@ -70,9 +70,9 @@ def _list(title: str, rows: dict[str, str]) -> dict[str, str]:
     return rows
 
 
-def _settings(title: str, keys: list[dict[str, str]]) -> list[dict[str, str]]:
-    """Print settings as a scenario has them, each with what it takes and what it changes."""
-    width = min(shutil.get_terminal_size().columns, _WIDEST)
+def _print_settings(title: str, keys: list[dict[str, str]]) -> list[dict[str, str]]:
+    """Print each setting with its default, type and description."""
+    width = min(shutil.get_terminal_size().columns, _MAX_WIDTH)
     print(textwrap.fill(title, width))
     for key in keys:
         print(f"\n{key['name']}: {key['default']}  # {key['kind']}")

@@ -32,7 +32,7 @@ def local_folder(text: str) -> Path:
     from simdist.files.remote import is_url
 
     if is_url(text):
-        raise typer.BadParameter(f"got {text!r}, a URL; expected a folder of this machine")
+        raise typer.BadParameter(f"got {text!r}, a URL; expected a local folder")
     return Path(text)
 
 
@@ -43,7 +43,7 @@ OUT_OR_URL = Annotated[
     str | None,
     typer.Option("--out", metavar="DIR|URL", help="A new folder for the results, or s3://BUCKET/FOLDER etc."),
 ]
-PARALLEL = Annotated[int | None, typer.Option("--parallel", min=1, metavar="N", help="At most N points at a time.")]
+PARALLEL = Annotated[int | None, typer.Option("--parallel", min=1, metavar="N", help="Run at most N runs at a time.")]
 SET = Annotated[list[str] | None, typer.Option("--set", metavar="KEY=VALUE", help="Override a key; repeatable.")]
 OVER = Annotated[
     list[str] | None, typer.Option("--over", metavar="KEY=V1,V2,...", help="Values to sweep over; repeatable.")
@@ -60,8 +60,8 @@ JSON = Annotated[bool, typer.Option("--json", help="Print only JSON on stdout.")
 TRUST = Annotated[bool, typer.Option("--trust", help="Run code stored with a saved scenario.")]
 
 
-def _print_version(wanted: bool) -> None:
-    if wanted:
+def _print_version(requested: bool) -> None:
+    if requested:
         typer.echo(f"simdist {__version__}")
         raise typer.Exit
 

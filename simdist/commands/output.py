@@ -1,4 +1,4 @@
-"""What a command answers: tables for people or JSON for programs; and when something is wrong one message on stderr."""
+"""Output and error handling for all commands: text or JSON on stdout, and a single error message on stderr."""
 
 from __future__ import annotations
 
@@ -17,17 +17,17 @@ from simdist.machine.safe_stdio import check_answer
 
 F = TypeVar("F", bound=Callable[..., Any])
 
-#: characters of a message's line that are shown from its beginning and from its end, where it is very long
-_QUOTED = 1000
-#: what the options before the command's name say; set anew by every call
+#: Number of characters kept at each end of a very long line in an error message.
+_KEPT_CHARACTERS = 1000
+#: Global command-line options, reset on every invocation.
 options = {"debug": False}
 
 
 def answers(command: F) -> F:
-    """Turn what a command raises into one message on stderr and an exit status.
+    """Wrap a command with ``--json`` output and the conversion of exceptions to a message and an exit status.
 
-    A command prints for people and returns the same as plain data. With ``--json`` (its argument ``as_json``) that data
-    is all that stands on stdout.
+    A command prints human-readable text and returns the same information as plain data. If its ``as_json`` argument is
+    set, the text is suppressed and the data is the only output on stdout.
     """
 
     @functools.wraps(command)
@@ -38,8 +38,8 @@ def answers(command: F) -> F:
                     command(*args, **kwargs)
                     return
                 with redirect_stdout(io.StringIO()):
-                    found = command(*args, **kwargs)
-            typer.echo(as_json(found))
+                    result = command(*args, **kwargs)
+            typer.echo(as_json(result))
             check_answer()
         except (KeyboardInterrupt, Exception) as error:
             if isinstance(error, (typer.Exit, typer.Abort, typer.BadParameter)):
@@ -50,17 +50,17 @@ def answers(command: F) -> F:
 
 
 def as_json(data: Any) -> str:
-    """Write plain data, numpy's numbers and paths as JSON; a number that is none becomes null.
+    """Serialize plain data, NumPy scalars and paths as JSON. NaN and infinity become null.
 
     >>> as_json({"loss": float("inf")})
     '{\\n  "loss": null\\n}'
     """
     from pydantic_core import to_json
 
-    return to_json(redact_data(data), indent=2, inf_nan_mode="null", fallback=_plain).decode()
+    return to_json(redact_data(data), indent=2, inf_nan_mode="null", fallback=_json_fallback).decode()
 
 
-def _plain(value: Any) -> Any:
+def _json_fallback(value: Any) -> Any:
     return value.item() if hasattr(value, "item") else redact(str(value))
 
 
@@ -74,32 +74,32 @@ def report_error(error: BaseException) -> int:
         typer.echo(f"{text[:1].upper()}{text[1:]}", err=True)
         return 130
     if isinstance(error, SimdistError):
-        typer.echo(f"Error: {_shortened(str(error))}", err=True)
+        typer.echo(f"Error: {_shorten(str(error))}", err=True)
         return error.exit_status
     from pydantic import ValidationError
 
     if isinstance(error, ValidationError):
         from simdist.scenario.validation_errors import explain
 
-        typer.echo(f"Error: {_shortened(explain(error))}", err=True)
+        typer.echo(f"Error: {_shorten(explain(error))}", err=True)
         return InputError.exit_status
     from simdist.machine.out_of_memory import is_out_of_memory, wanted
 
-    if is_out_of_memory(error):  # a run that has begun tells it by itself
+    if is_out_of_memory(error):  # A run that has already started reports this itself.
         typer.echo(
-            f"Error: got a scenario for which this machine has not enough memory{wanted(error)}; expected a smaller "
-            "workload, fewer workers, or `simdist plan`, which needs shapes only",
+            f"Error: this machine does not have enough memory for the scenario{wanted(error)}; use a smaller "
+            "workload, fewer workers, or `simdist plan`, which needs only shapes",
             err=True,
         )
         return InputError.exit_status
-    hint = "" if debug else " Run 'simdist --debug ...' to see where."
-    typer.echo(f"Error: simdist itself failed: {type(error).__name__}: {_shortened(str(error))}.{hint}", err=True)
+    hint = "" if debug else " Run 'simdist --debug ...' for a traceback."
+    typer.echo(f"Error: internal error in simdist: {type(error).__name__}: {_shorten(str(error))}.{hint}", err=True)
     return RunError.exit_status
 
 
-def _shortened(text: str) -> str:
-    """Return a redacted message without the middle of lines that quote a file's worth of text."""
+def _shorten(text: str) -> str:
+    """Redact credentials from a message and cut the middle out of very long lines."""
     return "\n".join(
-        line if len(line) <= 2 * _QUOTED else f"{line[:_QUOTED]} [...] {line[-_QUOTED:]}"
+        line if len(line) <= 2 * _KEPT_CHARACTERS else f"{line[:_KEPT_CHARACTERS]} [...] {line[-_KEPT_CHARACTERS:]}"
         for line in redact(text).split("\n")
     )

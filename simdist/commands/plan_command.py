@@ -1,4 +1,4 @@
-"""``simdist plan MODEL``: from a model's name to tables and folders of what training it would send, take and need."""
+"""``simdist plan MODEL``: estimate traffic, step time and memory from shapes, and print or save the estimates."""
 
 from __future__ import annotations
 
@@ -26,15 +26,17 @@ from simdist.units import format_rate, format_time
 
 
 def plan_command(model: str, changes: Sequence[str], over: Sequence[str], out: Path | None) -> dict[str, Any]:
-    """Plan every combination of ``--over``, print tables, and return their numbers; ``out`` gets a folder for each.
+    """Estimate every combination of ``--over``, print the tables, and return the estimates as plain data.
+
+    If ``out`` is given, each estimate is also saved in a folder.
 
     Raises:
-        InputError: for a model that is not known, a key or value that does not fit, or a method that needs values.
+        InputError: if the model is unknown, a setting is invalid, or the method depends on tensor values.
     """
     from rich.console import Console
 
-    points = combinations(_meant(model, bool(over)), parse_set(changes), parse_over(over))
-    plan = _planning(points)
+    points = combinations(_resolve_model(model, bool(over)), parse_set(changes), parse_over(over))
+    plan = _make_estimator(points)
     if out is None:
         plans = {name: plan(name) for name in points}
     elif len(points) == 1:
@@ -42,38 +44,38 @@ def plan_command(model: str, changes: Sequence[str], over: Sequence[str], out: P
             plans = {name: plan(name) for name in points}
             write(next(iter(plans.values())), out)
     else:
-        plans = _planned_into(points, out)
+        plans = _estimate_and_save(points, out)
     console = Console()
     console.print(headline(list(plans.values())), highlight=False, markup=False, emoji=False)
-    for note in dict.fromkeys(note for one in plans.values() for note in one.notes):
+    for note in dict.fromkeys(note for estimate in plans.values() for note in estimate.notes):
         console.print(f"note: {note}", highlight=False, markup=False)
-    labels = [one.scenario.label for one in plans.values()]
+    labels = [estimate.scenario.label for estimate in plans.values()]
     titles = labels if all(labels) and len(set(labels)) == len(labels) else list(plans)
     for table in tables(list(zip(map(str, titles), plans.values(), strict=True)), console.width):
         console.print(table)
-    for line in unmoved([(one.scenario, one.step_seconds) for one in plans.values()], step_seconds):
+    for line in unmoved([(estimate.scenario, estimate.step_seconds) for estimate in plans.values()], step_seconds):
         print(line)
     if out is not None:
         print(f"Plan folder: {out}")
     return {
-        "plans": {name: one.to_dict() for name, one in plans.items()},
-        "notes": list(dict.fromkeys(note for one in plans.values() for note in one.notes)),
+        "plans": {name: estimate.to_dict() for name, estimate in plans.items()},
+        "notes": list(dict.fromkeys(note for estimate in plans.values() for note in estimate.notes)),
     }
 
 
-def _meant(model: str, varied: bool) -> str | Scenario | Sweep:
-    """Return the methods that a file or folder compares; where ``--over`` says what to compare, the file as it is."""
+def _resolve_model(model: str, varied: bool) -> str | Scenario | Sweep:
+    """Resolve ``MODEL`` to the sweep or study that it defines, unless ``--over`` varies a scenario that it defines."""
     if not Path(model).exists():
         return model
-    found = described(model)
-    whole = found.get("study") or found.get("sweep")
-    if whole is None or (varied and "scenario" in found):
+    definitions = described(model)
+    comparison = definitions.get("study") or definitions.get("sweep")
+    if comparison is None or (varied and "scenario" in definitions):
         return model
-    return whole.untuned if isinstance(whole, StudySettings) else whole
+    return comparison.untuned if isinstance(comparison, StudySettings) else comparison
 
 
-def _planning(points: Mapping[str, Scenario]) -> Callable[[str], Planned]:
-    """Return what plans a point by its name, and says which one cannot be planned."""
+def _make_estimator(points: Mapping[str, Scenario]) -> Callable[[str], Planned]:
+    """Return a function that estimates a point by name and adds that name to any error."""
     plan = planner(points.values())
 
     def planned(name: str) -> Planned:
@@ -87,24 +89,24 @@ def _planning(points: Mapping[str, Scenario]) -> Callable[[str], Planned]:
     return planned
 
 
-def _planned_into(points: Mapping[str, Scenario], out: Path) -> dict[str, Planned]:
-    """Plan several points, each into a folder of its own; those that are there already stay as they are.
+def _estimate_and_save(points: Mapping[str, Scenario], out: Path) -> dict[str, Planned]:
+    """Estimate several points and save each in its own subfolder, leaving existing subfolders unchanged.
 
     Raises:
-        InputError: when the folder, or that of a point, holds something else.
+        InputError: if ``out`` or a point's subfolder contains other results.
     """
     plans: dict[str, Planned] = {}
-    plan = _planning(points)
+    plan = _make_estimator(points)
 
-    def tell() -> None:
-        write_json(out / "plan.json", {"plans": {name: one.to_dict() for name, one in plans.items()}})
+    def write_index() -> None:
+        write_json(out / "plan.json", {"plans": {name: estimate.to_dict() for name, estimate in plans.items()}})
 
     with claimed(out, "plan", several=True) as claim:
         for name, scenario in points.items():
-            _check(out / name, scenario)
+            _check_folder(out / name, scenario)
         with claim.beginning(), aside(out / "sweep.yaml") as draft:
-            tell()
-            # says whose folder this is; what was planned stands in the folders inside
+            write_index()
+            # sweep.yaml only identifies this folder; the estimates are in the subfolders.
             first = next(iter(points.values()))
             draft.write_text(Sweep(name=f"{first.name}-plan", base=first).to_yaml(), encoding="utf-8")
         for name in points:
@@ -113,28 +115,29 @@ def _planned_into(points: Mapping[str, Scenario], out: Path) -> dict[str, Planne
                 if vacant(out / name):
                     with folder_aside(out / name) as folder:
                         write(plans[name], folder)
-                tell()
+                write_index()
             except OSError as error:
                 raise unusable(out / name, error) from error
     return plans
 
 
-def _check(folder: Path, scenario: Scenario) -> None:
-    """Raise InputError when a folder holds anything but the plan of a scenario."""
+def _check_folder(folder: Path, scenario: Scenario) -> None:
+    """Raise InputError unless a folder is vacant or contains the estimate for this scenario."""
     if vacant(folder):
         return
     file = folder / "scenario.yaml"
     if kind_of(folder) != "plan" or file.read_text(encoding="utf-8") != scenario.to_yaml():
         raise InputError(
-            f"--out: got {str(folder)!r}, which holds something else than the plan of this point; expected a new "
-            "folder: choose another --out, or delete it"
+            f"--out: got {str(folder)!r}, which contains something other than this point's plan; choose another "
+            "--out, or delete the folder"
         )
 
 
 def write(planned: Planned, folder: Path) -> None:
-    """Write a plan as a run folder without values: ``retime`` prices it under other networks.
+    """Save an estimate as a run folder without training results, so that ``simdist retime`` can read it.
 
-    ``plan.json`` has all that the tables show. Losses and hashes of parameters are null, ``engine`` is ``plan``.
+    ``plan.json`` contains the data of the printed tables. In ``summary.json``, the losses and the parameter hash are
+    null and ``engine`` is ``plan``.
     """
     folder.mkdir(parents=True, exist_ok=True)
     recorder, sent = Recorder(folder), 0
@@ -176,41 +179,41 @@ def write(planned: Planned, folder: Path) -> None:
 
 
 def headline(plans: Sequence[Planned]) -> str:
-    """Return what all plans share, as far as they do, in a few lines above the tables."""
+    """Format the settings that the plans share, for display above the tables."""
     facts = [
         ("model", {f"{p.scenario.name} ({p.scenario.workload.name}), {p.parameters:,} parameters" for p in plans}),
         ("batch per worker", {f"{p.counted[0]:,} {p.counted[1]}" for p in plans}),
         ("mesh", {f"{p.scenario.mesh.replicas} replicas x {p.scenario.mesh.shards} shards" for p in plans}),
-        ("optimizer", {_settings(p.scenario) for p in plans}),
-        ("wire", {_wire(p.scenario) for p in plans}),
+        ("optimizer", {_describe_optimizer(p.scenario) for p in plans}),
+        ("wire", {_describe_wire(p.scenario) for p in plans}),
         ("gradients", {summed_in(p.scenario) for p in plans}),
-        ("network", {_network(p.scenario) for p in plans}),
+        ("network", {_describe_network(p.scenario) for p in plans}),
         ("device", {f"{p.scenario.compute.device}, mfu {p.scenario.compute.mfu:g}" for p in plans}),
-        ("overlap", {_overlap(p.scenario) for p in plans}),
+        ("overlap", {_describe_overlap(p.scenario) for p in plans}),
         ("steps", {str(p.steps) for p in plans}),
     ]
-    lines = [f"{title}: {next(iter(texts)) if len(texts) == 1 else 'see plans'}" for title, texts in facts]
+    lines = [f"{title}: {next(iter(texts)) if len(texts) == 1 else 'varies by plan'}" for title, texts in facts]
     return "\n".join(lines)
 
 
-def _settings(scenario: Scenario) -> str:
+def _describe_optimizer(scenario: Scenario) -> str:
     given = {key: getattr(scenario.optimizer, key) for key in scenario.optimizer.model_fields_set - {"name", "lr"}}
     return " ".join([scenario.optimizer.name, *(f"{key}={value_label(given[key])}" for key in sorted(given))])
 
 
-def _wire(scenario: Scenario) -> str:
+def _describe_wire(scenario: Scenario) -> str:
     given = scenario.wire.model_dump(exclude_none=True)
     compressed = {f"compression.{axis}": getattr(scenario.compression, axis) for axis in ("replicas", "shards")}
     given |= {key: method.name for key, method in compressed.items() if method is not None}
     return ", ".join(f"{key} {value}" for key, value in given.items())
 
 
-def _overlap(scenario: Scenario) -> str:
+def _describe_overlap(scenario: Scenario) -> str:
     policy, lost = scenario.overlap.policy, scenario.compute.lost_share
     return policy if policy == "none" or not lost else f"{policy}, contention {lost:g}"
 
 
-def _network(scenario: Scenario) -> str:
+def _describe_network(scenario: Scenario) -> str:
     network = scenario.network
     rate, delay = format_rate(network.bandwidth), format_time(network.latency)
     inner = {key: value for key, value in other_rates(network).items() if isinstance(value, float)}

@@ -1,4 +1,4 @@
-"""The picture of a plan's memory over a step. Only who draws imports this: matplotlib takes a while."""
+"""The memory-over-time figure of ``simdist plan``, in a separate module because matplotlib is slow to import."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ if TYPE_CHECKING:
 
 
 def memory_figure(planned: Planned) -> Figure:
-    """Draw what one worker has at each moment of the first step."""
+    """Plot one worker's memory use over the first step."""
     memory, seconds = planned.memory, planned.times[0].simulated_seconds
     held = {"held parameters": 0.0, "optimizer state": 0.0}
     for kind, size in memory.held.items():
         held["held parameters" if kind in ("parameters", "buffers") else "optimizer state"] += size
-    course: list[Fullness] = []
+    timeline: list[Fullness] = []
     passes, end = iter(planned.passes), 0.0
     for moment in memory.moments[memory.chosen]:
         begin = end
@@ -27,5 +27,5 @@ def memory_figure(planned: Planned) -> Figure:
             begin, end = next(passes)
         elif moment.what == OPTIMIZER:
             end = seconds
-        course.append(Fullness(begin, end, {**held, **{AT_PEAK[kind]: size for kind, size in moment.parts.items()}}))
-    return memory_over_step(course, memory.reserved(), memory.device, planned.scenario.compute.device)
+        timeline.append(Fullness(begin, end, {**held, **{AT_PEAK[kind]: size for kind, size in moment.parts.items()}}))
+    return memory_over_step(timeline, memory.reserved(), memory.device, planned.scenario.compute.device)

@@ -61,45 +61,45 @@ def report_command(
     by = None if group_by is None else [key.strip() for key in group_by.split(",") if key.strip()]
     comparison = compare(paths, target, by)
     folder = folder_for(paths, out)
-    used = utilisations_of(comparison, parse_set(changes))
-    found = tables(comparison, used)
-    wanted = None if chosen is None else _chosen(found, chosen)
-    page = write_report(comparison, folder, used)
+    utilization = utilisations_of(comparison, parse_set(changes))
+    all_tables = tables(comparison, utilization)
+    selected = None if chosen is None else _select_tables(all_tables, chosen)
+    page = write_report(comparison, folder, utilization)
     if csv is not None:
-        _write(found, csv)
+        _write_csv(all_tables, csv)
     if latex:
-        texts = [paper_table(comparison)] if wanted is None else [table.latex() for table in wanted]
-        others = f"\n% others: --table {','.join(table.name for table in found)}" if wanted is None else ""
+        texts = [paper_table(comparison)] if selected is None else [table.latex() for table in selected]
+        others = f"\n% others: --table {','.join(table.name for table in all_tables)}" if selected is None else ""
         print(f"% \\usepackage{{booktabs}}{others}\n" + "\n\n".join(texts))
-    elif wanted is not None:
-        _show(wanted)
+    elif selected is not None:
+        _show(selected)
     else:
         _print_summary(comparison)
         if verbose or changes:  # --set affects only the table of required bandwidths
             names = PRINTED if verbose else ("bandwidth_needed",)
-            _print_details([table for table in found if table.name in names], used, comparison)
+            _print_details([table for table in all_tables if table.name in names], utilization, comparison)
         print()
     sys.stdout.flush()  # keeps the caveats below the answer when both streams go to one pipe
     for caveat in dict.fromkeys((*comparison.notices(), *comparison.cautions)):
         print(wrap(f"Note: {caveat}", "      "), file=sys.stderr)
-    if not latex and wanted is None:
+    if not latex and selected is None:
         print(f"Figures: {shown(folder / 'figures')}")
         print(f"Report: {shown(page)}")
-    return {**data(comparison, used), "report": shown(page)}
+    return {**data(comparison, utilization), "report": shown(page)}
 
 
-def _chosen(found: Sequence[Table], names: str) -> Sequence[Table]:
+def _select_tables(found: Sequence[Table], names: str) -> Sequence[Table]:
     known = {table.name: table for table in found}
-    wanted = [*known] if names == ALL else [name.strip() for name in names.split(",")]
-    for name in wanted:
+    selected = [*known] if names == ALL else [name.strip() for name in names.split(",")]
+    for name in selected:
         if name not in known:
             raise InputError(
                 f"--table: got {name!r}; expected {ALL}, or some of {','.join(known)}{suggest(name, known)}"
             )
-    return [known[name] for name in wanted]
+    return [known[name] for name in selected]
 
 
-def _write(found: Sequence[Table], folder: Path) -> None:
+def _write_csv(found: Sequence[Table], folder: Path) -> None:
     try:
         folder.mkdir(parents=True, exist_ok=True)
         for table in found:
@@ -117,11 +117,11 @@ def _print_summary(comparison: Comparison) -> None:
 
 
 def _print_details(found: Sequence[Table], used: UtilisationTable, comparison: Comparison) -> None:
-    usual = [shortened(table, comparison) for table in found]
-    if any(table.name == "baseline" for table in usual):  # it already gives these times as ratios
-        told = {f"time to {comparison.target.text}, {place}" for place in comparison.places}
-        usual = [table.only({*table.header} - told) for table in usual]
-    _show(usual, comparison.why_these_losses, show_significance=comparison.seeds > 1)
+    short_tables = [shortened(table, comparison) for table in found]
+    if any(table.name == "baseline" for table in short_tables):  # it already gives these times as ratios
+        redundant = {f"time to {comparison.target.text}, {place}" for place in comparison.places}
+        short_tables = [table.only({*table.header} - redundant) for table in short_tables]
+    _show(short_tables, comparison.why_these_losses, show_significance=comparison.seeds > 1)
     for label, reason in used.left_out.items():
         print(f"{label} is not in the table of bandwidths: {reason}")
     for label in used.earlier:

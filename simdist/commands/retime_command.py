@@ -1,4 +1,4 @@
-"""``simdist retime``: one table for one run, or for all of a sweep."""
+"""``simdist retime``: simulate recorded runs under other networks and print the results as a table."""
 
 from __future__ import annotations
 
@@ -24,65 +24,67 @@ from simdist.units import format_size, format_time
 def retime_command(
     path: Path, changes: list[str], over: list[str], out: Path | None, shown: Callable[[Path], str] = str
 ) -> dict[str, Any]:
-    """Price a run, or all of a sweep, under every combination of ``--over``, print a table, and return its numbers.
+    """Retime a run or sweep under every combination of ``--over``, print a table, and return its data.
 
     Args:
-        out: where the re-timings of one run go, a folder each; default ``RUN/retimed``.
-        shown: says where a folder is, for people.
+        out: folder for the retimings of a single run, one subfolder each. Defaults to ``RUN/retimed``.
+        shown: formats a path for display.
 
     Raises:
-        InputError: for keys that change more than time, or a folder that is no run.
+        InputError: if a key affects more than timing, or the folder contains no run.
     """
     runs = finished_runs(path)
     if out is not None and len(runs) > 1:
-        raise InputError(f"--out: got {str(out)!r} with a sweep of {len(runs)} runs; expected it with one run only")
+        raise InputError(
+            f"--out: got {str(out)!r} with a sweep of {len(runs)} runs; --out is supported only for a single run"
+        )
     fixed, varied = parse_set(changes), parse_over(over)
     check_keys([*fixed, *varied])
     check_apart(fixed, varied)
     if not fixed and not varied:
         raise InputError(
-            "got nothing to change; expected --set network.KEY=VALUE or --over network.bandwidth=10Mbit/s,1Gbit/s"
+            "got no settings to change; expected --set network.KEY=VALUE or --over network.bandwidth=10Mbit/s,1Gbit/s"
         )
-    # what is fixed is part of the folders' names too, so that different prices never share one
-    every = {**{key: [value] for key, value in fixed.items()}, **varied}
+    # Include the fixed keys in the folder names, so that different retimings never share a folder.
+    grid = {**{key: [value] for key, value in fixed.items()}, **varied}
     with reading([fixed, varied]):
-        priced = [reprice(run, every, out, explained=len(runs) == 1) for run in runs]
+        retimed = [reprice(run, grid, out, explained=len(runs) == 1) for run in runs]
     if fixed:
         print("With", ", ".join(f"{key}={value_label(value)}" for key, value in flat(fixed).items()))
     console = Console()
-    rows = _of_one(priced[0], varied) if len(priced) == 1 else _of_many(priced, varied)
+    rows = _rows_by_network(retimed[0], varied) if len(retimed) == 1 else _rows_by_run(retimed, varied)
     for table in varied_tables(rows, console.width):
         console.print(table)
-    if len(priced) == 1:
+    if len(retimed) == 1:
         print("Columns after 'simulated' are per step; bytes are summed over all workers.")
-    for line in dict.fromkeys(line for one in priced for line in one.notes):
+    for line in dict.fromkeys(line for result in retimed for line in result.notes):
         print(line)
     folder = out or path / "retimed"
-    print(f"Re-timings: {shown(folder) if len(priced) == 1 else f'retimed/ in each run of {shown(path)}'}")
+    print(f"Retimings: {shown(folder) if len(retimed) == 1 else f'retimed/ in each run of {shown(path)}'}")
     return {
         "runs": [
             {
-                "run": shown(one.run),
+                "run": shown(result.run),
                 "networks": [
                     {"changes": changes, "summary": row, "link_bytes_per_step": sizes}
-                    for (changes, row), sizes in zip(one.rows, one.link_bytes, strict=True)
+                    for (changes, row), sizes in zip(result.rows, result.link_bytes, strict=True)
                 ],
             }
-            for one in priced
+            for result in retimed
         ],
-        "notes": list(dict.fromkeys(line for one in priced for line in one.notes)),
+        "notes": list(dict.fromkeys(line for result in retimed for line in result.notes)),
     }
 
 
-def _of_one(priced: Repriced, varied: Mapping[str, Any]) -> Sequence[tuple[Texts, Texts]]:
-    """Return a row for each network: where the time goes, and what was sent."""
+def _rows_by_network(retimed: Repriced, varied: Mapping[str, Any]) -> Sequence[tuple[Texts, Texts]]:
+    """Return one table row per network, with a single run's time breakdown and bytes sent."""
     titles, rows = short_keys(list(varied)), []
     links = {
         key: f"{key.removeprefix('network.').removesuffix('_bandwidth')}-link bytes"
         for key in varied
-        if any(key in sizes for sizes in priced.link_bytes)
+        if any(key in sizes for sizes in retimed.link_bytes)
     }
-    for (changes, summary), sizes in zip(priced.rows, priced.link_bytes, strict=True):
+    for (changes, summary), sizes in zip(retimed.rows, retimed.link_bytes, strict=True):
         seconds = summary["simulated_seconds"]
         numbers = {
             "simulated": format_time(seconds),
@@ -90,8 +92,8 @@ def _of_one(priced: Repriced, varied: Mapping[str, Any]) -> Sequence[tuple[Texts
             "slow-link bytes": _format_bytes(summary["bottleneck_bytes_per_step"]),
             "total bytes": _format_bytes(summary["sent_bytes_total"] / max(1, summary["steps"])),
             **{
-                title: "-" if (found := summary[f"{column}_per_step"]) is None else format_time(found)
-                for title, column in zip(("computing", "exposed", "hidden"), SPLIT, strict=True)
+                title: "-" if (duration := summary[f"{column}_per_step"]) is None else format_time(duration)
+                for title, column in zip(("compute", "exposed", "hidden"), SPLIT, strict=True)
             },
         }
         rows.append(({title: value_label(changes[key]) for key, title in titles.items()}, numbers))
@@ -102,15 +104,15 @@ def _format_bytes(size: float | None) -> str:
     return "-" if size is None else format_size(size)
 
 
-def _of_many(priced: Sequence[Repriced], varied: Mapping[str, Any]) -> Sequence[tuple[Texts, Texts]]:
-    """Return a row for each run: its simulated seconds under each network."""
+def _rows_by_run(retimed: Sequence[Repriced], varied: Mapping[str, Any]) -> Sequence[tuple[Texts, Texts]]:
+    """Return one table row per run, with its simulated time under each network."""
     rows = []
-    for one in priced:
+    for result in retimed:
         cells = {
             ", ".join(value_label(changes[key]) for key in varied) or "simulated": format_time(
                 float(f"{summary['simulated_seconds']:.4g}")
             )
-            for changes, summary in one.rows
+            for changes, summary in result.rows
         }
-        rows.append(({"run": one.run.name}, cells))
+        rows.append(({"run": result.run.name}, cells))
     return rows

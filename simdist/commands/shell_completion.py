@@ -1,6 +1,6 @@
-"""``simdist --completion SHELL``: a script by which bash, zsh or fish completes commands, options, keys and names.
+"""``simdist --completion SHELL``: generate a bash, zsh or fish script that completes commands, options and keys.
 
-All words stand in the script, so completing them starts no Python. bash and zsh share the function that knows them.
+All candidates are embedded in the script, so completion never starts Python. bash and zsh share the lookup function.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ from simdist.scenario import OPTIMIZER, Scenario
 from simdist.scenario.schema_docs import Key, keys_of
 from simdist.workloads.presets import presets
 
-#: command -> its options, each with whether a value follows
+#: Maps each command to its options, and each option to whether it takes a value.
 Commands = Mapping[str, Mapping[str, bool]]
 
 WORDS = """\
-_simdist_words() {  # for the command $1, after the word $2, for a word that begins like $3
+_simdist_words() {  # $1: command, $2: previous word, $3: word being completed
     case $2 in
 @VALUES
     *) case $1:$3 in
@@ -34,13 +34,13 @@ _simdist_words() {  # for the command $1, after the word $2, for a word that beg
 BASH = r"""
 _simdist() {
     local line=${COMP_LINE:0:COMP_POINT} before word last
-    word=${line##*[[:space:]]}  # COMP_WORDS are cut at each "="
+    word=${line##*[[:space:]]}  # COMP_WORDS are split at each "="
     read -ra before <<< "${line%"$word"}"
     last=${before[-1]}
     [[ $word == --*=* ]] && last=${word%%=*} word=${word#*=}
     mapfile -t COMPREPLY < <(compgen -W "$(_simdist_words "${before[1]}" "$last" "$word")" -- "$word")
     [[ ${COMPREPLY[0]} == *= ]] && compopt -o nospace
-    # a reply stands for what follows the last "="
+    # a reply replaces only the text after the last "="
     [[ $word == *=* && $COMP_WORDBREAKS == *=* ]] && COMPREPLY=("${COMPREPLY[@]#*=}")
     return 0
 }
@@ -65,19 +65,19 @@ compdef _simdist simdist
 
 
 def completion(shell: str, group: Any) -> str:
-    """Return the script for a shell.
+    """Return the completion script for a shell.
 
     Args:
-        group: typer's group of all commands.
+        group: the Typer group that contains all commands.
 
     Raises:
-        InputError: for a shell that has none.
+        InputError: if the shell is not supported.
     """
     glue = {"bash": BASH, "zsh": ZSH, "fish": ""}
     if shell not in glue:
         raise InputError(f"--completion: got {shell!r}; expected bash, zsh or fish")
     commands = {name: _options(command) for name, command in group.commands.items()}
-    # what may follow an option; where that is no list of words, shells offer files
+    # Candidate values for each option. Options without candidates fall back to file completion.
     keys = scenario_keys()
     values = {"--set": keys, "--over": keys, "--engine": ["inline", "stacked", "ray"]}
     if shell == "fish":
@@ -97,7 +97,7 @@ def _options(command: Any) -> dict[str, bool]:
 
 
 def _cases(words: Mapping[str, Iterable[str]], indent: str, more: str = "") -> str:
-    """Write the branches of a shell's ``case``."""
+    """Format the branches of a shell ``case`` statement."""
     return "\n".join(f"{indent}{start}{more}) echo '{' '.join(known)}' ;;" for start, known in words.items())
 
 
@@ -115,7 +115,7 @@ def _fish(commands: Commands, values: Mapping[str, Iterable[str]]) -> Iterator[s
 
 
 def _arguments() -> dict[str, list[str]]:
-    """Return what a command may be followed by, besides files."""
+    """Return the candidates for each command's positional argument, other than files."""
     return {
         "list": [KEYS, *LISTS, *dict(named())],
         "init": [*MESHES, DOCS, EXAMPLES],
@@ -124,17 +124,20 @@ def _arguments() -> dict[str, list[str]]:
 
 
 def scenario_keys() -> list[str]:
-    """Return all keys of scenarios as ``KEY=``, and as ``KEY=NAME`` where one of several things is named."""
-    found = [*_written("", keys_of(Scenario)), *_written("optimizer.auxiliary.", keys_of(OPTIMIZER.class_of("adamw")))]
-    for _, places, kind in CHOSEN:
-        for place in places.split("` or `"):
-            for name, thing in kind.filled().items():
-                found += [f"{place}.{kind.key}={name}", *_written(f"{place}.", keys_of(thing))]
-    return sorted(set(found))
+    """Return all scenario keys as ``KEY=``, or as ``KEY=NAME`` for keys that select a component."""
+    keys = [
+        *_format_keys("", keys_of(Scenario)),
+        *_format_keys("optimizer.auxiliary.", keys_of(OPTIMIZER.class_of("adamw"))),
+    ]
+    for _, sections, kind in CHOSEN:
+        for section in sections.split("` or `"):
+            for name, cls in kind.filled().items():
+                keys += [f"{section}.{kind.key}={name}", *_format_keys(f"{section}.", keys_of(cls))]
+    return sorted(set(keys))
 
 
-def _written(place: str, keys: Iterable[Key]) -> Iterator[str]:
+def _format_keys(prefix: str, keys: Iterable[Key]) -> Iterator[str]:
     for key in keys:
         names = [name for name, _ in codecs.items()] if key.kind.startswith("codec") else [""]
         if not key.kind.startswith("section"):
-            yield from (f"{place}{key.name}={name}" for name in names)
+            yield from (f"{prefix}{key.name}={name}" for name in names)

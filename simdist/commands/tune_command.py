@@ -1,4 +1,4 @@
-"""``simdist tune``: the settings that were tried, and which is chosen."""
+"""``simdist tune``: search hyperparameters and print every trial along with the chosen one."""
 
 from __future__ import annotations
 
@@ -34,23 +34,23 @@ def tune_command(
     progress: bool,
     apart: bool,
 ) -> dict[str, Any]:
-    """Tune a scenario, or each method of a sweep, print what was tried, and return what ``tuning.json`` holds.
+    """Tune a scenario or each method of a sweep, print the trials, and return the contents of ``tuning.json``.
 
     Args:
-        settings: of :class:`simdist.studies.settings.TuningSettings`.
-        out: None: ``runs/NAME-tuning``.
+        settings: the fields of :class:`simdist.studies.settings.TuningSettings`.
+        out: folder for the trials. Defaults to ``runs/NAME-tuning``.
         parallel, ray_address, track, progress: see :func:`simdist.commands.sweep_command.sweep_command`.
-        apart: tell what happens on stderr.
+        apart: whether to write progress to stderr instead of stdout.
 
     Raises:
-        InputError: before anything is run.
-        RunError: when nothing can be chosen.
+        InputError: if the settings are invalid. Nothing has run in that case.
+        RunError: if a trial fails, or all trials of a method diverge.
     """
     tuning = checked(TuningSettings, settings)
     if not tuning.over:
-        raise InputError("got nothing to choose; expected --over KEY=V1,V2,..., such as optimizer.lr=0.003,0.01,0.03")
+        raise InputError("got no keys to tune; expected --over KEY=V1,V2,..., such as optimizer.lr=0.003,0.01,0.03")
     if isinstance(found, Sweep) and (found.over or found.fixed or not found.methods):
-        raise InputError("got a sweep that varies keys; expected a scenario, or a sweep of methods alone")
+        raise InputError("got a sweep that varies keys; expected a scenario, or a sweep that defines only methods")
     base, methods = (
         (found.base, found.methods) if isinstance(found, Sweep) else (found, {found.label or found.name: {}})
     )
@@ -60,7 +60,7 @@ def tune_command(
         tuned = carry_out_tuning(
             base, methods, tuning, folder, parallel=parallel, ray_address=ray_address, board=board, publish=publish
         )
-    searches = {one.label: one.search for one in tuned if one.search is not None}
+    searches = {candidate.label: candidate.search for candidate in tuned if candidate.search is not None}
     chosen = {label: search.found.chosen for label, search in searches.items() if search.found is not None}
     rows = []
     for label, search in searches.items():

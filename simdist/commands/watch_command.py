@@ -1,4 +1,4 @@
-"""``simdist watch``: how runs get on, from their folders alone, whoever carries them out."""
+"""``simdist watch``: monitor runs from another process by polling their folders."""
 
 from __future__ import annotations
 
@@ -20,26 +20,26 @@ from simdist.results.live_status import Look, expected, look
 from simdist.runs.sweep.progress import time_left
 from simdist.units import format_size, format_time
 
-#: seconds between two looks
+#: Seconds between polls.
 PAUSE = 1.0
-#: seconds without news from which on that is said
+#: Seconds without an update after which a run is shown as stalled.
 SILENT = 30.0
 _BARS = "▁▂▃▄▅▆▇█"
 
 
 def watch_command(path: Path, *, once: bool = False) -> list[dict[str, Any]]:
-    """Show the runs at or below a folder until all have ended, or Ctrl-C; nothing need be there yet.
+    """Display the runs at or below a folder until all have ended or Ctrl-C is pressed.
 
-    Where standard output is no terminal one look is printed.
+    The folder need not exist yet. If stdout is not a terminal, a single snapshot is printed.
 
     Args:
-        once: look once in any case.
+        once: whether to print a single snapshot even on a terminal.
 
     Returns:
-        what was seen last of each run, as plain data.
+        The last observed state of each run, as plain data.
 
     Raises:
-        InputError: for a file, a damaged folder, or nothing to show once.
+        InputError: if ``path`` is a file, a folder is corrupt, or a single snapshot finds no runs.
     """
     if path.exists() and not path.is_dir():
         raise InputError(f"{path} is a file; expected the folder of a run, a sweep or a study")
@@ -47,7 +47,7 @@ def watch_command(path: Path, *, once: bool = False) -> list[dict[str, Any]]:
     if once or not console.is_terminal:
         runs = look(path)
         if not runs:
-            raise InputError(f"{path} holds no run yet; expected the folder of a run, a sweep or a study")
+            raise InputError(f"{path} contains no runs yet; expected the folder of a run, a sweep or a study")
         console.print(_view(path, runs, console, len(runs)))
         return [asdict(run) for run in runs]
     runs = []
@@ -62,50 +62,52 @@ def watch_command(path: Path, *, once: bool = False) -> list[dict[str, Any]]:
 
 
 def _view(path: Path, runs: Sequence[Look], console: Console, most: int) -> Group | Text:
-    """Draw the runs under way first, then those that ended last, as many as there is room for."""
+    """Render a table of at most ``most`` runs, active ones first, followed by the overall progress."""
     if not runs:
-        return Text(f"No run in {path} yet: waiting for one (Ctrl-C ends)")
-    now, wanted = time.time(), expected(path, runs)
+        return Text(f"Waiting for a run in {path} (Ctrl-C to quit)")
+    now, expected_runs = time.time(), expected(path, runs)
     order = sorted(runs, key=lambda run: run.ended)
-    wide = min(24, console.width - 86)
+    curve_width = min(24, console.width - 86)
     table = Table(box=None, pad_edge=False)
     table.add_column("run", overflow="fold", ratio=1)
-    for title in ("step", "loss", *(["so far"] if wide > 4 else []), "simulated", "sent", ""):
-        table.add_column(title, justify="left" if title in ("so far", "") else "right", no_wrap=True)
+    for title in ("step", "loss", *(["loss curve"] if curve_width > 4 else []), "simulated", "sent", ""):
+        table.add_column(title, justify="left" if title in ("loss curve", "") else "right", no_wrap=True)
     for run in order[:most]:
         loss = f"{run.losses[-1]:.4f}" if run.losses else "–"
-        line = [bars(run.losses, wide)] if wide > 4 else []
+        line = [bars(run.losses, curve_width)] if curve_width > 4 else []
         spent = [format_time(run.simulated_seconds), format_size(run.sent_bytes)] if run.step else ["–", "–"]
         table.add_row(Text(run.name), f"{run.step}/{run.steps}", loss, *line, *spent, _status(run, now))
-    ended, left = sum(run.ended for run in runs), _left(runs, wanted, now)
+    ended, left = sum(run.ended for run in runs), _estimate_time_left(runs, expected_runs, now)
     total = f"{ended} runs have ended"
-    if math.isfinite(wanted):
-        total = f"{ended} of {max(len(runs), wanted):.0f} runs have ended"
+    if math.isfinite(expected_runs):
+        total = f"{ended} of {max(len(runs), expected_runs):.0f} runs have ended"
     hidden = f"; {len(runs) - most} are not shown" if len(runs) > most else ""
     return Group(table, Text(total + (f", about {time_left(left)} left" if left > 0 else "") + hidden))
 
 
 def _status(run: Look, now: float) -> str:
-    if run.ended or run.status == "begins":
+    if run.ended:
         return run.status
+    if run.status == "begins":
+        return "starting"
     silent = now - run.heard
     if silent > max(SILENT, 3 * run.step_seconds):
-        return f"no news for {time_left(silent)}"
+        return f"no update for {time_left(silent)}"
     return f"{time_left(run.seconds_left(now))} left"
 
 
-def _left(runs: Sequence[Look], wanted: float, now: float) -> float:
-    """Return the wall time that all runs will take if they go as those under way; 0: not known."""
-    going = [run for run in runs if run.status == "runs"]
-    if not going or not math.isfinite(wanted):
+def _estimate_time_left(runs: Sequence[Look], expected_runs: float, now: float) -> float:
+    """Estimate the remaining wall time of all runs from the pace of the active ones, or return 0 if unknown."""
+    active = [run for run in runs if run.status == "runs"]
+    if not active or not math.isfinite(expected_runs):
         return 0.0
-    to_come = max(0.0, wanted - len(runs)) + sum(run.status == "begins" for run in runs)
-    whole = sum(run.steps * run.step_seconds for run in going) / len(going)
-    return (sum(run.seconds_left(now) for run in going) + to_come * whole) / len(going)
+    pending = max(0.0, expected_runs - len(runs)) + sum(run.status == "begins" for run in runs)
+    run_seconds = sum(run.steps * run.step_seconds for run in active) / len(active)
+    return (sum(run.seconds_left(now) for run in active) + pending * run_seconds) / len(active)
 
 
 def bars(values: Sequence[float], width: int) -> str:
-    """Draw numbers as a line of bars from the least to the greatest, the last number always.
+    """Render values as a sparkline of at most ``width`` characters that always includes the last value.
 
     >>> bars([4.0, 3.0, 2.5, 2.0], 8)
     '█▅▃▁'

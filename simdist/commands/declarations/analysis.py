@@ -73,14 +73,14 @@ def report(
     paths: Annotated[list[str], typer.Argument(metavar="PATH...", help="Folders or URLs of runs or sweeps.")],
     out: OUT = None,
     changes: SET = None,
-    target: Annotated[float | None, typer.Option("--target", metavar="LOSS", help="Time methods to this loss.")] = None,
+    target: Annotated[float | None, typer.Option("--target", metavar="LOSS", help="Target loss for timing.")] = None,
     group_by: Annotated[
         str | None, typer.Option("--group-by", metavar="KEY,...", help="Scenario keys that define a method.")
     ] = None,
     csv: Annotated[
         Path | None, typer.Option("--csv", metavar="DIR", parser=local_folder, help="Also write all tables as CSV.")
     ] = None,
-    latex: Annotated[bool, typer.Option("--latex", help="Print a table for a paper's column (booktabs).")] = False,
+    latex: Annotated[bool, typer.Option("--latex", help="Print a one-column LaTeX table (booktabs).")] = False,
     table: Annotated[
         str | None,
         typer.Option("--table", metavar="NAME,...", help="Print these tables, or 'all' (also with --latex)."),
@@ -97,7 +97,9 @@ def report(
     from simdist.results.io.staging import all_fetched
 
     if as_json and (latex or table is not None):
-        raise InputError(f"got both {'--latex' if latex else '--table'} and --json, which has all tables; expected one")
+        raise InputError(
+            f"got both {'--latex' if latex else '--table'} and --json; expected only one (--json includes all tables)"
+        )
     with all_fetched(paths, out, print_notice) as (folders, shown):
         return report_command(folders, out, changes or [], shown, target, group_by, csv, latex, table, verbose=verbose)
 
@@ -121,7 +123,8 @@ def compare(
 @answers
 def watch(
     path: Annotated[
-        Path, typer.Argument(metavar="RUN", parser=local_folder, help="A run, a sweep or a study; it may begin later.")
+        Path,
+        typer.Argument(metavar="RUN", parser=local_folder, help="Folder of a run, sweep or study; need not exist yet."),
     ],
     as_json: JSON = False,
 ) -> list[dict[str, Any]]:

@@ -112,9 +112,9 @@ def run(
                 shown=place.shown,
                 hooks=Hooks(track=track or ()),
             )
-            found = _read_result(folder, place.shown(folder))
+            result = _read_result(folder, place.shown(folder))
     typer.echo(f"Run folder: {place.shown(folder)}")
-    return found
+    return result
 
 
 @app.command(epilog=example("simdist resume runs/first"))
@@ -135,8 +135,8 @@ def resume(
     """
     from simdist.files.import_trust import running_from
     from simdist.results.io.staging import fetched
-    from simdist.runs.resume import resume as resume_run
     from simdist.runs.callbacks import Hooks
+    from simdist.runs.resume import resume as resume_run
     from simdist.scenario.loading import parse_set
 
     with fetched(run, print_notice, checkpoints=True) as place, running_from(place.here, trusted=trust):
@@ -149,9 +149,9 @@ def resume(
             shown=place.shown,
             hooks=Hooks(track=track or ()),
         )
-        found = _read_result(place.here, run)
-    typer.echo(f"Run folder: {run}" if resumed else f"Finished before, nothing to do: {run}")
-    return found
+        result = _read_result(place.here, run)
+    typer.echo(f"Run folder: {run}" if resumed else f"Already finished, nothing to do: {run}")
+    return result
 
 
 @app.command(epilog=example("simdist sweep scenario.py --over optimizer.lr=0.01,0.03 --over seed=0,1"))
@@ -188,11 +188,11 @@ def sweep(
 
     with running_from(scenario, [parse_set(overrides), parse_over(over or []), networks, track], trust):
         warn_of_rerun(scenario)
-        wanted = load_sweep(scenario, overrides, over or [])
+        resolved = load_sweep(scenario, overrides, over or [])
         from simdist.commands.sweep_command import sweep_command
 
         return sweep_command(
-            wanted,
+            resolved,
             out,
             parallel=parallel,
             ray_address=ray_address,
@@ -212,7 +212,9 @@ def tune(
     over: OVER = None,
     seeds: Annotated[str, typer.Option("--seeds", metavar="S1,S2,...", help="Seeds to tune on.")] = "100,101",
     trials: Annotated[int, typer.Option("--trials", min=1, metavar="N", help="Maximum trials per method.")] = 24,
-    metric: Annotated[str, typer.Option("--metric", metavar="NAME", help="Or final_train_loss.")] = "final_val_loss",
+    metric: Annotated[
+        str, typer.Option("--metric", metavar="NAME", help="Loss to minimize: final_val_loss or final_train_loss.")
+    ] = "final_val_loss",
     out: OUT = None,
     changes: SET = None,
     engine: ENGINE = None,
@@ -281,11 +283,11 @@ def study(
 
     with running_from(file, [overrides, track], trust):
         warn_of_rerun(file)
-        wanted = override_study(load_study(file, quick=quick), overrides)
-        home = out or home_of(file, quick=quick)
+        resolved = override_study(load_study(file, quick=quick), overrides)
+        folder = out or home_of(file, quick=quick)
         return study_command(
-            wanted,
-            home,
+            resolved,
+            folder,
             parallel=parallel,
             ray_address=ray_address,
             track=track,
