@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 from functools import lru_cache
-from typing import Annotated, ClassVar, Literal, NamedTuple
+from typing import Annotated, ClassVar, Literal
 
 import torch
 import torch.nn.functional as F
@@ -20,6 +20,7 @@ from typing_extensions import Self
 from simdist.compute_types import Checkpointing
 from simdist.program.random import normal
 from simdist.settings import PositiveInt
+from simdist.workloads import decoder_blocks as parts
 from simdist.workloads.activation_memory import footprint_of
 from simdist.workloads.data.corpus import Parts, check_format, check_spec, load_corpus
 from simdist.workloads.data.windows import Windows
@@ -29,6 +30,7 @@ from simdist.workloads.workload import Footprint, ParamSpec, Size, Task, Unit, W
 VOCABULARY = 256
 #: the gated MLP's hidden size is rounded up to a multiple of this
 _HIDDEN_MULTIPLE = 32
+_ROTARY_BASE = 10_000.0
 
 
 @workloads.register("byte_gpt")
@@ -168,8 +170,7 @@ class ByteGPTTask(Task):
             self._tables[x.dtype] = _tables(self.settings, x.dtype, self._device)
         for i in range(self.settings.depth):
             x = _block(self.settings, self._tables[x.dtype], params, f"blocks.{i}.", x)
-        logits = _read_out(params, x).to(self.output_dtype or x.dtype)
-        return F.cross_entropy(logits.flatten(0, 1), tokens[:, 1:].flatten())
+        return parts.cross_entropy(_read_out(params, x), tokens[:, 1:], self.output_dtype)
 
     def footprints(self, dtype: torch.dtype, checkpointing: Checkpointing) -> tuple[Footprint, ...]:
         return _footprints(self.settings, dtype, self.output_dtype or dtype, checkpointing)
@@ -183,13 +184,13 @@ def _footprints(
     meta = torch.device("meta")
     tokens = torch.empty(settings.batch, settings.context, dtype=torch.int64, device=meta)
     x = torch.empty(settings.batch, settings.context, settings.width, dtype=dtype, device=meta, requires_grad=True)
-    tables = _Tables(*(table.to(dtype) for table in _tables(settings, dtype, meta)))
+    tables = _tables(settings, dtype, meta)
     root, block = ({one.name: one.shape for one in specs} for specs in (settings.root_specs(), settings.block_specs(0)))
     outputs = []  # as most training loops hold them until the next step
 
     def judged(params: dict[str, Tensor], x: Tensor) -> Tensor:
         outputs.append(_read_out(params, x))
-        return F.cross_entropy(outputs[-1].to(output_dtype).flatten(0, 1), tokens.flatten())
+        return parts.cross_entropy(outputs[-1], tokens, output_dtype)
 
     def run(params: dict[str, Tensor], x: Tensor) -> Tensor:
         return _block(settings, tables, params, "blocks.0.", x)
@@ -210,28 +211,18 @@ def _scale(spec: ParamSpec, depth: int) -> float:
     return std / math.sqrt(2 * depth) if spec.name.endswith((".out", ".down")) else std
 
 
-class _Tables(NamedTuple):
-    """Constants of position: rotary cos and sin [context, width / heads / 2], causal mask [context, context]."""
-
-    cos: Tensor
-    sin: Tensor
-    mask: Tensor
-
-
-def _tables(settings: ByteGPT, dtype: torch.dtype, device: torch.device) -> _Tables:
-    """Rotation angles as in Su et al., arXiv:2104.09864."""
-    half = settings.width // settings.heads // 2
-    frequencies = 10_000.0 ** (-torch.arange(half, dtype=torch.float64) / half)
-    angles = torch.outer(torch.arange(settings.context, dtype=torch.float64), frequencies)
-    mask = torch.full((settings.context, settings.context), -math.inf, dtype=torch.float64).triu(1)
-    return _Tables(angles.cos().to(device, dtype), angles.sin().to(device, dtype), mask.to(device, dtype))
+def _tables(settings: ByteGPT, dtype: torch.dtype, device: torch.device) -> parts.Tables:
+    """Return the rotary tables and an additive causal mask (-inf above the diagonal)."""
+    # Computed on the CPU, so that every device gets the same bits.
+    cos, sin, future = parts.tables(
+        settings.context, settings.width // settings.heads, _ROTARY_BASE, torch.float64, torch.device("cpu")
+    )
+    mask = torch.zeros(future.shape, dtype=torch.float64).masked_fill(future, -math.inf)
+    return parts.Tables(*(table.to(device, dtype) for table in (cos, sin, mask)))
 
 
-def _rotate(x: Tensor, tables: _Tables) -> Tensor:
-    a, b = x.chunk(2, dim=-1)
-    return torch.cat((a * tables.cos - b * tables.sin, a * tables.sin + b * tables.cos), dim=-1)
-
-
+# The norm and the attention of decoder_blocks round differently or save other tensors for the backward pass. Using them
+# here would change this workload's losses and memory estimates.
 def _norm(x: Tensor, gain: Tensor) -> Tensor:
     return x * (x.square().mean(-1, keepdim=True) + 1e-6).rsqrt() * gain
 
@@ -246,16 +237,16 @@ def _attend(q: Tensor, k: Tensor, v: Tensor, mask: Tensor) -> Tensor:
     return (scores + mask).softmax(-1) @ v
 
 
-def _block(settings: ByteGPT, tables: _Tables, params: dict[str, Tensor], prefix: str, x: Tensor) -> Tensor:
+def _block(settings: ByteGPT, tables: parts.Tables, params: dict[str, Tensor], prefix: str, x: Tensor) -> Tensor:
     """Run one block on the residual stream ``x`` [batch, context, width]."""
-    p = {name.removeprefix(prefix): value for name, value in params.items() if name.startswith(prefix)}
+    p = parts.select_params(params, prefix)
 
     h = _norm(x, p["norm1"])
     # [batch, context, width] -> [batch, heads, context, width / heads]
     q, k, v = (
         (h @ p[f"attn.{name}"].mT).view(*x.shape[:2], settings.heads, -1).transpose(1, 2) for name in ("q", "k", "v")
     )
-    y = _attend(_rotate(q, tables), _rotate(k, tables), v, tables.mask)
+    y = _attend(parts.rotated(q, tables), parts.rotated(k, tables), v, tables.mask)
     x = x + y.transpose(1, 2).flatten(2) @ p["attn.out"].mT
 
     h = _norm(x, p["norm2"])
@@ -280,7 +271,7 @@ def _units(settings: ByteGPT) -> tuple[Unit, ...]:
         return cost_of(function, {spec.name: spec.shape for spec in specs}, x, before).times(settings.batch)
 
     def judged(params: dict[str, Tensor], x: Tensor) -> Tensor:
-        return F.cross_entropy(_read_out(params, x).flatten(0, 1), target)
+        return parts.cross_entropy(_read_out(params, x), target)
 
     root = settings.root_specs()
     # all blocks are alike, so one is counted

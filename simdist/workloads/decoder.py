@@ -220,10 +220,8 @@ class DecoderTask(Task):
         tables = self._tables[x.dtype]
         run = _block(settings, tables, parts.written_out(tables.mask))
         for i in range(settings.depth):
-            prefix = f"blocks.{i}."
-            own = {name.removeprefix(prefix): value for name, value in params.items() if name.startswith(prefix)}
-            x = run(own, x)
-        return _judged(_read_out(settings, params, x), tokens[:, 1:], self.output_dtype)
+            x = run(parts.select_params(params, f"blocks.{i}."), x)
+        return parts.cross_entropy(_read_out(settings, params, x), tokens[:, 1:], self.output_dtype)
 
     def footprints(self, dtype: torch.dtype, checkpointing: Checkpointing) -> tuple[Footprint, ...]:
         settings = self.settings
@@ -240,7 +238,7 @@ class DecoderTask(Task):
 
         def judged(params: dict[str, Tensor], x: Tensor) -> Tensor:
             outputs.append(_read_out(settings, params, x))
-            return _judged(outputs[-1], tokens, self.output_dtype)
+            return parts.cross_entropy(outputs[-1], tokens, self.output_dtype)
 
         first = footprint_of(lambda params, tokens: _embedded(settings, params, tokens), root, tokens, dtype, constants)
         each = footprint_of(_block(settings, tables, attend), block, x, dtype, constants, checkpointing)
@@ -271,11 +269,6 @@ def _read_out(settings: Decoder, params: dict[str, Tensor], x: Tensor) -> Tensor
     return parts.normed(x, params, "norm") @ params["embed.weight" if settings.tied else "head.weight"].mT
 
 
-def _judged(logits: Tensor, targets: Tensor, dtype: torch.dtype | None) -> Tensor:
-    """Return the mean cross entropy of ``targets`` [batch, context], in ``dtype`` or that of ``logits``."""
-    return F.cross_entropy(logits.to(dtype or logits.dtype).flatten(0, 1), targets.flatten())
-
-
 def _units(settings: Decoder) -> tuple[Unit, ...]:
     """The root unit and one unit per block, all of which are alike: one is counted, on one sequence."""
     x = torch.empty(1, settings.context, settings.width, device=META, requires_grad=True)
@@ -291,5 +284,5 @@ def _units(settings: Decoder) -> tuple[Unit, ...]:
     root = settings.root_specs()
     block = counted(_block(settings, tables, attend), settings.block_specs(""))
     blocks = (block.unit(f"blocks.{i}", settings.block_specs(f"blocks.{i}.")) for i in range(settings.depth))
-    judged = counted(lambda params, x: _judged(_read_out(settings, params, x), targets, None), root)
+    judged = counted(lambda params, x: parts.cross_entropy(_read_out(settings, params, x), targets), root)
     return (judged.unit("root", root), *blocks)

@@ -23,7 +23,13 @@ EPS = 1e-5
 
 
 class Tables(NamedTuple):
-    """Constants of position: rotary cos and sin [context, size / 2], causal mask [context, context], true above."""
+    """Position-dependent constants of attention.
+
+    Attributes:
+        cos: cosines of the rotary angles, [context, size / 2].
+        sin: sines of the rotary angles, [context, size / 2].
+        mask: causal mask, [context, context]. :func:`tables` makes it boolean, true above the diagonal.
+    """
 
     cos: Tensor
     sin: Tensor
@@ -81,6 +87,16 @@ def fused(q: Tensor, k: Tensor, v: Tensor) -> Tensor:
     out = torch.ops.aten._scaled_dot_product_flash_attention(q.flatten(-3, -2), k, v)[0]
     attended: Tensor = out.unflatten(-2, q.shape[-3:-1])
     return attended
+
+
+def select_params(params: Params, prefix: str) -> Params:
+    """Return the parameters whose names start with ``prefix``, keyed by the rest of the name."""
+    return {name.removeprefix(prefix): value for name, value in params.items() if name.startswith(prefix)}
+
+
+def cross_entropy(logits: Tensor, targets: Tensor, dtype: torch.dtype | None = None) -> Tensor:
+    """Return the mean cross entropy for ``targets`` [batch, context], in ``dtype`` (default: that of ``logits``)."""
+    return F.cross_entropy(logits.to(dtype or logits.dtype).flatten(0, 1), targets.flatten())
 
 
 def block(params: Params, x: Tensor, heads: int, kv: int, at: Tables | None, attend: Attention) -> Tensor:
