@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from functools import cached_property, partial
 from typing import Annotated, Any
 
@@ -26,6 +26,7 @@ from simdist.workloads.module_adapter.activation_memory import module_footprints
 from simdist.workloads.module_adapter.checks import brought, check_built
 from simdist.workloads.module_adapter.forward_call import Calling
 from simdist.workloads.module_adapter.fsdp_units import measured_units
+from simdist.workloads.module_adapter.grouped_mm import grouped_mm_in_any_dtype
 from simdist.workloads.module_adapter.hidden_state import State
 from simdist.workloads.module_adapter.layout import Held, RoleSetting, param_specs, unit_names
 from simdist.workloads.module_adapter.param_roles import all_differentiated, used_as
@@ -157,9 +158,9 @@ class ModuleTask(Task):
         self._data, self._judged, self._module, self._seed = data, judged, module, seed
         self._held = Held(module, settings.split)
         self._calling = Calling(module, settings.model, settings.loss, settings.target)
-        device = next(module.parameters()).device
-        if device.type != "meta":  # where the user's own objects would lose their numbers
-            State(*self.remembering).bring_others(module, self._dtype, device)
+        self._device = next(module.parameters()).device
+        if self._device.type != "meta":  # where the user's own objects would lose their numbers
+            State(*self.remembering).bring_others(module, self._dtype, self._device)
         self._modes = trained_in(module)
         self._training = True
         self._values = ModuleValues(module, self._held)
@@ -186,7 +187,7 @@ class ModuleTask(Task):
         self._changing = {name: begun[name] for name in trial.changing}
         losses = [partial(loss, slot) for slot in range(PROBES)]
         # what the backward pass draws by itself
-        with keyed(f"{seed}/units"):
+        with keyed(f"{seed}/units"), grouped_mm_in_any_dtype(self._device):
             measured = measured_units(module, losses, self._held.own, specs, unit_names(module, settings.units))
         self.units, self.stretches = measured.units, measured.stretches
         self.notes = (*data.notes, *(judged.notes if judged else ()), *measured.notes)
@@ -226,8 +227,11 @@ class ModuleTask(Task):
     def batch(self, slot: int, step: int) -> Any:
         return self._data.batch(slot, step)
 
-    def around(self, draw: Draw, *, watched: bool = False) -> AbstractContextManager[Drawing]:
-        return keyed(f"{self._seed}/module/{draw.step}/{draw.slot}", watched=watched)
+    @contextmanager
+    def around(self, draw: Draw, *, watched: bool = False) -> Iterator[Drawing]:
+        key = f"{self._seed}/module/{draw.step}/{draw.slot}"
+        with keyed(key, watched=watched) as drawing, grouped_mm_in_any_dtype(self._device):
+            yield drawing
 
     def loss(self, params: dict[str, Tensor], batch: Any) -> Tensor:
         """Return the training loss of a batch; random numbers are drawn as the caller has keyed them."""
@@ -294,7 +298,8 @@ class ModuleTask(Task):
             # the module may change it in place, or ask for its gradient
             return x.to(dtype) if cast else x.clone()
 
-        return self._calling.loss(self._called, tree_map(given, data))
+        with grouped_mm_in_any_dtype(self._device):
+            return self._calling.loss(self._called, tree_map(given, data))
 
     def _called(self, *args: Any, **kwargs: Any) -> Any:
         return self._output(self._module(*args, **kwargs))

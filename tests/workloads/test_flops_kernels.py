@@ -13,7 +13,7 @@ from simdist.workloads.flops import FlopCounter
 from simdist.workloads.flops.attention import AGAIN
 from simdist.workloads.flops.counter import FORMULAS
 from simdist.workloads.flops.operation import Operation
-from simdist.workloads.module_adapter.grouped_mm import allow_all_formats
+from simdist.workloads.module_adapter.grouped_mm import grouped_mm_in_any_dtype
 from tests.workloads.counting import Counted, counted, on, x
 
 ATEN = torch.ops.aten
@@ -163,15 +163,27 @@ def test_grouped_products_cost_what_their_rows_do(left: tuple[int, ...], right: 
     assert counted(lambda: ATEN._grouped_mm(a, b, ends)).forward == 2 * flops
 
 
+@grouped_mm_in_any_dtype(torch.device("meta"))
 def test_grouped_products_run_on_shapes_in_every_format() -> None:
     """Torch lets bfloat16 pass only; a plan of a mixture of experts in float32 needs the others."""
-    allow_all_formats()
     ends = torch.tensor([8, 16, 24], dtype=torch.int32, device="meta")
     for dtype in (torch.float32, torch.bfloat16):
         a, b = (torch.zeros(size, dtype=dtype, device="meta", requires_grad=True) for size in ((24, 16), (3, 16, 8)))
         out = ATEN._grouped_mm(a, b, ends)
         assert (out.shape, out.dtype) == ((24, 8), dtype)
         assert counted(lambda a=a, b=b: ATEN._grouped_mm(a, b, ends)) == Counted(2 * 24 * 16 * 8, 2 * 2 * 24 * 16 * 8)
+
+
+def test_grouped_mm_meta_kernel_is_restored() -> None:
+    meta = torch.device("meta")
+    a, b = torch.empty(3, 8, 16, device=meta), torch.empty(3, 16, 8, device=meta)
+    with grouped_mm_in_any_dtype(meta):
+        with grouped_mm_in_any_dtype(meta):
+            ATEN._grouped_mm(a, b)
+        ATEN._grouped_mm(a, b)
+    with pytest.raises(RuntimeError, match="BF16"):
+        ATEN._grouped_mm(a, b)
+    assert ATEN._grouped_mm(a.bfloat16(), b.bfloat16()).shape == (3, 8, 8)
 
 
 @pytest.mark.parametrize(

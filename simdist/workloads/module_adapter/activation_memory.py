@@ -15,6 +15,7 @@ from simdist.program.forward_segment import Stretch
 from simdist.workloads.activation_memory import Live, checkpointed, on_gpu
 from simdist.workloads.flops import as_written, storage_of, tensors_in
 from simdist.workloads.module_adapter.execution_order import places
+from simdist.workloads.module_adapter.grouped_mm import grouped_mm_in_any_dtype
 from simdist.workloads.module_adapter.unit_tracker import ROOT, Owners
 from simdist.workloads.workload import Footprint
 
@@ -34,11 +35,17 @@ def module_footprints(
         run: returns the loss of one worker's batch on the meta device.
         dtype: of its parameters.
     """
-    if next(module.parameters()).device.type != "meta":
+    device = next(module.parameters()).device
+    if device.type != "meta":
         return None
     units = sorted({one.unit for one in stretches} - {ROOT})
     try:
-        with _in_format(module, dtype), _checkpointed(module, units, checkpointing), as_written():
+        with (
+            _in_format(module, dtype),
+            _checkpointed(module, units, checkpointing),
+            as_written(),
+            grouped_mm_in_any_dtype(device),
+        ):
             first, *others = _followed(module, units, stretches, on_gpu(run))
     except Exception:  # whatever a user's module raises where it looks at values
         return None

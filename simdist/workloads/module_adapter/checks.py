@@ -12,7 +12,6 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
 from simdist.errors import InputError
-from simdist.workloads.module_adapter.grouped_mm import allow_all_formats
 
 
 def check_built(module: Any, path: str, dtype: torch.dtype) -> None:
@@ -78,8 +77,6 @@ def brought(module: nn.Module, dtype: torch.dtype, device: torch.device) -> nn.M
     What several layers share (a tied head) stays shared.
     """
     own = next(module.parameters()).dtype
-    if device.type == "meta":
-        allow_all_formats()
 
     def moved(x: Tensor) -> Tensor:
         return x.to(device, dtype) if x.dtype == own else x.to(device)

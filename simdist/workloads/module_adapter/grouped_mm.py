@@ -1,34 +1,40 @@
-"""Products of groups of rows, as mixtures of experts have them, on shapes alone.
+"""Grouped matmuls (mixture-of-experts layers) on the meta device.
 
-Torch computes them in every format (``F.grouped_mm``), but on the meta device it lets only bfloat16 pass.
+PyTorch computes ``F.grouped_mm`` in any dtype, but its meta kernel accepts only bfloat16.
 """
 
 from __future__ import annotations
 
-from functools import cache
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 import torch
 from torch import Tensor, _meta_registrations
 
 
-@cache
-def allow_all_formats() -> torch.library.Library | None:
-    """Let the meta device have them in any format from now on; None: this torch has no such products."""
-    shapes_of = getattr(_meta_registrations, "meta_grouped_mm", None)
-    if shapes_of is None:
-        return None
+@contextmanager
+def grouped_mm_in_any_dtype(device: torch.device) -> Iterator[None]:
+    """Replace the meta kernel of ``_grouped_mm`` by one that accepts any dtype, and restore it on exit.
 
-    def product(
+    The context must cover the backward pass too, and may be nested. It does nothing unless ``device`` is the meta
+    device and this PyTorch version has the operator.
+    """
+    meta_kernel = getattr(_meta_registrations, "meta_grouped_mm", None)
+    if device.type != "meta" or meta_kernel is None:
+        yield
+        return
+
+    def grouped_mm(
         a: Tensor,
         b: Tensor,
         offs: Tensor | None = None,
         bias: Tensor | None = None,
         out_dtype: torch.dtype | None = None,
     ) -> Tensor:
-        found: Tensor = shapes_of(a.bfloat16(), b.bfloat16(), offs, bias)
-        return found.to(out_dtype or a.dtype)
+        out: Tensor = meta_kernel(a.bfloat16(), b.bfloat16(), offs, bias)
+        return out.to(out_dtype or a.dtype)
 
-    # it holds as long as the library is there: the cache keeps it
-    library = torch.library.Library("aten", "IMPL", "Meta")
-    library.impl("_grouped_mm", product, allow_override=True)
-    return library
+    # A kernel runs below all dispatch modes, so the FLOP and memory counters do not see the casts.
+    with torch.library._scoped_library("aten", "IMPL", "Meta") as library:
+        library.impl("_grouped_mm", grouped_mm, allow_override=True)
+        yield

@@ -20,6 +20,7 @@ from simdist.workloads.flops import as_written
 from simdist.workloads.module_adapter.activation_memory import module_footprints
 from simdist.workloads.module_adapter.checks import brought, check_built
 from simdist.workloads.module_adapter.fsdp_units import measured_units
+from simdist.workloads.module_adapter.grouped_mm import grouped_mm_in_any_dtype
 from simdist.workloads.module_adapter.layout import Held, RoleSetting, param_specs, unit_names
 from simdist.workloads.module_adapter.param_roles import all_differentiated, used_as
 from simdist.workloads.module_adapter.throughput_unit import counted
@@ -57,7 +58,8 @@ class ModuleShapes(Workload):
             check_built(module, self.model, dtype)
             given = self._example(module)
         inputs = tuple(_on_meta(x, dtype) for x in (given if isinstance(given, tuple | list) else (given,)))
-        return ModuleShapesTask(self, brought(module, dtype, device), inputs)
+        with grouped_mm_in_any_dtype(device):
+            return ModuleShapesTask(self, brought(module, dtype, device), inputs)
 
     def _example(self, module: nn.Module) -> Any:
         if self.inputs is not None:
