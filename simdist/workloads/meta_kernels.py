@@ -6,41 +6,42 @@ single precision, and all scores. On a GPU one kernel does each, and keeps its i
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from types import FunctionType
 from typing import Any
-from unittest.mock import patch
 
 import torch
 import torch.nn.functional as F
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
-from typing_extensions import Self
 
 
 class FusedKernels(TorchFunctionMode):
     """Lets functions that run inside keep what GPU kernels keep; for tensors on the meta device."""
 
-    def __enter__(self) -> Self:
-        # torch's own functions call each other where the mode does not see it (multi_head_attention_forward)
-        self._patched = patch.multiple(F, rms_norm=_norm, scaled_dot_product_attention=_attend)
-        self._patched.start()
-        super().__enter__()  # type: ignore[no-untyped-call]  # torch leaves it without types
-        return self
-
-    def __exit__(self, *error: Any) -> None:
-        super().__exit__(*error)  # type: ignore[no-untyped-call]  # torch leaves it without types
-        self._patched.stop()
-
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
-        if func in (_RMS_NORM, torch.rms_norm):
+        if func in (F.rms_norm, torch.rms_norm):
             return _norm(*args, **kwargs)
-        if func is _ATTENTION:
+        if func is F.scaled_dot_product_attention:
             return _attend(*args, **kwargs)
+        if func is F.multi_head_attention_forward:
+            return _with_fused_attention(func)(*args, **kwargs)
         return func(*args, **kwargs)
 
 
-#: as they are outside of :class:`FusedKernels`
-_RMS_NORM, _ATTENTION = F.rms_norm, F.scaled_dot_product_attention
+def _with_fused_attention(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Return a copy of a ``torch.nn.functional`` function that calls :func:`_attend` for attention.
+
+    PyTorch disables a mode while the mode handles a call, so the mode cannot intercept the inner call itself.
+    ``torch.overrides.redispatch_function`` would allow that, but older supported PyTorch versions lack it.
+    """
+    namespace = {**function.__globals__, "scaled_dot_product_attention": _attend}
+    copy = FunctionType(function.__code__, namespace, function.__name__, function.__defaults__, function.__closure__)
+    copy.__kwdefaults__ = function.__kwdefaults__
+    # The function passes itself, looked up by its global name, to any enclosing mode.
+    namespace[function.__name__] = copy
+    return copy
 
 
 def _norm(input: Tensor, normalized_shape: Any, weight: Tensor | None = None, eps: float | None = None) -> Tensor:
