@@ -7,9 +7,10 @@ for it; otherwise engines would disagree, and sharded training would not be the 
 from __future__ import annotations
 
 import re
-from contextlib import nullcontext, suppress
+from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 import torch
 from torch import Tensor, nn
@@ -22,15 +23,28 @@ from simdist.workloads.module_adapter.hidden_state import State
 from simdist.workloads.module_adapter.layout import Held, matched
 from simdist.workloads.module_adapter.param_swap import ModuleValues, extends, same
 from simdist.workloads.module_adapter.settings import ModuleSettings
-from simdist.workloads.rng import generator_state
-
-if TYPE_CHECKING:
-    from simdist.workloads.module import ModuleTask
+from simdist.workloads.rng import Drawing, generator_state
 
 #: places in lists of layers
 _NUMBERED = re.compile(r"\.\d+(?=\.)")
 #: batches that are looked at to find what is never reached, or changes
 PROBES = 4
+
+
+class ProbedTask(Protocol):
+    """The part of :class:`simdist.workloads.module.ModuleTask` that the probe uses."""
+
+    joins: bool
+    validation: Sequence[Any]
+
+    @property
+    def module(self) -> nn.Module: ...
+    @property
+    def remembering(self) -> tuple[object, ...]: ...
+    def batch(self, slot: int, step: int) -> Any: ...
+    def around(self, draw: Draw, *, watched: bool = False) -> AbstractContextManager[Drawing]: ...
+    def run(self, params: dict[str, Tensor], buffers: Mapping[str, Tensor], micro: MicroBatch) -> Tensor: ...
+    def judge(self, params: dict[str, Tensor], buffers: dict[str, Tensor], batch: Any) -> Tensor: ...
 
 
 @dataclass(frozen=True)
@@ -53,7 +67,7 @@ class Trial:
     generators: dict[str, tuple[Any, int]]
 
 
-def tried(task: ModuleTask, values: ModuleValues, start: dict[str, Tensor], settings: ModuleSettings) -> Trial:
+def tried(task: ProbedTask, values: ModuleValues, start: dict[str, Tensor], settings: ModuleSettings) -> Trial:
     """Run the loss on a few batches, forward and backward, and one in eval mode.
 
     Args:
@@ -164,7 +178,7 @@ def _unreached(missed: set[str], start: dict[str, Tensor], held: Held, settings:
 
 
 def _check_repeats(
-    task: ModuleTask, params: dict[str, Tensor], buffers: dict[str, Tensor], micro: MicroBatch, before: Tensor
+    task: ProbedTask, params: dict[str, Tensor], buffers: dict[str, Tensor], micro: MicroBatch, before: Tensor
 ) -> dict[str, tuple[Any, int]]:
     """Look at the first batch again, twice: nothing but what is handed in may have changed.
 
@@ -210,7 +224,7 @@ def _check_repeats(
     return {where: (x, generator_state(x)) for where, x in second.generators.items()}
 
 
-def _try_eval(task: ModuleTask, params: dict[str, Tensor], buffers: dict[str, Tensor], blamed: _Blamed) -> None:
+def _try_eval(task: ProbedTask, params: dict[str, Tensor], buffers: dict[str, Tensor], blamed: _Blamed) -> None:
     """Judge one batch, as the first validation may come days later."""
     for batch in task.validation[:1]:
         if not any(x.is_meta for x in params.values()):
