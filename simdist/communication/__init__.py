@@ -1,1 +1,4 @@
-"""Values and bytes, no seconds: what collectives deliver, what is encoded, who sends how much, and the ledger."""
+"""Byte accounting for communication: collective algorithms, operation descriptors and the ledger.
+
+This package counts bytes only; :mod:`simdist.timing` converts them to simulated time.
+"""

@@ -1,7 +1,7 @@
-"""Requests without their tensors: what the ledger books and what the clock prices.
+"""Tensor-free descriptors of compute and communication requests, used for byte accounting and timing.
 
-A lock-step step is recorded as ``StepOps``, a tuple of waves of these descriptors, the same for every worker.
-Pricing it needs no tensor, so a recorded run can be re-timed under any network.
+A wave is a set of requests that a worker issues together. A lockstep step is recorded as ``StepOps``, a tuple of waves
+that is identical on all workers. Timing needs no tensors, so a recorded run can be retimed on any network.
 """
 
 from __future__ import annotations
@@ -14,20 +14,20 @@ from simdist.compute_types import Gradient
 
 @dataclass(frozen=True)
 class ComputeOp:
-    """Busy time of one worker.
+    """A computation on one worker.
 
     Attributes:
         flops: floating-point operations.
-        memory_bytes: what has to be read from and written to the device's memory for them.
+        memory_bytes: bytes read from and written to device memory.
         purpose: ``forward``, ``backward``, ``grad_reduce`` (compression), ``optimizer``, ...; ``encode`` or ``decode``
-            for what a collective or message says of itself.
-        tensor: the FSDP unit or parameter that it is for.
-        what: the operation, for people; of ``encode`` and ``decode`` the codec.
-        work: its kind, which decides the rate that a device reaches (:mod:`simdist.compute_types`).
-        format: number format of matrix products, such as ``bfloat16``; "": the fastest of the device.
-        kernels: how many are launched.
-        method: name of the run's optimizer, of whose update it is a part; "": of none.
-        numbers: how many are encoded, decoded or compressed; 0: it is something else that is computed.
+            for the codec work of a collective or message.
+        tensor: name of the FSDP unit or parameter.
+        what: human-readable name of the operation; the codec name for ``encode`` and ``decode``.
+        work: category that determines the device's throughput (:mod:`simdist.compute_types`).
+        format: matmul dtype, such as ``bfloat16``; empty for the device's fastest dtype.
+        kernels: number of kernel launches.
+        method: name of the run's optimizer if the operation is part of its update; otherwise empty.
+        numbers: number of elements encoded, decoded or compressed; 0 for other computations.
     """
 
     flops: float
@@ -44,23 +44,24 @@ class ComputeOp:
 
 @dataclass(frozen=True)
 class CollectiveOp:
-    """One collective on every group of an axis.
+    """A collective that runs on every process group of a mesh axis.
 
     Attributes:
         op: ``all_reduce``, ``all_gather``, ``reduce_scatter``, ``all_to_all`` or ``broadcast``.
         axis: ``replicas``, ``shards`` or ``workers``.
         purpose: ``param_gather``, ``grad_reduce``, ``optimizer``, ``outer_sync``, ...
-        tensor: what travels, for people.
+        tensor: human-readable name of the data.
         codec: name of the codec that encoded the payload.
-        payload_bytes: the full message S of card 0 in encoded bytes: the whole gathered tensor of an all-gather, the
-            whole unreduced buffer of a reduction or broadcast, the local buffer of an all-to-all.
-        root: the member that a broadcast starts from.
-        encode: what a member computes before, to make its payload; None: nothing.
-        decode: what a member computes after, to have its result.
-        gradients: those of the unit ``tensor`` that the payload consists of, each in proportion to its numbers, where
-            they may travel apart from each other as soon as they are complete; else none.
-        number_bytes: of each of their numbers before it is encoded.
-        then: the second collective of a sum that takes two, in a transcript; steps have it in a wave of its own.
+        payload_bytes: encoded size S of the full buffer: the gathered output of an all-gather, the input of a reduction
+            or broadcast, or the local buffer of an all-to-all.
+        root: source rank of a broadcast.
+        encode: per-rank computation that produces the payload, if any.
+        decode: per-rank computation that recovers the result, if any.
+        gradients: the gradients of unit ``tensor`` that make up the payload, in proportion to their element counts.
+            Empty unless each can be sent separately as soon as it is ready.
+        number_bytes: bytes per element of those gradients before encoding.
+        then: the second collective of a two-stage reduction. Set only in event logs; lockstep steps put it in a
+            separate wave.
     """
 
     op: str
@@ -79,16 +80,16 @@ class CollectiveOp:
 
 @dataclass(frozen=True)
 class SleepOp:
-    """Idle simulated seconds."""
+    """An idle period, in simulated seconds."""
 
     seconds: float
 
 
 @dataclass(frozen=True)
 class SendOp:
-    """A point-to-point message; ``wait``: the sender resumes when it has arrived.
+    """A point-to-point send. If ``wait`` is true, the sender blocks until the message arrives.
 
-    ``encode`` and ``decode`` are computed by sender and receiver (see :class:`CollectiveOp`).
+    ``encode`` runs on the sender and ``decode`` on the receiver (see :class:`CollectiveOp`).
     """
 
     to: int
@@ -104,13 +105,13 @@ class SendOp:
 
 @dataclass(frozen=True)
 class ReceiveOp:
-    """Waiting for a message; None matches anything."""
+    """A blocking point-to-point receive. A ``source`` or ``tag`` of None matches any value."""
 
     source: int | None
     tag: str | None
 
     def takes(self, source: int, tag: str) -> bool:
-        """Whether a message of this sender and tag is one that it waits for."""
+        """Return whether a message with the given sender and tag matches this receive."""
         return self.source in (None, source) and self.tag in (None, tag)
 
 
@@ -119,6 +120,6 @@ StepOps: TypeAlias = "tuple[WaveOps, ...]"
 
 
 def phases_of(wave: WaveOps) -> StepOps:
-    """Return a wave, and after it one of the second collectives that its sums take, if there are any."""
+    """Return a wave of requests, followed by a wave of its second-stage collectives (``then``) if it has any."""
     second = tuple(op.then for op in wave if isinstance(op, CollectiveOp) and op.then is not None)
     return (wave, second) if second else (wave,)

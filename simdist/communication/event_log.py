@@ -1,4 +1,4 @@
-"""What workers that talk at different times asked for and reported, turn by turn: all that bytes and seconds need."""
+"""The per-worker log of requests and metrics in an asynchronous run, sufficient to recompute bytes and time."""
 
 from __future__ import annotations
 
@@ -8,36 +8,43 @@ from typing import Any, NamedTuple, TypeAlias
 
 from simdist.communication.descriptors import WaveOps
 
-#: a step that has ended, and the numbers that it reported
+#: A completed step and its metrics.
 Reported: TypeAlias = "tuple[int, dict[str, Any]]"
 
 
 class Turn(NamedTuple):
-    """What a worker did when it could go on: it ended steps, and asked for a wave; ``ops`` None: its program ended."""
+    """The output of a worker between being resumed and blocking again.
+
+    Attributes:
+        reports: the steps that it completed, with their metrics.
+        ops: the wave of requests that it issued, or None if its program finished.
+    """
 
     reports: Sequence[Reported]
     ops: WaveOps | None
 
 
 class Transcript:
-    """The turns of every worker, in its own order; equal waves are stored once.
+    """An ordered log of each worker's requests and completed steps in an asynchronous run.
+
+    Requests issued together form a wave, and identical waves are stored once.
 
     Attributes:
-        waves: the distinct ones.
-        asked: per worker, the numbers of the waves that it asked for.
-        reports: per worker, which steps had ended by which turn.
-        ended: whose programs have.
+        waves: the distinct waves.
+        asked: for each worker, the indices of the waves that it issued.
+        reports: for each worker, the completed steps keyed by turn index.
+        ended: the workers whose programs have finished.
     """
 
     def __init__(self, workers: int) -> None:
         self.waves: list[WaveOps] = []
-        self._numbers: dict[WaveOps, int] = {}
+        self._indices: dict[WaveOps, int] = {}
         self.asked = [array("q") for _ in range(workers)]
         self.reports: list[dict[int, list[Reported]]] = [{} for _ in range(workers)]
         self.ended: set[int] = set()
 
     def add(self, worker: int, turn: Turn) -> None:
-        """Write down a worker's next turn."""
+        """Append a turn to a worker's log."""
         if turn.reports:
             self.reports[worker][len(self.asked[worker])] = list(turn.reports)
         if turn.ops is None:
@@ -46,16 +53,16 @@ class Transcript:
         self.asked[worker].append(self.number(turn.ops))
 
     def number(self, ops: WaveOps) -> int:
-        """Return the number of a wave, a new one where it has none."""
-        found = self._numbers.setdefault(ops, len(self.waves))
-        if found == len(self.waves):
+        """Return the index of a wave in ``waves``, appending the wave if it is new."""
+        index = self._indices.setdefault(ops, len(self.waves))
+        if index == len(self.waves):
             self.waves.append(ops)
-        return found
+        return index
 
     def turn(self, worker: int, number: int) -> Turn | None:
-        """Return a worker's turn by its number, from 0; None: it has not been written down."""
-        asked = self.asked[worker]
-        if number == len(asked) and worker not in self.ended:
+        """Return a worker's turn at a zero-based index, or None if it has not been recorded yet."""
+        issued = self.asked[worker]
+        if number == len(issued) and worker not in self.ended:
             return None
-        ops = self.waves[asked[number]] if number < len(asked) else None
+        ops = self.waves[issued[number]] if number < len(issued) else None
         return Turn(self.reports[worker].get(number, ()), ops)

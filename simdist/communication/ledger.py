@@ -1,4 +1,4 @@
-"""The ledger: a row per collective or message, from the payload that was really encoded, and its hash."""
+"""The communication ledger: one row per collective or message, with byte counts from the encoded payloads."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from simdist.communication.algorithms import Plan
 from simdist.communication.descriptors import CollectiveOp, SendOp, StepOps
 from simdist.program import MeshShape
 
-#: columns of ``ledger.parquet``; ``sent_bytes_total`` is the sum over all members of all groups
+#: Columns of ``ledger.parquet``. ``sent_bytes_total`` is summed over all ranks of all groups.
 COLUMNS = (
     "step",
     "op",
@@ -33,16 +33,16 @@ COLUMNS = (
 
 @dataclass(frozen=True)
 class Entry:
-    """One ledger row without its step and times.
+    """A ledger row without its step and timestamps.
 
     Attributes:
-        payload_bytes: the full message S (see :class:`simdist.communication.descriptors.CollectiveOp`).
-        sent_bytes_per_worker: mean over the members of a group, what one worker puts on its link; whole unless the
-            payload does not divide into equal chunks.
-        sent_bytes_total: exact sum over all members of all groups.
-        workers: sender and receiver of a message, or the members of a single group; empty for all groups of the axis.
+        payload_bytes: size of the full buffer (see :class:`simdist.communication.descriptors.CollectiveOp`).
+        sent_bytes_per_worker: mean bytes sent per rank; may be fractional if the chunks are unequal.
+        sent_bytes_total: exact sum over all ranks of all groups.
+        workers: the sender and receiver of a message, or the workers of a single group; empty for all groups of the
+            axis.
         plans: the collective algorithm of each group.
-        root: the member that a broadcast starts from.
+        root: source rank of a broadcast.
     """
 
     op: str
@@ -56,32 +56,25 @@ class Entry:
     sent_bytes_total: int
     codec: str
     plan: str
-    # needed to route the bytes; neither stored nor hashed
+    # The remaining fields are needed only for routing and are neither stored nor hashed.
     workers: tuple[int, ...] = field(default=(), compare=False, repr=False)
     plans: Sequence[Plan] = field(default=(), compare=False, repr=False)
     root: int = field(default=0, compare=False, repr=False)
 
     @property
     def routing_key(self) -> tuple[object, ...]:
-        """Equal for live entries that send the same messages. Plans compare by identity, as hashing them is slow."""
+        """A key shared by entries that send the same messages, valid while those entries are alive.
+
+        Algorithms are compared by identity because hashing them is slow.
+        """
         return (self.op, self.axis, self.payload_bytes, self.root, self.workers, *map(id, self.plans))
 
 
-def one_plan(mesh: MeshShape, plan: Plan) -> Callable[[StepOps], Sequence[Sequence[Plan]]]:
-    """Return the choice of a single plan for all collectives of all groups."""
-
-    def choose(ops: StepOps) -> list[tuple[Plan, ...]]:
-        collectives = [op for wave in ops for op in wave if isinstance(op, CollectiveOp)]
-        return [(plan,) * (mesh.workers // mesh.size(op.axis)) for op in collectives]
-
-    return choose
-
-
 class Ledger:
-    """Collects rows step by step; equal steps share their entries, so recording is cheap.
+    """A record of all communication in a run. Identical steps share their entries, so recording is cheap.
 
     Args:
-        plans: for every collective of a step, in order, the plan of each group (see :func:`one_plan`).
+        plans: maps a step to the algorithm of each group, for each of the step's collectives in order.
     """
 
     def __init__(self, mesh: MeshShape, plans: Callable[[StepOps], Sequence[Sequence[Plan]]]) -> None:
@@ -89,12 +82,12 @@ class Ledger:
         self._plans = plans
         self._rows: list[tuple[int, Entry, float, float]] = []
         self._entries = lru_cache(maxsize=None)(self._step_entries)
-        # a model has many tensors of few sizes
-        self._sent = lru_cache(maxsize=4096)(lambda plan, *what: int(plan.total_sent(*what)))
+        # Cached because a model has many tensors but few distinct sizes.
+        self._sent = lru_cache(maxsize=4096)(lambda plan, *args: int(plan.total_sent(*args)))
         self._totals = lru_cache(maxsize=None)(lambda ops: sum(e.sent_bytes_total for e in self._entries(ops)))
 
     def entry(self, op: CollectiveOp, plans: Sequence[Plan], workers: tuple[int, ...] = ()) -> Entry:
-        """Return the entry of a collective on all groups of its axis, or on the one group ``workers``."""
+        """Build the entry of a collective on all groups of its axis, or on the single group ``workers``."""
         size = self.mesh.size(op.axis)
         counts = Counter(plans)
         total = sum(n * self._sent(plan, op.op, op.payload_bytes, size, op.root) for plan, n in counts.items())
@@ -130,16 +123,16 @@ class Ledger:
         return self._entries(ops)
 
     def add_step(self, step: int, ops: StepOps, times: Iterable[tuple[float, float]]) -> None:
-        """Add the rows of one lock-step step; ``times`` are (start, end) of its collectives, in order."""
+        """Record the collectives of a lockstep step, given the (start, end) time of each in order."""
         for entry, (start, end) in zip(self._entries(ops), times, strict=True):
             self._rows.append((step, entry, start, end))
 
     def add(self, step: int, entry: Entry, start: float, end: float) -> None:
-        """Add one row of a run whose workers talk at different times."""
+        """Record one collective or message of an asynchronous run."""
         self._rows.append((step, entry, start, end))
 
     def step_bytes(self, ops: StepOps) -> int:
-        """Return the bytes that all workers together send in a step."""
+        """Return the total bytes sent by all workers in a step."""
         return self._totals(ops)
 
     def __len__(self) -> int:
@@ -168,7 +161,7 @@ class Ledger:
         return table
 
     def sha256(self) -> str:
-        """Hash every column but the times, row by row."""
+        """Return the SHA-256 hex digest of all rows, excluding their timestamps."""
         digest = hashlib.sha256()
         text: dict[Entry, bytes] = {}
         for step, entry, _, _ in self._rows:

@@ -34,12 +34,13 @@ from simdist.aggregation import (
 )
 from simdist.communication.algorithms import Ring
 from simdist.communication.descriptors import CollectiveOp
-from simdist.communication.ledger import Ledger, one_plan
+from simdist.communication.ledger import Ledger
 from simdist.engines.codec_selection import Wiring
 from simdist.engines.inline import inline_worker
 from simdist.program import MeshShape
 from simdist.program.requests import AllGather, AllToAll, Compute, Reduce
 from tests.aggregation.harness import HSDP, KINDS, LR, SHAPES, feed, random_gradient
+from tests.communication.helpers import one_plan
 
 MESHES = [MeshShape(3, 1), MeshShape(1, 3), HSDP, MeshShape(2, 3)]
 FACTORS = 2

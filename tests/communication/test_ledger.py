@@ -9,8 +9,9 @@ import pytest
 from simdist.communication.algorithms import Direct, Plan, Ring
 from simdist.communication.algorithms.base import OPS
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, SendOp, SleepOp, StepOps
-from simdist.communication.ledger import COLUMNS, Ledger, one_plan
+from simdist.communication.ledger import COLUMNS, Ledger
 from simdist.program import MeshShape
+from tests.communication.helpers import one_plan
 
 GATHER = CollectiveOp("all_gather", "shards", "param_gather", "blocks.0", "bf16", 1200)
 REDUCE = CollectiveOp("all_reduce", "replicas", "grad_reduce", "blocks.0", "fp32", 1001)

@@ -1,4 +1,7 @@
-"""Plans and profiles by name; importing this package registers them all. A new one: a file, and a line here."""
+"""Collective algorithms (:class:`Plan`) and profiles, which select an algorithm for each collective.
+
+Importing this package registers the built-in ones. To add one, create a module and import it here.
+"""
 
 from inspect import isabstract
 
@@ -58,21 +61,23 @@ __all__ = [
 
 
 def collectives_named(text: str) -> Collectives:
-    """Return the plan or profile that ``network.collectives`` names, with settings in parentheses if need be.
+    """Build the collective algorithm or profile for a ``network.collectives`` value.
 
-    ``ring``, ``gloo``, ``double_binary_tree(chunk=1MiB)``, ``path/to/file.py:MyPlan``.
+    Args:
+        text: a name or import path with optional settings in parentheses, such as ``ring``, ``gloo``,
+            ``double_binary_tree(chunk=1MiB)`` or ``path/to/file.py:MyPlan``.
 
     Raises:
-        InputError: for an unknown name or setting, or a path to something that is neither plan nor profile.
+        InputError: if the name or a setting is unknown, or the path is not a concrete :class:`Collectives` subclass.
     """
     name, settings = called("collectives", text)
-    found = collectives.get(name)
-    if not (isinstance(found, type) and issubclass(found, Collectives)) or isabstract(found):
+    cls = collectives.get(name)
+    if not (isinstance(cls, type) and issubclass(cls, Collectives)) or isabstract(cls):
         raise InputError(
-            f"got collectives {text!r}, which is {found!r}; expected a subclass of "
-            f"simdist.communication.algorithms.Plan or Collectives with all that they ask for"
+            f"got collectives {text!r}, which is {cls!r}; expected a subclass of "
+            "simdist.communication.algorithms.Plan or Collectives that implements all abstract methods"
         )
     try:
-        return found(**settings)
+        return cls(**settings)
     except ValidationError as error:
-        raise InputError(f"got collectives {text!r}: {first_problem(error, found)}") from None
+        raise InputError(f"got collectives {text!r}: {first_problem(error, cls)}") from None

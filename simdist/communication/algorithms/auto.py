@@ -1,4 +1,4 @@
-"""Profile ``auto``: for each collective the plan that is cheapest on the network at hand."""
+"""The ``auto`` profile, which selects the fastest algorithm for each collective."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from simdist.communication.algorithms.scatter_all_gather import ScatterAllGather
 from simdist.communication.algorithms.transfers import Rounds
 from simdist.communication.algorithms.two_level import TwoLevel
 
-#: in the order that decides between equals
+#: Ties are broken in this order.
 CANDIDATES: tuple[Plan, ...] = (
     Ring(),
     TwoLevel(),
@@ -36,23 +36,24 @@ CANDIDATES: tuple[Plan, ...] = (
     ParameterServer(),
 )
 
-#: Relative difference below which two plans take equally long: rounding must not choose between them.
-_EQUAL = 1e-12
-#: Size of groups up to which schedules are compared before they are priced.
-_SPELLED = 64
-#: Size of groups up to which a plan is priced, where that takes minutes on bigger ones: n (n - 1) messages that share
-#: all links at once; n - 1 rounds over other routes each; n - 1 unlike rounds in which all messages share links.
-_MOST: dict[str, int] = {Direct.name: 64, Pairwise.name: 512, BidirectionalRing.name: 512}
+#: Relative tolerance for a tie, so that rounding errors do not affect the selection.
+_TIE_TOLERANCE = 1e-12
+#: Largest group for which identical schedules are deduplicated before they are simulated.
+_MAX_DEDUPLICATED_RANKS = 64
+#: Largest group for algorithms that take minutes to simulate on larger ones. Direct has n (n - 1) concurrent messages,
+#: pairwise has n - 1 rounds with different routes, and the bidirectional ring has n - 1 distinct rounds with shared
+#: links.
+_MAX_RANKS: dict[str, int] = {Direct.name: 64, Pairwise.name: 512, BidirectionalRing.name: 512}
 
 
 @collectives.register("auto")
 class Auto(Collectives):
-    """The cheapest of all plans, under the simulated network, for each operation and size.
+    """The fastest algorithm on the simulated network, selected for each operation and payload size.
 
-    Plans are priced alone on the idle network. The first of equals wins (ring, then two_level, bidirectional_ring,
-    halving_doubling, double_binary_tree, recursive_doubling, bruck, binomial_tree, scatter_all_gather, pairwise,
-    direct, parameter_server). ``direct`` is left out for groups of more than 64, ``pairwise`` and
-    ``bidirectional_ring`` of more than 512: to price them takes too long.
+    Each candidate is simulated alone on an idle network. Ties are broken in this order: ring, two_level,
+    bidirectional_ring, halving_doubling, double_binary_tree, recursive_doubling, bruck, binomial_tree,
+    scatter_all_gather, pairwise, direct, parameter_server. To limit simulation time, ``direct`` is skipped above 64
+    ranks, and ``pairwise`` and ``bidirectional_ring`` above 512.
     """
 
     name: ClassVar[str] = "auto"
@@ -61,16 +62,16 @@ class Auto(Collectives):
         self, op: str, payload_bytes: int, group: GroupShape, root: int, seconds: Callable[[Plan], float]
     ) -> Plan:
         check_op(op)
-        fitted = [plan.on(group) for plan in CANDIDATES]
-        different: dict[Rounds | Plan, Plan] = {}
-        for plan in fitted:
-            if group.members <= _MOST.get(plan.name, group.members):
-                # which schedules are equal is worth knowing only where it takes no longer than their prices
-                small = group.members <= _SPELLED
+        candidates = [plan.on(group) for plan in CANDIDATES]
+        distinct: dict[Rounds | Plan, Plan] = {}
+        for plan in candidates:
+            if group.members <= _MAX_RANKS.get(plan.name, group.members):
+                # In large groups, comparing schedules costs more than simulating them.
+                small = group.members <= _MAX_DEDUPLICATED_RANKS
                 key = plan.rounds(op, payload_bytes, group.members, root) if small else plan
-                different.setdefault(key, plan)
-        if len(different) == 1:
-            return fitted[0]
-        cost = {plan: seconds(plan) for plan in different.values()}
-        least = min(cost.values())
-        return next(plan for plan, found in cost.items() if found <= least * (1 + _EQUAL))
+                distinct.setdefault(key, plan)
+        if len(distinct) == 1:
+            return candidates[0]
+        cost = {plan: seconds(plan) for plan in distinct.values()}
+        fastest = min(cost.values())
+        return next(plan for plan, duration in cost.items() if duration <= fastest * (1 + _TIE_TOLERANCE))

@@ -1,11 +1,13 @@
-"""Plans: who sends how many bytes to whom in which round of a collective. No values, no seconds.
+"""Base classes for collective algorithms and for the profiles that select among them.
 
-A plan says which bytes of a payload S (``descriptors.py``) move in which step; pricing those moves
-gives rounds of messages. Rounds are barriers within their group: a round starts when every message of the one before
-has arrived; plans that keep many pieces under way say so (:mod:`simdist.communication.algorithms.streaming`). What
-``network.collectives`` names is either one plan or a profile, which chooses a plan per collective.
+An algorithm (:class:`Plan`) lists the byte ranges that each rank sends in each step. It handles neither tensor values
+nor time. The steps become rounds of messages, and each round is a barrier within its group: it starts once all messages
+of the previous round have arrived. Pipelined algorithms also provide a stream
+(:mod:`simdist.communication.algorithms.streaming`).
 
-Source of the byte formulas: card 0 of the algorithm cards; Thakur, Rabenseifner & Gropp 2005.
+Throughout this package, S is the payload in bytes (see :class:`simdist.communication.descriptors.CollectiveOp`), n or
+``members`` is the group size, and a member is a rank within the group. The byte formulas follow Thakur, Rabenseifner &
+Gropp 2005.
 """
 
 from __future__ import annotations
@@ -27,18 +29,18 @@ from simdist.errors import InputError
 from simdist.registry import Registry
 from simdist.settings import Settings
 
-#: The collectives that every plan spells out.
+#: The operations that every algorithm must implement.
 OPS = ("all_reduce", "all_gather", "reduce_scatter", "all_to_all", "broadcast")
 
 
 class GroupShape(NamedTuple):
-    """What a choice of plan may depend on.
+    """The size and physical layout of a process group, used to select a collective algorithm.
 
     Attributes:
-        members: size of the group.
-        islands: per member the number of its island, workers that are close to each other (all 0: flat).
-        servers: per member the number of its server; empty where each has its own.
-        cards: per member the number of the network card by which it leaves its server; empty as above.
+        members: number of ranks.
+        islands: island index of each rank. An island is a set of nearby workers; all zeros means a flat group.
+        servers: server index of each rank; empty if every rank has its own server.
+        cards: index of the NIC that each rank uses on its server; empty if every rank has its own server.
     """
 
     members: int
@@ -48,15 +50,17 @@ class GroupShape(NamedTuple):
 
     @classmethod
     def flat(cls, members: int) -> GroupShape:
-        """Return the shape of a group without islands."""
+        """Return the layout of a group whose ranks are all on one island."""
         return cls(members, (0,) * members)
 
 
 class Collectives(Settings, ABC):
-    """How groups carry out their collectives: one plan for all, or a profile. Fields are its settings.
+    """Base class of ``network.collectives`` values: a fixed algorithm, or a profile that selects algorithms.
+
+    Pydantic fields of a subclass are its user settings.
 
     Attributes:
-        name: what ``network.collectives`` calls it.
+        name: the name used in ``network.collectives``.
     """
 
     name: ClassVar[str]
@@ -65,65 +69,67 @@ class Collectives(Settings, ABC):
     def choose(
         self, op: str, payload_bytes: int, group: GroupShape, root: int, seconds: Callable[[Plan], float]
     ) -> Plan:
-        """Return the plan for one collective; ``seconds`` prices a candidate on the network at hand."""
+        """Select the algorithm for one collective; ``seconds`` estimates the duration of a candidate."""
 
     @property
     def meets(self) -> float | None:
-        """Whether a message from one worker to another waits until its receiver has asked for it: None if not.
+        """The start skew between workers in seconds if sends use a rendezvous protocol, or None for eager sends.
 
-        If so, the seconds within which workers begin that begin together (:class:`simdist.timing.collectives.rendezvous`).
+        With a rendezvous, a point-to-point send waits until the matching receive is posted
+        (:mod:`simdist.timing.collectives.rendezvous`). Workers that start within the skew count as simultaneous.
         """
         return None
 
 
 class Plan(Collectives):
-    """How the members of a group carry out a collective. Plans have no state.
+    """Base class of collective algorithms, which define the messages of each collective and hold no state.
 
     Attributes:
-        name: what the ledger's ``plan`` column says.
+        name: the value recorded in the ledger's ``plan`` column.
     """
 
     @abstractmethod
     def phases(self, op: str, payload_bytes: int, members: int, root: int) -> tuple[Phase, ...]:
-        """Return which bytes move in which step, for two members or more."""
+        """Return the byte ranges transferred in each step of a collective on two or more ranks."""
 
     @abstractmethod
     def sent(self, op: str, payload_bytes: int, members: int, root: int = 0) -> tuple[int, ...]:
-        """Return the bytes that each member sends, in closed form."""
+        """Return the number of bytes that each rank sends, computed in closed form."""
 
     def rounds(self, op: str, payload_bytes: int, members: int, root: int = 0) -> Rounds:
-        """Return the rounds of messages, runs of identical rounds counted instead of repeated.
+        """Return the rounds of messages of a collective as (round, repeat count) pairs.
 
-        A group of one needs no rounds. Messages of zero bytes (payloads smaller than the group) stay in the
-        schedule: they cost latency.
+        A single rank needs no rounds. Empty messages, which occur when the payload has fewer bytes than the group has
+        ranks, are kept because they still incur latency.
         """
-        # Unequal chunks on big groups make millions of messages: too many to keep.
-        spell = _rounds if members <= 64 else _rounds.__wrapped__
-        return spell(self, op, payload_bytes, members, root)
+        # Large groups with unequal chunks produce millions of messages, too many to cache.
+        build = _rounds if members <= 64 else _rounds.__wrapped__
+        return build(self, op, payload_bytes, members, root)
 
     def in_flight(self, op: str) -> int:
-        """Return how many segments of a round the library keeps under way (1: rounds are barriers).
+        """Return the number of segments per round that are in flight at once.
 
-        With several, a round is cut into so many segments, and their latencies overlap.
+        With 1, each round is a barrier. Otherwise a round is split into that many segments, whose latencies overlap.
         """
         return 1
 
     def stream(self, op: str, payload_bytes: int, members: int, root: int) -> Stream | None:
-        """Return how pieces follow each other where the library keeps many under way; None where rounds are barriers.
+        """Return the timing model of a pipelined collective, or None if its rounds are barriers.
 
-        Bytes are those of :meth:`phases` either way; what differs is how long they take.
+        A stream affects only the duration. Byte counts always come from :meth:`phases`.
         """
         return None
 
     def asks(self, op: str) -> bool:
-        """Return whether bytes wait until the receivers of an earlier segment have said that it has arrived.
+        """Return whether a sender waits for the acknowledgment of an earlier segment before sending more data.
 
-        That word takes the way back. Empty messages do not wait for it; matters where several segments are in flight.
+        The acknowledgment adds the latency of the return path. Empty messages do not wait. This matters only when
+        several segments are in flight (:meth:`in_flight`).
         """
         return False
 
     def total_sent(self, op: str, payload_bytes: int, members: int, root: int = 0) -> int:
-        """Return the bytes that the whole group sends."""
+        """Return the total number of bytes sent by all ranks of the group."""
         return sum(self.sent(op, payload_bytes, members, root))
 
     def choose(
@@ -132,7 +138,7 @@ class Plan(Collectives):
         return self.on(group)
 
     def on(self, group: GroupShape) -> Plan:
-        """Return the plan fitted to a group's islands; most plans do not know them."""
+        """Return this algorithm specialized for a group's layout. The default ignores the layout."""
         return self
 
 
@@ -140,28 +146,36 @@ collectives: Registry[type[Collectives]] = Registry("collectives")
 
 
 def check_own(plan: Plan, op: str, payload_bytes: int, members: int, root: int) -> None:
-    """Raise InputError unless a user's plan sends what it books; simdist's own are held to that by their laws."""
+    """Raise InputError unless a user-defined algorithm's ``sent`` matches the bytes in its ``phases``.
+
+    Built-in algorithms are skipped because the test suite checks this invariant for them.
+    """
     if type(plan).__module__.startswith("simdist.") or members == 1:
         return
-    got = f"network.collectives: got the plan {type(plan).__name__}, for {op} of {payload_bytes} bytes by {members}"
+    got = (
+        f"network.collectives: got the plan {type(plan).__name__}, for {op} of {payload_bytes} bytes on {members} ranks"
+    )
     moved = np.zeros(members, dtype=np.int64)
     try:
         for phase in plan.phases(op, payload_bytes, members, root):
             for source, target, size in (phase.moves(step).messages() for step in range(phase.steps)):
                 if not ((size >= 0) & (source >= 0) & (target >= 0) & (target < members)).all():
-                    raise ValueError("a move ends before it starts, or is of no member")
+                    raise ValueError("a move has a negative size or an invalid rank")
                 np.add.at(moved, source, size)
-        name, booked = plan.name, list(plan.sent(op, payload_bytes, members, root))
-    except Exception as error:  # whatever a user's class raises
+        name, reported = plan.name, list(plan.sent(op, payload_bytes, members, root))
+    except Exception as error:  # User code can raise anything.
         raise InputError(
-            f"{got}: {type(error).__name__}: {error}; expected a name, a tuple of phases, and the bytes of each member"
+            f"{got}: {type(error).__name__}: {error}; expected a name, a tuple of phases, and the bytes sent by each "
+            "rank"
         ) from error
-    if booked != moved.tolist():
-        raise InputError(f"{got}: {name} moves {moved.tolist()} bytes, but sent() says {booked}; expected the same")
+    if reported != moved.tolist():
+        raise InputError(
+            f"{got}: {name} moves {moved.tolist()} bytes, but sent() returns {reported}; expected the same"
+        )
 
 
 def check_op(op: str) -> None:
-    """Refuse an operation outside :data:`OPS`; requests are a closed list, so this is our own mistake."""
+    """Assert that ``op`` is in :data:`OPS`. Any other value indicates an internal bug, not bad input."""
     assert op in OPS, f"got the collective {op!r}; expected one of {', '.join(OPS)}"
 
 

@@ -1,4 +1,4 @@
-"""Bidirectional ring plan: one half of the payload each way, for links that carry both directions at once."""
+"""Bidirectional ring algorithm for full-duplex links."""
 
 from __future__ import annotations
 
@@ -13,23 +13,24 @@ from simdist.communication.algorithms.transfers import Column, Moves, Phase, cut
 
 @collectives.register("bidirectional_ring")
 class BidirectionalRing(Plan):
-    """Rings both ways at once: each chunk is cut in two, one half goes up the ring and the other down.
+    """Two concurrent rings in opposite directions, each carrying half of every chunk.
 
-    It sends what ``ring`` sends, over twice as many links. Sent by member i, with a_j and b_j the halves of chunk j:
+    The byte total equals that of ``ring``, spread over twice as many links. For payload S and n ranks, where chunk j
+    has size c_j and halves a_j and b_j:
 
     ============== ============================================== ==================
-    operation      bytes sent by member i                         rounds
+    operation      bytes sent by rank i                           rounds
     ============== ============================================== ==================
     reduce_scatter S - c_i                                        n - 1
     all_gather     S - a_(i+1) - b_(i-1)                          n - 1
     all_reduce     the sum of both                                2 (n - 1)
-    all_to_all     S - c_i                                        n/2, rounded down (pairwise, to i+k and i-k)
-    broadcast      2 S by the root, S by others but the two ends  n - 1 + n/2, rounded down
+    all_to_all     S - c_i (pairwise, to i + k and i - k)         floor(n/2)
+    broadcast      root: 2 S; the two chain ends: 0; others: S    n - 1 + floor(n/2)
     ============== ============================================== ==================
 
-    The broadcast sends the whole message both ways, each to half of the members, in n pieces. This plan is the torus
-    ring of TPU pods and Blue Gene (Jain & Sabharwal 2010, "Optimal bucket algorithms for large MPI collectives on torus
-    interconnects") in one dimension.
+    A broadcast sends the whole payload in n pieces in each direction, reaching half of the ranks each way. This is the
+    one-dimensional case of the torus algorithm of TPU pods and Blue Gene (Jain & Sabharwal 2010, "Optimal bucket
+    algorithms for large MPI collectives on torus interconnects").
     """
 
     name: ClassVar[str] = "bidirectional_ring"
@@ -41,9 +42,9 @@ class BidirectionalRing(Plan):
             return (_both_ways_exchange(payload_bytes, cut),)
         if op == "broadcast":
             return (_both_ways_chain(from_root(members, root), cut),)
-        who, low, middle, high = np.arange(members), cut[:-1], _middles(cut), cut[1:]
-        scatter = _together(ring_reduce_scatter(who, low, middle, 1), ring_reduce_scatter(who, middle, high, -1))
-        gather = _together(ring_all_gather(who, low, middle, 1), ring_all_gather(who, middle, high, -1))
+        ranks, low, middle, high = np.arange(members), cut[:-1], _chunk_midpoints(cut), cut[1:]
+        scatter = _merge_rings(ring_reduce_scatter(ranks, low, middle, 1), ring_reduce_scatter(ranks, middle, high, -1))
+        gather = _merge_rings(ring_all_gather(ranks, low, middle, 1), ring_all_gather(ranks, middle, high, -1))
         return {"reduce_scatter": (scatter,), "all_gather": (gather,), "all_reduce": (scatter, gather)}[op]
 
     def sent(self, op: str, payload_bytes: int, members: int, root: int = 0) -> tuple[int, ...]:
@@ -58,19 +59,19 @@ class BidirectionalRing(Plan):
             sent[0] = 2 * payload_bytes if both else payload_bytes
             return tuple(sent[(i - root) % members] for i in range(members))
         cut = cuts(payload_bytes, members)
-        lower, upper = _middles(cut) - cut[:-1], cut[1:] - _middles(cut)
+        lower, upper = _chunk_midpoints(cut) - cut[:-1], cut[1:] - _chunk_midpoints(cut)
         scatter = payload_bytes - lower - upper
         gather = payload_bytes - np.roll(lower, -1) - np.roll(upper, 1)
         by_op = {"all_gather": gather, "all_reduce": scatter + gather}
         return tuple(by_op.get(op, scatter).tolist())
 
 
-def _middles(cut: Column) -> Column:
+def _chunk_midpoints(cut: Column) -> Column:
     return (cut[:-1] + cut[1:] + 1) // 2
 
 
-def _together(one: Phase, other: Phase) -> Phase:
-    """Run two rings of equal length side by side; what a member sends to one target in a step is one message."""
+def _merge_rings(one: Phase, other: Phase) -> Phase:
+    """Run two rings with equal step counts concurrently, merging transfers between the same two ranks."""
     first, second = one.moves(0), other.moves(0)
     source, target = np.concatenate([first.source, second.source]), np.concatenate([first.target, second.target])
     order = np.lexsort((target, source))
@@ -84,7 +85,7 @@ def _together(one: Phase, other: Phase) -> Phase:
     return Phase(one.steps, moves, one.alike and other.alike)
 
 
-def _joined(one: Moves, other: Moves) -> Moves:
+def _merge_moves(one: Moves, other: Moves) -> Moves:
     source, target, start, stop = (np.concatenate(pair) for pair in zip(one[:4], other[:4], strict=True))
     order = np.lexsort((target, source))
     return Moves(source[order], target[order], start[order], stop[order], one.adds)
@@ -101,21 +102,21 @@ def _both_ways_exchange(payload_bytes: int, cut: Column) -> Phase:
 
     def moves(step: int) -> Moves:
         up = one_way(step + 1)
-        # with an even number of members the one opposite is reached both ways
-        return up if 2 * (step + 1) == n else _joined(up, one_way(-step - 1))
+        # With an even group size, both directions reach the same opposite rank.
+        return up if 2 * (step + 1) == n else _merge_moves(up, one_way(-step - 1))
 
     return Phase(n // 2, moves)
 
 
-def _both_ways_chain(who: Column, cut: Column) -> Phase:
-    n, pieces = len(who), len(cut) - 1
+def _both_ways_chain(ranks: Column, cut: Column) -> Phase:
+    n, pieces = len(ranks), len(cut) - 1
     up, down = n // 2, n - 1 - n // 2
 
     def one_way(step: int, hop: int, reach: int) -> Moves:
-        place = np.arange(max(0, step - pieces + 1), min(reach, step + 1))
-        return Moves(who[hop * place], who[hop * (place + 1)], cut[step - place], cut[step - place + 1])
+        position = np.arange(max(0, step - pieces + 1), min(reach, step + 1))
+        return Moves(ranks[hop * position], ranks[hop * (position + 1)], cut[step - position], cut[step - position + 1])
 
     def moves(step: int) -> Moves:
-        return _joined(one_way(step, 1, up), one_way(step, -1, down))
+        return _merge_moves(one_way(step, 1, up), one_way(step, -1, down))
 
     return Phase(pieces + up - 1, moves)

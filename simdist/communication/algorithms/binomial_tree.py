@@ -1,4 +1,4 @@
-"""Binomial tree plan: whole messages up and down one tree, for short broadcasts and reductions."""
+"""Binomial tree algorithm for small broadcasts and reductions."""
 
 from __future__ import annotations
 
@@ -20,22 +20,22 @@ from simdist.communication.algorithms.transfers import Phase, cuts
 
 @collectives.register("binomial_tree")
 class BinomialTree(Plan):
-    """One tree from the root (member 0, but for broadcasts): everything up, then everything down, whole messages.
+    """A binomial tree that reduces or gathers to the root, then broadcasts or scatters, without pipelining.
 
-    Sent by the member at distance d from the root, with k its children in the tree and t the chunks of its subtree
-    (itself and those below it):
+    The root is rank 0 except in a broadcast. For payload S and n ranks, consider a rank with k children whose subtree
+    (including itself) owns t bytes of chunks:
 
-    ============== ================================================================= =================
-    operation      bytes sent                                                        rounds
-    ============== ================================================================= =================
-    broadcast      k S                                                               log2 n
-    all_reduce     S (but for the root) + k S: reduce and broadcast                  2 log2 n
-    reduce_scatter S (but for the root) + t without its own: reduce and scatter      2 log2 n
-    all_gather     t (but for the root) + k S: gather and broadcast                  2 log2 n
-    all_to_all     pairwise, as ``ring``                                             n - 1
-    ============== ================================================================= =================
+    ============== ============================================================== ==============
+    operation      bytes sent                                                     rounds
+    ============== ============================================================== ==============
+    broadcast      k S                                                            log2 n
+    all_reduce     reduce S (except the root), broadcast k S                      2 log2 n
+    reduce_scatter reduce S (except the root), scatter t minus its own chunk      2 log2 n
+    all_gather     gather t (except the root), broadcast k S                      2 log2 n
+    all_to_all     pairwise, as in ``ring``                                       n - 1
+    ============== ============================================================== ==============
 
-    with log2 n rounded up. The farthest half is reached first, as in MPICH (src/mpi/coll/bcast/bcast_intra_binomial.c).
+    log2 n is rounded up. The farthest half is reached first, as in MPICH (src/mpi/coll/bcast/bcast_intra_binomial.c).
     """
 
     name: ClassVar[str] = "binomial_tree"
@@ -47,12 +47,12 @@ class BinomialTree(Plan):
             return (pairwise_exchange(payload_bytes, cut),)
         if op == "broadcast":
             return (binomial_broadcast(from_root(members, root), payload_bytes),)
-        who = np.arange(members)
-        spread, scatter = binomial_broadcast(who, payload_bytes), binomial_scatter(who, cut)
+        ranks = np.arange(members)
+        broadcast, scatter = binomial_broadcast(ranks, payload_bytes), binomial_scatter(ranks, cut)
         by_op = {
-            "all_reduce": (spread.mirrored(), spread),
-            "reduce_scatter": (spread.mirrored(), scatter),
-            "all_gather": (_gathered(scatter), spread),
+            "all_reduce": (broadcast.mirrored(), broadcast),
+            "reduce_scatter": (broadcast.mirrored(), scatter),
+            "all_gather": (_reverse_scatter(scatter), broadcast),
         }
         return by_op[op]
 
@@ -73,7 +73,7 @@ class BinomialTree(Plan):
         return tuple(by_op[op].tolist())
 
 
-def _gathered(scatter: Phase) -> Phase:
-    """Return the scatter run backwards, in which nothing is added: every piece has one owner."""
+def _reverse_scatter(scatter: Phase) -> Phase:
+    """Reverse a scatter phase into a gather, which copies instead of summing."""
     backwards = scatter.mirrored()
     return Phase(backwards.steps, lambda step: backwards.moves(step)._replace(adds=False))

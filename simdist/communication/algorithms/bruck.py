@@ -1,4 +1,4 @@
-"""Bruck plan: logarithmic numbers of rounds for any number of members, for short messages."""
+"""Bruck's algorithm for small payloads on groups of any size."""
 
 from __future__ import annotations
 
@@ -13,21 +13,21 @@ from simdist.communication.algorithms.transfers import Column, Moves, Phase, cut
 
 @collectives.register("bruck")
 class Bruck(Plan):
-    """Everybody talks to the member 1, 2, 4, ... away, in log2 n rounds, rounded up, for any n.
+    """Bruck's algorithm: each rank sends to the ranks 1, 2, 4, ... away, in ceil(log2 n) rounds for any n.
 
-    Sent by member i, with c_j the size of chunk j; sums run over the rounds k = 0, 1, ...:
+    For payload S, n ranks and chunk sizes c_j, summed over rounds k = 0, 1, ...:
 
     ============== ============================================================= ==================
-    operation      bytes sent by member i                                        rounds
+    operation      bytes sent by rank i                                          rounds
     ============== ============================================================= ==================
     all_gather     c_i to c_(i+b-1) for b = 2^k (n - 2^k in the last round)      log2 n
-    reduce_scatter S - c_i (the all-gather run backwards)                        log2 n
+    reduce_scatter S - c_i (the all-gather in reverse)                           log2 n
     all_reduce     the sum of both                                               2 log2 n
     all_to_all     c_(i+d-d mod 2^k) for each distance d < n with bit k set      log2 n
-    broadcast      S times its children in a binomial tree                       log2 n
+    broadcast      S per child in a binomial tree                                log2 n
     ============== ============================================================= ==================
 
-    An all-to-all so sends about (n/2) log2 n chunks instead of n - 1: forwarding costs bytes and saves rounds.
+    An all-to-all sends about (n/2) log2 n chunks instead of n - 1: forwarding trades extra bytes for fewer rounds.
 
     Source: Bruck, Ho, Kipnis, Upfal & Weathersby 1997, "Efficient algorithms for all-to-all communications in multiport
     message-passing systems".
@@ -67,7 +67,7 @@ class Bruck(Plan):
 
 
 def _gather(cut: Column) -> Phase:
-    """In round k member i hands its chunks i to i + 2^k - 1, counted around the end, to member i - 2^k."""
+    """Return the all-gather phase: in round k, rank i sends chunks i to i + 2^k - 1 (mod n) to rank i - 2^k."""
     n = len(cut) - 1
     member = np.arange(n)
 
@@ -84,17 +84,17 @@ def _gather(cut: Column) -> Phase:
 
 
 def _exchange(payload_bytes: int, cut: Column) -> Phase:
-    """In round k what is to go a distance with bit k set goes 2^k further."""
+    """Return the all-to-all phase: in round k, chunks whose distance has bit k set move forward by 2^k ranks."""
     n = len(cut) - 1
 
     def moves(step: int) -> Moves:
         reach = 1 << step
         distance = np.arange(n)
         distance = distance[distance >> step & 1 == 1]
-        place, far = (grid.ravel() for grid in np.meshgrid(np.arange(n), distance, indexing="ij"))
-        origin = (place - far % reach) % n
-        goal = (origin + far) % n
+        holder, offset = (grid.ravel() for grid in np.meshgrid(np.arange(n), distance, indexing="ij"))
+        origin = (holder - offset % reach) % n
+        destination = (origin + offset) % n
         buffer = origin * payload_bytes
-        return Moves(place, (place + reach) % n, buffer + cut[goal], buffer + cut[goal + 1])
+        return Moves(holder, (holder + reach) % n, buffer + cut[destination], buffer + cut[destination + 1])
 
     return Phase(tree_depth(n), moves)

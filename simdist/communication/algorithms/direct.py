@@ -1,4 +1,4 @@
-"""Direct plan: everybody sends straight to whom it concerns, the fewest rounds."""
+"""Direct algorithm, which has the fewest rounds."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from simdist.communication.algorithms.transfers import Moves, Phase, cuts
 
 @collectives.register("direct")
 class Direct(Plan):
-    """Straight to whom it concerns: one round (two for an all-reduce), latency-optimal for short messages.
+    """Direct sends to all destinations in one round (two for all-reduce); latency-optimal for small payloads.
 
-    Sent by member i, with c_j the size of chunk j (S/n if it divides):
+    For payload S, n ranks and chunk sizes c_i (S/n if n divides S):
 
     ============== ============================== ======
-    operation      bytes sent by member i         rounds
+    operation      bytes sent by rank i           rounds
     ============== ============================== ======
     reduce_scatter S - c_i                        1
     all_gather     (n - 1) c_i                    1
@@ -33,8 +33,8 @@ class Direct(Plan):
         check_op(op)
         if op == "broadcast":
             others = np.flatnonzero(np.arange(members) != root)
-            nothing = np.zeros_like(others)
-            return (Phase(1, lambda _: Moves(nothing + root, others, nothing, nothing + payload_bytes)),)
+            zeros = np.zeros_like(others)
+            return (Phase(1, lambda _: Moves(zeros + root, others, zeros, zeros + payload_bytes)),)
         cut = cuts(payload_bytes, members)
 
         def exchange(step: int) -> Moves:

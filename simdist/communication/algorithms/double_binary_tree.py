@@ -1,4 +1,4 @@
-"""Double binary tree plan: two trees with half the payload each; the leaves of one are inner nodes of the other."""
+"""Double binary tree algorithm: two complementary trees that each carry half of the payload."""
 
 from __future__ import annotations
 
@@ -21,37 +21,36 @@ from simdist.units import Bytes
 
 @collectives.register("double_binary_tree")
 class DoubleBinaryTree(Plan, TreeAliases):
-    """Two complementary trees, pipelined: about the ring's bytes for an all-reduce, in steps that grow with log2 n.
+    """Two pipelined binary trees that all-reduce with about as many bytes as a ring and O(log n) latency.
 
-    Each half of the payload is summed up its tree and handed down again, in pieces of ``chunk``: a member sends a piece
-    on as soon as it is complete, and up and down overlap. With h the height of the trees and p pieces in a half:
+    The leaves of one tree are the inner nodes of the other. Each half of the payload S is reduced up its tree and
+    broadcast back down in pieces of ``chunk`` bytes. A rank forwards a piece as soon as it is complete, so the two
+    directions overlap. For trees of height h and p pieces per half:
 
-    ============== ======================================================== ===============
-    operation      bytes sent by member i                                   steps of a piece
-    ============== ======================================================== ===============
-    all_reduce     per tree S/2 for its parent (but the tree's root) and    2 h + p - 1
-                   S/2 for each of its children
-    broadcast      S by the root, which feeds both trees of the others;     h + p
-                   S/2 by these for each of their children
-    others         as ``ring``, as NCCL has no trees for them
-    ============== ======================================================== ===============
+    ============== ======================================================== ===========
+    operation      bytes sent by a rank                                     steps
+    ============== ======================================================== ===========
+    all_reduce     per tree, S/2 to its parent (if any) and to each child   2 h + p - 1
+    broadcast      root: S, feeding two trees over the other ranks;         h + p
+                   other ranks: S/2 to each child
+    others         as in ``ring``, because NCCL has no trees for them
+    ============== ======================================================== ===========
 
-    Pieces follow each other (:mod:`simdist.communication.algorithms.streaming`): a step takes as long as a piece needs, and
-    latency is paid once for each level, unless so few pieces may be under way that a connection waits for their
-    receipts.
+    Pieces are streamed (:mod:`simdist.communication.algorithms.streaming`). A step lasts one piece's transfer time and
+    latency is paid once per level, unless ``slots`` is so small that connections wait for acknowledgments.
 
-    The first half has the odd byte. On islands each is a chain, from its first member in the one tree and from its last
-    in the other, and the trees span the chains' heads. On servers with several network cards each card has a pair of
-    trees with its share of the payload, whose chains begin at the card's own member (NCCL).
+    If S is odd, the first half gets the extra byte. Each island forms a chain, starting at its first rank in one tree
+    and at its last rank in the other, and the trees connect the chain heads. On servers with several NICs, each NIC has
+    its own pair of trees and share of the payload, with chains that start at that NIC's rank, as in NCCL.
 
     Source: Sanders, Speck & Träff 2009, "Two-tree algorithms for full bandwidth broadcast, reduction and scan"; NCCL
-    2.30.7, src/graph/trees.cc (``ncclGetDtree``). The default piece is a slot of NCCL's
-    buffers in its protocol Simple (4 MiB / 8), of which it has eight.
+    2.30.7, src/graph/trees.cc (``ncclGetDtree``). The defaults match NCCL's Simple protocol, whose 4 MiB buffer has
+    eight slots.
 
     Attributes:
-        chunk: bytes of a piece.
-        slots: how many pieces may be under way on a connection.
-        homes, cards: the server, or else the island, and the network card of each member; filled in by :meth:`on`.
+        chunk: size of a pipelined piece in bytes.
+        slots: maximum number of pieces in flight on a connection.
+        homes, cards: server (or island) index and NIC index of each rank; set automatically from the placement.
     """
 
     name: ClassVar[str] = "double_binary_tree"
@@ -91,12 +90,12 @@ class DoubleBinaryTree(Plan, TreeAliases):
         pieces = max(1, -(-size // self.chunk))
         levels = int(edges.delay.max())
 
-        def seconds(carrying: float, latency: Floats) -> float:
-            of_level = np.zeros(levels + 1)
-            np.maximum.at(of_level, edges.delay, latency)
-            receipts = 2 * float(latency.max()) * (pieces - 1) / self.slots
-            # all but one piece follow each other as fast as the busiest link can; that one goes all the way
-            return max(carrying * (1 + (edges.way - 1) / pieces), receipts) + float(of_level.sum())
+        def seconds(transfer_seconds: float, latency: Floats) -> float:
+            level_latency = np.zeros(levels + 1)
+            np.maximum.at(level_latency, edges.delay, latency)
+            ack_seconds = 2 * float(latency.max()) * (pieces - 1) / self.slots
+            # One piece traverses the whole tree; the others follow at the rate of the busiest link.
+            return max(transfer_seconds * (1 + (edges.way - 1) / pieces), ack_seconds) + float(level_latency.sum())
 
         return Stream(edges.ends, size, seconds)
 
@@ -104,33 +103,33 @@ class DoubleBinaryTree(Plan, TreeAliases):
         return Ring().on(GroupShape(members, self.homes, self.homes, self.cards))
 
     def _tree_edges(self, op: str, members: int, root: int) -> TreeEdges:
-        assert len(self.homes) in (0, members), "a plan for another group"
+        assert len(self.homes) in (0, members), "the algorithm was specialized for a different group size"
         return _broadcast(members, root) if op == "broadcast" else _all_reduce(members, self.homes, self.cards)
 
 
 @lru_cache(maxsize=64)
 def _all_reduce(members: int, homes: tuple[int, ...], cards: tuple[int, ...]) -> TreeEdges:
-    """Up and down the trees, which are numbered pair by pair."""
-    found: list[tuple[int, int, int, bool, int]] = []
+    """Return the reduce and broadcast edges of all trees; channel c uses trees 2c and 2c + 1."""
+    rows: list[tuple[int, int, int, bool, int]] = []
     channels = chains(members, homes, cards)
     for channel, arrays in enumerate(channels):
-        islands = [own.tolist() for own in arrays]
-        # with a card for each channel both trees of a pair go over it; else they take the two ends of each island
-        back = -1 if len(channels) == 1 else 1
-        ends = [islands, [own[::back] for own in islands]]
-        for tree, (own, parents) in enumerate(zip(ends, tree_pair(len(islands)), strict=True)):
-            found += up_and_down(2 * channel + tree, spanned(own, parents, members))
-    return TreeEdges.of(found)
+        islands = [ranks.tolist() for ranks in arrays]
+        # With several NICs, both trees of a channel use its NIC. Otherwise they use opposite ends of each island.
+        direction = -1 if len(channels) == 1 else 1
+        ends = [islands, [ranks[::direction] for ranks in islands]]
+        for tree, (ranks, parents) in enumerate(zip(ends, tree_pair(len(islands)), strict=True)):
+            rows += up_and_down(2 * channel + tree, spanned(ranks, parents, members))
+    return TreeEdges.of(rows)
 
 
 @lru_cache(maxsize=64)
 def _broadcast(members: int, root: int) -> TreeEdges:
-    who = from_root(members, root).tolist()
-    others = who[1:]
+    ranks = from_root(members, root).tolist()
+    others = ranks[1:]
     edges = []
     for tree, parent in enumerate(tree_pair(len(others))):
         depth = depths(parent)
-        for place, above in enumerate(parent):
-            source = root if above == -1 else others[above]
-            edges.append((source, others[place], depth[place], False, tree))
+        for position, parent_position in enumerate(parent):
+            source = root if parent_position == -1 else others[parent_position]
+            edges.append((source, others[position], depth[position], False, tree))
     return TreeEdges.of(edges)

@@ -1,15 +1,15 @@
-"""Profile ``gloo``: what PyTorch's ProcessGroupGloo really runs, whatever the size.
+"""The ``gloo`` profile, which models the algorithms of PyTorch's ProcessGroupGloo for all payload sizes.
 
-Read in gloo at commit cc44198 (gloo/allreduce.cc, allgather.cc, broadcast.cc, alltoall.cc) and in PyTorch's
+Based on gloo commit cc44198 (gloo/allreduce.cc, allgather.cc, broadcast.cc, alltoall.cc) and PyTorch's
 torch/csrc/distributed/c10d/ProcessGroupGloo.cpp.
 
-Every message is a rendezvous (``Pair::send``, ``Pair::recv`` in gloo/transport/tcp/pair.cc): its bytes go on the wire
-when the receiver's word that it is ready (NOTIFY_RECV_READY) has come. Two things follow, and both were seen on real
-links (analysis/fidelity):
+Every message uses a rendezvous (``Pair::send`` and ``Pair::recv`` in gloo/transport/tcp/pair.cc): data is sent only
+after the receiver's ready notification (NOTIFY_RECV_READY) arrives. This has two effects, both observed on real links
+(analysis/fidelity):
 
-- *A message takes a delay there and one back* unless the receiver was early.
-- *A word can wait behind data.* Two members have one connection, with one queue each way. Who begins after the others'
-  words have come sends data at once, and what it says afterwards stands behind them.
+- A message costs a round trip unless the receive was posted early.
+- A notification can queue behind data, because two ranks share one connection with one queue per direction. A rank that
+  starts after the others' notifications have arrived sends its data at once, which delays its own notifications.
 """
 
 from __future__ import annotations
@@ -26,31 +26,33 @@ from simdist.communication.algorithms.ring import Ring
 from simdist.communication.algorithms.transfers import Column, Moves, Phase, cuts
 from simdist.units import Seconds
 
-#: bytes of the numbers that gloo's chunks are rounded to: it knows their type, we take float32
-_NUMBER = 4
+#: gloo rounds chunks to whole elements. The dtype is unknown here, so float32 is assumed.
+_ELEMENT_BYTES = 4
 #: gloo/allreduce.h, kMaxSegmentSize
-_LONGEST_SEGMENT = 1024 * 1024
+_MAX_SEGMENT_BYTES = 1024 * 1024
 
 
 class GlooRing(Plan):
-    """gloo's ring: down the ring (i to i - 1), whole segments for all but the last members, no empty messages.
+    """The gloo ring algorithm, which sends from rank i to i - 1 in fixed-size segments and skips empty ones.
 
-    A reduce-scatter is a whole all-reduce of which each member keeps its chunk: ``reduce_scatter_tensor`` of
-    ProcessGroupGloo clones the input and calls ``allreduce``. So it sends 2 (n - 1)/n S, twice the necessary bytes.
+    A reduce-scatter runs a full all-reduce and keeps one chunk, because ProcessGroupGloo's ``reduce_scatter_tensor``
+    clones the input and calls ``allreduce``. For payload S and n ranks it sends 2 (n - 1)/n S, twice the minimum.
 
-    ============== ================================= =============
-    operation      bytes sent by member i            rounds
-    ============== ================================= =============
+    ============== ================================= ==============
+    operation      bytes sent by rank i              rounds
+    ============== ================================= ==============
     all_reduce     2 S - g_(i) - g_(i-1)             2 + 2 (n - 1)
-    reduce_scatter the same                          2 + 2 (n - 1)
-    all_gather     as ``ring``                       1 + n - 1
-    others         as ``ring``                       as ``ring``
-    ============== ================================= =============
+    reduce_scatter same as all_reduce                2 + 2 (n - 1)
+    all_gather     as in ``ring``                    1 + n - 1
+    others         as in ``ring``                    as in ``ring``
+    ============== ================================= ==============
 
-    with g_j gloo's chunks: 2 or more segments of equal length, rounded up to whole numbers, the last ones cut short.
-    Two segments of a chunk are under way at a time. A receiver has room for the next when the one before the last has
-    come, and says so then: for each two segments a delay passes there and back, so on a long way rings of short
-    segments take 2 (n - 1) delays a pass. Each pass begins with a round of empty messages, the first such words.
+    g_j is the size of gloo's chunk j: two or more equal segments, rounded up to whole elements and truncated at the end
+    of the payload.
+
+    Two segments of a chunk are in flight at a time, and the receiver signals that it is ready for segment k + 2 once
+    segment k has arrived. Every two segments thus cost a round trip, so with short segments and high latency a pass
+    takes 2 (n - 1) one-way latencies. Each pass starts with a round of empty messages, the first ready notifications.
     """
 
     name: ClassVar[str] = "gloo_ring"
@@ -64,16 +66,16 @@ class GlooRing(Plan):
     def phases(self, op: str, payload_bytes: int, members: int, root: int) -> tuple[Phase, ...]:
         check_op(op)
         if op == "all_gather":
-            return (_ready(members, -1), *Ring().phases(op, payload_bytes, members, root))
+            return (_notify_ready(members, -1), *Ring().phases(op, payload_bytes, members, root))
         if op not in ("all_reduce", "reduce_scatter"):
             return Ring().phases(op, payload_bytes, members, root)
         cut = gloo_cuts(payload_bytes, members)
-        who, low, high = np.arange(members), cut[:-1], cut[1:]
+        ranks, low, high = np.arange(members), cut[:-1], cut[1:]
         return (
-            _ready(members, 1),
-            _spoken(ring_reduce_scatter(who, low, high, -1)),
-            _ready(members, 1),
-            _spoken(ring_all_gather(who, low, high, -1)),
+            _notify_ready(members, 1),
+            _drop_empty_messages(ring_reduce_scatter(ranks, low, high, -1)),
+            _notify_ready(members, 1),
+            _drop_empty_messages(ring_all_gather(ranks, low, high, -1)),
         )
 
     def sent(self, op: str, payload_bytes: int, members: int, root: int = 0) -> tuple[int, ...]:
@@ -87,11 +89,11 @@ class GlooRing(Plan):
 
 
 class GlooPair(Plan):
-    """gloo's all-gather between two members of whom one comes late; all else: as ``gloo_ring``.
+    """The gloo all-gather between two ranks when one starts late; other operations use :class:`GlooRing`.
 
-    Each sends its chunk in two halves. Member 0 comes when the other's words have, and its own word for each half
-    stands behind its own half: member 1's halves follow half a chunk later, and the exchange takes three halves' time
-    in place of two. Which of them is late does not matter.
+    Each rank sends its chunk in two halves. Rank 0 starts after rank 1's ready notifications have arrived, so its own
+    notification for each half queues behind its data. This delays rank 1 by half a chunk, and the exchange takes three
+    half-chunk transfer times instead of two. The result is the same whichever rank is late.
     """
 
     name: ClassVar[str] = "gloo_pair"
@@ -108,7 +110,7 @@ class GlooPair(Plan):
             return GlooRing().phases(op, payload_bytes, members, root)
         _, start, end = cuts(payload_bytes, 2)
         middle = start + (end - start) // 2
-        # member 0's chunk beside the other's first half; the other's second half
+        # Rank 0's chunk overlaps rank 1's first half; rank 1's second half follows.
         return (
             Phase(1, lambda _: Moves(*map(np.array, ([0, 1], [1, 0], [0, start], [start, middle])))),
             Phase(1, lambda _: Moves(*map(np.array, ([1], [0], [middle], [end])))),
@@ -120,15 +122,16 @@ class GlooPair(Plan):
 
 
 class GlooDirect(Plan):
-    """gloo's all-to-all: all sends and receives are started at once, in pairs: to i + k, and from i - k.
+    """The gloo all-to-all, in which rank i posts all sends (to i + k) and receives (from i - k) at once.
 
-    Where words cross, all messages are one round. Where one member i comes late, the others' words are there and it
-    sends to everybody at once. Its words to the nearer half, i + 1 to i + n // 2, stand behind these data, which all
-    end together as they share its link; only then do that half's messages to it begin. With T seconds for a message on
-    links that are all alike, that makes (n - 1 + n // 2) T in place of (n - 1) T. Others: as ``direct``.
+    If the ranks start together, all data moves in one round. If rank i starts late, the others' ready notifications
+    have already arrived and it sends to all of them at once. Its own notifications to ranks i + 1 to i + n // 2 queue
+    behind that data, which all finishes together on the shared link, so those ranks can send to it only afterward. On
+    uniform links with T seconds per message, this takes (n - 1 + n // 2) T instead of (n - 1) T. Other operations use
+    ``direct``.
 
     Attributes:
-        late: whether member 0 comes after the others' words.
+        late: whether rank 0 starts after the other ranks' ready notifications have arrived.
     """
 
     name: ClassVar[str] = "gloo_direct"
@@ -140,7 +143,7 @@ class GlooDirect(Plan):
         if op != "all_to_all":
             return phases
         if not self.late:
-            return _answered(phases[0])
+            return _prepend_ready(phases[0])
         moves = phases[0].moves(0)
         behind = (moves.target == 0) & (moves.source <= members // 2)
         return Phase(1, lambda _: moves.where(~behind)), Phase(1, lambda _: moves.where(behind))
@@ -150,14 +153,13 @@ class GlooDirect(Plan):
 
 
 class GlooTree(Plan):
-    """gloo's broadcast: a binomial tree, nearest first, in which every holder starts all its sends at once.
+    """The gloo broadcast: a binomial tree, nearest rank first, in which each rank starts all its sends at once.
 
-    The root sends a whole copy to each of the members at distance 1, 2, 4, ...; so on a network whose links are all
-    alike, fair sharing makes the copies of one holder arrive together, and a broadcast to 2^k members takes
-    k + (k - 1) + ... + 1 times S, not k times. Others than broadcasts: as ``gloo_ring``.
+    The root sends the full payload S to the ranks at distances 1, 2, 4, ... On uniform links, fair sharing makes these
+    copies arrive together, so a broadcast to 2^k ranks takes k + (k - 1) + ... + 1 transfer times instead of k.
 
-    A member at distance d sends S to each d + 2^j < n with 2^j > d; the rounds are the tree's generations. Before the
-    first, the root hears that its receivers are ready; those of later ones have said so long before.
+    The rank at distance d sends S to each d + 2^j < n with 2^j > d, and each tree level is one round. Only the root
+    waits for ready notifications; those for later levels have already arrived. Other operations use :class:`GlooRing`.
     """
 
     name: ClassVar[str] = "gloo_tree"
@@ -173,16 +175,16 @@ class GlooTree(Plan):
         if op != "broadcast":
             return GlooRing().phases(op, payload_bytes, members, root)
 
-        who = from_root(members, root)
+        ranks = from_root(members, root)
         edges = np.array([(d, child) for d in range(members) for child in _children(d, members)])
-        generation = np.array([d.bit_count() for d in edges[:, 0].tolist()])
+        level = np.array([d.bit_count() for d in edges[:, 0].tolist()])
 
         def moves(step: int) -> Moves:
-            source, target = edges[generation == step].T
-            nothing = np.zeros_like(source)
-            return Moves(who[source], who[target], nothing, nothing + payload_bytes)
+            source, target = edges[level == step].T
+            zeros = np.zeros_like(source)
+            return Moves(ranks[source], ranks[target], zeros, zeros + payload_bytes)
 
-        return _answered(Phase(int(generation.max()) + 1, moves))
+        return _prepend_ready(Phase(int(level.max()) + 1, moves))
 
     def sent(self, op: str, payload_bytes: int, members: int, root: int = 0) -> tuple[int, ...]:
         check_op(op)
@@ -193,22 +195,22 @@ class GlooTree(Plan):
 
 @collectives.register("gloo")
 class Gloo(Collectives):
-    """What torch.distributed runs on CPUs: ring, except a tree broadcast and an all-to-all straight to everybody.
+    """The torch.distributed CPU backend: ring algorithms, a tree broadcast and a direct all-to-all.
 
     ============== ==================================================================================
     all_reduce     ``gloo_ring`` (gloo/allreduce.cc: RING is the default algorithm)
-    reduce_scatter ``gloo_ring``: a whole all-reduce
-    all_gather     ``gloo_ring``, up the ring (gloo/allgather.cc); between two members that begin apart ``gloo_pair``
-    all_to_all     ``gloo_direct``: all sends and receives are started at once (gloo/alltoall.cc)
+    reduce_scatter ``gloo_ring``, as a full all-reduce
+    all_gather     ``gloo_ring``, from i to i + 1 (gloo/allgather.cc); ``gloo_pair`` for two skewed ranks
+    all_to_all     ``gloo_direct``: all sends and receives are posted at once (gloo/alltoall.cc)
     broadcast      ``gloo_tree`` (gloo/broadcast.cc)
     ============== ==================================================================================
 
-    Members never begin at the same instant. Where a word takes less than the time between the first and the last, the
-    last one finds the others ready, and an all-to-all, or an all-gather between two, takes up to twice as long as where
-    words cross on the way. So these two may be faster over a longer way.
+    Real ranks never start at the same instant. If the latency is below the start skew, the last rank finds the others
+    ready, and its own ready notifications queue behind its data. An all-to-all or a two-rank all-gather then takes up
+    to twice as long, so these two operations can be faster at a higher latency.
 
     Attributes:
-        apart: seconds between the first member that begins a collective and the last (0: all begin together).
+        apart: start skew, the seconds between the first and the last rank entering a collective; 0 for no skew.
     """
 
     name: ClassVar[str] = "gloo"
@@ -224,14 +226,14 @@ class Gloo(Collectives):
     ) -> Plan:
         check_op(op)
         if group.members == 1 or not (op == "all_to_all" or (op == "all_gather" and group.members == 2)):
-            return _CHOICE[op]
-        late = seconds(_Word()) < self.apart
+            return _DEFAULT_ALGORITHMS[op]
+        late = seconds(_LatencyProbe()) < self.apart
         if op == "all_to_all":
             return GlooDirect(late=late)
         return GlooPair() if late else GlooRing()
 
 
-_CHOICE: dict[str, Plan] = {
+_DEFAULT_ALGORITHMS: dict[str, Plan] = {
     "all_reduce": GlooRing(),
     "reduce_scatter": GlooRing(),
     "all_gather": GlooRing(),
@@ -240,60 +242,60 @@ _CHOICE: dict[str, Plan] = {
 }
 
 
-class _Word(Plan):
-    """Everybody tells the next member something, to see how long that takes."""
+class _LatencyProbe(Plan):
+    """A round of empty messages to the next rank, used to measure the latency of a ready notification."""
 
     name: ClassVar[str] = "word"
 
     def phases(self, op: str, payload_bytes: int, members: int, root: int) -> tuple[Phase, ...]:
-        return (_ready(members, 1),)
+        return (_notify_ready(members, 1),)
 
     def sent(self, op: str, payload_bytes: int, members: int, root: int = 0) -> tuple[int, ...]:
         return (0,) * members
 
 
 def gloo_cuts(payload_bytes: int, members: int) -> Column:
-    """Return where gloo's all-reduce cuts a payload into one chunk per member (``ring`` in gloo/allreduce.cc).
+    """Return the offsets that split a payload into one chunk per rank, as ``ring`` in gloo/allreduce.cc does.
 
     >>> gloo_cuts(1000, 3).tolist()
     [0, 336, 672, 1000]
     """
-    longest = _LONGEST_SEGMENT // _NUMBER * _NUMBER
+    longest = _MAX_SEGMENT_BYTES // _ELEMENT_BYTES * _ELEMENT_BYTES
     per_member = max(-(-payload_bytes // longest), 2 * members)
     per_member = -(-per_member // members)
     segment = -(-payload_bytes // (per_member * members))
-    segment = -(-segment // _NUMBER) * _NUMBER
+    segment = -(-segment // _ELEMENT_BYTES) * _ELEMENT_BYTES
     return np.minimum(np.arange(members + 1) * per_member * segment, payload_bytes)
 
 
-def _ready(members: int, hop: int) -> Phase:
-    """Let everybody tell the member ``hop`` further that it is ready to receive: a round of empty messages."""
-    who, nothing = np.arange(members), np.zeros(members, dtype=np.int64)
-    return Phase(1, lambda _: Moves(who, (who + hop) % members, nothing, nothing))
+def _notify_ready(members: int, hop: int) -> Phase:
+    """Return a round of ready notifications: an empty message from each rank i to rank i + ``hop``."""
+    ranks, zeros = np.arange(members), np.zeros(members, dtype=np.int64)
+    return Phase(1, lambda _: Moves(ranks, (ranks + hop) % members, zeros, zeros))
 
 
-def _answered(phase: Phase) -> tuple[Phase, Phase]:
-    """Let the receivers of a phase's first step say before that they are ready."""
+def _prepend_ready(phase: Phase) -> tuple[Phase, Phase]:
+    """Prepend a round of ready notifications from the receivers of a phase's first step."""
 
     def moves(_: int) -> Moves:
         first = phase.moves(0)
-        nothing = np.zeros_like(first.source)
-        return Moves(first.target, first.source, nothing, nothing)
+        zeros = np.zeros_like(first.source)
+        return Moves(first.target, first.source, zeros, zeros)
 
     return Phase(1, moves), phase
 
 
-def _spoken(phase: Phase) -> Phase:
-    """Leave out the empty messages, which gloo does not send."""
+def _drop_empty_messages(phase: Phase) -> Phase:
+    """Remove a phase's empty messages, which gloo does not send."""
 
     def moves(step: int) -> Moves:
-        found = phase.moves(step)
-        return found.where(found.stop > found.start)
+        all_moves = phase.moves(step)
+        return all_moves.where(all_moves.stop > all_moves.start)
 
     return Phase(phase.steps, moves, phase.alike)
 
 
 def _children(distance: int, members: int) -> tuple[int, ...]:
-    """Return the members that a holder at a distance from the root sends to, as distances."""
+    """Return the children of a node in the broadcast tree, with nodes identified by distance from the root."""
     first = distance.bit_length()
     return tuple(distance + (1 << bit) for bit in range(first, tree_depth(members)) if distance + (1 << bit) < members)

@@ -1,4 +1,4 @@
-"""Halving-doubling plan (Rabenseifner): the ring's bytes in a logarithmic number of rounds."""
+"""Rabenseifner's recursive halving and doubling algorithm."""
 
 from __future__ import annotations
 
@@ -14,27 +14,29 @@ from simdist.communication.algorithms.transfers import Column, Moves, Phase, cut
 
 @collectives.register("halving_doubling")
 class HalvingDoubling(Plan):
-    """Recursive halving and doubling: the ring's bytes in log2 n rounds each way, if n is a power of two.
+    """Recursive halving and doubling: a ring's byte count in log2 n rounds per pass if n is a power of two.
 
-    Otherwise n is folded to the power of two m below it: each even member 2k of the first n - m pairs hands its whole
-    payload to 2k + 1, which stands in for it, and gets the result back (MPICH's way; it costs 2 S by a pair). Sent by a
-    member of the core of m, with w the bytes of the windows that it passes in doubling (S (m - 1)/m if m divides S):
+    Otherwise the n ranks are folded to a core of m, the largest power of two below n, as in MPICH. In each of the first
+    n - m pairs, the even rank sends its whole payload S to the odd rank and later receives the result, which costs 2 S
+    per pair. Let w be the bytes that a core rank sends during doubling, S (m - 1)/m if m divides S:
 
-    ============== ====================== ============================ ===================
-    operation      by the core            in addition, by a pair       rounds
-    ============== ====================== ============================ ===================
-    all_reduce     S - its block + w      S by the even, S by the odd  2 log2 m (+ 2)
-    reduce_scatter S - its block          S by the even, c by the odd  log2 m (+ 1)
-    all_gather     w                      c by the even, S - c back    log2 m (+ 1)
-    all_to_all     pairwise, as ``ring``                               n - 1
-    broadcast      its subtree + w        S by the core, n - m times   2 log2 m (+ 1)
-    ============== ====================== ============================ ===================
+    ============== ======================== ============================ ==============
+    operation      sent by a core rank      extra bytes per pair         rounds
+    ============== ======================== ============================ ==============
+    all_reduce     S - its block + w        even: S; odd: S              2 log2 m (+ 2)
+    reduce_scatter S - its block            even: S; odd: c              log2 m (+ 1)
+    all_gather     w                        even: c; odd: S - c          log2 m (+ 1)
+    all_to_all     pairwise, as in ``ring``                              n - 1
+    broadcast      its subtree + w          S from a core rank           2 log2 m (+ 1)
+    ============== ======================== ============================ ==============
 
-    with c the even member's chunk; a block is one of m parts of S in an all-reduce, or the chunks of the members that a
-    core member stands for. The broadcast is a binomial scatter and a doubling all-gather among the m members nearest
-    to the root (van de Geijn), who hand it on to the others. In an all-reduce the largest halves go to the nearest
-    partners (MPICH's allreduce_intra_reduce_scatter_allgather.c), in a reduce-scatter to the farthest, so that
-    everybody ends with the right chunk.
+    c is the even rank's chunk. A block is one of m parts of S in an all-reduce, and otherwise the chunks of the ranks
+    that a core rank represents.
+
+    A broadcast is a binomial scatter and a doubling all-gather among the m ranks nearest the root (van de Geijn), which
+    then forward the payload to the rest. An all-reduce exchanges the largest halves with the nearest partners (MPICH's
+    allreduce_intra_reduce_scatter_allgather.c). A reduce-scatter exchanges them with the farthest partners, so that
+    each rank ends with its own chunk.
     """
 
     name: ClassVar[str] = "halving_doubling"
@@ -49,23 +51,23 @@ class HalvingDoubling(Plan):
         folding = Folding.of(members)
         core = folding.core
         if op == "all_reduce":
-            block, who = cuts(payload_bytes, len(core)), core[bit_reversed(len(core))]
+            block, ranks = cuts(payload_bytes, len(core)), core[bit_reversed(len(core))]
             fold, unfold = folding.fold(payload_bytes), folding.unfold(payload_bytes)
-            return (*fold, halving(who, block), doubling(who, block), *unfold)
+            return (*fold, halving(ranks, block), doubling(ranks, block), *unfold)
         block = cut[np.append(folding.first, members)]
         even, odd = folding.even, folding.odd
         if op == "reduce_scatter":
-            return (*folding.fold(payload_bytes), halving(core, block), *_once(odd, even, cut[even], cut[odd]))
+            return (*folding.fold(payload_bytes), halving(core, block), *_single_step(odd, even, cut[even], cut[odd]))
         start, stop = np.stack([0 * even, cut[odd]], 1), np.stack([cut[even], 0 * even + payload_bytes], 1)
-        all_but_own = _once(np.repeat(odd, 2), np.repeat(even, 2), start.ravel(), stop.ravel())
-        return (*_once(even, odd, cut[even], cut[odd]), doubling(core, block), *all_but_own)
+        all_but_own = _single_step(np.repeat(odd, 2), np.repeat(even, 2), start.ravel(), stop.ravel())
+        return (*_single_step(even, odd, cut[even], cut[odd]), doubling(core, block), *all_but_own)
 
     def sent(self, op: str, payload_bytes: int, members: int, root: int = 0) -> tuple[int, ...]:
         check_op(op)
         cut = cuts(payload_bytes, members)
-        own = np.diff(cut)
+        sizes = np.diff(cut)
         if op == "all_to_all":
-            return tuple((payload_bytes - own).tolist())
+            return tuple((payload_bytes - sizes).tolist())
         folding = Folding.of(members)
         core, even, odd = folding.core, folding.even, folding.odd
         sent = np.zeros(members, dtype=np.int64)
@@ -76,8 +78,8 @@ class HalvingDoubling(Plan):
             sent[: members - m] += payload_bytes
             return tuple(np.roll(sent, root).tolist())
         if op == "all_reduce":
-            block, who = cuts(payload_bytes, len(core)), core[bit_reversed(len(core))]
-            sent[who] = payload_bytes - np.diff(block) + doubling_sent(block)
+            block, ranks = cuts(payload_bytes, len(core)), core[bit_reversed(len(core))]
+            sent[ranks] = payload_bytes - np.diff(block) + doubling_sent(block)
             sent[even] += payload_bytes
             sent[odd] += payload_bytes
             return tuple(sent.tolist())
@@ -85,23 +87,23 @@ class HalvingDoubling(Plan):
         if op == "reduce_scatter":
             sent[core] = payload_bytes - np.diff(block)
             sent[even] += payload_bytes
-            sent[odd] += own[even]
+            sent[odd] += sizes[even]
         else:
             sent[core] = doubling_sent(block)
-            sent[even] += own[even]
-            sent[odd] += payload_bytes - own[even]
+            sent[even] += sizes[even]
+            sent[odd] += payload_bytes - sizes[even]
         return tuple(sent.tolist())
 
 
-def _broadcast(who: Column, payload_bytes: int) -> tuple[Phase, ...]:
-    core = who[: 1 << (len(who).bit_length() - 1)]
-    late = who[len(core) :]
+def _broadcast(ranks: Column, payload_bytes: int) -> tuple[Phase, ...]:
+    core = ranks[: 1 << (len(ranks).bit_length() - 1)]
+    extra = ranks[len(core) :]
     block = cuts(payload_bytes, len(core))
-    nothing = np.zeros_like(late)
-    hand_on = _once(core[: len(late)], late, nothing, nothing + payload_bytes)
-    return (binomial_scatter(core, block), doubling(core, block), *hand_on)
+    zeros = np.zeros_like(extra)
+    forward = _single_step(core[: len(extra)], extra, zeros, zeros + payload_bytes)
+    return (binomial_scatter(core, block), doubling(core, block), *forward)
 
 
-def _once(source: Column, target: Column, start: Column, stop: Column) -> tuple[Phase, ...]:
-    """Return one step, if there is anything to send."""
+def _single_step(source: Column, target: Column, start: Column, stop: Column) -> tuple[Phase, ...]:
+    """Return a one-step phase with the given transfers, or no phase if there are none."""
     return (Phase(1, lambda _: Moves(source, target, start, stop)),) if len(source) else ()

@@ -1,6 +1,6 @@
-"""Recursive halving and doubling among a power of two of members, and the folding that leaves such a core.
+"""Recursive halving and doubling on 2^k ranks, and the folding of other group sizes to a power of two.
 
-After Thakur, Rabenseifner & Gropp 2005, "Optimization of collective communication operations in MPICH", section 4.
+Follows Thakur, Rabenseifner & Gropp 2005, "Optimization of collective communication operations in MPICH", section 4.
 """
 
 from __future__ import annotations
@@ -13,13 +13,13 @@ from simdist.communication.algorithms.transfers import Column, Moves, Phase
 
 
 class Folding(NamedTuple):
-    """Who stays in the core when members are folded to a power of two: of the first pairs, the odd members.
+    """A reduction of a group to a power-of-two core, in which the first even ranks delegate to the next odd rank.
 
     Attributes:
-        core: the members that stay; with m of them, m is the largest power of two up to the number of members.
-        first: per core member the first of the members that it stands for (itself, or the pair's even one).
-        even: the members that are folded away.
-        odd: for each of them the core member that stands in for it.
+        core: the remaining ranks. Their count is the largest power of two that does not exceed the group size.
+        first: for each core rank, the lowest rank that it represents: itself or its even partner.
+        even: the ranks outside the core.
+        odd: the core rank that represents each rank in ``even``.
     """
 
     core: Column
@@ -29,7 +29,7 @@ class Folding(NamedTuple):
 
     @classmethod
     def of(cls, members: int) -> Folding:
-        """Fold as MPICH does (src/mpi/coll/allreduce/allreduce_intra_reduce_scatter_allgather.c)."""
+        """Fold a group as MPICH does (src/mpi/coll/allreduce/allreduce_intra_reduce_scatter_allgather.c)."""
         size = 1 << (members.bit_length() - 1)
         even = np.arange(0, 2 * (members - size), 2)
         alone = np.arange(2 * len(even), members)
@@ -37,47 +37,47 @@ class Folding(NamedTuple):
         return cls(np.concatenate([odd, alone]), np.concatenate([even, alone]), even, odd)
 
     def fold(self, payload_bytes: int) -> tuple[Phase, ...]:
-        """Return the step that adds the whole payload of those folded away to their stand-ins', if there are any."""
+        """Return the step, if needed, that adds the payload of each rank outside the core to its partner's."""
         return tuple(phase.mirrored() for phase in self.unfold(payload_bytes))
 
     def unfold(self, payload_bytes: int) -> tuple[Phase, ...]:
-        """Return the step that hands the whole payload from the stand-ins to those folded away, if there are any."""
+        """Return the step, if needed, that copies the result to the ranks outside the core."""
         if not len(self.even):
             return ()
-        nothing = np.zeros_like(self.even)
-        return (Phase(1, lambda _: Moves(self.odd, self.even, nothing, nothing + payload_bytes)),)
+        zeros = np.zeros_like(self.even)
+        return (Phase(1, lambda _: Moves(self.odd, self.even, zeros, zeros + payload_bytes)),)
 
 
-def halving(who: Column, cut: Column) -> Phase:
-    """Reduce-scatter among a power of two: place c of ``who`` ends with the sum of chunk c.
+def halving(ranks: Column, cut: Column) -> Phase:
+    """Return a recursive-halving reduce-scatter on 2^k ranks, after which ``ranks[c]`` holds the sum of chunk c.
 
-    In each step partners at half the distance of before exchange halves of what they still sum up.
+    Each step halves both the distance between partners and the bytes that they exchange.
     """
-    return doubling(who, cut).mirrored()
+    return doubling(ranks, cut).mirrored()
 
 
-def doubling(who: Column, cut: Column) -> Phase:
-    """All-gather among a power of two: in each step partners at twice the distance exchange all that they have."""
-    place = np.arange(len(who))
+def doubling(ranks: Column, cut: Column) -> Phase:
+    """Return a recursive-doubling all-gather on 2^k ranks: partners at distance 1, 2, 4, ... swap all their data."""
+    position = np.arange(len(ranks))
 
     def moves(step: int) -> Moves:
         reach = 1 << step
-        have = place // reach * reach
-        return Moves(who, who[place ^ reach], cut[have], cut[have + reach])
+        first_chunk = position // reach * reach
+        return Moves(ranks, ranks[position ^ reach], cut[first_chunk], cut[first_chunk + reach])
 
-    return Phase(len(who).bit_length() - 1, moves)
+    return Phase(len(ranks).bit_length() - 1, moves)
 
 
 def doubling_sent(cut: Column) -> Column:
-    """Return the bytes that each place sends in :func:`doubling` (and receives in :func:`halving`)."""
-    place = np.arange(len(cut) - 1)
+    """Return the bytes that each position sends in :func:`doubling`, or equally receives in :func:`halving`."""
+    position = np.arange(len(cut) - 1)
     reaches = [1 << step for step in range((len(cut) - 1).bit_length() - 1)]
-    windows = [cut[place // reach * reach + reach] - cut[place // reach * reach] for reach in reaches]
-    return sum(windows, start=np.zeros_like(place))
+    windows = [cut[position // reach * reach + reach] - cut[position // reach * reach] for reach in reaches]
+    return sum(windows, start=np.zeros_like(position))
 
 
 def bit_reversed(count: int) -> Column:
-    """Return the places 0 to ``count`` - 1, a power of two, in the order of their bits read backwards."""
+    """Return the bit-reversal permutation of ``range(count)``, where ``count`` is a power of two."""
     order = np.zeros(1, dtype=np.int64)
     while len(order) < count:
         order = np.concatenate([2 * order, 2 * order + 1])

@@ -1,8 +1,8 @@
-"""Profile ``mpi``: the plan that MPICH takes, by operation, size and members.
+"""The ``mpi`` profile, which selects algorithms by MPICH's thresholds.
 
-Switch points: Thakur, Rabenseifner & Gropp 2005, and the defaults in MPICH 5.1.0a1 (commit 6a79bf6),
-src/mpi/coll/cvars.txt and maint/tuning/coll/mpir/generic.json. Groups are taken as flat: MPICH's shared-memory
-variants (``_smp``), which it uses for empty messages and when asked to, are left out.
+The thresholds come from Thakur, Rabenseifner & Gropp 2005 and the defaults of MPICH 5.1.0a1 (commit 6a79bf6) in
+src/mpi/coll/cvars.txt and maint/tuning/coll/mpir/generic.json. Groups are treated as flat. MPICH's shared-memory
+variants (``_smp``), which it uses for empty messages and on request, are not modeled.
 """
 
 from __future__ import annotations
@@ -22,31 +22,33 @@ from simdist.communication.algorithms.scatter_all_gather import ScatterAllGather
 
 #: MPIR_CVAR_ALLREDUCE_SHORT_MSG_SIZE; generic.json has 8 here, which no other source confirms
 _ALL_REDUCE_SHORT = 2048
-#: MPIR_CVAR_ALLGATHER_SHORT_MSG_SIZE, MPIR_CVAR_ALLGATHER_LONG_MSG_SIZE: of the gathered whole
+#: MPIR_CVAR_ALLGATHER_SHORT_MSG_SIZE, MPIR_CVAR_ALLGATHER_LONG_MSG_SIZE, in bytes of the gathered output
 _ALL_GATHER_SHORT, _ALL_GATHER_LONG = 81_920, 524_288
 #: MPIR_CVAR_IREDUCE_SCATTER_COMMUTATIVE_LONG_MSG_SIZE, and the same number in generic.json
 _REDUCE_SCATTER_LONG = 524_288
-#: MPIR_CVAR_ALLTOALL_SHORT_MSG_SIZE, MPIR_CVAR_ALLTOALL_MEDIUM_MSG_SIZE: of the part for one member
+#: MPIR_CVAR_ALLTOALL_SHORT_MSG_SIZE, MPIR_CVAR_ALLTOALL_MEDIUM_MSG_SIZE, in bytes per destination
 _ALL_TO_ALL_SHORT, _ALL_TO_ALL_MEDIUM = 256, 32_768
-#: MPIR_CVAR_BCAST_SHORT_MSG_SIZE, MPIR_CVAR_BCAST_LONG_MSG_SIZE; below so many members always the tree
-_BROADCAST_SHORT, _BROADCAST_LONG, _BROADCAST_FEW = 12_288, 524_288, 8
-#: bytes of the numbers that are summed: MPICH does not cut fewer numbers than members
-_NUMBER = 4
+#: MPIR_CVAR_BCAST_SHORT_MSG_SIZE, MPIR_CVAR_BCAST_LONG_MSG_SIZE, and the group size below which a tree is always used
+_BROADCAST_SHORT, _BROADCAST_LONG, _BROADCAST_MIN_RANKS = 12_288, 524_288, 8
+#: Assumed element size. MPICH does not split a payload with fewer elements than ranks.
+_ELEMENT_BYTES = 4
 
 
 @collectives.register("mpi")
 class Mpi(Collectives):
-    """MPICH's choices for payload S and n members; m is the largest power of two up to n.
+    """MPICH's algorithm selection by operation, payload size and group size.
+
+    For payload S and n ranks, where m is the largest power of two up to n:
 
     ============== =======================================================================================
-    all_reduce     S <= 2 KiB or fewer than m numbers: ``recursive_doubling``; else ``halving_doubling``
+    all_reduce     S <= 2 KiB or fewer than m elements: ``recursive_doubling``; else ``halving_doubling``
     all_gather     n a power of two and S < 512 KiB: ``recursive_doubling``; other n and S < 80 KiB: ``bruck``;
                    else ``ring``
     reduce_scatter S < 512 KiB: ``halving_doubling`` (recursive halving); else ``pairwise``
-    all_to_all     parts of up to 256 B for 8 members or more: ``bruck``; up to 32 KiB: ``direct`` (at most 32
-                   messages under way in MPICH, all of them here); else ``pairwise`` (in MPICH i with i xor k if
-                   n is a power of two, i with i + k here)
-    broadcast      S <= 12 KiB or fewer than 8 members: ``binomial_tree``; n a power of two and S <= 512 KiB:
+    all_to_all     S/n <= 256 B and n >= 8: ``bruck``; S/n <= 32 KiB: ``direct`` (without MPICH's limit of 32
+                   messages in flight); else ``pairwise`` (i sends to i + k, whereas MPICH uses i xor k if n is
+                   a power of two)
+    broadcast      S <= 12 KiB or n < 8: ``binomial_tree``; n a power of two and S <= 512 KiB:
                    ``halving_doubling`` (scatter and doubling all-gather); else ``scatter_all_gather``
     ============== =======================================================================================
     """
@@ -66,7 +68,7 @@ def _power_of_two(members: int) -> bool:
 
 def _all_reduce(payload_bytes: int, members: int) -> Plan:
     core = 1 << (members.bit_length() - 1)
-    short = payload_bytes <= _ALL_REDUCE_SHORT or payload_bytes < core * _NUMBER
+    short = payload_bytes <= _ALL_REDUCE_SHORT or payload_bytes < core * _ELEMENT_BYTES
     return RecursiveDoubling() if short else HalvingDoubling()
 
 
@@ -88,7 +90,7 @@ def _all_to_all(payload_bytes: int, members: int) -> Plan:
 
 
 def _broadcast(payload_bytes: int, members: int) -> Plan:
-    if payload_bytes <= _BROADCAST_SHORT or members < _BROADCAST_FEW:
+    if payload_bytes <= _BROADCAST_SHORT or members < _BROADCAST_MIN_RANKS:
         return BinomialTree()
     if _power_of_two(members) and payload_bytes <= _BROADCAST_LONG:
         return HalvingDoubling()

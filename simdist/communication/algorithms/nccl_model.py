@@ -1,9 +1,11 @@
-"""What NCCL says of its own speed: the cost model by which it chooses, at the rate and latency of the network at hand.
+"""NCCL's cost model, evaluated at the bandwidth and latency of the simulated network.
 
-NCCL 2.30.7 (commit 73cf112): ``ncclTopoTuneModel`` and ``ncclTopoGetAlgoTime`` of src/graph/tuning.cc. Its rate is that
-of the search for channels; here it is how long the links need for the bytes. Its latency of a network hop is a constant
-that a short wire is part of; a longer wire counts in full. Rates are GB/s, latencies microseconds, protocols LL, LL128,
-Simple.
+Follows ``ncclTopoTuneModel`` and ``ncclTopoGetAlgoTime`` in src/graph/tuning.cc of NCCL 2.30.7 (commit 73cf112). NCCL
+takes the bandwidth from its channel search; here it comes from ``carrying``, the seconds that the simulated links need
+to transfer the bytes. NCCL's constant hop latency includes a short cable, so a hop costs the larger of that constant
+and the simulated latency.
+
+Bandwidths are in GB/s and latencies in microseconds. Per-protocol tuples are ordered LL, LL128, Simple.
 """
 
 from __future__ import annotations
@@ -20,24 +22,24 @@ Cpu: TypeAlias = Literal["intel", "amd"]
 
 LL, LL128, SIMPLE = range(3)
 
-#: bytes that a connection has under way at most: its buffer (DEFAULT_BUFFSIZE of src/init.cc, in NCCL_STEPS slots)
+#: Maximum bytes in flight per connection (DEFAULT_BUFFSIZE in src/init.cc, divided into NCCL_STEPS slots).
 BUFFER = 4 * 2**20
 #: baseLatencies
 _BASE = {"tree": (6.8, 14.0, 8.4), "ring": (6.6, 14.0, 8.4), "pat": (8.0, 8.0, 8.0)}
 #: hwLatencies
 _NVLINK = {"tree": (0.6, 1.25, 4.0), "ring": (0.6, 1.9, 3.4)}
 _NET = {"tree": (5.0, 8.5, 14.0), "ring": (2.7, 4.0, 14.0)}
-#: the part of PAT's latency that is linear in the ranks
-_RANK = 2.8
-#: how much longer hops of rings, trees and PAT take than NCCL reckons: one number for all published runs
-#: (analysis/fidelity/nccl_tests)
-_SEEN = 1.1
+#: PAT's latency per rank.
+_PAT_RANK_LATENCY = 2.8
+#: Ratio of measured to modeled hop latency for rings, trees and PAT; one value for all published runs
+#: (analysis/fidelity/nccl_tests).
+_HOP_CORRECTION = 1.1
 #: getNetOverhead
 _OVERHEAD: dict[Cpu, float] = {"intel": 1.0, "amd": 2.0}
-#: llMaxBws: one server by its GPUs; two servers and more by their processors
+#: llMaxBws: by GPU model for one server, and by CPU vendor for two and for more servers
 _LL_ONE: dict[Gpu, float] = {"v100": 39.0, "a100": 87.7, "h100": 141.0, "b200": 282.0}
 _LL_MORE: dict[Cpu, tuple[float, float]] = {"intel": (39.0, 20.4), "amd": (22.5, 19.0)}
-#: perChMaxRingLL128Bws, perChMaxTreeLL128Bws, perChMaxTreeBws: of a channel, for one, two and more servers
+#: perChMaxRingLL128Bws, perChMaxTreeLL128Bws, perChMaxTreeBws: per channel, for one, two and more servers
 _RING_LL128: dict[Gpu, float] = {"v100": 20.0, "a100": 20.0, "h100": 36.7, "b200": 40.0}
 _TREE_LL128: dict[Gpu, tuple[float, float, float]] = {
     "v100": (20.0, 20.0, 20.0),
@@ -51,42 +53,42 @@ _TREE: dict[Gpu, tuple[float, float, float]] = {
     "h100": (38.7, 41.4, 36.0),
     "b200": (70.0, 42.8, 24.0),
 }
-#: GPUs whose switches can sum, and what NVLS has of their NVLink: nvlsEfficiency of the rate that the search finds
-#: (eight channels of 40 GB/s of 370.8; of 90 of 721.8)
+#: Fraction of the NVLink bandwidth that NVLS reaches on the GPUs that support it: nvlsEfficiency times the searched
+#: bandwidth (eight channels of 40 or 90 GB/s) over the link bandwidth (370.8 or 721.8 GB/s).
 NVLS: dict[Gpu, float] = {"h100": 0.85 * 320 / 370.8, "b200": 0.74 * 720 / 721.8}
 #: perChMaxNVLSTreeBws for two and more servers
 _NVLS_TREE: dict[Gpu, tuple[float, float]] = {"h100": (57.7, 45.5), "b200": (96.0, 80.0)}
-#: hwLatencies of NVLS within a server, and of its trees between them
+#: hwLatencies of NVLS within a server and of NVLS trees between servers
 _NVLS_WITHIN, _NVLS_ACROSS = 25.0, 20.9
-#: thread blocks that work for NVLS, and the largest piece that each of them has for a head, from four servers on half
-#: of it (src/transport/nvls.cc)
+#: NVLS thread blocks, and the largest piece per block and head, which is halved for four or more servers
+#: (src/transport/nvls.cc).
 _NVLS_BLOCKS: dict[Gpu, int] = {"h100": 16, "b200": 32}
 _NVLS_PIECE = 128 * 1024
-#: what a pipeline that has to fill may add to NCCL's model, which leaves it out: prices are held to a quarter of that
-#: model, though published runs of a few MiB take longer still (analysis/fidelity/nccl_tests)
-_FILLING = 0.25
-#: what the tree reaches of its model, per protocol for 64 B, 128 B, ... to 256 MB (treeCorrectionFactor)
-_TREE_REACHES = (
+#: Cap on pipeline fill time as a fraction of NCCL's estimate, which omits it. Published runs of a few MiB are slower
+#: still (analysis/fidelity/nccl_tests).
+_MAX_FILL_FRACTION = 0.25
+#: treeCorrectionFactor: tree efficiency per protocol for 64 B, 128 B, ..., 256 MB
+_TREE_CORRECTION_ROWS = (
     "1 1 1 1 .9 .8 .7 .7 .7 .7 .6 .5 .4 .4 .5 .6 .7 .8 .9 1 1 1 1 1",
     "1 1 1 1 1 .9 .8 .8 .8 .7 .6 .6 .6 .6 .6 .6 .8 .9 .9 .9 .9 1 1 1",
     ".9 .9 .9 .9 .9 .9 .9 .8 .7 .6 .6 .5 .5 .5 .5 .6 .7 .8 .7 .7 .8 .9 .9 .9",
 )
-_TREE_CORRECTION = tuple(tuple(float(factor) for factor in row.split()) for row in _TREE_REACHES)
-#: what NCCL gives trees of their rate when it chooses, where all traffic of a card is one GPU's (maxTreePattern, since
-#: 2.26.2). Their time has the whole rate: published runs of B200 that force trees reach it
-_ONE_GPU = 0.85
-#: rates of a card from which on its channel is split in two (src/graph/search.cc, ncclTopoDupChannels): 25 GB/s, but
-#: after the search has taken the next lower of its steps, which is 24 up to just below 28
-_SPLIT = 28.0
+_TREE_CORRECTION = tuple(tuple(float(factor) for factor in row.split()) for row in _TREE_CORRECTION_ROWS)
+#: Bandwidth factor for trees in which one GPU handles all traffic of a NIC (maxTreePattern, since 2.26.2). It applies
+#: only to selection, because published B200 runs that force trees reach the full bandwidth.
+_SINGLE_GPU_TREE_FACTOR = 0.85
+#: NIC bandwidth at which a channel is duplicated (ncclTopoDupChannels in src/graph/search.cc). NCCL's threshold is 25
+#: GB/s, but its search first rounds everything from 24 to just below 28 down to 24.
+_DUPLICATION_RATE = 28.0
 
 
 class Servers(NamedTuple):
-    """A group as NCCL sees it.
+    """NCCL's cost model for one process group.
 
     Attributes:
-        members, servers: how many there are.
-        channels: rings or pairs of trees: network cards that a server uses.
-        gpu, cpu: kind of the GPUs and of the processors.
+        members, servers: number of ranks and of servers.
+        channels: number of rings or tree pairs, equal to the NICs used per server.
+        gpu, cpu: GPU model and CPU vendor.
     """
 
     members: int
@@ -96,101 +98,110 @@ class Servers(NamedTuple):
     cpu: Cpu = "intel"
 
     @property
-    def _row(self) -> int:
+    def _table_index(self) -> int:
         return min(self.servers, 3) - 1
 
     def split(self, rate: float) -> int:
-        """Return the channels that NCCL has for cards of a rate together."""
-        fast = rate / self.channels >= _SPLIT and not (self.gpu in ("h100", "b200") and self.channels > 4)
+        """Return the channel count after NCCL duplicates fast channels, given a server's total NIC rate in GB/s."""
+        fast = rate / self.channels >= _DUPLICATION_RATE and not (self.gpu in ("h100", "b200") and self.channels > 4)
         return self.channels * (2 if fast else 1)
 
     def ring_seconds(self, op: str, protocol: int, payload_bytes: int, carrying: float, hops: Hops) -> float:
-        """Return the time of a ring whose connections need ``carrying`` seconds for their bytes."""
+        """Return the duration of a ring collective, given its raw transfer time ``carrying`` in seconds."""
         rounds = 2 if op == "all_reduce" else 1
         steps, between = rounds * (self.members - 1), rounds * (self.servers - 1)
         total = payload_bytes * (1 if op == "broadcast" else steps / self.members) / 1e9
         seconds = carrying
         if protocol == LL:
-            seconds = max(2 * carrying, total / self._most_ll)
+            seconds = max(2 * carrying, total / self._max_ll_rate)
         elif protocol == LL128:
-            most = self._channels_at(total, carrying) * _RING_LL128[self.gpu]
-            seconds = max(carrying / 0.92, total / most)
+            max_rate = self._channels_at(total, carrying) * _RING_LL128[self.gpu]
+            seconds = max(carrying / 0.92, total / max_rate)
         within = _NVLINK["ring"][protocol]
         if self.servers > 1:
             within = max(within, _OVERHEAD[self.cpu] * (3 if protocol == SIMPLE else 1))
         across = _NET["tree" if self.servers == self.members else "ring"][protocol]
-        # NCCL's own correction, for a plateau in what it measured; long wires know of none
-        reached = protocol == SIMPLE and self.servers > 1 and op == "all_reduce"
-        reached = reached and payload_bytes // (self.channels * self.members) >= 64
-        plateau = (1.9 if self.gpu == "v100" else 1.4) if reached else 1.0
-        latency = (steps - between) * hops.within(plateau * _SEEN * within)
-        latency += between * hops.across(plateau * _SEEN * across) + plateau * _BASE["ring"][protocol]
+        # NCCL corrects for a measured latency plateau. The correction does not apply to propagation delay.
+        on_plateau = protocol == SIMPLE and self.servers > 1 and op == "all_reduce"
+        on_plateau = on_plateau and payload_bytes // (self.channels * self.members) >= 64
+        plateau = (1.9 if self.gpu == "v100" else 1.4) if on_plateau else 1.0
+        latency = (steps - between) * hops.within(plateau * _HOP_CORRECTION * within)
+        latency += between * hops.across(plateau * _HOP_CORRECTION * across) + plateau * _BASE["ring"][protocol]
         return seconds + latency * 1e-6
 
     @property
-    def _one_gpu(self) -> bool:
-        """Whether trees enter and leave a server at the same GPU: from H100 on where each has a card, or if alone.
+    def _single_gpu_tree(self) -> bool:
+        """Whether trees enter and leave a server through the same GPU.
 
-        So src/graph/search.cc, and what NCCL logged with 1, 2, 4 and 8 GPUs of such servers (autoparallel's table).
+        This holds with one GPU per server, and on H100 and later with one NIC per GPU. Sources: src/graph/search.cc,
+        and NCCL's logs for 1, 2, 4 and 8 GPUs per server (autoparallel's table).
         """
-        own = self.servers > 1 and self.channels * self.servers == self.members
-        return own and (self.servers == self.members or self.gpu in ("h100", "b200"))
+        nic_per_gpu = self.servers > 1 and self.channels * self.servers == self.members
+        return nic_per_gpu and (self.servers == self.members or self.gpu in ("h100", "b200"))
 
     def tree_seconds(self, protocol: int, payload_bytes: int, carrying: float, hops: Hops, *, choosing: bool) -> float:
-        """Return the time of an all-reduce up and down the trees, or what NCCL thinks of it when it chooses."""
+        """Return the duration of a tree all-reduce or, if ``choosing``, the estimate that NCCL uses for selection."""
         total = 2 * payload_bytes / 1e9
-        # between two servers half of that crosses each way
+        # With two servers, half of the total crosses in each direction.
         channels = self._channels_at(total / 2 if self.servers == 2 else total, carrying)
-        seconds = max(carrying / 0.92, total / (channels * _TREE[self.gpu][self._row]))
+        seconds = max(carrying / 0.92, total / (channels * _TREE[self.gpu][self._table_index]))
         if protocol == LL:
-            seconds = max(3.8 * seconds, total / self._most_ll)
+            seconds = max(3.8 * seconds, total / self._max_ll_rate)
         elif protocol == LL128:
-            most = channels * _TREE_LL128[self.gpu][self._row]
-            seconds = max(seconds * (9 / 7 if self.servers == 1 else 128 / 120), total / most)
+            max_rate = channels * _TREE_LL128[self.gpu][self._table_index]
+            seconds = max(seconds * (9 / 7 if self.servers == 1 else 128 / 120), total / max_rate)
         size = (payload_bytes >> 6).bit_length() - 1
         if 0 <= size < 23:
             seconds /= _TREE_CORRECTION[protocol][size]
-        if choosing and self._one_gpu:
-            seconds /= _ONE_GPU
+        if choosing and self._single_gpu_tree:
+            seconds /= _SINGLE_GPU_TREE_FACTOR
         depth = self.servers.bit_length() - 1
-        within = (self.members // self.servers - 1) * hops.within(_SEEN * _NVLINK["tree"][protocol])
-        latency = _BASE["tree"][protocol] + 2 * (within + depth * hops.across(_SEEN * _NET["tree"][protocol]))
+        within = (self.members // self.servers - 1) * hops.within(_HOP_CORRECTION * _NVLINK["tree"][protocol])
+        latency = _BASE["tree"][protocol] + 2 * (within + depth * hops.across(_HOP_CORRECTION * _NET["tree"][protocol]))
         return seconds + latency * 1e-6
 
     def pat_seconds(self, carrying: float, hops: Hops) -> float:
-        """Return the time of PAT, for a server for each member."""
+        """Return the duration of a PAT all-gather or reduce-scatter with one rank per server."""
         depth = self.servers.bit_length() - 1
-        latency = _BASE["pat"][SIMPLE] + depth * hops.across(_SEEN * _NET["tree"][SIMPLE] / 3.5) + self.members * _RANK
+        latency = (
+            _BASE["pat"][SIMPLE]
+            + depth * hops.across(_HOP_CORRECTION * _NET["tree"][SIMPLE] / 3.5)
+            + self.members * _PAT_RANK_LATENCY
+        )
         return carrying / 0.75 + latency * 1e-6
 
     def sends_seconds(self, carrying: float, hops: Hops) -> float:
-        """Return the time of an all-to-all, for which NCCL has no model: one hop, and what one more rank costs PAT."""
-        hop = hops.across(_SEEN * _NET["ring"][SIMPLE]) if self.servers > 1 else hops.within(_NVLINK["ring"][SIMPLE])
-        return carrying + (_BASE["ring"][SIMPLE] + hop + self.members * _RANK) * 1e-6
+        """Return the duration of an all-to-all, which NCCL does not model: transfer, one hop and a per-rank cost."""
+        hop = (
+            hops.across(_HOP_CORRECTION * _NET["ring"][SIMPLE])
+            if self.servers > 1
+            else hops.within(_NVLINK["ring"][SIMPLE])
+        )
+        return carrying + (_BASE["ring"][SIMPLE] + hop + self.members * _PAT_RANK_LATENCY) * 1e-6
 
     @property
     def nvls_units(self) -> int:
-        """How many halves of a head's share go over each GPU's link to its switch in the time that NVLS takes there."""
-        reached = 2 * NVLS[self.gpu] * (self.channels - 1) / self.channels
-        return max(1, round(2 * self.channels * 2 * (self.members - 1) / self.members / reached))
+        """The effective NVLS load on each GPU's NVLink, in units of half of one GPU's share of the payload."""
+        efficiency = 2 * NVLS[self.gpu] * (self.channels - 1) / self.channels
+        return max(1, round(2 * self.channels * 2 * (self.members - 1) / self.members / efficiency))
 
     def nvls_seconds(self, payload_bytes: int, carrying: float, hops: Hops) -> float:
-        """Return the time of an all-reduce by the switches, and by trees between servers."""
-        latency, least = hops.within(_NVLS_WITHIN), 0.0
+        """Return the duration of an NVLS all-reduce, including the trees between servers."""
+        latency, min_seconds = hops.within(_NVLS_WITHIN), 0.0
         if self.servers > 1:
-            most = self.channels * _NVLS_TREE[self.gpu][self.servers > 2]
-            least = payload_bytes / 1e9 * 2 * (self.members - 1) / self.members / most
+            max_rate = self.channels * _NVLS_TREE[self.gpu][self.servers > 2]
+            min_seconds = payload_bytes / 1e9 * 2 * (self.members - 1) / self.members / max_rate
             latency += 2 * (self.servers.bit_length() - 1) * hops.across(_NVLS_ACROSS)
-        seconds = max(carrying, least)
-        known = seconds + latency * 1e-6
-        under_way = min(payload_bytes, self._nvls_under_way(payload_bytes))
-        # into the switches and out of them again, or up and down the trees
+        seconds = max(carrying, min_seconds)
+        modeled = seconds + latency * 1e-6
+        in_flight = min(payload_bytes, self._nvls_bytes_in_flight(payload_bytes))
+        # Pipeline stages: through the NVLink switch, or up and down the trees.
         stages = max(1, 2 * (self.servers.bit_length() - 1))
-        filling = stages * seconds * under_way / payload_bytes if payload_bytes else 0.0
-        return known + min(filling, _FILLING * known)
+        fill_seconds = stages * seconds * in_flight / payload_bytes if payload_bytes else 0.0
+        return modeled + min(fill_seconds, _MAX_FILL_FRACTION * modeled)
 
-    def _nvls_under_way(self, payload_bytes: int) -> int:
-        """Return the bytes of one piece for each head in each thread block (calcCollChunking in src/enqueue.cc)."""
+    def _nvls_bytes_in_flight(self, payload_bytes: int) -> int:
+        """Return the NVLS bytes in flight: one piece per head and thread block (calcCollChunking, src/enqueue.cc)."""
         at_once = _NVLS_BLOCKS[self.gpu] * self.channels
         piece = _NVLS_PIECE // (2 if self.servers >= 4 else 1)
         rules = ((64, 2**16), (8, 2**15), (2, 2**14)) if self.servers == 1 else ((4, 2**16), (1, 2**15))
@@ -200,34 +211,37 @@ class Servers(NamedTuple):
         return at_once * piece
 
     @property
-    def _most_ll(self) -> float:
+    def _max_ll_rate(self) -> float:
         return _LL_ONE[self.gpu] if self.servers == 1 else _LL_MORE[self.cpu][self.servers > 2]
 
     def _channels_at(self, total: float, carrying: float) -> int:
-        # within a server there are as many as NVLink has room for, so that none is at its limit
+        # Within one server, NVLink provides enough channels that the per-channel limit never applies.
         if self.servers == 1:
             return 64
         return self.split(total / carrying) if carrying else self.channels
 
 
 class Hops(NamedTuple):
-    """Mean latencies of the connections at hand, in microseconds: within servers and between them."""
+    """Mean simulated hop latencies within and between servers, in microseconds."""
 
     inside: float
     between: float
 
     @classmethod
     def of(cls, latency: Floats, crossing: Flags, *, known: bool) -> Hops:
-        """Take the means of each kind; zero where NCCL does not know the network's latency, or there is no such hop."""
+        """Average the intra-server and inter-server edge latencies (seconds) separately.
+
+        A mean is zero if there are no such edges. Both are zero if ``known`` is false.
+        """
         if not known:
             return cls(0.0, 0.0)
         kinds = (latency[~crossing], latency[crossing])
-        return cls(*(float(np.mean(own)) * 1e6 if own.size else 0.0 for own in kinds))
+        return cls(*(float(np.mean(values)) * 1e6 if values.size else 0.0 for values in kinds))
 
     def within(self, least: float) -> float:
-        """Return the microseconds of a hop within a server, which takes NCCL some at least."""
+        """Return the intra-server hop latency in microseconds, but no less than ``least``."""
         return max(self.inside, least)
 
     def across(self, least: float) -> float:
-        """Return the microseconds of a hop from server to server, which takes NCCL some at least."""
+        """Return the inter-server hop latency in microseconds, but no less than ``least``."""
         return max(self.between, least)

@@ -1,4 +1,4 @@
-"""NCCL's NVLS: all-reduces that the switches of NVLink sum and copy, and trees between servers."""
+"""NCCL's NVLS (NVLink SHARP) all-reduce."""
 
 from __future__ import annotations
 
@@ -13,25 +13,26 @@ from simdist.communication.algorithms.streaming import Edges, Floats, Stream
 from simdist.communication.algorithms.transfers import Column, Flags, Moves, Phase, cuts
 from simdist.communication.algorithms.trees import TreeEdges, pipelined, tree_pair, up_and_down
 
-#: bytes of a piece on the trees (src/enqueue.cc)
+#: Size in bytes of a pipelined piece on the inter-server trees (src/enqueue.cc).
 _PIECE = 256 * 1024
 
 
 class Nvls(Plan):
-    """Each GPU is the head of a share of the payload: it gets the sum of its server, and hands it to all of it.
+    """An all-reduce that reduces and multicasts in the NVLink switches, and uses binary trees between servers.
 
-    Heads of one number, which are on one rail, sum over the servers up and down a pair of binary trees. With m GPUs a
-    server, member i sends each other GPU of its server that one's share, and its own share s_i to each of them
-    afterwards: S + (m - 2) s_i, and on the trees half of s_i to its parent and to each of its children in each of the
-    two. That is what arrives somewhere; the switches, which sum what comes and copy what goes, carry less. For
-    all-reduces only.
+    Each GPU is the head of one share of the payload S: it receives its server's sum of that share and later distributes
+    the result. Heads with the same index are on one rail and reduce across servers over a double binary tree.
+
+    With m GPUs per server, rank i sends each local peer that peer's share and later its own share s_i, for a total of S
+    + (m - 2) s_i. In each of the two trees it also sends s_i / 2 to its parent and to each child. These counts are
+    logical bytes; the links carry less because the switches reduce and multicast.
 
     Source: NCCL 2.30.7, src/graph/connect.cc (``NCCL_ALGO_NVLS``, ``NCCL_ALGO_NVLS_TREE``).
 
     Attributes:
-        servers: of each member; all have equally many.
-        gpu: kind of the GPUs.
-        far: whether the latency of the network counts.
+        servers: server index of each rank. All servers must have the same number of ranks.
+        gpu: GPU model.
+        far: whether to include the network's latency.
     """
 
     name: ClassVar[str] = "nvls"
@@ -43,7 +44,7 @@ class Nvls(Plan):
     def phases(self, op: str, payload_bytes: int, members: int, root: int) -> tuple[Phase, ...]:
         heads, head_of = self._heads(op, members)
         share = cuts(payload_bytes, 2 * len(heads))[::2]
-        # everybody to everybody else of its server
+        # All ordered pairs of ranks within each server.
         own, other = np.nonzero(~np.eye(len(heads), dtype=bool))
         source, target = heads[own].ravel(), heads[other].ravel()
         order = np.lexsort((target, source))
@@ -71,45 +72,45 @@ class Nvls(Plan):
         group = Servers(members, heads.shape[1], len(heads), self.gpu)
         edges, crossing = _connections(self.servers, group.nvls_units)
 
-        def seconds(carrying: float, latency: Floats) -> float:
-            return group.nvls_seconds(payload_bytes, carrying, Hops.of(latency, crossing, known=self.far))
+        def seconds(transfer_seconds: float, latency: Floats) -> float:
+            return group.nvls_seconds(payload_bytes, transfer_seconds, Hops.of(latency, crossing, known=self.far))
 
         return Stream(edges, -(-payload_bytes // (2 * len(heads))), seconds)
 
     def _heads(self, op: str, members: int) -> tuple[Column, Column]:
-        assert op == "all_reduce", "NVLS sums"
-        assert len(self.servers) == members, "a plan for another group"
+        assert op == "all_reduce", "NVLS supports only all_reduce"
+        assert len(self.servers) == members, "the algorithm was specialized for a different group size"
         return _heads(self.servers)
 
 
 @lru_cache(maxsize=64)
 def _heads(servers: tuple[int, ...]) -> tuple[Column, Column]:
-    """Return the members of each head's number, shape [heads, servers], and the number of each member."""
+    """Return the ranks arranged as [heads, servers], and each rank's head index (its position in its server)."""
     heads = np.argsort(np.array(servers), kind="stable").reshape(len(set(servers)), -1).T
-    number = np.empty(len(servers), dtype=np.int64)
-    number[heads] = np.arange(len(heads))[:, None]
-    return heads, number
+    head_index = np.empty(len(servers), dtype=np.int64)
+    head_index[heads] = np.arange(len(heads))[:, None]
+    return heads, head_index
 
 
 @lru_cache(maxsize=64)
 def _trees(servers: tuple[int, ...]) -> TreeEdges:
-    """Up and down the pair of trees of each head."""
+    """Return the reduce and broadcast edges of every head's double binary tree across servers."""
     heads, _ = _heads(servers)
-    found = [
-        (int(own[source]), int(own[target]), delay, adds, 2 * head + tree)
-        for head, own in enumerate(heads)
+    rows = [
+        (int(ranks[source]), int(ranks[target]), delay, adds, 2 * head + tree)
+        for head, ranks in enumerate(heads)
         for tree, parents in enumerate(tree_pair(heads.shape[1]))
         for source, target, delay, adds, _ in up_and_down(tree, parents)
     ]
-    return TreeEdges.of(found)
+    return TreeEdges.of(rows)
 
 
 @lru_cache(maxsize=64)
 def _connections(servers: tuple[int, ...], units: int) -> tuple[Edges, Flags]:
-    """Return what puts the load of NVLS on the links, and which of it goes from server to server.
+    """Return edges that reproduce the link load of NVLS, and a mask of those between servers.
 
-    A connection carries half of a head's share. On the trees each is one; to and from its switch each GPU has
-    ``units``.
+    Every edge carries half of a head's share. Each tree edge appears once, and each GPU has ``units`` edges through its
+    NVLink switch.
     """
     heads, _ = _heads(servers)
     source, target = np.tile(heads.ravel(), units), np.tile(np.roll(heads, -1, axis=0).ravel(), units)

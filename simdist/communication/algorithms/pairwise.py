@@ -1,4 +1,4 @@
-"""Pairwise plan: the direct plan with one partner at a time, so that no link is shared by messages of one member."""
+"""Pairwise exchange algorithm, in which a rank's messages never compete for a link."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from simdist.communication.algorithms.transfers import Moves, Phase, cuts
 
 @collectives.register("pairwise")
 class Pairwise(Plan):
-    """What ``direct`` sends, in n - 1 rounds: in round k member i sends to i + k and receives from i - k.
+    """Pairwise exchange in n - 1 rounds: in round k, rank i sends to i + k and receives from i - k.
 
-    The bytes are those of ``direct``; all operations take n - 1 rounds, an all-reduce 2 (n - 1). MPICH reduces and
-    scatters long messages so (src/mpi/coll/reduce_scatter_block/reduce_scatter_block_intra_pairwise.c).
+    The byte counts equal those of ``direct``. An all-reduce takes 2 (n - 1) rounds. MPICH uses this algorithm for large
+    reduce-scatters (src/mpi/coll/reduce_scatter_block/reduce_scatter_block_intra_pairwise.c).
     """
 
     name: ClassVar[str] = "pairwise"
@@ -25,8 +25,8 @@ class Pairwise(Plan):
     def phases(self, op: str, payload_bytes: int, members: int, root: int) -> tuple[Phase, ...]:
         check_op(op)
         if op == "broadcast":
-            who, ends = from_root(members, root), np.array([0, payload_bytes])
-            return (Phase(members - 1, lambda step: Moves(who[:1], who[step + 1 : step + 2], ends[:1], ends[1:])),)
+            ranks, ends = from_root(members, root), np.array([0, payload_bytes])
+            return (Phase(members - 1, lambda step: Moves(ranks[:1], ranks[step + 1 : step + 2], ends[:1], ends[1:])),)
         cut = cuts(payload_bytes, members)
         if op == "all_to_all":
             return (pairwise_exchange(payload_bytes, cut),)

@@ -1,4 +1,4 @@
-"""Parameter server plan: one member collects everything and hands everything out."""
+"""Parameter server algorithm."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from simdist.communication.algorithms.transfers import Column, Moves, Phase, cut
 
 @collectives.register("parameter_server")
 class ParameterServer(Plan):
-    """A star of members: the root (member 0, but for broadcasts) is the server, all else goes to it and comes back.
+    """A parameter server: one rank collects all data and sends the results back.
 
-    Sent, with c_j the size of chunk j and s the server:
+    The server s is rank 0, or the root of a broadcast. For payload S, n ranks and chunk sizes c_j:
 
     ============== ================== ============================== ======
-    operation      by another, i      by the server                  rounds
+    operation      sent by client i   sent by the server             rounds
     ============== ================== ============================== ======
     all_reduce     S                  (n - 1) S                      2
     reduce_scatter S                  S - c_s                        2
@@ -26,7 +26,7 @@ class ParameterServer(Plan):
     broadcast      0                  (n - 1) S                      1
     ============== ================== ============================== ======
 
-    Nobody is sent bytes of its own; the server is a member like the others and has a payload too (Li et al. 2014,
+    No rank receives its own data back. The server is an ordinary rank that also contributes a payload (Li et al. 2014,
     "Scaling distributed machine learning with the parameter server", with the server on a worker's host).
     """
 
@@ -36,21 +36,21 @@ class ParameterServer(Plan):
         check_op(op)
         cut = cuts(payload_bytes, members)
         others = np.flatnonzero(np.arange(members) != root)
-        server, nothing = np.full_like(others, root), np.zeros_like(others)
+        server, zeros = np.full_like(others, root), np.zeros_like(others)
         low, high = cut[others], cut[others + 1]
-        whole = Phase(1, lambda _: Moves(server, others, nothing, nothing + payload_bytes))
-        own = Phase(1, lambda _: Moves(server, others, low, high))
+        broadcast = Phase(1, lambda _: Moves(server, others, zeros, zeros + payload_bytes))
+        scatter = Phase(1, lambda _: Moves(server, others, low, high))
         if op == "all_gather":
             collect = Phase(1, lambda _: Moves(others, server, low, high))
-            return (collect, Phase(1, lambda _: _all_but(server, others, nothing, low, high, payload_bytes)))
+            return (collect, Phase(1, lambda _: _send_except(server, others, zeros, low, high, payload_bytes)))
         if op == "all_to_all":
             buffer = others * payload_bytes
-            collect = Phase(1, lambda _: _all_but(others, server, buffer, low, high, payload_bytes))
-            return (collect, Phase(1, lambda _: _relayed(root, others, cut)))
+            collect = Phase(1, lambda _: _send_except(others, server, buffer, low, high, payload_bytes))
+            return (collect, Phase(1, lambda _: _relay_chunks(root, others, cut)))
         by_op = {
-            "all_reduce": (whole.mirrored(), whole),
-            "reduce_scatter": (whole.mirrored(), own),
-            "broadcast": (whole,),
+            "all_reduce": (broadcast.mirrored(), broadcast),
+            "reduce_scatter": (broadcast.mirrored(), scatter),
+            "broadcast": (broadcast,),
         }
         return by_op[op]
 
@@ -70,14 +70,14 @@ class ParameterServer(Plan):
         return tuple(sent.tolist())
 
 
-def _all_but(source: Column, target: Column, base: Column, low: Column, high: Column, payload_bytes: int) -> Moves:
-    """Send whole buffers but for the bytes from ``low`` to ``high``, in two pieces."""
+def _send_except(source: Column, target: Column, base: Column, low: Column, high: Column, payload_bytes: int) -> Moves:
+    """Return transfers of whole buffers except the range ``low`` to ``high``, as two pieces each."""
     start, stop = np.stack([base, base + high], 1), np.stack([base + low, base + payload_bytes], 1)
     return Moves(np.repeat(source, 2), np.repeat(target, 2), start.ravel(), stop.ravel())
 
 
-def _relayed(server: int, others: Column, cut: Column) -> Moves:
-    """Send each member its part of the buffer of every other member."""
+def _relay_chunks(server: int, others: Column, cut: Column) -> Moves:
+    """Return the all-to-all transfers in which the server forwards each client its chunk from every other rank."""
     members = len(cut) - 1
     target, origin = (grid.ravel() for grid in np.meshgrid(others, np.arange(members), indexing="ij"))
     buffer = origin * cut[-1]

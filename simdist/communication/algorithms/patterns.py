@@ -1,6 +1,6 @@
-"""Patterns of steps that several plans are made of; each returns one :class:`Phase`.
+"""Communication patterns shared by several collective algorithms.
 
-``who`` lists the members that take part, by their place in the pattern.
+``ranks`` maps each position in a pattern to a group rank, and ``cut`` holds the byte offsets of the chunks.
 """
 
 from __future__ import annotations
@@ -12,42 +12,42 @@ import numpy as np
 from simdist.communication.algorithms.transfers import Column, Messages, Moves, Phase, Turn
 
 
-def ring_reduce_scatter(who: Column, low: Column, high: Column, hop: int = 1) -> Phase:
-    """Pass partial sums around: n - 1 steps, then place c has the sum of bytes ``low[c]`` to ``high[c]``."""
-    return _around(who, low, high, hop, 1)
+def ring_reduce_scatter(ranks: Column, low: Column, high: Column, hop: int = 1) -> Phase:
+    """Return an (n - 1)-step ring reduce-scatter that leaves position c the sum of bytes ``low[c]:high[c]``."""
+    return _ring_pass(ranks, low, high, hop, 1)
 
 
-def ring_all_gather(who: Column, low: Column, high: Column, hop: int = 1) -> Phase:
-    """Pass what each place c has, bytes ``low[c]`` to ``high[c]``, around to all in n - 1 steps."""
-    return _around(who, low, high, hop, 0)
+def ring_all_gather(ranks: Column, low: Column, high: Column, hop: int = 1) -> Phase:
+    """Return an (n - 1)-step ring all-gather in which position c contributes bytes ``low[c]:high[c]``."""
+    return _ring_pass(ranks, low, high, hop, 0)
 
 
-def _around(who: Column, low: Column, high: Column, hop: int, late: int) -> Phase:
-    n = len(who)
-    place = np.arange(n)
-    target = who[(place + hop) % n]
+def _ring_pass(ranks: Column, low: Column, high: Column, hop: int, late: int) -> Phase:
+    n = len(ranks)
+    position = np.arange(n)
+    target = ranks[(position + hop) % n]
     sizes = high - low
 
     def moves(step: int) -> Moves:
-        chunk = (place - hop * (step + late)) % n
-        return Moves(who, target, low[chunk], high[chunk], adds=late == 1)
+        chunk = (position - hop * (step + late)) % n
+        return Moves(ranks, target, low[chunk], high[chunk], adds=late == 1)
 
     def totals() -> list[Messages]:
-        # each member forwards every chunk except the one that an n-th step would send
-        return [(who, target, sizes.sum() - sizes[(place - hop * (n - 1 + late)) % n])]
+        # Each rank forwards every chunk except the one that an n-th step would send.
+        return [(ranks, target, sizes.sum() - sizes[(position - hop * (n - 1 + late)) % n])]
 
     return Phase(n - 1, moves, alike=bool((sizes == sizes[0]).all()), turn=Turn(sizes, hop, late), totals=totals)
 
 
 def side_by_side(phases: Sequence[Phase]) -> Phase:
-    """Run phases of equally many steps at once: what one member sends another in a step is one message."""
+    """Merge phases with equal step counts to run concurrently, with one message per rank pair and step."""
     if len(phases) == 1:
         return phases[0]
 
     def moves(step: int) -> Moves:
         parts = [phase.moves(step) for phase in phases]
         source, target, start, stop = (
-            np.concatenate(column) for column in zip(*(one[:4] for one in parts), strict=True)
+            np.concatenate(column) for column in zip(*(part[:4] for part in parts), strict=True)
         )
         order = np.lexsort((start, target, source))
         return Moves(source[order], target[order], start[order], stop[order], parts[0].adds)
@@ -61,7 +61,7 @@ def side_by_side(phases: Sequence[Phase]) -> Phase:
 
 
 def pairwise_exchange(payload_bytes: int, cut: Column) -> Phase:
-    """All-to-all in n - 1 steps: in step s each member i sends member i + 1 + s its part."""
+    """Return an all-to-all of n - 1 steps, where rank i sends to rank i + 1 + s in step s."""
     n = len(cut) - 1
     member = np.arange(n)
     buffer = member * payload_bytes
@@ -73,64 +73,64 @@ def pairwise_exchange(payload_bytes: int, cut: Column) -> Phase:
     return Phase(n - 1, moves, exchange=np.diff(cut))
 
 
-def chain_broadcast(who: Column, cut: Column) -> Phase:
-    """Hand the bytes of the first place on from place to place, one piece between cuts per step.
+def chain_broadcast(ranks: Column, cut: Column) -> Phase:
+    """Return a pipelined broadcast along the chain ``ranks``, with the payload split at the offsets ``cut``.
 
-    Each place forwards a piece one step after it came in.
+    Each rank forwards a piece one step after receiving it.
     """
     pieces = len(cut) - 1
 
     def moves(step: int) -> Moves:
-        place = np.arange(max(0, step - pieces + 1), min(len(who) - 1, step + 1))
-        return Moves(who[place], who[place + 1], cut[step - place], cut[step - place + 1])
+        position = np.arange(max(0, step - pieces + 1), min(len(ranks) - 1, step + 1))
+        return Moves(ranks[position], ranks[position + 1], cut[step - position], cut[step - position + 1])
 
     def totals() -> list[Messages]:
-        return [(who[:-1], who[1:], np.full(len(who) - 1, cut[-1] - cut[0]))]
+        return [(ranks[:-1], ranks[1:], np.full(len(ranks) - 1, cut[-1] - cut[0]))]
 
-    return Phase(pieces + len(who) - 2, moves, totals=totals)
-
-
-def binomial_broadcast(who: Column, payload_bytes: int) -> Phase:
-    """Double the places that have the first one's bytes in each step, the farthest first."""
-
-    def moves(step: int) -> Moves:
-        source, target, _ = _branches(len(who), step)
-        nothing = np.zeros_like(source)
-        return Moves(who[source], who[target], nothing, nothing + payload_bytes)
-
-    return Phase(tree_depth(len(who)), moves)
+    return Phase(pieces + len(ranks) - 2, moves, totals=totals)
 
 
-def binomial_scatter(who: Column, cut: Column) -> Phase:
-    """Give half of what each holder has away in each step: place c ends with chunk c of the first one's bytes."""
+def binomial_broadcast(ranks: Column, payload_bytes: int) -> Phase:
+    """Return a binomial-tree broadcast from ``ranks[0]`` that sends to the farthest rank first."""
 
     def moves(step: int) -> Moves:
-        source, target, last = _branches(len(who), step)
-        return Moves(who[source], who[target], cut[target], cut[last])
+        source, target, _ = _branches(len(ranks), step)
+        zeros = np.zeros_like(source)
+        return Moves(ranks[source], ranks[target], zeros, zeros + payload_bytes)
 
-    return Phase(tree_depth(len(who)), moves)
+    return Phase(tree_depth(len(ranks)), moves)
+
+
+def binomial_scatter(ranks: Column, cut: Column) -> Phase:
+    """Return a binomial-tree scatter from ``ranks[0]`` that delivers chunk c to position c."""
+
+    def moves(step: int) -> Moves:
+        source, target, last = _branches(len(ranks), step)
+        return Moves(ranks[source], ranks[target], cut[target], cut[last])
+
+    return Phase(tree_depth(len(ranks)), moves)
 
 
 def tree_depth(members: int) -> int:
-    """Return the steps that it takes to reach all members when the reached double in each: log2 n, rounded up."""
+    """Return ceil(log2(members)), the number of steps in a binomial tree."""
     return (members - 1).bit_length()
 
 
 def subtree_ends(members: int) -> Column:
-    """Return where the subtree of each place of the binomial tree ends; it starts at the place itself."""
-    place = np.arange(members)
-    lowest_bit = np.where(place == 0, 1 << tree_depth(members), place & -place)
-    return np.minimum(place + lowest_bit, members)
+    """Return the exclusive end of each position's binomial subtree, which spans ``position:end``."""
+    position = np.arange(members)
+    lowest_bit = np.where(position == 0, 1 << tree_depth(members), position & -position)
+    return np.minimum(position + lowest_bit, members)
 
 
 def child_counts(members: int) -> Column:
-    """Return how many places each place of the binomial tree sends to: one per power of two within its subtree."""
-    reach = subtree_ends(members) - np.arange(members) - 1
-    return np.array([int(one).bit_length() for one in reach], dtype=np.int64)
+    """Return the number of children of each position in a binomial tree."""
+    descendants = subtree_ends(members) - np.arange(members) - 1
+    return np.array([int(count).bit_length() for count in descendants], dtype=np.int64)
 
 
 def _branches(members: int, step: int) -> tuple[Column, Column, Column]:
-    """Return who sends to whom in a step of the binomial tree, and where the target's subtree ends."""
+    """Return the sources, targets and target subtree ends of one step of a binomial tree."""
     reach = 1 << (tree_depth(members) - 1 - step)
     source = np.arange(0, members - reach, 2 * reach)
     target = source + reach
@@ -138,5 +138,5 @@ def _branches(members: int, step: int) -> tuple[Column, Column, Column]:
 
 
 def from_root(members: int, root: int) -> Column:
-    """Return the members in the order of their distance from the root."""
+    """Return all ranks in cyclic order, starting at ``root``."""
     return (root + np.arange(members)) % members

@@ -1,4 +1,4 @@
-"""Recursive doubling plan: whole messages in the fewest rounds, for payloads so short that only latency counts."""
+"""Recursive doubling algorithm for small, latency-bound payloads."""
 
 from __future__ import annotations
 
@@ -15,18 +15,17 @@ from simdist.communication.algorithms.transfers import Column, Moves, Phase
 
 @collectives.register("recursive_doubling")
 class RecursiveDoubling(Plan):
-    """Partners at twice the distance in each round exchange whole sums: log2 n rounds for an all-reduce.
+    """Recursive doubling: ranks at distance 1, 2, 4, ... exchange full payloads, in log2 n all-reduce rounds.
 
-    Members beyond a power of two m are folded as in ``halving_doubling``. Sent by a member:
+    The n ranks are first folded to a power-of-two core of m, as in ``halving_doubling``. For payload S:
 
     ============== ============================================================= =====================
-    operation      bytes                                                         rounds
+    operation      bytes sent                                                    rounds
     ============== ============================================================= =====================
-    all_reduce     S log2 m by the core; of a pair S more by the even and by the log2 m (+ 2)
-                   odd member
-    all_gather     as ``halving_doubling`` if n is a power of two, else as       log2 n, rounded up
-                   ``bruck`` (MPICH's choice)
-    others         as ``halving_doubling``
+    all_reduce     S log2 m per core rank, plus S by both ranks of a folded pair log2 m (+ 2)
+    all_gather     as in ``halving_doubling`` if n is a power of two, else as    ceil(log2 n)
+                   in ``bruck`` (MPICH's choice)
+    others         as in ``halving_doubling``
     ============== ============================================================= =====================
 
     Source: MPICH, src/mpi/coll/allreduce/allreduce_intra_recursive_doubling.c.
@@ -37,7 +36,7 @@ class RecursiveDoubling(Plan):
     def phases(self, op: str, payload_bytes: int, members: int, root: int) -> tuple[Phase, ...]:
         check_op(op)
         if op != "all_reduce":
-            return _instead(op, members).phases(op, payload_bytes, members, root)
+            return _fallback_algorithm(op, members).phases(op, payload_bytes, members, root)
         folding = Folding.of(members)
         exchange = _exchange(folding.core, payload_bytes)
         return (*folding.fold(payload_bytes), exchange, *folding.unfold(payload_bytes))
@@ -45,7 +44,7 @@ class RecursiveDoubling(Plan):
     def sent(self, op: str, payload_bytes: int, members: int, root: int = 0) -> tuple[int, ...]:
         check_op(op)
         if op != "all_reduce":
-            return _instead(op, members).sent(op, payload_bytes, members, root)
+            return _fallback_algorithm(op, members).sent(op, payload_bytes, members, root)
         folding = Folding.of(members)
         copies = np.zeros(members, dtype=np.int64)
         copies[folding.core] = members.bit_length() - 1
@@ -54,16 +53,16 @@ class RecursiveDoubling(Plan):
         return tuple((copies * payload_bytes).tolist())
 
 
-def _instead(op: str, members: int) -> Plan:
+def _fallback_algorithm(op: str, members: int) -> Plan:
     power_of_two = members & (members - 1) == 0
     return Bruck() if op == "all_gather" and not power_of_two else HalvingDoubling()
 
 
-def _exchange(who: Column, payload_bytes: int) -> Phase:
-    place = np.arange(len(who))
-    nothing = np.zeros_like(place)
+def _exchange(ranks: Column, payload_bytes: int) -> Phase:
+    position = np.arange(len(ranks))
+    zeros = np.zeros_like(position)
 
     def moves(step: int) -> Moves:
-        return Moves(who, who[place ^ (1 << step)], nothing, nothing + payload_bytes, adds=True)
+        return Moves(ranks, ranks[position ^ (1 << step)], zeros, zeros + payload_bytes, adds=True)
 
-    return Phase(len(who).bit_length() - 1, moves)
+    return Phase(len(ranks).bit_length() - 1, moves)

@@ -1,4 +1,4 @@
-"""Ring plan: every member talks to its neighbour, bandwidth-optimal for long messages."""
+"""Ring algorithm, which is bandwidth-optimal for large payloads."""
 
 from __future__ import annotations
 
@@ -23,33 +23,33 @@ from simdist.communication.algorithms.transfers import Column, Phase, cuts
 
 @collectives.register("ring")
 class Ring(Plan):
-    """Neighbours in a ring, as NCCL runs it: n - 1 rounds of S/n bytes, twice for an all-reduce.
+    """The NCCL-style ring: each of n ranks sends 1/n of the payload per round for n - 1 rounds (all-reduce: twice).
 
-    Sent by member i, with c_j the size of chunk j (S/n if it divides):
+    For payload S and chunk sizes c_i (S/n if n divides S):
 
-    ============== ============================== ====================
-    operation      bytes sent by member i         rounds
-    ============== ============================== ====================
-    reduce_scatter S - c_i                        n - 1
-    all_gather     S - c_(i+1)                    n - 1
-    all_reduce     2 S - c_i - c_(i+1)            2 (n - 1)
-    all_to_all     S - c_i                        n - 1 (pairwise, i to i+k)
-    broadcast      S, the last of the chain 0     2 (n - 1)
-    ============== ============================== ====================
+    ============== ================================= ====================
+    operation      bytes sent by rank i              rounds
+    ============== ================================= ====================
+    reduce_scatter S - c_i                           n - 1
+    all_gather     S - c_(i+1)                       n - 1
+    all_reduce     2 S - c_i - c_(i+1)               2 (n - 1)
+    all_to_all     S - c_i (pairwise, to i + k)      n - 1
+    broadcast      S; 0 by the last rank of the ring 2 (n - 1)
+    ============== ================================= ====================
 
-    The broadcast is a pipelined chain from the root along the ring, in n chunks (NCCL's form): it sends no more than
-    the necessary (n - 1) S in all and takes about the time of an all-reduce.
+    As in NCCL, a broadcast pipelines n chunks along the ring from the root. It sends the minimum of (n - 1) S in total
+    and takes about as long as an all-reduce.
 
-    On servers with several network cards, or whose members are not next to each other, it is :class:`Rings`.
+    :class:`Rings` is used instead if servers have several NICs or a server's ranks are not consecutive.
     """
 
     name: ClassVar[str] = "ring"
 
     def on(self, group: GroupShape) -> Plan:
-        several = len(rings(group.members, group.servers, group.cards)) > 1
-        # a ring in order of members would go back and forth between servers that members are dealt out to
-        back_and_forth = sum(map(ne, group.servers, group.servers[1:])) >= len(set(group.servers)) > 1
-        return Rings(servers=group.servers, cards=group.cards) if several or back_and_forth else Ring()
+        multi_nic = len(rings(group.members, group.servers, group.cards)) > 1
+        # If ranks are interleaved across servers, a ring in rank order would visit each server repeatedly.
+        interleaved = sum(map(ne, group.servers, group.servers[1:])) >= len(set(group.servers)) > 1
+        return Rings(servers=group.servers, cards=group.cards) if multi_nic or interleaved else Ring()
 
     def phases(self, op: str, payload_bytes: int, members: int, root: int) -> tuple[Phase, ...]:
         check_op(op)
@@ -60,8 +60,10 @@ class Ring(Plan):
         if op == "broadcast":
             pieces = slices(payload_bytes, len(orders), members)
             chains = zip(_from_root(orders, root), pieces, strict=True)
-            return (side_by_side([chain_broadcast(who, own) for who, own in chains]),)
-        parts = [(who, low[who], high[who]) for who, low, high in zip(orders, *shares(cut, len(orders)), strict=True)]
+            return (side_by_side([chain_broadcast(ranks, offsets) for ranks, offsets in chains]),)
+        parts = [
+            (ranks, low[ranks], high[ranks]) for ranks, low, high in zip(orders, *shares(cut, len(orders)), strict=True)
+        ]
         scatter = side_by_side([ring_reduce_scatter(*part) for part in parts])
         gather = side_by_side([ring_all_gather(*part) for part in parts])
         return {"reduce_scatter": (scatter,), "all_gather": (gather,), "all_reduce": (scatter, gather)}[op]
@@ -76,27 +78,27 @@ class Ring(Plan):
             np.subtract.at(sent, _from_root(orders, root)[:, -1], np.diff(cuts(payload_bytes, len(orders))))
             return tuple(sent.tolist())
         gather = np.full(members, payload_bytes)
-        for who, low, high in zip(orders, *shares(cut, len(orders)), strict=True):
-            gather[who] -= np.roll((high - low)[who], -1)
+        for ranks, low, high in zip(orders, *shares(cut, len(orders)), strict=True):
+            gather[ranks] -= np.roll((high - low)[ranks], -1)
         scatter = payload_bytes - np.diff(cut)
         by_op = {"all_gather": gather, "all_reduce": scatter + gather}
         return tuple(by_op.get(op, scatter).tolist())
 
     def _orders(self, members: int) -> Column:
-        """Return the order of each ring; shape [rings, members]."""
+        """Return the rank order of each ring; shape [rings, members]."""
         return np.arange(members)[None]
 
 
 class Rings(Ring):
-    """A ring for each network card of a server, with its share of every chunk.
+    """One ring per NIC of a server, each carrying an equal share of every chunk.
 
-    What a member sends is as for one ring, where i + 1 is the next member in each of them. So each card of a server
-    sends (n - 1)/n S divided by their number, twice for an all-reduce, and servers exchange at the sum of their cards
-    (:mod:`simdist.communication.algorithms.channels`). Pieces follow each other (:mod:`simdist.communication.algorithms.streaming`):
-    else every round would wait for the slowest kind of link.
+    A rank sends as many bytes as in a single ring, with i + 1 meaning its successor in each ring. For payload S, n
+    ranks and k NICs per server, each NIC sends (n - 1)/n S/k, or twice that for an all-reduce
+    (:mod:`simdist.communication.algorithms.channels`). The rings are pipelined
+    (:mod:`simdist.communication.algorithms.streaming`), since every round would otherwise wait for the slowest link.
 
     Attributes:
-        servers, cards: the server and the network card of each member.
+        servers, cards: server index and NIC index of each rank.
     """
 
     servers: tuple[int, ...]
@@ -106,17 +108,17 @@ class Rings(Ring):
         if op == "all_to_all":
             return None
         hops = (2 if op == "all_reduce" else 1) * (members - 1)
-        # a broadcast's chain has to fill: the last of its n pieces sets out when the first has gone around
-        again = 1 + (members - 2) / members if op == "broadcast" else 1.0
+        # A broadcast must fill its pipeline: the last of n pieces starts once the first has crossed the ring.
+        fill_factor = 1 + (members - 2) / members if op == "broadcast" else 1.0
 
-        def seconds(carrying: float, latency: Floats) -> float:
-            return carrying * again + hops * float(latency.mean())
+        def seconds(transfer_seconds: float, latency: Floats) -> float:
+            return transfer_seconds * fill_factor + hops * float(latency.mean())
 
         return Stream(self.edges(op, members, root), self.carried(op, payload_bytes, members), seconds)
 
     def edges(self, op: str, members: int, root: int) -> Edges:
         """Return the connections of all rings."""
-        assert len(self.servers) in (0, members), "a plan for another group"
+        assert len(self.servers) in (0, members), "the algorithm was specialized for a different group size"
         return _edges(members, self.servers, self.cards, root if op == "broadcast" else None)
 
     def carried(self, op: str, payload_bytes: int, members: int) -> int:
@@ -125,13 +127,13 @@ class Rings(Ring):
         return -(-payload_bytes * {"all_reduce": 2 * (members - 1), "broadcast": 1}.get(op, members - 1) // parts)
 
     def _orders(self, members: int) -> Column:
-        assert len(self.servers) in (0, members), "a plan for another group"
+        assert len(self.servers) in (0, members), "the algorithm was specialized for a different group size"
         return rings(members, self.servers, self.cards)
 
 
 def _from_root(orders: Column, root: int) -> Column:
-    """Turn each order so that the root comes first."""
-    return np.array([np.roll(who, -int(np.flatnonzero(who == root)[0])) for who in orders])
+    """Rotate each ring order so that it starts at ``root``."""
+    return np.array([np.roll(ranks, -int(np.flatnonzero(ranks == root)[0])) for ranks in orders])
 
 
 @lru_cache(maxsize=64)

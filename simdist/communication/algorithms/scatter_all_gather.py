@@ -1,4 +1,4 @@
-"""Scatter and all-gather plan (van de Geijn): long broadcasts without a root that sends whole copies."""
+"""Van de Geijn's scatter and all-gather algorithm for large broadcasts."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from simdist.communication.algorithms.transfers import Phase, cuts
 
 @collectives.register("scatter_all_gather")
 class ScatterAllGather(Plan):
-    """A broadcast as a binomial scatter of n chunks and a ring all-gather; the other operations as ``ring``.
+    """A broadcast made of a binomial scatter and a ring all-gather; other operations use ``ring``.
 
-    The member at distance d from the root sends its subtree's chunks without its own, then S - c_(d+1), in
-    log2 n (rounded up) + n - 1 rounds.
+    For payload S, n ranks and chunk sizes c_j, the rank at distance d from the root first sends the chunks of its
+    descendants and then S - c_(d+1). This takes ceil(log2 n) + n - 1 rounds.
 
-    Source: MPICH, src/mpi/coll/bcast/bcast_intra_scatter_ring_allgather.c. As there, members gather without regard to
-    what the scatter already brought them.
+    Source: MPICH, src/mpi/coll/bcast/bcast_intra_scatter_ring_allgather.c. As in MPICH, the all-gather resends chunks
+    that a rank already received during the scatter.
     """
 
     name: ClassVar[str] = "scatter_all_gather"
@@ -29,8 +29,8 @@ class ScatterAllGather(Plan):
         check_op(op)
         if op != "broadcast":
             return Ring().phases(op, payload_bytes, members, root)
-        who, cut = from_root(members, root), cuts(payload_bytes, members)
-        return (binomial_scatter(who, cut), ring_all_gather(who, cut[:-1], cut[1:]))
+        ranks, cut = from_root(members, root), cuts(payload_bytes, members)
+        return (binomial_scatter(ranks, cut), ring_all_gather(ranks, cut[:-1], cut[1:]))
 
     def sent(self, op: str, payload_bytes: int, members: int, root: int = 0) -> tuple[int, ...]:
         check_op(op)

@@ -1,8 +1,8 @@
-"""Streams: collectives whose pieces follow each other so closely that all their links are at work at once.
+"""Timing descriptions of pipelined collectives, which keep all of their links busy at once.
 
-Libraries cut a payload into pieces and keep several of them under way on every connection (NCCL: eight slots). Then no
-member waits for another round by round. What counts is how long the busiest link needs for all its bytes, and how long
-a piece takes along its way: latency is paid once for each hop, not once for each piece.
+Communication libraries split a payload into pieces and keep several in flight per connection (eight in NCCL), so ranks
+do not wait for each other between rounds. The duration depends on the total bytes over the busiest link and on the path
+of a single piece: latency is paid once per hop, not once per piece.
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ Floats: TypeAlias = "npt.NDArray[np.float64]"
 
 @dataclass(frozen=True, eq=False)
 class Edges:
-    """Who sends to whom, on all channels at once; one entry for each channel and connection. Compared by identity.
+    """The connections of a pipelined collective, with one entry per channel and connection; compared by identity.
 
     Attributes:
-        source, target: members; shape [edges].
+        source, target: sending and receiving ranks; shape [edges].
     """
 
     source: Column
@@ -33,17 +33,17 @@ class Edges:
 
 
 class Stream(NamedTuple):
-    """One collective as a stream.
+    """The timing model of one pipelined collective.
 
     Attributes:
-        edges: the connections, which all carry equally much.
-        size: bytes that each of them carries in all.
-        seconds: from how long the edges take to carry that when nothing else is under way, and the latency of each (s;
-            shape [edges]), to how long the collective takes.
-        window: bytes that the library itself has under way at most on each connection.
-        connections: of the transport for each edge, whose windows add up.
-        as_known: to be priced by what a library knows of its network, to choose as it does: the members' own links and
-            what is near them, and no windows.
+        edges: the connections, which all carry the same number of bytes.
+        size: total bytes per edge.
+        seconds: computes the duration from the transfer time on an idle network and the latency of each edge (shape
+            [edges]), all in seconds.
+        window: the library's limit on bytes in flight per connection.
+        connections: number of transport connections per edge; their windows add up.
+        as_known: whether to estimate the time as a library does during algorithm selection, from local links only and
+            without window limits.
     """
 
     edges: Edges

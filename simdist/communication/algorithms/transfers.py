@@ -1,9 +1,9 @@
-"""Moves: which bytes of a collective go from whom to whom in one step, by columns, and runs of such steps.
+"""Data structures for the steps of a collective algorithm: byte-range transfers, phases and rounds.
 
-A collective's bytes have addresses. Those of an all-reduce, all-gather, reduce-scatter or broadcast of a payload S are
-0 to S; member c owns chunk c (:func:`cuts`). In an all-to-all every member has a buffer of its own: byte x of member
-i's is at i S + x, and chunk c of each buffer is for member c. So any schedule can be checked to deliver, however it
-cuts the payload.
+Transfers refer to byte addresses, so that any schedule can be checked for correct delivery however it splits the
+payload. An all-reduce, all-gather, reduce-scatter or broadcast of S bytes uses addresses 0 to S, and rank c owns chunk
+c (:func:`cuts`). In an all-to-all each rank has its own buffer: byte x of rank i has address i S + x, and chunk c of
+every buffer goes to rank c.
 """
 
 from __future__ import annotations
@@ -16,23 +16,23 @@ from typing import NamedTuple, TypeAlias
 import numpy as np
 import numpy.typing as npt
 
-#: whole numbers, one per move, chunk or member
+#: An integer array with one entry per transfer, chunk or rank.
 Column: TypeAlias = "npt.NDArray[np.int64]"
 Flags: TypeAlias = "npt.NDArray[np.bool_]"
-#: source member, target member and bytes of some messages
+#: Source ranks, target ranks and byte counts of a batch of messages.
 Messages: TypeAlias = "tuple[Column, Column, Column]"
 
-#: One round: (source member, target member, bytes) of each message, all starting together.
+#: Messages that start together, each as (source rank, target rank, bytes).
 Round: TypeAlias = "tuple[tuple[int, int, int], ...]"
-#: A schedule: each round with the number of times in a row that it is run.
+#: A schedule of (round, consecutive repeat count) pairs.
 Rounds: TypeAlias = "tuple[tuple[Round, int], ...]"
 
 
 class Moves(NamedTuple):
-    """The moves of one step: member ``source`` sends member ``target`` the bytes from ``start`` to before ``stop``.
+    """The transfers of one step, as arrays: rank ``source`` sends the bytes ``start:stop`` to rank ``target``.
 
-    The target adds what comes in to what it holds at these addresses, or keeps it in its place. Moves one after
-    another between the same two members make one message.
+    The target adds the data to its own at those addresses if ``adds`` is true, and overwrites it otherwise. Consecutive
+    transfers between the same two ranks form one message.
     """
 
     source: Column
@@ -42,12 +42,12 @@ class Moves(NamedTuple):
     adds: Flags | bool = False
 
     def where(self, kept: Flags) -> Moves:
-        """Return some of the moves."""
+        """Return the transfers selected by the boolean mask ``kept``."""
         adds = self.adds if isinstance(self.adds, bool) else self.adds[kept]
         return Moves(self.source[kept], self.target[kept], self.start[kept], self.stop[kept], adds)
 
     def messages(self) -> tuple[Column, Column, Column]:
-        """Return the sources, targets and bytes of the messages."""
+        """Merge consecutive transfers between the same ranks and return their sources, targets and byte counts."""
         source, target, size = self.source, self.target, self.stop - self.start
         same = (source[1:] == source[:-1]) & (target[1:] == target[:-1])
         if not same.any():
@@ -57,9 +57,9 @@ class Moves(NamedTuple):
 
 
 class Turn(NamedTuple):
-    """Sizes that go around: in step s message i has ``sizes[(i - hop (s + late)) % n]`` bytes.
+    """A rotation of message sizes around a ring whose senders and receivers stay fixed.
 
-    ``sizes`` has one entry per message, n in all; who sends to whom is the same in every step.
+    In step s, message i of n has ``sizes[(i - hop * (s + late)) % n]`` bytes.
     """
 
     sizes: Column
@@ -69,17 +69,17 @@ class Turn(NamedTuple):
 
 @dataclass(frozen=True)
 class Phase:
-    """A run of steps with one pattern.
+    """A sequence of steps of a collective algorithm that follow one communication pattern.
 
     Attributes:
         steps: number of steps.
-        moves: step number to the moves of that step.
-        alike: all steps send the same messages, so that one round stands for all.
-        turn: how sizes go around from step to step, where they do: told so that a thousand steps need not be priced one
-            by one. It says nothing that ``moves`` does not say.
+        moves: maps a step index to the transfers of that step.
+        alike: whether all steps send identical messages, so that simulating one is enough.
+        turn: an optional description of how message sizes rotate between steps. It must agree with ``moves`` and avoids
+            simulating thousands of steps individually.
         totals: an optional closed form of :meth:`sum_messages`.
-        exchange: if every member sends each other member j ``exchange[j]`` bytes in total, these sizes; shape
-            [members]. Byte counts then need not list all pairs.
+        exchange: if every rank sends each other rank j ``exchange[j]`` bytes in total, these sizes; shape [members].
+            This avoids enumerating all pairs when counting bytes.
     """
 
     steps: int
@@ -90,7 +90,7 @@ class Phase:
     exchange: Column | None = None
 
     def sum_messages(self) -> Iterator[Messages]:
-        """Yield batches of messages that add up to the bytes between each pair of members over all steps."""
+        """Yield batches of messages that add up to the total bytes between each pair of ranks over all steps."""
         if self.totals is not None:
             yield from self.totals()
         elif self.alike and self.steps:
@@ -100,17 +100,17 @@ class Phase:
             yield from (self.moves(step).messages() for step in range(self.steps))
 
     def rounds(self) -> Iterator[tuple[Round, int]]:
-        """Spell the steps as rounds, each with the number of times that it is run."""
-        speller = _Speller()
+        """Yield the steps as (round, repeat count) pairs."""
+        builder = _RoundBuilder()
         if self.alike and self.steps:
-            yield speller.spell(self.moves(0)), self.steps
+            yield builder.build(self.moves(0)), self.steps
         else:
-            yield from ((speller.spell(self.moves(step)), 1) for step in range(self.steps))
+            yield from ((builder.build(self.moves(step)), 1) for step in range(self.steps))
 
     def mirrored(self) -> Phase:
-        """Return the phase run backwards: copies become sums (a gather a scatter, a broadcast a reduction, and so on).
+        """Return the time-reversed phase with copies and sums swapped; for example, a broadcast becomes a reduce.
 
-        Holds for phases that bring each byte to each member at most once.
+        This is valid only if the phase delivers each byte to each rank at most once.
         """
 
         def moves(step: int) -> Moves:
@@ -121,9 +121,9 @@ class Phase:
 
 
 def cuts(payload_bytes: int, parts: int) -> Column:
-    """Return the ``parts + 1`` places where a payload is cut: chunk c lies between cut c and cut c + 1.
+    """Return the ``parts + 1`` byte offsets that split a payload into nearly equal chunks.
 
-    The first ``payload_bytes % parts`` chunks are one byte longer.
+    Chunk c spans offset c to offset c + 1. The first ``payload_bytes % parts`` chunks are one byte longer.
 
     >>> cuts(10, 4).tolist()
     [0, 3, 6, 8, 10]
@@ -134,7 +134,7 @@ def cuts(payload_bytes: int, parts: int) -> Column:
 
 
 def chunk_sizes(payload_bytes: int, members: int) -> tuple[int, ...]:
-    """Return the bytes of each member's chunk; they differ by one at most.
+    """Return the size in bytes of each rank's chunk; the sizes differ by at most one.
 
     >>> chunk_sizes(10, 4)
     (3, 3, 2, 2)
@@ -143,31 +143,31 @@ def chunk_sizes(payload_bytes: int, members: int) -> tuple[int, ...]:
     return (whole + 1,) * rest + (whole,) * (members - rest)
 
 
-class _Speller:
-    """Writes steps as rounds, without making the same message twice while sources and targets stay the same.
+class _RoundBuilder:
+    """A converter from steps to rounds that reuses message tuples while sources and targets stay the same.
 
-    A ring of a thousand members whose payload does not divide has millions of messages, but two per member.
+    A ring of 1,000 ranks with unequal chunks has millions of messages, but only two distinct ones per rank.
     """
 
-    _FEW_SIZES = 8
+    _MAX_CACHED_SIZES = 8
 
     def __init__(self) -> None:
-        self._between: tuple[Column, Column] | None = None
+        self._endpoints: tuple[Column, Column] | None = None
         self._by_size: dict[int, npt.NDArray[np.object_]] = {}
 
-    def spell(self, moves: Moves) -> Round:
+    def build(self, moves: Moves) -> Round:
         source, target, size = moves.messages()
-        between, self._between = self._between, (source, target)
-        if between is None or source is not between[0] or target is not between[1]:
+        previous, self._endpoints = self._endpoints, (source, target)
+        if previous is None or source is not previous[0] or target is not previous[1]:
             self._by_size = {}
             return tuple(zip(source.tolist(), target.tolist(), size.tolist(), strict=True))
         sizes = np.unique(size).tolist()
-        if len(sizes) > self._FEW_SIZES:
+        if len(sizes) > self._MAX_CACHED_SIZES:
             return tuple(zip(source.tolist(), target.tolist(), size.tolist(), strict=True))
-        spelled = np.empty(len(size), dtype=object)
-        for one in sizes:
-            if one not in self._by_size:
-                messages = zip(source.tolist(), target.tolist(), repeat(one))
-                self._by_size[one] = np.fromiter(messages, dtype=object, count=len(size))
-            np.copyto(spelled, self._by_size[one], where=size == one)
-        return tuple(spelled.tolist())
+        result = np.empty(len(size), dtype=object)
+        for nbytes in sizes:
+            if nbytes not in self._by_size:
+                messages = zip(source.tolist(), target.tolist(), repeat(nbytes))
+                self._by_size[nbytes] = np.fromiter(messages, dtype=object, count=len(size))
+            np.copyto(result, self._by_size[nbytes], where=size == nbytes)
+        return tuple(result.tolist())

@@ -1,4 +1,4 @@
-"""Pairs of binary trees whose leaves are inner nodes of the other, and pieces that go up and down them."""
+"""Construction of double binary trees, and pipelined transfers over them."""
 
 from __future__ import annotations
 
@@ -15,29 +15,37 @@ from simdist.communication.algorithms.transfers import Column, Flags, Messages, 
 
 
 def tree_pair(count: int) -> tuple[list[int], list[int]]:
-    """Return the parent of each place (-1: the root) in both trees, as NCCL's ``ncclGetDtree`` builds them.
+    """Return the parent arrays of the two trees that NCCL's ``ncclGetDtree`` builds; a root has parent -1.
 
     >>> tree_pair(4)
     ([-1, 2, 0, 2], [1, 3, 1, -1])
     """
-    first = [_parent(place, count) for place in range(count)]
-    if count % 2:  # moved on by one
-        moved = [first[place - 1] for place in range(count)]
-        return first, [-1 if up == -1 else (up + 1) % count for up in moved]
-    return first, [-1 if up == -1 else count - 1 - up for up in reversed(first)]
+    first = [_parent(node, count) for node in range(count)]
+    if count % 2:  # The second tree is shifted by one for odd counts and mirrored for even counts.
+        shifted = [first[node - 1] for node in range(count)]
+        return first, [-1 if parent == -1 else (parent + 1) % count for parent in shifted]
+    return first, [-1 if parent == -1 else count - 1 - parent for parent in reversed(first)]
 
 
-def _parent(place: int, count: int) -> int:
-    if place == 0:
+def _parent(node: int, count: int) -> int:
+    if node == 0:
         return -1
-    lowest_bit = place & -place
-    above = (place ^ lowest_bit) | lowest_bit << 1
-    return above if above < count else place ^ lowest_bit
+    lowest_bit = node & -node
+    parent = (node ^ lowest_bit) | lowest_bit << 1
+    return parent if parent < count else node ^ lowest_bit
 
 
 @dataclass(frozen=True, eq=False)
 class TreeEdges:
-    """One move of each piece: who sends whom, how many steps after the piece sets out, up or down, in which tree."""
+    """The directed edges that every pipelined piece traverses in a set of trees, as parallel arrays.
+
+    Attributes:
+        source, target: sending and receiving ranks.
+        delay: number of steps between a piece's start and its transfer over the edge.
+        adds: True for reduce edges (upward), False for broadcast edges (downward).
+        tree: index of the edge's tree.
+        trees: number of trees.
+    """
 
     source: Column
     target: Column
@@ -48,20 +56,20 @@ class TreeEdges:
 
     @classmethod
     def of(cls, rows: list[tuple[int, int, int, bool, int]]) -> TreeEdges:
-        """Build the columns; sorted, so that what one member sends another in a step is one message."""
+        """Build the arrays from one tuple per edge, sorted so that transfers between the same ranks are adjacent."""
         source, target, delay, adds, tree = np.array(sorted(rows), dtype=np.int64).T
         return cls(source, target, delay, adds.astype(bool), tree, int(tree.max()) + 1)
 
     @cached_property
     def ends(self) -> Edges:
-        """The connections, without what travels on them when."""
+        """The source and target ranks of the edges."""
         return Edges(self.source, self.target)
 
     @cached_property
     def way(self) -> float:
-        """How long a piece travels through the trees, when all its members do with it is send and receive.
+        """The time for one piece to traverse the trees, relative to the busiest rank's transfer time per piece.
 
-        In units of the time that the busiest member needs for its part in a piece: it may not be at work all that time.
+        Only sending and receiving are counted. The ratio exceeds 1 if that rank is idle during part of the traversal.
         """
         steps, members = int(self.delay.max()) + 1, int(max(self.source.max(), self.target.max())) + 1
         busy = np.zeros((2, steps, members))
@@ -71,7 +79,7 @@ class TreeEdges:
 
 
 def spanned(chains: Sequence[Sequence[int]], parents: Sequence[int], members: int) -> list[int]:
-    """Return the parent of each member, where trees span the heads of chains."""
+    """Return each rank's parent in a tree that connects the first ranks of ``chains`` according to ``parents``."""
     parent = [-1] * members
     for chain, above in zip(chains, parents, strict=True):
         parent[chain[0]] = -1 if above == -1 else chains[above][0]
@@ -81,7 +89,7 @@ def spanned(chains: Sequence[Sequence[int]], parents: Sequence[int], members: in
 
 
 def up_and_down(tree: int, parent: Sequence[int]) -> list[tuple[int, int, int, bool, int]]:
-    """Return the moves of a piece up a tree and down again, as :meth:`TreeEdges.of` takes them."""
+    """Return the edges that reduce up a tree and broadcast back down, as rows for :meth:`TreeEdges.of`."""
     depth, height = depths(parent), [0] * len(parent)
     for member in sorted(range(len(parent)), key=depth.__getitem__, reverse=True):
         if parent[member] >= 0:
@@ -95,22 +103,25 @@ def up_and_down(tree: int, parent: Sequence[int]) -> list[tuple[int, int, int, b
 
 
 def depths(parent: Sequence[int]) -> list[int]:
-    """Return how far each member is from its root."""
+    """Return the depth of each node in a tree, given its parent array."""
     depth = [-1] * len(parent)
     for member in range(len(parent)):
         path = [member]
         while depth[path[-1]] < 0 and parent[path[-1]] >= 0:
             path.append(parent[path[-1]])
         top = max(depth[path[-1]], 0)
-        for steps, one in enumerate(reversed(path)):
-            depth[one] = top + steps
+        for steps, node in enumerate(reversed(path)):
+            depth[node] = top + steps
     return depth
 
 
 def pipelined(edges: TreeEdges, payload_bytes: int, chunk: int) -> tuple[Phase, ...]:
-    """Send one piece after the other along the edges; while all are busy with whole pieces, the rounds are alike."""
+    """Return the phases that pipeline a payload over tree edges in pieces of ``chunk`` bytes.
+
+    A long enough pipeline has three phases: fill, a steady state of identical rounds, and drain.
+    """
     parts = cuts(payload_bytes, edges.trees)
-    pieces = max(1, -(-int(parts[1]) // chunk))  # the first part is the longest
+    pieces = max(1, -(-int(parts[1]) // chunk))  # The first part is the longest.
     ends: npt.NDArray[np.int64] = np.arange(pieces + 1) * chunk
     cut = parts[:-1, None] + np.minimum(ends, np.diff(parts)[:, None])
     longest = int(edges.delay.max())

@@ -1,4 +1,4 @@
-"""Two-level plan: first within islands of workers that are close to each other, then between them."""
+"""Hierarchical algorithm for islands of nearby workers that are connected by slower links."""
 
 from __future__ import annotations
 
@@ -16,36 +16,38 @@ from simdist.communication.algorithms.transfers import Column, Moves, Phase, cut
 
 @collectives.register("two_level")
 class TwoLevel(Plan):
-    """Rings within islands and between them: what crosses the slow links is S/m per worker of an island of m.
+    """Hierarchical rings within and then between islands, which minimize the bytes on the slow links.
 
-    Member c, who owns chunk c, has a stand-in on every other island: the member there with the same place, modulo the
-    island's size. Islands may differ in size. One island, or islands of one member, are a plain ring.
+    On islands of m ranks, each rank exchanges only its S/m part of the payload S with other islands. Rank c owns chunk
+    c and has a proxy on every other island: the rank at the same position, modulo that island's size. Islands may
+    differ in size. With one island, or one rank per island, this is a plain ring.
+
+    For g islands of at most m ranks, with log2 g rounded up:
 
     ============== ==================================================================== =======================
     operation      steps                                                                rounds
     ============== ==================================================================== =======================
-    reduce_scatter ring within islands to the stand-ins, ring of stand-ins to the owner (m - 1) + (g - 1)
-    all_gather     the same backwards                                                   (g - 1) + (m - 1)
+    reduce_scatter ring within islands to the proxies, ring of proxies to the owner     (m - 1) + (g - 1)
+    all_gather     the reverse of reduce_scatter                                        (g - 1) + (m - 1)
     all_reduce     both                                                                 2 (m - 1) + 2 (g - 1)
-    all_to_all     to the stand-in of the receiver, then across, pairwise               (m - 1) + (g - 1)
+    all_to_all     pairwise to the receiver's local proxy, then pairwise across islands (m - 1) + (g - 1)
     broadcast      scatter in the root's island, tree over islands, all-gather within   1 + log2 g + (m - 1)
     ============== ==================================================================== =======================
 
-    with g islands, of m members at most, and log2 g rounded up. Sent by member i, with c_i its chunk, p_i the chunks
-    that it stands in for (its own with them; S/m), p_(i-1) those of its predecessor on the island, and q_i those of p_i
-    whose owners are on the island before its own:
+    Let c_i be the chunk of rank i, p_i the chunks for which it is the owner or proxy (S/m), p_(i-1) those of its
+    predecessor on the island, and q_i the part of p_i owned by the preceding island. Rank i sends:
 
     ============== ==================================================================
     reduce_scatter S - c_i, of which p_i - c_i between islands
     all_gather     S - p_(i-1) within, p_i - q_i between islands
     all_to_all     S - p_i within, m (p_i - c_i) between islands
-    broadcast      S - p_(i-1) within, k p_i to k islands; the root S - p more
+    broadcast      S - p_(i-1) within, k p_i to k islands; the root also sends S - p_i
     ============== ==================================================================
 
-    After the hierarchical collectives of Horovod and NCCL's rail-wise rings; all-to-all as NCCL's PXN forwards it.
+    Modeled on Horovod's hierarchical collectives and NCCL's per-rail rings; the all-to-all follows NCCL's PXN.
 
     Attributes:
-        islands: the island of each member; filled in by :meth:`on`.
+        islands: island index of each rank; set automatically from the placement.
     """
 
     name: ClassVar[str] = "two_level"
@@ -63,7 +65,7 @@ class TwoLevel(Plan):
             return (_exchange_within(shape, cut), _exchange_between(shape, cut))
         within = _reduce_within(shape, cut)
         if op == "broadcast":
-            return (_scatter_from(root, shape, cut), _spread(root, shape, cut), within.mirrored())
+            return (_scatter_from(root, shape, cut), _broadcast_between(root, shape, cut), within.mirrored())
         scatter = (within, _reduce_between(shape, cut))
         gather = tuple(phase.mirrored() for phase in reversed(scatter))
         return {"reduce_scatter": scatter, "all_gather": gather, "all_reduce": (*scatter, *gather)}[op]
@@ -71,7 +73,7 @@ class TwoLevel(Plan):
     def sent(self, op: str, payload_bytes: int, members: int, root: int = 0) -> tuple[int, ...]:
         check_op(op)
         shape, own = self._shape(members), np.diff(cuts(payload_bytes, members))
-        part = shape.stands_for @ own
+        part = shape.proxy_mask @ own
         scatter = payload_bytes - own
         if op == "reduce_scatter":
             return tuple(scatter.tolist())
@@ -83,24 +85,24 @@ class TwoLevel(Plan):
             sent[root] += payload_bytes - part[root]
             return tuple(sent.tolist())
         from_before = shape.island[None, :] == ((shape.island - 1) % shape.count)[:, None]
-        gather = within + part - (shape.stands_for & from_before) @ own
+        gather = within + part - (shape.proxy_mask & from_before) @ own
         return tuple((gather if op == "all_gather" else scatter + gather).tolist())
 
-    def _shape(self, members: int) -> _Shape:
-        assert len(self.islands) in (0, members), "a plan for another group"
-        return _Shape(self.islands or (0,) * members)
+    def _shape(self, members: int) -> _IslandLayout:
+        assert len(self.islands) in (0, members), "the algorithm was specialized for a different group size"
+        return _IslandLayout(self.islands or (0,) * members)
 
 
-class _Shape:
-    """Islands by number, in the order in which they first come.
+class _IslandLayout:
+    """The assignment of ranks to islands, which are numbered in order of first appearance.
 
     Attributes:
-        island: the island of each member.
-        place: its place among the members of its island.
-        size: how many there are.
+        island: island index of each rank.
+        place: position of each rank within its island.
+        size: size of each rank's island.
         count: number of islands.
-        stand_in: [island, member]: who stands in there for a member (itself at home).
-        before, after: a member's neighbours in the ring of its island.
+        proxy: proxy of each rank on each island (the rank itself on its own island); shape [islands, members].
+        before, after: predecessor and successor of each rank in its island's ring.
     """
 
     def __init__(self, islands: tuple[int, ...]) -> None:
@@ -108,101 +110,105 @@ class _Shape:
         self.members = len(islands)
         self.island = np.array([numbers[label] for label in islands])
         self.count = len(numbers)
-        found = [np.flatnonzero(self.island == number) for number in range(self.count)]
+        groups = [np.flatnonzero(self.island == number) for number in range(self.count)]
         self.place = np.zeros_like(self.island)
-        for one in found:
-            self.place[one] = np.arange(len(one))
-        self.size = np.array([len(found[number]) for number in self.island.tolist()])
-        self.stand_in = np.stack([one[self.place % len(one)] for one in found])
+        for ranks in groups:
+            self.place[ranks] = np.arange(len(ranks))
+        self.size = np.array([len(groups[number]) for number in self.island.tolist()])
+        self.proxy = np.stack([ranks[self.place % len(ranks)] for ranks in groups])
         self.before, self.after = np.zeros_like(self.island), np.zeros_like(self.island)
-        for one in found:
-            self.before[one], self.after[one] = np.roll(one, 1), np.roll(one, -1)
+        for ranks in groups:
+            self.before[ranks], self.after[ranks] = np.roll(ranks, 1), np.roll(ranks, -1)
 
     @cached_property
-    def stands_for(self) -> npt.NDArray[np.bool_]:
-        """[member, chunk]: who holds which chunks of its island's sum."""
-        held: npt.NDArray[np.bool_] = self.stand_in[self.island] == np.arange(self.members)[:, None]
+    def proxy_mask(self) -> npt.NDArray[np.bool_]:
+        """A mask of the chunks for which each rank holds its island's partial sum; shape [members, chunks]."""
+        held: npt.NDArray[np.bool_] = self.proxy[self.island] == np.arange(self.members)[:, None]
         return held
 
 
-def _rows(source: Column, target: Column, start: Column, stop: Column, adds: bool = False) -> Moves:
-    """Sort moves into messages."""
+def _sort_moves(source: Column, target: Column, start: Column, stop: Column, adds: bool = False) -> Moves:
+    """Return transfers sorted so that those between the same two ranks form one message."""
     order = np.lexsort((start, target, source))
     return Moves(source[order], target[order], start[order], stop[order], adds)
 
 
-def _reduce_within(shape: _Shape, cut: Column) -> Phase:
-    """Ring reduce-scatter on every island: each member ends with the island's sum of the chunks it stands in for."""
+def _reduce_within(shape: _IslandLayout, cut: Column) -> Phase:
+    """Return the ring reduce-scatter within each island, which leaves each chunk's partial sum on its proxy."""
     size = shape.size[:, None]
-    when = (shape.place[:, None] - 1 - shape.place[None, :] % size) % size
-    when[when == size - 1] = -1  # its own, which it keeps
+    send_step = (shape.place[:, None] - 1 - shape.place[None, :] % size) % size
+    send_step[send_step == size - 1] = -1  # A rank keeps the chunks for which it is the proxy.
 
     def moves(step: int) -> Moves:
-        source, chunk = np.nonzero(when == step)
+        source, chunk = np.nonzero(send_step == step)
         return Moves(source, shape.after[source], cut[chunk], cut[chunk + 1], adds=True)
 
     return Phase(int(shape.size.max()) - 1, moves)
 
 
-def _reduce_between(shape: _Shape, cut: Column) -> Phase:
-    """Ring over islands: the sum of chunk c goes from stand-in to stand-in and ends with its owner."""
+def _reduce_between(shape: _IslandLayout, cut: Column) -> Phase:
+    """Return the ring reduce-scatter across islands, which passes each chunk through its proxies to its owner."""
     chunk = np.arange(shape.members)
 
     def moves(step: int) -> Moves:
         here, there = (shape.island + 1 + step) % shape.count, (shape.island + 2 + step) % shape.count
-        return _rows(shape.stand_in[here, chunk], shape.stand_in[there, chunk], cut[:-1], cut[1:], adds=True)
+        return _sort_moves(shape.proxy[here, chunk], shape.proxy[there, chunk], cut[:-1], cut[1:], adds=True)
 
     return Phase(shape.count - 1, moves)
 
 
-def _scatter_from(root: int, shape: _Shape, cut: Column) -> Phase:
-    """The root hands every other member of its island the chunks it stands in for."""
-    target = shape.stand_in[shape.island[root]]
+def _scatter_from(root: int, shape: _IslandLayout, cut: Column) -> Phase:
+    """Return the step in which the root sends each chunk to that chunk's proxy on the root's island."""
+    target = shape.proxy[shape.island[root]]
     chunk = np.flatnonzero(target != root)
 
     def moves(step: int) -> Moves:
-        return _rows(np.full_like(chunk, root), target[chunk], cut[chunk], cut[chunk + 1])
+        return _sort_moves(np.full_like(chunk, root), target[chunk], cut[chunk], cut[chunk + 1])
 
     return Phase(1 if len(chunk) else 0, moves)
 
 
-def _spread(root: int, shape: _Shape, cut: Column) -> Phase:
-    """Binomial tree over islands from the root's: each stand-in hands on its chunks."""
+def _broadcast_between(root: int, shape: _IslandLayout, cut: Column) -> Phase:
+    """Return the binomial-tree broadcast from the proxies on the root's island to those on all other islands."""
     chunk = np.arange(shape.members)
 
     def moves(step: int) -> Moves:
         reach = 1 << (tree_depth(shape.count) - 1 - step)
         here = np.arange(0, shape.count - reach, 2 * reach)
-        source, target = (shape.stand_in[(place + shape.island[root]) % shape.count] for place in (here, here + reach))
+        source, target = (shape.proxy[(place + shape.island[root]) % shape.count] for place in (here, here + reach))
         parts = np.tile(chunk, len(here))
-        return _rows(source.ravel(), target.ravel(), cut[parts], cut[parts + 1])
+        return _sort_moves(source.ravel(), target.ravel(), cut[parts], cut[parts + 1])
 
     return Phase(tree_depth(shape.count), moves)
 
 
-def _exchange_within(shape: _Shape, cut: Column) -> Phase:
-    """Every member hands its part for member d to d's stand-in on its island, pairwise."""
-    origin, goal = (grid.ravel() for grid in np.indices((shape.members, shape.members)))
-    carrier = shape.stand_in[shape.island[origin], goal]
-    when = (shape.place[carrier] - shape.place[origin]) % shape.size[origin] - 1
+def _exchange_within(shape: _IslandLayout, cut: Column) -> Phase:
+    """Return the first all-to-all phase, in which each rank sends its chunk for rank d to d's local proxy."""
+    origin, destination = (grid.ravel() for grid in np.indices((shape.members, shape.members)))
+    proxy = shape.proxy[shape.island[origin], destination]
+    send_step = (shape.place[proxy] - shape.place[origin]) % shape.size[origin] - 1
 
     def moves(step: int) -> Moves:
-        now = when == step
-        start = origin[now] * cut[-1] + cut[goal[now]]
-        return _rows(origin[now], carrier[now], start, start + cut[goal[now] + 1] - cut[goal[now]])
+        active = send_step == step
+        start = origin[active] * cut[-1] + cut[destination[active]]
+        return _sort_moves(
+            origin[active], proxy[active], start, start + cut[destination[active] + 1] - cut[destination[active]]
+        )
 
     return Phase(int(shape.size.max()) - 1, moves)
 
 
-def _exchange_between(shape: _Shape, cut: Column) -> Phase:
-    """The stand-ins hand over what their islands have for the member that they stand in for, island by island."""
-    origin, goal = (grid.ravel() for grid in np.indices((shape.members, shape.members)))
-    carrier = shape.stand_in[shape.island[origin], goal]
-    when = (shape.island[goal] - shape.island[origin]) % shape.count - 1
+def _exchange_between(shape: _IslandLayout, cut: Column) -> Phase:
+    """Return the second all-to-all phase, in which proxies forward chunks to their destinations, island by island."""
+    origin, destination = (grid.ravel() for grid in np.indices((shape.members, shape.members)))
+    proxy = shape.proxy[shape.island[origin], destination]
+    send_step = (shape.island[destination] - shape.island[origin]) % shape.count - 1
 
     def moves(step: int) -> Moves:
-        now = when == step
-        start = origin[now] * cut[-1] + cut[goal[now]]
-        return _rows(carrier[now], goal[now], start, start + cut[goal[now] + 1] - cut[goal[now]])
+        active = send_step == step
+        start = origin[active] * cut[-1] + cut[destination[active]]
+        return _sort_moves(
+            proxy[active], destination[active], start, start + cut[destination[active] + 1] - cut[destination[active]]
+        )
 
     return Phase(shape.count - 1, moves)
