@@ -1,4 +1,7 @@
-"""Seconds: hosts, links, routes and fair sharing. No tensors, no torch; networkx is imported here only."""
+"""The simulated network: topologies, routing and max-min fair bandwidth sharing.
+
+This package does not use torch, and it is the only one that imports networkx.
+"""
 
 from simdist.network.builtin_topologies.dragonfly import Dragonfly
 from simdist.network.builtin_topologies.fat_tree import FatTree

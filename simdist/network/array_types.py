@@ -1,4 +1,4 @@
-"""What numbers about links and flows are kept in."""
+"""Type aliases for per-link and per-flow data."""
 
 from __future__ import annotations
 
@@ -8,5 +8,5 @@ import numpy as np
 import numpy.typing as npt
 
 Floats: TypeAlias = "npt.NDArray[np.float64]"
-#: the links that a flow crosses, by their places in a network
+#: Indices of the links that a flow crosses.
 Links: TypeAlias = "tuple[int, ...]"

@@ -1,4 +1,4 @@
-"""Bandwidth that varies with simulated time: what share of its capacity each link has when."""
+"""Time-varying link bandwidth: random jitter and scheduled outages."""
 
 from __future__ import annotations
 
@@ -22,50 +22,53 @@ if TYPE_CHECKING:
     from simdist.network.array_types import Floats
 
 
-#: seconds: every change of a bandwidth is an event, and a transfer may see many
-_SHORTEST = 1e-6
-#: at this sigma half of the factors are below 0.0003, as their mean is one
-_ROUGHEST = 4.0
+#: Minimum period in seconds. Every bandwidth change is a simulation event, and one transfer can span many.
+_MIN_PERIOD = 1e-6
+#: At this sigma, half of the factors are already below 0.0003, because their mean is fixed at one.
+_MAX_SIGMA = 4.0
 
 
-def _some_time(value: float) -> float:
+def _check_nonzero(value: float) -> float:
     if value == 0:
         raise ValueError("got 0 seconds; expected a time above zero")
     return value
 
 
-def _not_at_once(value: float) -> float:
-    if value < _SHORTEST:
-        raise ValueError(f"got {value:g} seconds; expected at least {_SHORTEST:g}")
+def _check_period(value: float) -> float:
+    if value < _MIN_PERIOD:
+        raise ValueError(f"got {value:g} seconds; expected at least {_MIN_PERIOD:g}")
     return value
 
 
-#: seconds of which there must be some
-Span = Annotated[Seconds, AfterValidator(_some_time)]
-#: seconds after which something changes, again and again
-Period = Annotated[Span, AfterValidator(_not_at_once)]
+#: A duration above zero, in seconds.
+Span = Annotated[Seconds, AfterValidator(_check_nonzero)]
+#: The interval of a recurring change, in seconds.
+Period = Annotated[Span, AfterValidator(_check_period)]
 
 
-def _not_down(value: float) -> float:
-    if value > _ROUGHEST:
-        raise ValueError(f"got {value:g}; expected at most {_ROUGHEST:g}: beyond, a link is as good as down most times")
+def _check_sigma(value: float) -> float:
+    if value > _MAX_SIGMA:
+        raise ValueError(
+            f"got {value:g}; expected at most {_MAX_SIGMA:g}: larger values leave links effectively down most of the "
+            "time"
+        )
     return value
 
 
 class Variation(ABC):
-    """Shares of the links' capacities, constant between changes."""
+    """Base class for piecewise-constant factors that scale link capacities over simulated time."""
 
     @abstractmethod
     def factors(self, now: float) -> Floats:
-        """Return the share of its capacity (zero or more) that each link has at a time (s, zero or more)."""
+        """Return each link's nonnegative capacity factor at time ``now`` (seconds, at least zero)."""
 
     @abstractmethod
     def next_change(self, now: float) -> float:
-        """Return the first time after ``now`` at which a factor may change; infinite if none ever does again."""
+        """Return the first time after ``now`` at which a factor may change, or infinity if there is none."""
 
 
 class Together(Variation):
-    """Several variations of the same links: their factors multiply."""
+    """The product of several bandwidth variations on the same links."""
 
     def __init__(self, parts: Sequence[Variation]) -> None:
         self._parts = tuple(parts)
@@ -79,33 +82,33 @@ class Together(Variation):
 
 
 class Jitter(Settings):
-    """Random bandwidth: times a log-normal factor of mean one, drawn anew at regular instants.
+    """Random bandwidth variation by a log-normal factor with mean one, resampled at a fixed interval.
 
     Attributes:
         sigma: standard deviation of the factor's logarithm.
-        every: seconds for which a factor holds.
-        seed: of the draws; the same seed gives the same bandwidths at the same simulated seconds.
-        common: one factor for all links; else each link has its own.
+        every: seconds between samples.
+        seed: random seed; the same seed gives the same bandwidths at the same simulated times.
+        common: whether all links share one factor instead of varying independently.
     """
 
-    sigma: Annotated[PositiveFloat, AfterValidator(_not_down)]
+    sigma: Annotated[PositiveFloat, AfterValidator(_check_sigma)]
     every: Period
     seed: NaturalInt = 0
     common: bool = False
 
     def on(self, links: int) -> Variation:
-        """Return the variation of so many links."""
-        return _Jittering(self, links)
+        """Build the jitter process for the given number of links."""
+        return _JitterVariation(self, links)
 
 
-class _Jittering(Variation):
+class _JitterVariation(Variation):
     def __init__(self, settings: Jitter, links: int) -> None:
         self._settings = settings
         self._links = links
 
     def factors(self, now: float) -> Floats:
-        # A counter-based generator gives any interval at once, in whatever order times are asked for: a step that is
-        # priced again sees what it saw. The interval is the counter's second word, the first one counts draws.
+        # A counter-based generator gives random access to intervals, so simulating a step again yields the same
+        # factors. The counter's second word is the interval; its first word counts draws.
         interval = np.random.Philox(key=self._settings.seed, counter=[0, self._interval(now), 0, 0])
         count = 1 if self._settings.common else self._links
         return np.broadcast_to(lognormal(np.random.Generator(interval), self._settings.sigma, count), (self._links,))
@@ -118,22 +121,22 @@ class _Jittering(Variation):
 
 
 def interval_of(now: float, length: float) -> int:
-    """Return the k with k * length <= now < (k + 1) * length, by these very products and not by a rounded quotient."""
-    number = math.floor(now / length)
-    while number * length > now:
-        number -= 1
-    while (number + 1) * length <= now:
-        number += 1
-    return number
+    """Return k such that ``k * length <= now < (k + 1) * length`` holds exactly in floating point."""
+    index = math.floor(now / length)
+    while index * length > now:
+        index -= 1
+    while (index + 1) * length <= now:
+        index += 1
+    return index
 
 
 class Outage(Settings):
-    """A time at which links are down: flows over them wait.
+    """A period during which links are down and their transfers stall.
 
     Attributes:
-        start: simulated seconds from the start of the run.
-        duration: seconds.
-        link: name of the link, or a pattern for several: ``"host0->*"`` (all that leave that host), ``"*"`` (all).
+        start: start time in simulated seconds since the beginning of the run.
+        duration: length of the outage in seconds.
+        link: link name or glob pattern, such as ``"host0->*"`` (all links out of host0) or ``"*"`` (all links).
     """
 
     start: Seconds
@@ -142,10 +145,10 @@ class Outage(Settings):
 
 
 class Outages(Variation):
-    """Links that are down at times: factors of zero and one.
+    """A bandwidth variation that scales a link by zero during its outages and by one otherwise.
 
     Raises:
-        InputError: when an outage names a link that is not there.
+        InputError: if an outage matches no link.
     """
 
     def __init__(self, outages: Sequence[Outage], links: Sequence[str]) -> None:
@@ -164,25 +167,25 @@ class Outages(Variation):
         return factors
 
     def next_change(self, now: float) -> float:
-        place = bisect_right(self._changes, now)
-        return self._changes[place] if place < len(self._changes) else math.inf
+        index = bisect_right(self._changes, now)
+        return self._changes[index] if index < len(self._changes) else math.inf
 
 
 def matching(pattern: str, links: Sequence[str], where: str) -> list[int]:
-    """Return the indices of the links whose name is ``pattern``, or matches it as a file name would.
+    """Return the indices of the links that match a name or glob pattern.
 
     Args:
-        pattern: a name, or a pattern with ``*`` and ``?``.
+        pattern: a link name, or a pattern with ``*`` and ``?``.
         links: names of all links.
-        where: what names the link, for the message.
+        where: the setting or file that contains the pattern, for the error message.
 
     Raises:
-        InputError: when there is no such link.
+        InputError: if no link matches.
     """
-    found = [index for index, link in enumerate(links) if link == pattern or fnmatchcase(link, pattern)]
-    if not found:
+    indices = [index for index, link in enumerate(links) if link == pattern or fnmatchcase(link, pattern)]
+    if not indices:
         raise InputError(
-            f"{where}: got the link {pattern!r}, which this network has not; expected a name such as {links[0]!r} "
-            f"or, for several, a pattern with *.{suggest(pattern, links)}"
+            f"{where}: got the link {pattern!r}, which is not in this network; expected a name such as {links[0]!r} "
+            f"or, for several links, a pattern with *.{suggest(pattern, links)}"
         )
-    return found
+    return indices

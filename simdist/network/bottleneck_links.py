@@ -1,4 +1,4 @@
-"""The links whose rate a bandwidth setting controls, and the pairs of workers whose routes cross them."""
+"""Identification of the links that a bandwidth setting controls, and of the routes that cross them."""
 
 from __future__ import annotations
 
@@ -45,10 +45,10 @@ def _lower(rate: Any) -> Any:
 
 
 class Cut:
-    """Decides which routes use at least one of the given links, with as few route lookups as possible.
+    """A set of links, with fast queries for which worker-to-worker routes cross it.
 
-    Workers that are disconnected without these links must cross them. All other pairs are routed, once for each pair
-    of classes, where a class is a set of hosts with the same kind of access link to the same switch.
+    Workers that are disconnected without these links must cross them. All other pairs need a route lookup, done once
+    per pair of host classes. A class is a set of hosts with the same kind of access link to the same switch.
 
     Args:
         links: indices into ``network.links``.
@@ -71,7 +71,7 @@ class Cut:
         return not self._links.isdisjoint(self._network.route(source, target).links)
 
     def separates(self, groups: Index) -> bool:
-        """Return whether no two members of any group are connected without the links; shape [groups, members]."""
+        """Return whether removing the links disconnects all workers within each row of ``groups`` [groups, members]."""
         return bool(np.diff(np.sort(self._component[groups])).all())
 
     def mask_pairs(self, source: Index, target: Index) -> Mask:
@@ -87,7 +87,7 @@ class Cut:
         return mask
 
     def count_senders(self, group: Index) -> Index:
-        """Return for each member of a group how many of the others reach it across the links; shape [members]."""
+        """Count, for each worker of a group, the other workers whose route to it crosses the links; shape [members]."""
         component = self._component[group]
         counts = np.zeros(len(group), dtype=np.intp)
         for label in np.unique(component):

@@ -1,8 +1,8 @@
-"""Flows that drain through shared links in time.
+"""Flow-level simulation of transfers over shared links.
 
-Fluid model (SimGrid's CM02 without correction factors): a flow occupies all links of its route at once, at its
-max-min fair rate (:mod:`simdist.network.max_min_fairness`); its last byte arrives ``latency`` after it left. Sizes are in
-bytes, rates in bit/s, times in seconds.
+This is a fluid model (SimGrid's CM02 without correction factors). A flow occupies all links of its route at once at its
+max-min fair rate (:mod:`simdist.network.max_min_fairness`), and its last byte arrives ``latency`` after it is sent.
+Sizes are in bytes, rates in bit/s and times in seconds.
 """
 
 from __future__ import annotations
@@ -21,17 +21,17 @@ from simdist.network.max_min_fairness import TIE, Crossings, Sharing
 
 
 class Window(NamedTuple):
-    """How long windows hold messages back: S bytes have left ``pace`` S - ``ahead`` seconds after they began."""
+    """A transport window limit: sending S bytes takes at least ``pace * S - ahead`` seconds."""
 
     pace: float = 0.0
     ahead: float = 0.0
 
     @classmethod
     def of(cls, size: float, way: float) -> Window:
-        """Return that of a connection which may have ``size`` bytes under way in the ``way`` seconds there and back.
+        """Build the limit for a window of ``size`` bytes and a round-trip time of ``way`` seconds.
 
-        It has sent S bytes after S/``size`` of these times. Half of one is the bytes' own way, on which they are when
-        the last of them has left.
+        Delivering S bytes takes S / ``size`` round trips. Half a round trip is subtracted because the route's latency
+        already covers the final one-way trip.
 
         >>> Window.of(1000, 0.1).held(2000)
         0.15000000000000002
@@ -39,18 +39,18 @@ class Window(NamedTuple):
         return cls(way / size, way / 2)
 
     def held(self, sent: float) -> float:
-        """Return these seconds; below zero where the window holds nothing back."""
+        """Return the minimum seconds needed to send ``sent`` bytes; negative if the window imposes no delay."""
         return self.pace * sent - self.ahead
 
 
 class Route(NamedTuple):
-    """What a message crosses.
+    """The links and delays on the path between two workers.
 
     Attributes:
         links: indices into the network's capacities.
-        latency: seconds from when its last byte has left until it has arrived: of the links, and in software.
-        word: seconds after which the sender can know that it has: the latency of the links once more.
-        window: of the connection.
+        latency: seconds from sending the last byte to its arrival, including software overhead.
+        word: seconds for an acknowledgment to return to the sender, equal to the link latency alone.
+        window: the connection's transport window limit.
     """
 
     links: Links
@@ -60,42 +60,42 @@ class Route(NamedTuple):
 
 
 def held(windows: Sequence[Window], sizes: npt.ArrayLike) -> Floats:
-    """Return :meth:`Window.held` of messages."""
+    """Return the minimum send time in seconds that each window imposes on the corresponding message size."""
     pace, ahead = np.array(windows, dtype=np.float64).reshape(-1, 2).T
     seconds: Floats = pace * np.asarray(sizes, dtype=np.float64) - ahead
     return seconds
 
 
 def drain(sharing: Sharing, routes: Sequence[Route], sizes: Sequence[int], start: float = 0.0) -> Floats:
-    """Return when each of several flows that start together arrives, in seconds from their start.
+    """Simulate flows that start together and return the seconds until each one arrives.
 
     Args:
-        sharing: capacities of the links.
-        routes: of the flows.
-        sizes: of the flows in bytes; a flow of zero bytes takes its latency only.
-        start: when they start, on the clock by which capacities vary.
+        sharing: the link capacities.
+        routes: route of each flow.
+        sizes: size of each flow in bytes. An empty flow incurs only its latency.
+        start: absolute start time, used to look up time-varying capacities.
 
     Raises:
-        RunError: when a flow waits for a link that never comes up again.
+        RunError: if a flow needs a link that is down permanently.
     """
     bits = np.array(sizes, dtype=np.float64) * 8
     latencies = np.array([route.latency for route in routes], dtype=np.float64)
-    least = held([route.window for route in routes], sizes)
-    everyone = tuple(route.links for route in routes)
+    window_seconds = held([route.window for route in routes], sizes)
+    paths = tuple(route.links for route in routes)
     if not sharing.varies:
-        seconds = _seconds(bits, sharing.rates(everyone))
-        # Nobody's end changes another's rate, as all end at once or share no link: no events needed. The rounds of
-        # most plans on most networks are of one of these kinds.
+        seconds = _transfer_seconds(bits, sharing.rates(paths))
+        # Fast path for most collective rounds: if all flows finish together or share no link, their rates never change
+        # and no event loop is needed.
         longest = seconds.max(initial=0.0)
-        if longest < math.inf and (longest <= seconds.min(initial=math.inf) * (1 + TIE) or _disjoint(everyone)):
-            return latencies + np.maximum(seconds, least)
-    return latencies + np.maximum(_drain_by_events(sharing, everyone, bits, start), least)
+        if longest < math.inf and (longest <= seconds.min(initial=math.inf) * (1 + TIE) or _disjoint(paths)):
+            return latencies + np.maximum(seconds, window_seconds)
+    return latencies + np.maximum(_drain_by_events(sharing, paths, bits, start), window_seconds)
 
 
 def _drain_by_events(sharing: Sharing, routes: Sequence[Links], bits: Floats, start: float) -> Floats:
-    """Return when the last bit of each flow leaves: rates hold until a flow ends or a capacity changes."""
+    """Return the seconds until each flow sends its last bit, updating rates at each completion or capacity change."""
     ends = np.zeros(len(routes))
-    left = bits.copy()
+    remaining = bits.copy()
     active = np.array([bool(links) for links in routes], dtype=bool) & (bits > 0)
     crossings = Crossings.of(routes).only(active)
     now, clock = 0.0, start
@@ -105,7 +105,7 @@ def _drain_by_events(sharing: Sharing, routes: Sequence[Links], bits: Floats, st
         if change == math.inf:
             for flow in np.flatnonzero(active & (rates == 0)).tolist():
                 sharing.refuse_standstill(routes[flow], clock)
-        step = _seconds(left, rates)[active].min()
+        step = _transfer_seconds(remaining, rates)[active].min()
         if now + step < change - start:
             now += step
             clock = max(clock, start + now)
@@ -113,16 +113,16 @@ def _drain_by_events(sharing: Sharing, routes: Sequence[Links], bits: Floats, st
             step = change - start - now
             now = change - start
             clock = change
-        left -= rates * step
-        over = active & (left <= TIE * (bits + rates * now))
-        ends[over] = now
-        active &= ~over
+        remaining -= rates * step
+        finished = active & (remaining <= TIE * (bits + rates * now))
+        ends[finished] = now
+        active &= ~finished
         crossings = crossings.only(active)
     return ends
 
 
-def _seconds(bits: Floats, rates: Floats) -> Floats:
-    """Return bits / rates; infinite where there are bits and no rate."""
+def _transfer_seconds(bits: Floats, rates: Floats) -> Floats:
+    """Return ``bits / rates``, with infinity for stalled flows and zero for empty ones."""
     seconds = np.where(bits > 0, np.inf, 0.0)
     np.divide(bits, rates, out=seconds, where=rates > 0)
     return seconds
@@ -135,9 +135,9 @@ def _disjoint(routes: Sequence[Links]) -> bool:
 
 @dataclass(slots=True)
 class _Flow:
-    """A flow under way: ``left`` bits at time ``since``, leaving at ``rate``, the last of them at ``end``.
+    """An active flow that had ``left`` bits remaining at time ``since`` and finishes at ``end`` at its ``rate``.
 
-    Its window holds it back until ``least``, if it has left the links before.
+    ``least`` is the earliest finish time that the transport window allows.
     """
 
     links: Links
@@ -151,13 +151,16 @@ class _Flow:
 
 
 class FlowSimulator:
-    """Event-driven flows: start them, ask for the next instant at which something happens, advance to it.
+    """An event-driven simulator for flows that start at different times.
+
+    Add flows with :meth:`start`, get the next event time from :meth:`next_time`, and move to it with :meth:`advance`.
 
     Args:
-        sharing: capacities of the links.
-        start: this simulator's time zero, on the clock by which capacities vary. All other times here count from it.
-        watch: told (time, bit/s in use on each link) whenever rates change; of several calls for one time the last
-            one holds.
+        sharing: the link capacities.
+        start: absolute time of this simulator's time zero, used to look up time-varying capacities. All other times are
+            relative to it.
+        watch: called with (time, bit/s in use per link) whenever rates change. If it is called repeatedly for one time,
+            the last call is final.
     """
 
     def __init__(
@@ -172,47 +175,47 @@ class FlowSimulator:
         self._counter = 0
         self._stale = False
         self._next_end = math.inf
-        # The next change of a capacity, here and on the clock of the capacities, and the last one that was passed on
-        # that clock: start + now may fall short of it by rounding.
+        # The next capacity change in relative and absolute time, and the absolute time of the last one. The last one is
+        # stored because start + now can round to just below it.
         self._next_change = math.inf
         self._change_due = math.inf
-        self._passed = start
+        self._last_change = start
 
     def start(self, flow_id: int, route: Route, size: int, now: float) -> None:
-        """Let a flow of ``size`` bytes start at ``now``, which may not lie before anything still due."""
-        assert now >= self._now, "flows start in the order of time"
+        """Start a flow of ``size`` bytes at time ``now``. All earlier events must already have been processed."""
+        assert now >= self._now, "flows must start in chronological order"
         if now > self._now:
-            self._share()  # at the time at which the flows before came and went
+            self._update_rates()  # Apply pending rate changes before the clock moves.
             self._now = now
         assert flow_id not in self._flows
         if size == 0 or not route.links:
-            self._leave(flow_id, now + route.latency)
+            self._schedule_arrival(flow_id, now + route.latency)
             return
-        least = now + route.window.held(size)
-        self._flows[flow_id] = _Flow(route.links, route.latency, least, size * 8.0, size * 8.0, now)
+        earliest_end = now + route.window.held(size)
+        self._flows[flow_id] = _Flow(route.links, route.latency, earliest_end, size * 8.0, size * 8.0, now)
         self._stale = True
 
     def next_time(self) -> float | None:
-        """Return the next instant at which a flow drains or arrives or its rate may change; None if there is no flow.
+        """Return the time of the next flow completion, arrival or capacity change, or None if there are no flows.
 
         Raises:
-            RunError: when a flow waits for a link that never comes up again.
+            RunError: if a flow needs a link that is down permanently.
         """
-        self._share()
+        self._update_rates()
         due = self._arrivals[0][0] if self._arrivals else math.inf
         upcoming = min(self._next_end, self._next_change, due)
         return None if upcoming == math.inf else upcoming
 
     def advance(self, to: float) -> list[int]:
-        """Move to time ``to`` and return the flows that have arrived by then, in order of (arrival, draining)."""
+        """Advance to time ``to`` and return the arrived flow IDs, ordered by arrival and then send completion."""
         arrived: list[int] = []
         while (upcoming := self.next_time()) is not None and upcoming <= to:
             self._now = upcoming
             if min(self._next_end, self._next_change) <= upcoming:
-                # at a change too: who ends just then may not wait, by rounding, for an outage to pass
+                # Also check at capacity changes, so that rounding cannot stall a finished flow for a whole outage.
                 self._end_flows()
             if self._next_change <= upcoming:
-                self._passed = self._change_due
+                self._last_change = self._change_due
             while self._arrivals and self._arrivals[0][0] <= upcoming:
                 arrived.append(heapq.heappop(self._arrivals)[2])
         self._now = max(self._now, to)
@@ -223,20 +226,20 @@ class FlowSimulator:
         for flow_id, flow in list(self._flows.items()):
             if (flow.end - now) * flow.rate <= TIE * (flow.bits + flow.rate * now):
                 del self._flows[flow_id]
-                self._leave(flow_id, max(now, flow.least) + flow.latency)
+                self._schedule_arrival(flow_id, max(now, flow.least) + flow.latency)
         self._stale = True
 
-    def _leave(self, flow_id: int, arrival: float) -> None:
+    def _schedule_arrival(self, flow_id: int, arrival: float) -> None:
         self._counter += 1
         heapq.heappush(self._arrivals, (arrival, self._counter, flow_id))
 
-    def _share(self) -> None:
-        """Share the links anew after flows or capacities changed; who keeps its rate keeps its end to the bit."""
+    def _update_rates(self) -> None:
+        """Recompute the rates after flows or capacities change. Flows with unchanged rates keep their end times."""
         if not self._stale:
             return
         self._stale = False
         now = self._now
-        clock = max(self._start + now, self._passed)
+        clock = max(self._start + now, self._last_change)
         flows = list(self._flows.values())
         self._change_due = self._sharing.next_change(clock) if flows else math.inf
         self._next_change = self._change_due - self._start

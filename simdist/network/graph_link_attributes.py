@@ -1,8 +1,8 @@
-"""What the links of a network file carry: bandwidth and latency, as they stand there or as the settings add.
+"""Parsing of link bandwidths and latencies in network files, with fallback to configured defaults.
 
-A link's ``bandwidth`` is its attribute of that name, or what the Internet Topology Zoo (Knight et al., IEEE JSAC 29(9),
-2011) says of its speed, in this order: ``LinkSpeedRaw``, bit/s; ``LinkSpeed`` with ``LinkSpeedUnits``, K, M, G or T; a
-``LinkLabel`` that is one rate and nothing else (``10 Gbps``, but neither ``10-20Gbps`` nor ``OC-192c``).
+The bandwidth comes from the ``bandwidth`` attribute or else from Internet Topology Zoo attributes (Knight et al., IEEE
+JSAC 29(9), 2011), in this order: ``LinkSpeedRaw`` in bit/s; ``LinkSpeed`` with ``LinkSpeedUnits`` (K, M, G or T); a
+``LinkLabel`` that is exactly one rate (``10 Gbps``, but not ``10-20Gbps`` or ``OC-192c``).
 """
 
 from __future__ import annotations
@@ -20,21 +20,21 @@ from simdist.units import parse_rate, parse_time
 _UNITS = {"K": Decimal("1e3"), "M": Decimal("1e6"), "G": Decimal("1e9"), "T": Decimal("1e12")}
 
 
-#: a network whose fastest link is slower than that (bit/s) is one whose numbers count Mbit/s or kbit/s
-_SLOW = 1e6
-#: seconds that no link on the Earth takes (a geostationary satellite's takes 0.25), and that not all of a file take
-_LONG, _ALL_LONG = 1.0, 0.5
+#: If the fastest link is below this many bit/s, the file probably uses Mbit/s or kbit/s.
+_MIN_PLAUSIBLE_RATE = 1e6
+#: Implausible latencies in seconds, for any one link and for all links at once. A geostationary link takes 0.25 s.
+_MAX_LATENCY, _MAX_LOWEST_LATENCY = 1.0, 0.5
 
 
 class Defaults(NamedTuple):
-    """What links carry of which the file says nothing; None: nothing is said here either.
+    """Fallback values and units for the links of a network file; a field is None if it is not configured.
 
     Attributes:
-        bandwidth: bit/s.
-        latency: seconds.
-        speed: metres per second, by which the distance of a link's ends is its latency.
-        unit: bit/s of a plain 1 under ``bandwidth``.
-        time_unit: seconds of a plain 1 under ``latency``.
+        bandwidth: default bandwidth in bit/s.
+        latency: default latency in seconds.
+        speed: propagation speed in m/s, used to derive latency from distance.
+        unit: factor that converts a unitless ``bandwidth`` to bit/s.
+        time_unit: factor that converts a unitless ``latency`` to seconds.
     """
 
     bandwidth: float | None
@@ -45,44 +45,51 @@ class Defaults(NamedTuple):
 
 
 def check_plain(links: Iterable[tuple[str, Mapping[str, Any]]], defaults: Defaults) -> None:
-    """Refuse plain numbers that are meant in other units than bit/s and seconds: networkx's users write Mbit/s and ms.
+    """Reject unitless link values that are implausible as bit/s or seconds.
+
+    Files written with networkx often use Mbit/s and ms without stating the unit.
 
     Args:
-        links: where each is, for messages, and its attributes.
-        defaults: which say the unit, or do not.
+        links: (location for error messages, attributes) of each link.
+        defaults: provides the configured units, if any.
 
     Raises:
-        InputError: where the highest bandwidth or latency of all is none, or a unit is said and no number is plain.
+        InputError: if the values are implausible, or a unit is configured but no value is unitless.
     """
-    for key, said, unit, example in (
+    for key, scale, unit, example in (
         ("bandwidth", defaults.unit, "unit", "Mbit/s"),
         ("latency", defaults.time_unit, "time_unit", "ms"),
     ):
         plain = [(float(link[key]), where) for where, link in links if key in link and is_number(str(link[key]))]
-        if said is not None and not plain:
+        if scale is not None and not plain:
             raise InputError(f"got network.{unit} with a file in which no {key} is a plain number; expected no {unit}")
-        above = [one for one in plain if one[0] > 0]
-        if said is not None or not above:
+        positive = [entry for entry in plain if entry[0] > 0]
+        if scale is not None or not positive:
             continue
-        (least, _), (most, where) = min(above), max(above)
-        if most < _SLOW if key == "bandwidth" else most > _LONG or least > _ALL_LONG:
-            means = "bit/s" if key == "bandwidth" else "s"
+        (lowest, _), (highest, where) = min(positive), max(positive)
+        if (
+            highest < _MIN_PLAUSIBLE_RATE
+            if key == "bandwidth"
+            else highest > _MAX_LATENCY or lowest > _MAX_LOWEST_LATENCY
+        ):
+            base_unit = "bit/s" if key == "bandwidth" else "s"
             raise InputError(
-                f"got {key} {most:g} on {where}, the highest there is, which means {most:g}{means}; expected a unit: "
-                f'{key}="{most:g}{example}", or network.{unit}: {example} for all of them ({means}, if they are that)'
+                f"got {key} {highest:g} on {where}, the highest in the file, which means {highest:g}{base_unit}; "
+                f'expected a unit: {key}="{highest:g}{example}", or network.{unit}: {example} for all links (use '
+                f"{base_unit} if that is intended)"
             )
 
 
 def bandwidth_of(link: Mapping[str, Any], where: str, defaults: Defaults) -> float | None:
-    """Return a link's bit/s, None where nothing says it.
+    """Return a link's bandwidth in bit/s, or None if neither the file nor ``defaults`` specifies it.
 
     Raises:
-        InputError: for what is no rate above zero.
+        InputError: if the value is not a positive rate.
     """
-    found = _said(link, where, defaults.unit)
-    if found is None:
+    specified = _find_bandwidth(link, where, defaults.unit)
+    if specified is None:
         return defaults.bandwidth
-    key, bandwidth = found
+    key, bandwidth = specified
     if not bandwidth > 0:
         raise InputError(f"got {key} {link[key]!r} on {where}; expected a rate above zero")
     return bandwidth
@@ -91,58 +98,58 @@ def bandwidth_of(link: Mapping[str, Any], where: str, defaults: Defaults) -> flo
 def latency_of(
     link: Mapping[str, Any], one: Mapping[str, Any], other: Mapping[str, Any], where: str, defaults: Defaults
 ) -> float | None:
-    """Return a link's seconds from one end to the other, None where nothing says it.
+    """Return a link's one-way latency in seconds, or None if neither the file nor ``defaults`` determines it.
 
     Args:
-        link: its attributes.
-        one: those of the node at one end.
-        other: those of the node at the other.
-        where: which link it is, for messages.
-        defaults: of links that say nothing; a distance goes before a latency.
+        link: attributes of the link.
+        one: attributes of the first endpoint.
+        other: attributes of the second endpoint.
+        where: description of the link, for error messages.
+        defaults: fallbacks for a link without a latency. Distance takes precedence over the default latency.
 
     Raises:
-        InputError: for what is no time of zero or more, or no place on the Earth.
+        InputError: if the latency is invalid or negative, or an endpoint has invalid coordinates.
     """
     if "latency" in link:
-        latency = _parsed(link, "latency", parse_time, where, defaults.time_unit)
+        latency = _parse_attribute(link, "latency", parse_time, where, defaults.time_unit)
         if not latency >= 0:
             raise InputError(f"got latency {link['latency']!r} on {where}; expected zero or more")
         return latency
     if defaults.speed is not None:
-        places = place_of(one, f"at an end of {where}"), place_of(other, f"at an end of {where}")
-        if places[0] is not None and places[1] is not None:
-            return distance(places[0], places[1]) / defaults.speed
+        positions = place_of(one, f"at an end of {where}"), place_of(other, f"at an end of {where}")
+        if positions[0] is not None and positions[1] is not None:
+            return distance(positions[0], positions[1]) / defaults.speed
     return defaults.latency
 
 
 def place_of(node: Mapping[str, Any], where: str) -> Coordinates | None:
-    """Return where a node is, by its attributes ``Latitude`` and ``Longitude``; None where it has none.
+    """Return a node's position from its ``Latitude`` and ``Longitude`` attributes, or None if either is missing.
 
     Raises:
-        InputError: for what are no degrees.
+        InputError: if the values are not valid degrees.
     """
     if "Latitude" not in node or "Longitude" not in node:
         return None
     try:
-        place = Coordinates(float(node["Latitude"]), float(node["Longitude"]))
+        position = Coordinates(float(node["Latitude"]), float(node["Longitude"]))
     except (TypeError, ValueError):
-        place = Coordinates(math.nan, math.nan)
-    if not (-90 <= place.latitude <= 90 and -360 <= place.longitude <= 360):
+        position = Coordinates(math.nan, math.nan)
+    if not (-90 <= position.latitude <= 90 and -360 <= position.longitude <= 360):
         raise InputError(
             f"got Latitude {node['Latitude']!r} and Longitude {node['Longitude']!r} {where}; expected degrees"
         )
-    return place
+    return position
 
 
-def _said(link: Mapping[str, Any], where: str, unit: Decimal | None) -> tuple[str, float] | None:
-    """Return which attribute says the bandwidth, and what it says."""
+def _find_bandwidth(link: Mapping[str, Any], where: str, unit: Decimal | None) -> tuple[str, float] | None:
+    """Return the name of the attribute that specifies a link's bandwidth and its value in bit/s, or None."""
     if "bandwidth" in link:
-        return "bandwidth", _parsed(link, "bandwidth", parse_rate, where, unit)
+        return "bandwidth", _parse_attribute(link, "bandwidth", parse_rate, where, unit)
     if "LinkSpeedRaw" in link:
-        return "LinkSpeedRaw", _parsed(link, "LinkSpeedRaw", parse_rate, where)
+        return "LinkSpeedRaw", _parse_attribute(link, "LinkSpeedRaw", parse_rate, where)
     if "LinkSpeed" in link:
         if not is_number(str(link["LinkSpeed"])):  # ``10Gbps`` needs no units
-            return "LinkSpeed", _parsed(link, "LinkSpeed", parse_rate, where)
+            return "LinkSpeed", _parse_attribute(link, "LinkSpeed", parse_rate, where)
         units = str(link.get("LinkSpeedUnits", "")).strip()
         scale = _UNITS.get(units.upper()) or rate_unit(units)
         if scale is None:
@@ -150,7 +157,7 @@ def _said(link: Mapping[str, Any], where: str, unit: Decimal | None) -> tuple[st
                 f"got LinkSpeed {link['LinkSpeed']!r} with LinkSpeedUnits {link.get('LinkSpeedUnits')!r} on {where}; "
                 "expected K, M, G or T as its units, or LinkSpeedRaw in bit/s"
             )
-        return "LinkSpeed", _parsed(link, "LinkSpeed", parse_rate, where, scale)
+        return "LinkSpeed", _parse_attribute(link, "LinkSpeed", parse_rate, where, scale)
     try:
         label = str(link.get("LinkLabel", ""))
         return None if is_number(label) else ("LinkLabel", parse_rate(label))
@@ -159,7 +166,7 @@ def _said(link: Mapping[str, Any], where: str, unit: Decimal | None) -> tuple[st
 
 
 def is_number(text: str) -> bool:
-    """Whether a value is a number without a unit."""
+    """Return whether a string is a number without a unit."""
     try:
         float(text)
     except ValueError:
@@ -167,13 +174,13 @@ def is_number(text: str) -> bool:
     return True
 
 
-def _parsed(
+def _parse_attribute(
     link: Mapping[str, Any], key: str, read: Callable[[Any], float], where: str, unit: Decimal | None = None
 ) -> float:
-    """Return a value, of which ``unit`` is what a plain 1 means."""
+    """Parse a link attribute with ``read``, multiplying a unitless value by ``unit``."""
     try:
         value = read(link[key])
     except ValueError as error:
         raise InputError(f"{key} on {where}: {error}") from error
-    # exactly: 0.1 of 1e9 is 1e8
+    # Decimal arithmetic keeps products such as 0.1 * 1e9 exact.
     return float(Decimal(repr(value)) * unit) if unit is not None and is_number(str(link[key])) else value

@@ -1,7 +1,7 @@
-"""Graphs from files: GraphML, node-link JSON and our own YAML, as networkx graphs whose links are not checked yet.
+"""Readers that load GraphML, node-link JSON and simdist YAML files as networkx graphs.
 
-Parallel links are meant where a file has them in GraphML, and where JSON or YAML says ``multigraph: true``; elsewhere a
-link that is there twice is a slip.
+Link values are validated later. Parallel links are always allowed in GraphML. In JSON and YAML they require
+``multigraph: true`` and are otherwise reported as duplicates.
 """
 
 from __future__ import annotations
@@ -28,14 +28,14 @@ _LINK_KEYS = ("from", "to", "bandwidth", "latency", "duplex", "name")
 
 
 def read_graph(path: Path) -> nx.Graph[Any]:
-    """Return the graph of a file, directed or not, frozen, with the attributes of nodes and links as they stand there.
+    """Read a network file into a frozen directed or undirected graph with unparsed node and link attributes.
 
     Raises:
-        InputError: for a file that is missing, of another kind or malformed, names nodes that it does not have, or has
-            two links between the same nodes without saying that it may.
+        InputError: if the file is missing, unsupported or malformed, references an unknown node, or has parallel links
+            without ``multigraph: true``.
     """
     if not path.is_file():
-        reason = "is no regular file" if path.exists() else "does not exist"
+        reason = "is not a regular file" if path.exists() else "does not exist"
         raise InputError(f"got network.path {str(path)!r}, which {reason}; expected a GraphML, JSON or YAML file")
     if path.suffix.lower() not in _READERS:
         raise InputError(
@@ -46,8 +46,8 @@ def read_graph(path: Path) -> nx.Graph[Any]:
 
 
 @lru_cache(maxsize=4)
-def _read(path: Path, changed: int, size: int) -> nx.Graph[Any]:
-    """Read a file once for as long as it stays as it is: one network asks for hosts, clusters and links in turn."""
+def _read(path: Path, mtime_ns: int, size: int) -> nx.Graph[Any]:
+    """Read a graph, cached by modification time and size because building one network reads the file repeatedly."""
     graph = _READERS[path.suffix.lower()](path)
     for _, node in graph.nodes(data=True):
         node.update(respell_keys(node, ("worker", "cluster", "label", "Latitude", "Longitude")))
@@ -64,7 +64,7 @@ def _read_graphml(path: Path) -> nx.Graph[Any]:
     try:
         tree = ElementTree.parse(path)
         links = [element for element in tree.iter() if _tag(element) == "edge"]
-        # where ids, or data called ``key``, are equal, networkx writes the second of two parallel links over the first
+        # Assign unique IDs, because networkx overwrites parallel links that have the same ID or ``key`` data.
         for number, link in enumerate(links):
             link.set("id", f"link{number}")
         graph: nx.Graph[Any] = nx.parse_graphml(ElementTree.tostring(tree.getroot(), encoding="unicode"))
@@ -78,8 +78,8 @@ def _read_graphml(path: Path) -> nx.Graph[Any]:
     for link in links:
         for end in (link.get("source"), link.get("target")):
             if end not in nodes:
-                raise _unknown_end(end, nodes, path)
-    # networkx reads defaults and leaves it to others to apply them
+                raise _unknown_node_error(end, nodes, path)
+    # networkx parses GraphML defaults but does not apply them.
     for data, defaults in (
         *((data, graph.graph["node_default"]) for _, data in graph.nodes(data=True)),
         *((data, graph.graph["edge_default"]) for *_, data in graph.edges(data=True)),
@@ -89,29 +89,29 @@ def _read_graphml(path: Path) -> nx.Graph[Any]:
 
 
 def _tag(element: ElementTree.Element) -> str:
-    """Return an element's name without its name space."""
+    """Return an XML element's tag without its namespace."""
     return str(element.tag).rpartition("}")[2]
 
 
 def _read_json(path: Path) -> nx.Graph[Any]:
     """Read node-link JSON: ``{"directed": ..., "nodes": [{"id": ...}], "edges": [{"source": ..., "target": ...}]}``.
 
-    Written out because networkx renamed the ``links`` key to ``edges``; both are taken.
+    Parsed here to accept both ``links`` and ``edges``, since networkx renamed that key.
     """
     text = read_text(path, "network.path", "JSON file", GRAPH_LIMIT)
     try:
         data = respell_keys(parse_json(text, str(path)), ("nodes", "edges", "links", "directed", "multigraph"))
-        _check_words(data, path)
-        graph = _empty(data.get("directed", False), data.get("multigraph", False))
+        _check_flags(data, path)
+        graph = _new_graph(data.get("directed", False), data.get("multigraph", False))
         for item in data["nodes"]:
             node = respell_keys(item, ("id",))
             attributes = {key: value for key, value in node.items() if key != "id"}
-            _add_once(graph, _name(node["id"], f"{path}, nodes"), path, **attributes)
+            _add_unique_node(graph, _parse_name(node["id"], f"{path}, nodes"), path, **attributes)
         for item in data["edges"] if "edges" in data else data["links"]:
             edge = respell_keys(item, ("source", "target"))
-            # ``key`` tells parallel links apart, which a place in the list does as well
+            # ``key`` only distinguishes parallel links, which their list position already does.
             attributes = {key: edge[key] for key in edge if key not in ("source", "target", "key")}
-            _join(graph, edge["source"], edge["target"], attributes, path)
+            _add_edge(graph, edge["source"], edge["target"], attributes, path)
     except InputError:
         raise
     except (ValueError, KeyError, TypeError, AttributeError) as error:
@@ -122,23 +122,26 @@ def _read_json(path: Path) -> nx.Graph[Any]:
 
 
 def _read_yaml(path: Path) -> nx.Graph[Any]:
-    """Read ``hosts`` (a list, or clusters with a list each), ``switches``, ``links``, ``directed``, ``multigraph``."""
+    """Read a YAML network with the keys ``hosts``, ``switches``, ``links``, ``directed`` and ``multigraph``.
+
+    ``hosts`` is either a list of names or a mapping from cluster names to such lists.
+    """
     text = read_text(path, "network.path", "YAML file")
-    data = _section(parse(text, str(path)), _YAML_KEYS, ("hosts", "links"), str(path))
-    _check_words(data, path)
-    graph = _empty(data.get("directed", False), data.get("multigraph", False))
+    data = _parse_section(parse(text, str(path)), _YAML_KEYS, ("hosts", "links"), str(path))
+    _check_flags(data, path)
+    graph = _new_graph(data.get("directed", False), data.get("multigraph", False))
     hosts = data["hosts"]
     clusters = hosts if isinstance(hosts, Mapping) else {"": hosts}
     for cluster, names in clusters.items():
-        for name in _names(names, f"{path}, hosts" + (f".{cluster}" if cluster else "")):
-            _add_once(graph, name, path, worker=graph.number_of_nodes(), cluster=cluster)
-    for name in _names(data.get("switches", []), f"{path}, switches"):
-        _add_once(graph, name, path)
+        for name in _parse_names(names, f"{path}, hosts" + (f".{cluster}" if cluster else "")):
+            _add_unique_node(graph, name, path, worker=graph.number_of_nodes(), cluster=cluster)
+    for name in _parse_names(data.get("switches", []), f"{path}, switches"):
+        _add_unique_node(graph, name, path)
     if not isinstance(data["links"], list):
         raise InputError(f"{path}, links: got {data['links']!r}; expected a list of links")
-    for place, item in enumerate(data["links"]):
-        link = dict(_section(item, _LINK_KEYS, ("from", "to"), f"{path}, links.{place}"))
-        _join(graph, link.pop("from"), link.pop("to"), link, path)
+    for index, item in enumerate(data["links"]):
+        link = dict(_parse_section(item, _LINK_KEYS, ("from", "to"), f"{path}, links.{index}"))
+        _add_edge(graph, link.pop("from"), link.pop("to"), link, path)
     return graph
 
 
@@ -151,19 +154,19 @@ _READERS = {
 }
 
 
-def _check_words(data: Mapping[str, Any], path: Path) -> None:
+def _check_flags(data: Mapping[str, Any], path: Path) -> None:
     for key in ("directed", "multigraph"):
         if not isinstance(data.get(key, False), bool):
             raise InputError(f"{path}, {key}: got {data[key]!r}; expected true or false")
 
 
-def _empty(directed: bool, multigraph: bool) -> nx.Graph[Any]:
+def _new_graph(directed: bool, multigraph: bool) -> nx.Graph[Any]:
     if multigraph:
         return nx.MultiDiGraph() if directed else nx.MultiGraph()
     return nx.DiGraph() if directed else nx.Graph()
 
 
-def _section(data: Any, known: tuple[str, ...], needed: tuple[str, ...], where: str) -> Mapping[str, Any]:
+def _parse_section(data: Any, known: tuple[str, ...], needed: tuple[str, ...], where: str) -> Mapping[str, Any]:
     if not isinstance(data, Mapping):
         got = "nothing" if data is None else repr(data)
         raise InputError(f"{where}: got {got}; expected a section with {', '.join(known)}")
@@ -178,41 +181,41 @@ def _section(data: Any, known: tuple[str, ...], needed: tuple[str, ...], where: 
     return dict(data)
 
 
-def _names(names: Any, where: str) -> list[str]:
+def _parse_names(names: Any, where: str) -> list[str]:
     if not isinstance(names, list):
         raise InputError(f"{where}: got {names!r}; expected a list of names")
-    return [_name(name, where) for name in names]
+    return [_parse_name(name, where) for name in names]
 
 
-def _name(name: Any, where: str) -> str:
-    """Return a node's name, which may be written as a whole number: ``1`` and ``"1"`` are one node."""
+def _parse_name(name: Any, where: str) -> str:
+    """Convert a node name to a string, so that ``1`` and ``"1"`` refer to the same node."""
     if isinstance(name, bool) or not isinstance(name, (str, int)):
-        raise InputError(f"{where}: got {name!r} as a name; expected a text or a whole number: put it in quotes")
+        raise InputError(f"{where}: got {name!r} as a name; expected a string or an integer: put it in quotes")
     return str(name)
 
 
-def _add_once(graph: nx.Graph[Any], name: str, path: Path, /, **attributes: Any) -> None:
+def _add_unique_node(graph: nx.Graph[Any], name: str, path: Path, /, **attributes: Any) -> None:
     if name in graph:
-        raise InputError(f"got {name!r} twice among the nodes of {path}; expected another name for each")
+        raise InputError(f"got {name!r} twice among the nodes of {path}; expected unique names")
     graph.add_node(name, **attributes)
 
 
-def _unknown_end(end: Any, nodes: Iterable[Any], path: Path) -> InputError:
+def _unknown_node_error(end: Any, nodes: Iterable[Any], path: Path) -> InputError:
     return InputError(
         f"got a link to {end!r} in {path}, which is not among its nodes; expected one of them."
         f"{suggest(str(end), map(str, nodes))}"
     )
 
 
-def _join(graph: nx.Graph[Any], one: Any, other: Any, attributes: Mapping[str, Any], path: Path) -> None:
-    one, other = (_name(end, f"{path}, links") for end in (one, other))
+def _add_edge(graph: nx.Graph[Any], one: Any, other: Any, attributes: Mapping[str, Any], path: Path) -> None:
+    one, other = (_parse_name(end, f"{path}, links") for end in (one, other))
     one, other = (find_key(end, graph) or end for end in (one, other))
     for end in (one, other):
         if end not in graph:
-            raise _unknown_end(end, graph, path)
+            raise _unknown_node_error(end, graph, path)
     if graph.has_edge(one, other) and not graph.is_multigraph():
         raise InputError(
             f"got parallel links between {str(one)!r} and {str(other)!r} in {path}; expected one per pair and "
-            "direction, or multigraph: true in the file, where they are one link with the sum of their bandwidths"
+            "direction, or multigraph: true in the file to merge them and sum their bandwidths"
         )
     graph.add_edge(one, other, **attributes)

@@ -1,4 +1,4 @@
-"""What the workers of one host exchange over: links that each has to itself, one that all share, both, or none."""
+"""Links between workers on the same host."""
 
 from __future__ import annotations
 
@@ -12,18 +12,19 @@ from simdist.network.link_settings import LinkSettings
 
 
 class Inside:
-    """Capacities within the hosts that hold several workers.
+    """The internal links of all hosts that run more than one worker.
+
+    Depending on the settings, a host has per-worker links, one shared link, both or neither.
 
     Attributes:
-        links: their names: ``"worker3->host0 inside"``, ``"host0 inside->worker3"``, ``"host0 inside"`` (shared).
-        capacities: bit/s of each.
-        out, into: by worker, the capacity that its messages to others of its host leave by, and that theirs arrive by;
-            -1: none; shape [workers] each.
+        links: link names: ``"worker3->host0 inside"``, ``"host0 inside->worker3"`` or ``"host0 inside"`` (shared).
+        capacities: capacity of each link in bit/s.
+        out, into: index of each worker's outgoing and incoming link, or -1 if it has none; shape [workers].
 
     Args:
         hosts: the host of each worker.
-        settings: how fast workers of one host exchange.
-        first: the number of the first of these capacities.
+        settings: provides the intra-host bandwidths and latency.
+        first: network-wide index of the first link created here.
     """
 
     def __init__(self, hosts: Sequence[str], settings: LinkSettings, first: int) -> None:
@@ -31,7 +32,7 @@ class Inside:
         members: dict[str, list[int]] = {}
         for worker, host in enumerate(hosts):
             members.setdefault(host, []).append(worker)
-        crowded = {host: workers for host, workers in members.items() if len(workers) > 1}
+        shared_hosts = {host: workers for host, workers in members.items() if len(workers) > 1}
         self.links: list[str] = []
         self.capacities: list[float] = []
         self.out, self.into = np.full((2, len(hosts)), -1, dtype=np.intp)
@@ -42,7 +43,7 @@ class Inside:
             self.capacities.append(rate)
             return first + len(self.links) - 1
 
-        for host, workers in crowded.items():
+        for host, workers in shared_hosts.items():
             if settings.host_bandwidth_shared is not None:
                 self._shared[host] = (add(f"{host} inside", settings.host_bandwidth_shared),)
             if settings.host_bandwidth_per_worker is not None:
@@ -51,6 +52,6 @@ class Inside:
                     self.into[worker] = add(f"{host} inside->worker{worker}", settings.host_bandwidth_per_worker)
 
     def route(self, source: int, target: int) -> Route:
-        """Return the way between two workers of one host."""
+        """Return the route between two workers on the same host."""
         ends = ((int(self.out[source]),), (int(self.into[target]),)) if self.out[source] >= 0 else ((), ())
         return Route((*ends[0], *self._shared.get(self._hosts[source], ()), *ends[1]), self._latency, self._latency)

@@ -1,4 +1,4 @@
-"""What a link is, beyond bandwidth and latency: headers, duplex, time per message, and what varies with time."""
+"""Network-wide link settings: packet overhead, duplex mode, transport windows and bandwidth variation."""
 
 from __future__ import annotations
 
@@ -20,41 +20,41 @@ if TYPE_CHECKING:
     from simdist.network.array_types import Floats
 
 
-#: bytes that a connection may have under way where ``window`` does not say: half of what Linux gives a receiver at most
-#: (tcp_rmem: 6 MiB; tcp_adv_win_scale: 1), the other half being for what comes with the data
-_LINUX = 3 * 2**20
-#: seconds there and back from which on that counts: hosts nearer to each other with links as fast have RDMA
+#: Default window in bytes: half of Linux's maximum receive buffer (tcp_rmem: 6 MiB). The other half is reserved for
+#: overhead (tcp_adv_win_scale: 1).
+_DEFAULT_WINDOW = 3 * 2**20
+#: Round-trip time in seconds at which the default window starts to apply. Closer hosts are assumed to use RDMA.
 FAR = 1e-3
-#: bytes of a packet where ``mtu`` does not say
-_ETHERNET = 1500
+#: Packet size in bytes if ``mtu`` is not set.
+_DEFAULT_MTU = 1500
 
 
 class LinkSettings(LinkAliases):
-    """Properties that all links of a network share (keys of ``network.*``).
+    """Settings that apply to all links of a network (keys of ``network.*``).
 
     Attributes:
-        speed: how many times as fast as stated all links are, whatever says their rate (a matrix, a file, a trace);
-            None: once.
-        duplex: ``full``: each direction of a link has its bandwidth; ``half``: both directions share it.
-        mtu: largest IP packet in bytes (Ethernet: 1500); None: ``bandwidth`` is what payloads get.
-        header_bytes: share of a packet that is no payload: IPv4 20, TCP 20, TCP timestamps 12 (RFC 791, 9293, 7323).
-        frame_bytes: what a link carries around each packet; Ethernet (IEEE 802.3): preamble 8, header 14, check
-            sequence 4, gap 12. Linux ``tc`` counts 14.
-        message_overhead: software time in seconds for each message between two hosts, added to its latency (o of
-            LogGP, Alexandrov et al. 1995, both ends together).
-        initial_window: full packets that a connection which has rested sends before it hears from the receiver; then
-            twice as many, and so on (slow start, RFC 5681; RFC 6928 and Linux: 10). None: connections never rest.
-        window: bytes that a connection may have under way, so that it carries ``window`` at most in the time there and
-            back. None: 3 MiB, as Linux does (tcp_rmem), where that time is a millisecond or more; nearer hosts whose
-            links are that fast have RDMA. A tuned host has more, and so have several connections in parallel.
-        host_bandwidth_per_worker: bit/s between each worker and the others of its host, each direction (NVLink of an
-            H100: 3.6 Tbit/s); None: not limited.
-        host_bandwidth_shared: bit/s that all transfers within a host share, both directions together (memory, a PCIe
-            switch); None: not limited.
-        host_latency: seconds of latency of a transfer within a host.
-        jitter: random variation of the bandwidth.
-        trace: recorded variation of the bandwidth.
-        outages: times at which links are down.
+        speed: multiplier on the bandwidth of every link, including rates from a matrix, file or trace; None means 1.
+        duplex: ``full`` gives each direction of a link the full bandwidth; with ``half``, both directions share it.
+        mtu: maximum IP packet size in bytes (Ethernet: 1500). None disables packet overhead, so payloads get the full
+            ``bandwidth``.
+        header_bytes: header bytes within each packet: IPv4 20, TCP 20, TCP timestamps 12 (RFC 791, 9293, 7323).
+        frame_bytes: link-layer bytes added to each packet. Ethernet (IEEE 802.3) adds preamble 8, header 14, check
+            sequence 4 and gap 12; Linux ``tc`` counts 14.
+        message_overhead: software overhead in seconds added to the latency of each message between hosts, for both ends
+            together (o in LogGP, Alexandrov et al. 1995).
+        initial_window: TCP slow-start window in full packets after a connection has been idle; it doubles every round
+            trip (RFC 5681; RFC 6928 and Linux use 10). None disables slow start.
+        window: maximum bytes in flight per connection, which limits throughput to ``window`` per round trip. None uses
+            Linux's 3 MiB (tcp_rmem) for round trips of at least 1 ms, and no limit for closer hosts, which are assumed
+            to use RDMA. Increase it to model tuned hosts or parallel connections.
+        host_bandwidth_per_worker: bit/s per direction between each worker and the other workers on its host (H100
+            NVLink: 3.6 Tbit/s); None means unlimited.
+        host_bandwidth_shared: bit/s shared by all transfers within a host in both directions, such as through memory or
+            a PCIe switch; None means unlimited.
+        host_latency: latency in seconds of a transfer within a host.
+        jitter: random bandwidth variation.
+        trace: bandwidth variation replayed from a file.
+        outages: periods during which links are down.
     """
 
     speed: PositiveFloat | None = None
@@ -73,7 +73,7 @@ class LinkSettings(LinkAliases):
     outages: tuple[Outage, ...] = ()
 
     @model_validator(mode="after")
-    def _consistent(self) -> LinkSettings:
+    def _check_link_settings(self) -> LinkSettings:
         if self.mtu is not None and self.mtu <= self.header_bytes:
             raise ValueError(
                 f"got mtu {self.mtu} with header_bytes {self.header_bytes}, which leaves no room for payload; "
@@ -88,7 +88,7 @@ class LinkSettings(LinkAliases):
 
     @property
     def efficiency(self) -> float:
-        """Share of a link's bandwidth that payloads get: full packets, derived from sizes and never fitted.
+        """The fraction of link bandwidth available to payloads, computed from header sizes assuming full packets.
 
         >>> LinkSettings(mtu=1500).efficiency == 1448 / 1538
         True
@@ -99,27 +99,31 @@ class LinkSettings(LinkAliases):
 
     @property
     def first_window(self) -> float:
-        """Bytes that a rested connection sends before it hears from the receiver; infinite if connections never rest.
+        """The initial slow-start window in payload bytes, or infinity if slow start is disabled.
 
         >>> LinkSettings(initial_window=10).first_window
         14480.0
         """
         if self.initial_window is None:
             return math.inf
-        return float(self.initial_window * ((self.mtu or _ETHERNET) - self.header_bytes))
+        return float(self.initial_window * ((self.mtu or _DEFAULT_MTU) - self.header_bytes))
 
     def window_over(self, latency: float) -> Window:
-        """Return the window of connections over a way of so many seconds."""
-        way = 2 * latency
-        if self.window is None and way < FAR:
+        """Return the transport window limit for a path with the given one-way latency in seconds."""
+        round_trip = 2 * latency
+        if self.window is None and round_trip < FAR:
             return Window()
-        return Window.of(self.window or _LINUX, way)
+        return Window.of(self.window or _DEFAULT_WINDOW, round_trip)
 
     def variation(self, names: Sequence[str], bandwidths: Floats) -> Variation | None:
-        """Return how the named links, with these bandwidths (bit/s), vary with time; None if they do not.
+        """Combine the trace, jitter and outages for the given links; return None if their bandwidth is constant.
+
+        Args:
+            names: link names.
+            bandwidths: nominal bandwidth of each link in bit/s.
 
         Raises:
-            InputError: for a trace file that is wrong, or a link that is not there.
+            InputError: if the trace file is invalid or a referenced link does not exist.
         """
         parts: list[Variation] = []
         if self.trace is not None:

@@ -1,9 +1,9 @@
-"""Log-normal factors from basic arithmetic alone, so that every processor and every C library draws the same bits.
+"""Log-normal sampling that is bitwise deterministic across CPUs and C libraries.
 
-``numpy.exp`` and ``numpy.log`` round their last bits as the processor's vector units or the C library do, and numpy's
-normals take logarithms of that library in their tails. Additions, products, quotients and square roots are rounded
-alike everywhere (IEEE 754), and powers of two are exact; all of this module is made of these, one numpy operation each,
-which no compiler can fuse.
+The last bits of ``numpy.exp`` and ``numpy.log`` depend on the SIMD unit and the C library, and NumPy's normal sampler
+uses that library's logarithm in the tails. This module uses only operations that IEEE 754 rounds identically
+everywhere: addition, multiplication, division, square root and scaling by powers of two. Each is a separate NumPy call,
+so a compiler cannot fuse them.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ if TYPE_CHECKING:
 
 Floats: TypeAlias = "npt.NDArray[np.float64]"
 
-#: numerator and denominator, ascending powers, of the inverse of the normal distribution in its middle, its tails, and
-#: far out (Wichura 1988, Algorithm AS 241, PPND16: relative error 1e-16)
+#: Numerator and denominator coefficients, in ascending powers, of the inverse normal CDF in its center, tails and far
+#: tails (Wichura 1988, Algorithm AS 241, PPND16; relative error 1e-16).
 _MIDDLE = (
     (3.3871328727963666080e0, 1.3314166789178437745e2, 1.9715909503065514427e3, 1.3731693765509461125e4,
      4.5921953931549871457e4, 6.7265770927008700853e4, 3.3430575583588128105e4, 2.5090809287301226727e3),
@@ -37,50 +37,50 @@ _FAR = (
     (1.0, 5.99832206555887937690e-1, 1.36929880922735805310e-1, 1.48753612908506148525e-2,
      7.86869131145613259100e-4, 1.84631831751005468180e-5, 1.42151175831644588870e-7, 2.04426310338993978564e-15),
 )  # fmt: skip
-#: ln 2 in two parts; multiples of the first up to 2^20 are exact
+#: ln 2 as a high and a low part. Multiples of the high part up to 2^20 are exact.
 _LN2, _LN2_REST = float.fromhex("0x1.62e42feep-1"), float.fromhex("0x1.a39ef35793c76p-33")
-#: of exp(r) for |r| <= ln(2)/2, to 4e-18
+#: Taylor coefficients of exp(r), accurate to 4e-18 for |r| <= ln(2)/2.
 _EXP = tuple(1.0 / factorial for factorial in np.cumprod([1.0, *range(1, 14)]).tolist())
-#: of artanh(s)/s in s^2 for |s| <= 0.172, to 1e-18
+#: Taylor coefficients of artanh(s)/s in s^2, accurate to 1e-18 for |s| <= 0.172.
 _ARTANH = tuple(1.0 / odd for odd in range(1, 24, 2))
 
 
 def lognormal(generator: np.random.Generator, sigma: float, count: int) -> Floats:
-    """Draw exp(sigma z - sigma^2 / 2) with standard normals z: log-normal factors of mean one.
+    """Sample ``count`` log-normal factors with mean one: exp(sigma z - sigma^2 / 2) for standard normal z.
 
-    Each takes one number of the generator's stream, so that the first draws do not depend on how many follow.
+    Each sample consumes one value from ``generator``, so earlier samples do not depend on ``count``.
     """
-    # 52 bits and a half: in the middle of its interval, so that neither 0 nor 1 comes up, and exact
+    # Use the exactly representable midpoint of a 52-bit interval, which is never 0 or 1.
     uniform = (np.floor(generator.random(count) * 2.0**52) + 0.5) / 2.0**52
     return exp(sigma * normal_quantile(uniform) - sigma * sigma / 2)
 
 
 def normal_quantile(p: Floats) -> Floats:
-    """Return z such that a standard normal is below z with probability ``p`` (0 < p < 1), shape as ``p``."""
-    off = p - 0.5
-    found = off * _ratio(_MIDDLE, 0.180625 - off * off)
-    outer = np.flatnonzero(np.abs(off) > 0.425)
-    if outer.size:
-        root = np.sqrt(-log(np.minimum(p[outer], 1.0 - p[outer])))
-        size = _ratio(_TAIL, root - 1.6)
+    """Return the inverse standard normal CDF of each element of ``p``, for 0 < p < 1."""
+    centered = p - 0.5
+    z = centered * _ratio(_MIDDLE, 0.180625 - centered * centered)
+    tails = np.flatnonzero(np.abs(centered) > 0.425)
+    if tails.size:
+        root = np.sqrt(-log(np.minimum(p[tails], 1.0 - p[tails])))
+        magnitude = _ratio(_TAIL, root - 1.6)
         if root.max() > 5.0:
-            size = np.where(root > 5.0, _ratio(_FAR, root - 5.0), size)
-        found[outer] = np.copysign(size, off[outer])
-    return found
+            magnitude = np.where(root > 5.0, _ratio(_FAR, root - 5.0), magnitude)
+        z[tails] = np.copysign(magnitude, centered[tails])
+    return z
 
 
 def exp(x: Floats) -> Floats:
-    """Return e^x, shape as ``x``, to within 2 units in the last place."""
-    x = np.clip(x, -1e4, 1e4)  # beyond, the result is 0 or infinite as well
+    """Return the elementwise exponential, accurate to 2 ULP."""
+    x = np.clip(x, -1e4, 1e4)  # Outside this range the result is 0 or infinity anyway.
     doublings = np.rint(x / _LN2)
     rest = (x - doublings * _LN2) - doublings * _LN2_REST
     with np.errstate(over="ignore", under="ignore"):
-        found: Floats = np.ldexp(_polynomial(_EXP, rest), doublings.astype(np.int32))
-    return found
+        result: Floats = np.ldexp(_polynomial(_EXP, rest), doublings.astype(np.int32))
+    return result
 
 
 def log(x: Floats) -> Floats:
-    """Return the natural logarithm of ``x`` > 0, shape as ``x``, to within 4 units in the last place."""
+    """Return the elementwise natural logarithm of ``x`` > 0, accurate to 4 ULP."""
     mantissa, exponent = np.frexp(x)
     low = mantissa < 0.7071067811865476
     mantissa, exponent = np.where(low, 2.0 * mantissa, mantissa), exponent - low
@@ -88,8 +88,8 @@ def log(x: Floats) -> Floats:
     return exponent * _LN2 + (exponent * _LN2_REST + 2.0 * s * _polynomial(_ARTANH, s * s))
 
 
-def _ratio(both: tuple[tuple[float, ...], tuple[float, ...]], x: Floats) -> Floats:
-    numerator, denominator = both
+def _ratio(coefficients: tuple[tuple[float, ...], tuple[float, ...]], x: Floats) -> Floats:
+    numerator, denominator = coefficients
     return _polynomial(numerator, x) / _polynomial(denominator, x)
 
 

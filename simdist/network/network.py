@@ -1,4 +1,4 @@
-"""The network between workers: shared capacities, and one fixed route for every pair of workers."""
+"""The network between workers, with shared link capacities and one fixed route per pair of workers."""
 
 from __future__ import annotations
 
@@ -20,19 +20,19 @@ from simdist.network.link_settings import FAR, LinkSettings
 from simdist.network.max_min_fairness import Sharing
 from simdist.network.routing import Routes, RoutingPolicy
 
-_HERE = Route((), 0.0)
+_LOOPBACK = Route((), 0.0)
 
 Index: TypeAlias = "npt.NDArray[np.intp]"
 
 
 class Ends(NamedTuple):
-    """Where each worker's messages enter and leave the switches; shape [workers] each.
+    """The points at which each worker attaches to the network; every array has shape [workers].
 
     Attributes:
-        host: numbers its host.
-        site: numbers the node that its host is attached to, or the host itself if that has several neighbours.
-        up, down: the links between the two, there and back; -1 where ``site`` is the host.
-        out, into: the links of its own to and from the others of its host; -1: none.
+        host: index of the worker's host.
+        site: index of the host's only neighbor, usually a switch, or of the host itself if it has several neighbors.
+        up, down: indices of the links from the host to ``site`` and back; -1 if ``site`` is the host.
+        out, into: indices of the worker's outgoing and incoming intra-host links; -1 if it has none.
     """
 
     host: Index
@@ -44,37 +44,36 @@ class Ends(NamedTuple):
 
 
 class Network:
-    """Routes and capacities of a graph, seen from the workers.
+    """The link capacities and worker-to-worker routes of a network graph.
 
-    A capacity belongs to one direction of a link, or to both directions of a half-duplex link, or to what the workers
-    of one host exchange (:class:`simdist.network.intra_host.Inside`). Without a limit they exchange over no link.
+    Each capacity represents one direction of a link, both directions of a half-duplex link, or an intra-host link
+    (:class:`simdist.network.intra_host.Inside`). Intra-host transfers use no link unless a limit is configured.
 
     Attributes:
-        links: name of each capacity: an edge's attribute ``name``, else ``"host0->switch"``, ``"a<->b"`` for both
-            directions; within hosts see :class:`~simdist.network.intra_host.Inside`.
-        link_of: the index in ``links`` of each directed edge of the graph.
-        capacities: bit/s that payloads get of each, where nothing varies.
-        sharing: max-min fair rates on these capacities.
-        hosts: the host of each worker.
-        islands: the island of each worker: those of one island are near each other.
-        servers: the server of each worker: its host, or the one that its host is a part of.
-        cards: the number of the network card by which each worker leaves its server.
-        beyond: which links lead over long ways between others than hosts: what hosts know of their own cards does not
-            tell how fast these are.
-        first_window: bytes that a rested connection sends before it hears from the receiver; may be infinite.
+        links: name of each capacity: the edge's ``name`` attribute, or else ``"host0->switch"`` (``"a<->b"`` if
+            half-duplex). See :class:`~simdist.network.intra_host.Inside` for intra-host names.
+        link_of: maps each directed edge of the graph to its index in ``links``.
+        capacities: nominal payload bandwidth of each link in bit/s.
+        sharing: the max-min fair allocator for these capacities.
+        hosts: host of each worker.
+        islands: island index of each worker; an island is a set of nearby workers.
+        servers: server of each worker: its host, or the machine that contains its host.
+        cards: index of the NIC that each worker uses on its server.
+        beyond: mask of the long-distance links between switches, whose speed hosts cannot infer from their own NICs.
+        first_window: initial slow-start window in bytes; infinite if slow start is disabled.
 
     Args:
-        graph: directed links with ``bandwidth`` (bit/s), ``latency`` (s), and optionally ``name`` and ``duplex``, which
-            goes before the duplex of the settings.
-        hosts: the node of each worker; several workers may share one.
-        links: what holds for all links (default: full duplex, no headers, nothing varies).
+        graph: directed edges with ``bandwidth`` (bit/s), ``latency`` (s), and optionally ``name`` and ``duplex``, which
+            overrides the duplex mode in ``links``.
+        hosts: graph node of each worker; workers may share a node.
+        links: settings for all links (default: full duplex, no headers, constant bandwidth).
         routing: ``shortest`` or ``ecmp`` (see :mod:`simdist.network.routing`).
-        ecmp_seed: draws another assignment of pairs to paths.
-        islands: as above (default: all workers are on one).
-        servers: name of each worker's server, and number of its card (default: its host, and its only one).
+        ecmp_seed: seed of the hash that assigns host pairs to paths.
+        islands: island index of each worker (default: a single island).
+        servers: (server name, NIC index) of each worker (default: its host and NIC 0).
 
     Raises:
-        InputError: when a worker's host is not in the graph, one host cannot reach another, or a link is impossible.
+        InputError: if a worker's host is not in the graph, the hosts are not connected, or a link is invalid.
     """
 
     def __init__(
@@ -101,13 +100,13 @@ class Network:
         self._inside = Inside(self.hosts, settings, len(names))
         self.links = (*names, *self._inside.links)
         self.link_of = link_of
-        stated = np.concatenate([bandwidths * settings.efficiency, self._inside.capacities])
-        self.capacities = stated * (settings.speed or 1.0)
+        nominal = np.concatenate([bandwidths * settings.efficiency, self._inside.capacities])
+        self.capacities = nominal * (settings.speed or 1.0)
         self.sharing = Sharing(self.capacities, variation, self.links)
         self.beyond = np.zeros(len(self.links), dtype=bool)
-        ends = set(self.hosts)
+        host_nodes = set(self.hosts)
         for one, other, data in graph.edges(data=True):
-            self.beyond[link_of[one, other]] |= 2 * data["latency"] >= FAR and not {one, other} & ends
+            self.beyond[link_of[one, other]] |= 2 * data["latency"] >= FAR and not {one, other} & host_nodes
         self._routing = routing
         self._paths = Routes(graph, link_of, routing, ecmp_seed)
         self._overhead = settings.message_overhead
@@ -125,24 +124,24 @@ class Network:
         return self.sharing.varies
 
     def route(self, source: int, target: int) -> Route:
-        """Return the links and the latency (s) from one worker to another; a worker reaches itself at once."""
+        """Return the route from one worker to another. A worker's route to itself has no links and no latency."""
         if source == target:
-            return _HERE
+            return _LOOPBACK
         pair = self.hosts[source], self.hosts[target]
         if pair[0] == pair[1]:
             return self._inside.route(source, target)
-        found = self._routes.get(pair)
-        if found is None:
+        route = self._routes.get(pair)
+        if route is None:
             links, latency = self._paths.route(*pair)
-            found = self._routes[pair] = Route(links, latency + self._overhead, latency, self._window_over(latency))
-        return found
+            route = self._routes[pair] = Route(links, latency + self._overhead, latency, self._window_over(latency))
+        return route
 
     @cached_property
     def ends(self) -> Ends | None:
-        """Where messages enter and leave the switches; None where hosts differ in latency, or paths in more (ECMP)."""
+        """Each worker's attachment to the network, or None with ECMP or if access links differ in latency."""
         if self._routing != "shortest":
             return None
-        # a host may be another's only neighbour: as that one's site it is told apart from itself
+        # A host can be another host's only neighbor. The flag separates that role from the host as its own site.
         numbers: dict[tuple[str, bool], int] = {}
         rows, latencies = [], set()
         for host in dict.fromkeys(self.hosts):
@@ -162,14 +161,14 @@ class Network:
 
 
 def _capacities(graph: nx.DiGraph[str], duplex: str) -> tuple[list[str], Floats, dict[tuple[str, str], int]]:
-    """Return name and bandwidth of each capacity, and the index of the one that each directed link uses."""
+    """Return the name and bandwidth of each capacity, and a map from directed edges to capacity indices."""
     names: list[str] = []
     bandwidths: list[float] = []
     link_of: dict[tuple[str, str], int] = {}
     for source, target, data in graph.edges(data=True):
         where = f"link {source!r} -> {target!r}"
-        bandwidth = _number(data, "bandwidth", where)
-        if not bandwidth > 0 or _number(data, "latency", where) < 0:
+        bandwidth = _require_number(data, "bandwidth", where)
+        if not bandwidth > 0 or _require_number(data, "latency", where) < 0:
             raise InputError(
                 f"got bandwidth {bandwidth:g} and latency {data['latency']:g} on {where}; "
                 "expected a bandwidth above zero and a latency of zero or more"
@@ -190,7 +189,7 @@ def _capacities(graph: nx.DiGraph[str], duplex: str) -> tuple[list[str], Floats,
     return names, np.array(bandwidths, dtype=np.float64), link_of
 
 
-def _number(link: dict[str, Any], key: str, where: str) -> float:
+def _require_number(link: dict[str, Any], key: str, where: str) -> float:
     value = link.get(key)
     if isinstance(value, bool) or not isinstance(value, Real) or not math.isfinite(value):
         raise InputError(f"got {key} {value!r} on {where}; expected a number")

@@ -1,4 +1,4 @@
-"""Placement: which worker sits on which host."""
+"""Placement of workers on hosts."""
 
 from __future__ import annotations
 
@@ -12,51 +12,52 @@ from simdist.errors import InputError, suggest
 from simdist.machine.limits import HOSTS
 from simdist.settings import PositiveInt, Settings, Taking
 
-_WAYS = ("packed", "spread")
+_STRATEGIES = ("packed", "spread")
 
 
-def _is_a_host(value: Any) -> bool:
+def _is_host_index(value: Any) -> bool:
     return isinstance(value, int) and not isinstance(value, bool) and value >= 0
 
 
-def _placement(value: Any) -> Any:
-    if isinstance(value, (list, tuple)) and value and all(map(_is_a_host, value)):
+def _parse_placement(value: Any) -> Any:
+    if isinstance(value, (list, tuple)) and value and all(map(_is_host_index, value)):
         return tuple(value)
-    if isinstance(value, str) and value in _WAYS:
+    if isinstance(value, str) and value in _STRATEGIES:
         return value
-    hint = suggest(value, _WAYS) if isinstance(value, str) else ""
+    hint = suggest(value, _STRATEGIES) if isinstance(value, str) else ""
     raise ValueError(
         f"got {value!r}; expected 'packed', 'spread', or the index of every worker's host, such as [0, 0, 1, 1].{hint}"
     )
 
 
 class PlacementSettings(Settings):
-    """How many hosts there are, and which workers each of them holds.
+    """Settings for the number of hosts and the assignment of workers to them.
 
     Attributes:
-        host_count: number of hosts; null: as many as the workers need.
-        workers_per_host: how many workers a host has room for. They share its links to the network; GPUs with a network
-            card each are hosts of their own, as in topology ``rail-optimised``.
-        placement: ``packed`` fills one host after the other; ``spread`` deals the workers out, one to each cluster of
-            nearby hosts in turn (islands, regions, pods), within a cluster one to each host in turn; a list gives the
-            index of every worker's host, however many share one.
+        host_count: number of hosts; null uses as many as the workers need.
+        workers_per_host: maximum number of workers per host; they share the host's network links. Model GPUs that each
+            have a NIC as separate hosts, as topology ``rail-optimised`` does.
+        placement: ``packed`` fills hosts in order. ``spread`` assigns workers round-robin over clusters of nearby hosts
+            (islands, regions, pods) and over the hosts within each cluster. A list gives each worker's host index and
+            ignores ``workers_per_host``.
     """
 
     host_count: PositiveInt | None = None
     workers_per_host: PositiveInt = 1
-    placement: Annotated[Taking[Literal["packed", "spread"] | tuple[int, ...]], BeforeValidator(_placement)] = "packed"
+    placement: Annotated[Taking[Literal["packed", "spread"] | tuple[int, ...]], BeforeValidator(_parse_placement)] = (
+        "packed"
+    )
 
     @property
     def sharing(self) -> str:
-        """Say whose ``bandwidth`` it is where workers share links of it; else empty."""
+        """A description of how workers share ``bandwidth``, for reports; empty if each has its own link."""
         return f"{self.workers_per_host} workers behind each host's link" if self.workers_per_host > 1 else ""
 
     def hosts_needed(self, workers: int) -> int:
-        """Return the number of hosts in the network of so many workers, whether all of them are used or not.
+        """Return the number of hosts, including unused ones, in a network for the given number of workers.
 
         Raises:
-            InputError: when the hosts have no room for the workers, the list of hosts is not one for them, or there
-                would be too many.
+            InputError: if the workers do not fit, the placement list is invalid, or the host limit is exceeded.
         """
         count = self._hosts_needed(workers)
         HOSTS.check(count, "network.host_count" if self.host_count else "network.placement")
@@ -90,24 +91,24 @@ class PlacementSettings(Settings):
         """Return the index of each worker's host.
 
         Args:
-            workers: how many there are.
-            clusters: for each host the index of its cluster.
+            workers: number of workers.
+            clusters: cluster index of each host. Its length must equal ``hosts_needed(workers)``.
 
         Raises:
-            InputError: as :meth:`hosts_needed`; the number of hosts must be the one it returns.
+            InputError: see :meth:`hosts_needed`.
         """
         assert len(clusters) == self.hosts_needed(workers)
         if isinstance(self.placement, tuple):
             return self.placement
         if self.placement == "packed":
             return tuple(worker // self.workers_per_host for worker in range(workers))
-        dealt = self._dealt(clusters)
-        return tuple(next(dealt) for _ in range(workers))
+        order = self._spread_order(clusters)
+        return tuple(next(order) for _ in range(workers))
 
-    def _dealt(self, clusters: Sequence[int]) -> Iterator[int]:
-        """Yield hosts in the order in which ``spread`` deals, each as often as it has room."""
-        of_cluster: dict[int, list[int]] = {}
+    def _spread_order(self, clusters: Sequence[int]) -> Iterator[int]:
+        """Yield host indices in ``spread`` order, each one ``workers_per_host`` times in total."""
+        by_cluster: dict[int, list[int]] = {}
         for host, cluster in enumerate(clusters):
-            of_cluster.setdefault(cluster, []).append(host)
-        rooms = [hosts * self.workers_per_host for hosts in of_cluster.values()]
-        return (host for turn in zip_longest(*rooms) for host in turn if host is not None)
+            by_cluster.setdefault(cluster, []).append(host)
+        slots = [hosts * self.workers_per_host for hosts in by_cluster.values()]
+        return (host for turn in zip_longest(*slots) for host in turn if host is not None)

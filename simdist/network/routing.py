@@ -1,8 +1,7 @@
-"""Routes: the path that messages take between two nodes of a network.
+"""Shortest-path and ECMP routing between the nodes of a network.
 
-A path costs its latency, then its hops. Among paths of equal cost, ``shortest`` takes the one whose nodes come first in
-the graph; ``ecmp`` (equal-cost multi-path, RFC 2992) spreads pairs of hosts over them by a hash, each pair keeping to
-one path, as switches do for each flow.
+Paths are compared by latency and then by hop count. Among equal-cost paths, ``shortest`` takes the first in graph node
+order. ``ecmp`` (equal-cost multi-path, RFC 2992) hashes each pair of hosts to one fixed path, as switches do per flow.
 """
 
 from __future__ import annotations
@@ -19,16 +18,17 @@ if TYPE_CHECKING:
 
 RoutingPolicy: TypeAlias = Literal["shortest", "ecmp"]
 
-#: Costs are whole numbers, so that sums in another order still tie: a path's latency in femtoseconds, then its hops.
+#: Costs are integers so that ties do not depend on summation order: latency in femtoseconds in the high bits, and hop
+#: count in the low bits.
 _FEMTOSECONDS = 1e15
 _HOP_BITS = 20
 
-#: Neighbour and cost of a link out of a node, or into it.
+#: (neighbor, cost) of an outgoing or incoming link.
 _Step: TypeAlias = "tuple[int, int]"
 
 
 class _Destination:
-    """The cheapest paths from everywhere to one node, found no farther than somebody has asked (Dijkstra)."""
+    """An incremental Dijkstra search toward one destination, expanded only as far as queries require."""
 
     def __init__(
         self, node: int, entering: list[list[_Step]], leaving: list[list[_Step]], least: Sequence[float]
@@ -36,99 +36,99 @@ class _Destination:
         self._node = node
         self._entering = entering
         self._leaving = leaving
-        #: the least that it costs to reach each node over another one
-        self._least = least
-        #: nodes with a final cost from which nobody has looked on yet, as all behind them was too far: (cost of the
-        #: nearest of what lies behind, cost, node)
+        #: Lower bound on the cost of a two-hop path into each node.
+        self._min_two_hop_cost = least
+        #: Settled nodes whose expansion is deferred because it cannot help the queries so far, as (lower bound on the
+        #: cost beyond the node, cost, node).
         self._postponed: list[tuple[float, int, int]] = []
         self._cost = {node: 0}
-        self._ahead = [(0, node)]
-        self._ways = {node: 1}
-        #: the next node on the first of the cheapest paths: a switch of thousands of hosts is searched once
+        self._queue = [(0, node)]
+        self._path_counts = {node: 1}
+        #: Next hop on the first shortest path, cached because a switch can have thousands of neighbors.
         self._next: dict[int, int] = {}
-        #: nodes that were looked from: asked again, which is the rule, a switch of thousands of hosts costs nothing
-        self._looked = {node}
+        #: Source nodes already resolved, which makes the common case of a repeated query free.
+        self._resolved = {node}
 
-    def look_from(self, node: int) -> None:
-        """Find the cost of a node, and so of all nodes on its cheapest paths."""
-        if node in self._looked:
+    def resolve(self, node: int) -> None:
+        """Extend the search until the costs of ``node`` and of all nodes on its shortest paths are final."""
+        if node in self._resolved:
             return
-        self._looked.add(node)
-        # The last link is taken from the node's own side: nobody need look at all neighbours of its neighbours.
-        last = dict(self._leaving[node])
-        for near, more in last.items():
+        self._resolved.add(node)
+        # Relax the source's own links directly, to avoid expanding all of its neighbors.
+        source_links = dict(self._leaving[node])
+        for near, link_cost in source_links.items():
             if near in self._cost:
-                self._reach(node, self._cost[near] + more)
-        most = self._cost.get(node, math.inf)
-        while self._postponed and self._postponed[0][0] <= most:
+                self._relax(node, self._cost[near] + link_cost)
+        bound = self._cost.get(node, math.inf)
+        while self._postponed and self._postponed[0][0] <= bound:
             _, cost, near = heapq.heappop(self._postponed)
-            heapq.heappush(self._ahead, (cost, near))
-        # Whoever costs no more than the head of the queue has its final cost: nothing cheaper can come.
-        while self._ahead and self._cost.get(node, math.inf) > self._ahead[0][0]:
-            cost, near = heapq.heappop(self._ahead)
+            heapq.heappush(self._queue, (cost, near))
+        # A cost is final once it does not exceed the head of the queue.
+        while self._queue and self._cost.get(node, math.inf) > self._queue[0][0]:
+            cost, near = heapq.heappop(self._queue)
             if cost != self._cost[near]:
                 continue
-            if cost + self._least[near] > most:
-                heapq.heappush(self._postponed, (cost + self._least[near], cost, near))
+            if cost + self._min_two_hop_cost[near] > bound:
+                heapq.heappush(self._postponed, (cost + self._min_two_hop_cost[near], cost, near))
                 continue
-            for far, more in self._entering[near]:
-                if self._reach(far, cost + more) and far in last:
-                    self._reach(node, cost + more + last[far])
-            most = min(most, self._cost.get(node, math.inf))
+            for far, link_cost in self._entering[near]:
+                if self._relax(far, cost + link_cost) and far in source_links:
+                    self._relax(node, cost + link_cost + source_links[far])
+            bound = min(bound, self._cost.get(node, math.inf))
 
-    def _reach(self, node: int, cost: int) -> bool:
-        """Note a way from a node, and return whether it is cheaper than those known."""
+    def _relax(self, node: int, cost: int) -> bool:
+        """Record a path cost for a node if it improves on the best known one, and return whether it did."""
         cheaper = cost < self._cost.get(node, math.inf)
         if cheaper:
             self._cost[node] = cost
-            heapq.heappush(self._ahead, (cost, node))
+            heapq.heappush(self._queue, (cost, node))
         return cheaper
 
     def path(self, node: int, number: int) -> list[int]:
-        """Return the nodes of one of the :meth:`ways`, counted from 0 in the order of their nodes in the graph."""
+        """Return the nodes of shortest path ``number`` from ``node``, counting from 0 in graph node order."""
         path = [node]
         while path[-1] != self._node:
-            if number == 0:  # the first of all needs no counting of the others
+            if number == 0:  # The first path needs no path counts.
                 here = path[-1]
                 if here not in self._next:
-                    self._next[here] = self._onward(here)[0]
+                    self._next[here] = self._next_hops(here)[0]
                 path.append(self._next[here])
                 continue
-            for near in self._onward(path[-1]):
-                if number < self.ways(near):
+            for near in self._next_hops(path[-1]):
+                if number < self.count_paths(near):
                     path.append(near)
                     break
-                number -= self.ways(near)
+                number -= self.count_paths(near)
         return path
 
-    def _onward(self, node: int) -> list[int]:
-        """Return the next nodes on the cheapest paths from a node that was looked from, in graph order."""
-        left = self._cost[node]
-        return [near for near, cost in self._leaving[node] if self._cost.get(near) == left - cost]
+    def _next_hops(self, node: int) -> list[int]:
+        """Return the next hops on all shortest paths from a resolved node, in graph order."""
+        remaining = self._cost[node]
+        return [near for near, cost in self._leaving[node] if self._cost.get(near) == remaining - cost]
 
-    def ways(self, node: int) -> int:
-        """Count the cheapest paths from a node that was looked from."""
+    def count_paths(self, node: int) -> int:
+        """Count the shortest paths from a resolved node to the destination."""
         stack = [node]
         while stack:
             here = stack[-1]
-            onward = [] if here in self._ways else self._onward(here)
-            uncounted = [near for near in onward if near not in self._ways]
+            onward = [] if here in self._path_counts else self._next_hops(here)
+            uncounted = [near for near in onward if near not in self._path_counts]
             stack.extend(uncounted)
             if not uncounted:
                 stack.pop()
                 if onward:
-                    self._ways[here] = sum(self._ways[near] for near in onward)
-        return self._ways[node]
+                    self._path_counts[here] = sum(self._path_counts[near] for near in onward)
+        return self._path_counts[node]
 
 
 class Routes:
-    """Finds routes in a graph and remembers what it learnt on the way.
+    """A route finder that caches its shortest-path searches by destination.
 
     Args:
-        graph: directed links with ``latency`` (s); it is read once, here.
-        links: the index of each directed link's capacity; two directions may share one.
+        graph: directed edges with ``latency`` (s). Later changes to the graph are ignored.
+        links: capacity index of each directed edge; both directions may share one.
         policy: ``shortest`` or ``ecmp``.
-        seed: draws another assignment of pairs to paths under ``ecmp``.
+        seed: seed of the hash that assigns host pairs to paths under ``ecmp``.
     """
 
     def __init__(
@@ -142,7 +142,7 @@ class Routes:
         self._policy = policy
         self._seed = seed
         self._names = list(graph.nodes())
-        self._order = {name: place for place, name in enumerate(self._names)}
+        self._order = {name: index for index, name in enumerate(self._names)}
         self._latency: dict[tuple[str, str], float] = {}
         self._leaving: list[list[_Step]] = [[] for _ in self._names]
         self._entering: list[list[_Step]] = [[] for _ in self._names]
@@ -155,36 +155,39 @@ class Routes:
         for steps in self._leaving:
             steps.sort()
         self._gateway = self._gateways()
-        # nobody passes through a node that has one neighbour
+        # A node with a single neighbor is never an intermediate hop.
         self._entering = [[step for step in steps if step[0] not in self._gateway] for steps in self._entering]
         direct = [min((cost for _, cost in steps), default=math.inf) for steps in self._entering]
-        self._least = [min((cost + direct[near] for near, cost in steps), default=math.inf) for steps in self._entering]
+        self._min_two_hop_cost = [
+            min((cost + direct[near] for near, cost in steps), default=math.inf) for steps in self._entering
+        ]
         self._destinations: dict[int, _Destination] = {}
 
     def route(self, source: str, target: str) -> tuple[tuple[int, ...], float]:
-        """Return the links from one node to another and the sum of their latencies (s, correctly rounded).
+        """Return the link indices from one node to another and their total latency in seconds, correctly rounded.
 
-        There must be a path: :class:`simdist.network.network.Network` checks that all hosts reach each other.
+        A path must exist; :class:`simdist.network.network.Network` checks that all hosts are connected.
         """
         path = self.path(source, target)
         hops = list(pairwise(path))
         return tuple(self._links[hop] for hop in hops), math.fsum(self._latency[hop] for hop in hops)
 
     def path(self, source: str, target: str) -> tuple[str, ...]:
-        """Return the nodes from one node to another, both included."""
+        """Return the nodes on the route from ``source`` to ``target``, including both."""
         start, goal = self._order[source], self._order[target]
         if start == goal:
             return (source,)
-        # A host on one switch has no choice but that switch: routes are found between switches only.
+        # A host with a single neighbor must use it, so only the path between the neighbors is searched.
         first, last = self._gateway.get(start, start), self._gateway.get(goal, goal)
         middle = self._between(first, last, f"{self._seed} {source} {target}")
         whole = [start] * (first != start) + middle + [goal] * (last != goal)
         return tuple(self._names[node] for node in whole)
 
     def access(self, node: str) -> tuple[str, int, int, float, float] | None:
-        """Return a node's only neighbour, the links to it and back, and their latencies (s); None where it has several.
+        """Return (neighbor, uplink, downlink, up latency, down latency) for a node with one neighbor, else None.
 
-        Under ``shortest`` the way between two such nodes is that between their neighbours, whoever they are.
+        Latencies are in seconds. Under ``shortest`` routing, the rest of the path between two such nodes depends only
+        on their neighbors.
         """
         gate = self._gateway.get(self._order[node])
         if gate is None:
@@ -194,25 +197,27 @@ class Routes:
         return name, self._links[there], self._links[back], self._latency[there], self._latency[back]
 
     def _gateways(self) -> dict[int, int]:
-        """Return the neighbour of every node that has just one, unless that one has no other neighbour either."""
-        alone = {
+        """Map each leaf node to its only neighbor, unless that neighbor is also a leaf."""
+        leaves = {
             node: leaving[0][0]
             for node, (leaving, entering) in enumerate(zip(self._leaving, self._entering, strict=True))
             if len(leaving) == len(entering) == 1 and leaving[0][0] == entering[0][0]
         }
-        return {node: neighbour for node, neighbour in alone.items() if neighbour not in alone}
+        return {node: neighbor for node, neighbor in leaves.items() if neighbor not in leaves}
 
     def _between(self, first: int, last: int, pair: str) -> list[int]:
-        if first == last:  # two hosts on one switch, which may have thousands of others
+        if first == last:  # Both hosts are on one switch; skip searching its many neighbors.
             return [first]
         destination = self._destinations.get(last)
         if destination is None:
-            destination = self._destinations[last] = _Destination(last, self._entering, self._leaving, self._least)
-        destination.look_from(first)
-        number = _draw(pair, destination.ways(first)) if self._policy == "ecmp" else 0
+            destination = self._destinations[last] = _Destination(
+                last, self._entering, self._leaving, self._min_two_hop_cost
+            )
+        destination.resolve(first)
+        number = _hash_to_index(pair, destination.count_paths(first)) if self._policy == "ecmp" else 0
         return destination.path(first, number)
 
 
-def _draw(text: str, ways: int) -> int:
-    """Return a number below ``ways``: the same for the same text on every machine, spread evenly over texts."""
+def _hash_to_index(text: str, ways: int) -> int:
+    """Hash a string to a uniformly distributed integer in ``range(ways)``, identically on every machine."""
     return int.from_bytes(hashlib.blake2b(text.encode(), digest_size=16).digest(), "big") % ways

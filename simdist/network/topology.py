@@ -1,4 +1,4 @@
-"""Base class of the networks a scenario can name: hosts, switches and the links between them."""
+"""The base class and registry of network topologies."""
 
 from __future__ import annotations
 
@@ -21,26 +21,27 @@ from simdist.units import Rate, Seconds
 
 
 class Topology(PlacementSettings, LinkSettings, ABC):
-    """A network as a scenario describes it.
+    """Base class of network topologies, which define the hosts, switches and links of a scenario.
 
     Attributes:
-        topology: name in the registry.
-        bandwidth: rate in bit/s of the links that the topology's first line speaks of, each direction.
-        upload: rate of these links in the direction from the hosts to the network, where it differs.
-        latency: seconds from one end of such a link to the other.
-        routing: ``shortest``: each pair of hosts takes the first of its shortest paths; ``ecmp``: pairs are spread over
-            all their paths of equal latency and hops.
-        ecmp_seed: draws another spread.
-        collectives: plan that carries out collectives, or profile that chooses one (``simdist list collectives``).
-        mode: ``simulated`` never waits; ``paced`` holds transfers back so that wall time follows simulated time.
+        topology: registered name of the topology.
+        bandwidth: bandwidth in bit/s per direction of the topology's main links (see the topology's description).
+        upload: bandwidth of the main links from the hosts toward the network, if it differs from ``bandwidth``.
+        latency: one-way latency of each main link in seconds.
+        routing: ``shortest`` uses the first shortest path for each pair of hosts; ``ecmp`` spreads the pairs over all
+            paths with equal latency and hop count.
+        ecmp_seed: seed for the assignment of host pairs to paths under ``ecmp``.
+        collectives: collective algorithm, or a profile that selects one per collective (``simdist list collectives``).
+        mode: ``simulated`` runs as fast as possible; ``paced`` delays transfers so that wall-clock time follows
+            simulated time.
     """
 
-    #: whether links have a side of the hosts and a side of the network, so that ``upload`` means something
+    #: Whether links have a host side and a network side, so that ``upload`` applies.
     has_uplinks: ClassVar[bool] = False
-    #: links have rates and delays of their own, of which ``bandwidth`` and ``latency`` are limits: those of another
-    #: topology are not taken over when a scenario is changed to this one
+    #: Whether links define their own bandwidth and latency, so that the settings of those names only act as limits. If
+    #: so, their values are not carried over when a scenario switches to this topology.
     has_own_links: ClassVar[bool] = False
-    #: settings that replace ``bandwidth`` on some of its links, which still count as the slow links
+    #: Settings that replace ``bandwidth`` on some links. Those links still count as the slow links.
     bandwidth_overrides: ClassVar[tuple[str, ...]] = ("upload",)
 
     topology: str
@@ -53,7 +54,7 @@ class Topology(PlacementSettings, LinkSettings, ABC):
     mode: Literal["simulated", "paced"] = "simulated"
 
     @model_validator(mode="after")
-    def _upload_means_something(self) -> Topology:
+    def _check_upload(self) -> Topology:
         if self.upload is not None and not self.has_uplinks:
             raise ValueError(
                 f"got upload with topology {self.topology!r}, whose links do not lead from hosts to a network; "
@@ -62,7 +63,7 @@ class Topology(PlacementSettings, LinkSettings, ABC):
         return self
 
     @model_validator(mode="after")
-    def _hosts_are_shared(self) -> Topology:
+    def _warn_unused_host_settings(self) -> Topology:
         inside = ("host_bandwidth_per_worker", "host_bandwidth_shared", "host_latency")
         given = [key for key in inside if getattr(self, key)]
         if given and self.workers_per_host == 1 and isinstance(self.placement, str):
@@ -74,38 +75,38 @@ class Topology(PlacementSettings, LinkSettings, ABC):
 
     @abstractmethod
     def graph(self, hosts: int) -> nx.DiGraph[str]:
-        """Return hosts and switches as nodes and directed links as edges.
+        """Build the directed graph whose nodes are hosts and switches and whose edges are links.
 
-        Edges carry ``bandwidth`` (bit/s), ``latency`` (s) and, if need be, ``name`` and ``duplex`` (``full``, or
-        ``half``: both directions share one bandwidth).
+        Each edge has ``bandwidth`` (bit/s), ``latency`` (s), and optionally ``name`` and ``duplex`` (``full``, or
+        ``half`` if both directions share the bandwidth).
 
         Args:
-            hosts: number of hosts: as many as there are workers, unless the settings of placement say otherwise.
+            hosts: number of hosts. It equals the number of workers unless the placement settings change it.
 
         Raises:
-            InputError: when the topology does not fit so many hosts.
+            InputError: if the topology does not support this number of hosts.
         """
 
     def hosts(self, count: int) -> tuple[str, ...]:
-        """Return the nodes of so many hosts, in the order in which workers are placed on them."""
+        """Return the node names of ``count`` hosts in placement order."""
         return tuple(f"host{host}" for host in range(count))
 
     def clusters(self, count: int) -> tuple[tuple[str, ...], ...]:
-        """Return the hosts in groups that are near each other: each host once (default: all in one group)."""
+        """Partition the hosts into groups of nearby hosts. By default, all hosts form one group."""
         return (self.hosts(count),)
 
     def servers(self, count: int) -> tuple[tuple[str, int], ...]:
-        """Return for each host its server and the number of the network card by which it leaves that server.
+        """Return the (server name, NIC index) of each host.
 
-        By default each host is a server with one card. Where hosts are single GPUs, several are on one server.
+        By default, each host is a server with one NIC. Topologies whose hosts are single GPUs put several on a server.
         """
         return tuple((host, 0) for host in self.hosts(count))
 
     def network(self, workers: int) -> Network:
-        """Return the routes and links between so many workers.
+        """Build the :class:`Network` for the given number of workers.
 
         Raises:
-            InputError: when a worker's host is missing or cannot be reached, or the topology does not fit.
+            InputError: if a worker's host is missing or unreachable, or the topology does not support this size.
         """
         count = self.hosts_needed(workers)
         graph, hosts = self.graph(count), self.hosts(count)
@@ -119,14 +120,15 @@ class Topology(PlacementSettings, LinkSettings, ABC):
                 f"got {len(hosts)} hosts from hosts({count}) of topology {self.topology!r}; expected {count}"
             )
         cluster_of = {host: index for index, cluster in enumerate(self.clusters(count)) for host in cluster}
-        if apart := [host for host in hosts if host not in cluster_of]:
+        if missing := [host for host in hosts if host not in cluster_of]:
             raise InputError(
-                f"got clusters({count}) of topology {self.topology!r} without the host {apart[0]!r}; expected all"
+                f"got clusters({count}) of topology {self.topology!r} without the host {missing[0]!r}; expected all "
+                "hosts"
             )
-        places = self.place(workers, [cluster_of[host] for host in hosts])
-        placed, servers = [hosts[host] for host in places], self.servers(count)
+        host_indices = self.place(workers, [cluster_of[host] for host in hosts])
+        placed, servers = [hosts[host] for host in host_indices], self.servers(count)
         if len(set(cluster_of.values())) == 1:
-            # where no hosts are nearer to each other than others, workers are that share one
+            # With a single cluster, the workers of each host form an island.
             cluster_of = {host: index for index, host in enumerate(cluster_of)}
         return Network(
             graph,
@@ -135,13 +137,16 @@ class Topology(PlacementSettings, LinkSettings, ABC):
             routing=self.routing,
             ecmp_seed=self.ecmp_seed,
             islands=[cluster_of[host] for host in placed],
-            servers=[servers[host] for host in places],
+            servers=[servers[host] for host in host_indices],
         )
 
     def join_host(self, graph: nx.DiGraph[str], host: str, switch: str, widening: float = 1.0) -> None:
-        """Add a link to the network, both directions: ``upload`` there and ``bandwidth`` back, times ``widening``."""
-        there = self.bandwidth if self.upload is None else self.upload
-        graph.add_edge(host, switch, bandwidth=there * widening, latency=self.latency)
+        """Connect a host to a switch with an uplink (``upload``) and a downlink (``bandwidth``).
+
+        Both bandwidths are multiplied by ``widening``.
+        """
+        upload = self.bandwidth if self.upload is None else self.upload
+        graph.add_edge(host, switch, bandwidth=upload * widening, latency=self.latency)
         graph.add_edge(switch, host, bandwidth=self.bandwidth * widening, latency=self.latency)
 
 
@@ -149,11 +154,11 @@ topologies: Registry[type[Topology]] = Registry("topology")
 
 
 def add_link(graph: nx.DiGraph[str], one: str, other: str, bandwidth: float, latency: float) -> None:
-    """Join two nodes by one link in each direction (full duplex)."""
+    """Connect two nodes with a full-duplex link, given its bandwidth in bit/s and latency in seconds."""
     graph.add_edge(one, other, bandwidth=bandwidth, latency=latency)
     graph.add_edge(other, one, bandwidth=bandwidth, latency=latency)
 
 
 def runs(hosts: tuple[str, ...], size: int) -> tuple[tuple[str, ...], ...]:
-    """Cut hosts into runs of one size; the last may be shorter."""
+    """Split hosts into consecutive groups of ``size``; the last group may be smaller."""
     return tuple(hosts[first : first + size] for first in range(0, len(hosts), size))

@@ -15,25 +15,27 @@ from simdist.units import Rate, Seconds
 
 @topologies.register("dragonfly")
 class Dragonfly(Topology):
-    """Each host has its own up- and downlink to a router of a group, and each pair of groups has one link.
+    """A dragonfly: each host has an uplink and downlink to a router, and each pair of router groups has one link.
 
-    Kim, Dally, Scott & Abts, ISCA 2008: a group has a = ``routers`` routers, all joined to each other, with p =
-    ``hosts_per_router`` hosts and h = ``global_links`` links to other groups each; a = 2 p = 2 h balances the load, and
-    at most a h + 1 groups fit. Hosts fill router after router; the last group is whole, even if it is not full of
-    hosts. Channel c of group i leads to group (i + c + 1) mod g from router c // h (the relative arrangement of
-    Hastings et al., Cluster 2015); with fewer than a h + 1 groups the last channels are not used. A shortest path
-    takes at most one local, one global and one local link between the hosts' own: 4 ``latency`` +
-    ``global_latency``, where no detour over a third group is shorter. Two halves of g groups exchange
-    ``global_bandwidth`` * floor(g/2) * ceil(g/2).
+    Follows Kim, Dally, Scott & Abts, ISCA 2008. A group has a = ``routers`` fully connected routers, each with p =
+    ``hosts_per_router`` hosts and h = ``global_links`` links to other groups. The load is balanced for a = 2 p = 2 h,
+    and at most a h + 1 groups fit. Hosts fill the routers in order, and the last group has all its routers even if some
+    are unused.
+
+    With g groups, channel c of group i leads from router c // h to group (i + c + 1) mod g (the relative arrangement of
+    Hastings et al., Cluster 2015). If g < a h + 1, the last channels are unused. Besides the two host links, a shortest
+    path has at most one local, one global and another local link. Its latency is 4 ``latency`` + ``global_latency``,
+    unless a detour through a third group is shorter. The bisection bandwidth is ``global_bandwidth`` * floor(g/2) *
+    ceil(g/2).
 
     Attributes:
-        routers: per group.
-        hosts_per_router: room of each router.
-        global_links: to other groups, per router.
-        groups: how many there are; null: as many as the hosts need.
-        local_bandwidth: of links within a group; null: ``bandwidth``. They have ``latency`` too.
-        global_bandwidth: of links between groups; null: ``bandwidth``.
-        global_latency: of links between groups; null: ``latency``.
+        routers: number of routers per group.
+        hosts_per_router: maximum number of hosts per router.
+        global_links: number of links from each router to other groups.
+        groups: number of groups; null uses as many as the hosts need.
+        local_bandwidth: bandwidth of links within a group, whose latency is ``latency``; null uses ``bandwidth``.
+        global_bandwidth: bandwidth of links between groups; null uses ``bandwidth``.
+        global_latency: latency of links between groups; null uses ``latency``.
     """
 
     has_uplinks = True
@@ -61,31 +63,37 @@ class Dragonfly(Topology):
         rate = self.global_bandwidth or self.bandwidth
         latency = self.latency if self.global_latency is None else self.global_latency
         for here, there in combinations(range(groups), 2):
-            add_link(graph, self._exit(here, there, groups), self._exit(there, here, groups), rate, latency)
+            add_link(
+                graph,
+                self._gateway_router(here, there, groups),
+                self._gateway_router(there, here, groups),
+                rate,
+                latency,
+            )
         return graph
 
     def clusters(self, count: int) -> tuple[tuple[str, ...], ...]:
         return runs(self.hosts(count), self.routers * self.hosts_per_router)
 
-    def _exit(self, group: int, to: int, groups: int) -> str:
-        """Return the router of a group that has the link to another group."""
+    def _gateway_router(self, group: int, to: int, groups: int) -> str:
+        """Return the router in ``group`` that has the global link to group ``to``."""
         channel = (to - group - 1) % groups
         return f"router{group}.{channel // self.global_links}"
 
     def _groups(self, hosts: int) -> int:
-        room = self.routers * self.hosts_per_router
-        needed, most = -(-hosts // room), self.routers * self.global_links + 1
+        group_size = self.routers * self.hosts_per_router
+        needed, max_groups = -(-hosts // group_size), self.routers * self.global_links + 1
         groups = self.groups or needed
-        if needed > most:
+        if needed > max_groups:
             raise InputError(
-                f"got {hosts} hosts for a dragonfly of at most {most} groups (routers * global_links + 1) of {room} "
-                f"hosts (routers * hosts_per_router); expected at most {most * room} hosts, or larger numbers than "
-                f"network.routers={self.routers}, network.global_links={self.global_links} and "
+                f"got {hosts} hosts for a dragonfly of at most {max_groups} groups (routers * global_links + 1) of "
+                f"{group_size} hosts (routers * hosts_per_router); expected at most {max_groups * group_size} hosts, "
+                f"or larger numbers than network.routers={self.routers}, network.global_links={self.global_links} and "
                 f"network.hosts_per_router={self.hosts_per_router}"
             )
-        if not needed <= groups <= most:
+        if not needed <= groups <= max_groups:
             raise InputError(
-                f"network.groups: got {groups} groups of {room} hosts for {hosts} hosts; expected from {needed} to "
-                f"{most}, which is routers * global_links + 1"
+                f"network.groups: got {groups} groups of {group_size} hosts for {hosts} hosts; expected from {needed} "
+                f"to {max_groups}, which is routers * global_links + 1"
             )
         return groups

@@ -14,18 +14,20 @@ from simdist.settings import PositiveFloat, PositiveInt
 
 @topologies.register("fat-tree")
 class FatTree(Topology):
-    """Each host has its own up- and downlink to three levels of equal switches with many paths between pods.
+    """A three-level fat tree with multiple paths between pods; each host has its own uplink and downlink.
 
-    Al-Fares, Loukissas & Vahdat, SIGCOMM 2008: k-port switches make k pods of k/2 edge and k/2 aggregation switches,
-    under (k/2)² core switches, with room for k³/4 hosts, filled in order; other places stay empty. Aggregation switch a
-    of every pod is joined to core switches a k/2 to (a + 1) k/2 - 1. A path takes 2 ``latency`` below one edge switch,
-    4 within a pod, where there are k/2 of them, and 6 between pods, where there are (k/2)². Two halves of the pods
-    exchange ``bandwidth`` * k³/8 / ``oversubscription``: full bisection, if the paths are used evenly. ECMP spreads
-    pairs by chance, so that some meet on a link all the same; ``routing=shortest`` sends all over the first switches.
+    Follows Al-Fares, Loukissas & Vahdat, SIGCOMM 2008. With k-port switches there are k pods of k/2 edge and k/2
+    aggregation switches, and (k/2)² core switches. Hosts fill the k³/4 slots in order. Aggregation switch a of every
+    pod connects to core switches a k/2 to (a + 1) k/2 - 1.
+
+    A path takes 2 ``latency`` under one edge switch, 4 within a pod (k/2 paths) and 6 between pods ((k/2)² paths). If
+    the paths are used evenly, the bisection bandwidth is ``bandwidth`` * k³/8 / ``oversubscription``. ECMP assigns
+    paths pseudorandomly, so some pairs still collide on a link. ``routing=shortest`` sends all traffic through the
+    first switches.
 
     Attributes:
-        ports: k, even; null: the least that has room for all hosts.
-        oversubscription: how many times less bandwidth the links between switches have than those of the hosts.
+        ports: ports per switch (k), an even number; null uses the smallest that fits all hosts.
+        oversubscription: ratio of host link bandwidth to switch-to-switch link bandwidth.
     """
 
     has_uplinks = True
@@ -61,10 +63,10 @@ class FatTree(Topology):
         return runs(self.hosts(count), (self._ports(count) // 2) ** 2)
 
     def _ports(self, hosts: int) -> int:
-        least = next(ports for ports in range(2, 2 * hosts + 2, 2) if ports**3 // 4 >= hosts)
-        if self.ports is not None and self.ports < least:
+        min_ports = next(ports for ports in range(2, 2 * hosts + 2, 2) if ports**3 // 4 >= hosts)
+        if self.ports is not None and self.ports < min_ports:
             raise InputError(
                 f"network.ports: got {self.ports}, with room for {self.ports**3 // 4} hosts, for {hosts} hosts; "
-                f"expected at least {least}, or null"
+                f"expected at least {min_ports}, or null"
             )
-        return self.ports or least
+        return self.ports or min_ports

@@ -17,7 +17,7 @@ from simdist.network.traces.columns import RateUnit, TimeUnit, rate_unit, time_s
 from simdist.settings import AbsolutePath, PositiveFloat
 from simdist.units import Rate, Seconds
 
-#: a node's id or label, which a YAML scenario may well write as a number
+#: A node ID or label. Integers are accepted because YAML parses numeric IDs as numbers.
 _Node = Annotated[str, BeforeValidator(lambda node: str(node) if type(node) is int else node)]
 
 
@@ -25,15 +25,16 @@ _Node = Annotated[str, BeforeValidator(lambda node: str(node) if type(node) is i
 class FromFile(Topology):
     """A network read from a GraphML (``.graphml``), node-link JSON (``.json``) or YAML (``.yaml``) file.
 
-    Every link carries ``bandwidth`` (bit/s, or a text such as ``"10Gbit/s"``) and ``latency`` (seconds, or a text
-    such as ``"5ms"``), and may carry ``duplex`` (``full``, ``half``) and ``name``; in an undirected file it stands for
-    links in both directions. The Internet Topology Zoo's attributes are read, too (:mod:`simdist.network.graph_link_attributes`).
-    There may be cycles: routes are shortest paths. Parallel links are one link with the sum of their bandwidths, as by
-    link aggregation (IEEE 802.1AX): in GraphML as they come, in JSON and YAML where it says ``multigraph: true``.
+    Each link has a ``bandwidth`` (bit/s, or a string such as ``"10Gbit/s"``), a ``latency`` (seconds, or a string such
+    as ``"5ms"``), and optionally ``duplex`` (``full`` or ``half``) and ``name``. Links in an undirected file apply in
+    both directions. Internet Topology Zoo attributes are also supported (:mod:`simdist.network.graph_link_attributes`).
 
-    In GraphML and JSON, host i is the node whose attribute ``worker`` is i (a number, or several as ``"0,1"``), else
-    the node called ``host<i>`` or ``worker<i>``; the attribute ``cluster`` says which hosts are near each other. In
-    YAML they are listed::
+    Routes are shortest paths, so cycles are allowed. Parallel links are merged and their bandwidths summed, as in link
+    aggregation (IEEE 802.1AX). JSON and YAML files must set ``multigraph: true`` to have parallel links.
+
+    In GraphML and JSON, host i is the node whose ``worker`` attribute contains i (a number, or a list such as
+    ``"0,1"``), or else the node named ``host<i>`` or ``worker<i>``. The ``cluster`` attribute groups nearby hosts. YAML
+    files list the hosts explicitly::
 
         hosts: {europe: [paris, rome], america: [boston]}   # clusters; or just a list
         switches: [atlantic]
@@ -41,17 +42,17 @@ class FromFile(Topology):
           - {from: paris, to: atlantic, bandwidth: 1Gbit/s, latency: 5ms}
 
     Attributes:
-        path: the file.
-        host_nodes: the nodes that are hosts, in the order of the workers, by id or by a label that no other has; goes
-            before what the file says. There may be more than are needed.
-        bandwidth: upper limit in bit/s on every link of the file (default: none in practice).
-        latency: lower limit in seconds on every link of the file.
-        unit: of bandwidths in the file that are plain numbers: ``Mbit/s``, ``Gbit/s``, ...; None: bit/s.
-        time_unit: of latencies that are plain numbers: ``ms``, ``us``, ...; None: seconds.
-        default_bandwidth: bit/s of links that say none.
-        default_latency: seconds of links that say none, nor get one by distance.
-        propagation_speed: metres per second at which links that say no latency are crossed, along the great circle
-            between ends with ``Latitude`` and ``Longitude`` in degrees: 2e8 for light in fibre.
+        path: path of the network file.
+        host_nodes: IDs or unique labels of the host nodes, in worker order. Overrides the file; extra entries are
+            ignored.
+        bandwidth: upper limit on the bandwidth of every link in bit/s (default: effectively unlimited).
+        latency: lower limit on the latency of every link in seconds.
+        unit: unit of bandwidths given as plain numbers, such as ``Mbit/s`` or ``Gbit/s``; None means bit/s.
+        time_unit: unit of latencies given as plain numbers, such as ``ms`` or ``us``; None means seconds.
+        default_bandwidth: bandwidth in bit/s of links that specify none.
+        default_latency: latency in seconds of links that specify none and get none from ``propagation_speed``.
+        propagation_speed: signal speed in m/s (2e8 in fiber), used to derive missing latencies from the great-circle
+            distance between nodes with ``Latitude`` and ``Longitude`` in degrees.
     """
 
     has_own_links = True
@@ -67,12 +68,12 @@ class FromFile(Topology):
     propagation_speed: PositiveFloat | None = None
 
     def graph(self, hosts: int) -> nx.DiGraph[str]:
-        read = read_graph(Path(self.path))
+        file_graph = read_graph(Path(self.path))
         graph: nx.DiGraph[str] = nx.DiGraph()
-        graph.add_nodes_from((str(node), data) for node, data in read.nodes(data=True))
-        for (one, other), link in self._links(read).items():
+        graph.add_nodes_from((str(node), data) for node, data in file_graph.nodes(data=True))
+        for (one, other), link in self._links(file_graph).items():
             graph.add_edge(one, other, **link)
-            if not read.is_directed():
+            if not file_graph.is_directed():
                 back = (
                     {"name": f"{link['name']} back"}
                     if link.get("duplex", self.duplex) == "full" and "name" in link
@@ -84,10 +85,10 @@ class FromFile(Topology):
     def hosts(self, count: int) -> tuple[str, ...]:
         graph = read_graph(Path(self.path))
         if self.host_nodes is not None:
-            return self._chosen(graph, count)
+            return self._resolve_host_nodes(graph, count)
         placed: dict[int, str] = {}
         for node, data in graph.nodes(data=True):
-            for host in _hosts(data.get("worker"), f"node {str(node)!r} of {self.path}"):
+            for host in _parse_host_indices(data.get("worker"), f"node {str(node)!r} of {self.path}"):
                 if host in placed:
                     raise InputError(
                         f"got worker {host} on two nodes of {self.path}, {placed[host]!r} and {str(node)!r}; "
@@ -101,8 +102,8 @@ class FromFile(Topology):
             named = (known[name] for known in (nodes, folded) for name in names if name in known)
             if placed.setdefault(host, next(named, "")) == "":
                 raise InputError(
-                    f"got no node for host {host} of {count} in {self.path}; expected one called 'host{host}' or "
-                    f"'worker{host}', one with the attribute worker={host}, in YAML {count} hosts, or "
+                    f"got no node for host {host} of {count} in {self.path}; expected a node named 'host{host}' or "
+                    f"'worker{host}', a node with the attribute worker={host}, {count} hosts in a YAML file, or "
                     f"network.host_nodes: [{', '.join(list(map(str, graph))[:2])}, ...]"
                 )
         return tuple(placed[host] for host in range(count))
@@ -114,32 +115,32 @@ class FromFile(Topology):
             clusters.setdefault(cluster_of.get(host), []).append(host)
         return tuple(map(tuple, clusters.values()))
 
-    def _chosen(self, graph: nx.Graph[Any], count: int) -> tuple[str, ...]:
-        """Return the first nodes of ``host_nodes``, by id or label."""
+    def _resolve_host_nodes(self, graph: nx.Graph[Any], count: int) -> tuple[str, ...]:
+        """Resolve the first ``count`` entries of ``host_nodes`` to node IDs, matching by ID or label."""
         assert self.host_nodes is not None
         if len(self.host_nodes) < count:
             raise InputError(
                 f"got {len(self.host_nodes)} network.host_nodes for {count} hosts; expected {count} or more"
             )
-        labelled: dict[str, list[str]] = {}
+        by_label: dict[str, list[str]] = {}
         for node, data in graph.nodes(data=True):
-            labelled.setdefault(str(data.get("label", node)), []).append(str(node))
+            by_label.setdefault(str(data.get("label", node)), []).append(str(node))
         nodes = set(map(str, graph))
-        found = []
+        hosts = []
         for name in self.host_nodes[:count]:
-            ids = [name] if name in nodes else labelled.get(name, [])
+            ids = [name] if name in nodes else by_label.get(name, [])
             if len(ids) != 1:
                 got = f"is the label of the nodes {', '.join(ids)}" if ids else "is not among its nodes"
-                hint = "" if ids else suggest(name, [*nodes, *labelled])
+                hint = "" if ids else suggest(name, [*nodes, *by_label])
                 raise InputError(
-                    f"network.host_nodes: got {name!r}, which {got} in {self.path}; expected a node's id, or a label "
-                    f"that no other has.{hint}"
+                    f"network.host_nodes: got {name!r}, which {got} in {self.path}; expected a node's id or a unique "
+                    f"label.{hint}"
                 )
-            found += ids
-        return tuple(found)
+            hosts += ids
+        return tuple(hosts)
 
-    def _links(self, read: nx.Graph[Any]) -> dict[tuple[str, str], dict[str, Any]]:
-        """Return the links by their ends; in an undirected file each pair of ends once."""
+    def _links(self, file_graph: nx.Graph[Any]) -> dict[tuple[str, str], dict[str, Any]]:
+        """Return validated link attributes keyed by endpoint pair, with one entry per pair in an undirected file."""
         defaults = Defaults(
             self.default_bandwidth,
             self.default_latency,
@@ -147,17 +148,17 @@ class FromFile(Topology):
             None if self.unit is None else rate_unit(self.unit),
             None if self.time_unit is None else time_scale(self.time_unit),
         )
-        nodes = dict(read.nodes(data=True))
+        nodes = dict(file_graph.nodes(data=True))
         if defaults.speed is not None and not any(
             place_of(data, f"of a node of {self.path}") for data in nodes.values()
         ):
             raise InputError(
-                f"got network.propagation_speed with {self.path}, no node of which has Latitude and Longitude; "
-                "expected places of the nodes, or network.default_latency"
+                f"got network.propagation_speed with {self.path}, in which no node has Latitude and Longitude; "
+                "expected node coordinates, or network.default_latency"
             )
         links: dict[tuple[str, str], dict[str, Any]] = {}
-        silent: dict[str, list[str]] = {"bandwidth": [], "latency": []}
-        for one, other, data in read.edges(data=True):
+        missing: dict[str, list[str]] = {"bandwidth": [], "latency": []}
+        for one, other, data in file_graph.edges(data=True):
             where = f"link {str(one)!r} - {str(other)!r} of {self.path}"
             if one == other:
                 raise InputError(
@@ -167,54 +168,60 @@ class FromFile(Topology):
                 raise InputError(f"got duplex {data['duplex']!r} on {where}; expected 'full' or 'half'")
             bandwidth = bandwidth_of(data, where, defaults)
             latency = latency_of(data, nodes[one], nodes[other], where, defaults)
-            for what, value in (("bandwidth", bandwidth), ("latency", latency)):
+            for attribute, value in (("bandwidth", bandwidth), ("latency", latency)):
                 if value is None:
-                    label = f" (LinkLabel {data['LinkLabel']!r})" if what == "bandwidth" and "LinkLabel" in data else ""
-                    silent[what].append(where + label)
+                    label = (
+                        f" (LinkLabel {data['LinkLabel']!r})"
+                        if attribute == "bandwidth" and "LinkLabel" in data
+                        else ""
+                    )
+                    missing[attribute].append(where + label)
             if bandwidth is None or latency is None:
                 continue
             link: dict[str, Any] = {key: data[key] for key in ("duplex", "name") if key in data}
             link |= {"bandwidth": min(self.bandwidth, bandwidth), "latency": max(self.latency, latency)}
             ends = (str(one), str(other))
-            if not read.is_directed() and ends[::-1] in links:
+            if not file_graph.is_directed() and ends[::-1] in links:
                 ends = ends[::-1]
-            links[ends] = _aggregated(links[ends], link, where) if ends in links else link
-        for what, places in silent.items():
-            if places:
-                raise _silence(what, places, read.number_of_edges())
+            links[ends] = _merge_parallel(links[ends], link, where) if ends in links else link
+        for attribute, locations in missing.items():
+            if locations:
+                raise _missing_attribute_error(attribute, locations, file_graph.number_of_edges())
         named = [
-            (f"link {str(one)!r} - {str(other)!r} of {self.path}", data) for one, other, data in read.edges(data=True)
+            (f"link {str(one)!r} - {str(other)!r} of {self.path}", data)
+            for one, other, data in file_graph.edges(data=True)
         ]
         check_plain(named, defaults)
         return links
 
 
-def _aggregated(one: dict[str, Any], other: dict[str, Any], where: str) -> dict[str, Any]:
-    """Return two parallel links as one: they share its traffic, so they have to be alike in all but bandwidth."""
+def _merge_parallel(one: dict[str, Any], other: dict[str, Any], where: str) -> dict[str, Any]:
+    """Merge two parallel links by summing their bandwidths; their latency and duplex mode must match."""
     for key in ("latency", "duplex"):
         if one.get(key) != other.get(key):
             raise InputError(
                 f"got parallel links with {key} {one.get(key)!r} and {other.get(key)!r} on {where}; expected equal "
-                "ones, which are one link with the sum of their bandwidths, or a node on the way that is another"
+                "values, so that the links can be merged by summing their bandwidths, or an intermediate node on one "
+                "of them"
             )
     names = [link["name"] for link in (one, other) if "name" in link]
     return one | {"bandwidth": one["bandwidth"] + other["bandwidth"]} | ({"name": " + ".join(names)} if names else {})
 
 
-def _silence(what: str, places: list[str], links: int) -> InputError:
-    """Return the error about links of which nothing says a bandwidth or a latency."""
-    more = "" if len(places) == 1 else f", nor on {len(places) - 1} more of its {links} links"
+def _missing_attribute_error(what: str, locations: list[str], links: int) -> InputError:
+    """Build the error for links that have no bandwidth or no latency."""
+    more = "" if len(locations) == 1 else f", nor on {len(locations) - 1} more of its {links} links"
     example = {"bandwidth": "10Gbit/s", "latency": "5ms"}[what]
     distance = (
         ", or network.propagation_speed: 2e8 where nodes have Latitude and Longitude" if what == "latency" else ""
     )
     return InputError(
-        f'got no {what} on {places[0]}{more}; expected one such as {what}="{example}", or network.default_{what} for '
-        f"links that say none{distance}"
+        f'got no {what} on {locations[0]}{more}; expected one such as {what}="{example}", or network.default_{what} '
+        f"for links that specify none{distance}"
     )
 
 
-def _hosts(value: Any, where: str) -> list[int]:
+def _parse_host_indices(value: Any, where: str) -> list[int]:
     if value is None:
         return []
     parts = value if isinstance(value, list) else str(value).split(",")
@@ -223,5 +230,5 @@ def _hosts(value: Any, where: str) -> list[int]:
     except (TypeError, ValueError):
         hosts = [-1]
     if min(hosts, default=0) < 0:
-        raise InputError(f'got worker={value!r} on {where}; expected a number from 0, or several, as "0,1"')
+        raise InputError(f'got worker={value!r} on {where}; expected a nonnegative integer, or several such as "0,1"')
     return hosts

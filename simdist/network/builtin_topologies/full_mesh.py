@@ -12,11 +12,11 @@ from simdist.network.topology import Topology, add_link, topologies
 
 @topologies.register("full-mesh")
 class FullMesh(Topology):
-    """Each pair of hosts has a link of its own.
+    """A full mesh: each pair of hosts has a dedicated link.
 
-    A message crosses one link: it takes ``latency`` + bytes * 8 / ``bandwidth``, whatever other pairs do; n hosts have
-    n (n - 1) / 2 links, of which floor(n / 2) * ceil(n / 2) join one half to the other (Dally & Towles, Principles and
-    Practices of Interconnection Networks, 2004: the fully connected network).
+    A message takes ``latency`` + bytes * 8 / ``bandwidth``, regardless of traffic between other pairs. n hosts have n
+    (n - 1) / 2 links, of which floor(n / 2) * ceil(n / 2) cross the bisection (the fully connected network in Dally &
+    Towles, Principles and Practices of Interconnection Networks, 2004).
     """
 
     topology: str = "full-mesh"

@@ -11,10 +11,10 @@ from simdist.network.topology import Topology, add_link, topologies
 
 @topologies.register("line")
 class Line(Topology):
-    """Each host has a link to the next one; hosts in between pass messages on.
+    """A line: each host has a link to the next one, and intermediate hosts forward messages.
 
-    Hosts i and j > i are j - i links, and as many ``latency``, apart. One link joins one half to the other: a ring with
-    its last link cut (Leighton, Introduction to Parallel Algorithms and Architectures, 1992: the linear array).
+    Hosts i and j > i are j - i hops of ``latency`` apart. A single link crosses the bisection (the linear array in
+    Leighton, Introduction to Parallel Algorithms and Architectures, 1992).
     """
 
     topology: str = "line"

@@ -16,16 +16,16 @@ from simdist.settings import NaturalInt, PositiveFloat
 
 @topologies.register("random-geometric")
 class RandomGeometric(Topology):
-    """Each host has links to all that are near: random places in a square, latency by distance; the others pass on.
+    """Hosts at random points in a square, with links between nearby hosts and latency proportional to distance.
 
-    Gilbert, Random Plane Networks, 1961: hosts fall uniformly into the unit square, and two of them are joined if they
-    are no farther than ``radius`` apart. A link of length d has d * ``latency``, so ``latency`` is that of the square's
-    side, and every link has ``bandwidth``. n hosts are joined, most likely, from a radius of sqrt(ln n / (pi n)) on
-    (Penrose, Random Geometric Graphs, 2003); where they are not, the network is refused.
+    Follows Gilbert, Random Plane Networks, 1961. Hosts are placed uniformly in the unit square and linked if they are
+    at most ``radius`` apart; intermediate hosts forward messages. A link of length d has latency d * ``latency`` and
+    bandwidth ``bandwidth``. n hosts are likely to be connected once the radius exceeds sqrt(ln n / (pi n)) (Penrose,
+    Random Geometric Graphs, 2003). A disconnected network is rejected.
 
     Attributes:
-        radius: longest link, in sides of the square.
-        layout_seed: draws other places. The first hosts keep theirs when others are added.
+        radius: maximum link length, as a fraction of the square's side.
+        layout_seed: random seed for the host positions. Adding hosts does not move the existing ones.
     """
 
     topology: str = "random-geometric"
@@ -35,8 +35,8 @@ class RandomGeometric(Topology):
     def graph(self, hosts: int) -> nx.DiGraph[str]:
         LINKS.check(hosts * (hosts - 1), f"network.topology {self.topology}")
         names = self.hosts(hosts)
-        places = [(self._draw(f"x of {name}"), self._draw(f"y of {name}")) for name in names]
-        distances = {(a, b): _distance(places[a], places[b]) for a, b in combinations(range(hosts), 2)}
+        positions = [(self._draw(f"x of {name}"), self._draw(f"y of {name}")) for name in names]
+        distances = {(a, b): _distance(positions[a], positions[b]) for a, b in combinations(range(hosts), 2)}
         graph: nx.DiGraph[str] = nx.DiGraph()
         graph.add_nodes_from(names)
         for (a, b), distance in distances.items():
@@ -44,25 +44,26 @@ class RandomGeometric(Topology):
                 add_link(graph, names[a], names[b], self.bandwidth, distance * self.latency)
         if not nx.is_strongly_connected(graph):
             raise InputError(
-                f"got a disconnected network: a network.radius of {self.radius} does not join {hosts} hosts; expected "
-                f"at least {_joining(distances):.4g}, or another network.layout_seed than {self.layout_seed}"
+                f"got a disconnected network: a network.radius of {self.radius} does not connect {hosts} hosts; "
+                f"expected at least {_min_connecting_radius(distances):.4g}, or a network.layout_seed other than "
+                f"{self.layout_seed}"
             )
         return graph
 
-    def _draw(self, what: str) -> float:
-        """Return a number in [0, 1) that is the same on every machine and with every version of every library."""
-        digest = hashlib.blake2b(f"{self.layout_seed} {what}".encode(), digest_size=8).digest()
+    def _draw(self, label: str) -> float:
+        """Hash the seed and a label to a number in [0, 1), identically across machines and library versions."""
+        digest = hashlib.blake2b(f"{self.layout_seed} {label}".encode(), digest_size=8).digest()
         return int.from_bytes(digest, "big") / 2**64
 
 
 def _distance(one: tuple[float, float], other: tuple[float, float]) -> float:
-    """Return the Euclidean distance, from operations that every processor rounds alike (``math.dist`` may not)."""
-    across, along = one[0] - other[0], one[1] - other[1]
-    return math.sqrt(across * across + along * along)
+    """Return the Euclidean distance with the same rounding on every platform, which ``math.dist`` may not have."""
+    dx, dy = one[0] - other[0], one[1] - other[1]
+    return math.sqrt(dx * dx + dy * dy)
 
 
-def _joining(distances: dict[tuple[int, int], float]) -> float:
-    """Return the least radius that joins all hosts, rounded up: the longest link of the shortest spanning tree."""
+def _min_connecting_radius(distances: dict[tuple[int, int], float]) -> float:
+    """Return the smallest radius that connects all hosts: the longest minimum-spanning-tree edge, rounded up."""
     complete: nx.Graph[int] = nx.Graph()
     complete.add_weighted_edges_from((a, b, distance) for (a, b), distance in distances.items())
     longest: float = max(data["weight"] for _, _, data in nx.minimum_spanning_edges(complete))

@@ -11,11 +11,11 @@ from simdist.network.topology import Topology, add_link, topologies
 
 @topologies.register("ring")
 class Ring(Topology):
-    """Each host has a link to the next one, the last to the first; hosts in between pass messages on.
+    """A ring: each host has a link to both neighbors, and intermediate hosts forward messages.
 
-    Hosts i and j > i of n are d = min(j - i, n - j + i) links, and d ``latency``, apart. Two links join one half to the
-    other (Dally & Towles, Principles and Practices of Interconnection Networks, 2004: the n-ary 1-cube). Two hosts have
-    one link, not two.
+    Among n hosts, i and j > i are min(j - i, n - j + i) hops of ``latency`` apart. Two links cross the bisection (the
+    n-ary 1-cube in Dally & Towles, Principles and Practices of Interconnection Networks, 2004). A ring of two hosts has
+    only one link.
     """
 
     topology: str = "ring"

@@ -9,11 +9,11 @@ from simdist.network.topology import Topology, topologies
 
 @topologies.register("star")
 class Star(Topology):
-    """Each host has its own up- and downlink to one switch that is never the bottleneck.
+    """A star: each host has its own uplink and downlink to a single non-blocking switch.
 
-    A message crosses two links: it takes 2 ``latency`` + bytes * 8 / ``bandwidth`` if nobody shares them. Cut in
-    halves, n hosts exchange ``bandwidth`` * n / 2 each way. This is the platform of the hose model (Duffield et al.,
-    SIGCOMM 1999): only the hosts' own links limit them.
+    A message crosses two links and takes 2 ``latency`` + bytes * 8 / ``bandwidth`` without contention. The bisection
+    bandwidth of n hosts is ``bandwidth`` * n / 2 per direction. This is the hose model (Duffield et al., SIGCOMM 1999),
+    in which only the access links limit throughput.
     """
 
     has_uplinks = True

@@ -14,16 +14,18 @@ from simdist.settings import PositiveInt
 
 @topologies.register("torus")
 class Torus(Topology):
-    """Each host has a link to the next one along each dimension of a grid whose ends are joined.
+    """A torus: each host has a link to its neighbors in every dimension of a grid that wraps around.
 
-    Host i sits at the mixed-radix digits of i, the last dimension running fastest. Hosts are sum over the dimensions of
-    min(d, k - d) links, and as many ``latency``, apart, where d is their distance along a dimension of size k. Along
-    the largest dimension, if it is even, 2 n / k links join one half of the n hosts to the other (n / 2 where k = 2:
-    two hosts have one link, not two). Dally & Towles, Principles and Practices of Interconnection Networks, 2004,
-    chapter 5; TPU pods are 2D and 3D tori (Jouppi et al., ISCA 2023).
+    The coordinates of host i are its mixed-radix digits, with the last dimension varying fastest. Two hosts at offset d
+    in a dimension of size k are min(d, k - d) hops of ``latency`` apart, summed over the dimensions. For n hosts and an
+    even largest dimension k, 2 n / k links cross the bisection, or n / 2 if k = 2, where neighbors share a single link.
+
+    See Dally & Towles, Principles and Practices of Interconnection Networks, 2004, chapter 5. TPU pods are 2D and 3D
+    tori (Jouppi et al., ISCA 2023).
 
     Attributes:
-        dims: sizes of the dimensions, which multiply to the number of hosts; null: the two nearest to a square.
+        dims: size of each dimension; the product must equal the number of hosts. null uses the most nearly square 2D
+            grid.
     """
 
     topology: str = "torus"
@@ -31,15 +33,15 @@ class Torus(Topology):
 
     def graph(self, hosts: int) -> nx.DiGraph[str]:
         dims = self._dims(hosts)
-        places = list(product(*(range(size) for size in dims)))
-        host_at = dict(zip(places, self.hosts(hosts), strict=True))
+        coordinates = list(product(*(range(size) for size in dims)))
+        host_at = dict(zip(coordinates, self.hosts(hosts), strict=True))
         graph: nx.DiGraph[str] = nx.DiGraph()
         graph.add_nodes_from(host_at.values())
-        for place in places:
+        for coordinate in coordinates:
             for axis, size in enumerate(dims):
-                following = (*place[:axis], (place[axis] + 1) % size, *place[axis + 1 :])
-                if following != place:
-                    add_link(graph, host_at[place], host_at[following], self.bandwidth, self.latency)
+                neighbor = (*coordinate[:axis], (coordinate[axis] + 1) % size, *coordinate[axis + 1 :])
+                if neighbor != coordinate:
+                    add_link(graph, host_at[coordinate], host_at[neighbor], self.bandwidth, self.latency)
         return graph
 
     def _dims(self, hosts: int) -> tuple[int, ...]:
@@ -47,7 +49,7 @@ class Torus(Topology):
         dims = self.dims or (hosts // square, square)
         if math.prod(dims) != hosts:
             raise InputError(
-                f"network.dims: got {list(dims)}, {math.prod(dims)} places for {hosts} hosts; expected sizes that "
+                f"network.dims: got {list(dims)}, {math.prod(dims)} positions for {hosts} hosts; expected sizes that "
                 f"multiply to {hosts}, such as [{hosts // square}, {square}], or network.host_count={math.prod(dims)}"
             )
         return dims

@@ -11,7 +11,7 @@ from simdist.network.topology import Topology, runs, topologies
 from simdist.settings import PositiveFloat, PositiveInt
 
 
-def _branches(value: int) -> int:
+def _check_arity(value: int) -> int:
     if value < 2:
         raise ValueError(f"got {value!r}; expected at least 2 branches")
     return value
@@ -19,22 +19,23 @@ def _branches(value: int) -> int:
 
 @topologies.register("tree")
 class Tree(Topology):
-    """Each host has its own up- and downlink to a switch, and each switch to the one above, up to a root.
+    """A tree of switches with hosts as leaves; each node has its own uplink and downlink to its parent.
 
-    Host i is leaf i of a tree with ``arity`` ** depth leaves, the least that hold all hosts; branches without a host
-    do not exist. A switch l steps above the hosts has ``growth`` ** l times their bandwidth towards the root: 1 is a
-    plain tree, ``arity`` one whose links grow with the hosts below (the fat-tree of Leiserson, IEEE Trans. Computers,
-    1985). Hosts whose paths meet at level l are 2 l links, and as many ``latency``, apart. Two halves of arity **
-    depth hosts exchange ``bandwidth`` * ``growth`` ** (depth - 1) * ``arity`` / 2, for an even ``arity``.
+    Host i is leaf i of the smallest tree whose ``arity`` ** depth leaves fit all hosts; empty branches are omitted. The
+    uplink of a switch l levels above the hosts has ``growth`` ** l times the host bandwidth. A ``growth`` of 1 gives a
+    plain tree, and a ``growth`` of ``arity`` gives the fat tree of Leiserson, IEEE Trans. Computers, 1985.
+
+    Hosts whose paths meet at level l are 2 l hops of ``latency`` apart. A full tree with even ``arity`` has a bisection
+    bandwidth of ``bandwidth`` * ``growth`` ** (depth - 1) * ``arity`` / 2.
 
     Attributes:
-        arity: branches of each switch, at least 2.
-        growth: bandwidth of a link towards the root, relative to the link below it.
+        arity: number of children per switch, at least 2.
+        growth: bandwidth of each link relative to the links one level below it.
     """
 
     has_uplinks = True
     topology: str = "tree"
-    arity: Annotated[PositiveInt, AfterValidator(_branches)] = 4
+    arity: Annotated[PositiveInt, AfterValidator(_check_arity)] = 4
     growth: PositiveFloat = 1.0
 
     def graph(self, hosts: int) -> nx.DiGraph[str]:

@@ -12,18 +12,17 @@ from simdist.units import Rate, Seconds
 
 @topologies.register("two-level")
 class TwoLevel(Topology):
-    """Fast islands of hosts joined by slow up- and downlinks (``bandwidth``) that each island shares.
+    """Islands of hosts with fast internal links; each island shares one slow uplink and downlink (``bandwidth``).
 
-    Island i holds hosts i * ``island_size`` to (i+1) * ``island_size`` - 1. Each has its own up- and downlink of
-    ``island_bandwidth`` and ``island_latency`` to its island's switch; each island's switch has one up- and one
-    downlink of ``bandwidth`` and ``latency`` to the core. Hosts are 2 ``island_latency`` apart within an island, and
-    2 ``island_latency`` + 2 ``latency`` across. Two halves of I islands exchange ``bandwidth`` * I / 2 (or what their
-    hosts can send, if that is less).
+    Island i holds hosts i * ``island_size`` to (i + 1) * ``island_size`` - 1. Each host connects to its island's switch
+    with ``island_bandwidth`` and ``island_latency``, and each switch connects to the core with ``bandwidth`` and
+    ``latency``. The latency between hosts is 2 ``island_latency`` within an island, plus 2 ``latency`` across islands.
+    The bisection bandwidth of I islands is ``bandwidth`` * I / 2, unless the host links limit it.
 
     Attributes:
-        island_size: hosts of an island.
-        island_bandwidth: of each host's link within its island, each direction.
-        island_latency: of such a link.
+        island_size: number of hosts per island.
+        island_bandwidth: bandwidth per direction between a host and its island's switch.
+        island_latency: latency between a host and its island's switch.
     """
 
     has_uplinks = True

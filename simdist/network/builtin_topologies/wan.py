@@ -19,22 +19,23 @@ Matrix: TypeAlias = Taking[tuple[tuple[T | None, ...], ...]]
 
 @topologies.register("wan")
 class Wan(Topology):
-    """Regions of hosts, and a slow link from each region to each other, with its own bandwidth and latency.
+    """Regions of hosts, with a wide-area link of its own bandwidth and latency between each pair of regions.
 
-    Each host has its own up- and downlink of ``local_bandwidth`` and ``local_latency`` to its region's router; all
-    traffic from one region to another shares one link. A path takes 2 ``local_latency`` within a region, and the
-    latency of the link more between two regions, unless the way over a third region is shorter: links of the Internet
-    do break the triangle inequality (Savage et al., SIGCOMM 1999). Two halves of the regions exchange the sum of the
-    bandwidths between them. Hosts are counted region by region, in the order given. Yuan et al., NeurIPS 2022
-    (Decentralized Training of Foundation Models in Heterogeneous Environments), publish such matrices.
+    Each host connects to its region's router with ``local_bandwidth`` and ``local_latency``. All traffic from one
+    region to another shares one link. Hosts are numbered region by region, in the given order.
+
+    A path takes 2 ``local_latency`` within a region, plus the wide-area link's latency between regions. A route through
+    a third region is used if it is shorter, since Internet latencies can violate the triangle inequality (Savage et
+    al., SIGCOMM 1999). The bisection bandwidth is the sum over the links between the two halves. Yuan et al., NeurIPS
+    2022 (Decentralized Training of Foundation Models in Heterogeneous Environments) publish suitable matrices.
 
     Attributes:
-        regions: name of each region and the number of its hosts.
-        bandwidths: bit/s from the region of the row to that of the column, in the order of ``regions``; null: no link;
-            the diagonal is null. Without a matrix: ``bandwidth`` everywhere.
-        latencies: the same in seconds. Without it: ``latency`` everywhere.
-        local_bandwidth: of a host's link to its region's router, each direction.
-        local_latency: of such a link.
+        regions: number of hosts in each region, keyed by region name.
+        bandwidths: matrix of bit/s from each region (row) to each region (column), in the order of ``regions``. A null
+            entry means no link, and the diagonal must be null. If omitted, all links use ``bandwidth``.
+        latencies: matrix of latencies in seconds, laid out like ``bandwidths``. If omitted, all links use ``latency``.
+        local_bandwidth: bandwidth per direction between a host and its region's router.
+        local_latency: latency between a host and its region's router.
     """
 
     bandwidth_overrides = ("bandwidths",)
@@ -46,7 +47,7 @@ class Wan(Topology):
     local_latency: Seconds = 50e-6
 
     @model_validator(mode="after")
-    def _matrices_fit(self) -> Wan:
+    def _check_matrices(self) -> Wan:
         names = list(self.regions)
         for key, matrix in (("bandwidths", self.bandwidths), ("latencies", self.latencies)):
             if matrix is None:
@@ -57,15 +58,15 @@ class Wan(Topology):
                     f"got {key} with {len(matrix)} rows of {', '.join(map(str, shape[1:]))} for {len(names)} regions; "
                     f"expected one row and one column for each of {', '.join(names)}"
                 )
-            for name, row, place in zip(names, matrix, range(len(names)), strict=True):
-                if row[place] is not None:
+            for name, row, index in zip(names, matrix, range(len(names)), strict=True):
+                if row[index] is not None:
                     raise ValueError(
-                        f"got {row[place]!r} in {key} from {name!r} to itself; expected null, and the links within "
-                        "regions under local_bandwidth and local_latency"
+                        f"got {row[index]!r} in {key} from {name!r} to itself; expected null: use local_bandwidth and "
+                        "local_latency for links within a region"
                     )
         for one, other in permutations(range(len(names)), 2):
-            given = [matrix[one][other] is None for matrix in (self.bandwidths, self.latencies) if matrix is not None]
-            if len(set(given)) > 1:
+            absent = [matrix[one][other] is None for matrix in (self.bandwidths, self.latencies) if matrix is not None]
+            if len(set(absent)) > 1:
                 raise ValueError(
                     f"got only one of bandwidth and latency from {names[one]!r} to {names[other]!r}; expected both, or "
                     "null in both matrices for no link"
@@ -89,10 +90,10 @@ class Wan(Topology):
         return tuple(host for cluster in self.clusters(count) for host in cluster)
 
     def clusters(self, count: int) -> tuple[tuple[str, ...], ...]:
-        room = sum(self.regions.values())
-        if room != count:
+        total = sum(self.regions.values())
+        if total != count:
             raise InputError(
-                f"network.regions: got {self.regions}, {room} hosts, for {count} hosts; expected regions with {count} "
-                f"together, or network.host_count={room}"
+                f"network.regions: got {self.regions}, {total} hosts, for {count} hosts; expected regions with {count} "
+                f"hosts in total, or network.host_count={total}"
             )
         return tuple(tuple(f"{region}/host{host}" for host in range(size)) for region, size in self.regions.items())

@@ -1,4 +1,4 @@
-"""What the columns of a recorded trace mean: their headings, and the units of plain numbers in them."""
+"""Parsing of column headings, units and values in bandwidth traces."""
 
 from __future__ import annotations
 
@@ -16,68 +16,68 @@ from simdist.units import TIME_UNITS, normalize_characters, parse_rate, parse_ti
 
 Kind: TypeAlias = Literal["time", "bandwidth", "factor", "link"]
 
-#: what a heading may say before its unit; ``_``, ``-`` and blanks are alike, capitals too
+#: Accepted column names, without units. Matching ignores case and treats ``_``, ``-`` and spaces alike.
 _NAMES: dict[str, Kind] = {
     **dict.fromkeys(("time", "timestamp", "time stamp", "elapsed", "elapsed time", "t"), "time"),
     **dict.fromkeys(("bandwidth", "throughput", "bitrate", "data rate", "capacity", "bw"), "bandwidth"),
     "factor": "factor",
     **dict.fromkeys(("link", "links", "link name"), "link"),
 }
-#: each of these is a heading by itself, too, and so is a unit of rates
+#: A time unit or rate unit is also a valid heading by itself.
 _TIMES = {unit: Decimal(f"{seconds:g}") for unit, seconds in TIME_UNITS.items()}
 _BITS = re.compile(r"([kmgt]?)(?:(?:bits?|b)/s(?:ec)?|bps|bits?)", re.IGNORECASE)
-#: what tells bytes from bits is the capital B, so these are taken as written
+#: Case-sensitive, because a capital B distinguishes bytes from bits.
 _BYTES = re.compile(r"([kKMGT]i?|)(?:(?:B|[Bb]ytes?)/s(?:ec)?|Bps)|(?i:([kmgt]i?|)bytes?/s(?:ec)?)")
 _SCALES = {"": 1, "k": 10**3, "m": 10**6, "g": 10**9, "t": 10**12}
 _BINARY = {"ki": 2**10, "mi": 2**20, "gi": 2**30, "ti": 2**40}
 _NUMBER = re.compile(r"[-+]?(?:[0-9]+\.?[0-9]*|\.[0-9]+)(?:[eE][-+]?[0-9]+)?")
 _PERCENT = Decimal("0.01")
 
-UNITS = "bit/s, kbit/s, Mbit/s, Gbit/s, or of bytes: B/s, kB/s, MB/s, GB/s"
+UNITS = "bit/s, kbit/s, Mbit/s, Gbit/s, or in bytes: B/s, kB/s, MB/s, GB/s"
 
 
 def rate_unit(unit: str) -> Decimal | None:
-    """Return how many bit/s a unit is; None for what is none.
+    """Return the number of bit/s in a rate unit, or None if the unit is unknown or ambiguous.
 
-    ``mbps`` means megabits as everywhere, ``MBps`` megabytes; ``MBPS`` could be either and is none.
+    ``mbps`` means megabits per second and ``MBps`` megabytes per second; ``MBPS`` is ambiguous.
 
     >>> rate_unit("Mbit/s"), rate_unit("mbps"), rate_unit("MB/s"), rate_unit("MBPS")
     (Decimal('1000000'), Decimal('1000000'), Decimal('8000000'), None)
     """
-    if found := _BYTES.fullmatch(unit):
-        return Decimal(8 * (_SCALES | _BINARY)[(found[1] or found[2] or "").lower()])
-    found = _BITS.fullmatch(unit)
-    if found is None or re.search("B(?![iI][tT])", unit):
+    if match := _BYTES.fullmatch(unit):
+        return Decimal(8 * (_SCALES | _BINARY)[(match[1] or match[2] or "").lower()])
+    match = _BITS.fullmatch(unit)
+    if match is None or re.search("B(?![iI][tT])", unit):
         return None
-    return Decimal(_SCALES[found[1].lower()])
+    return Decimal(_SCALES[match[1].lower()])
 
 
-def _checked_rate(unit: str) -> str:
+def _check_rate_unit(unit: str) -> str:
     if rate_unit(unit) is None:
         raise ValueError(f"got the unit {unit!r}; expected {UNITS}")
     return unit
 
 
-def _checked_time(unit: str) -> str:
+def _check_time_unit(unit: str) -> str:
     if normalize_characters(unit).lower() not in _TIMES:
         raise ValueError(f"got the unit {unit!r}; expected s, ms, us, ns, min or h")
     return unit
 
 
-#: the name of a unit of rates, kept as it is written
-RateUnit = Annotated[str, AfterValidator(_checked_rate)]
-#: the name of a unit of time, likewise
-TimeUnit = Annotated[str, AfterValidator(_checked_time)]
+#: A validated rate unit, in its original spelling.
+RateUnit = Annotated[str, AfterValidator(_check_rate_unit)]
+#: A validated time unit, in its original spelling.
+TimeUnit = Annotated[str, AfterValidator(_check_time_unit)]
 
 
 @dataclass(frozen=True)
 class Column:
-    """What a column holds.
+    """The meaning and unit of one column of a bandwidth trace.
 
     Attributes:
-        heading: as the file has it, for messages.
-        kind: what its values are.
-        scale: bit/s or seconds of a plain 1; None: nobody said.
+        heading: the heading as written in the file, for error messages.
+        kind: the quantity in the column.
+        scale: factor that converts unitless values to bit/s or seconds; None if no unit was specified.
     """
 
     heading: str
@@ -85,22 +85,22 @@ class Column:
     scale: Decimal | None = None
 
     def value(self, cell: str) -> Decimal:
-        """Return a cell's value in bit/s, seconds or one, exactly as it is written.
+        """Parse a cell into an exact decimal in bit/s, in seconds or as a dimensionless factor.
 
         Raises:
-            ValueError: for what is no number, or carries a unit of another kind.
+            ValueError: if the cell is not a number or has a unit of the wrong kind.
         """
         if self.kind == "factor" and cell.endswith("%") and is_plain(percent := cell[:-1].rstrip()):
             return Column(self.heading, self.kind, _PERCENT).value(percent)
         if not is_plain(cell):
-            # Python reads more as numbers: 2_000, digits of other scripts
+            # Reject forms that Python would accept, such as 2_000 and non-ASCII digits.
             if not cell[-1:].isalpha():
                 raise ValueError(f"got {cell!r}; expected a number such as 20 or 0.5")
             return Decimal(_PARSE[self.kind](cell))
         try:
             return Decimal(cell) * (Decimal(1) if self.scale is None else self.scale)
-        except ArithmeticError as error:  # an exponent of many digits
-            raise ValueError(f"got {cell!r}; expected a number of this world") from error
+        except ArithmeticError as error:  # The exponent is out of range.
+            raise ValueError(f"got {cell!r}; expected a number with a smaller exponent") from error
 
     def values(self, cells: Sequence[str], origin: Decimal) -> list[float]:
         """Return :meth:`value` minus ``origin`` for each cell, converting a uniform column at once.
@@ -119,7 +119,11 @@ class Column:
             return [float(Decimal(cell) * scale - origin) for cell in cells]
         unit = cells[0].lstrip("0123456789.")
         uniform = unit[-1:].isalpha() and not re.search("[0-9]", unit)
-        if uniform and not origin and all(one.endswith(unit) and is_plain(one[: -len(unit)]) for one in patterns):
+        if (
+            uniform
+            and not origin
+            and all(pattern.endswith(unit) and is_plain(pattern[: -len(unit)]) for pattern in patterns)
+        ):
             numbers = [float(cell[: -len(unit)]) for cell in cells]
             for extreme in (max(numbers), min(filter(None, numbers), default=0)):
                 self.value(f"{extreme}{unit}")  # Checks the range.
@@ -130,42 +134,42 @@ class Column:
 
 
 def is_plain(cell: str) -> bool:
-    """Whether a cell is a number without unit."""
+    """Return whether a cell is a number without a unit."""
     return _NUMBER.fullmatch(cell) is not None
 
 
-def _factor(text: str) -> float:
+def _parse_factor(text: str) -> float:
     try:
         return float(text)
     except ValueError as error:
         raise ValueError(f"got {text!r}; expected a number such as 0.5") from error
 
 
-_PARSE: dict[Kind, Callable[[str], float]] = {"time": parse_time, "bandwidth": parse_rate, "factor": _factor}
+_PARSE: dict[Kind, Callable[[str], float]] = {"time": parse_time, "bandwidth": parse_rate, "factor": _parse_factor}
 
 
 def column(heading: str) -> Column | None:
-    """Read a heading: a name, and for times and bandwidths a unit after it or in brackets; None for any other.
+    """Parse a column heading made of a known name and an optional unit; return None if it is not recognized.
 
     >>> column("time_ms")
     Column(heading='time_ms', kind='time', scale=Decimal('0.001'))
     >>> column("Throughput (Mbps)").scale
     Decimal('1000000')
     """
-    whole = re.sub(r"[ _-]+", " ", normalize_characters(heading)).strip()
+    normalized = re.sub(r"[ _-]+", " ", normalize_characters(heading)).strip()
     # iperf's ``bits_per_second``
-    whole = re.sub(r" per sec(?:ond)?\b", "/s", whole, flags=re.IGNORECASE)
-    if whole.lower() in _TIMES:
-        return Column(heading, "time", _TIMES[whole.lower()])
-    # ``Mbits`` alone is an amount
-    if (scale := rate_unit(whole)) is not None and re.search(r"/s|ps", whole, re.IGNORECASE):
+    normalized = re.sub(r" per sec(?:ond)?\b", "/s", normalized, flags=re.IGNORECASE)
+    if normalized.lower() in _TIMES:
+        return Column(heading, "time", _TIMES[normalized.lower()])
+    # ``Mbits`` alone is an amount of data, not a rate.
+    if (scale := rate_unit(normalized)) is not None and re.search(r"/s|ps", normalized, re.IGNORECASE):
         return Column(heading, "bandwidth", scale)
-    if whole.lower() in _NAMES:
-        return Column(heading, _NAMES[whole.lower()])
-    found = re.fullmatch(r"(.+?) ?[(\[](.+)[)\]]", whole) or re.fullmatch(r"(.+) (\S+)", whole)
-    if found is None:
+    if normalized.lower() in _NAMES:
+        return Column(heading, _NAMES[normalized.lower()])
+    match = re.fullmatch(r"(.+?) ?[(\[](.+)[)\]]", normalized) or re.fullmatch(r"(.+) (\S+)", normalized)
+    if match is None:
         return None
-    kind, unit = _NAMES.get(found[1].lower()), found[2].strip()
+    kind, unit = _NAMES.get(match[1].lower()), match[2].strip()
     if (kind, unit) == ("factor", "%"):
         return Column(heading, "factor", _PERCENT)
     scale = {"time": _TIMES.get(unit.lower()), "bandwidth": rate_unit(unit)}.get(kind or "link")
@@ -183,5 +187,5 @@ def explain_heading(heading: str) -> str | None:
 
 
 def time_scale(unit: str) -> Decimal:
-    """Return how many seconds a checked unit of time is."""
+    """Return the number of seconds in a validated time unit."""
     return _TIMES[normalize_characters(unit).lower()]

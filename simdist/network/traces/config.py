@@ -1,4 +1,4 @@
-"""Bandwidth as it was recorded: a trace file."""
+"""Settings for replaying a recorded bandwidth trace."""
 
 from __future__ import annotations
 
@@ -14,26 +14,30 @@ if TYPE_CHECKING:
 
 
 class Trace(Settings):
-    """Recorded bandwidth, from a file of rows, or as mahimahi replays it (docs/data.md).
+    """A bandwidth trace replayed from a table or a mahimahi file (docs/data.md).
 
-    Columns: ``seconds`` (from the start of the run; the first row at 0, then growing), ``bandwidth`` (bit/s or a text
-    such as ``"20Mbit/s"``; headers included, as ``network.bandwidth``) or ``factor`` (share of each link's own
-    bandwidth), and optionally ``link`` (a name, or a pattern such as ``"*->switch"``); without it a row is for all
-    links. A row holds until the next one for its link; links that no row names keep their bandwidth. Zero is an outage.
+    A table has these columns:
 
-    A first row at 1e8 seconds or later is a date, and times then count from that row. Headings may bring a unit
-    (``time_ms``, ``throughput (Mbps)``). Without headings: two columns, times and bandwidths, whose ``unit`` must be
-    said; or mahimahi's milliseconds, one in each line, which set the period, too.
+    - Time (``seconds``) since the start of the run, increasing from 0. A first value of 1e8 or more is treated as a
+      Unix timestamp, and times are then relative to it.
+    - Either ``bandwidth`` (bit/s or a string such as ``"20Mbit/s"``, including packet headers like
+      ``network.bandwidth``) or ``factor`` (a fraction of each link's nominal bandwidth). Zero is an outage.
+    - Optionally ``link``, a name or a pattern such as ``"*->switch"``. Without it, each row applies to all links.
+
+    A row applies until the next row for the same link, and unmatched links keep their bandwidth. Headings may include a
+    unit (``time_ms``, ``throughput (Mbps)``). A table without a header has two columns, time and bandwidth, and
+    requires ``unit``. A mahimahi file has one millisecond timestamp per line and defines its own period.
 
     Attributes:
-        path: the file.
-        period: the trace begins again after so many seconds; None: its last rows hold for ever.
-        format: ``csv`` (with headings), ``columns`` (without), ``mahimahi``; ``auto``: by the first line.
-        unit: of bandwidths that are plain numbers: ``Mbit/s``, ``kbit/s``, ``MB/s``, ...; None: bit/s.
-        time_unit: of times that are plain numbers: ``ms``, ``min``, ...; None: seconds.
-        from_first_row: times count from the file's first row, at whatever time it is.
-        bin: seconds over which mahimahi's packets are averaged; None: 0.1.
-        decimal: what stands before decimals, ``.`` or ``,``, where numbers such as 20.000 do not tell.
+        path: path of the trace file.
+        period: seconds after which the trace repeats; with None, the last values apply indefinitely.
+        format: ``csv`` (with a header), ``columns`` (no header), ``mahimahi``, or ``auto`` to detect it from the first
+            line.
+        unit: unit of bandwidths given as plain numbers, such as ``Mbit/s``, ``kbit/s`` or ``MB/s``; None means bit/s.
+        time_unit: unit of times given as plain numbers, such as ``ms`` or ``min``; None means seconds.
+        from_first_row: whether times are relative to the first row instead of to zero.
+        bin: seconds over which mahimahi packets are averaged into a rate; None means 0.1.
+        decimal: decimal separator, ``.`` or ``,``. Needed only if all numbers are ambiguous, such as 20.000.
     """
 
     path: AbsolutePath

@@ -1,8 +1,8 @@
-"""Traces as the network emulator mahimahi replays them (Netravali et al., USENIX ATC 2015; ``mm-link``).
+"""Parsing of traces for the mahimahi network emulator (Netravali et al., USENIX ATC 2015; ``mm-link``).
 
-Each line is a whole number of milliseconds at which 1,500 bytes may cross the link; a time may come again, times never
-fall. After the last time the trace begins again: that time is the zero of the next round (``LinkQueue`` in
-``src/frontend/link_queue.cc``), so it is also the period.
+Each line is an integer time in milliseconds at which one 1,500-byte packet may cross the link. Times may repeat but
+never decrease. The last time is also the period, because it becomes time zero of the next repetition (``LinkQueue`` in
+``src/frontend/link_queue.cc``).
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ from simdist.errors import InputError
 from simdist.files.csv_reader import Sheet
 
 PACKET_BITS = 1500 * 8
-#: seconds over which opportunities are averaged, unless the settings say otherwise
+#: Default width in seconds of the bins over which packets are averaged.
 BIN = 0.1
-#: digits of the longest time: a million years
-_DIGITS = 16
+#: Maximum digits in a timestamp; enough for about 300,000 years.
+_MAX_DIGITS = 16
 
 
 class Rates(NamedTuple):
-    """Rates (bit/s) that hold from times (s) on, and the period (s) after which they begin again."""
+    """A periodic, piecewise-constant rate: start times (s), rates (bit/s) and the period (s)."""
 
     times: list[float]
     rates: list[float]
@@ -33,33 +33,34 @@ class Rates(NamedTuple):
 
 
 def rates_of(times: npt.NDArray[np.int64], path: str, width: float) -> Rates:
-    """Return the rates of a trace, averaged over bins of ``width`` seconds (whole milliseconds; the last one shorter).
+    """Convert packet times in milliseconds to average rates over bins of ``width`` seconds.
 
-    A packet counts in the bin that its time lies in, those at the last time in the first one, as they are the zero of
-    the next round. So a round carries the bits of all its packets: the sum of rate x bin is 12,000 times their number.
+    The last bin may be shorter. Packets at the final timestamp count toward the first bin, since that time starts the
+    next period. All bits are preserved: the sum of rate * bin width is 12,000 times the number of packets.
 
     Raises:
-        InputError: for a trace that is empty or lasts no time, or bins of no whole number of milliseconds.
+        InputError: if the trace is empty or has zero duration, or ``width`` is not a whole number of milliseconds.
     """
     bin_ms = Fraction(str(width)) * 1000
     if bin_ms.denominator != 1:
         raise InputError(
-            f"got network.trace.bin {width:g} s; expected a whole number of milliseconds, as a mahimahi trace has them"
+            f"got network.trace.bin {width:g} s; expected a whole number of milliseconds, the resolution of a "
+            "mahimahi trace"
         )
     end = int(times[-1]) if len(times) else 0
     if end == 0:
-        got = "whose last time is 0 ms" if len(times) else "without a line"
-        raise InputError(f"got the mahimahi trace {path}, {got}; expected milliseconds up to one above zero")
+        got = "whose last time is 0 ms" if len(times) else "which is empty"
+        raise InputError(f"got the mahimahi trace {path}, {got}; expected millisecond timestamps that end above zero")
     bins, counts = np.unique((times % end) // min(int(bin_ms), end), return_counts=True)
     packets = Counter(dict(zip(bins.tolist(), counts.tolist(), strict=True)))
     rates = Rates([], [], end / 1000)
-    # rates change where there are packets and after them, however long it is quiet in between
-    for number in sorted({0, *packets, *(one + 1 for one in packets)}):
-        start = number * int(bin_ms)
+    # The rate can change only at a nonempty bin or the one after it, so long gaps are skipped.
+    for index in sorted({0, *packets, *(occupied + 1 for occupied in packets)}):
+        start = index * int(bin_ms)
         if start >= end:
             break
         width_ms = min(int(bin_ms), end - start)
-        rate = packets[number] * PACKET_BITS * 1000 / width_ms
+        rate = packets[index] * PACKET_BITS * 1000 / width_ms
         if not rates.rates or rate != rates.rates[-1]:
             rates.times.append(start / 1000)
             rates.rates.append(rate)
@@ -74,7 +75,7 @@ def parse_bare_times(text: str) -> npt.NDArray[np.int64] | None:
     if not text[:1].isdigit() or any(part.encode().translate(None, b"0123456789\n") for part in (text[:100], text)):
         return None
     times = np.fromstring(text, np.int64, sep="\n")
-    return times if times[-1] < 10**_DIGITS and (times[1:] >= times[:-1]).all() else None
+    return times if times[-1] < 10**_MAX_DIGITS and (times[1:] >= times[:-1]).all() else None
 
 
 def parse_times(sheet: Sheet) -> npt.NDArray[np.int64]:
@@ -86,7 +87,7 @@ def parse_times(sheet: Sheet) -> npt.NDArray[np.int64]:
     times: list[int] = []
     for line, cells in enumerate(sheet.rows):
         (text, *more) = cells
-        if more or not (text.isascii() and text.isdigit() and len(text) <= _DIGITS):
+        if more or not (text.isascii() and text.isdigit() and len(text) <= _MAX_DIGITS):
             got = " ".join(cells)
             raise InputError(
                 f"{sheet.where(line)}: got {got!r}; expected a whole number of milliseconds in each line, as in a "
@@ -94,7 +95,7 @@ def parse_times(sheet: Sheet) -> npt.NDArray[np.int64]:
             )
         if times and int(text) < times[-1]:
             raise InputError(
-                f"{sheet.where(line)}: got {text} ms after {times[-1]}; expected times that do not fall, as in a "
+                f"{sheet.where(line)}: got {text} ms after {times[-1]}; expected times that do not decrease, as in a "
                 "mahimahi trace"
             )
         times.append(int(text))

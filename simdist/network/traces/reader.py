@@ -1,4 +1,4 @@
-"""Reads the file of a recorded trace, in whichever of its formats it is."""
+"""A reader for bandwidth trace files in all supported formats."""
 
 from __future__ import annotations
 
@@ -25,25 +25,25 @@ if TYPE_CHECKING:
 Format: TypeAlias = Literal["csv", "columns", "mahimahi"]
 
 _EXPECTED = "expected the columns seconds and bandwidth (or factor), and optionally link"
-#: seconds from which on the first row's time is a date and no time of a run: 1973 on Unix clocks
-_DATES = Decimal(10) ** 8
-#: seconds that no clock shows: the year 5138
-_NO_DATES = Decimal(10) ** 11
-#: a factor beyond it is a percentage
-_MOST_SHARE = 10
+#: A first time of at least this many seconds (the year 1973) is treated as a Unix timestamp.
+_MIN_TIMESTAMP = Decimal(10) ** 8
+#: Too large for a Unix timestamp in seconds (the year 5138).
+_MAX_TIMESTAMP = Decimal(10) ** 11
+#: A larger factor is probably a percentage.
+_MAX_FACTOR = 10
 
 
 @dataclass
 class Series:
-    """What the rows for one name or pattern of links say: from each time (s) on, the value.
+    """The piecewise-constant trace values for one link name or pattern.
 
     Attributes:
-        link: the name or pattern.
-        absolute: values are bit/s, and no shares of the links' own bandwidths.
-        assumed: the highest of those of which nobody said that they are bit/s: plain numbers without a declared unit.
-        times: when the values begin to hold, growing.
-        values: one for each time.
-        last: where the last row is, for messages.
+        link: the link name or pattern.
+        absolute: whether values are in bit/s rather than fractions of the nominal bandwidth.
+        assumed: the largest value that had no declared unit and was assumed to be in bit/s.
+        times: increasing start times in seconds.
+        values: the value from each start time on.
+        last: file and line of the last row, for error messages.
     """
 
     link: str
@@ -63,23 +63,23 @@ class Recording(NamedTuple):
 
 
 def read_recording(trace: Trace) -> Recording:
-    """Read a trace file.
+    """Read and validate a bandwidth trace file.
 
     Raises:
-        InputError: for a file that cannot be read, is no such table, leaves a gap or a link down for ever, or does not
-            fit what the settings say about it.
+        InputError: if the file is unreadable or malformed, does not start at time zero, leaves a link down permanently,
+            or conflicts with the trace settings.
     """
     return _parse(trace, read_table_text(Path(trace.path), "network.trace"))
 
 
 @lru_cache(maxsize=1)
 def _parse(trace: Trace, text: str) -> Recording:
-    """Parse a trace once, although validation, the run and every retiming build the network again."""
+    """Parse a trace. The result is cached because validation, the run and each retiming rebuild the network."""
     times = mahimahi.parse_bare_times(text) if trace.format in ("auto", "mahimahi") else None
     if times is None:
         is_header = _is_header if trace.format in ("auto", "csv") else None
         sheet = parse_sheet(text, Path(trace.path), "network.trace", trace.decimal, is_header)
-        format = _format_of(sheet) if trace.format == "auto" else trace.format
+        format = _detect_format(sheet) if trace.format == "auto" else trace.format
         if format != "mahimahi":
             return _parse_table(trace, sheet, format)
         times = mahimahi.parse_times(sheet)
@@ -90,34 +90,34 @@ def _parse(trace: Trace, text: str) -> Recording:
 
 def _parse_table(trace: Trace, sheet: Sheet, format: Format) -> Recording:
     _check_settings(trace, format)
-    columns = _headed(sheet) if format == "csv" else dict(enumerate(_headless(trace, sheet)))
-    time, value, *link = (_scaled(trace, sheet, one) for one in columns.values())
+    columns = _columns_from_header(sheet) if format == "csv" else dict(enumerate(_columns_without_header(trace, sheet)))
+    time, value, *link = (_apply_unit(trace, sheet, one) for one in columns.values())
     sheet = sheet.select(list(columns), _EXPECTED, None if format == "csv" else (time.heading, value.heading))
-    series = _series(trace, sheet, time, value, by_link=bool(link))
+    series = _group_series(trace, sheet, time, value, by_link=bool(link))
     for one in series:
         comes_up = any(one.values) if trace.period is not None else one.values[-1] > 0
         if not comes_up:
             raise InputError(
-                f"{one.last}: got a trace that leaves {one.link!r} down for ever; expected a last row above zero, or "
-                "network.trace.period and some row above zero"
+                f"{one.last}: got a trace that leaves {one.link!r} down permanently; expected a last row above zero, "
+                "or network.trace.period and some row above zero"
             )
     return Recording(series, trace.period, sheet.notes)
 
 
-def _format_of(sheet: Sheet) -> Format:
-    """Numbers alone are mahimahi's, one in each line, or columns without headings; words are headings."""
+def _detect_format(sheet: Sheet) -> Format:
+    """Detect the format from the first row: one number is mahimahi, several are ``columns``, and text is ``csv``."""
     if not sheet.headings or not all(cell[:1] in "+-.0123456789" for cell in sheet.headings):
         return "csv"
     return "mahimahi" if len(sheet.headings) == 1 else "columns"
 
 
 def _check_settings(trace: Trace, format: Format) -> None:
-    of_tables = ("unit", "time_unit", "from_first_row", "period")
-    given = next((key for key in of_tables if getattr(trace, key) not in (None, False)), None)
+    table_keys = ("unit", "time_unit", "from_first_row", "period")
+    given = next((key for key in table_keys if getattr(trace, key) not in (None, False)), None)
     if format == "mahimahi" and given is not None:
         raise InputError(
-            f"got network.trace.{given} {getattr(trace, given)} with {trace.path}, a mahimahi trace: milliseconds at "
-            f"which 1,500 bytes may pass, again from its last one on; expected no {given}"
+            f"got network.trace.{given} {getattr(trace, given)} with {trace.path}, a mahimahi trace, which has fixed "
+            f"units and repeats after its last timestamp; expected no {given}"
         )
     if format != "mahimahi" and trace.bin is not None:
         raise InputError(
@@ -127,15 +127,15 @@ def _check_settings(trace: Trace, format: Format) -> None:
 
 
 def _is_header(row: Row) -> bool:
-    kinds = {one.kind for one in map(column, row) if one is not None}
+    kinds = {parsed.kind for parsed in map(column, row) if parsed is not None}
     return "time" in kinds and not kinds.isdisjoint(("bandwidth", "factor"))
 
 
-def _headed(sheet: Sheet) -> dict[int, Column]:
-    """Return the time, value and optional link columns, in this order, by their index."""
-    columns = {index: one for index, one in enumerate(map(column, sheet.headings)) if one is not None}
+def _columns_from_header(sheet: Sheet) -> dict[int, Column]:
+    """Map column indices to the time, value and optional link columns of a table with a header, in that order."""
+    columns = {index: parsed for index, parsed in enumerate(map(column, sheet.headings)) if parsed is not None}
     roles = ("time", "bandwidth or factor", "link")
-    role_of = {index: one.kind if one.kind in roles else roles[1] for index, one in columns.items()}
+    role_of = {index: parsed.kind if parsed.kind in roles else roles[1] for index, parsed in columns.items()}
     counts = Counter(role_of.values())
     for role in roles:
         if counts[role] > 1 or (not counts[role] and role != "link"):
@@ -148,8 +148,8 @@ def _headed(sheet: Sheet) -> dict[int, Column]:
     return {index: columns[index] for role in roles for index in columns if role_of[index] == role}
 
 
-def _headless(trace: Trace, sheet: Sheet) -> list[Column]:
-    """Return what the columns of a table of mere numbers are."""
+def _columns_without_header(trace: Trace, sheet: Sheet) -> list[Column]:
+    """Validate a table without a header and return its time and bandwidth columns."""
     if len(sheet.headings) != 2:
         raise InputError(
             f"{sheet.where(0)}: got {len(sheet.headings)} columns without headings; expected two, times and "
@@ -157,18 +157,18 @@ def _headless(trace: Trace, sheet: Sheet) -> list[Column]:
         )
     if trace.unit is None and is_plain(sheet.number(sheet.headings[1], sheet.where(0))):
         raise InputError(
-            f"{sheet.where(0)}: got numbers without headings; expected network.trace.unit, which says what the "
-            "bandwidths count (Mbit/s in Pensieve's traces), or a line of headings before them"
+            f"{sheet.where(0)}: got numbers without headings; expected network.trace.unit for the bandwidths (Mbit/s "
+            "in Pensieve's traces), or a line of headings before them"
         )
     return [Column("time", "time"), Column("bandwidth", "bandwidth")]
 
 
-def _series(trace: Trace, sheet: Sheet, time: Column, value: Column, by_link: bool) -> list[Series]:
+def _group_series(trace: Trace, sheet: Sheet, time: Column, value: Column, by_link: bool) -> list[Series]:
     """Group rows of (time, value) or (time, value, link) by link."""
     if not sheet.rows:
         raise InputError(f"got {sheet.path} without a row; {_EXPECTED}, and a row at 0 seconds")
     time_cells, value_cells = sheet.numbers(0), sheet.numbers(1)
-    zero = _zero(trace, _number(time, time_cells[0], sheet.where(0)), sheet.where(0))
+    zero = _time_origin(trace, _parse_cell(time, time_cells[0], sheet.where(0)), sheet.where(0))
     times, values = _parse_column(sheet, time, time_cells, zero), _parse_column(sheet, value, value_cells, Decimal(0))
     assumed = np.zeros_like(values)
     if value.kind == "bandwidth" and value.scale is None:
@@ -182,47 +182,49 @@ def _series(trace: Trace, sheet: Sheet, time: Column, value: Column, by_link: bo
         _check_times(sheet, link, indices, times[rows], trace.period)
         absolute, highest, last = value.kind == "bandwidth", float(assumed[rows].max()), sheet.where(indices[-1])
         series.append(Series(link, absolute, highest, times[rows].tolist(), values[rows].tolist(), last))
-    for key, one, cells in (("unit", value, value_cells), ("time_unit", time, time_cells)):
+    for key, spec, cells in (("unit", value, value_cells), ("time_unit", time, time_cells)):
         if getattr(trace, key) is not None and not any(map(is_plain, cells)):
             raise InputError(
                 f"got network.trace.{key} {getattr(trace, key)!r} with {sheet.path}, where all values under "
-                f"{one.heading!r} carry their units; expected no {key}"
+                f"{spec.heading!r} carry their units; expected no {key}"
             )
     return series
 
 
-def _parse_column(sheet: Sheet, one: Column, cells: list[str], origin: Decimal) -> Floats:
+def _parse_column(sheet: Sheet, spec: Column, cells: list[str], origin: Decimal) -> Floats:
     """Return a column in bit/s, seconds or factors, minus ``origin``."""
     with suppress(ValueError, ArithmeticError):
-        values = np.array(one.values(cells, origin))
-        if values.min() >= 0 and values.max() < math.inf and (one.kind != "factor" or values.max() <= _MOST_SHARE):
+        values = np.array(spec.values(cells, origin))
+        if values.min() >= 0 and values.max() < math.inf and (spec.kind != "factor" or values.max() <= _MAX_FACTOR):
             return values
     # Convert cell by cell to name the invalid one.
-    return np.array([float(_number(one, cell, sheet.where(row)) - origin) for row, cell in enumerate(cells)])
+    return np.array([float(_parse_cell(spec, cell, sheet.where(row)) - origin) for row, cell in enumerate(cells)])
 
 
-def _scaled(trace: Trace, sheet: Sheet, one: Column) -> Column:
-    """Return a column with the unit that the settings give to its plain numbers, if they give one."""
-    key, unit = ("time_unit", trace.time_unit) if one.kind == "time" else ("unit", trace.unit)
-    if unit is None or one.kind == "link":
-        return one
-    if one.kind == "factor" or one.scale is not None:
-        why = "are shares of the links' bandwidths" if one.kind == "factor" else "have their unit from the heading"
+def _apply_unit(trace: Trace, sheet: Sheet, spec: Column) -> Column:
+    """Apply the configured ``unit`` or ``time_unit`` to a column, rejecting a conflict with its heading."""
+    key, unit = ("time_unit", trace.time_unit) if spec.kind == "time" else ("unit", trace.unit)
+    if unit is None or spec.kind == "link":
+        return spec
+    if spec.kind == "factor" or spec.scale is not None:
+        reason = (
+            "are fractions of the links' bandwidths" if spec.kind == "factor" else "have their unit from the heading"
+        )
         raise InputError(
-            f"got network.trace.{key} {unit!r} with {sheet.path}, whose values under {one.heading!r} {why}; "
+            f"got network.trace.{key} {unit!r} with {sheet.path}, whose values under {spec.heading!r} {reason}; "
             f"expected no {key}"
         )
-    return replace(one, scale=time_scale(unit) if one.kind == "time" else rate_unit(unit))
+    return replace(spec, scale=time_scale(unit) if spec.kind == "time" else rate_unit(unit))
 
 
-def _zero(trace: Trace, first: Decimal, where: str) -> Decimal:
-    """Return the time in the file at which the run starts, given that of the first row."""
-    if first >= _NO_DATES:
+def _time_origin(trace: Trace, first: Decimal, where: str) -> Decimal:
+    """Return the trace time that corresponds to the start of the run, given the time of the first row."""
+    if first >= _MAX_TIMESTAMP:
         raise InputError(
-            f"{where}: got {first:g} seconds, which no clock shows; expected network.trace.time_unit: ms (or us, ns), "
-            "if these are dates in smaller units"
+            f"{where}: got {first:g} seconds, which is too large for a timestamp; expected network.trace.time_unit: "
+            "ms (or us, ns), if the timestamps use a smaller unit"
         )
-    return first if trace.from_first_row or first >= _DATES else Decimal(0)
+    return first if trace.from_first_row or first >= _MIN_TIMESTAMP else Decimal(0)
 
 
 def _check_times(sheet: Sheet, link: str, rows: list[int], times: Floats, period: float | None) -> None:
@@ -235,8 +237,8 @@ def _check_times(sheet: Sheet, link: str, rows: list[int], times: Floats, period
     if (unordered := times[1:] <= times[:-1]).any():
         at = int(unordered.argmax()) + 1
         raise InputError(
-            f"{sheet.where(rows[at])}: got {times[at]:g} seconds after {times[at - 1]:g} for {link!r}; expected times "
-            "that grow"
+            f"{sheet.where(rows[at])}: got {times[at]:g} seconds after {times[at - 1]:g} for {link!r}; expected "
+            "increasing times"
         )
     if period is not None and times[-1] >= period:
         at = int(times.searchsorted(period))
@@ -245,16 +247,16 @@ def _check_times(sheet: Sheet, link: str, rows: list[int], times: Floats, period
         )
 
 
-def _number(one: Column, cell: str, where: str) -> Decimal:
+def _parse_cell(spec: Column, cell: str, where: str) -> Decimal:
     try:
-        value = one.value(cell)
+        value = spec.value(cell)
     except ValueError as error:
-        raise InputError(f"{where}: {one.heading}: {error}") from error
+        raise InputError(f"{where}: {spec.heading}: {error}") from error
     if not value.is_finite() or not 0 <= float(value) < math.inf:
-        raise InputError(f"{where}: {one.heading}: got {cell!r}; expected zero or more")
-    if one.kind == "factor" and value > _MOST_SHARE:
+        raise InputError(f"{where}: {spec.heading}: got {cell!r}; expected zero or more")
+    if spec.kind == "factor" and value > _MAX_FACTOR:
         raise InputError(
-            f"{where}: {one.heading}: got {cell!r}, which is {float(value):g} times the link's own bandwidth; "
-            "expected a share of it, such as 0.8 for 80 %, or a larger network.bandwidth"
+            f"{where}: {spec.heading}: got {cell!r}, which is {float(value):g} times the link's own bandwidth; "
+            "expected a fraction, such as 0.8 for 80 %, or a larger network.bandwidth"
         )
     return value

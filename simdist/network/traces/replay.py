@@ -1,4 +1,4 @@
-"""Links whose bandwidth follows a recording."""
+"""Replay of a recorded bandwidth trace on the links of a network."""
 
 from __future__ import annotations
 
@@ -15,78 +15,77 @@ from simdist.network.traces.config import Trace
 from simdist.network.traces.reader import Recording, Series, read_recording
 from simdist.units import format_rate
 
-#: recorded numbers of no declared unit are meant in kbit/s or Mbit/s if they are all below a rate (bit/s) and below a
-#: share of their links' own bandwidth: in kbit/s a link of a few Mbit/s to Gbit/s, in Mbit/s any
+#: (rate in bit/s, fraction of the nominal bandwidth) thresholds. Unitless values that are all below both are probably
+#: in kbit/s or Mbit/s. This catches kbit/s on links from a few Mbit/s to Gbit/s, and Mbit/s on any link.
 _IMPLAUSIBLE = ((1e6, 1 / 100), (1e7, 1 / 1000))
 
 
 def traced(trace: Trace, links: Sequence[str], bandwidths: Floats) -> Variation:
-    """Return the variation of the named links, whose own bandwidths (bit/s) are given.
+    """Build the bandwidth variation that replays a trace on links with the given names and nominal bit/s.
 
     Raises:
-        InputError: when the file is missing, is no such table, would leave a link down for ever, or has numbers
-            that cannot be bit/s on these links.
+        InputError: if the file is missing or malformed, leaves a link down permanently, or has unitless values that are
+            implausible as bit/s.
     """
-    return _Traced(trace.path, read_recording(trace), links, bandwidths)
+    return _TraceVariation(trace.path, read_recording(trace), links, bandwidths)
 
 
-class _Traced(Variation):
+class _TraceVariation(Variation):
     def __init__(self, path: str, recording: Recording, links: Sequence[str], bandwidths: Floats) -> None:
         series, self._period = recording.series, recording.period
         self._series = series
         self._times = sorted({time for one in series for time in one.times})
         self._count = len(links)
         self._links: list[list[int]] = []
-        # what a value is divided by, per series: the links' own bandwidths or one
-        self._whole: list[Floats] = []
-        named: dict[int, str] = {}
+        # Per series, the divisor that converts values to factors: the nominal bandwidths, or one.
+        self._divisors: list[Floats] = []
+        pattern_of: dict[int, str] = {}
         for one in series:
-            found = matching(one.link, links, path)
-            for link in found:
-                if link in named:
+            matched = matching(one.link, links, path)
+            for link in matched:
+                if link in pattern_of:
                     raise InputError(
-                        f"{path}: got rows for {named[link]!r} and for {one.link!r}, which both mean the link "
-                        f"{links[link]!r}; expected each link in one of them"
+                        f"{path}: got rows for {pattern_of[link]!r} and for {one.link!r}, which both match the link "
+                        f"{links[link]!r}; expected each link to match only one of them"
                     )
-                named[link] = one.link
-            self._links.append(found)
-            self._whole.append(bandwidths[found] if one.absolute else np.ones(len(found)))
-        for one, whole in zip(series, self._whole, strict=True):
-            _check_unit(path, one, whole)
+                pattern_of[link] = one.link
+            self._links.append(matched)
+            self._divisors.append(bandwidths[matched] if one.absolute else np.ones(len(matched)))
+        for one, divisor in zip(series, self._divisors, strict=True):
+            _check_unit(path, one, divisor)
 
     def factors(self, now: float) -> Floats:
-        place = self._times[self._place(now)]
+        time = self._times[self._change_index(now)]
         factors = np.ones(self._count)
-        for one, links, whole in zip(self._series, self._links, self._whole, strict=True):
-            factors[links] = one.values[bisect_right(one.times, place) - 1] / whole
+        for one, links, divisor in zip(self._series, self._links, self._divisors, strict=True):
+            factors[links] = one.values[bisect_right(one.times, time) - 1] / divisor
         return factors
 
     def next_change(self, now: float) -> float:
-        following = self._place(now) + 1
+        following = self._change_index(now) + 1
         if following < len(self._times):
-            return self._start(now) + self._times[following]
+            return self._period_start(now) + self._times[following]
         return math.inf if self._period is None else (interval_of(now, self._period) + 1) * self._period
 
-    def _start(self, now: float) -> float:
-        """Return when the present repetition began."""
+    def _period_start(self, now: float) -> float:
+        """Return the start time of the current repetition of the trace."""
         return 0.0 if self._period is None else interval_of(now, self._period) * self._period
 
-    def _place(self, now: float) -> int:
-        """Return which of the times was the last to come, by the very sums that :meth:`next_change` gives."""
-        start = self._start(now)
+    def _change_index(self, now: float) -> int:
+        """Return the index of the latest change at or before ``now``, rounding exactly as :meth:`next_change` does."""
+        start = self._period_start(now)
         return bisect_right(self._times, now, key=lambda time: start + time) - 1
 
 
 def _check_unit(path: str, series: Series, bandwidths: Floats) -> None:
-    """Refuse numbers that are meant in kbit/s or Mbit/s.
+    """Reject unitless trace values that are so far below the link bandwidth that they must be kbit/s or Mbit/s.
 
-    Read as bit/s these are a thousand or a million times too small. A slow network of a few kbit/s keeps its small
-    numbers.
+    Small values are still accepted for links whose nominal bandwidth is only a few kbit/s.
     """
-    most, own = series.assumed, float(bandwidths.min())
-    if most > 0 and any(most < rate and most < share * own for rate, share in _IMPLAUSIBLE):
+    highest, nominal = series.assumed, float(bandwidths.min())
+    if highest > 0 and any(highest < rate and highest < share * nominal for rate, share in _IMPLAUSIBLE):
         raise InputError(
-            f"{path}: got bandwidths of at most {most:g}, which mean bit/s, for links of {format_rate(own)}; expected "
-            "the unit beside each number (20Mbit/s), in the heading (bandwidth_mbps), or as network.trace.unit: "
-            "Mbit/s, kbit/s, or bit/s if that is what they are"
+            f"{path}: got bandwidths of at most {highest:g}, which mean bit/s, for links of {format_rate(nominal)}; "
+            "expected the unit beside each number (20Mbit/s), in the heading (bandwidth_mbps), or as "
+            "network.trace.unit: Mbit/s, kbit/s, or bit/s if that is what they are"
         )
