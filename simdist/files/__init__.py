@@ -1,1 +1,1 @@
-"""Files that users bring, as other programs write them: what they are, their text, their rows and columns."""
+"""Readers for user-supplied files, loading of user code, and remote storage."""

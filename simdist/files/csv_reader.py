@@ -1,9 +1,8 @@
-"""Rows and columns as spreadsheets and logging programs write them: CSV with its dialects, and columns of numbers.
+"""A reader for CSV files and numeric columns, as exported by spreadsheets and logging tools.
 
-Values are separated by tabs, else semicolons, else commas, whichever the header has, and by blanks if it has none.
-Half of the world writes 1.234,5 for what is 1,234.5 in the other half. Most numbers tell which of the two they are;
-``20,000`` and ``20.000`` do not, and are read as those that do. Lines that are empty or begin with ``#`` do not count,
-but those that begin with a spreadsheet's error, such as ``#N/A``.
+The separator is the first of tab, semicolon and comma that occurs in the header, or whitespace if none does. Both
+1.234,5 and 1,234.5 are accepted. Ambiguous numbers such as ``20,000`` follow the convention of the file's unambiguous
+ones. Blank lines and lines that start with ``#`` are skipped, except for spreadsheet errors such as ``#N/A``.
 """
 
 from __future__ import annotations
@@ -25,33 +24,33 @@ from simdist.files.text_reader import read_text
 from simdist.units import normalize_number
 
 _SEPARATORS = "\t;,"
-#: a first line by which Excel is told the separator
-_EXCEL = re.compile(r"sep=(.)\s*", re.IGNORECASE)
-#: a number with signs between its digits, and what follows it: an exponent or a unit
-_SIGNED = re.compile(r"([-+]?)([0-9]+(?:[.,][0-9]+)+)([eE][-+]?[0-9]+)?(\s*[^\s0-9.,].*)?")
-_GROUPS = re.compile(r"[1-9][0-9]{0,2}(?:([.,])[0-9]{3})(?:\1[0-9]{3})*")
+#: Excel's optional first line that declares the separator.
+_EXCEL_SEPARATOR = re.compile(r"sep=(.)\s*", re.IGNORECASE)
+#: A number with points or commas between its digits, followed by an optional exponent and unit.
+_SEPARATED_NUMBER = re.compile(r"([-+]?)([0-9]+(?:[.,][0-9]+)+)([eE][-+]?[0-9]+)?(\s*[^\s0-9.,].*)?")
+_THOUSANDS_GROUPS = re.compile(r"[1-9][0-9]{0,2}(?:([.,])[0-9]{3})(?:\1[0-9]{3})*")
 _TO_PATTERN = str.maketrans("23456789", "11111111")
 #: Nonblank lines searched for the header, below a title or export details.
 _MAX_PREAMBLE = 30
 
 Sign: TypeAlias = Literal[".", ","]
 Row: TypeAlias = tuple[str, ...]
-#: Whether a row holds the headings that a reader needs.
+#: Returns whether a row is the expected header.
 HeaderTest: TypeAlias = Callable[[Row], bool]
 
 
 @dataclass(frozen=True)
 class Sheet:
-    """A file of rows and columns as it stands there.
+    """A table of unparsed string cells read from a file.
 
     Attributes:
         path: the file.
-        separator: between values; a blank stands for any number of blanks.
+        separator: the column separator; a space means any run of whitespace.
         rows: the cells of each nonblank line.
-        line_numbers: the line of each row in the file, from 1.
-        key: the setting that says what stands before decimals, for messages.
-        told: what it says.
-        notes: messages about the lines and columns that were ignored.
+        line_numbers: the one-based line number of each row.
+        key: name of the setting for the decimal separator, used in error messages.
+        told: the configured decimal separator, or None to infer it.
+        notes: messages about ignored lines and columns.
     """
 
     path: Path
@@ -64,37 +63,41 @@ class Sheet:
 
     @cached_property
     def decimal(self) -> Sign | None:
-        """The decimal sign that the unambiguous numbers use; None if there are none or they disagree."""
-        return _decimal_of(digit_patterns(chain.from_iterable(self.rows)), self.separator)
+        """The decimal separator of the table's unambiguous numbers, or None if it cannot be inferred."""
+        return _infer_file_decimal(digit_patterns(chain.from_iterable(self.rows)), self.separator)
 
     def number(self, cell: str, where: str) -> str:
-        """Return a value as computers write it: with a point before its decimals, and nothing between thousands.
+        """Normalize a numeric cell to use a decimal point and no thousands separators.
 
         Raises:
-            InputError: for a number that may be a thousand times another one; ``where`` says where it is.
+            InputError: if the separator is ambiguous, as in ``20,000``. The message starts with ``where``.
         """
         cell = normalize_number(cell)
-        found = _SIGNED.fullmatch(cell)
-        if found is None:
+        match = _SEPARATED_NUMBER.fullmatch(cell)
+        if match is None:
             return cell
-        sign, digits, exponent, unit = found[1], found[2], found[3] or "", found[4] or ""
-        decimal = self.told or _decimal(digits, exponent) or self.decimal
+        sign, digits, exponent, unit = match[1], match[2], match[3] or "", match[4] or ""
+        decimal = self.told or _infer_decimal(digits, exponent) or self.decimal
         if decimal is None:
             larger, smaller = digits.replace(",", "").replace(".", ""), digits.replace(",", ".")
             raise InputError(
-                f"{where}: got {cell!r}, which is {larger} or {float(smaller):g}, and no other number of the file says "
-                f"which; expected {self.key}: '.' or ',', whichever stands before decimals there"
+                f"{where}: got {cell!r}, which is {larger} or {float(smaller):g}, and no other number in the file "
+                f"resolves the ambiguity; expected {self.key}: '.' or ',', the file's decimal separator"
             )
         thousands = "," if decimal == "." else "."
-        whole, _, part = digits.partition(decimal)
-        if thousands in part or decimal in part or (thousands in whole and not _GROUPS.fullmatch(whole)):
+        whole, _, fraction = digits.partition(decimal)
+        if (
+            thousands in fraction
+            or decimal in fraction
+            or (thousands in whole and not _THOUSANDS_GROUPS.fullmatch(whole))
+        ):
             return cell
-        return f"{sign}{whole.replace(thousands, '')}{'.' if part else ''}{part}{exponent}{unit}"
+        return f"{sign}{whole.replace(thousands, '')}{'.' if fraction else ''}{fraction}{exponent}{unit}"
 
     def numbers(self, column: int) -> list[str]:
         """Apply :meth:`number` to a whole column."""
         cells = [row[column] for row in self.rows]
-        with suppress(InputError):  # The last line raises it again with the line number.
+        with suppress(InputError):  # The fallback below raises it again with the line number.
             patterns = {pattern: self.number(pattern, "") for pattern in digit_patterns(cells)}
             if all(old == new for old, new in patterns.items()):
                 return cells
@@ -110,7 +113,7 @@ class Sheet:
 
     @property
     def headings(self) -> Row:
-        """The first line's values."""
+        """The cells of the first row."""
         return self.rows[0] if self.rows else ()
 
     def select(self, columns: Sequence[int], expected: str, headings: Row | None = None) -> Sheet:
@@ -153,7 +156,7 @@ class Sheet:
 def digit_patterns(cells: Iterable[str]) -> set[str]:
     """Return the distinct cells after replacing each nonzero digit by 1.
 
-    A pattern has the same syntax as its cells and a long column has few, so checking the patterns is much faster.
+    A pattern has the same syntax as its cells, and even a long column has few patterns, so they are faster to validate.
 
     >>> sorted(digit_patterns(["25.5", "37.2", "0.5ms"]))
     ['0.1ms', '11.1']
@@ -162,23 +165,23 @@ def digit_patterns(cells: Iterable[str]) -> set[str]:
 
 
 def read_table_text(path: Path, section: str) -> str:
-    """Return the text of the table that ``<section>.path`` names."""
+    """Read the text of a table file; errors refer to the setting ``<section>.path``."""
     return read_text(path, f"{section}.path", "CSV file", TABLE_LIMIT)
 
 
 def read_sheet(path: Path, section: str, decimal: Sign | None = None, is_header: HeaderTest | None = None) -> Sheet:
-    """Read a file of rows and columns; see :func:`parse_sheet`."""
+    """Read a CSV or whitespace-separated file; see :func:`parse_sheet`."""
     return parse_sheet(read_table_text(path, section), path, section, decimal, is_header)
 
 
 def parse_sheet(text: str, path: Path, section: str, decimal: Sign | None, is_header: HeaderTest | None) -> Sheet:
-    """Split a text into rows and columns.
+    """Parse CSV or whitespace-separated text into a table of strings.
 
     Args:
         text: the contents of the file.
         path: the file, for messages.
-        section: the settings that hold ``path`` and ``decimal``.
-        decimal: the decimal sign; None infers it.
+        section: the config section that holds ``path`` and ``decimal``, for messages.
+        decimal: the decimal separator; None infers it.
         is_header: recognizes the header, so that titles above it can be skipped.
 
     Raises:
@@ -192,13 +195,13 @@ def parse_sheet(text: str, path: Path, section: str, decimal: Sign | None, is_he
     lines = text.split("\n")
     try:
         first, separator, titled = _find_header(lines, is_header)
-        # Skipped lines stay as empty ones, so that the others keep their numbers.
+        # Blank the skipped lines instead of removing them, to preserve line numbers.
         lines[:first] = [""] * first
         if "#" in text:
             lines = ["" if line.lstrip()[:1] == "#" and not _is_error(line, separator) else line for line in lines]
         rows, line_numbers = _split(lines, separator)
     except csv.Error as error:
-        raise InputError(f"got {path}, which is no CSV file ({error}); expected one value in each column") from error
+        raise InputError(f"got {path}, which is not valid CSV ({error}); expected one value in each column") from error
     notes = (f"{path}: ignored the lines above the header in line {first + 1}",) if titled else ()
     return Sheet(path, separator, rows, line_numbers, f"{section}.decimal", decimal, notes)
 
@@ -207,7 +210,7 @@ def _find_header(lines: list[str], is_header: HeaderTest | None) -> tuple[int, s
     """Return the index of the table's first line, its separator, and whether a title precedes it."""
     filled = (index for index, line in enumerate(lines) if line.lstrip()[:1] not in ("", "#"))
     top = list(islice(filled, _MAX_PREAMBLE))
-    declared = _EXCEL.fullmatch(lines[top[0]]) if top else None
+    declared = _EXCEL_SEPARATOR.fullmatch(lines[top[0]]) if top else None
     top = top[1:] if declared else top
     if not top:
         return len(lines), " ", False
@@ -219,30 +222,34 @@ def _find_header(lines: list[str], is_header: HeaderTest | None) -> tuple[int, s
                 return index, separator, index != top[0]
             if sum(cell[:1].isdigit() for cell in cells) > 1 and cells[0][:1].isdigit():
                 break  # Data must never be skipped as a title.
-    return top[0], declared[1] if declared else next((one for one in _SEPARATORS if one in lines[top[0]]), " "), False
+    return (
+        top[0],
+        declared[1] if declared else next((candidate for candidate in _SEPARATORS if candidate in lines[top[0]]), " "),
+        False,
+    )
 
 
 def _is_error(line: str, separator: str) -> bool:
-    """Whether a line with ``#`` is a row whose first value a spreadsheet could not compute: ``#N/A``, ``#WERT!``."""
+    """Return whether a line that starts with ``#`` is a row with a spreadsheet error (``#N/A``), not a comment."""
     values = line.split(None if separator == " " else separator)
     return len(values) > 1 and values[0].strip()[1:].isupper()
 
 
-def _decimal_of(cells: Iterable[str], separator: str) -> Sign | None:
-    """Return what stands before decimals in a file, by those of its numbers that tell."""
-    numbers = [found for cell in cells if (found := _SIGNED.fullmatch(normalize_number(cell)))]
-    signs = {sign for found in numbers if (sign := _decimal(found[2], found[3] or ""))}
+def _infer_file_decimal(cells: Iterable[str], separator: str) -> Sign | None:
+    """Infer a file's decimal separator from its unambiguous numbers; return None if that is not possible."""
+    numbers = [match for cell in cells if (match := _SEPARATED_NUMBER.fullmatch(normalize_number(cell)))]
+    signs = {sign for match in numbers if (sign := _infer_decimal(match[2], match[3] or ""))}
     if len(signs) == 1:
         return signs.pop()
-    # commas between values leave the point for decimals, unless a comma within quotes says otherwise
-    plain = not signs and separator in (",", " ") and not any("," in found[2] for found in numbers)
+    # Comma- or space-separated files default to a decimal point, unless a number contains a comma.
+    plain = not signs and separator in (",", " ") and not any("," in match[2] for match in numbers)
     return "." if plain else None
 
 
-def _decimal(digits: str, exponent: str) -> Sign | None:
-    """Return what stands before the decimals of a number, None where it may as well stand between thousands.
+def _infer_decimal(digits: str, exponent: str) -> Sign | None:
+    """Return the decimal separator of one number, or None if it could also be a thousands separator.
 
-    >>> [_decimal(digits, "") for digits in ("20,5", "1.234,5", "1,234,567", "0.125", "20,000")]
+    >>> [_infer_decimal(digits, "") for digits in ("20,5", "1.234,5", "1,234,567", "0.125", "20,000")]
     [',', ',', '.', '.', None]
     """
     last: Sign = "," if digits.rfind(",") > digits.rfind(".") else "."
@@ -251,7 +258,7 @@ def _decimal(digits: str, exponent: str) -> Sign | None:
         return last
     if digits.count(last) > 1:
         return other
-    return None if _GROUPS.fullmatch(digits) else last
+    return None if _THOUSANDS_GROUPS.fullmatch(digits) else last
 
 
 def _split(lines: list[str], separator: str) -> tuple[list[Row], list[int]]:
@@ -259,7 +266,7 @@ def _split(lines: list[str], separator: str) -> tuple[list[Row], list[int]]:
     if separator == " ":
         rows = [tuple(line.split()) for line in lines]
         return [row for row in rows if row], [number for number, row in enumerate(rows, start=1) if row]
-    # Only an open quote can swallow the extra blank line.
+    # The extra blank line detects an unclosed quote, which would consume it.
     reader = csv.reader(chain(lines, [""]), delimiter=separator, skipinitialspace=True)
     rows, numbers, width, strip = [], [], 0, str.strip
     for cells in reader:

@@ -1,22 +1,22 @@
-"""What a file is by its first bytes: the marks of formats that are no plain text."""
+"""Detection of binary file formats and byte order marks from a file's first bytes."""
 
 from __future__ import annotations
 
 import re
 from typing import NamedTuple
 
-#: so many first bytes tell all that can be told: a tar archive has its mark at byte 257
+#: Number of leading bytes needed for detection. The farthest signature, tar's, is at offset 257.
 HEAD = 512
 
 
 class Mark(NamedTuple):
-    """A byte order mark: the encoding that it announces, and its length in bytes."""
+    """A byte order mark's encoding and length in bytes."""
 
     encoding: str
     length: int
 
 
-#: the longer ones first: UTF-32's little-endian mark begins as UTF-16's (Unicode 15, section 23.8)
+#: Longer marks come first, because the UTF-32-LE mark starts with the UTF-16-LE mark (Unicode 15, section 23.8).
 _BYTE_ORDER_MARKS = (
     (b"\xef\xbb\xbf", "utf-8"),
     (b"\xff\xfe\0\0", "utf-32-le"),
@@ -25,7 +25,7 @@ _BYTE_ORDER_MARKS = (
     (b"\xfe\xff", "utf-16-be"),
 )
 
-#: what begins so is that, and as good as never a text
+#: File signatures that almost never start a text file. Callers compare some of the descriptions.
 _FORMATS = tuple(
     (re.compile(pattern, re.DOTALL), kind)
     for pattern, kind in (
@@ -39,9 +39,9 @@ _FORMATS = tuple(
         (rb"Rar!\x1a\x07", "a RAR archive"),
         (rb".{257}ustar", "a tar archive"),
         (rb"\x93NUMPY", "a NumPy array file"),
-        # opcode and protocol (pickletools); no encoding of texts has a control character after 0x80
+        # PROTO opcode and version (pickletools). No text encoding has a control character after 0x80.
         (rb"\x80[\x02-\x05]", "a pickle"),
-        # the first page's header is a struct whose first field is an i32 (Thrift's compact protocol)
+        # The first page header is a struct that starts with an i32 field (Thrift compact protocol).
         (rb"PAR1\x15", "a Parquet file"),
         (rb"ARROW1\0\0", "an Arrow file"),
         (rb"\x89HDF\r\n\x1a\n", "an HDF5 file"),
@@ -49,13 +49,13 @@ _FORMATS = tuple(
         (rb"GGUF[\x01-\x09]\0", "a GGUF model"),
         (rb"MMIDIDX\0\0", "the index of a Megatron data set"),
         (rb"%PDF-", "a PDF document"),
-        (rb"\xd0\xcf\x11\xe0\xa1\xb1\x1a\xe1", "a document of an old Microsoft Office"),
+        (rb"\xd0\xcf\x11\xe0\xa1\xb1\x1a\xe1", "a legacy Microsoft Office document"),
         (rb"\x89PNG\r\n\x1a\n", "a PNG image"),
         (rb"\xff\xd8\xff", "a JPEG image"),
         (rb"GIF8[79]a", "a GIF image"),
-        (rb"RIFF.{4}(WAVE|AVI |WEBP)|.{4}ftyp|OggS\0|ID3[\x02-\x04]|\x1aE\xdf\xa3", "a sound, film or picture"),
+        (rb"RIFF.{4}(WAVE|AVI |WEBP)|.{4}ftyp|OggS\0|ID3[\x02-\x04]|\x1aE\xdf\xa3", "an audio, video or image file"),
         (rb"wOFF|wOF2|OTTO\0|\0\x01\0{3}", "a font"),
-        # the magic number of a version, and flags (PEP 552)
+        # Version-specific magic number, followed by flags (PEP 552).
         (rb".[\x0c-\x0f]\r\n[\0-\x03]\0{3}", "compiled Python"),
         (rb"\x7fELF", "a program (ELF)"),
         (rb"\xca\xfe\xba\xbe|[\xce\xcf]\xfa\xed\xfe", "a program (Mach-O or Java)"),
@@ -65,7 +65,7 @@ _FORMATS = tuple(
 
 
 def kind_of(head: bytes) -> str | None:
-    """Return what a file is that begins so (its first :data:`HEAD` bytes); None: nothing says that it is no text.
+    """Describe a file's binary format from its first :data:`HEAD` bytes; return None if no signature matches.
 
     >>> kind_of(b"\\x1f\\x8b\\x08")
     'compressed by gzip'
@@ -75,7 +75,7 @@ def kind_of(head: bytes) -> str | None:
 
 
 def byte_order_mark(head: bytes) -> Mark | None:
-    """Return the byte order mark that these first bytes of a file begin with, None where they do not.
+    """Return the byte order mark at the start of ``head``, or None if there is none.
 
     >>> byte_order_mark(b"\\xef\\xbb\\xbfseconds")
     Mark(encoding='utf-8', length=3)

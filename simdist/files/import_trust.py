@@ -1,10 +1,11 @@
-"""Whose code may be imported. Scenarios name classes and functions by import path, and to import code is to run it.
+"""Restrictions on importing code that a saved scenario references.
 
-Everything that imports by name asks :func:`admit` first. Who writes Python, or types a name on the command line, has
-asked for it. What a saved scenario names may be a stranger's, so commands that read one open a gate:
+Scenarios refer to classes and functions by import path, and importing a module runs it. Every import by name therefore
+calls :func:`admit` first. Code referenced from Python or on the command line is trusted. A saved scenario may come from
+someone else, so commands that load one activate a policy:
 
-- :func:`reading`: nothing that only the scenario names is imported (``report``, ``retime``, ``check``);
-- :func:`running_from`: code in the scenario's own folder waits for ``--trust`` (``run``, ``resume``, ``sweep``, ...).
+- :func:`reading` blocks all code that only the scenario references (``report``, ``retime``, ``check``).
+- :func:`running_from` requires ``--trust`` for code in the scenario's folder (``run``, ``resume``, ``sweep``, ...).
 """
 
 from __future__ import annotations
@@ -28,12 +29,12 @@ from simdist.errors import InputError
 
 @dataclass(frozen=True)
 class Gate:
-    """What may be imported for now.
+    """An import policy for code that a saved scenario references.
 
     Attributes:
-        asked: modules and files that the user named himself.
-        inside: only code in these folders is held back; None: all code is.
-        held: the import paths that were held back so far.
+        asked: modules and files that the user specified explicitly, which are always allowed.
+        inside: folders whose code is blocked; None blocks all code.
+        held: the import paths and URLs blocked so far.
     """
 
     asked: frozenset[str]
@@ -45,159 +46,166 @@ _gate: ContextVar[Gate | None] = ContextVar("gate", default=None)
 
 
 def admit_url(url: str) -> None:
-    """Raise InputError where a command that only reads would fetch what nobody but a saved scenario has named."""
+    """Raise InputError if a read-only command would fetch a URL that only a saved scenario references."""
     gate = _gate.get()
     if gate is not None and gate.inside is None:
         gate.held.append(url)
-        raise InputError(f"got {url!r}, which a command that only reads does not fetch; expected --trust if it may")
+        raise InputError(f"got {url!r}, which a read-only command does not fetch; expected --trust to allow it")
 
 
 def admit(where: str, path: str, *, called: bool = False) -> None:
-    """Let code through to be imported.
+    """Check that the active import policy allows a module or file to be imported.
 
     Args:
-        where: the module, or the Python file, that would be imported.
-        path: the import path that leads there, for messages.
-        called: it names a function to be called, whatever that does: ``subprocess:getoutput`` is installed everywhere.
+        where: the module name or Python file.
+        path: the full import path, for messages.
+        called: whether the path names a function that will be called. Installed packages are then blocked too, because
+            paths such as ``subprocess:getoutput`` exist on every machine.
 
     Raises:
-        InputError: when an open gate holds it back.
+        InputError: if the policy blocks the import.
     """
     gate = _gate.get()
-    if gate is None or _whole(where) in gate.asked:
+    if gate is None or _canonicalize(where) in gate.asked:
         return
     if gate.inside is not None:
-        places = [place for file in _files(where) for place in _both(file)]
-        if not any(place.is_relative_to(folder) for place in places for folder in gate.inside) and not (
-            called and _installed(where)
+        locations = [location for file in _find_module_files(where) for location in _path_variants(file)]
+        if not any(location.is_relative_to(folder) for location in locations for folder in gate.inside) and not (
+            called and _is_installed(where)
         ):
             return
     if path not in gate.held:
         gate.held.append(path)
     if gate.inside is None:
         raise InputError(
-            f"got {path!r}, code that only the saved scenario names; reading results runs no such code. If you trust "
-            f"it, name it yourself: --set {shlex.quote(f'KEY={path}')}"
+            f"got {path!r}, code that only the saved scenario references; read-only commands do not run such code. If "
+            f"you trust it, specify it explicitly: --set {shlex.quote(f'KEY={path}')}"
         )
-    raise InputError(f"got {path!r}, code that came along with the scenario; expected --trust if you trust it")
+    raise InputError(f"got {path!r}, code that came with the scenario; expected --trust if you trust it")
 
 
 @contextmanager
 def reading(asked: Any = ()) -> Iterator[Gate]:
-    """Import nothing but what is named in ``asked``: the values that the user typed."""
-    with _opened(Gate(_named_in(asked))) as gate:
+    """Block imports by name within the context, except those in ``asked``, the user's command-line values."""
+    with _activate(Gate(_collect_modules(asked))) as gate:
         yield gate
 
 
 @contextmanager
 def running_from(source: str | Path, asked: Any = (), trusted: bool = False) -> Iterator[None]:
-    """Hold back code in the folder that a saved scenario is in, or in the sweep or study around it.
+    """Block imports of code from a saved scenario's folder, or its enclosing sweep or study, within the context.
 
     Args:
-        source: a YAML file, a run or a sweep folder. Any other path opens no gate: a Python file is the user's own.
-        asked: the values that the user typed.
-        trusted: hold back nothing.
+        source: a YAML file, run folder or sweep folder. Any other path, such as a Python file, is trusted.
+        asked: the user's command-line values, whose import paths are allowed.
+        trusted: whether to allow all imports.
 
     Raises:
-        InputError: naming all the code that was held back.
+        InputError: if any import was blocked; the message lists all of them.
     """
     file = Path(source)
     if trusted or not (file.is_dir() or file.suffix.lower() in (".yaml", ".yml")):
         yield
         return
-    gate = Gate(_named_in(asked), tuple(map(_around, _both(file))))
+    gate = Gate(_collect_modules(asked), tuple(map(_find_enclosing_folder, _path_variants(file))))
     try:
-        with _opened(gate):
+        with _activate(gate):
             yield
     except InputError as error:
         if not gate.held:
             raise
-        named = "\n".join(f"  {path}" for path in gate.held)
+        blocked = "\n".join(f"  {path}" for path in gate.held)
         raise InputError(
-            f"got {str(source)!r}, which names code in its own folder, or functions of installed packages. It would be "
-            f"run:\n{named}\nexpected --trust: look into it, and add that if you trust it"
+            f"got {str(source)!r}, which references code in its own folder or functions of installed packages. This "
+            f"code would run:\n{blocked}\nexpected --trust: review the code, and add the flag if you trust it"
         ) from error
 
 
 @contextmanager
-def _opened(gate: Gate) -> Iterator[Gate]:
-    before = _gate.set(gate)
+def _activate(gate: Gate) -> Iterator[Gate]:
+    token = _gate.set(gate)
     try:
         yield gate
     finally:
-        _gate.reset(before)
+        _gate.reset(token)
 
 
-def _whole(where: str) -> str:
-    """Return a module's name, or a file's whole path."""
+def _canonicalize(where: str) -> str:
+    """Resolve a ``.py`` path to its real path, and return a module name unchanged."""
     return os.path.realpath(where) if where.endswith(".py") else where
 
 
-def _named_in(value: Any) -> frozenset[str]:
-    """Return the modules and files that plain data may name anywhere, with settings in parentheses or not."""
+def _collect_modules(value: Any) -> frozenset[str]:
+    """Collect the modules and files of all import paths in nested data, with or without trailing ``(settings)``."""
     if isinstance(value, str):
-        return frozenset(_whole(text.rpartition(":")[0]) for text in (value, value.partition("(")[0]) if ":" in text)
+        return frozenset(
+            _canonicalize(text.rpartition(":")[0]) for text in (value, value.partition("(")[0]) if ":" in text
+        )
     if isinstance(value, Mapping):
         value = value.values()
-    return frozenset().union(*map(_named_in, value)) if isinstance(value, Iterable) else frozenset()
+    return frozenset().union(*map(_collect_modules, value)) if isinstance(value, Iterable) else frozenset()
 
 
-def _both(file: Path) -> tuple[Path, Path]:
-    """Return where a file is, by its name and by where links lead."""
-    return Path(os.path.abspath(file)), Path(os.path.realpath(file))  # which takes links in a circle, too
+def _path_variants(file: Path) -> tuple[Path, Path]:
+    """Return a file's absolute path without and with symlinks resolved."""
+    return Path(os.path.abspath(file)), Path(os.path.realpath(file))  # realpath also tolerates symlink loops.
 
 
-#: files that say that a folder holds several runs, each in one below; those of a study lie three folders deeper
-_SEVERAL, _DEEPEST = ("sweep.yaml", "tuning.json", "study.yaml"), 3
+#: Files that mark a folder of multiple runs, and the maximum depth of a run below it (reached in studies).
+_MULTI_RUN_MARKERS, _MAX_RUN_DEPTH = ("sweep.yaml", "tuning.json", "study.yaml"), 3
 
 
-def _around(file: Path) -> Path:
-    """Return the folder of a saved scenario, or that of the sweep or study around it."""
+def _find_enclosing_folder(file: Path) -> Path:
+    """Return the outermost sweep or study folder that contains a saved scenario, or else the scenario's folder."""
     folder = file if file.is_dir() else file.parent
-    above = [one for one in [*folder.parents][:_DEEPEST] if any((one / name).is_file() for name in _SEVERAL)]
-    return above[-1] if above else folder
+    enclosing = [
+        parent
+        for parent in [*folder.parents][:_MAX_RUN_DEPTH]
+        if any((parent / name).is_file() for name in _MULTI_RUN_MARKERS)
+    ]
+    return enclosing[-1] if enclosing else folder
 
 
-def _installations() -> list[Path]:
-    """Return the folders of what is installed: Python's own modules, and packages."""
+def _install_dirs() -> list[Path]:
+    """Return the standard library and site-packages directories."""
     paths = sysconfig.get_paths()
-    found = [Path(paths[key]).resolve() for key in ("stdlib", "platstdlib", "purelib", "platlib")]
-    return [*found, Path(site.getusersitepackages()).resolve()]
+    folders = [Path(paths[key]).resolve() for key in ("stdlib", "platstdlib", "purelib", "platlib")]
+    return [*folders, Path(site.getusersitepackages()).resolve()]
 
 
-def _installed(where: str) -> bool:
-    """Return whether a module or file is installed: not simdist's, and none of torch's layers and losses."""
+def _is_installed(where: str) -> bool:
+    """Return whether a module or file is in the standard library or site-packages, except simdist and torch.nn."""
     if where.endswith(".py"):
-        return any(Path(os.path.realpath(where)).is_relative_to(folder) for folder in _installations())
+        return any(Path(os.path.realpath(where)).is_relative_to(folder) for folder in _install_dirs())
     if f"{where}.".startswith(("torch.nn.", "simdist.")):
         return False
     try:
-        spec = importlib.util.find_spec(where.partition(".")[0])  # finds it without importing it
+        spec = importlib.util.find_spec(where.partition(".")[0])  # Locates the package without importing it.
     except (ImportError, ValueError):
         return False
     if spec is None:
         return False
-    places = [Path(place).resolve() for place in (spec.submodule_search_locations or [spec.origin or ""])]
+    locations = [Path(location).resolve() for location in (spec.submodule_search_locations or [spec.origin or ""])]
     built_in = spec.origin in ("built-in", "frozen")
-    return built_in or any(place.is_relative_to(folder) for place in places for folder in _installations())
+    return built_in or any(location.is_relative_to(folder) for location in locations for folder in _install_dirs())
 
 
-def _files(where: str) -> list[Path]:
-    """Return the files that importing a module may run, found without importing its packages.
+def _find_module_files(where: str) -> list[Path]:
+    """Return the files that importing a module could execute, without importing anything.
 
-    Installed packages are left out: they did not come with a scenario.
+    Installed packages are excluded because they cannot have come with a scenario.
     """
     if where.endswith(".py"):
         return [Path(where)]
     parts = where.split(".")
     if parts[0] == "simdist":
         return []
-    installed = _installations()
-    found: list[Path] = []
+    installed = _install_dirs()
+    files: list[Path] = []
     for entry in {Path(entry).resolve() for entry in sys.path}:
         if not any(entry.is_relative_to(folder) for folder in installed):
             for count in range(1, len(parts) + 1):
-                place = entry.joinpath(*parts[:count])
-                # a package's folder, and the module as source, compiled, or as a library
-                found += [*([place] if place.is_dir() else []), *place.parent.glob(f"{glob.escape(place.name)}.*")]
-    return found
+                base = entry.joinpath(*parts[:count])
+                # Match a package directory, and a module as source, bytecode or extension.
+                files += [*([base] if base.is_dir() else []), *base.parent.glob(f"{glob.escape(base.name)}.*")]
+    return files

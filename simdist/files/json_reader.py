@@ -1,4 +1,4 @@
-"""JSON that users bring, within bounds: how deep data may be and how long a number, for JSON and YAML alike."""
+"""JSON parsing for user files, with limits on nesting depth and integer length that also apply to YAML."""
 
 from __future__ import annotations
 
@@ -9,36 +9,35 @@ from typing import Any
 
 from simdist.errors import InputError
 
-#: levels of lists and sections within each other: scenarios have six, and no step on the way to a message or a saved
-#: file may run out of stack
+#: Maximum nesting depth. Scenarios need six levels; the limit keeps recursive processing from overflowing the stack.
 DEEPEST = 50
-#: characters of a whole number: floating-point numbers end at 1.8e308
+#: Maximum number of characters in an integer, since floats end at 1.8e308.
 LONGEST_NUMBER = 308
 
 
 def parse_json(text: str, where: str) -> Any:
-    """Return the data of a JSON text; ``where`` names it in messages.
+    """Parse a JSON string; ``where`` identifies its source in error messages.
 
     Raises:
-        InputError: for a text that is not JSON, is nested too deep, gives a key twice, or has too long a number.
+        InputError: for invalid JSON, excessive nesting, a duplicate key or an overlong integer.
 
     >>> parse_json('{"nodes": [1, 2]}', "a test")
     {'nodes': [1, 2]}
     """
-    deep = InputError(f"{where}: got more than {DEEPEST} levels of lists and objects within each other; expected fewer")
+    too_deep = InputError(f"{where}: got more than {DEEPEST} levels of nested lists and objects; expected fewer")
     try:
-        data = json.loads(text, parse_int=_whole, object_pairs_hook=_once)
+        data = json.loads(text, parse_int=_parse_int, object_pairs_hook=_reject_duplicates)
     except RecursionError:
-        raise deep from None
+        raise too_deep from None
     except ValueError as error:
         raise InputError(
             f"{where}: got text that is not valid JSON ({explain_json_error(error)}); expected JSON"
         ) from None
     level = [data]
     for _ in range(DEEPEST):
-        level = [one for item in level if isinstance(item, (list, dict)) for one in _inside(item)]
+        level = [child for item in level if isinstance(item, (list, dict)) for child in _children(item)]
     if level:
-        raise deep
+        raise too_deep
     return data
 
 
@@ -62,20 +61,20 @@ def explain_json_error(error: Exception) -> str:
     return f"{cause}: {error}"
 
 
-def _inside(item: list[Any] | dict[str, Any]) -> Any:
+def _children(item: list[Any] | dict[str, Any]) -> Any:
     return item.values() if isinstance(item, dict) else item
 
 
-def _once(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    """Return a JSON object, of whose equal keys the last one would win in silence."""
-    found = dict(pairs)
-    if len(found) < len(pairs):
-        key = next(key for key, times in Counter(key for key, _ in pairs).items() if times > 1)
+def _reject_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    """Build a JSON object, rejecting duplicate keys instead of silently keeping the last value."""
+    result = dict(pairs)
+    if len(result) < len(pairs):
+        key = next(key for key, count in Counter(key for key, _ in pairs).items() if count > 1)
         raise ValueError(f"the key {key!r} is given twice in one object")
-    return found
+    return result
 
 
-def _whole(digits: str) -> int:
+def _parse_int(digits: str) -> int:
     if len(digits) > LONGEST_NUMBER:
-        raise ValueError(f"a number of {len(digits):,} digits, where at most {LONGEST_NUMBER} make sense")
+        raise ValueError(f"a number of {len(digits):,} digits exceeds the limit of {LONGEST_NUMBER}")
     return int(digits)

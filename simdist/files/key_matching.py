@@ -1,4 +1,4 @@
-"""Match the keys of a user's file regardless of letter case and surrounding spaces."""
+"""Key matching for user files that ignores letter case and surrounding whitespace."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ _REMARKS = frozenset({"comment", "comments", "description", "note", "notes", "re
 
 
 def fold(key: object) -> str:
-    """Return the form in which keys are compared."""
+    """Normalize a key's Unicode characters, surrounding whitespace and case for comparison."""
     return normalize_characters(str(key)).strip().casefold()
 
 
 def find_key(name: str, keys: Collection[Any]) -> str | None:
-    """Return ``name`` if it is among ``keys``, else the only key that is another spelling of it, else None.
+    """Find ``name`` in ``keys``, falling back to a unique case- and whitespace-insensitive match, or return None.
 
     >>> find_key("text", ["ID", "Text "]), find_key("text", ["Text", "TEXT"])
     ('Text ', None)

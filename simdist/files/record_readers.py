@@ -1,7 +1,7 @@
-"""Texts in files of rows: Parquet, Arrow as Hugging Face's ``datasets`` saves it, JSON Lines and JSON arrays.
+"""Text extraction from Parquet, Arrow (as saved by Hugging Face ``datasets``), JSON Lines and JSON arrays.
 
-Each text ends its line: where one has no line feed at its end, it gets one. So the rows that ``datasets`` makes of a
-text file, with or without the ends of its lines, are that file again. Rows without a text (null) do not count.
+Rows are concatenated, and a newline is appended to each row that lacks one. A text file that ``datasets`` split into
+rows is therefore restored whether or not its line endings were kept. Null rows are skipped.
 """
 
 from __future__ import annotations
@@ -21,30 +21,32 @@ from simdist.files.text_reader import strip_code_fence
 from simdist.machine.limits import check_memory
 from simdist.units import format_size
 
-#: the setting that names the field, for messages
+#: The setting that selects the text field, for error messages.
 _KEY = "workload.field"
-_LINES = (".jsonl", ".ndjson")
-_TABLES = (".parquet", ".arrow")
-#: a first line of JSON that is longer is not read to tell what a file is
-_LONGEST = 1 << 24
+_JSON_LINES_SUFFIXES = (".jsonl", ".ndjson")
+_TABLE_SUFFIXES = (".parquet", ".arrow")
+#: Maximum number of bytes read to detect whether a JSON file contains rows.
+_MAX_PROBE_BYTES = 1 << 24
 #: A byte order mark, code fence or comment does not turn a file of rows into plain text.
 _PREAMBLE = re.compile(r"\ufeff?\s*(?:(?:```|//|#)[^\r\n]*\s*)*")
 
 
 def has_lines(name: str) -> bool:
-    """Whether a file is called as lines of JSON are, each of them an object."""
-    return name.lower().endswith(_LINES)
+    """Return whether a file name has a JSON Lines extension."""
+    return name.lower().endswith(_JSON_LINES_SUFFIXES)
 
 
 def begins_with_rows(file: BinaryIO, encoding: str, field: str | None) -> bool:
-    """Whether a ``.json`` file starts with an array of objects or strings, or with one object per line, as C4 does.
+    """Return whether a ``.json`` file starts with an array of objects or strings, or has one object per line.
+
+    The C4 dataset is an example of the second form.
 
     Args:
-        file: open at its start.
+        file: a binary file positioned at its start.
         encoding: the text encoding.
-        field: if given, an array counts only if its first row has this field. Folders also hold arrays of metadata.
+        field: if given, an array counts only if its first row has this field, which excludes metadata files.
     """
-    head = _PREAMBLE.sub("", file.read(_LONGEST).decode(encoding, "replace"), count=1)
+    head = _PREAMBLE.sub("", file.read(_MAX_PROBE_BYTES).decode(encoding, "replace"), count=1)
     array = re.match(r'\[\s*(?=[{"])', head)
     if array and field is None:
         return True
@@ -60,29 +62,29 @@ def begins_with_rows(file: BinaryIO, encoding: str, field: str | None) -> bool:
 
 
 def is_table(path: Path) -> bool:
-    """Whether a file is Parquet or Arrow, or is called so: Arrow's streams have no mark.
+    """Return whether a file is Parquet or Arrow, by signature or by extension (Arrow streams have no signature).
 
     Raises:
-        OSError: when it cannot be read.
+        OSError: if the file cannot be read.
     """
     with path.open("rb") as file:
-        return kind_of(file.read(HEAD)) in ("a Parquet file", "an Arrow file") or path.suffix.lower() in _TABLES
+        return kind_of(file.read(HEAD)) in ("a Parquet file", "an Arrow file") or path.suffix.lower() in _TABLE_SUFFIXES
 
 
 def texts_of_json(data: bytes, path: Path, field: str) -> bytearray:
-    """Return the texts in JSON Lines, or in a JSON array of objects or strings, in UTF-8.
+    """Concatenate the text of all rows of JSON Lines, or of a JSON array of objects or strings, as UTF-8.
 
     Raises:
-        InputError: naming the line or row that is not an object with a string in this field.
+        InputError: if a row is not an object with a string in ``field``. The message identifies the row.
     """
     if re.match(rb"\s*```", data):
         data = strip_code_fence(data.decode("latin-1")).encode("latin-1")  # Latin-1 preserves every byte.
     rows = _array_rows(data, path, field) if re.match(rb"\s*\[", data) else _line_rows(data, path)
-    return _joined((_text_of_row(row, where, field) for where, row in rows), path)
+    return _concatenate((_text_of_row(row, where, field) for where, row in rows), path)
 
 
 def _array_rows(data: bytes, path: Path, field: str) -> Iterator[tuple[str, Any]]:
-    # Unlike lines, an array is held as bytes, as a string and as objects at once.
+    # Unlike JSON Lines, an array is in memory as bytes, as a string and as objects at the same time.
     check_memory(5 * len(data), f"the JSON array {str(path)!r} of {format_size(len(data))}", "JSON Lines or Parquet")
     for number, row in enumerate(_decode(data, str(path), "one array of rows"), start=1):
         yield f"{path}, row {number}", {field: row} if row is None or isinstance(row, str) else row
@@ -101,10 +103,10 @@ def _decode(data: bytes, where: str, expected: str) -> Any:
         return json.loads(data)
     except UnicodeDecodeError as error:
         raise InputError(
-            f"{where}: got no JSON ({error}); expected UTF-8, or the encoding as workload.format, such as cp1252"
+            f"{where}: got invalid JSON ({error}); expected UTF-8, or the encoding as workload.format, such as cp1252"
         ) from error
     except (ValueError, RecursionError) as error:
-        raise InputError(f"{where}: got no JSON ({explain_json_error(error)}); expected {expected}") from error
+        raise InputError(f"{where}: got invalid JSON ({explain_json_error(error)}); expected {expected}") from error
 
 
 def _text_of_row(row: Any, where: str, field: str) -> str | None:
@@ -112,32 +114,32 @@ def _text_of_row(row: Any, where: str, field: str) -> str | None:
         raise InputError(f"{where}: got {type(row).__name__} as JSON; expected an object in each row")
     key = find_key(field, row)
     if key is None:
-        raise _missing(where, field, row, [key for key, value in row.items() if isinstance(value, str)])
+        raise _missing_field_error(where, field, row, [key for key, value in row.items() if isinstance(value, str)])
     text = row[key]
     if text is None or isinstance(text, str):
         return text
-    raise _no_text(where, key, type(text).__name__)
+    raise _non_string_error(where, key, type(text).__name__)
 
 
 def texts_of_table(path: Path, field: str) -> bytearray:
-    """Return the texts in a column of a Parquet or Arrow file, in UTF-8.
+    """Concatenate the strings in one column of a Parquet or Arrow file as UTF-8.
 
     Raises:
-        InputError: for a torn file, and a column that is missing or holds something else.
+        InputError: if the file is corrupt, or the column is missing or does not contain strings.
     """
     import pyarrow
 
     try:
-        return _joined(_column(path, field), path)
+        return _concatenate(_read_column(path, field), path)
     except (OSError, UnicodeError, pyarrow.ArrowException) as error:
         reason = str(error).partition("\n")[0][:200]
         raise InputError(
-            f"got {str(path)!r}, which cannot be read as Parquet or Arrow ({reason}); expected a whole file (a small "
-            "one may be Git LFS's note of where the data are)"
+            f"got {str(path)!r}, which cannot be read as Parquet or Arrow ({reason}); expected a complete file (a "
+            "small file may be a Git LFS pointer)"
         ) from error
 
 
-def _column(path: Path, field: str) -> Iterator[str | None]:
+def _read_column(path: Path, field: str) -> Iterator[str | None]:
     import pyarrow
     import pyarrow.parquet
 
@@ -164,43 +166,48 @@ def _column(path: Path, field: str) -> Iterator[str | None]:
 def _find_column(path: Path, field: str, schema: Any) -> str:
     """Return the name of the text column as the schema spells it."""
     field = find_key(field, schema.names) or field
-    kinds = {one.name: str(one.type) for one in schema}
-    # repeated ones are stored once, as dictionary<values=string, ...>
-    texts = [name for name, kind in kinds.items() if re.match(r"(dictionary<values=)?(large_)?string\b", kind)]
-    if field not in kinds:
-        raise _missing(str(path), field, kinds, texts)
+    types = {column.name: str(column.type) for column in schema}
+    # Dictionary-encoded columns have the type dictionary<values=string, ...>.
+    text_columns = [name for name, kind in types.items() if re.match(r"(dictionary<values=)?(large_)?string\b", kind)]
+    if field not in types:
+        raise _missing_field_error(str(path), field, types, text_columns)
     if schema.names.count(field) > 1:
         raise InputError(f"{path}: got {schema.names.count(field)} columns {field!r}; expected one")
-    if field not in texts:
-        raise _no_text(str(path), field, kinds[field])
+    if field not in text_columns:
+        raise _non_string_error(str(path), field, types[field])
     return field
 
 
-def _joined(texts: Iterable[str | None], path: Path) -> bytearray:
-    found = bytearray()
+def _concatenate(texts: Iterable[str | None], path: Path) -> bytearray:
+    buffer = bytearray()
     checked = 0
     for text in texts:
         if text is None:
             continue
         try:
-            found += text.encode()
-        except UnicodeError as error:  # half a character, as JSON can have it
-            raise InputError(f"got a text in {str(path)!r} that is no Unicode ({error}); expected one") from error
+            buffer += text.encode()
+        except UnicodeError as error:  # JSON can contain unpaired surrogates.
+            raise InputError(
+                f"got a string in {str(path)!r} that is not valid Unicode ({error}); expected valid Unicode"
+            ) from error
         if not text.endswith("\n"):
-            found += b"\n"
-        if len(found) > 2 * checked + (1 << 24):  # as often as it doubles: a small file can unfold to any size
-            checked = len(found)
-            check_memory(2 * checked, f"{str(path)!r} with texts of more than {format_size(checked)}", "fewer rows")
-    return bytearray() if found.isspace() else found
+            buffer += b"\n"
+        # Check at each doubling, because a small file can decompress to any size.
+        if len(buffer) > 2 * checked + (1 << 24):
+            checked = len(buffer)
+            check_memory(2 * checked, f"{str(path)!r} with more than {format_size(checked)} of text", "fewer rows")
+    return bytearray() if buffer.isspace() else buffer
 
 
-def _missing(where: str, field: str, there: Iterable[str], texts: list[str]) -> InputError:
-    instead = f"{_KEY}: {' or '.join(texts[:3])}" if texts else "a field with a text"
+def _missing_field_error(where: str, field: str, available: Iterable[str], texts: list[str]) -> InputError:
+    expected = f"{_KEY}: {' or '.join(texts[:3])}" if texts else "a string field"
     return InputError(
-        f"{where}: got no field {field!r} among {', '.join(there) or 'none'}; expected {instead}."
+        f"{where}: got no field {field!r} among {', '.join(available) or 'none'}; expected {expected}."
         f"{suggest(field, texts)}"
     )
 
 
-def _no_text(where: str, field: str, kind: str) -> InputError:
-    return InputError(f"{where}: got {kind} in the field {field!r}; expected a text: name another one by {_KEY}")
+def _non_string_error(where: str, field: str, kind: str) -> InputError:
+    return InputError(
+        f"{where}: got {kind} in the field {field!r}; expected a string: select another field with {_KEY}"
+    )

@@ -1,7 +1,7 @@
-"""Folders at a URL: ``s3://bucket/run``, ``gs://``, ``abfs://``, ``file:///shared/run``: whatever fsspec knows.
+"""Folder synchronization with any fsspec URL, such as ``s3://``, ``gs://``, ``abfs://`` or ``file://``.
 
-:func:`push` brings a local folder there, :func:`pull` fetches it. Only what has changed travels: a note at the URL says
-which file has which hash. ``summary.json`` travels last, so that where it is, the rest is too.
+:func:`push` uploads a local folder and :func:`pull` downloads one. A remote index of file hashes ensures that only
+changed files are transferred. ``summary.json`` is uploaded last, so its presence means that the upload is complete.
 """
 
 from __future__ import annotations
@@ -25,25 +25,25 @@ from simdist.machine.tempdirs import own_folder
 if TYPE_CHECKING:
     from fsspec import AbstractFileSystem
 
-#: at the URL: file -> its size and sha256
+#: Remote index that maps each file to its size and SHA-256.
 NOTE = ".simdist-files.json"
-#: at the URL: which command writes there, by a word that only it knows
+#: Remote file with the random token of the process that currently writes to the folder.
 OWNER = ".simdist-owner"
-#: redacted URL -> that word, for what this process has taken
-_taken: dict[str, str] = {}
+#: Ownership tokens of this process, keyed by redacted URL.
+_owner_tokens: dict[str, str] = {}
 SUMMARY = "summary.json"
-#: what a checkpoint's reader looks for first
-_LATE = ("manifest.json", SUMMARY)
-#: bytes that are read at a time
-_BLOCK = 1 << 20
-#: protocols that are named where an unknown one was given
-_USUAL = ("s3", "gs", "abfs", "file", "hdfs", "sftp", "memory")
+#: Completion markers that readers look for first, and that are therefore uploaded last.
+_COMPLETION_MARKERS = ("manifest.json", SUMMARY)
+#: Read size in bytes for hashing.
+_READ_BYTES = 1 << 20
+#: Protocols suggested when an unknown one is given.
+_COMMON_PROTOCOLS = ("s3", "gs", "abfs", "file", "hdfs", "sftp", "memory")
 
 _URL = re.compile(r"[A-Za-z][A-Za-z0-9+.-]+(::|://)")
 
 
 def is_url(text: str) -> bool:
-    """Tell a URL from a path of this machine.
+    """Return whether a string is a URL rather than a local path.
 
     >>> is_url("s3://bucket/run"), is_url("simplecache::s3://bucket/run"), is_url("runs/mine"), is_url("a.py:Name")
     (True, True, False, False)
@@ -52,7 +52,7 @@ def is_url(text: str) -> bool:
 
 
 def joined(url: str, name: str) -> str:
-    """Return the URL of something in a folder.
+    """Append a path component to a URL, preserving its query string.
 
     >>> joined("s3://bucket/sweep/", "seed=0")
     's3://bucket/sweep/seed=0'
@@ -80,10 +80,10 @@ def require_credentials(data: object) -> None:
 
 @dataclass(frozen=True)
 class UrlFolder:
-    """A folder at a URL.
+    """A folder in an fsspec file system.
 
     Attributes:
-        root: the path that ``store`` knows it by.
+        root: the folder's path within ``store``.
     """
 
     url: str
@@ -94,31 +94,32 @@ class UrlFolder:
         return f"{self.root}/{name}"
 
     def files(self) -> dict[str, int | None]:
-        """Return the files below, by path relative to here, with their sizes where the store knows them."""
+        """Map the relative path of every file in the folder to its size, or to None if the store reports no size."""
         self.store.invalidate_cache()
         if not self.store.exists(self.root):
             return {}
-        found = self.store.find(self.root, detail=True)
+        entries = self.store.find(self.root, detail=True)
         start = len(self.root) + 1
-        return {path[start:]: entry.get("size") for path, entry in found.items() if len(path) > start}
+        return {path[start:]: entry.get("size") for path, entry in entries.items() if len(path) > start}
 
     def note(self) -> dict[str, list[int | str]]:
-        """Return size and sha256 of every file that was pushed; empty where nothing was, or the note is damaged."""
+        """Read the remote index of file sizes and SHA-256 hashes; return ``{}`` if it is missing or corrupt."""
         try:
-            found = json.loads(self.store.cat_file(self.path(NOTE)))
+            index = json.loads(self.store.cat_file(self.path(NOTE)))
         except (FileNotFoundError, ValueError):
             return {}
-        return found if isinstance(found, dict) else {}
+        return index if isinstance(index, dict) else {}
 
     def write_note(self, note: Mapping[str, list[int | str]]) -> None:
         self.store.pipe_file(self.path(NOTE), (json.dumps(note, indent=1) + "\n").encode())
 
 
 def place(url: str, below: str = ".") -> UrlFolder:
-    """Return the folder at a URL; nothing is asked for yet, but for what opening the store itself needs.
+    """Open the file system for a URL and return the folder, without listing or reading any files.
 
     Args:
-        below: a path relative to the URL, which cannot be appended to a chained URL or to one with a query.
+        below: a path relative to the URL. It is a separate argument because it cannot be appended to a chained URL or
+            to one with a query.
 
     Raises:
         InputError: for an unknown protocol, a missing package or missing credentials.
@@ -129,26 +130,26 @@ def place(url: str, below: str = ".") -> UrlFolder:
     require_credentials(url)
     remember(url)
     protocol = re.split("::|://", url, maxsplit=1)[0]
-    # other stores have no folders that could be missing
+    # Only local file systems need parent directories to be created.
     options = {"auto_mkdir": True} if protocol in ("file", "local") else {}
     try:
         store, root = url_to_fs(url, **options)
     except ImportError as error:
         raise InputError(
-            f"got the URL {url!r}, which needs a package that is not installed ({_first_line(error, url)}); "
-            "expected it beside simdist: pip install s3fs for s3://, gcsfs for gs://, adlfs for abfs://"
+            f"got the URL {url!r}, which needs a package that is not installed ({_first_line(error, url)}); expected "
+            "it in simdist's environment: pip install s3fs for s3://, gcsfs for gs://, adlfs for abfs://"
         ) from _safe_cause(error, url)
     except ValueError as error:
         from fsspec.registry import known_implementations
 
-        known = ", ".join(f"{name}://" for name in _USUAL)
+        known = ", ".join(f"{name}://" for name in _COMMON_PROTOCOLS)
         raise InputError(
-            f"got the URL {url!r} ({_first_line(error, url)}); expected a protocol that fsspec knows, such as {known}."
-            f"{suggest(protocol, known_implementations)}"
+            f"got the URL {url!r} ({_first_line(error, url)}); expected a protocol that fsspec supports, such as "
+            f"{known}.{suggest(protocol, known_implementations)}"
         ) from _safe_cause(error, url)
-    except Exception as error:  # whatever opening a connection raises, which each store does in its own way
+    except Exception as error:  # Each backend raises its own connection errors.
         raise InputError(
-            f"got the URL {url!r}, which cannot be opened ({_first_line(error, url)}); expected a store that answers"
+            f"got the URL {url!r}, which cannot be opened ({_first_line(error, url)}); expected a reachable store"
         ) from _safe_cause(error, url)
     root = root.rstrip("/")
     if not root:
@@ -160,201 +161,205 @@ def place(url: str, below: str = ".") -> UrlFolder:
 
 @contextmanager
 def copy_of(url: str) -> Iterator[Path]:
-    """Hold a temporary copy of the file or folder at a URL, under its own name.
+    """Download the file or folder at a URL and yield the path of a temporary copy with the same name.
 
     Raises:
-        InputError: when there is none, or it cannot be read.
+        InputError: if nothing exists at the URL or it cannot be read.
     """
     admit_url(url)
-    there = place(url)
+    remote = place(url)
     with own_folder() as folder:
-        here = folder / "copy" / Path(there.root.partition("?")[0]).name  # its ending says what it is
-        with _at(url, "read", InputError):
-            alone = there.store.isfile(there.root)
-            files = {there.root: here} if alone else {there.path(name): here / name for name in there.files()}
-            # a store may call its files whatever it likes
-            if not files or any(".." in path.parts or not path.is_relative_to(here) for path in files.values()):
-                raise InputError(f"got {url!r}, where there are no files with plain names; expected a file or a folder")
+        local = folder / "copy" / Path(remote.root.partition("?")[0]).name  # The extension identifies the format.
+        with _translate_errors(url, "read", InputError):
+            is_file = remote.store.isfile(remote.root)
+            files = {remote.root: local} if is_file else {remote.path(name): local / name for name in remote.files()}
+            # Remote names are untrusted and could point outside the temporary folder.
+            if not files or any(".." in path.parts or not path.is_relative_to(local) for path in files.values()):
+                raise InputError(f"got {url!r}, which is empty or has unsafe file names; expected a file or a folder")
             for source, path in files.items():
                 path.parent.mkdir(parents=True, exist_ok=True)
-                there.store.get_file(source, str(path))
-        yield here
+                remote.store.get_file(source, str(path))
+        yield local
 
 
 @contextmanager
-def _at(url: str, doing: str, kind: type[SimdistError]) -> Iterator[None]:
-    """Turn what a store raises into one message."""
+def _translate_errors(url: str, action: str, kind: type[SimdistError]) -> Iterator[None]:
+    """Re-raise storage backend exceptions as ``kind``, with credentials redacted."""
     try:
         yield
     except SimdistError:
         raise
     except Exception as error:  # botocore, gcsfs, ... each have their own base classes
-        what = "no permission" if isinstance(error, PermissionError) else type(error).__name__
+        reason = "no permission" if isinstance(error, PermissionError) else type(error).__name__
         raise kind(
-            f"{url!r} could not be {doing} ({what}: {_first_line(error, url)}); "
-            "expected a place that may be read and written with the credentials of this machine"
+            f"{url!r} could not be {action} ({reason}: {_first_line(error, url)}); expected a location that this "
+            "machine's credentials can read and write"
         ) from _safe_cause(error, url)
 
 
 def push(folder: Path, url: str, *, mirror: bool = True, below: str = ".") -> list[str]:
-    """Make the folder at a URL what the local one is, and return the files that travelled.
+    """Upload the changed files of a local folder to a URL and return their relative paths.
 
-    Hidden files (drafts) stay here.
+    Hidden files, such as partially written ones, are skipped.
 
     Args:
-        mirror: whether files that an earlier push brought and that are gone here are removed there.
+        mirror: whether to delete previously uploaded files that no longer exist locally.
         below: see :func:`place`.
 
     Raises:
-        InputError: for a URL that cannot be used.
-        RunError: when something could not be written; another push goes on from there.
+        InputError: if the URL is invalid.
+        RunError: if a write fails. Calling this function again resumes the upload.
     """
-    there = place(url, below)
-    with _at(url, "written", RunError):
-        before = there.note()
-        sizes = there.files() if before else {}
-        now = {name: _describe(folder / name) for name in local_files(folder)}
+    remote = place(url, below)
+    with _translate_errors(url, "written", RunError):
+        previous = remote.note()
+        sizes = remote.files() if previous else {}
+        current = {name: _size_and_hash(folder / name) for name in local_files(folder)}
 
         def is_there(name: str) -> bool:
-            return before.get(name) == now[name] and name in sizes and sizes[name] in (None, now[name][0])
+            return previous.get(name) == current[name] and name in sizes and sizes[name] in (None, current[name][0])
 
-        changed = sorted((name for name in now if not is_there(name)), key=lambda name: (_lateness(name), name))
-        gone = [name for name in before if name not in now and name in sizes] if mirror else []
-        if not changed and not gone:
+        changed = sorted((name for name in current if not is_there(name)), key=lambda name: (_upload_order(name), name))
+        removed = [name for name in previous if name not in current and name in sizes] if mirror else []
+        if not changed and not removed:
             return []
         if SUMMARY in sizes and SUMMARY in changed:
-            # a summary stands for the files around it: it goes before they do
-            there.store.rm_file(there.path(SUMMARY))
+            # The summary marks the folder as complete, so remove it before changing other files.
+            remote.store.rm_file(remote.path(SUMMARY))
         for name in changed:
             if name != SUMMARY:
-                there.store.put_file(str(folder / name), there.path(name))
-        # only now: who is killed before that leaves a checkpoint too many, not one too few
-        for name in gone:
-            there.store.rm_file(there.path(name))
+                remote.store.put_file(str(folder / name), remote.path(name))
+        # Delete after uploading, so that an interruption leaves an extra checkpoint rather than none.
+        for name in removed:
+            remote.store.rm_file(remote.path(name))
         if SUMMARY in changed:
-            there.store.put_file(str(folder / SUMMARY), there.path(SUMMARY))
-        there.write_note({**({} if mirror else before), **now})
+            remote.store.put_file(str(folder / SUMMARY), remote.path(SUMMARY))
+        remote.write_note({**({} if mirror else previous), **current})
     return changed
 
 
 def push_file(file: Path, url: str, *, below: str = ".") -> None:
-    """Bring one file to a URL.
+    """Upload one file to a URL.
 
     Raises:
-        InputError: for a URL that cannot be used.
-        RunError: when it could not be written.
+        InputError: if the URL is invalid.
+        RunError: if the write fails.
     """
-    there = place(url, below)
-    with _at(url, "written", RunError):
-        there.store.put_file(str(file), there.root)
+    remote = place(url, below)
+    with _translate_errors(url, "written", RunError):
+        remote.store.put_file(str(file), remote.root)
 
 
 def pull(url: str, folder: Path, wanted: Callable[[str], bool] = lambda name: True, *, below: str = ".") -> list[str]:
-    """Fetch the folder at a URL into a local one, and return the files that travelled.
+    """Download the changed files of a remote folder and return their relative paths.
 
     Args:
-        folder: made where it is missing; files that are the same already stay as they are.
-        wanted: says of a file, by its path relative to the folder, whether it is needed.
+        folder: the local destination, created if needed. Files that are already up to date are left untouched.
+        wanted: a predicate on relative paths that selects the files to download.
         below: see :func:`place`.
 
     Raises:
-        InputError: for a URL that cannot be used or read, or with nothing there.
+        InputError: if the URL is invalid, unreadable or empty.
     """
-    there = place(url, below)
-    with _at(url, "read", InputError):
-        names = [name for name in there.files() if name.rpartition("/")[2] not in (NOTE, OWNER)]
+    remote = place(url, below)
+    with _translate_errors(url, "read", InputError):
+        names = [name for name in remote.files() if name.rpartition("/")[2] not in (NOTE, OWNER)]
         if not names:
-            raise InputError(f"got the URL {url!r}, where there is nothing; expected a run folder or a sweep's")
-        note = there.note()
+            raise InputError(f"got the URL {url!r}, which is empty; expected a run or sweep folder")
+        index = remote.note()
         fetched = []
         for name in sorted(filter(wanted, names)):
             if ".." in name.split("/"):
-                raise InputError(f"got the URL {url!r} with a file {name!r}; expected files below it only")
+                raise InputError(f"got the URL {url!r} with a file {name!r}; expected only paths inside the folder")
             target = folder / name
-            if target.is_file() and note.get(name) == _describe(target):
+            if target.is_file() and index.get(name) == _size_and_hash(target):
                 continue
             target.parent.mkdir(parents=True, exist_ok=True)
-            draft = target.with_name(f".{target.name}.fetching")
-            there.store.get_file(there.path(name), str(draft))
-            draft.replace(target)
+            partial = target.with_name(f".{target.name}.fetching")
+            remote.store.get_file(remote.path(name), str(partial))
+            partial.replace(target)
             fetched.append(name)
     return fetched
 
 
 def claim_url(url: str, kind: Literal["run", "sweep"]) -> bool:
-    """Make sure, before anything is run, that results can land at a URL. Nothing there is ever overwritten.
+    """Reserve a URL for results before a run or sweep starts, without overwriting existing results.
 
     Returns:
-        whether a sweep began there that may go on.
+        Whether the URL already holds a sweep that can be resumed.
 
     Raises:
-        InputError: when it cannot be written, or holds something; a sweep goes on where a sweep began.
+        InputError: if the URL is not writable, or is not empty and not a sweep being resumed.
     """
-    there = place(url)
-    with _at(url, "used", InputError):
-        held = there.files()
-        begun = kind == "sweep" and "sweep.yaml" in held
-        if not set(held) <= {NOTE, OWNER} and not begun:
-            what = next(
-                (found for found, mark in _MARKS.items() if mark in held), "something that simdist did not make"
+    remote = place(url)
+    with _translate_errors(url, "used", InputError):
+        existing = remote.files()
+        resumable = kind == "sweep" and "sweep.yaml" in existing
+        if not set(existing) <= {NOTE, OWNER} and not resumable:
+            contents = next(
+                (label for label, marker in _FOLDER_MARKERS.items() if marker in existing),
+                "files that simdist did not create",
             )
             raise InputError(
-                f"--out: got {url!r}, which already holds {what}; expected a new or empty folder: choose another --out"
+                f"--out: got {url!r}, which already holds {contents}; expected a new or empty folder: choose another "
+                "--out"
             )
-    take(url)  # a run of hours shall not end at a place where it may not write
-    return begun
+    take(url)  # Detect missing write permission now rather than after hours of training.
+    return resumable
 
 
 def take(url: str) -> None:
-    """Write down that this process writes at a URL from now on. No store has locks: whoever did before is told so.
+    """Mark this process as the writer of a URL by storing a random token there.
+
+    Object stores have no locks, so a previous writer detects the takeover through :func:`check_taken`.
 
     Raises:
-        InputError: when it cannot be written.
+        InputError: if the URL is not writable.
     """
-    there = place(url)
-    with _at(url, "used", InputError):
-        _taken[redact(url)] = uuid.uuid4().hex
-        there.store.pipe_file(there.path(OWNER), _taken[redact(url)].encode())
+    remote = place(url)
+    with _translate_errors(url, "used", InputError):
+        _owner_tokens[redact(url)] = uuid.uuid4().hex
+        remote.store.pipe_file(remote.path(OWNER), _owner_tokens[redact(url)].encode())
 
 
 def check_taken(url: str) -> None:
-    """Make sure that nobody else has taken a URL since this process did, if it did.
+    """Check that this process still owns a URL; do nothing if it never took ownership.
 
     Raises:
-        RunError: when another command has.
+        RunError: if another command has taken over the URL.
     """
-    if redact(url) not in _taken:
+    if redact(url) not in _owner_tokens:
         return
-    there = place(url)
-    with _at(url, "read", RunError):
-        there.store.invalidate_cache()
+    remote = place(url)
+    with _translate_errors(url, "read", RunError):
+        remote.store.invalidate_cache()
         try:
-            now = there.store.cat_file(there.path(OWNER))
-        except FileNotFoundError:  # somebody has tidied up there
+            token = remote.store.cat_file(remote.path(OWNER))
+        except FileNotFoundError:  # The owner file was deleted externally.
             return
-        if now != _taken[redact(url)].encode():
-            raise RunError(f"{url!r} was taken by another command meanwhile; expected a place for each")
+        if token != _owner_tokens[redact(url)].encode():
+            raise RunError(f"{url!r} was taken over by another command; expected a separate URL for each command")
 
 
-_MARKS = {"a sweep": "sweep.yaml", "a run": "scenario.yaml"}
+_FOLDER_MARKERS = {"a sweep": "sweep.yaml", "a run": "scenario.yaml"}
 
 
 def local_files(folder: Path) -> list[str]:
-    """Return the files below a folder, relative to it, without hidden ones and those in hidden folders."""
+    """Return the sorted relative paths of all files in a folder, excluding hidden files and folders."""
     names = (path.relative_to(folder) for path in folder.rglob("*") if path.is_file())
     return sorted(name.as_posix() for name in names if not any(part.startswith(".") for part in name.parts))
 
 
-def _lateness(name: str) -> int:
-    """Return 0 for most files; those that say that others are complete come after them."""
+def _upload_order(name: str) -> int:
+    """Return a sort key that puts completion markers after all other files."""
     base = name.rpartition("/")[2]
-    return _LATE.index(base) + 1 if base in _LATE else 0
+    return _COMPLETION_MARKERS.index(base) + 1 if base in _COMPLETION_MARKERS else 0
 
 
-def _describe(path: Path) -> list[int | str]:
+def _size_and_hash(path: Path) -> list[int | str]:
     digest, size = hashlib.sha256(), 0
     with path.open("rb") as file:
-        while block := file.read(_BLOCK):
+        while block := file.read(_READ_BYTES):
             digest.update(block)
             size += len(block)
     return [size, digest.hexdigest()]

@@ -1,12 +1,12 @@
-"""What a user's file may import: the modules beside it, as a script does that is run, and each file its own.
+"""Isolated imports of sibling modules from user files that are loaded by path.
 
-Files are loaded by their paths, several of them in one process perhaps, with a ``model.py`` beside each. So neither
-``sys.path`` nor the plain names in ``sys.modules`` can lead to neighbours. Instead every folder is a package of its own
-with a private name, its files are modules of that package, and ``import model`` in one of them means the package's
-``model``: whenever the statement runs, and in whatever process.
+One process may load several user files, each with its own ``model.py`` next to it, so siblings cannot be resolved
+through ``sys.path`` or plain names in ``sys.modules``. Instead, each folder becomes a package with a private name, and
+``import model`` in one of its files resolves to that package's ``model``. This also holds for deferred imports and in
+other processes.
 
-Modules that Python itself brings, and simdist, come before neighbours; installed packages come after them, as for a
-script. What neither has is looked for in the working directory, for files below it, as ``python -m`` does.
+The search order is the standard library and simdist, then siblings, then installed packages. For files under the
+working directory, that directory is searched last, similar to ``python -m``.
 """
 
 from __future__ import annotations
@@ -26,49 +26,52 @@ from typing import Any
 
 from simdist.errors import InputError, contained
 
-#: what the names of all modules begin with that were loaded by path
+#: Prefix of the names of all modules loaded by path.
 PREFIX = "simdist_user_"
 
 
 def module_name(path: Path) -> str:
-    """Return the name of a file's module, after its packages are there.
+    """Import the parent packages of a user file and return the file's private module name.
 
-    A folder with ``__init__.py`` is a package as its author wrote it, in the first folder above that is none.
+    Folders with an ``__init__.py`` are regular packages, rooted at the nearest ancestor without one.
 
     Args:
-        path: whole, without links.
+        path: an absolute path with symlinks resolved.
 
     Raises:
-        InputError: when a package raises while it is imported.
+        InputError: if importing a parent package raises an exception.
     """
     stem = path.stem if path.stem.isidentifier() else f"file_{_hash(path)}"
-    return f"{_package(path.parent)}.{stem}"
+    return f"{_import_package(path.parent)}.{stem}"
 
 
 def with_neighbours(module: ModuleType) -> None:
-    """Let a module that has not run yet import what is beside it."""
-    own = functools.partial(_import, module.__name__.partition(".")[0], str(module.__file__))
-    module.__dict__["__builtins__"] = {**vars(builtins), "__import__": own}
+    """Give a module an ``__import__`` that resolves its sibling modules. Call this before executing it."""
+    importer = functools.partial(_import, module.__name__.partition(".")[0], str(module.__file__))
+    module.__dict__["__builtins__"] = {**vars(builtins), "__import__": importer}
 
 
 def _hash(path: Path) -> str:
     return hashlib.sha256(str(path).encode()).hexdigest()[:8]
 
 
-def _package(folder: Path) -> str:
+def _import_package(folder: Path) -> str:
     if (folder / "__init__.py").is_file():
-        name = f"{_package(folder.parent)}.{folder.name}"
+        name = f"{_import_package(folder.parent)}.{folder.name}"
         try:
             with contained(InputError):
                 importlib.import_module(name)
-        except Exception as error:  # whatever a user's file raises
+        except Exception as error:  # User code can raise anything.
             raise InputError(f"{folder / '__init__.py'} raised {type(error).__name__}: {error}") from None
         return name
-    return _root(folder)
+    return _register_root(folder)
 
 
-def _root(folder: Path) -> str:
-    """Return the name of the package that stands for a folder."""
+def _register_root(folder: Path) -> str:
+    """Register the synthetic package for a folder if needed, and return its name."""
+    # Installed on demand, so that importing simdist alone does not add this hook.
+    if _FINDER not in sys.meta_path:
+        sys.meta_path.insert(0, _FINDER)
     name = PREFIX + _hash(folder)
     if name not in sys.modules:
         package = ModuleType(name)
@@ -86,9 +89,9 @@ def _import(
     fromlist: Sequence[str] | None = (),
     level: int = 0,
 ) -> Any:
-    """Stand in for ``__import__`` in a user's file."""
+    """Replace ``__import__`` in a user file, trying sibling modules before the regular import system."""
     top = name.partition(".")[0]
-    if level == 0 and (package := _holder(root, file, top)) is not None:
+    if level == 0 and (package := _find_package(root, file, top)) is not None:
         try:
             module = importlib.import_module(f"{package}.{name}")
         except ModuleNotFoundError as error:
@@ -100,27 +103,27 @@ def _import(
     return builtins.__import__(name, globals, locals, fromlist or (), level)
 
 
-def _holder(root: str, file: str, top: str) -> str | None:
-    """Return the package in which a file finds a module; None where the name means the same to everybody."""
+def _find_package(root: str, file: str, top: str) -> str | None:
+    """Return the private package that provides the top-level module ``top``, or None to import it normally."""
     if top in sys.stdlib_module_names or top == "simdist":
         return None
-    everybodys = _spec(top)
-    beside = _spec(f"{root}.{top}")
-    if beside is not None:
-        # a folder without __init__.py is Python's last choice
-        last = beside.origin is None and everybodys is not None
-        same = everybodys is not None and everybodys.origin == beside.origin
-        return None if last or same else root
-    here = Path.cwd()
-    if everybodys is None and here in Path(file).parents and _spec(f"{_root(here)}.{top}") is not None:
-        return _root(here)
+    global_spec = _find_spec(top)
+    sibling_spec = _find_spec(f"{root}.{top}")
+    if sibling_spec is not None:
+        # As in Python, a folder without __init__.py has the lowest priority.
+        shadowed = sibling_spec.origin is None and global_spec is not None
+        same = global_spec is not None and global_spec.origin == sibling_spec.origin
+        return None if shadowed or same else root
+    cwd = Path.cwd()
+    if global_spec is None and cwd in Path(file).parents and _find_spec(f"{_register_root(cwd)}.{top}") is not None:
+        return _register_root(cwd)
     return None
 
 
-def _spec(name: str) -> ModuleSpec | None:
+def _find_spec(name: str) -> ModuleSpec | None:
     try:
         return importlib.util.find_spec(name)
-    except ValueError:  # a module that was made by hand
+    except ValueError:  # The module is in sys.modules but has no __spec__.
         return None
 
 
@@ -131,7 +134,7 @@ class _Loader(SourceFileLoader):
 
 
 class _Finder(MetaPathFinder):
-    """Finds the modules of users' folders as Python does; they find their neighbours in turn."""
+    """An import hook that enables sibling imports in every module loaded from a user folder."""
 
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
@@ -144,4 +147,4 @@ class _Finder(MetaPathFinder):
         return spec
 
 
-sys.meta_path.insert(0, _Finder())
+_FINDER = _Finder()

@@ -16,7 +16,7 @@ class SizeLimit(NamedTuple):
     remedy: str
 
     def check(self, path: Path, what: str) -> None:
-        """Raise InputError if the file that the setting ``what`` names is too large."""
+        """Raise InputError if a file exceeds the limit; ``what`` is the setting named in the message."""
         size = path.stat().st_size
         if size > self.max_bytes and not _is_stored_config(path):
             raise InputError(
@@ -39,5 +39,8 @@ _OUTPUTS = {
 
 
 def _is_stored_config(path: Path) -> bool:
-    """Whether a file belongs to a result folder. A Python scenario can store any size, and must open again."""
+    """Return whether a file is a config that simdist saved in a result folder.
+
+    Such files are exempt from size limits, because a scenario built in Python can be any size and must load again.
+    """
     return any(any(path.parent.glob(pattern)) for pattern in _OUTPUTS.get(path.name, ()))

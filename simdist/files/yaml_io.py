@@ -1,11 +1,10 @@
-"""YAML without surprises, read and written by the same rules.
+"""YAML parsing and serialization with YAML 1.2 scalar rules and resource limits.
 
-PyYAML follows YAML 1.1, where ``1e-3`` is a text, ``no`` is false, ``010`` is eight and ``1:30`` is ninety. Here
-plain words become null, booleans and numbers as in the YAML 1.2 core schema; everything else is text. Tags are
-refused, since a scenario is data; so are keys that are given twice.
+PyYAML follows YAML 1.1, where ``1e-3`` is a string, ``no`` is false, ``010`` is eight and ``1:30`` is ninety. This
+module resolves null, booleans and numbers by the YAML 1.2 core schema and treats all other scalars as strings. Tags and
+duplicate keys are rejected.
 
-What a text unfolds to is bounded, so that a few hundred bytes can neither fill the memory (aliases of aliases) nor
-exhaust the stack (lists within lists).
+Alias expansion and nesting depth are limited, so that a small file cannot exhaust memory or the stack.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ from simdist.errors import InputError
 from simdist.files.json_reader import DEEPEST, LONGEST_NUMBER
 from simdist.units import UNICODE_SPACES
 
-#: values that aliases may stand for in all, beyond one each: a profile of links that a thousand lines share
+#: Maximum number of extra values that aliases may expand to; enough for 1,000 links that share a set of attributes.
 MOST_ALIASED = 100_000
 
 _SCALARS = [
@@ -38,8 +37,8 @@ _SCALARS = [
 ]
 
 
-class _Refused(Exception):
-    """Valid YAML that is no data for us: what was got, what was expected, and where."""
+class _UnsupportedYamlError(Exception):
+    """Valid YAML that simdist rejects, with the offending input, the expected input and the line number."""
 
     def __init__(self, got: str, expected: str, mark: Any) -> None:
         super().__init__(got)
@@ -47,7 +46,7 @@ class _Refused(Exception):
 
 
 class _Extent(NamedTuple):
-    """How much a node unfolds to: values in it, itself counted, and levels."""
+    """The size of a YAML node after alias expansion: its number of values (including itself) and its depth."""
 
     values: int
     levels: int
@@ -58,16 +57,16 @@ class _Loader(yaml.SafeLoader):
         super().__init__(text)
         self._level = 0
         self._aliased = 0
-        #: of every node that is complete
+        #: Holds only fully composed nodes, so an alias to a missing node is recursive.
         self._extents: dict[yaml.Node, _Extent] = {}
 
     def compose_node(self, parent: Any, index: Any) -> Any:
         event: Any = self.peek_event()  # type: ignore[no-untyped-call]  # PyYAML has no types for it
         if getattr(event, "tag", None) is not None:
             tag = event.tag.replace("tag:yaml.org,2002:", "!!", 1)
-            raise _Refused(
+            raise _UnsupportedYamlError(
                 f"the YAML tag {tag!r}",
-                "plain data (texts, numbers, lists, sections): remove the tag",
+                "plain data (strings, numbers, lists, sections): remove the tag",
                 event.start_mark,
             )
         self._level += 1
@@ -76,11 +75,11 @@ class _Loader(yaml.SafeLoader):
         if isinstance(event, yaml.AliasEvent):
             self._check_alias(node, event)
         else:
-            pairs = isinstance(node, yaml.MappingNode)
-            inside = [] if isinstance(node, yaml.ScalarNode) else node.value
-            extents = [self._extents[one] for item in inside for one in (item if pairs else (item,))]
+            is_mapping = isinstance(node, yaml.MappingNode)
+            items = [] if isinstance(node, yaml.ScalarNode) else node.value
+            extents = [self._extents[child] for item in items for child in (item if is_mapping else (item,))]
             self._extents[node] = _Extent(
-                1 + sum(one.values for one in extents), 1 + max((one.levels for one in extents), default=0)
+                1 + sum(child.values for child in extents), 1 + max((child.levels for child in extents), default=0)
             )
         self._level -= 1
         return node
@@ -88,29 +87,29 @@ class _Loader(yaml.SafeLoader):
     def _check_alias(self, node: yaml.Node, event: Any) -> None:
         extent = self._extents.get(node)
         if extent is None:
-            raise _Refused(
-                f"*{event.anchor}, which is inside of itself", "an alias of something before", event.start_mark
+            raise _UnsupportedYamlError(
+                f"*{event.anchor}, which refers to itself", "an alias of an earlier value", event.start_mark
             )
         self._check_level(self._level + extent.levels - 1, event)
         self._aliased += extent.values - 1
         if self._aliased > MOST_ALIASED:
-            raise _Refused(
-                f"aliases that stand for more than {MOST_ALIASED:,} values",
-                "at most so many: write out what is meant, or make it smaller",
+            raise _UnsupportedYamlError(
+                f"aliases that expand to more than {MOST_ALIASED:,} values",
+                "fewer: write the values explicitly, or reduce the data",
                 event.start_mark,
             )
 
     def _check_level(self, level: int, event: Any) -> None:
         if level > DEEPEST:
-            raise _Refused(
-                f"more than {DEEPEST} levels of lists and sections within each other", "fewer", event.start_mark
+            raise _UnsupportedYamlError(
+                f"more than {DEEPEST} levels of nested lists and sections", "fewer", event.start_mark
             )
 
     def construct_mapping(self, node: Any, deep: bool = False) -> dict[Hashable, Any]:
         seen = set()
         for key, _ in node.value:
             value = self.construct_object(key, deep=True)
-            # a list or section as a key is told by the constructor below
+            # The base class reports unhashable keys.
             if isinstance(value, Hashable) and value in seen:
                 raise yaml.constructor.ConstructorError(None, None, f"the key {value!r} is given twice", key.start_mark)
             if isinstance(value, Hashable):
@@ -120,9 +119,9 @@ class _Loader(yaml.SafeLoader):
     def construct_yaml_int(self, node: Any) -> int:
         text = self.construct_scalar(node)
         if len(text) > LONGEST_NUMBER:
-            raise _Refused(
+            raise _UnsupportedYamlError(
                 f"a number of {len(text):,} digits",
-                f"at most {LONGEST_NUMBER}, or quotes around a text",
+                f"at most {LONGEST_NUMBER}, or quotes to make it a string",
                 node.start_mark,
             )
         return int(text)
@@ -133,7 +132,7 @@ class _Loader(yaml.SafeLoader):
 
 
 class _SpaceTolerantLoader(_Loader):
-    """Accept Unicode spaces, and tabs outside block indentation, wherever YAML expects a space.
+    """A loader that accepts Unicode spaces, and tabs outside block indentation, wherever YAML expects a space.
 
     The scanner finds the structure with ``peek`` and copies values with ``prefix``, so values keep their characters.
     """
@@ -152,18 +151,18 @@ class _SpaceTolerantLoader(_Loader):
 
 
 class _Dumper(yaml.SafeDumper):
-    # keeps YAML 1.1's rules beside ours: a text that either would misread is quoted
+    # Keeps the YAML 1.1 resolvers too, so that a string that either version would misread is quoted.
 
     def ignore_aliases(self, data: Any) -> bool:
         return True
 
     def represent_text(self, data: str) -> yaml.ScalarNode:
-        # PyYAML folds Unicode's line breaks into spaces in every style but this one
+        # PyYAML folds Unicode line breaks into spaces in every style except double quotes.
         style = None if data.isprintable() else '"'
         return self.represent_scalar("tag:yaml.org,2002:str", data, style=style)
 
 
-_Loader.yaml_implicit_resolvers = {}  # forgets YAML 1.1's
+_Loader.yaml_implicit_resolvers = {}  # Drop the YAML 1.1 resolvers.
 for _tag, _pattern, _first in _SCALARS:
     _Loader.add_implicit_resolver(_tag, _pattern, _first)
     _Dumper.add_implicit_resolver(_tag, _pattern, _first)
@@ -173,19 +172,19 @@ _Loader.add_constructor("tag:yaml.org,2002:float", _Loader.construct_yaml_float)
 
 
 def parse(text: str, where: str) -> Any:
-    """Return the data of a YAML text; ``where`` names it in messages.
+    """Parse a YAML string; ``where`` identifies its source in error messages.
 
     Raises:
-        InputError: for a text that is not YAML, holds a tag, gives a key twice, or unfolds to too much.
+        InputError: for invalid YAML, a tag, a duplicate key, or data that exceeds the size limits.
 
     >>> parse("{lr: 1e-3, name: no, at: 10:30}", "a test")
     {'lr': 0.001, 'name': 'no', 'at': '10:30'}
     """
-    text = text.removeprefix("\ufeff")  # a byte order mark is no text
+    text = text.removeprefix("\ufeff")  # byte order mark
     loader = _SpaceTolerantLoader if re.search(f"[\t{UNICODE_SPACES}]", text) else _Loader
     try:
         return yaml.load(text, Loader=loader)
-    except _Refused as error:
+    except _UnsupportedYamlError as error:
         raise InputError(f"{where}, line {error.line}: got {error.got}; expected {error.expected}") from None
     except yaml.MarkedYAMLError as error:
         mark = error.problem_mark

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import subprocess
 import sys
 from pathlib import Path
 
@@ -84,3 +85,28 @@ def test_a_missing_or_failing_neighbour_is_told_with_the_line(tmp_path: Path) ->
         load_scenario(f"{tmp_path}/broken.py")
     with pytest.raises(InputError, match=r"parts/__init__.py raised ZeroDivisionError"):
         load_scenario(f"{tmp_path}/parts/main.py")
+
+
+def test_import_hook_is_installed_once_on_first_load(tmp_path: Path) -> None:
+    """Runs in a fresh interpreter, because other tests have already loaded user files in this one."""
+    written(tmp_path / "first", main="from model import size", model="from other import size", other="size = 5")
+    written(tmp_path / "second", main="")
+    script = """
+import sys
+from pathlib import Path
+
+from simdist.files import sibling_imports
+from simdist.registry import load_file
+
+def count_hooks():
+    return sum(type(finder).__module__ == sibling_imports.__name__ for finder in sys.meta_path)
+
+assert count_hooks() == 0
+assert load_file(Path(sys.argv[1], "first/main.py")).size == 5
+assert count_hooks() == 1
+load_file(Path(sys.argv[1], "second/main.py"))
+assert count_hooks() == 1
+"""
+    command = [sys.executable, "-c", script, str(tmp_path)]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
+    assert result.returncode == 0, result.stderr
