@@ -1,4 +1,4 @@
-"""Update rules. A new file joins by one import line here, which files its rule in the registry."""
+"""Optimizers. To register a new one, add its module to this package and import it here."""
 
 from simdist.optimizers.ada_orth_dion import AdaOrthDion
 from simdist.optimizers.adadion import AdaDionV1, AdaDionV2

@@ -1,4 +1,4 @@
-"""Ada-Orth-Dion (the authors' blog on arXiv 2605.16341): Orth-Dion whose rank follows the effective rank it sees."""
+"""Ada-Orth-Dion: Orth-Dion with an adaptive rank (from the authors' blog post on arXiv 2605.16341)."""
 
 from __future__ import annotations
 
@@ -18,20 +18,22 @@ from simdist.settings import Fraction
 
 @optimizers.register("ada_orth_dion")
 class AdaOrthDion(RightFactorSettings, AdaptiveRank):
-    """Orth-Dion with a rank per matrix that follows its effective rank; hidden matrices (arXiv 2605.16341, blog).
+    """Orth-Dion with a per-matrix rank that tracks the effective rank (arXiv 2605.16341, blog post).
 
-    Published are the ingredients: an effective rank from factors that are there anyway, a running mean, multiples of
-    8. **The formula and its constants are unconfirmed.** This is :class:`simdist.optimizers.orth_dion.OrthDion` with
-    the controller that the authors' AdaDion V1 and V2 share (``low_rank/rank_controller.py``), at V2's
-    constants. What their repository calls ``ada_orth_dion`` is another thing: V2's single-GPU rewrite, which decays its
-    momentum twice (mu M + G, then minus (1 - mu) P R^T), with a QR whose signs are left as they fall.
+    Applies to hidden matrices. The authors publish only the ingredients: an effective rank computed from the existing
+    factors, a moving average, and rounding to multiples of 8. **The formula and its constants are unconfirmed.** This
+    class combines :class:`simdist.optimizers.orth_dion.OrthDion` with the rank controller of the authors' AdaDion V1
+    and V2 (``low_rank/rank_controller.py``), using V2's constants.
 
-    ``error_feedback`` and ``beta`` are Orth-Dion's, the right factors too, but for ``exact_svd``.
+    The ``ada_orth_dion`` in the authors' repository is a different algorithm: a single-GPU rewrite of V2 that decays
+    the momentum twice (mu M + G, then minus (1 - mu) P R^T) and does not fix the signs of its QR.
+
+    All right factors of Orth-Dion are supported except ``exact_svd``.
 
     Attributes:
-        error_feedback: what stays in the buffer: by the ``paper``'s rule or the ``code``'s
-            (:class:`simdist.optimizers.orth_dion.OrthDion`).
-        beta: how much.
+        error_feedback: residual update, from Orth-Dion's ``paper`` or its authors' ``code`` (see
+            :class:`simdist.optimizers.orth_dion.OrthDion`).
+        beta: error-feedback coefficient, as in Orth-Dion.
     """
 
     name: Literal["ada_orth_dion"] = "ada_orth_dion"
@@ -40,11 +42,11 @@ class AdaOrthDion(RightFactorSettings, AdaptiveRank):
     scale: Scale = "none"
 
     @model_validator(mode="after")
-    def _made_from_w(self) -> AdaOrthDion:
+    def _reject_exact_svd(self) -> AdaOrthDion:
         if self.right_factor == "exact_svd":
             raise ValueError(
-                "got right_factor exact_svd, which takes no basis V and so no rank from it; expected one that is made "
-                "from W: write right_factor=qr_pos, or name=orth_dion for the oracle at a fixed rank"
+                "got right_factor exact_svd, which ignores the basis V and so cannot adapt its rank; expected a "
+                "factor computed from W: set right_factor=qr_pos, or name=orth_dion for an exact SVD at a fixed rank"
             )
         return self
 

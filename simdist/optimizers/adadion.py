@@ -1,8 +1,9 @@
-"""AdaDion V1 and V2 (the authors of arXiv 2605.16341; code only): Dion whose rank follows its effective rank (card 2).
+"""AdaDion V1 and V2: Dion with an adaptive rank (code only, by the authors of arXiv 2605.16341).
 
-Sources: V1 ansschh/structdion ``torchtitan/.../ortho_matrix/ada_dion/adadion.py``; V2 ansschh/adadion-cifar
-``benchmark/adadion_v2/adadion_v2.py``. Settings of the controller: ``low_rank/rank_controller.py``; what
-travels: ``low_rank/adaptive_rank.py``. Weight decay is 0 by default, as everywhere in simdist; V2 has 0.1.
+Sources: ansschh/structdion ``torchtitan/.../ortho_matrix/ada_dion/adadion.py`` (V1) and ansschh/adadion-cifar
+``benchmark/adadion_v2/adadion_v2.py`` (V2). See ``low_rank/rank_controller.py`` for the controller settings and
+``low_rank/adaptive_rank.py`` for the communication volume. Weight decay defaults to 0, as everywhere in simdist; V2's
+code uses 0.1.
 """
 
 from __future__ import annotations
@@ -19,15 +20,15 @@ from simdist.optimizers.low_rank.right_factor import RightFactorSettings
 from simdist.optimizers.spectral import Scale
 from simdist.settings import PositiveInt, Share
 
-#: unit columns, as Dion's
+#: Dion's right factor: column normalization.
 UNIT_COLUMNS = RightFactorSettings(right_factor="colnorm")
 
 
 class _AdaDion(AdaptiveRank):
-    """Dion's step, ``M <- B - (1-mu) (captured part)``, at the controller's rank.
+    """Base class for AdaDion V1 and V2: Dion's step at the rank chosen by the controller.
 
     Attributes:
-        mu: how much of what was captured stays in the momentum.
+        mu: fraction of the captured low-rank component that stays in the momentum.
     """
 
     mu: Decay = 0.95
@@ -40,12 +41,14 @@ class _AdaDion(AdaptiveRank):
 
 @optimizers.register("adadion_v1")
 class AdaDionV1(_AdaDion):
-    """Dion with a rank per matrix by effective rank and approximation error; hidden matrices (structdion code, V1).
+    """Dion with a per-matrix rank set by effective rank and approximation error (structdion code, V1).
 
-    The controller's quality control is on; it all-reduces two numbers a matrix and step. First rank 64, at most 256,
-    both cut to the matrix; V starts with unit columns. The shorter side is orthonormalised, as there; on meshes with
-    shards the columns, where V1 takes the sharded rows of wide matrices. V1 draws its Q per worker; here one stream
-    serves all meshes.
+    Applies to hidden matrices. Quality control is enabled, which all-reduces two scalars per matrix per step. The rank
+    starts at 64 and is capped at 256, both clamped to the matrix size. V starts with unit-norm columns.
+
+    Without sharding, the factor on the shorter side is orthonormalized, as in V1. With sharding it is the factor on the
+    column side, whereas V1 uses the sharded rows of wide matrices. V1 samples its Q per worker; simdist uses one RNG
+    stream for all meshes.
     """
 
     name: Literal["adadion_v1"] = "adadion_v1"
@@ -64,11 +67,11 @@ class AdaDionV1(_AdaDion):
 
 @optimizers.register("adadion_v2")
 class AdaDionV2(_AdaDion):
-    """Dion with a rank per matrix that follows its effective rank; hidden matrices (adadion-cifar code, V2).
+    """Dion with a per-matrix rank that tracks the effective rank (adadion-cifar code, V2).
 
-    As V2's FSDP code, with ``wire_form: pad_to_cap``; the default sends the active columns only. First rank a quarter
-    of the shorter side, at most 0.7 of it, rounded up (the draft of the paper rounds the latter down). Without shards
-    the longer side is orthonormalised, as in Dion.
+    Applies to hidden matrices. By default only the active columns are sent; ``wire_form: pad_to_cap`` reproduces V2's
+    FSDP code. The rank starts at 0.25 of the shorter side and is capped at 0.7 of it, both rounded up (the paper draft
+    rounds the cap down). Without sharding, the factor on the longer side is orthonormalized, as in Dion.
     """
 
     name: Literal["adadion_v2"] = "adadion_v2"

@@ -1,4 +1,4 @@
-"""AdaDion V3 (the authors of arXiv 2605.16341; code only): adaptive rank, and error feedback per mode (card 2)."""
+"""AdaDion V3: adaptive rank with per-mode error feedback (code only, by the authors of arXiv 2605.16341)."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from simdist.settings import PositiveFloat, PositiveInt, Share
 
 
 class ModeState(NamedTuple):
-    """:class:`simdist.optimizers.low_rank.adaptive_rank.AdaptiveState` and :class:`Modes` in one."""
+    """AdaDion V3 state: the fields of :class:`AdaptiveState` followed by those of :class:`Modes`."""
 
     buffer: Tensor
     basis: Tensor
@@ -41,31 +41,32 @@ class ModeState(NamedTuple):
 
 @optimizers.register("adadion_v3")
 class AdaDionV3(AdaptiveRank):
-    """Dion with adaptive rank and error feedback per mode; hidden matrices (Pro-Place/ansh-orth-dion code, V3).
+    """Dion with adaptive rank and per-mode error feedback (Pro-Place/ansh-orth-dion code, V3).
 
-    ``R <- M - captured diag(b)``, with b from the persistence of the gradient along each mode
-    (:mod:`simdist.optimizers.low_rank.mode_persistence`); ``beta`` is its mean, and b in the first step.
-    ``align_modes`` pairs modes by direction and sign, which V3 does not. After a change of a matrix' rank its
-    persistence waits a step, as in V3. ``buffer_limit``: where ``||R||_F`` exceeds this many ``||G||_F``, R is scaled
-    down to it; None: never.
+    Applies to hidden matrices. A mode is one column of U. The residual update is ``R <- M - W diag(b) U^T``, where b
+    grows with the persistence of the gradient along each mode (:mod:`simdist.optimizers.low_rank.mode_persistence`). In
+    the first step b equals ``beta``. After a matrix changes rank, its persistence update skips one step, as in V3. The
+    rank starts at 64 and changes without a rate limit.
 
-    As in V3's code, which is for one GPU, ``U = orth(M V)`` belongs to the rows (with shards, which cut these, to the
-    columns), and ``auxiliary`` trains matrices with a side below ``rank``, or one above 16 times the other, too.
+    Relation to V3's single-GPU code:
 
-    V3's code can keep its rank fixed and does so by default: ``rank_min`` and ``rank_max`` both at ``rank`` here. Its
-    five steps of warm-up are the learning rate's, hence the schedule's. Its damped partial orthogonalisation is defined
-    there but not called, and not offered here. First rank 64; ranks rise and fall at once.
+    - ``U = orth(M V)`` is on the row side, as in V3. With sharding it is on the column side, because rows are sharded.
+    - As in V3, ``auxiliary`` also trains matrices with a side smaller than ``rank`` or an aspect ratio above 16.
+    - V3 keeps its rank fixed by default. To reproduce that, set ``rank_min`` and ``rank_max`` to ``rank``.
+    - V3's five warmup steps apply to the learning rate, so they belong in ``lr_schedule``.
+    - V3 defines a damped partial orthogonalization but never calls it; simdist omits it.
 
-    Sent beyond ``low_rank/adaptive_rank.py``: two four-byte numbers a mode (``modes``) and two a matrix
-    (``limit``), all-reduced over shards; where replicas exchange factors G U is averaged over them as W is
-    (``modes``), and the two a matrix too: the limit then compares root mean squares of the replicas' R and G.
+    Communication in addition to ``low_rank/adaptive_rank.py``: two 4-byte scalars per mode (ledger part ``modes``) and
+    two per matrix (``limit``) are all-reduced over shards. When replicas exchange factors, G U (``modes``) and the two
+    per-matrix scalars are also averaged over replicas, so the limit compares the root mean squares of the replicas' R
+    and G.
 
     Attributes:
-        beta: mean share of what was captured that is cleared.
-        persistence_decay: of the running mean of a mode's persistence.
-        sharpness: how steeply that share follows the persistence.
-        align_modes: pair modes by direction and sign, which V3 does not.
-        buffer_limit: most that ``||R||_F`` may be, in ``||G||_F``; null: no limit.
+        beta: mean fraction of the captured low-rank component that is removed from the residual.
+        persistence_decay: decay rate of the moving average of each mode's persistence.
+        sharpness: slope of the sigmoid that maps persistence to the removed fraction.
+        align_modes: match modes between steps by direction and sign; V3 matches them by index.
+        buffer_limit: rescale the residual R so that ``||R||_F <= buffer_limit * ||G||_F``; null disables the limit.
     """
 
     keeps_gradient: ClassVar[bool] = True
@@ -110,7 +111,7 @@ class AdaDionV3(AdaptiveRank):
 
     async def feed_back(self, stack: Stack, worker: Worker, seen: Seen, state: Any) -> Any:
         active = active_columns(state.rank, seen.w.shape[-1])
-        modes = await self._compared(stack, worker, seen, state, active)
+        modes = await self._update_modes(stack, worker, seen, state, active)
         if int(state.step) == 0:
             shares = torch.full_like(modes.persistence, self.beta)
         else:
@@ -118,11 +119,11 @@ class AdaDionV3(AdaptiveRank):
         along = seen.w if self.cleared == "average" else seen.gathered @ seen.u
         buffer = seen.gathered - (along * shares.unsqueeze(-2).to(along.dtype)) @ seen.u.mT
         if self.buffer_limit is not None:
-            buffer = await self._limited_buffer(self.buffer_limit, stack, worker, seen.gradient, buffer)
+            buffer = await self._clip_buffer(self.buffer_limit, stack, worker, seen.gradient, buffer)
         return state._replace(buffer=buffer, **modes._asdict())
 
-    async def _compared(self, stack: Stack, worker: Worker, seen: Seen, state: Any, active: Tensor) -> Modes:
-        """Return the modes of this step, with their persistence."""
+    async def _update_modes(self, stack: Stack, worker: Worker, seen: Seen, state: Any, active: Tensor) -> Modes:
+        """Return this step's mode directions and their updated persistence."""
         cost = product(stack.rows, seen.u.shape[-1], stack.shape[1], stack.count)
         await book(worker, "modes", self.multiplies_in(seen.gradient), cost)
         q = seen.gradient @ seen.u
@@ -136,19 +137,19 @@ class AdaDionV3(AdaptiveRank):
         sums = await worker.mesh.shards.sum(statistic(sums, like=q), part="modes", wire="statistics")
         products, squares = sums.double().unbind(-2)
         lengths = squares.sqrt().clamp(min=SHORT)
-        followed = self.persistence_decay * persistence + (1.0 - self.persistence_decay) * products / lengths
-        persistence = torch.where(state.known.unsqueeze(-1), followed, persistence)
+        averaged = self.persistence_decay * persistence + (1.0 - self.persistence_decay) * products / lengths
+        persistence = torch.where(state.known.unsqueeze(-1), averaged, persistence)
         left = seen.u if self.align_modes else state.left
         return Modes(q / lengths.unsqueeze(-2).to(q.dtype), persistence, left, state.rank > 0)
 
-    async def _limited_buffer(self, limit: float, stack: Stack, worker: Worker, grad: Tensor, buffer: Tensor) -> Tensor:
+    async def _clip_buffer(self, limit: float, stack: Stack, worker: Worker, grad: Tensor, buffer: Tensor) -> Tensor:
         await book(worker, "limit", buffer.dtype, norms_cost(stack))
         parts = (buffer, grad.expand_as(buffer))
         squares = torch.stack([x.double().square().sum(dim=(-2, -1)) for x in parts], dim=-1)
         squares = await joint_squares(self, stack, worker, statistic(squares, like=buffer), "limit")
-        size, gradient = squares.double().sqrt().unbind(-1)
-        over = (gradient > 1e-8) & (size > limit * gradient)
-        factor = torch.where(over, limit * gradient / torch.where(over, size, 1.0), 1.0)
+        buffer_norm, grad_norm = squares.double().sqrt().unbind(-1)
+        over = (grad_norm > 1e-8) & (buffer_norm > limit * grad_norm)
+        factor = torch.where(over, limit * grad_norm / torch.where(over, buffer_norm, 1.0), 1.0)
         return buffer * factor[..., None, None].to(buffer.dtype)
 
     def followed(self, change: Change, state: Any) -> Any:

@@ -1,4 +1,4 @@
-"""AdamW (Loshchilov & Hutter, arXiv 1711.05101), the reference that every other rule is compared with."""
+"""AdamW (Loshchilov & Hutter, arXiv 1711.05101), the baseline for all other optimizers."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from simdist.settings import PositiveFloat
 
 
 class AdamWState(NamedTuple):
-    """Running means of gradient and squared gradient, and how many steps they have seen (:meth:`Stack.counter`)."""
+    """AdamW state: first and second moment estimates, and the step count (see :meth:`Stack.counter`)."""
 
     mean: Tensor
     square: Tensor
@@ -21,18 +21,18 @@ class AdamWState(NamedTuple):
 
 
 class AdamWBase(Rule):
-    """AdamW's step, for whichever parameters a rule takes itself.
+    """Base class that implements the AdamW step.
 
     Attributes:
-        betas: decay of the running means of gradients and of their squares, b1 and b2.
-        eps: is added to the root of the latter.
+        betas: decay rates (b1, b2) of the moving averages of the gradient and its square.
+        eps: term added to the denominator for numerical stability.
     """
 
     betas: tuple[Decay, Decay] = (0.9, 0.95)
     eps: PositiveFloat = 1e-8
 
     elementwise: ClassVar[bool] = True
-    # three for each running mean, the square, two corrections, root, sum, quotient, and the step's two
+    # FLOPs: 3 per moment, square, 2 bias corrections, sqrt, add, divide, 2 for the parameter update.
     operations: ClassVar[float] = 14.0
 
     def init(self, stack: Stack, x: Tensor, worker: Worker) -> AdamWState:
@@ -45,9 +45,11 @@ class AdamWBase(Rule):
         step = state.step + 1
         mean = beta1 * state.mean + (1 - beta1) * grad
         square = beta2 * state.square + (1 - beta2) * grad.square()
-        first, second = ((1 - beta**step).to(x.dtype) if step.ndim else 1 - beta**step for beta in self.betas)
-        size = (square / second).sqrt() + self.eps
-        return self.decayed(stack, x, lr) - lr * (mean / first) / size, AdamWState(mean, square, step)
+        correction1, correction2 = (
+            (1 - beta**step).to(x.dtype) if step.ndim else 1 - beta**step for beta in self.betas
+        )
+        denominator = (square / correction2).sqrt() + self.eps
+        return self.decayed(stack, x, lr) - lr * (mean / correction1) / denominator, AdamWState(mean, square, step)
 
     def state_bytes(self, state: Any, worker: Worker) -> float:
         return super().state_bytes((state.mean, state.square), worker)
@@ -55,11 +57,13 @@ class AdamWBase(Rule):
 
 @optimizers.register("adamw")
 class AdamW(AdamWBase):
-    """AdamW: Adam with decoupled weight decay; elementwise, so shards send nothing for it (arXiv 1711.05101).
+    """AdamW: Adam with decoupled weight decay (arXiv 1711.05101).
 
     ``m <- b1 m + (1-b1) g``; ``v <- b2 v + (1-b2) g^2``;
-    ``x <- (1 - lr wd) x - lr (m / (1-b1^t)) / (sqrt(v / (1-b2^t)) + eps)``. The default betas are those usual for
-    language models, not torch's.
+    ``x <- (1 - lr wd) x - lr (m / (1-b1^t)) / (sqrt(v / (1-b2^t)) + eps)``.
+
+    The update is elementwise, so it needs no communication between shards. The default betas are the usual ones for
+    language models and differ from PyTorch's.
     """
 
     name: str = "adamw"

@@ -1,4 +1,4 @@
-"""An optimizer as a setting: a name, or a section with its name and its own keys."""
+"""The ``optimizer`` setting: either a name, or a mapping with a name and hyperparameters."""
 
 from __future__ import annotations
 

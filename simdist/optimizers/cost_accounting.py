@@ -1,4 +1,4 @@
-"""How rules and schedules say what an update computes, so that all programs pay alike."""
+"""Helpers that record the compute cost of optimizer updates in the same way for every schedule."""
 
 from __future__ import annotations
 
@@ -15,10 +15,13 @@ from simdist.program.purity_checks import isolate_inputs, pure
 
 
 async def book(worker: Worker, what: str, dtype: torch.dtype, *costs: Cost, compressed: int = 0) -> None:
-    """Let a worker compute what costs so much, on numbers of this format if a cost names none.
+    """Record each of ``costs`` as simulated compute on ``worker``.
 
     Args:
-        compressed: how many numbers are compressed, if that is what is done (``compute.codec: free`` frees it).
+        what: label of the computation.
+        dtype: dtype of the elements; a cost's own ``format``, if set, overrides it for the arithmetic.
+        compressed: number of elements compressed, if this is compression work (which ``compute.codec: free`` excludes
+            from the simulated time).
     """
     for cost in costs:
         await worker.compute(
@@ -33,18 +36,19 @@ async def book(worker: Worker, what: str, dtype: torch.dtype, *costs: Cost, comp
 
 
 async def updated(a: Assignment, x: Tensor, grad: Tensor, state: Any, lr: float, worker: Worker) -> tuple[Tensor, Any]:
-    """Return what :meth:`Rule.update` does, and book its pass over all numbers, as one fused kernel makes it.
+    """Call :meth:`Rule.update` and record its elementwise cost as one fused kernel.
 
-    Gradients are read, parameters and states read and written: no update moves less. Dummies that fill a stack are left
-    out. What a rule computes beyond :attr:`Rule.operations` it books itself.
+    The memory traffic is the minimum for any update: gradients are read, and parameters and state are read and written.
+    Dummies are excluded. The optimizer itself records any compute beyond :attr:`Rule.operations`.
 
     Raises:
-        ProgramError: see :func:`simdist.program.purity_checks.pure`.
+        ProgramError: if the update modifies its inputs or uses torch's global RNG (see
+            :func:`simdist.program.purity_checks.pure`).
     """
     (x, grad, state), shared = isolate_inputs(a.rule, (x, grad, state))
     with pure(f"optimizer {a.rule.name!r}", shared, "parameters, a gradient or its state"):
-        new, later = await a.rule.update(a.stack, x, grad, state, lr, worker)
-    moved = (1 - a.stack.padding) * (3 * worker.ops.own_bytes(new) + 2 * a.rule.state_bytes(later, worker))
+        new, new_state = await a.rule.update(a.stack, x, grad, state, lr, worker)
+    memory_bytes = (1 - a.stack.padding) * (3 * worker.ops.own_bytes(new) + 2 * a.rule.state_bytes(new_state, worker))
     flops = a.rule.operations * (1 - a.stack.padding) * a.stack.local_numel
-    await worker.compute(flops, "update", memory_bytes=moved, work="elementwise", kernels=1)
-    return new, later
+    await worker.compute(flops, "update", memory_bytes=memory_bytes, work="elementwise", kernels=1)
+    return new, new_state

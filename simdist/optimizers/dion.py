@@ -14,22 +14,23 @@ from simdist.optimizers.spectral import Scale
 
 @optimizers.register("dion")
 class Dion(LowRank):
-    """Dion: one warm power step, orthonormal times unit columns, decoupled momentum (arXiv 2504.05295).
+    """Dion: low-rank updates from one warm-started power iteration, with decoupled momentum (arXiv 2504.05295).
 
-    For hidden matrices. ``B = M + G``; ``P = orth``, ``R`` the factors of B (see ``low_rank/power_step.py``);
-    ``M <- B - (1-mu) (captured part)``; ``X <- (1 - lr wd) X - lr sqrt(m/n) (update)``. In the words of Orth-Dion:
-    column normalisation and error feedback ``code`` with beta 1 - mu. V starts as a Gaussian that is not normalised.
+    Applies to hidden matrices. With ``B = M + G`` and its low-rank approximation ``W U^T`` (see
+    ``low_rank/power_iteration.py``): ``M <- B - (1-mu) W U^T``; ``X <- (1 - lr wd) X - lr sqrt(m/n) colnorm(W) U^T``.
+    This equals Orth-Dion with ``right_factor: colnorm``, ``error_feedback: code`` and beta = 1 - mu. V starts as an
+    unnormalized Gaussian.
 
-    As published, microsoft/dion makes P by ``left_factor: rcqr``; the default, Householder, gives the same products and
-    costs less on small matrices. ``average_buffers_every`` and ``cleared: own`` are remedies for replicas whose buffers
-    drift apart (card 3), not part of the published rule.
+    microsoft/dion orthonormalizes with ``left_factor: rcqr``. The default here, Householder QR, gives the same update
+    and is cheaper on small matrices. ``average_buffers_every`` and ``cleared: own`` limit the drift between the
+    replicas' momentum buffers; they are not part of the published algorithm.
 
-    Without shards the longer side is orthonormalised, as there, and of square matrices the rows: max(m, n) numbers a
-    column, gathered from their owners where replicas exchange gradients. ``left_side: columns`` computes the same on
-    all meshes.
+    Without sharding, the factor on the longer side (the rows of a square matrix) is orthonormalized, as in
+    microsoft/dion. Its columns have max(m, n) elements and are all-gathered from their owners even when replicas
+    exchange gradients. Set ``left_side: columns`` to get the same result on every mesh.
 
     Attributes:
-        mu: how much of what was captured stays in the momentum.
+        mu: fraction of the captured low-rank component that stays in the momentum.
     """
 
     right: ClassVar[RightFactorSettings] = RightFactorSettings(right_factor="colnorm")

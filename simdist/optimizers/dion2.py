@@ -1,4 +1,4 @@
-"""Dion2 (arXiv 2512.16928; microsoft/dion ``dion2.py``): see submatrix.py for the machinery (card 4)."""
+"""Dion2 (arXiv 2512.16928; microsoft/dion ``dion2.py``). The step is implemented in ``submatrix.py``."""
 
 from __future__ import annotations
 
@@ -13,25 +13,27 @@ from simdist.program import Worker
 
 
 class Dion2State(NamedTuple):
-    """``momentum``: sum of gradients, with the chosen slices decayed; this worker's rows."""
+    """Dion2 state: this worker's rows of the momentum, a gradient sum in which only selected slices decay."""
 
     momentum: Tensor
 
 
 @optimizers.register("dion2")
 class Dion2(Submatrix):
-    """Dion2: the largest rows or columns of the momentum, orthogonalised as in Muon (arXiv 2512.16928).
+    """Dion2: Muon-style orthogonalization of only the largest momentum rows or columns (arXiv 2512.16928).
 
-    ``M <- M + G``; I = the ``fraction`` of M's slices with the largest L1 norms; ``X[I] <- X[I] - lr scale
-    orth(M[I])``; ``M[I] <- ef_decay M[I]``. Slices are rows where matrices are sharded, else along the shorter side;
-    ``select_dim="rows"`` takes rows everywhere, so that ``scope="global"`` gives one result on all meshes. With
-    ``fraction=1`` this is Muon without Nesterov, ``convention="sum"`` and mu = ``ef_decay``. Defaults are those of
-    microsoft/dion's class, but for its weight decay of 0.01 (its configurations have a fraction of 0.5 too);
-    ``ns_dtype="bfloat16"`` is its precision.
+    ``M <- M + G``; I is the ``fraction`` of M's slices (rows or columns) with the largest L1 norms;
+    ``X[I] <- X[I] - lr scale orth(M[I])``; ``M[I] <- ef_decay M[I]``.
+
+    ``select_dim="rows"`` with ``scope="global"`` gives the same result on every mesh. With ``fraction=1`` this is Muon
+    with ``nesterov=False``, ``convention="sum"`` and mu = ``ef_decay``. The defaults match the class in microsoft/dion,
+    except for its weight decay of 0.01 and its ``ns_dtype="bfloat16"``. Its training configs also use a fraction of
+    0.5.
 
     Attributes:
-        ef_decay: how much of the chosen slices stays in the momentum.
-        select_dim: ``rows`` everywhere; ``auto``: where matrices are not sharded, along the shorter side.
+        ef_decay: factor applied to the selected momentum slices after each step.
+        select_dim: ``rows`` always selects rows; ``auto`` selects rows if matrices are sharded, and otherwise selects
+            along the shorter side.
     """
 
     name: str = "dion2"

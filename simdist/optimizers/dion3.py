@@ -1,13 +1,14 @@
-"""Dion3, also called NorDion2 (microsoft/dion ``nordion2.py``): Dion2 on rows, rows normalised (cards 4, 6).
+"""Dion3, or NorDion2 (microsoft/dion ``nordion2.py``): Dion2 on rows, followed by row normalization.
 
-With O the orthogonalised rows, in full size ``[c, rows, n]`` and zero elsewhere, and v one number a row:
+Let O be the orthogonalized selected rows I, scattered into a zero tensor ``[c, rows, n]``, and v one scalar per row:
 
     s = mean over columns of O^2;  v[I] <- beta2 v[I] + (1 - beta2) s[I]
-    O <- O / (sqrt(v) + 1e-8), rescaled to the Frobenius norm that it had
+    O <- O / (sqrt(v) + 1e-8), rescaled to its previous Frobenius norm
 
-v belongs to rows, so shards need nothing of each other for it. The rescaling does, as in NorMuon: ``rescale="exact"``
-keeps the norm of the whole matrix by an all-reduce of two statistics, ``2 (F-1)/F * 2 c`` numbers per worker;
-``rescale="shard"`` keeps each shard's own, as microsoft/dion does, sends nothing, and depends on the number of shards.
+v is per row and needs no communication. The rescaling does, as in NorMuon. ``rescale="exact"`` preserves the norm of
+the full matrix by all-reducing two scalars per matrix over F shards, ``2 (F-1)/F * 2 c`` elements per worker.
+``rescale="shard"`` preserves the norm of each shard, as microsoft/dion does; it sends nothing, but its result depends
+on the number of shards.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from simdist.program import Worker
 
 
 class Dion3State(NamedTuple):
-    """``momentum`` as in Dion2 ``[c, rows, n]``; ``row_squares``: v ``[c, rows, 1]``; this worker's rows."""
+    """Dion3 state for this worker's rows: momentum ``[c, rows, n]`` and second moment v ``[c, rows, 1]``."""
 
     momentum: Tensor
     row_squares: Tensor
@@ -32,17 +33,17 @@ class Dion3State(NamedTuple):
 
 @optimizers.register("dion3")
 class Dion3(Submatrix):
-    """Dion3 (NorDion2): Dion2's largest rows with NorMuon's row normalisation (microsoft/dion nordion2.py).
+    """Dion3 (NorDion2): Dion2's row selection with NorMuon's row normalization (microsoft/dion nordion2.py).
 
-    As Dion2 with rows everywhere and ``mu`` for ``ef_decay``; the orthogonalised rows are divided by the root of
-    ``v <- beta2 v + (1 - beta2) mean square`` and rescaled to keep their Frobenius norm. The defaults are those of
-    microsoft/dion's class, but for ``rescale`` and its weight decay of 0.01. The source is that code: whether the paper
-    of Dion2 (arXiv 2512.16928) describes this variant is unconfirmed.
+    This is Dion2 with rows always selected and ``mu`` in place of ``ef_decay``. Each orthogonalized row is divided by
+    the square root of ``v <- beta2 v + (1 - beta2) mean square``, and the result is rescaled to its previous Frobenius
+    norm. The defaults match the class in microsoft/dion, except for ``rescale`` and its weight decay of 0.01. That code
+    is the only source; it is unconfirmed whether the Dion2 paper (arXiv 2512.16928) describes this variant.
 
     Attributes:
-        mu: how much of the chosen rows stays in the momentum.
-        beta2: decay of the running mean of squares.
-        rescale: norms of whole matrices (``exact``), or of each ``shard`` by itself.
+        mu: factor applied to the selected momentum rows after each step.
+        beta2: decay rate of the per-row second moment.
+        rescale: preserve the Frobenius norm of the full matrix (``exact``) or of each ``shard``.
     """
 
     name: str = "dion3"
@@ -50,7 +51,7 @@ class Dion3(Submatrix):
     beta2: Decay = 0.95
     rescale: Literal["shard", "exact"] = "exact"
 
-    # Dion2's, and square, mean, quotient, two norms and the rescaling
+    # FLOPs: Dion2's, plus square, mean, divide, two norms and the rescaling.
     operations: ClassVar[float] = 14.0
 
     @property
@@ -66,10 +67,10 @@ class Dion3(Submatrix):
     async def finished(
         self, stack: Stack, orthogonal: Tensor, chosen: Tensor, state: Any, worker: Worker
     ) -> tuple[Tensor, Any]:
-        normalised, row_squares = normalised_rows(orthogonal, state.row_squares, self.beta2)
+        normalized, row_squares = normalised_rows(orthogonal, state.row_squares, self.beta2)
         m, n = stack.shape
         before, after = await frobenius_norms(
-            [orthogonal, normalised], self.rescale == "exact", worker, [min(m, n), m * n]
+            [orthogonal, normalized], self.rescale == "exact", worker, [min(m, n), m * n]
         )
-        direction = normalised * (before / after.clamp(min=EPS))
+        direction = normalized * (before / after.clamp(min=EPS))
         return direction, state._replace(row_squares=torch.where(chosen, row_squares, state.row_squares))

@@ -1,27 +1,30 @@
-"""EF21-Muon (arXiv 2510.00643; card 16): Muon on an estimate of the mean momentum that moves by compressed differences.
+"""EF21-Muon (arXiv 2510.00643): Muon on a momentum estimate that is updated by compressed differences.
 
-Replica j keeps a momentum M_j of its own and an estimate G_j of it that everybody could know; all keep G = mean G_j:
+Replica j keeps its own momentum M_j and an estimate G_j of it. Every replica also keeps G = mean G_j:
 
-    M_j <- mu M_j + (1 - mu) grad_j(W)      mu is what is kept: the paper's beta, the new gradient's weight, is 1 - mu
+    M_j <- mu M_j + (1 - mu) grad_j(W)      (the paper's beta is 1 - mu)
     R_j  = C(M_j - G_j);  G_j += R_j;  G += mean R_j
     X <- (1 - lr wd) X - lr scale NS(G);    W <- W + C_s(X - W), or W = X
 
-The paper's order begins with the step and its server sends W; here a worker's step begins with its gradient at W, which
-is the same cycle, and there is no server: every replica computes G, X and W from what was gathered, with the same bits.
-C acts on this worker's rows of one matrix, padding included, so that other numbers of shards compute other values; NS
-acts on whole matrices in a form of :mod:`simdist.optimizers.matrix_gather`. One replica sends nothing, but C still
-acts: that is the formula with n = 1.
+In the paper, an iteration starts with the parameter update and a server broadcasts W. Here it starts with the gradient
+at W, which gives the same cycle. There is no server: all replicas compute bitwise identical G, X and W from the
+gathered messages.
 
-Sent per worker and real matrix in place of the gradient's all-reduce over R replicas, s bytes of one encoded message:
+The compressor C acts on this worker's rows of one matrix, including padding, so results depend on the number of shards.
+Newton-Schulz (NS) acts on full matrices (:mod:`simdist.optimizers.matrix_gather`). A single replica sends nothing but
+still applies C, as the formula requires.
 
-- ``exchange="gather"``: ``(R-1) s`` (the card's). A low rank r makes two messages of it, of rows r and n r numbers;
-- ``exchange="codec"``: as the codec sums by itself, see :func:`simdist.exchange.exact_mean`: gathered likewise
-  (``topk``), all-reduced (``randk``, casts), or by owners of slices (each a message of its own; signs of one matrix
-  have one scale), whose means return in the run's number format (``natural``, ``int8``, ``sign``):
-  ``(R-1) (s' + d' b)``, s' the bytes of an encoded slice of d' = ceil(d / R) numbers of b bytes.
+The exchange replaces the gradient all-reduce over R replicas. Bytes sent per worker and matrix (excluding dummies),
+where s is the size of one encoded message:
 
-Not confirmed for us: the compressors' settings, how the low rank is found (here by one power step from the last right
-factor), and where G_j begins (``start``).
+- ``exchange="gather"``: ``(R-1) s``. With a rank r there are two messages, of ``rows r`` and ``n r`` elements.
+- ``exchange="codec"``: the codec's own reduction (:func:`simdist.exchange.exact_mean`). ``topk`` is all-gathered as
+  above; ``randk`` and casts are all-reduced. ``natural``, ``int8`` and ``sign`` send each slice to its owner as a
+  separate message (the signs of one matrix share one scale), and the means return in the run's dtype. That costs
+  ``(R-1) (s' + d' b)``, where s' is the encoded size of a slice of d' = ceil(d / R) elements of b bytes each.
+
+Not confirmed against the paper: the compressor settings, the low-rank approximation method (here one power iteration
+from the previous right factor), and the initial G_j (``start``).
 """
 
 from __future__ import annotations
@@ -51,15 +54,15 @@ from simdist.settings import PositiveInt
 
 
 class EF21MuonState(NamedTuple):
-    """This worker's rows, ``[c, rows, n]`` but for the last two.
+    """EF21-Muon state. All fields except ``basis`` and ``step`` hold this worker's rows, ``[c, rows, n]``.
 
     Attributes:
-        momentum: M_j.
-        own: G_j.
-        estimate: G, the same on all replicas.
-        model: X, where the model's W differs from it; else empty.
-        basis: the last right factor of M_j - G_j, ``[c, n, r]``; without a low rank empty.
-        step: steps that were taken (a scalar).
+        momentum: M_j, this replica's momentum.
+        own: G_j, the estimate of M_j.
+        estimate: G = mean G_j, identical on all replicas.
+        model: X if a ``server`` codec makes it differ from the model weights W; otherwise empty.
+        basis: previous right factor of M_j - G_j, ``[c, n, r]``; empty if ``rank`` is not set.
+        step: number of steps taken (a scalar).
     """
 
     momentum: Tensor
@@ -72,25 +75,26 @@ class EF21MuonState(NamedTuple):
 
 @optimizers.register("ef21_muon")
 class EF21Muon(MuonBase):
-    """EF21-Muon: replicas send compressed differences of momentum, Newton-Schulz acts on their sum (arXiv 2510.00643).
+    """EF21-Muon: Muon in which replicas exchange compressed momentum differences (arXiv 2510.00643).
 
-    Give ``codec``, ``rank``, or both; formulas, bytes and what is not confirmed: :mod:`simdist.optimizers.ef21_muon`.
-    The momentum is a running mean without Nesterov's term, as in the paper. With a C that loses nothing it is Muon's.
+    Set ``codec``, ``rank``, or both. See :mod:`simdist.optimizers.ef21_muon` for formulas, communication volume and
+    unconfirmed details. The momentum is a moving average without a Nesterov term, as in the paper. With a lossless
+    compressor this is Muon.
 
-    Newton-Schulz brings the smallest singular values of G to 1 as well, noise of compression or not; the diagnostics
-    note how far G is from the mean momentum, and both conditions.
+    Newton-Schulz pushes even the smallest singular values of the estimate G to 1, which amplifies compression noise.
+    The diagnostics record the distance between G and the mean momentum, and the conditioning of both.
 
     Attributes:
-        mu: weight of the old momentum; the paper's beta is ``1 - mu``.
-        codec: C, such as ``topk(fraction=0.1)`` or ``natural``; beside ``rank`` what its factors travel in (None:
-            fp32). It should be a contraction (no ``randk(rescale=True)``).
-        rank: r: C is the product of an m x r and an n x r factor instead, by one power step; this worker's rows count.
-        warm_start: off: the power step begins anew from a Gaussian in every step.
-        exchange: how messages come together.
-        start: G_j begins at ``zero``, or ``dense``: at the first momentum, whose mean is all-reduced in the run's
-            number format, as G would else start apart from the mean of the G_j.
-        server: C_s, a codec, for a model W that follows X by compressed differences, as its broadcast by a server would
-            (which is not booked); None: W = X.
+        mu: momentum factor; the paper's beta is ``1 - mu``.
+        codec: compressor C, such as ``topk(fraction=0.1)`` or ``natural``. With ``rank``, it encodes the factors
+            instead (None means fp32). It should be a contraction, which excludes ``randk(rescale=True)``.
+        rank: if set, compress this worker's rows to two factors of this rank with one power iteration.
+        warm_start: start the power iteration from the previous factor; if false, from a new Gaussian at every step.
+        exchange: ``gather`` all-gathers the messages; ``codec`` uses the codec's own reduction.
+        start: initial estimate G_j: ``zero``, or ``dense`` for the first momentum. ``dense`` all-reduces that momentum
+            in the run's dtype so that G starts at the mean of the G_j.
+        server: codec C_s for the server's broadcast: the model W tracks X through compressed differences. The broadcast
+            is not recorded in the ledger. None means W = X.
     """
 
     name: str = "ef21_muon"
@@ -104,24 +108,27 @@ class EF21Muon(MuonBase):
     server: RememberedCodec | None = None
 
     @model_validator(mode="after")
-    def _some_compressor(self) -> EF21Muon:
+    def _require_compressor(self) -> EF21Muon:
         if self.codec is None and self.rank is None:
-            raise ValueError("got neither codec nor rank; expected one: write codec='topk(fraction=0.1)', or rank=16")
+            raise ValueError(
+                "got neither codec nor rank; expected at least one: set codec='topk(fraction=0.1)' or rank=16"
+            )
         if self.rank is not None and self.exchange == "codec":
             raise ValueError(
-                "got exchange=codec beside a rank, whose factors differ from worker to worker; expected exchange=gather"
+                "got exchange=codec with a rank, but low-rank factors of different workers cannot be summed; "
+                "expected exchange=gather"
             )
         if self.rank is None and not self.warm_start:
-            raise ValueError("got warm_start=false without a rank; expected a rank, or no warm_start")
+            raise ValueError("got warm_start=false without a rank; expected a rank: set one, or remove warm_start")
         return self
 
     def check(self, shape: tuple[int, ...], name: str, mesh: MeshShape) -> None:
         super().check(shape, name, mesh)
-        most = min(-(-shape[0] // mesh.shards), shape[1])
-        if self.rank is not None and self.rank > most:
+        max_rank = min(-(-shape[0] // mesh.shards), shape[1])
+        if self.rank is not None and self.rank > max_rank:
             raise InputError(
-                f"got optimizer.rank {self.rank}, but of the matrix {name!r} a worker holds "
-                f"{-(-shape[0] // mesh.shards)} x {shape[1]}; expected at most {most}"
+                f"got optimizer.rank {self.rank}, but each worker's shard of {name!r} is "
+                f"{-(-shape[0] // mesh.shards)} x {shape[1]}; expected at most {max_rank}"
             )
 
     def syncs_replicas(self, shape: tuple[int, ...], mesh: MeshShape) -> bool:
@@ -129,29 +136,29 @@ class EF21Muon(MuonBase):
 
     @property
     def compressor(self) -> Codec:
-        """What encodes differences, or their factors."""
+        """Codec that encodes the momentum differences, or their low-rank factors."""
         return known_codec("fp32" if self.codec is None else self.codec)
 
     def init(self, stack: Stack, x: Tensor, worker: Worker) -> EF21MuonState:
-        zeros, nothing = torch.zeros_like(x), x.new_zeros(0)
-        basis = nothing if self.rank is None else first_basis(stack, self.rank, x, worker)
-        model = x.clone() if self.server else nothing
+        zeros, empty = torch.zeros_like(x), x.new_zeros(0)
+        basis = empty if self.rank is None else first_basis(stack, self.rank, x, worker)
+        model = x.clone() if self.server else empty
         return EF21MuonState(zeros, zeros.clone(), zeros.clone(), model, basis, torch.zeros((), dtype=torch.int64))
 
     async def update(
         self, stack: Stack, x: Tensor, grad: Tensor, state: Any, lr: float, worker: Worker
     ) -> tuple[Tensor, EF21MuonState]:
-        # the difference is written and read, and so are what is sent of it and what arrives
+        # Memory traffic: one write and one read each of the difference, the sent message and the received mean.
         size = stack.local_numel
         await book(worker, "compress", grad.dtype, Cost(3.0 * size, 6.0 * size, "elementwise"), compressed=size)
         momentum, _ = self.accumulate(state.momentum, grad)
         state = state._replace(momentum=momentum, step=state.step + 1)
         if self.start == "dense" and int(state.step) == 1:
             axis = as_it_is(worker.mesh.replicas, momentum.dtype)
-            whole = await axis.mean(momentum, part="start", wire="packed")
-            state = state._replace(own=momentum, estimate=whole)
+            estimate = await axis.mean(momentum, part="start", wire="packed")
+            state = state._replace(own=momentum, estimate=estimate)
         else:
-            mean, own, basis = await self._exchanged(stack, momentum - state.own, state, worker)
+            mean, own, basis = await self._exchange_differences(stack, momentum - state.own, state, worker)
             state = state._replace(own=state.own + own, estimate=state.estimate + mean, basis=basis)
         m, n = stack.shape
         step_size = lr * update_scale(self.scale, m, n, min(m, n))
@@ -163,12 +170,12 @@ class EF21Muon(MuonBase):
             return model, state
         cost = Cost(2.0 * stack.local_numel, 4.0 * stack.local_numel, "elementwise")
         await book(worker, "model", x.dtype, cost, compressed=stack.local_numel)
-        return self._followed(stack, x, model, int(state.step), worker), state._replace(model=model)
+        return self._apply_server_update(stack, x, model, int(state.step), worker), state._replace(model=model)
 
-    async def _exchanged(
+    async def _exchange_differences(
         self, stack: Stack, difference: Tensor, state: EF21MuonState, worker: Worker
     ) -> tuple[Tensor, Tensor, Tensor]:
-        """Return mean R_j, this worker's R_j, ``[..., c, rows, n]`` both, and the next basis."""
+        """Return the mean of the R_j, this worker's R_j (both ``[..., c, rows, n]``) and the next basis."""
         codec, step, real = self.compressor, int(state.step), real_rows(stack, difference, worker)
         if self.rank is not None:
             cost = low_rank_cost(stack, self.rank)
@@ -179,22 +186,24 @@ class EF21Muon(MuonBase):
             mean, own, basis = await gathered_low_rank(stack, difference, basis, codec, step, worker)
         else:
             exchange = _gathered_mean if self.exchange == "gather" else exact_mean
-            routes = [over_replicas(worker, name, "difference", step, kept) for name, kept in _each(stack, real)]
-            messages = zip(_each(stack, difference), routes, strict=True)
-            found = await together(*(exchange(codec, message, route) for (_, message), route in messages))
-            mean, own = (stacked(stack, list(parts)) for parts in zip(*found, strict=True))
+            channels = [
+                over_replicas(worker, name, "difference", step, mask) for name, mask in _flat_matrices(stack, real)
+            ]
+            messages = zip(_flat_matrices(stack, difference), channels, strict=True)
+            results = await together(*(exchange(codec, message, channel) for (_, message), channel in messages))
+            mean, own = (stacked(stack, list(parts)) for parts in zip(*results, strict=True))
             basis = state.basis
-        # no codec may make numbers of nothing
+        # A codec can decode zeros to nonzero values, but padding must stay zero.
         return torch.where(real, mean, 0), torch.where(real, own, 0), basis
 
-    def _followed(self, stack: Stack, x: Tensor, model: Tensor, step: int, worker: Worker) -> Tensor:
-        """Return the next W: every replica draws what the server would, and takes the same step towards X."""
+    def _apply_server_update(self, stack: Stack, x: Tensor, model: Tensor, step: int, worker: Worker) -> Tensor:
+        """Return ``W + C_s(X - W)``, which every replica computes identically from the server's RNG stream."""
         assert self.server is not None
-        codec, found = known_codec(self.server), []
-        for name, message in _each(stack, model - x):
-            route = over_replicas(worker, name, "model", step)
-            found.append(codec.round_trip(message, partial(common_noise, codec, route)))
-        return x + torch.where(real_rows(stack, x, worker), stacked(stack, found), 0)
+        codec, decoded = known_codec(self.server), []
+        for name, message in _flat_matrices(stack, model - x):
+            channel = over_replicas(worker, name, "model", step)
+            decoded.append(codec.round_trip(message, partial(common_noise, codec, channel)))
+        return x + torch.where(real_rows(stack, x, worker), stacked(stack, decoded), 0)
 
 
 async def _gathered_mean(codec: Codec, x: Tensor, channel: Channel) -> tuple[Tensor, Tensor]:
@@ -202,7 +211,7 @@ async def _gathered_mean(codec: Codec, x: Tensor, channel: Channel) -> tuple[Ten
     return average(messages), own
 
 
-def _each(stack: Stack, x: Tensor) -> Iterator[tuple[str, Tensor]]:
-    """Yield the real matrices by name, flat ``[..., rows n]``; what has one column stands for all."""
+def _flat_matrices(stack: Stack, x: Tensor) -> Iterator[tuple[str, Tensor]]:
+    """Yield the name and flattened ``[..., rows * n]`` view of each non-dummy matrix; one column broadcasts to n."""
     flat = x.expand(*x.shape[:-1], stack.shape[1]).flatten(-2)
     yield from ((name, flat[..., i, :]) for i, name in enumerate(stack.names))

@@ -1,4 +1,4 @@
-"""What EF21-Muon notes about itself (card 16); measuring costs no bytes and no time."""
+"""EF21-Muon diagnostics. Measuring adds no bytes to the ledger and no simulated time."""
 
 from __future__ import annotations
 
@@ -11,45 +11,47 @@ from simdist.program.replica_drift import audit
 
 
 async def observe_estimates(stack: Stack, worker: Worker, momentum: Tensor, own: Tensor, estimate: Tensor) -> None:
-    """Note one row per real matrix, of after the step; all arguments are this worker's rows ``[..., c, rows, n]``.
+    """Record one diagnostics row per matrix after the step.
 
-    - ``estimate_error``: ``||G - mean M_j||_F / ||mean M_j||_F``, what compression still owes;
-    - ``invariant``: ``||G - mean G_j||_F / ||G||_F``: rounding only;
-    - ``condition``, ``condition_exact``: smallest over largest singular value of G, and of mean M_j: directions near
-      zero take full steps, whatever is in them;
+    All tensor arguments hold this worker's rows, ``[..., c, rows, n]``. The columns are:
+
+    - ``estimate_error``: ``||G - mean M_j||_F / ||mean M_j||_F``, the remaining compression error;
+    - ``invariant``: ``||G - mean G_j||_F / ||G||_F``, which should be rounding error only;
+    - ``condition``, ``condition_exact``: smallest over largest singular value of G and of mean M_j. Directions with
+      singular values near zero still take full-size steps, even if they are noise;
     - ``state_norm``, ``state_drift``: :func:`simdist.program.replica_drift.audit` of the G_j over replicas.
 
-    Ratios of zeros are zero.
+    A ratio with a zero denominator is recorded as zero.
     """
     mesh = worker.mesh.measuring()
-    wanted, middle = await mesh.replicas.mean(momentum.double()), await mesh.replicas.mean(own.double())
-    found = estimate.double()
-    parts = (found - wanted, wanted, found - middle, found)
+    mean_momentum, mean_own = await mesh.replicas.mean(momentum.double()), await mesh.replicas.mean(own.double())
+    estimate64 = estimate.double()
+    parts = (estimate64 - mean_momentum, mean_momentum, estimate64 - mean_own, estimate64)
     squares = [await mesh.shards.sum(part.square().sum((-2, -1))) for part in parts]
     conditions = []
-    for rows in (found, wanted):
+    for rows in (estimate64, mean_momentum):
         whole = await mesh.shards.all_gather(rows, -2)
         conditions.append(_condition(whole[..., : stack.shape[0], :]))
-    state = await audit(worker, own)
+    drift = await audit(worker, own)
     columns = {
         "estimate_error": _ratio(squares[0], squares[1]).sqrt(),
         "invariant": _ratio(squares[2], squares[3]).sqrt(),
         "condition": conditions[0],
         "condition_exact": conditions[1],
-        "state_norm": state.norm,
-        "state_drift": state.drift,
+        "state_norm": drift.norm,
+        "state_drift": drift.drift,
     }
     for i, name in enumerate(stack.names):
         worker.observe(matrix=name, **{key: value[..., i] for key, value in columns.items()})
 
 
 def _condition(x: Tensor) -> Tensor:
-    """Return the smallest over the largest singular value; NaN where a matrix is not finite."""
+    """Return the ratio of smallest to largest singular value, or NaN for a non-finite matrix."""
     finite = x.isfinite().all(-1).all(-1)
     values = torch.linalg.svdvals(torch.where(finite[..., None, None], x, 0))
     return torch.where(finite, _ratio(values[..., -1], values[..., 0]), torch.nan)
 
 
-def _ratio(above: Tensor, below: Tensor) -> Tensor:
-    some = below > 0
-    return torch.where(some, above / torch.where(some, below, 1), 0)
+def _ratio(numerator: Tensor, denominator: Tensor) -> Tensor:
+    positive = denominator > 0
+    return torch.where(positive, numerator / torch.where(positive, denominator, 1), 0)

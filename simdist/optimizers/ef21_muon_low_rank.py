@@ -1,8 +1,9 @@
-"""The low-rank compressor of EF21-Muon (card 16): factors of every replica's own difference, gathered.
+"""Low-rank compressor for EF21-Muon: each replica factorizes its own difference and all-gathers the factors.
 
-With D = M_j - G_j, this worker's rows of a matrix, and Q from the last step: ``P = orth(D Q)``, ``Q' = D^T P``,
-``C(D) = P Q'^T``, a projection of D, hence a contraction; Q' is the next Q, up to the lengths of its columns. Factors
-of different workers do not sum, so all are gathered: ``(R-1) (rows + n) r`` numbers sent per worker and matrix.
+Let D = M_j - G_j (this worker's rows of one matrix) and let Q be the previous right factor. Then ``P = orth(D Q)``,
+``Q' = D^T P`` and ``C(D) = P Q'^T``. C is a projection of D and therefore a contraction. Q', with rescaled columns,
+becomes the next Q. Factors of different workers cannot be summed, so they are all-gathered over R replicas: ``(R-1)
+(rows + n) r`` elements sent per worker and matrix.
 """
 
 from __future__ import annotations
@@ -20,13 +21,13 @@ from simdist.program.random import normal
 
 
 def first_basis(stack: Stack, rank: int, x: Tensor, worker: Worker, step: int | None = None) -> Tensor:
-    """Return Gaussian right factors Q, ``[..., c, n, r]``, the same on all workers; zeros for dummies."""
+    """Return Gaussian right factors Q, ``[..., c, n, r]``, identical on all workers and zero for dummies."""
     shape = (stack.shape[1], rank)
     return stack.per_matrix(x, worker, lambda name: normal(shape, worker.seed, f"ef21_muon/Q/{name}", step=step))
 
 
 def low_rank_cost(stack: Stack, rank: int) -> tuple[Cost, ...]:
-    """Return the cost for a whole stack: both products with D, QR, and every replica's C(D)."""
+    """Return the cost of compressing a stack: two matmuls with D, a QR, and rebuilding every replica's C(D)."""
     rows, n = stack.rows, stack.shape[1]
     return (
         product(rows, rank, n, 2 * stack.count),
@@ -38,43 +39,46 @@ def low_rank_cost(stack: Stack, rank: int) -> tuple[Cost, ...]:
 async def gathered_low_rank(
     stack: Stack, difference: Tensor, basis: Tensor, codec: Codec, step: int, worker: Worker
 ) -> tuple[Tensor, Tensor, Tensor]:
-    """Return the mean of all replicas' C(D), this worker's own, ``[..., c, rows, n]`` both, and the next Q.
+    """Compress each difference to low rank and all-gather the factors over replicas.
 
     Args:
-        stack: the matrices.
+        stack: the stack being updated.
         difference: D, this worker's rows.
-        basis: Q, with the leading axes of ``difference`` or of size one.
-        codec: what the factors travel in; C is the product of what arrives.
-        step: for the codec's noise.
-        worker: labelled for the ledger.
+        basis: Q; its leading dimensions match those of ``difference`` or have size 1.
+        codec: encodes the factors. C(D) is the product of the decoded factors.
+        step: step number, which seeds the codec's noise.
+        worker: worker handle, labeled for the ledger.
+
+    Returns:
+        The mean of C(D) over replicas, this worker's C(D) (both ``[..., c, rows, n]``), and the next Q.
     """
     left = orthonormalize(difference @ basis)
     right = difference.mT @ left
     programs = []
     for i, name in enumerate(stack.names):
         for part, factor in (("P", left), ("Q", right)):
-            route = over_replicas(worker, name, part, step)
-            programs.append(gathered(codec, factor[..., i, :, :].flatten(-2), route))
-    found = await together(*programs)
+            channel = over_replicas(worker, name, part, step)
+            programs.append(gathered(codec, factor[..., i, :, :].flatten(-2), channel))
+    results = await together(*programs)
     means, owns = [], []
-    for (lefts, own_left), (rights, own_right) in zip(found[::2], found[1::2], strict=True):
+    for (lefts, own_left), (rights, own_right) in zip(results[::2], results[1::2], strict=True):
         means.append(average(_product(lefts, rights, basis.shape[-1])))
         owns.append(_product(own_left, own_right, basis.shape[-1]))
-    # lengths of columns change no span, but D Q must not overflow in single precision; and a direction in which D had
-    # nothing is tried again, as it would stay zero for good
+    # Rescaling columns preserves the span and keeps D Q from overflowing float32. A zero column would stay zero
+    # forever, so it keeps its previous direction.
     size = right.abs().amax(-2, keepdim=True)
     basis = torch.where(size != 0, right / torch.where(size != 0, size, 1), basis)
     return stacked(stack, means), stacked(stack, owns), basis
 
 
 def _product(left: Tensor, right: Tensor, rank: int) -> Tensor:
-    """Return ``P Q^T`` flat, ``[..., rows n]``, of flat factors."""
+    """Return the flattened ``P Q^T``, ``[..., rows * n]``, from flattened factors."""
     product: Tensor = left.unflatten(-1, (-1, rank)) @ right.unflatten(-1, (-1, rank)).mT
     return product.flatten(-2)
 
 
 def stacked(stack: Stack, messages: list[Tensor]) -> Tensor:
-    """Return the whole stack ``[..., c, rows, n]`` from the real matrices ``[..., rows n]``; dummies are zeros."""
+    """Stack flattened matrices ``[..., rows * n]`` into ``[..., c, rows, n]``, appending zeros for dummies."""
     real = torch.stack(messages, -2)
     dummies = real.new_zeros(*real.shape[:-2], stack.count - len(messages), real.shape[-1])
     whole: Tensor = torch.cat([real, dummies], -2).unflatten(-1, (stack.rows, stack.shape[1]))

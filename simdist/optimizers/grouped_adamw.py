@@ -1,4 +1,4 @@
-"""AdamW with two groups of parameters: the baseline that has as many learning rates as Muon and Dion have."""
+"""AdamW with two parameter groups: a baseline with as many learning rates as Muon and Dion."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from simdist.optimizers.base import Rule, optimizers
 
 @optimizers.register("grouped_adamw")
 class GroupedAdamW(AdamWBase):
-    """AdamW for hidden matrices, and a second AdamW for embeddings, head and vectors (torch's parameter groups).
+    """AdamW with one parameter group for hidden matrices and another for embeddings, head and vectors.
 
-    Every rule for hidden matrices has that second learning rate. Against ``adamw``, which has one for all, part of
-    their gain is that rate's and not their own.
+    Every matrix optimizer has a second learning rate for the remaining parameters. Part of its gain over ``adamw``,
+    which has a single learning rate, comes from that extra hyperparameter. This baseline controls for it.
 
     Attributes:
-        auxiliary: AdamW for embeddings, head and vectors, with a learning rate of its own.
+        auxiliary: AdamW for embeddings, head and vectors, with its own learning rate.
     """
 
     name: str = "grouped_adamw"

@@ -1,4 +1,4 @@
-"""The learning rate over the steps of a run."""
+"""Learning rate schedules."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from simdist.settings import Fraction, NaturalInt, Settings
 
 
 class LearningRate(Settings):
-    """Linear warm-up, then constant, linear or cosine decay.
+    """Learning rate schedule: linear warmup, then a constant rate, linear decay or cosine decay.
 
     Attributes:
-        warmup: steps until the full learning rate is reached, linearly from ``lr / warmup``.
-        shape: what follows the warm-up.
-        final: the fraction of the full rate that a decay arrives at, just after the last step (so that with
-            ``final=0`` the last step still does something).
+        warmup: number of steps over which the rate rises linearly from ``lr / warmup`` to ``lr``.
+        shape: schedule after the warmup.
+        final: fraction of the peak rate at the end of the decay. It is reached just after the last step, so the last
+            step still updates the parameters with ``final=0``.
     """
 
     warmup: NaturalInt = 0
@@ -23,7 +23,7 @@ class LearningRate(Settings):
     final: Fraction = 0.0
 
     def at(self, step: int, steps: int, lr: float) -> float:
-        """Return the learning rate of ``step`` (0 to ``steps`` - 1) where ``lr`` is the full rate.
+        """Return the learning rate at ``step`` (0 to ``steps`` - 1) for the peak rate ``lr``.
 
         Examples:
             >>> [LearningRate(warmup=2, shape="linear").at(step, 6, 1.0) for step in range(6)]
@@ -31,9 +31,9 @@ class LearningRate(Settings):
         """
         if step < self.warmup:
             return lr * (step + 1) / self.warmup
-        done = (step - self.warmup) / max(1, steps - self.warmup)
+        progress = (step - self.warmup) / max(1, steps - self.warmup)
         if self.shape == "linear":
-            return lr * (1 - (1 - self.final) * done)
+            return lr * (1 - (1 - self.final) * progress)
         if self.shape == "cosine":
-            return lr * (self.final + (1 - self.final) * (1 + math.cos(math.pi * done)) / 2)
+            return lr * (self.final + (1 - self.final) * (1 + math.cos(math.pi * progress)) / 2)
         return lr

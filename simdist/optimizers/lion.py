@@ -12,29 +12,30 @@ from simdist.program import Worker
 
 
 class LionState(NamedTuple):
-    """``momentum``: the running mean of gradients, like the parameter."""
+    """Lion state: the moving average of the gradient, with the parameter's shape."""
 
     momentum: Tensor
 
 
 @optimizers.register("lion")
 class Lion(Rule):
-    """Lion: steps of equal size in every number, by the sign of an interpolated momentum (arXiv 2302.06675).
+    """Lion: elementwise steps of equal magnitude along the sign of an interpolated momentum (arXiv 2302.06675).
 
-    ``x <- (1 - lr wd) x - lr sign(b1 m + (1-b1) g)``; ``m <- b2 m + (1-b2) g``. The default betas are the paper's;
-    it takes (0.95, 0.98) for language models, and microsoft/dion (0.9, 0.95). Its advice: a learning rate 3 to 10
-    times below AdamW's, and a weight decay that much above. ``sign(0)`` is 0.
+    ``x <- (1 - lr wd) x - lr sign(b1 m + (1-b1) g)``; ``m <- b2 m + (1-b2) g``, with ``sign(0) = 0``.
+
+    The default betas are the paper's. The paper uses (0.95, 0.98) for language models, and microsoft/dion uses (0.9,
+    0.95). The paper recommends a learning rate 3 to 10 times smaller than AdamW's and a weight decay that is larger by
+    the same factor.
 
     Attributes:
-        betas: b1 and b2: the momentum's share in the direction, and its decay.
+        betas: (b1, b2): the weight of the momentum in the update direction, and the momentum's decay rate.
     """
 
     name: str = "lion"
     betas: tuple[Decay, Decay] = (0.9, 0.99)
 
-    # every number by itself: runs on shards, without optimizer traffic
     elementwise: ClassVar[bool] = True
-    # three for each of the two means, the sign, and the step's two
+    # FLOPs: 3 per interpolation, the sign, 2 for the parameter update.
     operations: ClassVar[float] = 9.0
 
     def init(self, stack: Stack, x: Tensor, worker: Worker) -> LionState:

@@ -1,17 +1,17 @@
-"""Whole matrices out of sharded stacks: who works on them, and what travels for it (card 5).
+"""Collectives that assemble full matrices from a sharded stack and redistribute the results.
 
-Shapes, with c = length of the stack, m x n the matrices, rows = ceil(m / F), F shards, R replicas. A rule calls
-:func:`collect`, applies its kernel to the matrices that this worker got, and calls :func:`hand_back`:
+An optimizer calls :func:`collect`, runs its kernel on the matrices that it receives, and calls :func:`hand_back`. For a
+stack of c matrices of shape m x n, F shards, R replicas and rows = ceil(m / F), the forms are:
 
-- ``owner``: each member of the shard group works on c / F whole matrices. An all-to-all carries the rows there and
-  another carries the results back: ``2 (F-1)/F * c rows n`` numbers per worker, that is ``2 (F-1)/F^2 * m n`` a
-  matrix. Without shards (DDP) the replicas share the work round robin, since each holds all rows already: only the
-  results are all-gathered, ``(R-1)/R * m n`` a matrix.
-- ``gather``: every worker all-gathers the rows over its shards, ``(F-1)/F * m n``, and repeats the work; nothing goes
-  back. Without shards nothing travels at all.
-- ``replicated``: ``gather`` without shards, under its own name: every DDP worker repeats the work, nothing travels.
+- ``owner``: each rank of the shard group processes c / F full matrices. One all-to-all sends the rows to their owners
+  and another returns the results: ``2 (F-1)/F * c rows n`` elements per worker, or ``2 (F-1)/F^2 * m n`` per matrix.
+  Without sharding (DDP), every replica already has all rows, so the replicas split the matrices and all-gather only the
+  results: ``(R-1)/R * m n`` per matrix.
+- ``gather``: every worker all-gathers the rows over its shard group, ``(F-1)/F * m n`` per matrix, and computes
+  redundantly. Nothing is sent back. Without sharding there is no communication at all.
+- ``replicated``: another name for ``gather`` without sharding. Every DDP worker computes redundantly.
 
-Under HSDP either happens inside the shard group, and replicas repeat it.
+Under HSDP the collectives run within each shard group, and the replicas repeat the work.
 """
 
 from __future__ import annotations
@@ -30,45 +30,47 @@ Form = Literal["owner", "gather", "replicated"]
 
 
 def stack_multiple(form: Form, mesh: MeshShape) -> int:
-    """Return what a stack's length must be a multiple of (see :meth:`Rule.multiple`): owners get equally many."""
+    """Return the multiple to pad a stack's length to, so that all owners get equally many matrices."""
     return mesh.owners if form == "owner" else 1
 
 
 def check_form(form: Form, mesh: MeshShape) -> None:
-    """Raise InputError where a form is not to be had on this mesh (see :meth:`Rule.check`)."""
+    """Raise InputError if ``form`` is not supported on this mesh."""
     if form == "replicated" and mesh.shards > 1:
         raise InputError(
-            f"got optimizer.form replicated on {mesh.shards} shards; expected a mesh without shards (DDP), where each "
-            "worker holds whole matrices; write optimizer.form: gather to collect them first, or owner to deal them out"
+            f"got optimizer.form replicated on {mesh.shards} shards; expected an unsharded mesh (DDP), where each "
+            "worker holds full matrices. Set optimizer.form: gather to all-gather them, or owner to assign each "
+            "matrix to one worker"
         )
 
 
 def owners(worker: Worker) -> Axis:
-    """Return the axis over which whole matrices are dealt out: shards, or replicas under plain DDP."""
+    """Return the mesh axis whose ranks own full matrices: shards, or replicas under plain DDP."""
     shards = worker.mesh.shards
     return shards if shards.size > 1 else worker.mesh.replicas
 
 
 def dealt(form: Form, value: Tensor, worker: Worker) -> Tensor:
-    """Return this worker's part of a value that all workers hold: ``[..., c, a, b]``, an entry for each matrix.
+    """Select the entries of a replicated per-matrix tensor ``[..., c, a, b]`` that this worker processes.
 
-    What it returns belongs, entry by entry, to the matrices that :func:`collect` returns.
+    The result lines up with the matrices that :func:`collect` returns.
     """
     return owners(worker).share(value, dim=-3) if form == "owner" else value
 
 
 async def collect(form: Form, x: Tensor, worker: Worker, *, rows: int | None = None, part: str = "momentum") -> Tensor:
-    """Return whole matrices ``[..., mine, m, n]`` from this worker's rows ``[..., c, rows, n]`` of each.
+    """Assemble full matrices ``[..., c_local, m, n]`` from the row shards ``[..., c, rows, n]``.
 
-    ``mine`` is c over the number of owners in the form ``owner``, else c; book the kernel's FLOPs ``mine`` times.
+    ``c_local`` is c divided by the number of owners in the ``owner`` form, and c otherwise. Record the kernel's FLOPs
+    for ``c_local`` matrices.
 
     Args:
-        form: see the module's docstring.
-        x: this worker's rows of every matrix of the stack.
-        worker: labelled for the ledger.
-        rows: m, to cut off the padding rows at the end (kernels then see the same matrix on every mesh); None keeps
-            all rows, in the order of the shards.
-        part: name of what travels, for the ledger.
+        form: distribution strategy; see the module docstring.
+        x: this worker's rows of every matrix in the stack.
+        worker: worker handle, labeled for the ledger.
+        rows: m, to strip the trailing padding rows so that kernels see the same matrix on every mesh. None keeps all
+            rows, in shard order.
+        part: payload label for the ledger.
     """
     shards = worker.mesh.shards
     if form == "owner" and shards.size > 1:
@@ -83,22 +85,22 @@ async def collect(form: Form, x: Tensor, worker: Worker, *, rows: int | None = N
 async def hand_back(
     form: Form, whole: Tensor, worker: Worker, *, rows: int, part: str = "update", wire: Wire | None = None
 ) -> Tensor:
-    """Return this worker's rows ``[..., c, rows, n]`` of results ``[..., mine, m, n]``: the inverse of :func:`collect`.
+    """Invert :func:`collect`: turn results ``[..., c_local, m, n]`` into row shards ``[..., c, rows, n]``.
 
     Args:
-        form: see the module's docstring.
+        form: distribution strategy; see the module docstring.
         whole: results for the matrices that :func:`collect` returned.
-        worker: labelled for the ledger.
-        rows: what one worker holds (:attr:`Stack.rows`); padding rows come back as zeros.
-        part: name of what travels, for the ledger.
-        wire: kind of payload; None takes the worker's own (``factors`` for rules).
+        worker: worker handle, labeled for the ledger.
+        rows: rows per shard (:attr:`Stack.rows`). Padding rows are returned as zeros.
+        part: payload label for the ledger.
+        wire: payload kind; None uses the worker's label (``factors`` for optimizers).
     """
     shards = worker.mesh.shards
     whole = pad(whole, (0, 0, 0, shards.size * rows - whole.shape[-2]))
     if form == "owner" and shards.size > 1:
-        mine: Tensor = await shards.all_to_all(whole, split_dim=-2, concat_dim=-3, part=part, wire=wire)
+        local: Tensor = await shards.all_to_all(whole, split_dim=-2, concat_dim=-3, part=part, wire=wire)
     elif form == "owner":
-        mine = await worker.mesh.replicas.all_gather(whole, dim=-3, part=part, wire=wire)
+        local = await worker.mesh.replicas.all_gather(whole, dim=-3, part=part, wire=wire)
     else:
-        mine = shards.share(whole, dim=-2)
-    return mine
+        local = shards.share(whole, dim=-2)
+    return local

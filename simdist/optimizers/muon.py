@@ -1,7 +1,7 @@
-"""Muon (Jordan et al. 2024): momentum, orthogonalised by Newton-Schulz on whole matrices (card 5).
+"""Muon (Jordan et al. 2024): momentum orthogonalized by Newton-Schulz iteration on full matrices.
 
-The distributed forms and their bytes are those of :mod:`simdist.optimizers.matrix_gather`. :class:`MuonBase` holds
-what Muon's relatives share: the momentum, the orthogonalisation, and the form.
+:mod:`simdist.optimizers.matrix_gather` describes the distributed forms and their communication volume.
+:class:`MuonBase` implements the momentum and orthogonalization that all Muon variants share.
 """
 
 from __future__ import annotations
@@ -28,25 +28,27 @@ from simdist.settings import Repeats
 
 
 class MuonState(NamedTuple):
-    """``momentum``: running sum or mean of gradients, this worker's rows."""
+    """Muon state: this worker's rows of the momentum, a decayed sum or moving average of gradients."""
 
     momentum: Tensor
 
 
 class MuonBase(Spectral, ABC):
-    """Base of Muon and its relatives: momentum, and its orthogonalisation in one of the distributed forms.
+    """Base class for Muon variants: momentum and its distributed orthogonalization.
 
     Attributes:
-        mu: how much of the momentum is kept in each step.
-        convention: ``M <- mu M + G`` (``sum``: microsoft, Moonlight) or ``mu M + (1-mu) G`` (``ema``: Jordan).
-        nesterov: take ``mu M`` plus the new gradient's term once more, instead of M.
-        kernel: ``newton_schulz``, or ``svd``: the exact polar factor that Newton-Schulz approximates.
-        coefficients: of Newton-Schulz, by source.
-        ns_steps: Newton-Schulz steps.
-        ns_dtype: precision of the iteration; ``bfloat16`` is that of the references.
-        symmetric_kernels: the iteration takes the time of kernels that compute only half of a symmetric product, as two
-            of a step's three are (``use_triton`` in microsoft/dion, modded-nanogpt); values are the same.
-        form: who orthogonalises what (see :mod:`simdist.optimizers.matrix_gather`).
+        mu: momentum factor.
+        convention: momentum update: ``sum`` is ``M <- mu M + G`` (microsoft/dion, Moonlight); ``ema`` is ``M <- mu M +
+            (1-mu) G`` (Jordan).
+        nesterov: use Nesterov momentum: orthogonalize ``mu M`` plus the gradient term instead of M.
+        kernel: ``newton_schulz``, or ``svd`` for the exact polar factor that Newton-Schulz approximates.
+        coefficients: set of Newton-Schulz coefficients, named after its source.
+        ns_steps: number of Newton-Schulz iterations.
+        ns_dtype: dtype of the Newton-Schulz iteration; the reference implementations use ``bfloat16``.
+        symmetric_kernels: simulate kernels that compute only half of each symmetric matmul, which covers two of the
+            three matmuls per iteration (``use_triton`` in microsoft/dion, modded-nanogpt). Affects time only.
+        form: strategy for distributing the orthogonalization over workers (see
+            :mod:`simdist.optimizers.matrix_gather`).
     """
 
     mu: Decay = 0.95
@@ -60,12 +62,12 @@ class MuonBase(Spectral, ABC):
     scale: Scale = "spectral_clipped"
     form: Form = "owner"
 
-    # momentum and Nesterov's term, five, and the step's two
+    # FLOPs: 5 for the momentum and Nesterov term, 2 for the parameter update.
     operations: ClassVar[float] = 7.0
 
     @classmethod
     def to_plan(cls, given: Collection[str]) -> dict[str, Any]:
-        # seconds are those of the references' iteration
+        # Estimate time in the dtype that the reference implementations use.
         iterates = "kernel" not in given and "ns_dtype" not in given
         return super().to_plan(given) | ({"ns_dtype": "bfloat16"} if iterates else {})
 
@@ -73,11 +75,11 @@ class MuonBase(Spectral, ABC):
     def _svd_has_no_iteration(self) -> MuonBase:
         if self.kernel == "svd":
             for key in ("coefficients", "ns_steps", "ns_dtype", "symmetric_kernels"):
-                got, usual = getattr(self, key), type(self).model_fields[key].default
-                if got != usual:
+                got, default = getattr(self, key), type(self).model_fields[key].default
+                if got != default:
                     raise ValueError(
-                        f"got {key}={got} beside kernel=svd, which does not iterate; expected no {key}, "
-                        "or write kernel=newton_schulz"
+                        f"got {key}={got} with kernel=svd, which does not iterate; expected no {key}: remove it, or "
+                        "set kernel=newton_schulz"
                     )
         return self
 
@@ -88,19 +90,19 @@ class MuonBase(Spectral, ABC):
         check_form(self.form, mesh)
 
     def accumulate(self, momentum: Tensor, grad: Tensor) -> tuple[Tensor, Tensor]:
-        """Return the new momentum, and the direction to orthogonalise."""
+        """Return the new momentum and the direction to orthogonalize."""
         new = grad if self.convention == "sum" else (1 - self.mu) * grad
         momentum = self.mu * momentum + new
         return momentum, new + self.mu * momentum if self.nesterov else momentum
 
     async def whole_update(self, stack: Stack, direction: Tensor, worker: Worker) -> Tensor:
-        """Return this worker's rows of the orthogonalised whole matrices."""
-        # Without its padding rows, so that every mesh iterates the same matrix in the same orientation.
+        """Orthogonalize the full (unsharded) matrices and return this worker's rows of the result."""
+        # Strip the padding rows so that every mesh iterates on the same matrix in the same orientation.
         whole = await collect(self.form, direction, worker, rows=stack.shape[0])
         return await hand_back(self.form, await self.orthogonalise(whole, worker), worker, rows=stack.rows)
 
     async def orthogonalise(self, x: Tensor, worker: Worker) -> Tensor:
-        """Return the (approximate) polar factor of each matrix ``[..., k, m, n]``, and book the work on k of them."""
+        """Return the (approximate) polar factor of each matrix in ``[..., k, m, n]`` and record the cost."""
         count, m, n = x.shape[-3:]
         if self.kernel == "svd":
             await book(worker, "svd", x.dtype, singular_vectors(m, n, count), product(m, n, min(m, n), count))
@@ -113,16 +115,16 @@ class MuonBase(Spectral, ABC):
 
 @optimizers.register("muon")
 class Muon(MuonBase):
-    """Momentum orthogonalised by Newton-Schulz, on hidden matrices; AdamW elsewhere (Jordan et al. 2024).
+    """Muon: momentum orthogonalized by Newton-Schulz for hidden matrices, AdamW elsewhere (Jordan et al. 2024).
 
-    ``X <- (1 - lr wd) X - lr scale NS(direction)``, see :class:`MuonBase`. The defaults are Jordan's.
+    ``X <- (1 - lr wd) X - lr scale NS(direction)``; see :class:`MuonBase`. The defaults match KellerJordan/Muon.
 
-    ``returns`` says what DDP's owners send to the others: their ``updates`` (microsoft/dion), or the new ``params``
-    themselves (KellerJordan/Muon), which then travel and are rounded as the wire kind ``params``. The latter needs
-    whole parameters on every worker, that is ``form="owner"`` on a mesh without shards.
+    With ``returns="params"`` the parameters are sent, and rounded, as wire kind ``params``. That needs full parameters
+    on every worker, so it requires ``form="owner"`` on an unsharded mesh.
 
     Attributes:
-        returns: what DDP's owners send to the others: ``updates``, or the new ``params`` themselves.
+        returns: payload that each matrix's owner sends to the other DDP workers: the ``updates`` (microsoft/dion) or
+            the new ``params`` (KellerJordan/Muon).
     """
 
     name: str = "muon"
@@ -131,15 +133,15 @@ class Muon(MuonBase):
     @model_validator(mode="after")
     def _params_come_from_owners(self) -> Muon:
         if self.returns == "params" and self.form != "owner":
-            raise ValueError(f"got returns=params beside form={self.form}; expected form=owner, or returns=updates")
+            raise ValueError(f"got returns=params with form={self.form}; expected form=owner or returns=updates")
         return self
 
     def check(self, shape: tuple[int, ...], name: str, mesh: MeshShape) -> None:
         super().check(shape, name, mesh)
         if self.returns == "params" and mesh.shards > 1:
             raise InputError(
-                f"got optimizer.returns params on {mesh.shards} shards; expected a mesh without shards (DDP), where "
-                "an owner holds the whole parameter; write optimizer.returns: updates"
+                f"got optimizer.returns params on {mesh.shards} shards; expected an unsharded mesh (DDP), where each "
+                "owner holds the full parameter. Set optimizer.returns: updates"
             )
 
     def init(self, stack: Stack, x: Tensor, worker: Worker) -> MuonState:
@@ -152,9 +154,9 @@ class Muon(MuonBase):
         m, n = stack.shape
         step = lr * update_scale(self.scale, m, n, min(m, n))
         if self.returns == "params":
-            mine = await collect(self.form, direction, worker, rows=m)
+            directions = await collect(self.form, direction, worker, rows=m)
             owned = dealt(self.form, x, worker)
-            new = self.decayed(stack, owned, lr) - step * await self.orthogonalise(mine, worker)
+            new = self.decayed(stack, owned, lr) - step * await self.orthogonalise(directions, worker)
             new = await hand_back(self.form, new, worker, rows=stack.rows, part="params", wire="params")
         else:
             new = self.decayed(stack, x, lr) - step * await self.whole_update(stack, direction, worker)

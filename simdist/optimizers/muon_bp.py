@@ -1,14 +1,14 @@
-"""MuonBP (Khaled et al., arXiv 2510.16981; card 5): Muon on each worker's own rows, and in full every so many steps.
+"""MuonBP (Khaled et al., arXiv 2510.16981): Muon on local shards, with periodic steps on full matrices.
 
-A block step orthogonalises the rows that a worker holds as a matrix of their own and sends nothing; a full step is
-Muon's, with the bytes of its form (:mod:`simdist.optimizers.matrix_gather`). Over ``period`` steps that is Muon's
-traffic divided by ``period``. How many blocks there are is the mesh's number of shards: the rule computes other values
-on other meshes, and without shards both kinds of step are full in value.
+A block step orthogonalizes each worker's rows as a separate matrix and sends nothing. A full step is a Muon step and
+has Muon's communication (:mod:`simdist.optimizers.matrix_gather`), so the average traffic is Muon's divided by
+``period``. There is one block per shard, so results depend on the mesh. Without sharding, both kinds of step
+orthogonalize the full matrix.
 
-Taken from the abstract and a secondary formula page (the paper itself was not read): the two kinds of step, full at
-t mod P = 0 from t = 0, momentum as a sum, two learning rates, a scale by the dimensions of what is orthogonalised.
-Not confirmed for us: whether its experiments use Nesterov momentum, and which rate weight decay takes on block steps
-(here ``lr`` on all steps, so that decay does not see the period).
+This implementation is based on the abstract and a secondary formula page, not on the full paper. They specify the two
+kinds of step, full steps at t mod P = 0 from t = 0, momentum as a sum, two learning rates, and a scale based on the
+shape being orthogonalized. It is unconfirmed whether the experiments use Nesterov momentum, and which learning rate
+weight decay uses on block steps (here always ``lr``, so that the decay is independent of the period).
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from simdist.settings import PositiveFloat, PositiveInt
 
 
 class MuonBPState(NamedTuple):
-    """``momentum``: this worker's rows; ``step``: how many steps were taken (a scalar tensor)."""
+    """MuonBP state: this worker's rows of the momentum, and the step count (a scalar tensor)."""
 
     momentum: Tensor
     step: Tensor
@@ -34,15 +34,15 @@ class MuonBPState(NamedTuple):
 
 @optimizers.register("muon_bp")
 class MuonBP(MuonBase):
-    """Muon on each shard's own rows, on whole matrices every ``period`` steps (arXiv 2510.16981).
+    """MuonBP: Muon on each shard's own rows, and on full matrices every ``period`` steps (arXiv 2510.16981).
 
-    ``lr`` is the learning rate of full steps, ``block_lr`` that of block steps (None: the same); the schedule scales
-    both alike. ``scale`` is taken at the dimensions of what is orthogonalised: m x n in full steps, the
-    ``ceil(m / shards)`` rows x n of a shard in block steps (also for a last shard with fewer rows).
+    ``lr`` applies to full steps and ``block_lr`` to block steps; the schedule scales both. ``scale`` uses the shape
+    being orthogonalized: m x n in full steps and ``ceil(m / shards)`` x n in block steps, even for a last shard with
+    fewer rows.
 
     Attributes:
-        period: steps from one full step to the next.
-        block_lr: learning rate of block steps; null: that of full steps.
+        period: number of steps from one full step to the next.
+        block_lr: learning rate of block steps; null uses ``lr``.
     """
 
     name: str = "muon_bp"

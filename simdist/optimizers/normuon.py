@@ -1,15 +1,15 @@
-"""NorMuon (Li et al., arXiv 2510.05491; card 6): Muon, then every row divided by its running root mean square.
+"""NorMuon (Li et al., arXiv 2510.05491): Muon with each row divided by its running root mean square.
 
-With O the orthogonalised momentum and s the mean of its squares over the columns,
-``v <- b2 v + (1-b2) s``; ``Ohat = O / (sqrt(v) + 1e-8)``; no bias correction. Ohat is then brought to a Frobenius norm:
+Let O be the orthogonalized momentum and s the mean of its squares over the columns. Then ``v <- b2 v + (1-b2) s`` and
+``Ohat = O / (sqrt(v) + 1e-8)``, without bias correction. Ohat is rescaled to a target Frobenius norm:
 
-- ``variant="code"`` (zichongli5/NorMuon, the authors', and microsoft/dion): that of O, so that Muon's scales apply;
-- ``variant="paper"``: ``sqrt(min(m, n))``, which an exactly orthogonal O has. With ``scale="rms"`` this is the paper's
-  ``X <- X - .2 lr sqrt(mn) / ||Ohat||_F Ohat``.
+- ``variant="code"`` (the authors' zichongli5/NorMuon, and microsoft/dion): the norm of O, so that Muon's scales apply;
+- ``variant="paper"``: ``sqrt(min(m, n))``, the norm of an exactly orthogonal O. With ``scale="rms"`` this gives the
+  paper's ``X <- X - .2 lr sqrt(mn) / ||Ohat||_F Ohat``.
 
-Traffic is Muon's, as v belongs to rows. The norms are of whole matrices: ``rescale="exact"`` all-reduces them over
-shards, ``2 (F-1)/F`` of two statistics a matrix (one in the paper's variant); ``rescale="shard"`` takes each shard's
-own, as microsoft/dion does, sends nothing, and computes other values on other numbers of shards.
+v is per row, so only the norms add to Muon's communication. ``rescale="exact"`` all-reduces two scalars per matrix (one
+in the paper variant) over F shards, at ``2 (F-1)/F`` elements each. ``rescale="shard"`` uses the norms of each shard,
+as microsoft/dion does; it sends nothing, but its result depends on the number of shards.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from simdist.program import Worker
 
 
 class NorMuonState(NamedTuple):
-    """This worker's rows: ``momentum`` [c, rows, n] and ``row_squares``, the running mean v [c, rows, 1]."""
+    """NorMuon state for this worker's rows: momentum ``[c, rows, n]`` and second moment v ``[c, rows, 1]``."""
 
     momentum: Tensor
     row_squares: Tensor
@@ -37,16 +37,17 @@ class NorMuonState(NamedTuple):
 
 @optimizers.register("normuon")
 class NorMuon(MuonBase):
-    """Muon with every row divided by its running root mean square (arXiv 2510.05491).
+    """NorMuon: Muon with each row divided by its running root mean square (arXiv 2510.05491).
 
-    ``X <- (1 - lr wd) X - lr scale Ohat``. The defaults are those of the authors' code (zichongli5/NorMuon), which are
-    Jordan's Muon's. microsoft/dion's NorMuon is ``convention="sum", nesterov=False, coefficients="polar_express",
-    scale="spectral", rescale="shard"``.
+    ``X <- (1 - lr wd) X - lr scale Ohat``. The defaults match the authors' code (zichongli5/NorMuon), which follows
+    Jordan's Muon. To reproduce microsoft/dion's NorMuon, set ``convention="sum", nesterov=False,
+    coefficients="polar_express", scale="spectral", rescale="shard"``.
 
     Attributes:
-        beta2: decay of the running mean of squares, b2.
-        variant: to which norm rows are brought back: as the authors' ``code`` or the ``paper``.
-        rescale: norms of whole matrices (``exact``), or of each ``shard`` by itself, which sends nothing.
+        beta2: decay rate of the per-row second moment.
+        variant: target Frobenius norm of the update: its norm before row normalization (the authors' ``code``) or
+            ``sqrt(min(m, n))`` (the ``paper``).
+        rescale: use the norm of the full matrix (``exact``) or of each ``shard``, which needs no communication.
     """
 
     name: str = "normuon"
@@ -54,15 +55,15 @@ class NorMuon(MuonBase):
     variant: Literal["code", "paper"] = "code"
     rescale: Literal["shard", "exact"] = "exact"
 
-    # Muon's, and mean of squares, quotient, two norms and a factor
+    # FLOPs: Muon's, plus mean of squares, divide, two norms and the rescaling.
     operations: ClassVar[float] = 15.0
 
     @model_validator(mode="after")
     def _paper_is_exact(self) -> NorMuon:
         if self.variant == "paper" and self.rescale == "shard":
             raise ValueError(
-                "got rescale=shard beside variant=paper, whose norm is that of the whole matrix; expected "
-                "rescale=exact, or variant=code"
+                "got rescale=shard with variant=paper, which needs the norm of the full matrix; expected "
+                "rescale=exact or variant=code"
             )
         return self
 
@@ -74,17 +75,17 @@ class NorMuon(MuonBase):
     ) -> tuple[Tensor, NorMuonState]:
         momentum, direction = self.accumulate(state.momentum, grad)
         o = await self.whole_update(stack, direction, worker)
-        normalised, row_squares = normalised_rows(o, state.row_squares, self.beta2)
+        normalized, row_squares = normalised_rows(o, state.row_squares, self.beta2)
 
         m, n = stack.shape
-        step = lr * update_scale(self.scale, m, n, min(m, n)) * await self._factor(stack, o, normalised, worker)
-        return self.decayed(stack, x, lr) - step * normalised, NorMuonState(momentum, row_squares)
+        step = lr * update_scale(self.scale, m, n, min(m, n)) * await self._factor(stack, o, normalized, worker)
+        return self.decayed(stack, x, lr) - step * normalized, NorMuonState(momentum, row_squares)
 
-    async def _factor(self, stack: Stack, o: Tensor, normalised: Tensor, worker: Worker) -> Tensor:
-        """Return what Ohat is multiplied by to have its norm, ``[..., c, 1, 1]``."""
+    async def _factor(self, stack: Stack, o: Tensor, normalized: Tensor, worker: Worker) -> Tensor:
+        """Return the factor ``[..., c, 1, 1]`` that rescales the row-normalized update to its target norm."""
         m, n = stack.shape
         if self.variant == "paper":
-            (norm,) = await frobenius_norms([normalised], exact=True, worker=worker, expected=[m * n])
+            (norm,) = await frobenius_norms([normalized], exact=True, worker=worker, expected=[m * n])
             return math.sqrt(min(stack.shape)) / norm.clamp(min=EPS)
-        norm, wanted = await frobenius_norms([normalised, o], self.rescale == "exact", worker, [m * n, min(m, n)])
-        return wanted / norm.clamp(min=EPS)
+        norm, target = await frobenius_norms([normalized, o], self.rescale == "exact", worker, [m * n, min(m, n)])
+        return target / norm.clamp(min=EPS)

@@ -1,15 +1,15 @@
-"""NuMuon (Dolatabadi et al., arXiv 2603.03597; card 7): steps along the leading singular pairs of the momentum.
+"""NuMuon (Dolatabadi et al., arXiv 2603.03597): updates along the top singular pairs of the momentum.
 
-``M <- mu M + (1-mu) G``; ``D = U_k V_k^T``, the sum of M's k leading pairs; ``X <- (1 - lr wd) X - lr scale D``. D is
-the linear-minimisation answer over ``{||D||_op <= 1, ||D||_* <= k}``, k = ``ceil(rho(t) min(m, n))``. With k the
-shorter side it is Muon by exact polar factors, and with k = r the ideal that Orth-Dion follows (card 1).
+``M <- mu M + (1-mu) G``; ``D = U_k V_k^T``, the sum of M's top k singular pairs; ``X <- (1 - lr wd) X - lr scale D``. D
+solves the linear minimization problem over ``{||D||_op <= 1, ||D||_* <= k}``, with k = ``ceil(rho(t) min(m, n))``. With
+k = min(m, n) this is Muon with exact polar factors. With k = r it is the ideal update that Orth-Dion approximates.
 
-Traffic is that of Muon's forms (:mod:`simdist.optimizers.matrix_gather`); the warm basis of Krylov stays with the
-owner and never travels.
+Communication is the same as Muon's (:mod:`simdist.optimizers.matrix_gather`). The warm-start Krylov basis stays with
+the matrix's owner and is never sent.
 
-Not confirmed for us: update scale, where weight decay enters, the values of rho(t), block size, iterations and warm
-start of Krylov; all are options here. Nesterov momentum is not in the paper's formula. A public "NuMuon" that
-soft-thresholds the weights after a Muon step is a different method.
+Not confirmed against the paper, and therefore configurable: the update scale, the placement of weight decay, the values
+of rho(t), and the Krylov block size, iteration count and warm start. The paper's formula has no Nesterov momentum. A
+public "NuMuon" that soft-thresholds the weights after a Muon step is a different method.
 """
 
 from __future__ import annotations
@@ -35,12 +35,14 @@ from simdist.settings import NaturalInt, Settings
 
 
 class KrylovSettings(Settings):
-    """Randomised block Krylov in place of the SVD: see :func:`simdist.linalg.truncated_svd.krylov_leading_pairs`.
+    """Settings for the randomized block Krylov method, which approximates the truncated SVD.
+
+    See :func:`simdist.linalg.truncated_svd.krylov_leading_pairs`.
 
     Attributes:
-        iterations: blocks after the first.
-        oversampling: columns of a block beyond k (cut to the shorter side of the matrix).
-        warm_start: start from the last step's right singular vectors instead of a new Gaussian block.
+        iterations: number of Krylov blocks after the first.
+        oversampling: extra columns per block beyond the rank k; the total is capped at the matrix's shorter side.
+        warm_start: start from the previous step's right singular vectors instead of a new Gaussian block.
     """
 
     iterations: NaturalInt = 2
@@ -49,11 +51,13 @@ class KrylovSettings(Settings):
 
 
 class NuMuonState(NamedTuple):
-    """State of NuMuon.
+    """NuMuon state.
 
-    ``momentum``: this worker's rows [c, rows, n]; ``step``: how many steps were taken (a scalar tensor); ``basis``:
-    with a warm start, where Krylov starts for the matrices that this worker works on [mine, max(m, n), s], else no
-    columns.
+    Attributes:
+        momentum: this worker's rows, ``[c, rows, n]``.
+        step: number of steps taken (a scalar tensor).
+        basis: Krylov starting block for the matrices that this worker processes, ``[c_local, max(m, n), s]``. It has no
+            columns without a warm start.
     """
 
     momentum: Tensor
@@ -63,15 +67,15 @@ class NuMuonState(NamedTuple):
 
 @optimizers.register("numuon")
 class NuMuon(Spectral):
-    """Steps along the k leading singular pairs of the momentum, on hidden matrices (arXiv 2603.03597).
+    """NuMuon: updates hidden matrices along the top k singular pairs of the momentum (arXiv 2603.03597).
 
     Attributes:
-        mu: how much of the momentum is kept in each step.
-        nesterov: orthogonalise ``(1-mu) G + mu M`` instead of M.
-        rank_schedule: fraction of the shorter side that is kept, over the steps of the run.
-        krylov: settings of randomised block Krylov; None takes the exact SVD.
-        scale: factor on the learning rate (card 0); ``rank_comp`` takes the k of the step.
-        form: who works on what (see :mod:`simdist.optimizers.matrix_gather`).
+        mu: momentum factor.
+        nesterov: use Nesterov momentum: orthogonalize ``(1-mu) G + mu M`` instead of M.
+        rank_schedule: schedule for the rank k, as a fraction of the matrix's shorter side.
+        krylov: settings for randomized block Krylov; None uses the exact SVD.
+        scale: shape-dependent factor on the learning rate, as for ``muon``; ``rank_comp`` uses the current k.
+        form: strategy for distributing the SVD over workers (see :mod:`simdist.optimizers.matrix_gather`).
     """
 
     name: str = "numuon"
@@ -82,15 +86,15 @@ class NuMuon(Spectral):
     scale: Scale = "spectral"
     form: Form = "owner"
 
-    # momentum and Nesterov's term, five, and the step's two
+    # FLOPs: 5 for the momentum and Nesterov term, 2 for the parameter update.
     operations: ClassVar[float] = 7.0
 
     @model_validator(mode="after")
     def _warm_start_cannot_grow(self) -> NuMuon:
         if self.krylov is not None and self.krylov.warm_start and self.rank_schedule.rises:
             raise ValueError(
-                f"got krylov.warm_start with a rank that rises ({self.rank_schedule}); expected one that stays or "
-                "falls, since a warm block has no directions to grow by; write warm_start=false"
+                f"got krylov.warm_start with an increasing rank ({self.rank_schedule}); expected a constant or "
+                "decreasing rank, because a warm-started block cannot grow. Set warm_start=false"
             )
         return self
 
@@ -123,7 +127,7 @@ class NuMuon(Spectral):
     async def _leading_pairs(
         self, stack: Stack, whole: Tensor, k: int, state: NuMuonState, worker: Worker
     ) -> tuple[Tensor, Tensor]:
-        """Return the update of the matrices that this worker works on, and the basis of the next step."""
+        """Return the update for the matrices that this worker processes, and the next step's Krylov basis."""
         (m, n), count = stack.shape, whole.shape[-3]
         if self.krylov is None:
             await book(worker, "svd", whole.dtype, singular_vectors(m, n, count), product(m, n, k, count))
@@ -134,7 +138,7 @@ class NuMuon(Spectral):
             start = self._gaussian(stack, whole, worker, int(state.step))
             return krylov_leading_pairs(whole, k, start, iterations).pairs, state.basis
         result = krylov_leading_pairs(whole, k, state.basis[..., :width], iterations)
-        # a matrix without any gradient yet says nothing: its basis stays
+        # An all-zero matrix has no singular directions, so keep its previous basis.
         basis = torch.where(nonzero(whole), result.basis[..., :width], state.basis[..., :width])
         return result.pairs, basis
 
@@ -143,7 +147,7 @@ class NuMuon(Spectral):
         return min(k + self.krylov.oversampling, *stack.shape)
 
     def _gaussian(self, stack: Stack, like: Tensor, worker: Worker, step: int) -> Tensor:
-        """Return where Krylov starts in this step, [..., mine, max(m, n), s]: the same on every mesh."""
+        """Return this step's Gaussian Krylov block, ``[..., c_local, max(m, n), s]``, independent of the mesh."""
         m, n = stack.shape
         width = self._width(pairs_of(self.rank_schedule.at(step), m, n), stack)
         whole = stack.per_matrix(

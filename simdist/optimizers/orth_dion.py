@@ -1,4 +1,39 @@
-"""Orth-Dion (arXiv 2605.16341): Dion with both factors orthonormal, so that an update has operator norm one."""
+"""Orth-Dion (arXiv 2605.16341): Dion with both factors orthonormal, so each update has operator norm one.
+
+This module holds only the settings. The step is shared with Dion and lives in
+:mod:`simdist.optimizers.low_rank.power_iteration`, whose comments use the step numbers below. Start reading there, at
+:meth:`LowRank._step`.
+
+The optimizer updates a stack of c weight matrices X of shape m x n at rank r. The mesh has two axes: F ``shards``
+(FSDP), each holding rows = ceil(m / F) rows of every matrix, and ``replicas`` (data parallel). Shapes are per worker:
+
+    X  parameters                 [c, rows, n]
+    G  gradient                   [c, rows, n]   already reduce-scattered over shards
+    R  error-feedback residual    [c, rows, n]   state.buffer, initially zero
+    V  warm-start basis           [c, rows, r]   state.basis, initially an orthonormalized Gaussian
+
+One step, with the default settings:
+
+1. ``M = G + R``, ``[c, rows, n]``. Local. In :meth:`LowRank._step`.
+2. ``P = M^T V``, ``[c, n, r]``. In :meth:`LowRank._left_factor`.
+   **Reduce-scatter over shards** of the partial products ``[c, n, r]``; each worker then owns c / F matrices.
+   **All-reduce (mean) over replicas** of the owned P, ``[c / F, n, r]``.
+3. ``U = orth(P)``, by each owner. In :func:`simdist.optimizers.low_rank.left_factor.make_left_factor`.
+   **All-gather over shards** of U, from ``[c / F, n, r]`` to ``[c, n, r]``, in :meth:`LowRank._left_factor`.
+4. ``W = M U``, ``[c, rows, r]``. In :meth:`LowRank._factors`.
+   **All-reduce (mean) over replicas** of W, ``[c, rows, r]``.
+5. ``Vbar = Q`` of the positive-diagonal QR of W, ``[c, rows, r]``. Dion normalizes the columns of W instead.
+   In :func:`simdist.optimizers.low_rank.sharded_qr.gram_qr`, called by ``_from_qr`` in ``low_rank/right_factor.py``.
+   **Two all-reduces (sum) over shards** of a Gram matrix ``[c, r, r]``, one per pass of CholeskyQR2.
+6. ``X <- (1 - lr wd) X - lr scale Vbar U^T``, ``[c, rows, n]``. Local. In :meth:`LowRank._step`.
+7. ``R <- beta (M - W U^T)``, ``[c, rows, n]``. Local. In :meth:`LowRank.feed_back`.
+8. ``V <- Vbar``, the warm start for the next step. Local. In :meth:`LowRank._step`.
+
+The replica all-reduces in steps 2 and 4 replace the gradient all-reduce. They run only if the factors are smaller than
+the gradient, ``(m + n) r < m n`` (:meth:`LowRank.syncs_replicas`); otherwise G arrives averaged over replicas. Without
+sharding (DDP) the replicas are the owners: steps 2 and 3 run over replicas, and step 5 is local. In the ledger, steps 2
+and 3 appear as part ``P``, step 4 as ``W`` and step 5 as ``gram``.
+"""
 
 from __future__ import annotations
 
@@ -16,25 +51,27 @@ from simdist.settings import Fraction
 
 @optimizers.register("orth_dion")
 class OrthDion(RightFactorSettings, LowRank):
-    """Orth-Dion: one warm power step, both factors orthonormal, error feedback (arXiv 2605.16341).
+    """Orth-Dion: low-rank updates with two orthonormal factors and error feedback (arXiv 2605.16341).
 
-    For hidden matrices. ``error_feedback`` says what of M stays in the buffer, and ``beta`` how much (card 1):
+    Applies to hidden matrices. The module docstring lists the steps. There are two conventions for updating the
+    residual R from M = G + R and its low-rank approximation ``W U^T``:
 
-    - ``"paper"`` (EF-P): ``R <- beta (M - captured)``; 1 keeps all that was not captured, 0 has no memory;
-    - ``"code"`` (EF-C): ``R <- M - beta captured``; 1 clears what was captured, 0 never clears anything. Dion's ``mu``
-      is ``beta = 1 - mu``.
+    - ``"paper"``: ``R <- beta (M - W U^T)``. Beta 1 keeps the entire approximation error; 0 disables error feedback.
+    - ``"code"``: ``R <- M - beta W U^T``. Beta 1 removes the entire approximation; 0 removes nothing. Dion's momentum
+      corresponds to ``beta = 1 - mu``.
 
-    They coincide only at beta 1, the default. Which convention and value the published language models used, whether
-    their QR fixed its signs, and their scale are unconfirmed. ``right_factor`` and the settings beside it:
-    :class:`simdist.optimizers.low_rank.right_factor.RightFactorSettings`.
+    They agree only at beta 1, the default. For the published language models, the convention, beta, the update scale
+    and whether the QR fixed its signs are unconfirmed. See
+    :class:`simdist.optimizers.low_rank.right_factor.RightFactorSettings` for ``right_factor`` and related settings.
 
-    U belongs to the matrices' columns on every mesh, as rows are sharded under FSDP, where the paper's models were
-    trained. The authors' formula and their code for one GPU have ``U = orth(M V)``, which belongs to the rows: write
-    ``left_side: rows`` for it on meshes without shards.
+    U is n x r (the column side) on every mesh, because the paper's models were trained with FSDP, which shards rows.
+    The authors' formula and single-GPU code use ``U = orth(M V)`` on the row side; set ``left_side: rows`` to reproduce
+    that on an unsharded mesh.
 
     Attributes:
-        error_feedback: what stays in the buffer: by the ``paper``'s rule or the ``code``'s, as above.
-        beta: how much, as above.
+        error_feedback: residual update: ``paper`` is ``R <- beta (M - W U^T)``; the authors' ``code`` is ``R <- M -
+            beta W U^T``.
+        beta: error-feedback coefficient; see ``error_feedback``.
     """
 
     name: Literal["orth_dion"] = "orth_dion"

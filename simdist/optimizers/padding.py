@@ -1,4 +1,4 @@
-"""Which rows of a stack are real, for rules that would otherwise move or choose padding."""
+"""Padding mask of a stack, for optimizers that would otherwise update or select padding."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ from simdist.program import Worker
 
 
 def real_rows(stack: Stack, x: Tensor, worker: Worker) -> Tensor:
-    """Return where ``x`` holds numbers of a parameter: booleans ``[..., count, rows, 1]`` (``[..., count, rows]``).
+    """Return a boolean mask of the non-padding rows of ``x``, this worker's part of the stack.
 
-    ``x`` is this worker's part of the stack. False for the missing rows of the last shards and for dummies, which are
-    zeros and must stay so. With as many leading worker axes as ``x`` has.
+    The mask is False for padding rows in the last shards and for dummies, which must stay zero. Its shape is ``[...,
+    count, rows, 1]`` (``[..., count, rows]`` for vectors), with as many leading worker dimensions as ``x``.
     """
-    behind = len(stack.shape) - 1  # dims of one row
+    row_dims = len(stack.shape) - 1
     real = torch.tensor([key is not None for key in stack.keys], device=x.device)
     rows = torch.arange(stack.mesh.shards * stack.rows, device=x.device) < stack.shape[0]
-    whole = (real[:, None] & rows).reshape(len(real), -1, *(1,) * behind)
-    whole = worker.dealt(whole.reshape((1,) * (x.ndim - whole.ndim) + whole.shape), -2 - behind)
-    mine: Tensor = worker.mesh.shards.share(whole, dim=-1 - behind)
-    return mine
+    mask = (real[:, None] & rows).reshape(len(real), -1, *(1,) * row_dims)
+    mask = worker.dealt(mask.reshape((1,) * (x.ndim - mask.ndim) + mask.shape), -2 - row_dims)
+    local: Tensor = worker.mesh.shards.share(mask, dim=-1 - row_dims)
+    return local

@@ -1,4 +1,4 @@
-"""Which rule for which parameter: routing by role, and stacking of equal shapes."""
+"""Parameter grouping: route each parameter to an optimizer by role, and stack parameters of equal shape."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from simdist.program.state_serialization import Loose
 
 
 class Parameter(Protocol):
-    """What routing needs to know of a parameter; ``simdist.workloads.workload.ParamSpec`` is one."""
+    """The name, shape and role of a parameter; implemented by ``simdist.workloads.workload.ParamSpec``."""
 
     @property
     def name(self) -> str: ...
@@ -30,20 +30,20 @@ class Parameter(Protocol):
     def role(self) -> str: ...
 
 
-#: parameter name to the weight decay that is wanted for it; None: what the rule says
+#: Maps a parameter name to its weight decay, or to None for the optimizer's default.
 DecayOf: TypeAlias = Callable[[str], "float | None"]
 
 
 @accept_old_arguments(init_assignment)
 @dataclass(frozen=True)
 class Assignment:
-    """Parameters of equal shape, and the rule that updates them (the optimizer itself, or its auxiliary rule).
+    """A group of same-shape parameters and the (main or auxiliary) optimizer that updates them.
 
     Attributes:
-        parameters: their names.
-        stack: as the rule sees them.
-        whole: each shard holds whole matrices, others than the other shards: those of a parameter of more than two
-            dimensions that is cut along its first.
+        parameters: parameter names.
+        stack: layout of the parameters as the optimizer sees them.
+        whole: whether each shard holds its own full matrices. This is the case for a parameter with more than two
+            dimensions that is sharded along its first.
     """
 
     parameters: tuple[str, ...]
@@ -53,44 +53,47 @@ class Assignment:
     whole: bool = False
 
     def worker(self, worker: Worker) -> Worker:
-        """Return the handle for the rule."""
+        """Return the worker handle to pass to the optimizer."""
         return worker.with_whole_matrices() if self.whole else worker
 
     def joined(self, local: Mapping[str, Tensor]) -> Tensor:
-        """Return ``[..., count, rows, ...]`` from this worker's rows of the parameters, with all-zero dummies."""
-        values, at = [local[name] for name in self.parameters], -len(self.stack.shape) - 1
+        """Stack this worker's parameter shards into ``[..., count, rows, ...]``, appending all-zero dummies."""
+        values, dim = [local[name] for name in self.parameters], -len(self.stack.shape) - 1
         if self.whole:
-            found = torch.cat([x.flatten(-len(self.shape), -3) for x in values], at)
+            stacked = torch.cat([x.flatten(-len(self.shape), -3) for x in values], dim)
         else:
-            found = torch.stack(values, at)
-        dummies = self.stack.count - found.shape[at]
+            stacked = torch.stack(values, dim)
+        dummies = self.stack.count - stacked.shape[dim]
         if not dummies:
-            return found
-        shape = list(found.shape)
-        shape[at] = dummies
-        return torch.cat([found, found.new_zeros(shape)], at)
+            return stacked
+        shape = list(stacked.shape)
+        shape[dim] = dummies
+        return torch.cat([stacked, stacked.new_zeros(shape)], dim)
 
     def parted(self, x: Tensor) -> dict[str, Tensor]:
-        """Return this worker's rows of each parameter: the inverse of :meth:`joined`."""
-        at = -len(self.stack.shape) - 1
+        """Split a stack into this worker's shard of each parameter; the inverse of :meth:`joined`."""
+        dim = -len(self.stack.shape) - 1
         if not self.whole:
-            return {name: x.select(at, i) for i, name in enumerate(self.parameters)}
+            return {name: x.select(dim, i) for i, name in enumerate(self.parameters)}
         middle = self.shape[1:-2]
-        each = len(self.stack.names) // len(self.parameters)
-        parts = x.narrow(at, 0, len(self.stack.names)).split(each, at)
+        per_parameter = len(self.stack.names) // len(self.parameters)
+        parts = x.narrow(dim, 0, len(self.stack.names)).split(per_parameter, dim)
         return {name: part.unflatten(-3, (-1, *middle)) for name, part in zip(self.parameters, parts, strict=True)}
 
 
 def sat_out(a: Assignment, reached: Mapping[str, Tensor], before: tuple[Tensor, Any], after: tuple[Tensor, Any]) -> Any:
-    """Return the parameters and the state after a step, as they were where no loss reached one.
+    """Undo the step for parameters that received no gradient, and return the parameters and state.
 
-    Optimizers pass over parameters whose ``grad`` is None: no decay, no momentum, no count of the step. What a torch
-    class as a rule remembers cannot be taken apart: it gets zeros for such a gradient.
+    As in PyTorch, a parameter whose ``grad`` is None gets no weight decay, momentum update or step count. The state of
+    a wrapped torch optimizer cannot be split by parameter, so its step with a zero gradient is kept.
 
     Args:
-        reached: parameter name to whether a loss reached it in this step, with leading worker axes.
+        reached: maps each parameter name to whether it received a gradient in this step, with leading worker
+            dimensions.
+        before: (parameters, state) before the step.
+        after: (parameters, state) after the step.
     """
-    (x, state), (new, later) = before, after
+    (x, state), (new, new_state) = before, after
     if any(isinstance(part, Loose) for part in state):
         return after
     flags = torch.stack([reached[name] for name in a.parameters], -1)
@@ -98,18 +101,21 @@ def sat_out(a: Assignment, reached: Mapping[str, Tensor], before: tuple[Tensor, 
         return after
     moves = flags.repeat_interleave(len(a.stack.names) // len(a.parameters), -1)
     moves = torch.nn.functional.pad(moves, (0, a.stack.count - moves.shape[-1]), value=True)
-    return _kept(moves, x, new), _kept(moves, state, later)
+    return _select_updated(moves, x, new), _select_updated(moves, state, new_state)
 
 
-def _kept(moves: Tensor, before: Any, after: Any) -> Any:
-    """Return ``after`` where a place ``[..., count]`` moves, else ``before``; what places share goes on."""
+def _select_updated(moves: Tensor, before: Any, after: Any) -> Any:
+    """Select ``after`` where ``moves`` (``[..., count]``) is True, else ``before``.
+
+    State that all entries of the stack share is always taken from ``after``.
+    """
     if isinstance(after, tuple):
-        parts = [_kept(moves, old, new) for old, new in zip(before, after, strict=True)]
+        parts = [_select_updated(moves, old, new) for old, new in zip(before, after, strict=True)]
         return type(after)(*parts) if hasattr(after, "_fields") else tuple(parts)
-    at = moves.ndim - 1
-    if not isinstance(after, Tensor) or after.ndim <= at or after.shape[at:] != before.shape[at:]:
+    dim = moves.ndim - 1
+    if not isinstance(after, Tensor) or after.ndim <= dim or after.shape[dim:] != before.shape[dim:]:
         return after
-    return torch.where(moves.reshape(*moves.shape, *(1 for _ in after.shape[at + 1 :])), after, before)
+    return torch.where(moves.reshape(*moves.shape, *(1 for _ in after.shape[dim + 1 :])), after, before)
 
 
 def stacks(
@@ -120,47 +126,47 @@ def stacks(
     skips: bool = False,
     batched: bool = False,
 ) -> tuple[Assignment, ...]:
-    """Group parameters into stacks, in the order in which their shapes first appear.
+    """Group parameters into stacks, ordered by first appearance.
 
-    Parameters of one stack share shape, rule, whether they are hidden matrices (role ``matrix``), and weight decay,
-    which by default is for those only. A stack's length is padded with dummies to a multiple of
-    ``rule.multiple(mesh)``; with more matrices than owners each owner holds several.
+    The parameters in a stack share their shape, optimizer, weight decay and whether they are hidden matrices (role
+    ``matrix``). By default only hidden matrices get weight decay. Each stack is padded with dummies to a multiple of
+    ``rule.multiple(mesh)``. If there are more matrices than owners, each owner gets several.
 
     Args:
         skips: see :attr:`Stack.skips`.
-        batched: cut the matrices of one shape into batches of one for each owner, as microsoft/dion's Dion does
-            (``create_param_batches``); else they are one stack, which its other optimizers call a megabatch.
+        batched: split same-shape matrices into batches with one matrix per owner, as Dion does in microsoft/dion
+            (``create_param_batches``). Otherwise they form one stack, like the "megabatch" of its other optimizers.
 
     Raises:
-        InputError: when the rule cannot treat a matrix of this shape.
+        InputError: if the optimizer does not support a parameter's shape.
     """
     groups: dict[tuple[Rule, tuple[int, ...], float, bool], list[str]] = {}
     for parameter in parameters:
         shape = tuple(parameter.shape)
         chosen = rule.rule_for(parameter.role).suited(shape)
         check(chosen, shape, parameter.name, mesh)
-        wanted = decay_of(parameter.name)
+        override = decay_of(parameter.name)
         hidden = parameter.role == "matrix"
-        decay = wanted if wanted is not None else chosen.matrix_decay if hidden else 0.0
+        decay = override if override is not None else chosen.matrix_decay if hidden else 0.0
         groups.setdefault((chosen, shape, decay, hidden), []).append(parameter.name)
     return tuple(
-        _assignment(chosen, tuple(some), shape, decay, mesh, skips)
+        _assignment(chosen, tuple(batch), shape, decay, mesh, skips)
         for (chosen, shape, decay, _), names in groups.items()
-        for some in (_batches(names, shape, mesh) if batched and chosen.by_matrix else [names])
+        for batch in (_batches(names, shape, mesh) if batched and chosen.by_matrix else [names])
     )
 
 
 def _batches(names: Sequence[str], shape: tuple[int, ...], mesh: MeshShape) -> list[Sequence[str]]:
-    """Cut parameters into batches of as many matrices as there are owners, or of one parameter that holds more."""
+    """Split parameters into batches with one matrix per owner, and at least one parameter per batch."""
     size = mesh.owners
     if len(shape) > 2:
-        # each shard has whole matrices, which replicas share out
+        # Each shard holds full matrices, which are divided among the replicas.
         size = max(1, mesh.replicas // (-(-shape[0] // mesh.shards) * prod(shape[1:-2])))
     return [names[first : first + size] for first in range(0, len(names), size)]
 
 
 def check(rule: Rule, shape: tuple[int, ...], name: str, mesh: MeshShape) -> None:
-    """Raise InputError when a rule cannot treat a parameter of this full shape."""
+    """Raise InputError if ``rule`` does not support a parameter of this unsharded shape."""
     if rule.by_matrix and len(shape) > 2:
         rule.check_stacked(name)
         rule.check(shape[-2:], name, MeshShape(mesh.replicas, 1))
@@ -176,19 +182,19 @@ def _assignment(
         count = _padded(len(names), rule.multiple(mesh))
         stack = replace(Stack.of(names, shape, rows, count, mesh, decay), skips=skips)
         return Assignment(names, shape, stack, rule)
-    own = MeshShape(mesh.replicas, 1)
-    # matrices of one entry along the first dimension
+    unsharded = MeshShape(mesh.replicas, 1)
+    # Number of matrices per index of the first dimension.
     inner = prod(shape[1:-2])
-    places = [(name, i) for name in names for i in range(rows * inner)]
-    count = _padded(len(places), rule.multiple(own))
+    entries = [(name, i) for name in names for i in range(rows * inner)]
+    count = _padded(len(entries), rule.multiple(unsharded))
     keys: list[str | None] = []
     for shard in range(mesh.shards):
-        for name, i in places:
+        for name, i in entries:
             entry = shard * rows * inner + i
             keys.append(f"{name}[{entry}]" if entry < shape[0] * inner else None)
-        keys += [None] * (count - len(places))
-    labels = tuple(f"{name}[{i}]" for name, i in places)
-    stack = Stack(labels, shape[-2:], shape[-2], count, own, decay, tuple(keys), "+".join(names), skips)
+        keys += [None] * (count - len(entries))
+    labels = tuple(f"{name}[{i}]" for name, i in entries)
+    stack = Stack(labels, shape[-2:], shape[-2], count, unsharded, decay, tuple(keys), "+".join(names), skips)
     return Assignment(names, shape, stack, rule, whole=True)
 
 

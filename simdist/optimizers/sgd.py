@@ -13,21 +13,21 @@ from simdist.program import Worker
 
 
 class SGDState(NamedTuple):
-    """``momentum``: the running sum of gradients, like the parameter."""
+    """SGD state: the momentum buffer, with the parameter's shape."""
 
     momentum: Tensor
 
 
 @optimizers.register("sgd")
 class SGD(Rule):
-    """Gradient descent, with momentum or Nesterov momentum on request (as torch.optim.SGD).
+    """Stochastic gradient descent with optional momentum or Nesterov momentum, like torch.optim.SGD.
 
-    ``b <- momentum b + g``; ``x <- (1 - lr wd) x - lr b``, and with ``nesterov`` ``g + momentum b`` in place of ``b``.
-    Differs from ``torch.optim.SGD`` in the weight decay only, which is decoupled here as in all rules.
+    ``b <- momentum b + g``; ``x <- (1 - lr wd) x - lr b``. With ``nesterov``, the step uses ``g + momentum b`` instead
+    of ``b``. Unlike in ``torch.optim.SGD``, weight decay is decoupled, as in all built-in optimizers.
 
     Attributes:
-        momentum: decay of the running sum of gradients; 0: none.
-        nesterov: look ahead by the new gradient's part of the sum.
+        momentum: momentum factor; 0 disables momentum.
+        nesterov: use Nesterov momentum.
     """
 
     name: str = "sgd"
@@ -35,13 +35,15 @@ class SGD(Rule):
     nesterov: bool = False
 
     elementwise: ClassVar[bool] = True
-    # one multiplication and one addition each for momentum and step
+    # FLOPs: one multiply and one add each for the momentum and the parameter update.
     operations: ClassVar[float] = 4.0
 
     @model_validator(mode="after")
     def _nesterov_needs_momentum(self) -> SGD:
         if self.nesterov and self.momentum == 0:
-            raise ValueError("got nesterov with momentum 0, which changes nothing; write momentum=0.9, say")
+            raise ValueError(
+                "got nesterov with momentum 0, where it has no effect; set a momentum such as momentum=0.9"
+            )
         return self
 
     def init(self, stack: Stack, x: Tensor, worker: Worker) -> SGDState:

@@ -1,8 +1,8 @@
-"""signSGD and Signum (Bernstein et al., arXiv 1802.04434): the sign of the gradient or of its running mean.
+"""signSGD and Signum (Bernstein et al., arXiv 1802.04434): the sign of the gradient or of its momentum.
 
-This is the rule of one worker with the joint batch: the gradient arrives averaged over all workers, and the sign is
-taken after that. The paper's distributed form, a majority vote over the workers' own signs, replaces the averaging of
-gradients by another exchange and is not a matter of the rule (card 12).
+This is the single-worker algorithm on the global batch: the sign is taken after the gradient is averaged over all
+workers. The paper's distributed form replaces gradient averaging with a majority vote over the workers' signs; see
+:mod:`simdist.aggregation.majority_vote`.
 """
 
 from __future__ import annotations
@@ -18,20 +18,20 @@ from simdist.program import Worker
 
 
 class SignumState(NamedTuple):
-    """``momentum``: the running mean of gradients, like the parameter."""
+    """Signum state: the moving average of the gradient, with the parameter's shape."""
 
     momentum: Tensor
 
 
 @optimizers.register("signum")
 class Signum(Rule):
-    """Signum: the sign of the mean gradient's momentum; signSGD with momentum=0 (arXiv 1802.04434).
+    """Signum: steps along the sign of the averaged gradient's momentum; signSGD if momentum=0 (arXiv 1802.04434).
 
     ``m <- beta m + (1-beta) g``; ``x <- (1 - lr wd) x - lr sign(m)``, with beta = ``momentum``.
 
     Attributes:
-        momentum: decay of the running mean of gradients; 0 is signSGD.
-        sign_of_zero: 0 as in the usual implementations, or 1 as a wire of one bit a number would have it.
+        momentum: decay rate of the gradient's moving average; 0 gives signSGD.
+        sign_of_zero: value of sign(0): 0 as in most implementations, or 1 as in a one-bit encoding.
     """
 
     name: str = "signum"
@@ -39,7 +39,7 @@ class Signum(Rule):
     sign_of_zero: Literal[0, 1] = 0
 
     elementwise: ClassVar[bool] = True
-    # three for the mean, the sign, and the step's two
+    # FLOPs: 3 for the moving average, the sign, 2 for the parameter update.
     operations: ClassVar[float] = 6.0
 
     def init(self, stack: Stack, x: Tensor, worker: Worker) -> SignumState:
@@ -51,7 +51,7 @@ class Signum(Rule):
         momentum = self.momentum * state.momentum + (1 - self.momentum) * grad
         direction = momentum.sign()
         if self.sign_of_zero == 1:
-            # padding holds zeros too, and has to stay where it is
+            # Padding is zero too, but must not be updated.
             zeros = (momentum == 0) & real_rows(stack, momentum, worker)
             direction = direction + zeros.to(direction)
         return self.decayed(stack, x, lr) - lr * direction, SignumState(momentum)

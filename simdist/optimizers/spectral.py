@@ -1,4 +1,4 @@
-"""What rules for hidden matrices share: the update scale, and AdamW for every other parameter."""
+"""Base class for hidden-matrix optimizers: the update scale, and AdamW for all other parameters."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ Scale = Literal["none", "spectral", "spectral_clipped", "rms", "dmin_dmax", "ran
 
 
 def update_scale(scale: Scale, m: int, n: int, low_rank: int) -> float:
-    """Return the factor on the learning rate for an m x n (fan_out x fan_in) matrix; card 0's table.
+    """Return the factor on the learning rate for an m x n (fan_out x fan_in) matrix.
 
-    Papers disagree, and learning rates do not transfer between scales.
+    Papers use different scales, and learning rates do not transfer between them.
 
     >>> update_scale("spectral", 64, 16, 8), update_scale("spectral_clipped", 16, 64, 8), update_scale("none", 4, 2, 1)
     (2.0, 1.0, 1.0)
@@ -34,13 +34,13 @@ def update_scale(scale: Scale, m: int, n: int, low_rank: int) -> float:
 
 
 class Spectral(Rule, ABC):
-    """A rule that treats a hidden matrix as a whole; embeddings, head and vectors go to ``auxiliary``.
+    """Base class for optimizers that update each hidden matrix as a whole and use AdamW for other parameters.
 
     Attributes:
-        scale: factor on the learning rate of an m x n matrix: ``none`` 1, ``spectral`` sqrt(m/n), ``spectral_clipped``
-            the same but at least 1, ``rms`` 0.2 sqrt(max(m, n)), ``dmin_dmax`` sqrt of the shorter side over the longer
-            one, ``rank_comp`` sqrt(min(m, n) / rank).
-        auxiliary: AdamW for embeddings, head and vectors, with a learning rate of its own.
+        scale: factor on the learning rate for an m x n matrix: ``none`` is 1, ``spectral`` is sqrt(m/n),
+            ``spectral_clipped`` is sqrt(max(1, m/n)), ``rms`` is 0.2 sqrt(max(m, n)), ``dmin_dmax`` is sqrt(min(m, n) /
+            max(m, n)), ``rank_comp`` is sqrt(min(m, n) / rank).
+        auxiliary: AdamW for embeddings, head and vectors, with its own learning rate.
     """
 
     scale: Scale
@@ -50,8 +50,8 @@ class Spectral(Rule, ABC):
 
     @model_validator(mode="before")
     @classmethod
-    def _rest_of_auxiliary(cls, given: Any) -> Any:
-        """Let ``auxiliary: {lr: 0.003}`` keep the rule's other defaults for it, which need not be AdamW's."""
+    def _fill_auxiliary_defaults(cls, given: Any) -> Any:
+        """Complete a partial ``auxiliary`` mapping from this class's defaults, which can differ from AdamW's."""
         if isinstance(given, dict) and isinstance(given.get("auxiliary"), dict):
             given = {**given, "auxiliary": {**cls.model_fields["auxiliary"].default.model_dump(), **given["auxiliary"]}}
         return given

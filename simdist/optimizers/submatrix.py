@@ -1,21 +1,22 @@
-"""What Dion2 and Dion3 share: only the largest rows or columns of the momentum are orthogonalised (card 4).
+"""The step shared by Dion2 and Dion3, which orthogonalize only the largest rows or columns of the momentum.
 
-Shapes, with c = length of the stack, m x n the matrices, F shards of rows = ceil(m / F) each:
+For a stack of c matrices of shape m x n, on F shards of rows = ceil(m / F) rows each:
 
     M <- M + G                         [c, rows, n]
-    I = the slices of M with the largest L1 norms, a fraction of them, at least one
+    I = the given fraction (at least one) of M's slices with the largest L1 norms
     O = orth(M[I]);  M[I] <- keep M[I];  X <- (1 - lr wd) X;  X[I] <- X[I] - lr scale(m, n) O
 
-What is not chosen stays in M, which is the error feedback. Where I is taken from:
+Unselected slices stay in M, which acts as error feedback. ``scope`` sets where I is selected:
 
-- ``local``: every shard takes k = ceil(fraction rows) of its own rows, and their union F k x n is orthogonalised. Only
-  these rows travel: in the form ``owner`` ``2 (F-1)/F * c k n`` numbers per worker. Which rows these are depends on F.
-- ``global``: whole matrices are collected and the largest ceil(fraction m) slices taken there; the bytes are Muon's,
-  and the result depends on the mesh no more than Muon's does. The mask I comes back as the rows of O that are not zero.
+- ``local``: each shard selects k = ceil(fraction rows) of its own rows, and their union (F k x n) is orthogonalized.
+  Only these rows are sent: ``2 (F-1)/F * c k n`` elements per worker in the ``owner`` form. The selection depends on F.
+- ``global``: the full matrices are assembled and their largest ceil(fraction m) slices are selected. The communication
+  volume and the dependence on the mesh are the same as Muon's. The mask I is recovered from the nonzero rows of O.
 
-Without shards the two are the same: each worker chooses from whole matrices and, in the form ``owner``, orthogonalises
-its share of them. What is all-gathered over R replicas are the k slices, ``(R-1)/R * c k n`` numbers (k m for columns).
-Replicas see the same averaged gradient, choose alike, and under HSDP repeat the work of their shard group.
+Without sharding the two scopes are identical. Each worker selects from full matrices and, in the ``owner`` form,
+orthogonalizes its share of them. The k slices are then all-gathered over R replicas: ``(R-1)/R * c k n`` elements (k m
+for columns). Replicas see the same averaged gradient and so select the same slices. Under HSDP they repeat the work of
+their shard group.
 """
 
 from __future__ import annotations
@@ -43,21 +44,23 @@ def _l1(x: Tensor) -> Tensor:
 
 
 def _largest(norms: Tensor, k: int) -> Tensor:
-    """Return the places of the k largest of ``[..., rows]``, ascending, ``[..., k, 1]``; of equal ones the first."""
+    """Return the indices ``[..., k, 1]`` of the k largest norms, in ascending order; ties go to the lower index."""
     return norms.sort(dim=-1, descending=True, stable=True).indices[..., :k].sort(dim=-1).values.unsqueeze(-1)
 
 
 class Submatrix(Spectral):
-    """Base of Dion2 and Dion3.
+    """Base class for Dion2 and Dion3.
 
     Attributes:
-        fraction: share of the slices that is orthogonalised in a step, the papers' alpha.
-        scope: whether the largest slices are chosen on each shard (``local``) or of whole matrices (``global``).
-        coefficients: of Newton-Schulz, by source.
-        ns_steps: Newton-Schulz steps.
-        ns_dtype: precision of the iteration; ``bfloat16`` is that of the references.
-        symmetric_kernels: that of :class:`simdist.optimizers.muon.MuonBase`.
-        form: who orthogonalises what (see :mod:`simdist.optimizers.matrix_gather`).
+        fraction: fraction of the rows or columns orthogonalized in each step (the paper's alpha).
+        scope: select the largest slices within each shard (``local``) or across the full matrix (``global``).
+        coefficients: set of Newton-Schulz coefficients, named after its source.
+        ns_steps: number of Newton-Schulz iterations.
+        ns_dtype: dtype of the Newton-Schulz iteration; the reference implementation uses ``bfloat16``.
+        symmetric_kernels: simulate kernels that compute only half of each symmetric matmul, as for ``muon``. Affects
+            time only.
+        form: strategy for distributing the orthogonalization over workers (see
+            :mod:`simdist.optimizers.matrix_gather`).
     """
 
     fraction: Share = 0.25
@@ -69,37 +72,41 @@ class Submatrix(Spectral):
     scale: Scale = "spectral"
     form: Form = "owner"
 
-    # the sum, the slices' L1 norms, their decay, and the step
+    # FLOPs: accumulation, L1 norms, decay of the selected slices, and the parameter update.
     operations: ClassVar[float] = 6.0
 
     @classmethod
     def to_plan(cls, given: Collection[str]) -> dict[str, Any]:
-        # seconds are those of the reference's iteration
+        # Estimate time in the dtype that the reference implementation uses.
         return super().to_plan(given) | ({} if "ns_dtype" in given else {"ns_dtype": "bfloat16"})
 
     @property
     @abstractmethod
     def kept(self) -> float:
-        """Return the factor on the chosen slices of the momentum after they were used."""
+        """Decay factor applied to the selected momentum slices after they are used."""
 
     @abstractmethod
     def takes_rows(self, stack: Stack) -> bool:
-        """Return whether slices are rows; columns only without shards."""
+        """Return True to select rows, False to select columns. Columns require an unsharded mesh."""
 
     @abstractmethod
     async def finished(
         self, stack: Stack, orthogonal: Tensor, chosen: Tensor, state: Any, worker: Worker
     ) -> tuple[Tensor, Any]:
-        """Return the direction of the step, and the state but for its field ``momentum``, which is replaced.
+        """Post-process the orthogonalized slices and return the update direction and the new state.
 
-        ``orthogonal`` is this worker's rows ``[..., c, rows, n]``, zero outside of the chosen slices; ``chosen`` is
-        true there (``[..., c, rows, 1]``, for columns ``[..., c, 1, n]``), and perhaps on padding rows.
+        The caller overwrites the state's ``momentum`` field.
+
+        Args:
+            orthogonal: this worker's rows, ``[..., c, rows, n]``; zero outside the selected slices.
+            chosen: mask of the selected slices, ``[..., c, rows, 1]`` (``[..., c, 1, n]`` for columns). It can include
+                padding rows.
         """
 
     def slices(self, size: int) -> int:
-        """Return how many of ``size`` rows or columns are chosen: ceil(fraction size), at least one.
+        """Return the number of slices to select out of ``size``: ceil(fraction * size), at least one.
 
-        As microsoft/dion rounds: 0.07 of 100 is 7.000000000000001, hence 8.
+        The rounding matches microsoft/dion: 0.07 * 100 is 7.000000000000001, which gives 8.
         """
         return max(1, math.ceil(self.fraction * size))
 
@@ -115,46 +122,46 @@ class Submatrix(Spectral):
         m, n = stack.shape
         momentum = state.momentum + grad
         if self.scope == "global" and stack.mesh.shards > 1:
-            orthogonal, chosen = await self._from_whole(stack, momentum, worker)
+            orthogonal, chosen = await self._select_global(stack, momentum, worker)
             taken = self.slices(m)
         else:
-            orthogonal, chosen = await self._from_own(stack, momentum, worker)
+            orthogonal, chosen = await self._select_local(stack, momentum, worker)
             taken = stack.mesh.shards * self.slices(stack.rows if self.takes_rows(stack) else n)
         direction, state = await self.finished(stack, orthogonal, chosen, state, worker)
         step = lr * update_scale(self.scale, m, n, min(m, n, taken))
         momentum = torch.where(chosen, self.kept * momentum, momentum)
         return self.decayed(stack, x, lr) - step * direction, state._replace(momentum=momentum)
 
-    async def _from_own(self, stack: Stack, momentum: Tensor, worker: Worker) -> tuple[Tensor, Tensor]:
-        """Choose from the rows that this worker holds, and send only these."""
+    async def _select_local(self, stack: Stack, momentum: Tensor, worker: Worker) -> tuple[Tensor, Tensor]:
+        """Select slices from this worker's rows, and send and orthogonalize only those (``local`` scope)."""
         by_rows = self.takes_rows(stack)
-        assert by_rows or stack.mesh.shards == 1, "columns are chosen from whole matrices"
+        assert by_rows or stack.mesh.shards == 1, "selecting columns requires unsharded matrices"
         if not by_rows:
-            # work on M^T, whose polar factor is the transposed one
+            # The polar factor of M^T is the transpose of that of M.
             momentum = momentum.mT
         k = self.slices(momentum.shape[-2])
-        # Padding rows are zeros behind all others, so that they are taken only to fill up k, and travel as zeros.
-        places = _largest(_l1(momentum), k)
-        rows = places.expand(*places.shape[:-1], momentum.shape[-1])
+        # Padding rows are zero and come last, so they are selected only to fill up k and are sent as zeros.
+        indices = _largest(_l1(momentum), k)
+        rows = indices.expand(*indices.shape[:-1], momentum.shape[-1])
         whole = await collect(self.form, momentum.gather(-2, rows), worker, part="momentum")
-        result = await self._orthogonalise(whole, worker)
-        mine = await hand_back(self.form, result, worker, rows=k, part="update")
-        orthogonal = torch.zeros_like(momentum).scatter(-2, rows, mine)
-        chosen = torch.zeros_like(momentum[..., :1], dtype=torch.bool).scatter(-2, places, True)
+        result = await self._orthogonalize(whole, worker)
+        local = await hand_back(self.form, result, worker, rows=k, part="update")
+        orthogonal = torch.zeros_like(momentum).scatter(-2, rows, local)
+        chosen = torch.zeros_like(momentum[..., :1], dtype=torch.bool).scatter(-2, indices, True)
         return (orthogonal, chosen) if by_rows else (orthogonal.mT, chosen.mT)
 
-    async def _from_whole(self, stack: Stack, momentum: Tensor, worker: Worker) -> tuple[Tensor, Tensor]:
-        """Choose from whole matrices, on whoever holds them."""
+    async def _select_global(self, stack: Stack, momentum: Tensor, worker: Worker) -> tuple[Tensor, Tensor]:
+        """Assemble the full matrices, then select and orthogonalize their largest rows (``global`` scope)."""
         whole = await collect(self.form, momentum, worker, rows=stack.shape[0], part="momentum")
-        places = _largest(_l1(whole), self.slices(stack.shape[0]))
-        rows = places.expand(*places.shape[:-1], whole.shape[-1])
-        result = await self._orthogonalise(whole.gather(-2, rows), worker)
+        indices = _largest(_l1(whole), self.slices(stack.shape[0]))
+        rows = indices.expand(*indices.shape[:-1], whole.shape[-1])
+        result = await self._orthogonalize(whole.gather(-2, rows), worker)
         scattered = torch.zeros_like(whole).scatter(-2, rows, result)
         orthogonal = await hand_back(self.form, scattered, worker, rows=stack.rows, part="update")
-        # a chosen row of zeros is not marked, and there is nothing in it to decay
+        # The mask misses selected all-zero rows, which is harmless because they have nothing to decay.
         return orthogonal, (orthogonal != 0).any(dim=-1, keepdim=True)
 
-    async def _orthogonalise(self, chosen: Tensor, worker: Worker) -> Tensor:
+    async def _orthogonalize(self, chosen: Tensor, worker: Worker) -> Tensor:
         count, k, n = chosen.shape[-3:]
         dtype = torch.bfloat16 if self.ns_dtype == "bfloat16" else chosen.dtype
         cost = costs.newton_schulz(k, n, self.ns_steps, count, self.symmetric_kernels)

@@ -1,1 +1,1 @@
-"""The machinery of low-rank spectral rules: factors, their memories and their ranks."""
+"""Building blocks of the low-rank optimizers (Dion family): factors, error feedback and rank control."""

@@ -1,19 +1,19 @@
-"""Low-rank rules whose rank follows the effective rank of what they see: what Ada-Orth-Dion and AdaDion share (card 2).
+"""Base class for Ada-Orth-Dion and AdaDion, whose rank tracks the effective rank of the momentum.
 
-Every matrix of a stack has a rank r_t of its own. The stack's factors are batched at a common width k, at which they
-travel: columns of a matrix beyond its r_t are zeros in V, P, U and W, and take no part in anything, but their bytes are
-real. ``wire_form`` says what k is:
+Each matrix in a stack has its own rank r_t, but the stack's factors are batched and sent at a common width k. Columns
+beyond a matrix's r_t are zero in V, P, U and W. They do not affect the result, but they count toward bytes sent.
+``wire_form`` selects k:
 
-- ``active``: the largest r_t of the stack in this step;
-- ``pad_to_cap``: r_cap always, as AdaDion V2 does on FSDP, so that a lower rank saves no bytes. (V2 also all-reduces
-  the column norms twice; here once.)
+- ``active``: the largest r_t in the stack at this step;
+- ``pad_to_cap``: always r_cap, as in AdaDion V2 under FSDP, so a lower rank saves no bytes. (V2 also all-reduces the
+  column norms twice; simdist does so once.)
 
-Bytes are those of ``low_rank/power_step.py`` with k for r. All workers know all r_t without sending anything:
-the controller reads column norms that were all-reduced anyway (Gram diagonal or column norms; r four-byte numbers more
-where a right factor has neither).
+The communication volume is that of ``low_rank/power_iteration.py`` with k in place of r. Ranks need no communication of
+their own, because the controller reads column norms that the right factor has already all-reduced. If the right factor
+does not provide them, one more all-reduce of r 4-byte scalars is needed.
 
-Parameters of equal shape share a stack, hence a width. The authors' single-GPU code treats each matrix alone; values
-are the same, and so are bytes where a stack holds one matrix.
+Same-shape parameters share a stack and therefore a width, whereas the authors' single-GPU code treats each matrix
+separately. The values are the same either way, and so are the bytes if a stack holds one matrix.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ from simdist.settings import Share
 
 
 class AdaptiveState(NamedTuple):
-    """The state of a low-rank rule (``basis`` has k columns), and :class:`Ranks` of its controller, ``[c]`` each."""
+    """The fields of :class:`LowRankState` (``basis`` has k columns) and of :class:`Ranks` (``[c]`` each)."""
 
     buffer: Tensor
     basis: Tensor
@@ -53,9 +53,13 @@ class AdaptiveState(NamedTuple):
 
 
 class Change(NamedTuple):
-    """How columns change at the end of a step: kept in ``order`` up to the smaller rank, in a new common width.
+    """A rank change at the end of a step, to be applied to every per-column tensor in the state.
 
-    ``before`` and ``after`` are ranks ``[..., c]``; ``order`` is ``[..., c, k]``, or None where it stays.
+    Attributes:
+        before: ranks before the change, ``[..., c]``.
+        after: ranks after the change, ``[..., c]``.
+        order: column permutation to apply before truncating, ``[..., c, k]``; None keeps the order.
+        width: new common width of the stack.
     """
 
     before: Tensor
@@ -64,7 +68,7 @@ class Change(NamedTuple):
     width: int
 
     def kept(self, x: Tensor) -> Tensor:
-        """Return the columns of ``x``, ``[..., c, rows, k]``, that are kept; zeros elsewhere, in the new width."""
+        """Reorder and resize ``x`` (``[..., c, rows, k]``) to the new width, zeroing dropped and new columns."""
         if self.order is not None:
             x = x.gather(-1, self.order.unsqueeze(-2).expand(x.shape))
         x = pad(x, (0, max(0, self.width - x.shape[-1])))[..., : self.width]
@@ -73,21 +77,20 @@ class Change(NamedTuple):
 
 
 class AdaptiveRank(RankController, LowRank):
-    """Base of rules with a rank per matrix and step; the settings of the controller are among its own.
+    """Base class for low-rank optimizers that adapt the rank of each matrix at every step.
 
-    ``rank``, or ``rank_fraction`` of the shorter side (rounded up), is the first rank, cut to r_cap; ``rank_multiple``
-    is for the ranks that the controller chooses. ``growth``: new columns of V are Gaussian, of length one
-    (``normalized``) or orthonormal among themselves (``orthonormal``), and the same on all meshes.
-    ``sort_before_drop``: a falling rank drops the columns with the least s_j; otherwise the last ones, whatever they
-    hold, as the authors do. ``replica_sync``: what compressed replicas exchange: ``factors``, ``gradients``, or
-    (``auto``) factors where they are smaller than gradients at r_cap, as V2 decides. ``wire_form``: see
-    :mod:`simdist.optimizers.low_rank.adaptive_rank`.
+    The initial rank is ``rank``, or ``rank_fraction`` of the shorter side (rounded up), clamped to r_cap.
+    ``rank_multiple`` applies only to the ranks that the controller chooses. New columns of V are Gaussian and identical
+    on all meshes. See :mod:`simdist.optimizers.low_rank.adaptive_rank` for the communication volume.
 
     Attributes:
-        growth: what new columns are: ``normalized`` (of length one), or ``orthonormal`` among themselves.
-        sort_before_drop: a falling rank drops the weakest columns; else the last ones.
-        replica_sync: what compressed replicas exchange; ``auto``: the smaller of the two.
-        wire_form: width at which factors travel: the largest rank in use (``active``), or always the cap.
+        growth: initialization of new basis columns: unit norm (``normalized``) or mutually ``orthonormal``.
+        sort_before_drop: when the rank falls, drop the columns with the smallest norms. If false, drop the last
+            columns, as the authors do.
+        replica_sync: payload that replicas exchange: ``factors``, ``gradients``, or ``auto`` for whichever is smaller
+            at the maximum rank (as in AdaDion V2).
+        wire_form: number of factor columns sent: the largest rank in use (``active``) or always the maximum rank
+            (``pad_to_cap``).
     """
 
     rank_fraction: Share | None = 0.25
@@ -99,27 +102,27 @@ class AdaptiveRank(RankController, LowRank):
     @model_validator(mode="before")
     @classmethod
     def _either_rank(cls, given: Any) -> Any:
-        """Let ``rank`` take the place of a default ``rank_fraction``, and the other way round."""
+        """If the user sets only one of ``rank`` and ``rank_fraction``, clear the default of the other."""
         if isinstance(given, dict):
-            for one, other in (("rank", "rank_fraction"), ("rank_fraction", "rank")):
-                if given.get(one) is not None and other not in given:
+            for key, other in (("rank", "rank_fraction"), ("rank_fraction", "rank")):
+                if given.get(key) is not None and other not in given:
                     given = {**given, other: None}
         return given
 
     def low_rank(self, shape: tuple[int, ...]) -> int:
-        """Return the first rank."""
+        """Return the initial rank for a matrix of this unsharded shape."""
         first = self.rank
         if first is None:
             assert self.rank_fraction is not None
-            # as AdaDion V2 rounds, and as LowRank does: 0.07 of 100 is 7.000000000000001, hence 8
+            # Round like AdaDion V2 and the base class: 0.07 * 100 is 7.000000000000001, which gives 8.
             first = math.ceil(self.rank_fraction * min(shape))
         return min(first, self.rank_cap(shape))
 
     def check_stacked(self, name: str) -> None:
         raise InputError(
-            f"got optimizer {self.name!r} for {name!r}, a parameter of stacked matrices of which every shard holds "
-            "others: ranks that adapt would differ between shards, and with them what they exchange; expected a rule "
-            f"of fixed rank such as orth_dion, or workload.roles {{{name}: vector}}"
+            f"got optimizer {self.name!r} for {name!r}, a batch of matrices in which each shard holds different "
+            "matrices, so adaptive ranks and message sizes would differ between shards; expected a fixed-rank "
+            f"optimizer such as orth_dion, or workload.roles {{{name}: vector}}"
         )
 
     def syncs_replicas(self, shape: tuple[int, ...], mesh: MeshShape) -> bool:
@@ -144,7 +147,7 @@ class AdaptiveRank(RankController, LowRank):
         size = super().update_size(stack, state)
         if self.scale != "rank_comp":
             return size
-        # from the common width to the rank of each matrix
+        # The base class scales by the common width; convert to each matrix's own rank.
         ratio = state.basis.shape[-1] / state.rank.clamp(min=1).double()
         per_matrix: Tensor = (size * ratio.sqrt()[..., None, None]).to(state.basis.dtype)
         return per_matrix
@@ -170,36 +173,39 @@ class AdaptiveRank(RankController, LowRank):
         after = self.observed(before, int(state.step), self.rank_cap(stack.shape), lengths, error)
         order = self._order(lengths, before.rank, after.rank) if self.sort_before_drop else None
         change = Change(before.rank, after.rank, order, self._width(stack, after.rank))
-        basis = change.kept(state.basis) + await self._grown(stack, worker, change, state)
+        basis = change.kept(state.basis) + await self._sample_new_columns(stack, worker, change, state)
         return self.followed(change, state._replace(**after._asdict(), basis=basis))
 
     def followed(self, change: Change, state: Any) -> Any:
-        """Return the state with whatever else it holds per column changed likewise; here ``state`` itself."""
+        """Apply a rank change to any other per-column state. Subclasses override this; the default is a no-op."""
         return state
 
     async def _relative_error(self, stack: Stack, worker: Worker, seen: Seen) -> Tensor:
-        """Return ``||M - W U^T||_F / ||M||_F``, ``[..., c]``; over compressed replicas, of the mean squares."""
+        """Return ``||M - W U^T||_F / ||M||_F``, ``[..., c]``.
+
+        If replicas exchange factors, the squared norms are averaged over replicas first.
+        """
         await book(worker, "error", seen.gathered.dtype, norms_cost(stack))
         parts = (seen.gathered - seen.captured, seen.gathered)
         squares = torch.stack([x.double().square().sum(dim=(-2, -1)) for x in parts], dim=-1)
         squares = await joint_squares(self, stack, worker, statistic(squares, like=seen.gathered), "error")
-        missed, whole = squares.double().sqrt().unbind(-1)
-        return missed / (whole + 1e-12)
+        error_norm, matrix_norm = squares.double().sqrt().unbind(-1)
+        return error_norm / (matrix_norm + 1e-12)
 
     def _order(self, lengths: Tensor, before: Tensor, after: Tensor) -> Tensor:
-        """Return ``[..., c, k]``: columns by falling s_j where the rank falls, as they are elsewhere."""
+        """Return a column permutation ``[..., c, k]``: by descending norm if the rank falls, else the identity."""
         width = lengths.shape[-1]
         ranked = torch.where(active_columns(before, width), lengths, -1.0)
         falling = ranked.argsort(dim=-1, descending=True, stable=True)
         return torch.where((after < before).unsqueeze(-1), falling, torch.arange(width, device=lengths.device))
 
-    async def _grown(self, stack: Stack, worker: Worker, change: Change, state: Any) -> Tensor:
-        """Return new columns of V where ranks rise, zeros elsewhere: ``[..., c, rows, width]``."""
+    async def _sample_new_columns(self, stack: Stack, worker: Worker, change: Change, state: Any) -> Tensor:
+        """Return new columns of V where the rank grows and zeros elsewhere, ``[..., c, rows, width]``."""
         m, like = stack.shape[0], state.basis
         whole = like.new_zeros((stack.count, stack.mesh.shards * stack.rows, change.width))
         costs: list[Cost] = []
         for i, name in enumerate(stack.names):
-            # a plan has no column norms to go by: ranks stay what they are
+            # A dry run has no column norms, so it keeps the initial rank.
             first = self.low_rank(stack.shape)
             before, after = (decide(rank[..., i], planned=first) for rank in (change.before, change.after))
             if after <= before:
@@ -219,12 +225,12 @@ class AdaptiveRank(RankController, LowRank):
 
 
 def norms_cost(stack: Stack) -> Cost:
-    """Return the cost of a difference and two Frobenius norms of this worker's rows."""
+    """Return the cost of one subtraction and two Frobenius norms over this worker's rows."""
     return Cost(5.0 * stack.local_numel, 2.0 * stack.local_numel, "elementwise", kernels=2)
 
 
 async def joint_squares(rule: LowRank, stack: Stack, worker: Worker, squares: Tensor, part: str) -> Tensor:
-    """Return sums of squares over shards, and their mean over replicas where each has a buffer of its own."""
+    """Sum ``squares`` over shards, and average over replicas if each replica has its own residual."""
     squares = await worker.mesh.shards.sum(squares, part=part, wire="statistics")
     if rule.syncs_replicas(stack.shape, stack.mesh):
         squares = await worker.mesh.replicas.mean(squares, part=part, wire="statistics")

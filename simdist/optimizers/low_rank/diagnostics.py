@@ -1,4 +1,4 @@
-"""What low-rank spectral rules note about themselves (card 1); measuring costs no bytes and no time."""
+"""Diagnostics of the low-rank optimizers. Measuring adds no bytes to the ledger and no simulated time."""
 
 from __future__ import annotations
 
@@ -18,34 +18,35 @@ if TYPE_CHECKING:
 
 
 async def observe_low_rank(stack: Stack, worker: Worker, seen: Seen, buffer: Tensor, more: dict[str, Tensor]) -> None:
-    """Note one row per real matrix; ``buffer`` is R of after the step, ``[..., c, rows, n]``, ``more`` a rule's own.
+    """Record one diagnostics row per matrix.
 
-    With D = U Vbar^T, P the projector on span(U), KF_r(M) the sum of the r largest singular values of M, and angles
-    taken between spaces on the side of U:
+    ``buffer`` is the residual R after the step, ``[..., c, rows, n]``, and ``more`` holds optimizer-specific columns.
+    Below, D = Vbar U^T is the update, P is the projector onto span(U), and KF_r(M) is the sum of the r largest singular
+    values of M. Angles are measured between subspaces on U's side.
 
-    - ``rank``: r of this step;
-    - ``nu``: ||Vbar||_op = ||D||_op; 1 for orthonormal factors, in [1, sqrt r] for unit columns;
-    - ``delta``: KF_r(M) - <M, D>, what the power step leaves on the table; not negative where nu <= 1;
-    - ``kf_ratio``: <M, D> / (nu KF_r(M)), at most 1: D's share of the best step of its own length;
-    - ``residual_ratio``: ||R||_F / ||G||_F, the buffer after the step over this step's gradient;
-    - ``reentry``: ||P R'||_F / ||G||_F with R' the buffer before the step: what was left over and now comes back;
-    - ``tracking_error``: eps_hat = ||M - captured||_F / ||M||_F, the share of M outside the tracked subspace;
-    - ``eps_code``: sine of the largest principal angle between span(U) and the r leading singular vectors of M;
-    - ``eps_paper``: the same between the r leading singular vectors of M and those of G;
+    - ``rank``: r at this step;
+    - ``nu``: ||Vbar||_op = ||D||_op; 1 for orthonormal factors, in [1, sqrt r] for unit-norm columns;
+    - ``delta``: KF_r(M) - <M, D>, the suboptimality of the power iteration; nonnegative if nu <= 1;
+    - ``kf_ratio``: <M, D> / (nu KF_r(M)), at most 1: the alignment of D relative to the best update of the same norm;
+    - ``residual_ratio``: ||R||_F / ||G||_F, the residual after the step relative to this step's gradient;
+    - ``reentry``: ||P R'||_F / ||G||_F, the part of the previous residual R' that enters this update;
+    - ``tracking_error``: eps_hat = ||M - W U^T||_F / ||M||_F, the fraction of M outside the tracked subspace;
+    - ``eps_code``: sine of the largest principal angle between span(U) and the top r singular vectors of M;
+    - ``eps_paper``: the same between the top r singular vectors of M and those of G;
     - ``gap_ratio``: sigma_(r+1) / sigma_r of M;
-    - ``sign_fraction``: share of columns with <w_j, vbar_j> < 0, that is, of ascent steps;
-    - ``effective_rank``: exp(entropy of ||w_j|| / sum ||w||), as rank controllers use it (card 2);
-    - ``column_norm_ratio``: longest over shortest column of W, zero columns left aside;
-    - ``state_norm``, ``state_drift``: :func:`simdist.program.replica_drift.audit` of the buffer over the replicas.
+    - ``sign_fraction``: fraction of columns with <w_j, vbar_j> < 0, which are ascent directions;
+    - ``effective_rank``: exp(entropy of ||w_j|| / sum ||w||), as used by the rank controller;
+    - ``column_norm_ratio``: largest over smallest nonzero column norm of W;
+    - ``state_norm``, ``state_drift``: :func:`simdist.program.replica_drift.audit` of the residual over replicas.
 
-    M and G are averaged over replicas first (where replicas keep their own buffers, U and W are those of the average);
-    in the ratios with R and G's norms, and in tracking_error, squared norms are averaged instead. Ratios of zeros are
-    zero. Angles say nothing where singular values r and r+1 are equal. r counts U's columns, but no zero ones at its
-    end.
+    M and G are first averaged over replicas; if replicas keep their own residuals, U and W already belong to that
+    average. ``residual_ratio``, ``reentry`` and ``tracking_error`` average squared norms instead. A ratio with a zero
+    denominator is recorded as zero. The angles are meaningless if singular values r and r+1 are equal. r excludes
+    trailing zero columns of U.
     """
     mesh = worker.mesh.measuring()
     before = seen.gathered - seen.gradient
-    # every term takes part in M = G + R, so all have the leading worker axes of M but perhaps the gradient
+    # Broadcast the worker dimensions: every term has those of M = G + R, except possibly the gradient.
     terms = (buffer, seen.gradient, seen.gathered - seen.captured, seen.gathered, before @ seen.u)
     lead = torch.broadcast_shapes(*(term.shape[:-2] for term in terms))
     squares = torch.stack([t.double().square().sum(dim=(-2, -1)).expand(lead) for t in terms], dim=-1)
@@ -55,15 +56,15 @@ async def observe_low_rank(stack: Stack, worker: Worker, seen: Seen, buffer: Ten
     columns = torch.stack([(w * vbar).sum(dim=-2), w.square().sum(dim=-2)], dim=-1)
     columns = await mesh.replicas.mean(await mesh.shards.sum(columns))
     spectrum = await _spectrum(stack, worker, seen)
-    state = await audit(worker, buffer)
+    drift = await audit(worker, buffer)
 
-    nu = _largest(gram).sqrt()
+    nu = _largest_eigenvalue(gram).sqrt()
     inner, ky_fan = columns[..., 0].sum(dim=-1), spectrum[..., 0]
-    lengths = columns[..., 1].sqrt() + 1e-300  # zero columns have no share in the entropy
+    lengths = columns[..., 1].sqrt() + 1e-300  # zero columns contribute no entropy
     shares = lengths / lengths.sum(dim=-1, keepdim=True)
-    some = columns[..., 1] > 0
-    shortest = torch.where(some, lengths, torch.inf).amin(dim=-1)
-    found = {
+    nonzero = columns[..., 1] > 0
+    shortest = torch.where(nonzero, lengths, torch.inf).amin(dim=-1)
+    metrics = {
         "nu": nu,
         "delta": ky_fan - inner,
         "kf_ratio": _ratio(inner, nu * ky_fan),
@@ -75,20 +76,20 @@ async def observe_low_rank(stack: Stack, worker: Worker, seen: Seen, buffer: Ten
         "gap_ratio": spectrum[..., 1],
         "sign_fraction": (columns[..., 0] < 0).double().mean(dim=-1),
         "effective_rank": torch.special.entr(shares).sum(dim=-1).exp(),
-        "column_norm_ratio": torch.where(some.any(dim=-1), lengths.amax(dim=-1) / shortest, 0.0),
-        "state_norm": state.norm,
-        "state_drift": state.drift,
+        "column_norm_ratio": torch.where(nonzero.any(dim=-1), lengths.amax(dim=-1) / shortest, 0.0),
+        "state_norm": drift.norm,
+        "state_drift": drift.drift,
         "rank": torch.full_like(nu, vbar.shape[-1]),
         **more,
     }
     for i, name in enumerate(stack.names):
-        worker.observe(matrix=name, **{key: value[..., i] for key, value in found.items()})
+        worker.observe(matrix=name, **{key: value[..., i] for key, value in metrics.items()})
 
 
 async def _spectrum(stack: Stack, worker: Worker, seen: Seen) -> Tensor:
     """Return KF_r(M), gap ratio, eps_code and eps_paper of each matrix, ``[..., c, 4]``.
 
-    Whole matrices are dealt out to owners, as the rule deals them.
+    The SVDs are split among the same owners that the optimizer uses.
     """
     mesh = worker.mesh.measuring()
     owners = mesh.shards if stack.mesh.shards > 1 else mesh.replicas
@@ -97,25 +98,28 @@ async def _spectrum(stack: Stack, worker: Worker, seen: Seen) -> Tensor:
 
     async def owned(rows: Tensor) -> tuple[Tensor, Tensor]:
         whole = await mesh.shards.all_gather(await mesh.replicas.mean(rows.double()), dim=-2)
-        values, vectors = _singular(owners.share(whole, dim=-3)[..., : stack.shape[0], :])
+        values, vectors = _safe_svd(owners.share(whole, dim=-3)[..., : stack.shape[0], :])
         return values, vectors[..., : u.shape[-1]] * active
 
-    values, of_m = await owned(seen.gathered)
-    _, of_g = await owned(seen.gradient)
+    values, m_vectors = await owned(seen.gathered)
+    _, g_vectors = await owned(seen.gradient)
     ky_fan = (values[..., : u.shape[-1]] * active.squeeze(-2)).sum(dim=-1)
     count = active.sum(dim=-1)  # [..., c, 1]
     last = values.gather(-1, (count - 1).clamp(min=0)).squeeze(-1)
     beyond = pad(values, (0, 1)).gather(-1, count).squeeze(-1)
-    numbers = torch.stack([ky_fan, _ratio(beyond, last), _largest_sine(u, of_m), _largest_sine(of_m, of_g)], dim=-1)
-    # diagnostics are gathered along the stack: matrices become the second dim from the end
-    spectrum: Tensor = await owners.all_gather(numbers, dim=-2)
+    metrics = torch.stack(
+        [ky_fan, _ratio(beyond, last), _largest_sine(u, m_vectors), _largest_sine(m_vectors, g_vectors)], dim=-1
+    )
+    # Gather along the stack dimension, which is now second to last.
+    spectrum: Tensor = await owners.all_gather(metrics, dim=-2)
     return spectrum
 
 
-def _singular(x: Tensor) -> tuple[Tensor, Tensor]:
-    """Return the singular values ``[..., s]`` of each matrix and its right singular vectors ``[..., n, s]``.
+def _safe_svd(x: Tensor) -> tuple[Tensor, Tensor]:
+    """Return the singular values ``[..., s]`` and right singular vectors ``[..., n, s]`` of each matrix.
 
-    A diverged matrix must reach the run's own check of the loss, not stop here: it has NaN for singular values.
+    A non-finite matrix gets NaN singular values instead of raising, so that the run's loss check reports the
+    divergence.
     """
     finite = torch.isfinite(x).all(dim=-1).all(dim=-1)[..., None]
     _, values, vt = torch.linalg.svd(torch.where(finite.unsqueeze(-1), x, 0.0), full_matrices=False)
@@ -123,17 +127,19 @@ def _singular(x: Tensor) -> tuple[Tensor, Tensor]:
 
 
 def _largest_sine(one: Tensor, other: Tensor) -> Tensor:
-    """Return the sine of the largest principal angle between spans of orthonormal columns (zero columns: no part)."""
+    """Return the sine of the largest principal angle between two orthonormal bases, ignoring zero columns."""
     outside = one - other @ (other.mT @ one)
-    return _largest(outside.mT @ outside).sqrt().clamp(max=1)
+    return _largest_eigenvalue(outside.mT @ outside).sqrt().clamp(max=1)
 
 
-def _largest(symmetric: Tensor) -> Tensor:
-    """Return the largest eigenvalue of each matrix, at least zero; NaN where it is not finite."""
+def _largest_eigenvalue(symmetric: Tensor) -> Tensor:
+    """Return the largest eigenvalue of each matrix, clamped to at least zero; NaN for a non-finite matrix."""
     finite = torch.isfinite(symmetric).all(dim=-1).all(dim=-1)
     values = torch.linalg.eigvalsh(symmetric.nan_to_num(0.0, 0.0, 0.0))[..., -1].clamp(min=0)
     return torch.where(finite, values, torch.nan)
 
 
-def _ratio(above: Tensor, below: Tensor) -> Tensor:
-    return torch.where(below > 0, above / torch.where(below > 0, below, torch.ones_like(below)), 0.0)
+def _ratio(numerator: Tensor, denominator: Tensor) -> Tensor:
+    return torch.where(
+        denominator > 0, numerator / torch.where(denominator > 0, denominator, torch.ones_like(denominator)), 0.0
+    )

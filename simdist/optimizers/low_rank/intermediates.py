@@ -1,4 +1,4 @@
-"""What a step of a low-rank rule computed, for those who measure it or build on it."""
+"""Intermediate tensors of a low-rank optimizer step, for hooks and diagnostics."""
 
 from __future__ import annotations
 
@@ -8,17 +8,18 @@ from torch import Tensor
 
 
 class Seen(NamedTuple):
-    """What a step computed, for the hooks :meth:`LowRank.feed_back` and :meth:`LowRank.adapt`; this worker's rows.
+    """Intermediate tensors of one step, passed to :meth:`LowRank.feed_back` and :meth:`LowRank.adapt`.
 
     Attributes:
-        gathered: M = G + buffer of before the step, ``[..., c, rows, n]``. With compressed replicas each has its own.
-        u: U, whole on every worker, ``[..., c, n, r]``.
-        w: W = M U, averaged over compressed replicas, ``[..., c, rows, r]``.
-        vbar: the right factor of the update, like ``w``; zero columns where there is nothing to go by.
-        captured: W U^T, ``[..., c, rows, n]``.
-        squares: squared column norms of W summed over shards, ``[..., c, 1, r]``, where the right factor has them
-            anyway, hence equal on all workers; None where they would have to be asked for.
-        grad: G, like ``gathered``, for rules with :attr:`LowRank.keeps_gradient` and in steps that are measured.
+        gathered: M = G + previous residual, ``[..., c, rows, n]``. It differs between replicas that exchange factors.
+        u: left factor U, replicated on every worker, ``[..., c, n, r]``.
+        w: W = M U, ``[..., c, rows, r]``; averaged over replicas if they exchange factors.
+        vbar: right factor of the update, shaped like ``w``; dropped columns are zero.
+        captured: W U^T, the low-rank approximation of M, ``[..., c, rows, n]``.
+        squares: squared column norms of the full W, ``[..., c, 1, r]``, identical on all workers. None if the right
+            factor did not compute them.
+        grad: G, shaped like ``gathered``. None unless :attr:`LowRank.keeps_gradient` is set or the step records
+            diagnostics.
     """
 
     gathered: Tensor
@@ -31,6 +32,6 @@ class Seen(NamedTuple):
 
     @property
     def gradient(self) -> Tensor:
-        """``grad``, where it was kept."""
+        """The gradient ``grad``, which must have been kept."""
         assert self.grad is not None, "set keeps_gradient"
         return self.grad

@@ -1,7 +1,7 @@
-"""The left factor of a low-rank spectral update: U = orth(P), by Householder or as microsoft/dion does (card 3).
+"""The left factor U = orth(P) of a low-rank update, by Householder QR or by microsoft/dion's Cholesky methods.
 
-All three give the same columns up to sign, and signs cancel in ``U Vbar^T`` as W = M U flips with U. They differ in
-speed on GPUs, in rounding, and in the operations that are booked.
+All three methods give the same columns up to sign, and the signs cancel in the update because W = M U flips with U.
+They differ in GPU speed, rounding error and recorded compute cost.
 """
 
 from __future__ import annotations
@@ -22,37 +22,37 @@ LeftFactorName = Literal["householder", "rcqr", "cqr"]
 
 
 def make_left_factor(p: Tensor, name: LeftFactorName, seed: int, step: int, warmup: int) -> Tensor:
-    """Return orthonormal columns spanning those of each P (``[..., c, n, r]``); zero matrices stay zero.
+    """Return an orthonormal basis for the columns of each P (``[..., c, n, r]``); zero matrices stay zero.
 
-    ``rcqr`` sketches each P by the same Gaussian, drawn anew in each step from a stream that all workers share, and is
-    plain QR where n <= r; ``cqr`` is RCQR for the first ``warmup`` steps and Cholesky-QR after, with RCQR for matrices
-    where that fails. Where RCQR fails too, as with dependent columns, Householder has the last word (the reference
-    sets what is not a number to zero instead).
+    ``rcqr`` (randomized Cholesky QR) sketches every P with the same Gaussian, resampled at each step from an RNG stream
+    that all workers share. It reduces to plain QR if n <= r. ``cqr`` uses RCQR for the first ``warmup`` steps and
+    Cholesky QR afterward, falling back to RCQR for matrices on which Cholesky fails. If RCQR fails too, e.g. on
+    dependent columns, Householder QR is used (the reference implementation replaces NaNs with zeros instead).
     """
     n, r = p.shape[-2:]
     if name == "householder" or n <= r:
         return orthonormalize(p)
     k = sketch_rows(r)
     sketch = normal((k, n), seed, "left factor", step=step) / math.sqrt(k)
-    q, sound = sketched_qr(p, sketch)
+    q, ok = sketched_qr(p, sketch)
     if name == "cqr" and step >= warmup:
-        direct, good = cholesky_q(p)
-        q, sound = torch.where(good, direct, q), good | sound
-    # Owners alone see P: this branch saves time, and neither values nor messages depend on it.
-    return q if decide(sound.all(), planned=True) else torch.where(sound, q, orthonormalize(p))
+        direct, direct_ok = cholesky_q(p)
+        q, ok = torch.where(direct_ok, direct, q), direct_ok | ok
+    # Only owners see P, so workers can branch differently. That is safe: no value or message depends on the branch.
+    return q if decide(ok.all(), planned=True) else torch.where(ok, q, orthonormalize(p))
 
 
 def left_factor_cost(
     n: int, r: int, name: LeftFactorName, step: int, warmup: int, matrices: float = 1
 ) -> tuple[Cost, ...]:
-    """Return the cost of so many matrices P (n x r), without that of a fallback."""
+    """Return the cost of orthonormalizing ``matrices`` matrices of shape n x r, excluding fallbacks."""
     if name == "householder" or n <= r:
         return (householder_qr(n, r, matrices),)
-    once = cholesky_qr(n, r, matrices)
+    cholesky_pass = cholesky_qr(n, r, matrices)
     if name == "cqr" and step >= warmup:
-        return once
+        return cholesky_pass
     k = sketch_rows(r)
-    # the sketch, its QR without Q, and a solve; then a pass of Cholesky-QR
+    # RCQR: the sketch matmul, its R-only QR, a triangular solve, then one pass of Cholesky QR.
     sketched = householder_qr(k, r, matrices)
     triangle = Cost(sketched.flops / 2, sketched.numbers, "factorisation", sketched.kernels)
-    return product(k, r, n, matrices), triangle, triangular_solve(n, r, matrices), *once
+    return product(k, r, n, matrices), triangle, triangular_solve(n, r, matrices), *cholesky_pass

@@ -1,13 +1,15 @@
-"""How persistent the gradient is along each mode of a low-rank factor, and the error feedback it asks for (card 2, V3).
+"""Per-mode gradient persistence, from which AdaDion V3 derives its error-feedback coefficients.
 
-Mode i of a matrix is column u_i of U; its gradient is ``q_i = G u_i``. V3 compares q_i with that of the step before:
+Mode i of a matrix is column u_i of U, and its gradient is ``q_i = G u_i``. V3 compares q_i between consecutive steps:
 
     rho_i = cos(q_i now, q_i last step),  mean_i <- a mean_i + (1 - a) rho_i
-    b = sigmoid(sharpness mean);  b <- b base / mean(b), cut to [0.05, 0.95]
+    b = sigmoid(sharpness mean);  b <- b base / mean(b), clamped to [0.05, 0.95]
 
-and clears the share b_i of what was captured along u_i. V3 pairs modes by index, although U turns from step to step and
-Householder QR leaves its signs free, so that rho_i mixes directions (card 2). With ``align`` modes are paired by the
-overlap of their directions, and signs are followed: U is whole on every worker, so this sends nothing.
+It then removes the fraction b_i of the component along u_i from the residual.
+
+V3 matches modes by index. U rotates between steps and Householder QR has arbitrary signs, so rho_i can compare
+unrelated directions. ``align_modes`` instead matches modes by overlap and tracks their signs. This needs no
+communication because U is replicated.
 """
 
 from __future__ import annotations
@@ -17,16 +19,18 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-#: lengths below this count as this in a cosine, as in ``torch.nn.functional.cosine_similarity``
+#: Lower bound on norms in a cosine, as in ``torch.nn.functional.cosine_similarity``.
 SHORT = 1e-8
 
 
 class Modes(NamedTuple):
-    """What is remembered of the modes of a stack.
+    """Per-mode state of a stack.
 
-    ``direction``: q_i over its length, this worker's rows [c, rows, k]. ``persistence``: running means of rho [c, k].
-    ``left``: U of the last step [c, n, k], or [c, 0, k] where modes are not aligned. ``known`` [c], boolean: whether
-    there is a last step to compare with.
+    Attributes:
+        direction: normalized q_i, this worker's rows, ``[c, rows, k]``.
+        persistence: moving average of rho, ``[c, k]``.
+        left: previous U, ``[c, n, k]``; ``[c, 0, k]`` if modes are not aligned.
+        known: boolean ``[c]``, whether there is a previous step to compare with.
     """
 
     direction: Tensor
@@ -36,21 +40,21 @@ class Modes(NamedTuple):
 
 
 class Match(NamedTuple):
-    """For each mode the index of its mode of the last step, and the sign between them, ``[..., c, k]`` each."""
+    """Index and relative sign of the previous step's mode that matches each current mode, ``[..., c, k]`` each."""
 
     source: Tensor
     sign: Tensor
 
     def columns(self, x: Tensor) -> Tensor:
-        """Return columns of ``x`` (``[..., c, rows, k]``) of the last step in the order and with the signs of now."""
+        """Permute and sign-flip the previous step's columns ``x`` (``[..., c, rows, k]``) into the current order."""
         index = self.source.unsqueeze(-2).expand(x.shape)
         return x.gather(-1, index) * self.sign.to(x.dtype).unsqueeze(-2)
 
 
 def matched(before: Tensor, now: Tensor, active: Tensor) -> Match:
-    """Pair the columns of two U (``[..., c, n, k]``), the largest |<u_i before, u_j now>| first, one to one.
+    """Greedily match the columns of two U (``[..., c, n, k]``) one to one, by largest absolute inner product.
 
-    ``active`` ``[..., c, k]`` says which columns take part; the others are paired with themselves.
+    Only columns where ``active`` (``[..., c, k]``) is True are matched; the others map to themselves.
 
     >>> turned = torch.tensor([[0.0, 1.0], [-1.0, 0.0]])[None]
     >>> [x.tolist() for x in matched(torch.eye(2)[None], turned, torch.ones(1, 2, dtype=torch.bool))]
@@ -75,9 +79,9 @@ def matched(before: Tensor, now: Tensor, active: Tensor) -> Match:
 
 
 def cleared_shares(persistence: Tensor, active: Tensor, base: float, sharpness: float) -> Tensor:
-    """Return b, ``[..., c, k]``: the share of what was captured along each mode that error feedback clears.
+    """Return b, ``[..., c, k]``: the fraction of each mode's component to remove from the residual.
 
-    The mean is over active columns; before the cut it is ``base``.
+    Before clamping, the mean of b over the active columns is ``base``.
     """
     b = torch.where(active, torch.sigmoid(sharpness * persistence), 0.0)
     mean = b.sum(dim=-1, keepdim=True) / active.sum(dim=-1, keepdim=True).clamp(min=1)

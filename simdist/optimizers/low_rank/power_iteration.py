@@ -1,30 +1,33 @@
-"""The low-rank machinery that Dion and Orth-Dion share: a warm power step with error feedback (cards 1 and 3).
+"""The step shared by Dion and Orth-Dion: one warm-started power iteration with error feedback.
 
-Orientation: we work on M^T on every mesh, so that FSDP's shards of dimension 0 are the contracted side (card 3). With
-the matrix M m x n, this worker's rows of it ``[..., c, rows, n]``, rank r, and c matrices in a stack:
+The step numbers match the walkthrough in :mod:`simdist.optimizers.orth_dion`, which also lists the collectives. For a
+stack of c matrices of shape m x n at rank r, where each worker holds ``rows`` rows of every matrix:
 
-    P = M^T V, summed over shards      [c, n, r]
-    U = orth(P)                        [c, n, r]    each owner orthonormalises whole matrices
-    W = M U                            [c, rows, r]
-    Vbar = right factor of W           [c, rows, r] the only line in which the two rules differ
-    X <- (1 - lr wd) X - lr scale Vbar U^T
+    1. M = G + R                         [c, rows, n]
+    2. P = M^T V, summed over shards     [c, n, r]
+    3. U = orth(P)                       [c, n, r]      each matrix is orthonormalized by one owner
+    4. W = M U                           [c, rows, r]
+    5. Vbar = right factor of W          [c, rows, r]   Dion: column normalization; Orth-Dion: QR
+    6. X <- (1 - lr wd) X - lr scale Vbar U^T
+    7. R <- keep M - clear W U^T
+    8. V <- Vbar
 
-One orientation lets all meshes agree with one judge. Without shards public codes orthonormalise other sides, which
-``left_side`` names: where that is the matrices' rows, all is done on their transposes, and P has m rows in place of n.
+The iteration runs on M^T, so that the dimension that FSDP shards (dim 0) is the contracted one. Using this orientation
+on every mesh lets all meshes match one reference implementation. Public unsharded code orthonormalizes other sides,
+which ``left_side`` selects. For the row side the step runs on the transposed matrices, and P has m rows instead of n.
 
-Owners are dealt out along the stack: shards when there are any, else replicas. What travels, sent per worker and
-matrix, b bytes a factor number, ring(k) = (k-1)/k:
+The matrices of a stack are divided among owners: the shards, or the replicas if there is no sharding. Bytes sent per
+worker and matrix, with F shards, N replicas, b bytes per factor element and ring(k) = (k-1)/k:
 
-- shards: P reduce-scattered and U all-gathered, ``2 ring(F) n r b``, and what the right factor needs;
-- replicas, compressed: the owner's P and this worker's W are averaged, ``2 ring(R) (n/F + m/F) r b``, in place of the
-  gradient's all-reduce. Without shards P is reduce-scattered and U all-gathered, which is the same sum;
-- replicas, not compressed and without shards: the gradient arrives averaged, every replica takes its share of
-  P without communication, and U is all-gathered, ``ring(R) n r b`` (Dion: the longer side, ``max(m, n) r``; so on for
-  other sides).
+- Shards: reduce-scatter P and all-gather U, ``2 ring(F) n r b``, plus the right factor's communication.
+- Replicas that exchange factors: average the owned P and the local W, ``2 ring(N) (n/F + m/F) r b``, instead of the
+  gradient. Without sharding, P is reduce-scattered and U all-gathered, for the same total.
+- Unsharded replicas that exchange gradients: each replica takes its share of P locally, and U is all-gathered,
+  ``ring(N) n r b``. Replace n with the length of U's side; for Dion that is max(m, n).
 
-With compressed replicas each keeps its own buffer: their mean is exact, but deviations from it never decay (card 3),
-unless a remedy is asked for (``average_buffers_every``, ``cleared``). The right factor ``exact_svd`` takes M itself: it
-has no P, and its replicas exchange gradients.
+Replicas that exchange factors each keep their own residual. The mean residual is exact, but deviations from it never
+decay unless ``average_buffers_every`` or ``cleared`` is set. The right factor ``exact_svd`` works directly on M: it has
+no P, and its replicas exchange gradients.
 """
 
 from __future__ import annotations
@@ -55,15 +58,20 @@ from simdist.program.random import normal
 from simdist.program.rank_collapse import report_rank_loss
 from simdist.settings import NaturalInt, PositiveInt, Share
 
-#: which of a matrix' sides U's orthonormal columns run along; of a square one ``longer`` and ``shorter`` are its rows
+#: The matrix dimension that U's columns run along. For a square matrix, ``longer`` and ``shorter`` mean the rows.
 LeftSide = Literal["columns", "rows", "longer", "shorter"]
 
 
 class LowRankState(NamedTuple):
-    """``buffer``: error feedback, this worker's rows [c, rows, n]; ``basis``: V, this worker's rows [c, rows, r].
+    """State of a low-rank optimizer.
 
-    ``step`` counts the steps that were taken (a scalar, float64). A subclass with more to remember makes a NamedTuple
-    with these three fields and its own; :class:`LowRank` changes only these, by ``_replace``.
+    A subclass that needs more state defines a NamedTuple with these three fields plus its own. :class:`LowRank` updates
+    only these three, using ``_replace``.
+
+    Attributes:
+        buffer: error-feedback residual R, this worker's rows, ``[c, rows, n]``.
+        basis: warm-start basis V, this worker's rows, ``[c, rows, r]``.
+        step: number of steps taken (a float64 scalar).
     """
 
     buffer: Tensor
@@ -72,7 +80,7 @@ class LowRankState(NamedTuple):
 
 
 class Variant(NamedTuple):
-    """How one rule's step differs: its right factor, and ``buffer <- keep M - clear W U^T``."""
+    """An optimizer's right factor and the coefficients of its residual update, ``R <- keep M - clear W U^T``."""
 
     right: RightFactorSettings
     keep: float
@@ -80,39 +88,39 @@ class Variant(NamedTuple):
 
 
 class LowRank(Spectral):
-    """Base of Dion and Orth-Dion; give either ``rank`` or ``rank_fraction`` (of the shorter side of each matrix).
+    """Base class for Dion and Orth-Dion. Set exactly one of ``rank`` and ``rank_fraction``.
 
-    A fraction is rounded up to a multiple of ``rank_multiple`` and cut to the matrix; a ``rank`` larger than the
-    shorter side of any hidden matrix is refused.
+    Subclasses implement :meth:`plan` and :meth:`start`, and can add state in :meth:`first_state`. Hooks see the
+    matrices in the orientation of the step, which may be transposed (``stack.turned``).
 
-    - ``left_factor``: how U is made of P; ``householder``, or as microsoft/dion does: ``rcqr`` (randomised
-      Cholesky-QR), ``cqr`` (the same for ``cqr_warmup`` steps, then Cholesky-QR alone). The products U Vbar^T are the
-      same (:mod:`simdist.optimizers.low_rank.left_factor`).
-    - ``left_side``: the side that U belongs to on a mesh without shards: ``columns`` (n), as on every mesh with
-      shards, so that all meshes compute the same; ``rows`` (m), the ``longer`` or the ``shorter`` one.
-    - ``state_dtype``: ``bfloat16`` stores buffer and basis in that format; values stay the run's, but products with
-      them take the time of that format's, as in microsoft/dion, which multiplies what it stores.
-    - ``average_buffers_every``: compressed replicas average their buffers after every so many steps (part ``buffer``,
-      ``2 ring(R) m n / F`` factor numbers); 0 is never, as published. Replicas that are not compressed have equal ones.
-    - ``cleared``: which W U^T compressed replicas take out of their buffers: that of the ``average`` W, as published,
-      whose mean is exact but lets each buffer wander off; or their ``own``, with the same mean and bounded deviations.
-
-    Subclasses say what they are by :meth:`plan` and :meth:`start`, and remember more by :meth:`first_state`. All hooks
-    see matrices as the rule works on them (``stack.turned``). A rule whose rank changes overrides
-    :meth:`feed_back` (what stays in the buffer) or :meth:`adapt` (the state after the step): the rank of a step is
-    that of ``state.basis``, so that a basis with other columns is all it takes. Where the matrices of a stack differ
-    in rank, trailing columns of a basis that are zero stay zero in U, W and Vbar, and their bytes are real.
+    An adaptive-rank optimizer overrides :meth:`feed_back` (the residual update) or :meth:`adapt` (the state after the
+    step). The rank of a step is the number of columns of ``state.basis``, so resizing the basis is enough to change it.
+    If the matrices of a stack differ in rank, trailing zero columns of the basis stay zero in U, W and Vbar, but count
+    toward bytes sent.
 
     Attributes:
-        rank: columns of the factors.
-        rank_fraction: the same as a share of each matrix's shorter side.
-        rank_multiple: to which a fraction is rounded up.
-        cqr_warmup: steps of ``left_factor: cqr`` that take ``rcqr``.
+        rank: number of columns of the factors; at most the shorter side of every hidden matrix.
+        rank_fraction: rank as a fraction of each matrix's shorter side.
+        rank_multiple: round the rank from ``rank_fraction`` up to a multiple of this, clamped to the matrix size.
+        left_factor: method for orthonormalizing U: ``householder``, or microsoft/dion's ``rcqr`` (randomized Cholesky
+            QR) or ``cqr`` (plain Cholesky QR after a warmup). All give the same update up to rounding (see
+            :mod:`simdist.optimizers.low_rank.left_factor`).
+        cqr_warmup: number of initial steps in which ``left_factor: cqr`` uses ``rcqr``.
+        left_side: matrix dimension that U runs along on an unsharded mesh: ``columns`` (n), ``rows`` (m), or the
+            ``longer`` or ``shorter`` one. Sharded meshes always use ``columns``, so that choice gives the same result
+            on every mesh.
+        state_dtype: ``bfloat16`` stores the residual and basis in bfloat16. Matmuls with them still run in the run's
+            dtype, but are timed as bfloat16, as in microsoft/dion.
+        average_buffers_every: if replicas exchange factors, average their residuals every this many steps (a full-size
+            all-reduce, ledger part ``buffer``). 0 means never, as published.
+        cleared: the W U^T that replicas subtract from their residuals when they exchange factors. ``average`` uses the
+            averaged W, as published, and lets the residuals drift apart. ``own`` uses each replica's W, which gives the
+            same mean with bounded drift.
     """
 
-    #: whether hooks read the step's gradient, which is otherwise let go: with compressed replicas it is large
+    #: Whether hooks need the step's gradient. Otherwise it is freed early, since per-replica gradients are large.
     keeps_gradient: ClassVar[bool] = False
-    # the sum with the buffer, what it keeps, and the step's two
+    # FLOPs: 1 for G + R, 2 for the residual update, 2 for the parameter update.
     operations: ClassVar[float] = 5.0
 
     rank: PositiveInt | None = None
@@ -129,7 +137,9 @@ class LowRank(Spectral):
     def _one_rank(self) -> LowRank:
         if (self.rank is None) == (self.rank_fraction is None):
             got = "neither" if self.rank is None else "both"
-            raise ValueError(f"got {got} of rank and rank_fraction; expected one: write rank=16, or rank_fraction=0.25")
+            raise ValueError(
+                f"got {got} of rank and rank_fraction; expected exactly one: set rank=16 or rank_fraction=0.25"
+            )
         return self
 
     @classmethod
@@ -137,62 +147,62 @@ class LowRank(Spectral):
         ranks = {"rank", "rank_fraction"}
         known = ranks & set(given) or any(cls.model_fields[key].default is not None for key in ranks)
         rank = {} if known else {"rank_fraction": 0.25}
-        # seconds are those of code for GPUs, where Householder's columns wait for each other
+        # Estimate time for the method used on GPUs, where Householder QR is slow because it goes column by column.
         left = {} if "left_factor" in given else {"left_factor": "rcqr"}
         return super().to_plan(given) | rank | left
 
     @abstractmethod
     def plan(self) -> Variant:
-        """Return what sets this rule apart."""
+        """Return this optimizer's right factor and error-feedback coefficients."""
 
     @abstractmethod
     def start(self, gaussian: Tensor) -> Tensor:
-        """Return the first V of a matrix (m x r) from a standard Gaussian of that shape."""
+        """Return the initial basis V (m x r) of one matrix, given a standard Gaussian sample of that shape."""
 
     def low_rank(self, shape: tuple[int, ...]) -> int:
-        """Return r for a matrix of this full shape."""
+        """Return the rank r for a matrix of this unsharded shape."""
         m, n = shape
         if self.rank_fraction is None:
             assert self.rank is not None
             return self.rank
-        # as microsoft/dion rounds: 0.07 of 100 is 7.000000000000001, hence 8
+        # Round like microsoft/dion: 0.07 * 100 is 7.000000000000001, which gives 8.
         multiples = math.ceil(self.rank_fraction * min(m, n) / self.rank_multiple)
         return min(multiples * self.rank_multiple, m, n)
 
     def check(self, shape: tuple[int, ...], name: str, mesh: MeshShape) -> None:
-        low_rank, most = self.low_rank(shape), min(shape)
-        if low_rank > most:
+        low_rank, max_rank = self.low_rank(shape), min(shape)
+        if low_rank > max_rank:
             raise InputError(
                 f"got optimizer.rank {low_rank}, but the matrix {name!r} is {shape[0]} x {shape[1]}; expected at most "
-                f"{most}, or write optimizer.rank_fraction (0.25, say) for a rank that follows the matrix"
+                f"{max_rank}, or set optimizer.rank_fraction (e.g. 0.25) to scale the rank with each matrix"
             )
 
     def multiple(self, mesh: MeshShape) -> int:
         return mesh.owners
 
     def syncs_replicas(self, shape: tuple[int, ...], mesh: MeshShape) -> bool:
-        """Factors travel instead of the gradient where they are smaller, strictly (as microsoft/dion decides)."""
+        """Return whether replicas exchange factors: only if strictly smaller than the gradient, as in Dion."""
         m, n = shape
         smaller = (m + n) * self.low_rank(shape) < m * n
         by_factors = not isinstance(RIGHT_FACTORS[self.plan().right.right_factor], Oracle)
         return mesh.replicas > 1 and smaller and by_factors and (self.rank_fraction is None or self.rank_fraction < 1)
 
-    def _turns(self, stack: Stack) -> bool:
-        """Return True where U belongs to the matrices' rows, all of which have to be here."""
+    def _needs_transpose(self, stack: Stack) -> bool:
+        """Return whether to run on the transposed matrices, putting U on the row side (unsharded meshes only)."""
         m, n = stack.shape
         rows = {"columns": False, "rows": True, "longer": m >= n, "shorter": m <= n}
         return stack.mesh.shards == 1 and rows[self.left_side]
 
     def init(self, stack: Stack, x: Tensor, worker: Worker) -> Any:
-        if self._turns(stack):
+        if self._needs_transpose(stack):
             return self.first_state(stack.transposed(), x.mT, worker)
         return self.first_state(stack, x, worker)
 
     def first_state(self, stack: Stack, x: Tensor, worker: Worker) -> Any:
-        """Return what :meth:`init` does, for the matrices as the rule works on them."""
+        """Return the initial state, like :meth:`init`, for matrices already in the orientation of the step."""
         m = stack.shape[0]
         low_rank = self.low_rank(stack.shape)
-        # all workers start from the same V
+        # All workers generate the same full V and then keep their own rows.
         whole = stack.per_matrix(x, worker, lambda name: self.start(normal((m, low_rank), worker.seed, f"V/{name}")))
         whole = pad(whole, (0, 0, 0, stack.mesh.shards * stack.rows - m))
         step = torch.zeros((), dtype=torch.float64)
@@ -201,43 +211,43 @@ class LowRank(Spectral):
         return LowRankState(torch.zeros_like(x, dtype=dtype), basis.to(dtype), step)
 
     async def feed_back(self, stack: Stack, worker: Worker, seen: Seen, state: Any) -> Any:
-        """Return the state with the buffer of after the step: ``keep M - clear W U^T`` of :meth:`plan`.
+        """Return ``state`` with the residual set to ``keep M - clear W U^T`` (see :meth:`plan`).
 
-        ``state`` is that of before the step. Called before parameters move; may communicate.
+        ``state`` is the state from before the step. Overrides may communicate.
         """
         plan = self.plan()
         cleared = plan.clear * seen.captured
         if plan.keep == 1:
             return state._replace(buffer=seen.gathered - cleared)
-        # in place: with compressed replicas this is every replica's own, and large
+        # Subtract in place to save memory: if replicas exchange factors, each has its own full-size copy.
         kept = plan.keep * seen.gathered
         return state._replace(buffer=torch.sub(kept, cleared, out=kept))
 
     async def adapt(self, stack: Stack, worker: Worker, seen: Seen, state: Any) -> Any:
-        """Return the state that the next step starts from; here ``state`` itself, which has the new buffer and basis.
+        """Return the state for the next step. The default returns ``state``, which has the new residual and basis.
 
-        Called once, at the end of a step. A basis with another number of columns changes the rank of the next step;
-        all workers must give it the same number.
+        Called once at the end of each step. Return a basis with a different number of columns to change the rank; all
+        workers must choose the same number.
         """
         return state
 
     def update_size(self, stack: Stack, state: Any) -> float | Tensor:
-        """Return the factor on the learning rate, a number or ``[..., c, 1, 1]``; ``state`` is that of the step."""
+        """Return the factor on the learning rate for the step from ``state``: a float or ``[..., c, 1, 1]``."""
         m, n = reversed(stack.shape) if stack.turned else stack.shape
         return update_scale(self.scale, m, n, state.basis.shape[-1])
 
     def get_rank(self, state: Any) -> int | Tensor:
-        """Return the rank of the step that starts from ``state``, a number or ``[..., c]``."""
+        """Return the rank of the step from ``state``: an int or a tensor ``[..., c]``."""
         return int(state.basis.shape[-1])
 
     def noted(self, stack: Stack, state: Any) -> dict[str, Tensor]:
-        """Return more columns for the diagnostics, ``[..., c]`` each; ``state`` is that of the step."""
+        """Return extra diagnostics columns, ``[..., c]`` each, for the step from ``state``."""
         return {}
 
     async def update(
         self, stack: Stack, x: Tensor, grad: Tensor, state: Any, lr: float, worker: Worker
     ) -> tuple[Tensor, Any]:
-        if not self._turns(stack):
+        if not self._needs_transpose(stack):
             return await self._step(stack, x, grad, state, lr, worker)
         new, state = await self._step(stack.transposed(), x.mT, grad.mT, state, lr, worker)
         return new.mT, state
@@ -245,88 +255,99 @@ class LowRank(Spectral):
     async def _step(
         self, stack: Stack, x: Tensor, grad: Tensor, state: Any, lr: float, worker: Worker
     ) -> tuple[Tensor, Any]:
-        stored = state.buffer.dtype, state.basis.dtype
+        """Run steps 1 to 8 of the module docstring and return the new parameters and state."""
+        stored_dtypes = state.buffer.dtype, state.basis.dtype
         state = state._replace(buffer=state.buffer.to(x.dtype), basis=state.basis.to(x.dtype))
-        gathered = grad + state.buffer
-        kept = grad if self.keeps_gradient or worker.measures else None
-        # two reductions, as a comparison would allocate a mask of the gradient's size
+        # Step 1: M = G + R.
+        accumulated = grad + state.buffer
+        kept_grad = grad if self.keeps_gradient or worker.measures else None
+        # Use two reductions, because ``grad != 0`` would allocate a mask as large as the gradient.
         nonzero = (grad.amax(dim=(-2, -1)) > 0) | (grad.amin(dim=(-2, -1)) < 0)
         del grad
-        u, w, factor = await self._factors(stack, gathered, state, worker)
+        # Steps 2 to 5: the power iteration, with all of its collectives.
+        u, w, factor = await self._factors(stack, accumulated, state, worker)
         report_rank_loss(worker, stack.names, int(state.step), factor.count_directions(), self.get_rank(state), nonzero)
-        # of error feedback and of the update; what they are added to is passed over in any case
-        await book(worker, "factors", self.multiplies_in(x), *[replace(self._product(stack, state), numbers=0.0)] * 2)
+        # Record the matmuls of steps 6 and 7. Their memory traffic is already counted in the elementwise update.
+        matmul = replace(self._matmul_cost(stack, state), numbers=0.0)
+        await book(worker, "factors", self.multiplies_in(x), matmul, matmul)
 
-        captured = (w if self.cleared == "average" else gathered @ u) @ u.mT
-        seen = Seen(gathered, u, w, factor.update, captured, factor.squares, kept)
+        captured = (w if self.cleared == "average" else accumulated @ u) @ u.mT
+        seen = Seen(accumulated, u, w, factor.update, captured, factor.squares, kept_grad)
+        # Step 6: X <- (1 - lr wd) X - lr scale Vbar U^T.
         size = lr * self.update_size(stack, state)
         new = self.decayed(stack, x, lr) - size * (factor.update @ u.mT)
-        more = self.noted(stack, state)
+        extra_metrics = self.noted(stack, state)
+        # Step 7: R <- keep M - clear W U^T.
         state = await self.feed_back(stack, worker, seen, state)
-        if self._averages_now(stack, int(state.step) + 1):
+        if self._should_average_buffers(stack, int(state.step) + 1):
             state = state._replace(buffer=await worker.mesh.replicas.mean(state.buffer, part="buffer"))
         if worker.measures:
-            await observe_low_rank(stack, worker, seen, state.buffer, more)
+            await observe_low_rank(stack, worker, seen, state.buffer, extra_metrics)
+        # Step 8: V <- Vbar. Adaptive-rank optimizers then resize the basis.
         state = await self.adapt(stack, worker, seen, state._replace(basis=factor.basis, step=state.step + 1))
-        return new, state._replace(buffer=state.buffer.to(stored[0]), basis=state.basis.to(stored[1]))
+        return new, state._replace(buffer=state.buffer.to(stored_dtypes[0]), basis=state.basis.to(stored_dtypes[1]))
 
     def multiplies_in(self, x: Tensor) -> torch.dtype:
-        """Return the number format in which products with M take their time."""
+        """Return the dtype in which matmuls with M are timed."""
         return torch.bfloat16 if self.state_dtype == "bfloat16" else x.dtype
 
-    def _product(self, stack: Stack, state: Any) -> Cost:
-        """Return the cost of one product of this worker's rows with a factor."""
+    def _matmul_cost(self, stack: Stack, state: Any) -> Cost:
+        """Return the cost of one matmul between this worker's rows and a factor."""
         return product(stack.rows, state.basis.shape[-1], stack.shape[1], stack.count)
 
-    def _averages_now(self, stack: Stack, step: int) -> bool:
+    def _should_average_buffers(self, stack: Stack, step: int) -> bool:
         every = self.average_buffers_every
         return every > 0 and step % every == 0 and self.syncs_replicas(stack.shape, stack.mesh)
 
     async def _factors(
-        self, stack: Stack, gathered: Tensor, state: Any, worker: Worker
+        self, stack: Stack, accumulated: Tensor, state: Any, worker: Worker
     ) -> tuple[Tensor, Tensor, Factor]:
-        """Return U, W = M U (averaged over compressed replicas), and the right factor."""
+        """Run steps 2 to 5 and return U, W = M U and the right factor."""
         (m, n), low_rank, choice = stack.shape, state.basis.shape[-1], self.plan().right
         compressed = self.syncs_replicas(stack.shape, stack.mesh)
         setting = Setting(choice, StackShape(m, n, stack.count, worker))
         right = RIGHT_FACTORS[choice.right_factor]
-        cost, product, dtype = right.cost(stack.rows, low_rank, setting), self._product(stack, state), gathered.dtype
+        cost, dtype = right.cost(stack.rows, low_rank, setting), accumulated.dtype
+        matmul = self._matmul_cost(stack, state)
         if isinstance(right, Oracle):
             await book(worker, "orth", dtype, *cost)
-            u, factor = await right.apply(gathered, state.basis, setting)
-            await book(worker, "W", self.multiplies_in(gathered), product)
-            return u, gathered @ u, factor
-        await book(worker, "P", self.multiplies_in(gathered), product)
-        u = await self._left_factor(stack, gathered, state, compressed, worker)
-        await book(worker, "W", self.multiplies_in(gathered), product)
-        w = gathered @ u
+            u, factor = await right.apply(accumulated, state.basis, setting)
+            await book(worker, "W", self.multiplies_in(accumulated), matmul)
+            return u, accumulated @ u, factor
+        await book(worker, "P", self.multiplies_in(accumulated), matmul)
+        u = await self._left_factor(stack, accumulated, state, compressed, worker)
+        # Step 4: W = M U. Rows stay sharded; replicas that exchange factors average W.
+        await book(worker, "W", self.multiplies_in(accumulated), matmul)
+        w = accumulated @ u
         if compressed:
             w = await worker.mesh.replicas.mean(w, part="W")
+        # Step 5: Vbar from W. Shards all-reduce Gram matrices (Orth-Dion) or column norms (Dion).
         await book(worker, "right factor", dtype, *cost)
         return u, w, await right.apply(w, state.basis, setting)
 
     async def _left_factor(self, stack: Stack, m: Tensor, state: Any, compressed: bool, worker: Worker) -> Tensor:
-        """Return U = orth(P) of every matrix, P = M^T V; ``m`` is this worker's rows of M."""
+        """Run steps 2 and 3 and return U = orth(M^T V) for every matrix; ``m`` holds this worker's rows of M."""
         replicas, shards = worker.mesh.replicas, worker.mesh.shards
         owners = shards if shards.size > 1 else replicas
-        # this worker's summand of P, r rows of n, which may well be more than its own rows
+        # Step 2: P = M^T V. Each n x r partial product can exceed the shard's size, so it is computed lazily.
         operands = m, state.basis
         if shards.size > 1:
-            # reduce-scatter before averaging: one worker in F averages each P, as microsoft/dion does
-            p = await shards.reduce_scatter(worker.ops.lazily(_summand, *operands), dim=-3, part="P")
+            # Reduce-scatter first, so that only its owner averages each P over replicas, as in microsoft/dion.
+            p = await shards.reduce_scatter(worker.ops.lazily(_partial_p, *operands), dim=-3, part="P")
             if compressed:
                 p = await replicas.mean(p, part="P")
         elif compressed:
-            p = await replicas.reduce_scatter(worker.ops.lazily(_summand, *operands), dim=-3, mean=True, part="P")
+            p = await replicas.reduce_scatter(worker.ops.lazily(_partial_p, *operands), dim=-3, mean=True, part="P")
         else:
-            p = replicas.share(_summand(*operands), dim=-3)
-        step, how, warmup = int(state.step), self.left_factor, self.cqr_warmup
-        cost = left_factor_cost(stack.shape[1], p.shape[-1], how, step, warmup, stack.count // owners.size)
+            p = replicas.share(_partial_p(*operands), dim=-3)
+        # Step 3: each owner orthonormalizes its matrices, then U is all-gathered over the owners.
+        step, method, warmup = int(state.step), self.left_factor, self.cqr_warmup
+        cost = left_factor_cost(stack.shape[1], p.shape[-1], method, step, warmup, stack.count // owners.size)
         await book(worker, "orth", p.dtype, *cost)
-        u: Tensor = await owners.all_gather(make_left_factor(p, how, worker.seed, step, warmup), dim=-3, part="P")
+        u: Tensor = await owners.all_gather(make_left_factor(p, method, worker.seed, step, warmup), dim=-3, part="P")
         return u
 
 
-def _summand(m: Tensor, basis: Tensor) -> Tensor:
-    """Return what one shard's rows of M and V add to P = M^T V."""
+def _partial_p(m: Tensor, basis: Tensor) -> Tensor:
+    """Return one shard's contribution to P = M^T V."""
     return m.mT @ basis

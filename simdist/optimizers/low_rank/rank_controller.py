@@ -1,12 +1,12 @@
-"""How many columns a low-rank factor is worth: the rank controller of the AdaDion family (card 2), as pure functions.
+"""The rank controller of the AdaDion family, as pure functions.
 
-A controller looks at the column norms s_j of W = M U (before they are normalised), that is, at estimates of M's
-leading singular values, and answers with the rank of the next step:
+The controller reads the column norms s_j of W = M U, which estimate the top singular values of M, and returns the rank
+for the next step:
 
     p = s / sum s,  erank = exp(-sum p log p)          between 1 and r
     ema <- a ema + (1 - a) erank
-    target = round(gamma ema), cut to [rank_min, r_cap], rounded to a multiple, cut again
-    rank <- target, but at most ``step_up`` above and ``step_down`` below the rank there is
+    target = round(gamma ema), clamped to [rank_min, r_cap], rounded to a multiple, clamped again
+    rank <- target, rising by at most step_up and falling by at most step_down
 
 Sources: ansschh/adadion-cifar ``benchmark/adadion_v2/adadion_v2.py`` (V2), ansschh/structdion ``ada_dion/adadion.py``
 (V1, quality control), Pro-Place/ansh-orth-dion ``benchmark/adadion_v3/adadion_v3.py`` (V3).
@@ -26,10 +26,12 @@ from simdist.settings import Fraction, NaturalFloat, PositiveFloat, PositiveInt,
 
 
 class Ranks(NamedTuple):
-    """What a controller remembers of each matrix of a stack, ``[..., c]``; equal on all workers.
+    """Rank controller state for each matrix in a stack, ``[..., c]`` per field; identical on all workers.
 
-    ``rank``: r_t, int64, 0 for dummies. ``erank``: the running mean of effective ranks, float64. ``error``: that of
-    relative approximation errors, float64 (quality control only, else zeros).
+    Attributes:
+        rank: current rank r_t, int64; 0 for dummies.
+        erank: moving average of the effective rank, float64.
+        error: moving average of the relative approximation error, float64; zero without quality control.
     """
 
     rank: Tensor
@@ -38,26 +40,29 @@ class Ranks(NamedTuple):
 
 
 class RankController(Settings):
-    """Settings of a rank controller; the defaults are AdaDion V2's.
+    """Settings of the adaptive rank controller; the defaults match AdaDion V2.
 
     Attributes:
-        gamma: rank wanted per unit of effective rank.
-        erank_decay: ``a`` of the running mean of effective ranks.
-        erank_start: what that mean starts from: the first effective rank (V1, V2) or the first rank (V3).
-        rounding: to the nearest, halves to even (V1, V2), or up (V3); of the target and of its multiple alike.
-        rank_min: least rank, cut to r_cap.
-        rank_max: greatest rank (V1: 256), or None.
-        rank_max_fraction: greatest rank as a fraction of the shorter side, rounded up; r_cap is the smaller of both.
-        rank_multiple: ranks are multiples of it, but where rank_min or r_cap is none.
-        step_up: how far a rank may rise in a step; None: at once.
-        step_down: how far it may fall.
-        adapt_every: steps between changes of the rank; the mean is updated at every step.
-        quality_control: V1's: a relative error ``e = ||M - W U^T||_F / ||M||_F`` above ``max(error_target, (1 +
-            error_margin) mean)`` asks for at least ``rank + step_up``, one below ``min(error_target / 2, (1 -
-            error_margin) mean)`` for at most ``rank - step_down``. The mean is of this and past errors.
-        error_target: see ``quality_control``.
-        error_margin: see ``quality_control``.
-        error_decay: decay of the mean of errors.
+        gamma: target rank as a multiple of the smoothed effective rank.
+        erank_decay: decay rate of the moving average of the effective rank.
+        erank_start: initial value of that average: the first effective rank (V1, V2) or the initial rank (V3).
+        rounding: rounding of the target rank and of its multiple: ``nearest``, with ties to even (V1, V2), or ``up``
+            (V3).
+        rank_min: minimum rank, clamped to the maximum rank.
+        rank_max: maximum rank (V1 uses 256), or None for no absolute limit.
+        rank_max_fraction: maximum rank as a fraction of the shorter side, rounded up. The smaller of this and
+            ``rank_max`` applies (r_cap).
+        rank_multiple: round target ranks to a multiple of this, except at the minimum and maximum rank.
+        step_up: maximum rank increase per step; None means no limit.
+        step_down: maximum rank decrease per step; None means no limit.
+        adapt_every: number of steps between rank changes. The moving average is still updated at every step.
+        quality_control: also adjust the rank by the relative error ``e = ||M - W U^T||_F / ||M||_F``, as in V1. If e
+            exceeds ``max(error_target, (1 + error_margin) mean)``, the target is at least ``rank + step_up``. If e is
+            below ``min(error_target / 2, (1 - error_margin) mean)``, the target is at most ``rank - step_down``. The
+            mean is a moving average that includes e.
+        error_target: absolute error threshold for ``quality_control``.
+        error_margin: relative margin around the mean error for ``quality_control``.
+        error_decay: decay rate of the moving average of the error.
     """
 
     gamma: PositiveFloat = 1.5
@@ -80,29 +85,29 @@ class RankController(Settings):
     def _steps_for_quality(self) -> RankController:
         if self.quality_control and (self.step_up is None or self.step_down is None):
             raise ValueError(
-                f"got quality_control with step_up {self.step_up} and step_down {self.step_down}; expected numbers, "
-                "as quality control asks for whole steps: write step_up=16 and step_down=8"
+                f"got quality_control with step_up {self.step_up} and step_down {self.step_down}; expected numbers "
+                "for both, because quality control changes the rank by these amounts: set step_up=16 and step_down=8"
             )
         return self
 
     def rank_cap(self, shape: tuple[int, ...]) -> int:
-        """Return r_cap for a matrix of this full shape.
+        """Return the maximum rank r_cap for a matrix of this unsharded shape.
 
         >>> RankController().rank_cap((30, 25)), RankController(rank_max=16).rank_cap((30, 25))
         (18, 16)
         """
-        most = math.ceil(self.rank_max_fraction * min(shape))
-        return most if self.rank_max is None else min(most, self.rank_max)
+        cap = math.ceil(self.rank_max_fraction * min(shape))
+        return cap if self.rank_max is None else min(cap, self.rank_max)
 
     def observed(self, ranks: Ranks, step: int, cap: int, lengths: Tensor, error: Tensor | None = None) -> Ranks:
-        """Return the memory after a step, with the ranks of the next one.
+        """Update the controller with one step's column norms and return its state, including the next ranks.
 
         Args:
-            ranks: memory of before the step, with its ranks; before the first step ``erank`` is the rank.
-            step: which step this was, from 1.
-            cap: r_cap.
-            lengths: s_j, ``[..., c, k]``, of which the first r_t of each matrix count.
-            error: relative approximation errors, ``[..., c]``; needed for quality control only.
+            ranks: state before the step. Before the first step, ``erank`` equals the rank.
+            step: number of the step just taken, starting at 1.
+            cap: maximum rank r_cap.
+            lengths: column norms s_j, ``[..., c, k]``; only the first r_t of each matrix are used.
+            error: relative approximation errors, ``[..., c]``; needed only for quality control.
         """
         first = step == 1
         erank = effective_rank(lengths, ranks.rank)
@@ -110,37 +115,37 @@ class RankController(Settings):
             erank = self.erank_decay * ranks.erank + (1.0 - self.erank_decay) * erank
         mean_error = ranks.error
         if error is not None:
-            # squares that overflowed on the wire say nothing
+            # Ignore errors whose squares overflowed the wire dtype.
             error = torch.where(error.isfinite(), error, ranks.error)
             mean_error = error if first else self.error_decay * ranks.error + (1.0 - self.error_decay) * error
         after = Ranks(ranks.rank, erank, mean_error)
         if step % self.adapt_every:
             return after
-        wanted = self._rounded(self.gamma * erank)
+        target = self._round(self.gamma * erank)
         if error is not None:
-            wanted = self._quality_controlled(wanted, ranks.rank.double(), error, mean_error)
-        return after._replace(rank=self._limited(self._cut(wanted, cap), ranks.rank, cap))
+            target = self._apply_quality_control(target, ranks.rank.double(), error, mean_error)
+        return after._replace(rank=self._limit_change(self._snap_to_multiple(target, cap), ranks.rank, cap))
 
-    def _rounded(self, x: Tensor) -> Tensor:
-        # the subtracted bit forgives rounding: 8.000000000000002 is 8, not 9
+    def _round(self, x: Tensor) -> Tensor:
+        # The tolerance absorbs floating-point error, so that 8.000000000000002 rounds up to 8, not 9.
         return x.round() if self.rounding == "nearest" else (x - 1e-9 * x.abs()).ceil()
 
-    def _quality_controlled(self, wanted: Tensor, rank: Tensor, error: Tensor, mean: Tensor) -> Tensor:
+    def _apply_quality_control(self, target: Tensor, rank: Tensor, error: Tensor, mean: Tensor) -> Tensor:
         assert self.step_up is not None
         assert self.step_down is not None
         poor = error > (mean * (1.0 + self.error_margin)).clamp(min=self.error_target)
         good = error < (mean * (1.0 - self.error_margin)).clamp(max=self.error_target / 2)
-        wanted = torch.where(poor, torch.maximum(wanted, rank + self.step_up), wanted)
-        return torch.where(good, torch.minimum(wanted, rank - self.step_down), wanted)
+        target = torch.where(poor, torch.maximum(target, rank + self.step_up), target)
+        return torch.where(good, torch.minimum(target, rank - self.step_down), target)
 
-    def _cut(self, wanted: Tensor, cap: int) -> Tensor:
-        """Round to a multiple (one of it at least) within the limits, which hold before and after."""
-        least = min(self.rank_min, cap)
-        within = wanted.clamp(least, cap) / self.rank_multiple
-        return (self._rounded(within).clamp(min=1) * self.rank_multiple).clamp(least, cap)
+    def _snap_to_multiple(self, target: Tensor, cap: int) -> Tensor:
+        """Clamp to the rank limits, round to a positive multiple of ``rank_multiple``, and clamp again."""
+        min_rank = min(self.rank_min, cap)
+        multiples = target.clamp(min_rank, cap) / self.rank_multiple
+        return (self._round(multiples).clamp(min=1) * self.rank_multiple).clamp(min_rank, cap)
 
-    def _limited(self, target: Tensor, rank: Tensor, cap: int) -> Tensor:
-        """Limit the change of the rank; dummies, of rank 0, stay at 0."""
+    def _limit_change(self, target: Tensor, rank: Tensor, cap: int) -> Tensor:
+        """Limit the rank change per step. Dummies stay at rank 0."""
         after = target.to(rank.dtype)
         if self.step_up is not None:
             after = torch.minimum(after, rank + self.step_up)
@@ -151,7 +156,7 @@ class RankController(Settings):
 
 
 def active_columns(rank: Tensor, width: int) -> Tensor:
-    """Return ``[..., c, width]``: whether a column is among the first r_t of its matrix.
+    """Return a mask ``[..., c, width]`` of the first r_t columns of each matrix.
 
     >>> active_columns(torch.tensor([2, 0]), 3).tolist()
     [[True, True, False], [False, False, False]]
@@ -160,9 +165,9 @@ def active_columns(rank: Tensor, width: int) -> Tensor:
 
 
 def effective_rank(lengths: Tensor, rank: Tensor) -> Tensor:
-    """Return exp(entropy of s / sum s) over the first r_t columns, ``[..., c]`` float64.
+    """Return exp(entropy of s / sum s) over the first r_t column norms s, as float64 ``[..., c]``.
 
-    1e-12 is added to each s_j, as in the AdaDion family, so that zeros give r_t; so does what is not finite. A matrix
+    As in AdaDion, 1e-12 is added to each norm, so all-zero input gives r_t. Non-finite input also gives r_t. A matrix
     of rank 0 has effective rank 0.
 
     >>> effective_rank(torch.tensor([[3.0, 3.0, 0.0], [1.0, 9.0, 9.0]]), torch.tensor([3, 1])).round().tolist()

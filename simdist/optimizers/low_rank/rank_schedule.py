@@ -1,4 +1,4 @@
-"""How many singular pairs an update keeps in the course of a run: constant, in pieces, or along a cosine (card 7)."""
+"""Rank schedules for NuMuon: constant, piecewise constant or cosine."""
 
 from __future__ import annotations
 
@@ -12,17 +12,17 @@ from simdist.settings import NaturalInt, PositiveInt, Settings, Share
 
 
 class RankSchedule(Settings):
-    """The fraction rho(t) of the shorter side; NuMuon keeps ``ceil(rho min(m, n))`` pairs in step t = 0, 1, ...
+    """Schedule for the rank fraction rho(t); NuMuon keeps ``ceil(rho min(m, n))`` singular pairs at step t.
 
-    The paper (arXiv 2603.03597) has these three shapes; which numbers it uses is not confirmed for us.
+    Steps count from 0. The paper (arXiv 2603.03597) uses these three shapes; its values are unconfirmed.
 
     Attributes:
-        start: rho of step 0.
-        shape: ``constant``; ``piecewise``: a new value at each of ``pieces``; ``cosine``: half a cosine wave from
-            ``start`` to ``final`` over ``steps`` steps, then ``final``.
-        pieces: (first step, rho) of each further piece, steps rising; for ``piecewise``.
-        final: for ``cosine``.
-        steps: for ``cosine``.
+        start: rank fraction at step 0.
+        shape: ``constant``; ``piecewise``, which changes value at each of ``pieces``; or ``cosine``, which anneals from
+            ``start`` to ``final`` over ``steps`` steps and then stays at ``final``.
+        pieces: (first step, rank fraction) of each later piece, in increasing step order; ``piecewise`` only.
+        final: rank fraction at the end of the annealing; ``cosine`` only.
+        steps: length of the annealing in steps; ``cosine`` only.
     """
 
     start: Share = 1.0
@@ -35,22 +35,24 @@ class RankSchedule(Settings):
     def _fits_its_shape(self) -> RankSchedule:
         if bool(self.pieces) != (self.shape == "piecewise"):
             raise ValueError(
-                f"got {len(self.pieces)} pieces for the shape {self.shape}; expected pieces for piecewise alone: "
-                "write shape=piecewise, pieces=[[1000, 0.5], [2000, 0.25]]"
+                f"got {len(self.pieces)} pieces for the shape {self.shape}; expected pieces for piecewise and none "
+                "for other shapes, e.g. shape=piecewise, pieces=[[1000, 0.5], [2000, 0.25]]"
             )
         given = [key for key in ("final", "steps") if getattr(self, key) is not None]
         if len(given) != (2 if self.shape == "cosine" else 0):
             raise ValueError(
-                f"got {' and '.join(given) or 'neither final nor steps'} for the shape {self.shape}; expected both for "
-                "cosine, neither otherwise: write shape=cosine, final=0.25, steps=1000"
+                f"got {' and '.join(given) or 'neither final nor steps'} for the shape {self.shape}; expected both "
+                "for cosine and neither for other shapes, e.g. shape=cosine, final=0.25, steps=1000"
             )
         firsts = [0, *(first for first, _ in self.pieces)]
         if any(after <= before for before, after in pairwise(firsts)):
-            raise ValueError(f"got pieces that start at steps {firsts[1:]}; expected rising steps, the first above 0")
+            raise ValueError(
+                f"got pieces that start at steps {firsts[1:]}; expected strictly increasing steps greater than 0"
+            )
         return self
 
     def at(self, step: int) -> float:
-        """Return rho of this step.
+        """Return the rank fraction at ``step``.
 
         >>> RankSchedule(shape="piecewise", pieces=((2, 0.5), (3, 0.25))).at(2)
         0.5
@@ -67,16 +69,16 @@ class RankSchedule(Settings):
 
     @property
     def rises(self) -> bool:
-        """Whether rho is larger in some step than in the one before."""
+        """Whether the rank fraction ever increases from one step to the next."""
         values = [self.start, *(value for _, value in self.pieces), *([] if self.final is None else [self.final])]
         return any(after > before for before, after in pairwise(values))
 
 
 def pairs_of(rho: float, m: int, n: int) -> int:
-    """Return ``ceil(rho min(m, n))``.
+    """Return the number of singular pairs to keep, ``ceil(rho min(m, n))``.
 
     >>> pairs_of(0.1, 30, 40), pairs_of(1.0, 7, 5), pairs_of(0.01, 7, 5)
     (3, 5, 1)
     """
-    # the subtracted bit forgives what a cosine rounded up
+    # The tolerance absorbs floating-point error from the cosine schedule.
     return max(1, math.ceil(rho * min(m, n) - 1e-9))

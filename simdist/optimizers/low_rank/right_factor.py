@@ -1,15 +1,16 @@
-"""The right factor of a low-rank spectral update: what becomes of ``W = M U`` before ``X <- X - lr U Vbar^T``.
+"""Methods that turn ``W = M U`` into the right factor Vbar of the low-rank update ``Vbar U^T``.
 
-W is ``[..., c, rows, r]``, its rows sharded. Each entry of :data:`RIGHT_FACTORS` is an algorithm with its cost and the
-settings that it reads; a new one joins by one line there and one in :data:`RightFactorName`. Card 1 lists the family.
-Bytes beyond Dion's factors, sent per worker and matrix with F shards (4-byte statistics):
+W is ``[..., c, rows, r]``, sharded by rows. Each entry of :data:`RIGHT_FACTORS` holds an algorithm, its cost and the
+settings that it reads. To add one, extend that table and :data:`RightFactorName`.
 
-- ``qr_pos``, ``polar``, ``interp``: an r x r Gram all-reduce per pass, ``2 (F-1)/F 4 r^2``, or with
-  ``orthonormalization: all_to_all`` W to its owner and back, ``2 (F-1)/F^2 m r`` factor numbers;
-- ``block_qr``: the diagonal blocks of that Gram matrix, ``2 (F-1)/F 4 ceil(r/k) k^2`` a pass;
+Bytes sent per worker and matrix in addition to P, U and W, with F shards and 4-byte statistics:
+
+- ``qr_pos``, ``polar``, ``interp``: one all-reduce of an r x r Gram matrix per pass, ``2 (F-1)/F 4 r^2``. With
+  ``orthonormalization: all_to_all``, W goes to its owner and back instead: ``2 (F-1)/F^2 m r`` factor elements;
+- ``block_qr``: the diagonal k x k blocks of the Gram matrix, ``2 (F-1)/F 4 ceil(r/k) k^2`` per pass;
 - ``colnorm``: an all-reduce of r squared column norms, ``2 (F-1)/F 4 r``;
-- ``qr_raw``, and ``block_qr`` with raw signs: an all-gather of W, ``(F-1)/F`` of F rows r factor numbers;
-- ``exact_svd``: see :mod:`simdist.optimizers.low_rank.exact_svd`; it takes the place of both factors.
+- ``qr_raw``, and ``block_qr`` with raw signs: an all-gather of W, ``(F-1) rows r`` factor elements;
+- ``exact_svd``: replaces both factors; see :mod:`simdist.optimizers.low_rank.exact_svd`.
 """
 
 from __future__ import annotations
@@ -35,10 +36,13 @@ RightFactorName = Literal["qr_pos", "colnorm", "polar", "interp", "block_qr", "q
 
 
 class Factor(NamedTuple):
-    """``update``: Vbar of the step, zero where there is nothing to go by; ``basis``: the V of the next step.
+    """The result of computing a right factor.
 
-    ``squares``: squared column norms of the whole W, ``[..., c, 1, r]``, where they are known without asking.
-    ``keep``: ``[..., c, 1 or rows, r]``, False for columns left out; None if those are the zero columns of W.
+    Attributes:
+        update: Vbar for this step; dropped columns are zero.
+        basis: V for the next step.
+        squares: squared column norms of the full W, ``[..., c, 1, r]``, if available without extra communication.
+        keep: ``[..., c, 1 or rows, r]``, False for dropped columns; None if only the zero columns of W are dropped.
     """
 
     update: Tensor
@@ -47,7 +51,7 @@ class Factor(NamedTuple):
     keep: Tensor | None = None
 
     def count_directions(self) -> Tensor:
-        """Return ``[..., c]``: how many columns of the whole Vbar are nonzero."""
+        """Return the number of nonzero columns in each full Vbar, ``[..., c]``."""
         if self.keep is not None:
             return self.keep.any(dim=-2).sum(dim=-1)
         local = (self.update != 0).any(dim=-2)
@@ -55,31 +59,33 @@ class Factor(NamedTuple):
 
 
 class RightFactorSettings(Settings):
-    """The choice of a right factor; a setting that the chosen one does not read is refused.
+    """Settings that select the right factor. Settings that the selected method does not use are rejected.
 
-    ``right_factor``, for W = M U:
+    For W = M U, ``right_factor`` is one of:
 
-    - ``qr_pos``: Q of W = Q R with positive diag(R) (Orth-Dion);
-    - ``colnorm``: ``w_j / (||w_j|| + 1e-8)`` (Dion); unit columns that are not orthogonal;
+    - ``qr_pos``: Q from W = Q R with positive diag(R) (Orth-Dion);
+    - ``colnorm``: ``w_j / (||w_j|| + 1e-8)`` (Dion); the columns have unit norm but are not orthogonal;
     - ``polar``: ``W (W^T W)^(-1/2)``;
-    - ``interp``: ``W ((1-tau) diag(W^T W) + tau W^T W)^(-1/2)``; ``tau`` 0 is colnorm, 1 is polar;
-    - ``block_qr``: QR of each ``block`` consecutive columns by themselves, with ``signs`` fixed as in qr_pos, or raw;
-    - ``qr_raw``: Householder's Q with its signs as they fall: half of the columns climb. To reproduce that failure;
-    - ``exact_svd``: the r largest singular pairs of M in place of both factors; the oracle of the family.
+    - ``interp``: ``W ((1-tau) diag(W^T W) + tau W^T W)^(-1/2)``;
+    - ``block_qr``: a separate QR of each group of ``block`` consecutive columns;
+    - ``qr_raw``: Householder Q without sign correction, so about half of the columns are ascent directions. It exists
+      to reproduce that failure;
+    - ``exact_svd``: the top r singular pairs of M replace both factors; the ideal that the others approximate.
 
-    ``orthonormalization`` says how sharded rows are orthonormalised by qr_pos, polar and interp: ``gram``, an
-    all-reduced Gram matrix (block_qr too), or ``all_to_all``, by owners of whole matrices. exact_svd is repeated by
-    every worker, or with ``all_to_all`` done by owners. ``gram_passes``: 2 is CholeskyQR2; 1 halves the Gram bytes and
-    loses orthogonality with the squared condition of W; ``auto`` decides by the Gram matrix
-    (:func:`simdist.optimizers.low_rank.sharded_qr.gram_qr`).
+    ``orthonormalization`` applies to qr_pos, polar and interp; block_qr with fixed signs always uses Gram matrices.
+    exact_svd runs redundantly on every worker, or on the owners with ``all_to_all``. See
+    :func:`simdist.optimizers.low_rank.sharded_qr.gram_qr` for ``gram_passes``.
 
     Attributes:
-        right_factor: how the right factor is made, as above.
-        orthonormalization: by an all-reduced ``gram`` matrix, or ``all_to_all`` by owners of whole matrices.
-        gram_passes: 2 is CholeskyQR2, 1 halves the bytes, ``auto`` decides by the Gram matrix.
-        tau: of ``interp``, from 0 (colnorm) to 1 (polar).
-        block: columns of each block of ``block_qr``.
-        signs: of ``block_qr``: ``fixed``, or ``raw``.
+        right_factor: method that computes the right factor from W = M U: ``qr_pos`` (Orth-Dion), ``colnorm`` (Dion),
+            ``polar``, ``interp``, ``block_qr``, ``qr_raw`` (no sign correction) or ``exact_svd``.
+        orthonormalization: orthonormalize sharded rows with an all-reduced ``gram`` matrix, or send each matrix to one
+            owner with an ``all_to_all``.
+        gram_passes: number of Cholesky QR passes. 2 is CholeskyQR2. 1 halves the Gram bytes, but its orthogonality
+            error grows with the squared condition number of W. ``auto`` decides from the Gram matrix.
+        tau: interpolation weight for ``interp``, from 0 (colnorm) to 1 (polar).
+        block: number of columns per block for ``block_qr``.
+        signs: column signs for ``block_qr``: ``fixed`` as in ``qr_pos``, or ``raw``.
     """
 
     right_factor: RightFactorName = "qr_pos"
@@ -90,33 +96,33 @@ class RightFactorSettings(Settings):
     signs: Literal["fixed", "raw"] = "fixed"
 
     @model_validator(mode="after")
-    def _only_what_is_read(self) -> RightFactorSettings:
+    def _reject_unused_settings(self) -> RightFactorSettings:
         reads = RIGHT_FACTORS[self.right_factor].reads
         for name in ("orthonormalization", "gram_passes", "tau", "block", "signs"):
             got, default = getattr(self, name), RightFactorSettings.model_fields[name].default
             if name not in reads and got != default:
                 readers = [other for other, factor in RIGHT_FACTORS.items() if name in factor.reads]
                 raise ValueError(
-                    f"got {name} {got} with right_factor {self.right_factor}, which does not read it; expected "
-                    f"{name} with right_factor {', '.join(readers)} only: leave {name} out"
+                    f"got {name} {got} with right_factor {self.right_factor}, which does not use it; expected {name} "
+                    f"only with right_factor {', '.join(readers)}: remove {name}"
                 )
             if name in ("tau", "block") and name in reads and got is None:
                 example = {"tau": 0.5, "block": 8}[name]
                 raise ValueError(
-                    f"got right_factor {self.right_factor} without {name}; expected both: write {name}={example}"
+                    f"got right_factor {self.right_factor} without {name}; expected both, e.g. {name}={example}"
                 )
-        idle = "orthonormalization all_to_all" if self.orthonormalization == "all_to_all" else ""
-        idle = "signs raw" if self.signs == "raw" else idle
-        if idle and self.gram_passes != RightFactorSettings.model_fields["gram_passes"].default:
+        conflict = "orthonormalization all_to_all" if self.orthonormalization == "all_to_all" else ""
+        conflict = "signs raw" if self.signs == "raw" else conflict
+        if conflict and self.gram_passes != RightFactorSettings.model_fields["gram_passes"].default:
             raise ValueError(
-                f"got gram_passes {self.gram_passes} with {idle}, which forms no Gram matrix; leave gram_passes out"
+                f"got gram_passes {self.gram_passes} with {conflict}, which computes no Gram matrix; remove gram_passes"
             )
         return self
 
 
 @dataclass(frozen=True)
 class Setting:
-    """What an algorithm may need besides W: the user's choice, and where the stack stands."""
+    """Inputs of a right-factor algorithm other than W: the user's settings and the layout of the stack."""
 
     choice: RightFactorSettings
     place: StackShape
@@ -124,12 +130,12 @@ class Setting:
 
 @dataclass(frozen=True)
 class RightFactor:
-    """A factor made from W.
+    """An algorithm that computes the right factor from W.
 
     Attributes:
-        apply: turns (W, V of the last step, setting) into a :class:`Factor`.
-        cost: of one worker, for all matrices of the stack, from (rows, r, setting).
-        reads: the names of the settings that it reads.
+        apply: maps (W, previous V, context) to a :class:`Factor`.
+        cost: maps (rows, r, context) to one worker's cost for the whole stack.
+        reads: names of the settings that the algorithm uses.
     """
 
     apply: Callable[[Tensor, Tensor, Setting], Awaitable[Factor]]
@@ -139,12 +145,12 @@ class RightFactor:
 
 @dataclass(frozen=True)
 class Oracle:
-    """Both factors made from M itself.
+    """An algorithm that computes both factors directly from M.
 
     Attributes:
-        apply: turns (M, V of the last step, setting) into (U, :class:`Factor`).
-        cost: of one worker, for all matrices of the stack, from (rows, r, setting).
-        reads: the names of the settings that it reads.
+        apply: maps (M, previous V, context) to U and a :class:`Factor`.
+        cost: maps (rows, r, context) to one worker's cost for the whole stack.
+        reads: names of the settings that the algorithm uses.
     """
 
     apply: Callable[[Tensor, Tensor, Setting], Awaitable[tuple[Tensor, Factor]]]
@@ -152,9 +158,9 @@ class Oracle:
     reads: frozenset[str] = frozenset()
 
 
-def _core(setting: Setting) -> Callable[[Tensor], Tensor] | None:
-    """Return what to make of R, so that Q times it is the right factor; None where that is Q itself."""
-    choice = setting.choice
+def _get_r_transform(context: Setting) -> Callable[[Tensor], Tensor] | None:
+    """Return the function f for which the right factor is ``Q f(R)``, or None if the factor is Q itself."""
+    choice = context.choice
     if choice.right_factor == "polar":
         return polar_of
     if choice.right_factor == "interp":
@@ -164,55 +170,55 @@ def _core(setting: Setting) -> Callable[[Tensor], Tensor] | None:
     return None
 
 
-async def _from_qr(w: Tensor, v: Tensor, setting: Setting) -> Factor:
-    """Q of W = Q R with positive diag(R), times what the choice makes of R.
+async def _from_qr(w: Tensor, v: Tensor, context: Setting) -> Factor:
+    """Compute the ``qr_pos``, ``polar`` or ``interp`` factor from W = Q R with positive diag(R).
 
-    <M, U Q^T> = trace(R): with signs left free, as Householder QR leaves them, half of the columns would be ascent
-    steps. R comes from Gram matrices whose bits all workers share, and so do the singular vectors that polar and
-    interp take from it.
+    The signs matter because <M, Q U^T> = trace(R): with Householder's arbitrary signs, half of the columns would be
+    ascent directions. The Gram matrices are bitwise identical on all workers, and so are R and the singular vectors
+    that polar and interp compute from it.
     """
-    core = _core(setting)
+    core = _get_r_transform(context)
 
     def make(qr: PositiveQR) -> Tensor:
         return qr.q if core is None else qr.q @ core(qr.upper)
 
-    if setting.choice.orthonormalization == "all_to_all":
-        update, keep = await by_owners(w, make, setting.place)
+    if context.choice.orthonormalization == "all_to_all":
+        update, keep = await by_owners(w, make, context.place)
         return Factor(update, torch.where(keep, update, v), keep=keep)
-    found = await gram_qr(w, setting.choice.gram_passes, setting.place)
-    update = make(PositiveQR(found.q, found.upper, found.keep)).to(w.dtype)
-    # A column of W that is no more than noise says nothing: it moves no parameter, and the basis keeps its old one.
+    result = await gram_qr(w, context.choice.gram_passes, context.place)
+    update = make(PositiveQR(result.q, result.upper, result.keep)).to(w.dtype)
+    # Columns of W that are only rounding noise update no parameters and keep their previous basis vector.
     return Factor(
-        torch.where(found.keep, update, torch.zeros_like(update)),
-        torch.where(found.keep, update, v),
-        found.squares,
-        found.keep,
+        torch.where(result.keep, update, torch.zeros_like(update)),
+        torch.where(result.keep, update, v),
+        result.squares,
+        result.keep,
     )
 
 
-def _from_qr_cost(rows: int, r: int, setting: Setting) -> tuple[Cost, ...]:
-    choice, place = setting.choice, setting.place
+def _from_qr_cost(rows: int, r: int, context: Setting) -> tuple[Cost, ...]:
+    choice, layout = context.choice, context.place
     owned = choice.orthonormalization == "all_to_all"
-    matrices = place.matrices / place.shards.size if owned else place.matrices
-    # polar and interp: singular vectors of an r x r or 2r x r triangle, and Q times what is made of them
+    matrices = layout.matrices / layout.shards.size if owned else layout.matrices
+    # polar and interp add an SVD of an r x r or 2r x r matrix and a matmul with Q.
     core = {"polar": r, "interp": 2 * r}.get(choice.right_factor)
-    beyond = (
+    extra = (
         ()
         if core is None
-        else (singular_vectors(core, r, matrices), product(place.m if owned else rows, r, r, matrices))
+        else (singular_vectors(core, r, matrices), product(layout.m if owned else rows, r, r, matrices))
     )
     if owned:
-        return (householder_qr(place.m, r, matrices), *beyond)
-    # what "auto" does beyond the first pass is booked when it is done
-    return (*cholesky_qr(rows, r, matrices, 2 if choice.gram_passes == 2 else 1), *beyond)
+        return (householder_qr(layout.m, r, matrices), *extra)
+    # With "auto", any work beyond the first pass is recorded when it runs.
+    return (*cholesky_qr(rows, r, matrices, 2 if choice.gram_passes == 2 else 1), *extra)
 
 
-async def _colnorm(w: Tensor, v: Tensor, setting: Setting) -> Factor:
-    """Dion's column normalisation, w_j / (||w_j|| + 1e-8); unit columns, but not orthogonal ones."""
-    shards, local = setting.place.shards, statistic(w.double().square().sum(dim=-2, keepdim=True), like=w)
+async def _colnorm(w: Tensor, v: Tensor, context: Setting) -> Factor:
+    """Normalize each column as in Dion, w_j / (||w_j|| + 1e-8). The columns are not orthogonalized."""
+    shards, local = context.place.shards, statistic(w.double().square().sum(dim=-2, keepdim=True), like=w)
     squares = await shards.sum(local, part="norms", wire="statistics")
     finite = torch.isfinite(squares).all(dim=-1, keepdim=True)
-    # A sum that underflowed or saturated on the wire would blow its column up: extrapolate from this shard instead.
+    # A sum that underflowed or saturated in the wire dtype would blow up its column, so extrapolate from this shard.
     lost = (squares < local / 2) | (squares == torch.finfo(torch.float16).max)
     usable = torch.where(lost, local * shards.size, squares)
     scaled = torch.where(finite, w / (usable.sqrt() + 1e-8).to(w.dtype), torch.zeros_like(w))
@@ -220,9 +226,9 @@ async def _colnorm(w: Tensor, v: Tensor, setting: Setting) -> Factor:
     return Factor(scaled, torch.where(known, scaled, v), squares, finite & (usable > 0))
 
 
-async def _block_qr(w: Tensor, v: Tensor, setting: Setting) -> Factor:
-    """QR of consecutive blocks of columns; the last block may be narrower, and is sent with columns of zeros."""
-    choice, low_rank = setting.choice, w.shape[-1]
+async def _block_qr(w: Tensor, v: Tensor, context: Setting) -> Factor:
+    """Compute a separate QR for each block of consecutive columns; a narrower last block is sent zero-padded."""
+    choice, low_rank = context.choice, w.shape[-1]
     assert choice.block is not None
     k = min(choice.block, low_rank)
 
@@ -236,48 +242,48 @@ async def _block_qr(w: Tensor, v: Tensor, setting: Setting) -> Factor:
         return columns
 
     if choice.signs == "raw":
-        return await _householder(w, v, setting, blocks, joined)
-    found = await gram_qr(blocks(w), choice.gram_passes, setting.place, blocks=True)
-    update, keep = joined(found.q).to(w.dtype), joined(found.keep)
-    return Factor(update, torch.where(keep, update, v), joined(found.squares), keep)
+        return await _householder(w, v, context, blocks, joined)
+    result = await gram_qr(blocks(w), choice.gram_passes, context.place, blocks=True)
+    update, keep = joined(result.q).to(w.dtype), joined(result.keep)
+    return Factor(update, torch.where(keep, update, v), joined(result.squares), keep)
 
 
-async def _qr_raw(w: Tensor, v: Tensor, setting: Setting) -> Factor:
-    """Householder QR of the gathered W with its signs as they fall: the published failure, kept for the record."""
-    return await _householder(w, v, setting, lambda x: x, lambda x: x)
+async def _qr_raw(w: Tensor, v: Tensor, context: Setting) -> Factor:
+    """Compute the Householder QR of the gathered W without sign correction, to reproduce the published failure."""
+    return await _householder(w, v, context, lambda x: x, lambda x: x)
 
 
 async def _householder(
-    w: Tensor, v: Tensor, setting: Setting, split: Callable[[Tensor], Tensor], join: Callable[[Tensor], Tensor]
+    w: Tensor, v: Tensor, context: Setting, split: Callable[[Tensor], Tensor], join: Callable[[Tensor], Tensor]
 ) -> Factor:
-    place = setting.place
-    whole = await place.shards.all_gather(w, dim=-2, part="W")
-    q = join(reduced_q(split(whole[..., : place.m, :])))
+    layout = context.place
+    whole = await layout.shards.all_gather(w, dim=-2, part="W")
+    q = join(reduced_q(split(whole[..., : layout.m, :])))
     keep = leading(whole)
     q = torch.where(keep, q, torch.zeros_like(q))
-    q = place.shards.share(pad(q, (0, 0, 0, whole.shape[-2] - place.m)), dim=-2)
+    q = layout.shards.share(pad(q, (0, 0, 0, whole.shape[-2] - layout.m)), dim=-2)
     return Factor(q, torch.where(nonzero(whole), q, v), whole.double().square().sum(dim=-2, keepdim=True))
 
 
-async def _exact_svd(m: Tensor, v: Tensor, setting: Setting) -> tuple[Tensor, Factor]:
-    owners = setting.choice.orthonormalization == "all_to_all"
-    pairs = await exact_svd(m, v.shape[-1], owners, setting.place)
+async def _exact_svd(m: Tensor, v: Tensor, context: Setting) -> tuple[Tensor, Factor]:
+    owners = context.choice.orthonormalization == "all_to_all"
+    pairs = await exact_svd(m, v.shape[-1], owners, context.place)
     return pairs.left, Factor(pairs.right, torch.where(pairs.keep, pairs.right, v), pairs.squares, pairs.keep)
 
 
-def _block_cost(rows: int, r: int, setting: Setting) -> tuple[Cost, ...]:
-    assert setting.choice.block is not None
-    k = min(setting.choice.block, r)
-    blocks = setting.place.matrices * -(-r // k)
-    if setting.choice.signs == "raw":
-        return (householder_qr(setting.place.m, k, blocks),)
-    return cholesky_qr(rows, k, blocks, 2 if setting.choice.gram_passes == 2 else 1)
+def _block_cost(rows: int, r: int, context: Setting) -> tuple[Cost, ...]:
+    assert context.choice.block is not None
+    k = min(context.choice.block, r)
+    blocks = context.place.matrices * -(-r // k)
+    if context.choice.signs == "raw":
+        return (householder_qr(context.place.m, k, blocks),)
+    return cholesky_qr(rows, k, blocks, 2 if context.choice.gram_passes == 2 else 1)
 
 
-def _colnorm_cost(rows: int, r: int, setting: Setting) -> tuple[Cost, ...]:
-    # square, add, divide; read for the norms, read and written for the quotients
-    numbers = float(setting.place.matrices * rows * r)
-    return (Cost(3.0 * numbers, 3.0 * numbers, "elementwise", kernels=2),)
+def _colnorm_cost(rows: int, r: int, context: Setting) -> tuple[Cost, ...]:
+    # FLOPs: square, add, divide. Memory: one read for the norms, one read and one write for the division.
+    numel = float(context.place.matrices * rows * r)
+    return (Cost(3.0 * numel, 3.0 * numel, "elementwise", kernels=2),)
 
 
 _BY_QR = frozenset({"orthonormalization", "gram_passes"})
@@ -288,7 +294,7 @@ RIGHT_FACTORS: dict[RightFactorName, RightFactor | Oracle] = {
     "polar": RightFactor(_from_qr, _from_qr_cost, _BY_QR),
     "interp": RightFactor(_from_qr, _from_qr_cost, _BY_QR | {"tau"}),
     "block_qr": RightFactor(_block_qr, _block_cost, frozenset({"gram_passes", "block", "signs"})),
-    # of the whole W on every worker
+    # Every worker factorizes the full W.
     "qr_raw": RightFactor(_qr_raw, lambda rows, r, s: (householder_qr(s.place.m, r, s.place.matrices),)),
     "exact_svd": Oracle(
         _exact_svd,

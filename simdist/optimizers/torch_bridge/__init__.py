@@ -1,1 +1,1 @@
-"""Any ``torch.optim.Optimizer`` as an update rule."""
+"""Support for running any ``torch.optim.Optimizer`` class as a simdist optimizer."""

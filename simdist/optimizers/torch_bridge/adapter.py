@@ -1,20 +1,21 @@
-"""Any ``torch.optim.Optimizer`` as a rule, by its import path: ``optimizer.name: "pytorch_optimizer:AdaBelief"``.
+"""Adapter that wraps a ``torch.optim.Optimizer`` class given by import path, e.g. ``pytorch_optimizer:AdaBelief``.
 
-The class stays as it is. Each parameter has an instance of its own, made anew in every step around a copy of what the
-last one remembered (``torch_bridge/memory.py``), so that states are explicit and nothing changes in place.
-Two ways to run on shards:
+The class is used unmodified. At every step, each parameter gets a new instance, restored from a snapshot of the
+previous one (``torch_bridge/state.py``). The state is therefore explicit and nothing is mutated in place.
 
-- ``shards``, for classes that act on each number by itself: this worker's rows of the whole stack are one tensor, and
-  nothing travels.
-- ``gathered``, for all others, and right for every class: the gradient's rows are all-gathered, ``(F-1)/F m n`` numbers
-  a matrix and worker (padding rows of the last shards included: ``(F-1) rows n``), and every worker steps the whole
-  matrix, without its padding, and keeps its rows. States are of whole matrices. The other rows of the parameter are
-  gathered once, in the first step (as ``params`` on the wire, whose codec rounds the start values), and then known
-  from the worker's own steps; or, with ``gather_parameters``, in every step.
+There are two ways to run on a sharded mesh (``runs_on``):
 
-One instance per parameter means that a statistic over all parameters (the step size of D-Adaptation and Prodigy, a
-global norm for clipping) is taken over one parameter at a time here. On one matrix this is the class's own result; on
-a model it is a variant of it, "per tensor", and the same on every mesh and engine.
+- ``shards``, for elementwise optimizers: this worker's rows of the whole stack are stepped as one tensor, with no
+  communication.
+- ``gathered``, which is correct for every class: the gradient is all-gathered, ``(F-1)/F m n`` elements per matrix and
+  worker (``(F-1) rows n`` including padding). Every worker steps the full unpadded matrix, holds its full state, and
+  keeps its own rows. The parameters are all-gathered only in the first step (as wire kind ``params``, whose codec
+  rounds the initial values) and tracked locally afterward. With ``gather_parameters`` they are all-gathered at every
+  step.
+
+Because each parameter has its own instance, statistics that normally span all parameters (the step size of D-Adaptation
+and Prodigy, a global clipping norm) are computed per parameter. For a single matrix the result matches the original
+class. For a model it is a per-tensor variant, identical on every mesh and engine.
 """
 
 from __future__ import annotations
@@ -53,26 +54,27 @@ from simdist.settings import NaturalFloat, PositiveFloat
 
 
 class TorchOptimizer(Rule):
-    """A torch optimizer as a rule; the class's own keyword arguments are fields beside those here.
+    """A wrapped torch optimizer. The keyword arguments of the torch class become additional fields.
 
-    ``weight_decay`` goes to hidden matrices only, as with every rule; what it does there is the class's own.
-    ``lr`` follows ``lr_schedule``; other rates that a class may have stay constant. A class with ``train()`` and
-    ``eval()`` (schedule-free, SPlus) steps in train mode, and is validated and saved as ``eval()`` has it.
+    ``weight_decay`` is passed only for hidden matrices, and the torch class defines its effect. ``lr`` follows
+    ``lr_schedule``; any other rates stay constant. A class with ``train()`` and ``eval()`` (schedule-free, SPlus) steps
+    in train mode and is validated and saved in eval mode.
 
     Attributes:
-        runs_on: see the head of this file; null is ``shards`` for the classes of
-            :data:`simdist.optimizers.torch_bridge.elementwise.ELEMENTWISE`, ``gathered`` for all others. ``shards`` for
-            a class of your own is tried out on small matrices, and refused where it makes a difference there; that is
-            no proof, as a class may act late.
-        gather_parameters: whether the parameters are gathered in every step: for schedules that change them between
-            steps, at twice the traffic. Gathered on shards only.
-        auxiliary: AdamW for embeddings, head and vectors, so that the class gets hidden matrices only; null: all.
-        group: further keys of the parameter group, such as ``use_muon: true``.
-        kwargs: arguments that the class takes as ``**kwargs``; it alone knows which.
-        base: the optimizer that a class such as Lookahead wraps: its ``name``, and its own arguments but ``lr``.
+        runs_on: step each worker's ``shards`` locally (elementwise optimizers only), or step ``gathered`` full tensors.
+            Null selects ``shards`` for the classes in :data:`simdist.optimizers.torch_bridge.elementwise.ELEMENTWISE`
+            and ``gathered`` otherwise. For a custom class, ``shards`` is tested on small matrices and rejected if the
+            results differ; the test can miss behavior that starts late in training.
+        gather_parameters: all-gather the parameters at every step, which doubles the traffic. Needed for schedules that
+            modify parameters between steps. Applies only to ``gathered`` on a sharded mesh.
+        auxiliary: AdamW for embeddings, head and vectors, so that the torch class updates only hidden matrices. Null
+            gives all parameters to the torch class.
+        group: extra keys for the parameter group, such as ``use_muon: true``.
+        kwargs: extra arguments for a class that accepts ``**kwargs``; passed on without validation.
+        base: inner optimizer of a wrapper such as Lookahead: its ``name`` and its arguments other than ``lr``.
     """
 
-    model_config = ConfigDict(allow_inf_nan=True)  # classes do have infinite defaults
+    model_config = ConfigDict(allow_inf_nan=True)  # some classes have infinite defaults
 
     runs_on: Literal["shards", "gathered"] | None = None
     gather_parameters: bool = False
@@ -85,29 +87,31 @@ class TorchOptimizer(Rule):
     signature: ClassVar[Signature]
 
     def __hash__(self) -> int:
-        # arguments may be dicts, which have no hash; equal settings print alike
+        # Arguments can be unhashable dicts, but equal settings have equal reprs.
         return hash(repr(self))
 
     @field_validator("kwargs")
     @classmethod
-    def _takes_more(cls, value: dict[str, Any]) -> dict[str, Any]:
+    def _check_kwargs(cls, value: dict[str, Any]) -> dict[str, Any]:
         if value and not cls.signature.open:
-            raise ValueError(f"got {value!r}, but {cls.__name__} takes no **kwargs; expected arguments by their names")
-        own = sorted(value.keys() & cls.signature.arguments.keys())
-        if own:
-            raise ValueError(f"got {', '.join(own)}; expected arguments of the signature beside 'kwargs', not in it")
+            raise ValueError(f"got {value!r}, but {cls.__name__} takes no **kwargs; expected only its named arguments")
+        named = sorted(value.keys() & cls.signature.arguments.keys())
+        if named:
+            raise ValueError(
+                f"got {', '.join(named)}; expected named arguments of the class next to 'kwargs', not inside it"
+            )
         return value
 
     @field_validator("base")
     @classmethod
-    def _wraps(cls, value: dict[str, Any] | None) -> dict[str, Any] | None:
+    def _check_base(cls, value: dict[str, Any] | None) -> dict[str, Any] | None:
         if cls.signature.wraps != (value is not None):
-            expected = "{name: torch.optim:SGD, momentum: 0.9}, say" if cls.signature.wraps else "null"
+            expected = "a mapping such as {name: torch.optim:SGD, momentum: 0.9}" if cls.signature.wraps else "null"
             raise ValueError(f"got {value!r} for {cls.__name__}; expected {expected}")
         return value
 
     @model_validator(mode="after")
-    def _works(self) -> TorchOptimizer:
+    def _probe(self) -> TorchOptimizer:
         try_out(self, 2)
         if self.gather_parameters and self.on_shards:
             raise InputError(
@@ -116,8 +120,8 @@ class TorchOptimizer(Rule):
             )
         if self.gather_parameters and self.has_modes:
             raise InputError(
-                f"got optimizer.gather_parameters true for {self.title}, whose eval() needs whole parameters after "
-                "the step, which are kept only without it; expected false"
+                f"got optimizer.gather_parameters true for {self.title}, whose eval() needs the full parameters after "
+                "the step, and these are kept only when gather_parameters is off; expected false"
             )
         if self.runs_on == "shards":
             _check_shards(self)
@@ -125,12 +129,12 @@ class TorchOptimizer(Rule):
 
     @property
     def title(self) -> str:
-        """The class's name, for messages and bookings."""
+        """Name of the torch class, used in messages and compute labels."""
         return self.torch_class.__name__
 
     @property
     def on_shards(self) -> bool:
-        """Whether workers step their own rows by themselves."""
+        """Whether each worker steps its own rows without communication."""
         if self.runs_on is None:
             plain = self.base is None and not self.group and not self.kwargs
             return plain and acts_by_number(self.torch_class, self.arguments(self.weight_decay))
@@ -142,7 +146,7 @@ class TorchOptimizer(Rule):
 
     @property
     def has_modes(self) -> bool:
-        """Whether the class evaluates other parameters than it trains (``train()``, ``eval()``)."""
+        """Whether the torch class has ``train()`` and ``eval()`` modes with different parameters."""
         return has_modes(self.torch_class)
 
     def rule_for(self, role: str) -> Rule:
@@ -154,48 +158,53 @@ class TorchOptimizer(Rule):
                 self.make(Parameter(torch.zeros(shape)), self.matrix_decay)
             try_out(self, len(shape))
         except InputError as error:
-            hint = "" if self.auxiliary else "; or write optimizer.auxiliary: {lr: 0.001}, AdamW for all but matrices"
+            hint = (
+                ""
+                if self.auxiliary
+                else "; or set optimizer.auxiliary: {lr: 0.001} to use AdamW for everything except hidden matrices"
+            )
             raise InputError(
                 f"parameter {name!r} of shape {shape}: {error}{hint if len(shape) != 2 else ''}"
             ) from error
 
     def arguments(self, decay: float) -> dict[str, Any]:
-        """Return the keyword arguments that differ from the class's defaults, with a weight decay of ``decay``.
+        """Return the constructor arguments that differ from the class's defaults, with weight decay ``decay``.
 
         Raises:
-            InputError: for a decay where the class takes none.
+            InputError: if ``decay`` is nonzero and the class has no weight decay.
         """
         values = {key: getattr(self, key) for key in self.signature.arguments}
         if "weight_decay" in values:
             values["weight_decay"] = decay
         elif decay:
             raise InputError(
-                f"got a weight decay of {decay:g} for parameters under {self.title}, which takes none; expected 0"
+                f"got a weight decay of {decay:g} for parameters updated by {self.title}, which has no weight decay; "
+                "expected 0"
             )
         defaults = {key: argument.default for key, argument in self.signature.arguments.items()}
-        return {**{k: v for k, v in values.items() if v != _frozen(defaults[k])}, **self.kwargs}
+        return {**{k: v for k, v in values.items() if v != _freeze(defaults[k])}, **self.kwargs}
 
     def make(self, p: Parameter, decay: float) -> Optimizer:
-        """Return a new instance over one parameter, with a weight decay of ``decay``.
+        """Construct the torch optimizer for the single parameter ``p``, with weight decay ``decay``.
 
         Raises:
-            InputError: with what its constructor says.
+            InputError: if the constructor raises.
         """
         if self.base is None:
             params: Any = [{"params": [p], **self.group}]
             arguments = self.arguments(decay)
         else:
-            # of a wrapper and what it wraps, the one that has a weight decay gets this one
+            # The decay goes to whichever of the wrapper and the inner optimizer has a weight decay configured.
             inner = based(self)
             params = inner.make(p, decay if not self.weight_decay else inner.matrix_decay if decay else 0.0)
             arguments = self.arguments(decay if self.weight_decay else 0.0)
         try:
             return self.torch_class(params, **arguments)
-        except Exception as error:  # whatever a constructor raises
+        except Exception as error:  # third-party constructors can raise anything
             if self.base is None and not self.group:
-                with suppress(Exception):  # of classes that know no parameter groups
+                with suppress(Exception):  # retry for classes without parameter groups
                     return self.torch_class([p], **arguments)
-            raise InputError(f"{self.title} refuses its arguments: {type(error).__name__}: {error}") from error
+            raise InputError(f"{self.title} rejected its arguments: {type(error).__name__}: {error}") from error
 
     def init(self, stack: Stack, x: Tensor, worker: Worker) -> TorchState:
         return TorchState(0, Loose())
@@ -209,8 +218,8 @@ class TorchOptimizer(Rule):
     def evaluated(self, stack: Stack, x: Tensor, state: Any, worker: Worker) -> Tensor:
         if not self.has_modes:
             return x
-        find = evaluated_on_shards if self.on_shards else evaluated_gathered
-        return find(self, stack, x, state, worker)
+        get_params = evaluated_on_shards if self.on_shards else evaluated_gathered
+        return get_params(self, stack, x, state, worker)
 
     def state_bytes(self, state: Any, worker: Worker) -> float:
         return held_bytes(state)
@@ -220,45 +229,44 @@ class TorchOptimizer(Rule):
 
 
 def _check_shards(rule: TorchOptimizer) -> None:
-    """Refuse ``runs_on: shards`` for classes that need whole matrices, as far as that can be known."""
+    """Reject ``runs_on: shards`` for a class that is known, or found by a probe, not to be elementwise."""
     path = path_of(rule.torch_class)
     if path.partition(":")[0] in SURVEYED and path not in ELEMENTWISE:
         raise InputError(
-            f"got optimizer.runs_on 'shards' for {path}, which is not among the classes that act on each number by "
-            "itself (simdist/optimizers/torch_bridge/elementwise.py); expected 'gathered', or null"
+            f"got optimizer.runs_on 'shards' for {path}, which is not listed as elementwise in "
+            "simdist/optimizers/torch_bridge/elementwise.py; expected 'gathered' or null"
         )
     difference = difference_on_shards(rule)
     if not difference < 1e-9:
         raise InputError(
-            f"got optimizer.runs_on 'shards' for {rule.title}, which does not act on each number by itself: on small "
-            f"matrices its steps on shards differ by {difference:.1e} from those on whole matrices; expected "
-            "'gathered', or null"
+            f"got optimizer.runs_on 'shards' for {rule.title}, which is not elementwise: on small test matrices its "
+            f"sharded and unsharded results differ by {difference:.1e}; expected 'gathered' or null"
         )
 
 
 @lru_cache(maxsize=256)
 def based(rule: TorchOptimizer) -> TorchOptimizer:
-    """Return the optimizer that a wrapper such as Lookahead wraps.
+    """Return the inner optimizer of a wrapper such as Lookahead.
 
     Raises:
-        InputError: when ``base`` does not say one.
+        InputError: if ``base`` does not describe a supported torch optimizer.
     """
-    rest = dict(rule.base or {})
-    found = optimizers.get(rest.pop("name", None))
-    inner = adapted(found)
+    arguments = dict(rule.base or {})
+    base_class = optimizers.get(arguments.pop("name", None))
+    inner = adapted(base_class)
     if inner is None:
         raise InputError(f"got base {rule.base!r}; expected the import path of a torch optimizer as its name")
     if has_modes(inner.torch_class):
         raise InputError(
-            f"got base {rule.base!r}, which evaluates other parameters than it trains (train(), eval()), while "
-            f"{rule.title} switches no modes of what it wraps; expected an optimizer without modes"
+            f"got base {rule.base!r}, which has train() and eval() modes, but {rule.title} does not switch the mode "
+            "of its inner optimizer; expected an optimizer without modes"
         )
     known = [*inner.signature.arguments, "group", "kwargs", "base"]
-    for key in rest:
+    for key in arguments:
         if key not in known or key == "lr":
-            raise InputError(f"base.{key}: got an unknown key; expected {', '.join(known)} (lr: beside base)")
+            raise InputError(f"base.{key}: got an unknown key; expected {', '.join(known)} (set lr next to base)")
     try:
-        return inner.model_validate({**rest, "lr": rule.lr})
+        return inner.model_validate({**arguments, "lr": rule.lr})
     except ValidationError as error:
         first = error.errors()[0]
         where = ".".join(map(str, first["loc"]))
@@ -266,10 +274,10 @@ def based(rule: TorchOptimizer) -> TorchOptimizer:
 
 
 def adapted(found: Any) -> type[TorchOptimizer] | None:
-    """Return the rule for a torch optimizer's class, None for anything else.
+    """Return the wrapper class if the argument is a torch optimizer class, else None.
 
     Raises:
-        InputError: for a class that cannot be a rule, with the reason.
+        InputError: if the torch class is unsupported.
     """
     return torch_rule(found) if inspect.isclass(found) and issubclass(found, Optimizer) else None
 
@@ -278,13 +286,13 @@ _RULES: dict[type[Optimizer], type[TorchOptimizer]] = {}
 
 
 def torch_rule(torch_class: type[Optimizer]) -> type[TorchOptimizer]:
-    """Return a torch optimizer's class as a class of rules, with the keyword arguments as its fields.
+    """Create a :class:`TorchOptimizer` subclass whose fields are the keyword arguments of ``torch_class``.
 
     >>> torch_rule(torch.optim.NAdam)(lr=0.002, betas=(0.9, 0.99)).on_shards
     True
 
     Raises:
-        InputError: for a class that cannot be a rule, with the reason.
+        InputError: if the torch class is unsupported.
     """
     if torch_class in _RULES:
         return _RULES[torch_class]
@@ -293,27 +301,30 @@ def torch_rule(torch_class: type[Optimizer]) -> type[TorchOptimizer]:
     for key, argument in signature.arguments.items():
         if hasattr(TorchOptimizer, key) or key in TorchOptimizer.model_fields.keys() - {"lr", "weight_decay"}:
             raise InputError(
-                f"got the torch optimizer {path}, whose argument {key!r} means something else here; expected another "
-                "name for it, in a subclass of yours"
+                f"got the torch optimizer {path}, whose argument {key!r} clashes with a name that simdist uses; "
+                "expected a subclass that renames the argument"
             )
-        default = ... if argument.required else _frozen(argument.default)
-        fields[key] = (Annotated[argument.annotation, AfterValidator(_frozen)], default)
-    given = signature.arguments.get("lr")
-    fields["lr"] = (PositiveFloat, given.default if given and isinstance(given.default, (int, float)) else ...)
+        default = ... if argument.required else _freeze(argument.default)
+        fields[key] = (Annotated[argument.annotation, AfterValidator(_freeze)], default)
+    lr_argument = signature.arguments.get("lr")
+    fields["lr"] = (
+        PositiveFloat,
+        lr_argument.default if lr_argument and isinstance(lr_argument.default, (int, float)) else ...,
+    )
     if "weight_decay" in signature.arguments:
         fields["weight_decay"] = (NaturalFloat, fields["weight_decay"][1] or 0.0)
-    made = create_model(torch_class.__name__, __base__=TorchOptimizer, __module__=torch_class.__module__, **fields)
-    # so that the path of the rule is that of the torch class
-    made.__module__ = torch_class.__module__ if ".py:" in path else path.rpartition(":")[0]
-    made.__qualname__ = torch_class.__qualname__
-    made.__doc__ = f"{path} as a rule."
-    made.torch_class, made.signature = torch_class, signature
-    _RULES[torch_class] = made
-    return made
+    wrapper = create_model(torch_class.__name__, __base__=TorchOptimizer, __module__=torch_class.__module__, **fields)
+    # Give the wrapper the same import path as the torch class.
+    wrapper.__module__ = torch_class.__module__ if ".py:" in path else path.rpartition(":")[0]
+    wrapper.__qualname__ = torch_class.__qualname__
+    wrapper.__doc__ = f"{path} wrapped as a simdist optimizer."
+    wrapper.torch_class, wrapper.signature = torch_class, signature
+    _RULES[torch_class] = wrapper
+    return wrapper
 
 
 def _path(torch_class: type[Optimizer]) -> str:
-    """Return the shortest import path of a class; that of a user's file is the file's."""
+    """Return the shortest import path of a class, or ``file.py:Name`` for a class from a user's file."""
     short = path_of(torch_class)
     package, _, name = short.partition(":")
     return short if getattr(sys.modules.get(package), name, None) is torch_class else name_of(torch_class)
@@ -328,15 +339,15 @@ def _no_decay(value: float) -> float:
 _NoDecay = Annotated[float, AfterValidator(_no_decay)]
 
 
-def _frozen(value: Any) -> Any:
-    """Return lists as tuples, which torch's classes expect and which cannot change."""
+def _freeze(value: Any) -> Any:
+    """Recursively convert lists to tuples, which torch optimizers expect and which are immutable."""
     if isinstance(value, (list, tuple)):
-        return tuple(_frozen(item) for item in value)
-    return {key: _frozen(item) for key, item in value.items()} if isinstance(value, dict) else value
+        return tuple(_freeze(item) for item in value)
+    return {key: _freeze(item) for key, item in value.items()} if isinstance(value, dict) else value
 
 
 def _rebuilt(name: str, values: dict[str, Any]) -> TorchOptimizer:
-    """Return a rule in another process (pickle's way)."""
-    made = adapted(optimizers.get(name))
-    assert made is not None
-    return made.model_construct(**values)
+    """Rebuild a wrapped optimizer when unpickling."""
+    wrapper = adapted(optimizers.get(name))
+    assert wrapper is not None
+    return wrapper.model_construct(**values)

@@ -1,6 +1,6 @@
-"""Which torch optimizers act on each number by itself, so that they run on shards without traffic.
+"""Table of the torch optimizers that are elementwise and can therefore run on shards without communication.
 
-A class that is not in the table runs on gathered tensors, which is right for every class.
+Classes that are not listed run on gathered tensors, which is correct for every class.
 """
 
 from __future__ import annotations
@@ -10,8 +10,8 @@ from typing import Any
 
 from torch.optim import Optimizer
 
-#: class -> arguments that must have this value for the class to act number by number. The sources of torch 2.13 and
-#: pytorch_optimizer 4.1 were read for it, and tests/optimizers/test_torch_optimizer_table.py holds every line to it.
+#: Maps each class to the argument values under which it is elementwise. Based on the sources of torch 2.13 and
+#: pytorch_optimizer 4.1; tests/optimizers/test_torch_optimizer_table.py verifies every entry.
 ELEMENTWISE: dict[str, dict[str, Any]] = {
     "torch.optim:ASGD": {},
     "torch.optim:Adadelta": {},
@@ -70,12 +70,12 @@ ELEMENTWISE: dict[str, dict[str, Any]] = {
     "pytorch_optimizer:Yogi": {},
 }
 
-#: packages whose classes were all looked at: what is not in the table does not act number by number, or might not
+#: Packages that the table covers completely: their unlisted classes are, or may be, not elementwise.
 SURVEYED = ("torch.optim", "pytorch_optimizer")
 
 
 def path_of(torch_class: type[Optimizer]) -> str:
-    """Return ``package:Name`` of a class, whichever module of the package it is in.
+    """Return ``package:Name`` for a class, omitting the submodule that defines it.
 
     >>> import torch
     >>> path_of(torch.optim.NAdam)
@@ -87,10 +87,10 @@ def path_of(torch_class: type[Optimizer]) -> str:
 
 
 def acts_by_number(torch_class: type[Optimizer], arguments: Mapping[str, Any]) -> bool:
-    """Return whether the class is known to act on each number by itself, with these arguments.
+    """Return whether the class is known to be elementwise with these arguments.
 
     Args:
-        arguments: the keyword arguments that are handed over. Those that are not have the class's defaults.
+        arguments: keyword arguments passed to the constructor; omitted ones take the class's defaults.
     """
     needed = ELEMENTWISE.get(path_of(torch_class))
     return needed is not None and all(arguments.get(key, value) == value for key, value in needed.items())

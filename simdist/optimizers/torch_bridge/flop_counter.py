@@ -1,8 +1,8 @@
-"""Counting the operations of a piece of torch code while it runs, for optimizers whose formula we do not know.
+"""Runtime FLOP counter for torch optimizers, whose update formulas are not known in advance.
 
-Matrix products and convolutions are counted as ``torch.utils.flop_counter`` does, decompositions by
-:mod:`simdist.linalg.flops`, and everything that acts number by number as one operation per number (three for
-addcmul, addcdiv and lerp, two for ``x + alpha y``), roots and quotients included. Moving numbers is free.
+Matmuls and convolutions are counted as in ``torch.utils.flop_counter``, and decompositions with
+:mod:`simdist.linalg.flops`. Elementwise ops, including square roots and divisions, count as one FLOP per element (three
+for addcmul, addcdiv and lerp; two for ``x + alpha y``). Copies are free.
 """
 
 from __future__ import annotations
@@ -20,15 +20,16 @@ from simdist.compute_types import format_of
 from simdist.linalg import flops
 from simdist.linalg.costs import Cost, summed
 
-#: operations per number of one of torch's fused optimizer kernels, which run Adam's formula or a simpler one
+#: FLOPs per element of torch's fused optimizer kernels, which run Adam or a simpler update.
 _FUSED = 15
 
 _REDUCTION = getattr(torch.Tag, "reduction", None)
 _FREE = {torch.ops.aten.clone, torch.ops.aten._to_copy}
 
 
-#: decompositions: FLOPs of one m x n matrix from the call's arguments, and kernels launched per column (docs/costs.md)
-_MATRIX: dict[Any, tuple[Callable[[int, int, Mapping[str, Any]], float], float]] = {
+#: Per decomposition: FLOPs for one m x n matrix given the call's arguments, and kernel launches per column
+#: (docs/costs.md).
+_DECOMPOSITIONS: dict[Any, tuple[Callable[[int, int, Mapping[str, Any]], float], float]] = {
     torch.ops.aten.linalg_qr: (lambda m, n, given: flops.count_qr(m, n, given.get("mode", "reduced")), 1),
     torch.ops.aten.linalg_householder_product: (
         lambda m, n, given: flops.count_orgqr(m, n, given["tau"].shape[-1]),
@@ -46,15 +47,16 @@ _MATRIX: dict[Any, tuple[Callable[[int, int, Mapping[str, Any]], float], float]]
 }
 
 
-#: torch's operations that do several things to each number
-_SEVERAL = {"addcmul": 3, "addcdiv": 3, "lerp": 3}
+#: Elementwise ops that take more than one FLOP per element.
+_FLOPS_PER_ELEMENT = {"addcmul": 3, "addcdiv": 3, "lerp": 3}
 
 
 class Operations(TorchDispatchMode):
-    """Counts what runs inside ``with Operations() as count``, in ``count.costs`` by kind of work.
+    """Context manager that counts the FLOPs of torch ops and accumulates them in ``costs`` by kind of work.
 
     Args:
-        shape: count what is done to tensors of this shape only; None: to all but scalars, which are counters and rates.
+        shape: count elementwise ops only on tensors of this shape. None counts all tensors except scalars, which are
+            step counters and learning rates.
     """
 
     def __init__(self, shape: tuple[int, ...] | None = None) -> None:
@@ -67,18 +69,18 @@ class Operations(TorchDispatchMode):
     ) -> Any:
         kwargs = kwargs or {}
         out = func(*args, **kwargs)
-        found = self._cost(func, args, kwargs, out)
-        if found.flops:
-            self.costs = summed([*self.costs, found])
+        cost = self._cost(func, args, kwargs, out)
+        if cost.flops:
+            self.costs = summed([*self.costs, cost])
         return out
 
     def _cost(self, func: Any, args: tuple[Any, ...], kwargs: Mapping[str, Any], out: Any) -> Cost:
         packet = func.overloadpacket
         if packet in flop_registry:
-            # an optimizer may multiply in another format than its parameters'
+            # An optimizer can run matmuls in a different dtype than its parameters.
             return Cost(float(flop_registry[packet](*args, **kwargs, out_val=out)), format=format_of(out.dtype))
-        if packet in _MATRIX:
-            (*batch, m, n), (formula, launches) = args[0].shape, _MATRIX[packet]
+        if packet in _DECOMPOSITIONS:
+            (*batch, m, n), (formula, launches) = args[0].shape, _DECOMPOSITIONS[packet]
             count = math.prod(batch)
             given = {spec.name: value for spec, value in zip(func._schema.arguments, args, strict=False)} | dict(kwargs)
             return Cost(
@@ -90,22 +92,24 @@ class Operations(TorchDispatchMode):
             return Cost(total, work="factorisation", kernels=math.ceil(n / 4))
         if packet is torch.ops.aten.linalg_solve_triangular:
             return Cost(_count_solve(args[0].shape[-1], out), work="solves")
-        # one for all tensors, as torch's foreach kernels are launched
-        return Cost(self._by_number(func, packet.__name__, args, kwargs, out), work="elementwise")
+        # One kernel launch for all tensors, as with torch's foreach kernels.
+        return Cost(self._count_elementwise(func, packet.__name__, args, kwargs, out), work="elementwise")
 
-    def _by_number(self, func: Any, name: str, args: tuple[Any, ...], kwargs: Mapping[str, Any], out: Any) -> float:
+    def _count_elementwise(
+        self, func: Any, name: str, args: tuple[Any, ...], kwargs: Mapping[str, Any], out: Any
+    ) -> float:
         if func.overloadpacket in _FREE or name.startswith(("_foreach_copy", "_foreach_zero")):
             return 0.0
         if name.startswith("_fused_"):
             return float(_FUSED * sum(map(self._size, args[0])))
         bare = name.removeprefix("_foreach_")
-        # ``x + alpha y`` is a product and a sum
-        each = _SEVERAL.get(bare.rstrip("_"), 2 if kwargs.get("alpha", 1) != 1 else 1)
+        # ``x + alpha y`` is a multiply and an add.
+        per_element = _FLOPS_PER_ELEMENT.get(bare.rstrip("_"), 2 if kwargs.get("alpha", 1) != 1 else 1)
         if bare != name:
-            return float(each * sum(map(self._size, args[0])))
+            return float(per_element * sum(map(self._size, args[0])))
         if torch.Tag.pointwise in func.tags:
-            return float(each * self._size(out))
-        # a sum over numbers takes as many operations as there are numbers
+            return float(per_element * self._size(out))
+        # A reduction takes one FLOP per input element.
         return float(self._size(args[0])) if args and _REDUCTION in func.tags else 0.0
 
     def _size(self, x: Any) -> int:

@@ -1,4 +1,4 @@
-"""One step of a torch optimizer on one tensor as a pure function: nothing outside of it changes."""
+"""One step of a torch optimizer on one tensor, as a pure function without side effects."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ Make = Callable[[Parameter], Optimizer]
 
 
 class Stepped(NamedTuple):
-    """The new values of the parameter, what the optimizer now remembers, and what this cost, in parts."""
+    """Result of one step: the new parameter values, the optimizer snapshot and the compute costs."""
 
     x: Tensor
     memory: Memory
@@ -40,30 +40,32 @@ def stepped(
     draws: int,
     by_number: bool = False,
 ) -> Stepped:
-    """Step once. ``memory`` None means the first step.
+    """Run one optimizer step on a copy of ``x``.
 
     Args:
-        make: returns a new optimizer over the one parameter that it is given.
-        lr: the rate of this step, and ``made_with`` the one that the optimizer was made with. A class that keeps some
-            multiple of its rate (GrokFastAdamW) gets that multiple.
-        draws: seed of everything that the optimizer draws at random in this step.
-        by_number: whether it acts on each number by itself, so that only work on tensors like ``x`` counts.
+        make: constructs a new optimizer for a single parameter.
+        memory: snapshot from the previous step; None for the first step.
+        lr: learning rate of this step. A class that stores a multiple of its learning rate (GrokFastAdamW) gets the
+            same multiple of this value.
+        made_with: learning rate that ``make`` passes to the constructor.
+        draws: seed for all random numbers that the optimizer draws in this step.
+        by_number: whether the optimizer is elementwise, in which case only ops on tensors shaped like ``x`` count.
     """
     p = Parameter(x.detach().clone())
     with isolated(draws, x.device):
         optimizer: Any = make(p)
         (group,) = optimizer.param_groups
-        own = group.get("lr", made_with)
+        stored_lr = group.get("lr", made_with)
         if memory is not None:
-            # a constructor may change its parameters (Nero), which is for the first step only
+            # Some constructors modify the parameters (Nero), which should happen only in the first step.
             p.data.copy_(x)
             recall(optimizer, p, memory)
         elif has_modes(type(optimizer)):
-            # once: from here on the memory knows the mode
+            # Only needed once, because the snapshot preserves the mode.
             optimizer.train()
-        group["lr"] = lr if own == made_with else own * (lr / made_with)
+        group["lr"] = lr if stored_lr == made_with else stored_lr * (lr / made_with)
         p.grad = grad.detach().clone()
-        # again, as constructors may draw, which happens in every step here
+        # Reseed, because the constructor runs at every step here and may have drawn random numbers.
         _seed(draws, x.device)
         with Operations(x.shape if by_number else None) as count:
             optimizer.step()
@@ -71,15 +73,17 @@ def stepped(
 
 
 def has_modes(torch_class: type[Optimizer]) -> bool:
-    """Return whether a class evaluates other parameters than it trains, which ``eval()`` and ``train()`` exchange."""
+    """Return whether a class has ``train()`` and ``eval()`` methods that switch between sets of parameters."""
     return callable(getattr(torch_class, "train", None)) and callable(getattr(torch_class, "eval", None))
 
 
 def in_eval_mode(make: Make, x: Tensor, memory: Memory) -> Tensor:
-    """Return what ``eval()`` makes of the parameter ``x`` after a step that left ``memory``, which stays as it is.
+    """Return the value of parameter ``x`` after calling ``eval()`` on the optimizer restored from ``memory``.
+
+    Neither ``x`` nor ``memory`` is modified.
 
     Args:
-        make: returns a new optimizer with modes (:func:`has_modes`) over the one parameter that it is given.
+        make: constructs a new optimizer that has modes (:func:`has_modes`) for a single parameter.
     """
     p = Parameter(x.detach().clone())
     with isolated(0, x.device):
@@ -92,9 +96,9 @@ def in_eval_mode(make: Make, x: Tensor, memory: Memory) -> Tensor:
 
 @contextmanager
 def isolated(draws: int, device: torch.device) -> Iterator[None]:
-    """Seed every global stream of random numbers for the while, and keep warnings (of torch's future, mostly) quiet."""
-    # third-party classes draw from these global streams, numpy's legacy one too: so they are seeded here and put back
-    python, of_numpy = random.getstate(), numpy.random.get_state()  # noqa: NPY002
+    """Temporarily seed the global Python, NumPy and torch RNGs and suppress warnings (mostly deprecations)."""
+    # Third-party optimizers draw from the global RNGs, including NumPy's legacy one.
+    python_state, numpy_state = random.getstate(), numpy.random.get_state()  # noqa: NPY002
     devices = [device] if device.type == "cuda" else []
     try:
         with torch.random.fork_rng(devices), warnings.catch_warnings():
@@ -102,8 +106,8 @@ def isolated(draws: int, device: torch.device) -> Iterator[None]:
             _seed(draws, device)
             yield
     finally:
-        random.setstate(python)
-        numpy.random.set_state(of_numpy)  # noqa: NPY002
+        random.setstate(python_state)
+        numpy.random.set_state(numpy_state)  # noqa: NPY002
 
 
 def _seed(draws: int, device: torch.device) -> None:

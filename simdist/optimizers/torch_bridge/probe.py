@@ -1,4 +1,4 @@
-"""Trying a torch optimizer out on small tensors, so that what cannot work is refused before a run."""
+"""Trial steps of a torch optimizer on small tensors, to reject unsupported classes before a run starts."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from simdist.program.random import normal
 
 
 class Tried(Protocol):
-    """What is needed of a rule here; equal rules are tried once."""
+    """The part of the ``TorchOptimizer`` interface that the probes use; hashable so that results can be cached."""
 
     @property
     def title(self) -> str: ...
@@ -37,16 +37,16 @@ class Tried(Protocol):
     def __hash__(self) -> int: ...
 
 
-#: sides of the matrices (and so on) for trying a class out; large ones for ranks that do not fit the small
+#: Probe tensor shapes. The larger one is for optimizers whose rank does not fit the smaller.
 _TRIALS = ((8, 6, 3, 2), (320, 288, 3, 2))
 
 
 @lru_cache(maxsize=256)
 def try_out(rule: Tried, dims: int) -> None:
-    """Take two steps on a small tensor, and see what is to be evaluated.
+    """Check that the optimizer can take two steps on a small tensor and, if it has modes, switch to eval mode.
 
     Raises:
-        InputError: with what the class says, when it cannot step on a gradient alone.
+        InputError: if the class cannot step with only a gradient.
     """
     for sides in _TRIALS:
         shape = sides[:dims]
@@ -54,23 +54,22 @@ def try_out(rule: Tried, dims: int) -> None:
             _steps(rule, normal(shape, 0, "x"), [normal(shape, 0, "g", step=i) for i in range(2)], torch.float32)
         except InputError:
             raise
-        except Exception as error:  # whatever step() raises
+        except Exception as error:  # third-party step() can raise anything
             problem = error
         else:
             return
     raise InputError(
-        f"got the torch optimizer {rule.title}, whose step() fails after one gradient on a small tensor: "
-        f"{type(problem).__name__}: {problem}; expected a class that needs nothing else (no closure, no Hessian)"
+        f"got the torch optimizer {rule.title}, whose step() fails on a small test tensor: {type(problem).__name__}: "
+        f"{problem}; expected a class that needs only the gradient (no closure, no Hessian)"
     ) from problem
 
 
 def difference_on_shards(rule: Tried, steps: int = 40) -> float:
-    """Return how far two matrices are apart after steps on whole matrices, and in pieces of rows as one tensor.
+    """Return the largest difference between sharded and unsharded optimization of two small matrices.
 
-    Both as they are trained and as they are evaluated.
-
-    Infinity where pieces fail. The gradients have a common direction, so that learned step sizes grow, and shrink from
-    step to step, so that clipping against a running norm sets in.
+    Both training and evaluation parameters are compared. The result is infinity if a sharded step raises. The test
+    gradients share a direction, so that learned step sizes grow, and shrink over time, so that clipping against a
+    running norm takes effect.
     """
     shape, pieces = (7, 4), (slice(0, 4), slice(4, 7))
     xs = [normal(shape, 0, "x", worker=i) for i in range(2)]
@@ -81,14 +80,14 @@ def difference_on_shards(rule: Tried, steps: int = 40) -> float:
     whole = torch.stack([_steps(rule, x, gs) for x, gs in zip(xs, grads, strict=True)], 1)
     joint = [torch.stack(each) for each in zip(*grads, strict=True)]
     try:
-        cut = [_steps(rule, torch.stack(xs)[:, rows], [g[:, rows] for g in joint]) for rows in pieces]
-    except Exception:  # whatever step() raises for a tensor of three dimensions
+        sharded = [_steps(rule, torch.stack(xs)[:, rows], [g[:, rows] for g in joint]) for rows in pieces]
+    except Exception:  # step() may not support 3-D tensors
         return math.inf
-    return float((torch.cat(cut, 2) - whole).abs().max())
+    return float((torch.cat(sharded, 2) - whole).abs().max())
 
 
 def _steps(rule: Tried, x: Tensor, grads: list[Tensor], dtype: torch.dtype = torch.float64) -> Tensor:
-    """Return the parameter after these steps, as it is trained and as it is evaluated: [2, ...]."""
+    """Step through ``grads`` and return the training and evaluation parameters, stacked as ``[2, ...]``."""
 
     def make(p: Parameter) -> Optimizer:
         return rule.make(p, rule.matrix_decay)

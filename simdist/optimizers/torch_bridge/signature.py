@@ -1,4 +1,4 @@
-"""What a torch optimizer's class takes, read from its signature, and which classes cannot be rules."""
+"""Inspection of a torch optimizer's constructor: its configurable arguments, and whether it is supported."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from torch.optim import Optimizer
 from simdist.errors import InputError
 from simdist.optimizers.torch_bridge.elementwise import path_of
 
-#: a missing default, or an annotation that no scenario can hold
+#: Sentinel for a missing default, or for a type that a scenario file cannot express.
 NOTHING = inspect.Parameter.empty
 
 
 @dataclass(frozen=True)
 class Argument:
-    """A keyword argument: the type of what a scenario may say, and the default as the class has it."""
+    """A constructor argument: the type that a scenario may give, and the class's default."""
 
     annotation: Any
     default: Any
@@ -33,12 +33,12 @@ class Argument:
 
 @dataclass(frozen=True)
 class Signature:
-    """How a class is called.
+    """The constructor signature of a torch optimizer.
 
     Attributes:
-        arguments: what a scenario may say. Arguments of other types (functions, tensors) keep their defaults.
-        wraps: whether it takes another optimizer in place of parameters.
-        open: whether it takes arguments beyond the signature (``**kwargs``).
+        arguments: arguments that a scenario can set. Those of other types (functions, tensors) keep their defaults.
+        wraps: whether the class takes another optimizer instead of parameters.
+        open: whether the class accepts ``**kwargs``.
     """
 
     arguments: dict[str, Argument]
@@ -47,17 +47,19 @@ class Signature:
 
 
 def signature_of(torch_class: type[Optimizer]) -> Signature:
-    """Read what a class takes.
+    """Inspect the constructor of a torch optimizer class.
 
     Raises:
-        InputError: for a class that cannot be a rule, with the reason.
+        InputError: if the class is unsupported.
     """
     name = torch_class.__qualname__
-    _refuse_other_protocols(torch_class)
-    taken = list(inspect.signature(torch_class).parameters.values())
-    if not taken or taken[0].kind in (taken[0].VAR_POSITIONAL, taken[0].VAR_KEYWORD):
-        raise InputError(f"got the torch optimizer {name}, whose signature does not say what it takes; {_EXPECTED}")
-    first, *rest = taken
+    _reject_other_protocols(torch_class)
+    parameters = list(inspect.signature(torch_class).parameters.values())
+    if not parameters or parameters[0].kind in (parameters[0].VAR_POSITIONAL, parameters[0].VAR_KEYWORD):
+        raise InputError(
+            f"got the torch optimizer {name}, whose signature has no named parameters argument; {_EXPECTED}"
+        )
+    first, *rest = parameters
     if "model" in first.name:
         raise InputError(f"got the torch optimizer {name}, which takes a model instead of parameters; {_EXPECTED}")
     hints = _hints(torch_class)
@@ -70,41 +72,41 @@ def signature_of(torch_class: type[Optimizer]) -> Signature:
             arguments[parameter.name] = argument
         elif parameter.default is NOTHING:
             raise InputError(
-                f"got the torch optimizer {name}, which needs the argument {parameter.name!r} of type "
-                f"{parameter.annotation}, which no scenario can hold; {_EXPECTED}"
+                f"got the torch optimizer {name}, which requires the argument {parameter.name!r} of type "
+                f"{parameter.annotation}, a type that a scenario cannot express; {_EXPECTED}"
             )
     wraps = "optimizer" in first.name
     if not wraps and "lr" not in arguments:
         raise InputError(
-            f"got the torch optimizer {name}, which takes no learning rate 'lr', so that lr_schedule would do "
-            f"nothing; {_EXPECTED}"
+            f"got the torch optimizer {name}, which takes no learning rate 'lr', so lr_schedule would have no effect; "
+            f"{_EXPECTED}"
         )
     return Signature(arguments, wraps, any(p.kind is p.VAR_KEYWORD for p in rest))
 
 
 _EXPECTED = (
-    "expected a class like torch.optim.Adam: Optimizer(params, lr=..., ...) with numbers, texts and tuples as "
-    "arguments, and step() after one gradient. A subclass in a file of yours can make it one: "
+    "expected a class like torch.optim.Adam: Optimizer(params, lr=..., ...) with numbers, strings and tuples as "
+    "arguments, and a step() that needs only one gradient. To adapt it, subclass it in your own file and set "
     "optimizer.name: my_file.py:Name"
 )
 
 
-#: classes that would run, and silently do something else than they should
-_SILENT = {
+#: Classes that would run without error but silently give wrong results, with the reason.
+_SILENTLY_WRONG = {
     **dict.fromkeys(
         (f"pytorch_optimizer:{name}" for name in ("EmoNavi", "EmoLynx", "EmoFact")),
-        "which steers by the loss, and takes it for zero when step() is not given a closure",
+        "which adapts to the loss and assumes a loss of zero when step() gets no closure",
     ),
-    "pytorch_optimizer:PCGrad": "which acts in pc_backward(), on the gradients of several losses, and not in step()",
-    "pytorch_optimizer:LoRARite": "which moves only pairs of LoRA factors, marked in groups of its own",
+    "pytorch_optimizer:PCGrad": "which works on several losses in pc_backward(), not in step()",
+    "pytorch_optimizer:LoRARite": "which updates only pairs of LoRA factors, marked in its own parameter groups",
 }
 
 
-def _refuse_other_protocols(torch_class: type[Optimizer]) -> None:
-    """Refuse what does not step once from one gradient, by what the class offers."""
+def _reject_other_protocols(torch_class: type[Optimizer]) -> None:
+    """Reject classes that need more than one ``step()`` call on one gradient."""
     name = torch_class.__qualname__
-    if path_of(torch_class) in _SILENT:
-        raise InputError(f"got the torch optimizer {name}, {_SILENT[path_of(torch_class)]}; {_EXPECTED}")
+    if path_of(torch_class) in _SILENTLY_WRONG:
+        raise InputError(f"got the torch optimizer {name}, {_SILENTLY_WRONG[path_of(torch_class)]}; {_EXPECTED}")
     if hasattr(torch_class, "first_step") and hasattr(torch_class, "second_step"):
         raise InputError(
             f"got the torch optimizer {name}, which takes two gradients per step (first_step, second_step), while "
@@ -113,7 +115,7 @@ def _refuse_other_protocols(torch_class: type[Optimizer]) -> None:
     closure = inspect.signature(torch_class.step).parameters.get("closure")
     if closure is not None and closure.default is NOTHING:
         raise InputError(
-            f"got the torch optimizer {name}, whose step(closure) computes the loss again as often as it likes, while "
+            f"got the torch optimizer {name}, whose step(closure) can recompute the loss any number of times, while "
             f"workers compute one gradient per step; {_EXPECTED}"
         )
 
@@ -121,44 +123,44 @@ def _refuse_other_protocols(torch_class: type[Optimizer]) -> None:
 def _hints(torch_class: type[Optimizer]) -> dict[str, Any]:
     try:
         return typing.get_type_hints(torch_class.__init__)
-    except (NameError, TypeError, AttributeError):  # names that exist for type checkers only
+    except (NameError, TypeError, AttributeError):  # e.g. names imported only under TYPE_CHECKING
         return {}
 
 
 def _argument(annotation: Any, default: Any) -> Argument | None:
-    """Return what a scenario may say for an argument, or None where it can say nothing."""
-    sayable = Any if annotation is NOTHING or isinstance(annotation, str) else _sayable(annotation)
-    if sayable is NOTHING or (default is not NOTHING and not _is_plain(default)):
+    """Return the configurable type and default of an argument, or None if a scenario cannot set it."""
+    plain_type = Any if annotation is NOTHING or isinstance(annotation, str) else _narrow_to_plain(annotation)
+    if plain_type is NOTHING or (default is not NOTHING and not _is_plain(default)):
         return None
     if default is not NOTHING:
-        try:  # annotations are not always true: what does not hold for the default says nothing
-            TypeAdapter(sayable).validate_python(default)
+        try:  # annotations can be wrong, so ignore one that rejects the default
+            TypeAdapter(plain_type).validate_python(default)
         except (ValidationError, PydanticUserError):
-            sayable = Any
-    return Argument(sayable, default)
+            plain_type = Any
+    return Argument(plain_type, default)
 
 
 _SCALARS = (bool, int, float, str, type(None))
 
 
-def _sayable(annotation: Any) -> Any:
-    """Return the part of an annotation that plain data can meet: no tensors, functions, modules."""
+def _narrow_to_plain(annotation: Any) -> Any:
+    """Narrow an annotation to the types that plain data can express (no tensors, functions or modules)."""
     if annotation is Any or annotation in _SCALARS:
         return annotation
-    if isinstance(annotation, type) and issubclass(annotation, int):  # enumerations of numbers
+    if isinstance(annotation, type) and issubclass(annotation, int):  # IntEnum
         return int
     origin, inner = typing.get_origin(annotation), typing.get_args(annotation)
     if origin is Literal:
         return annotation
     if origin in (typing.Union, types.UnionType):
-        members = [found for each in inner if (found := _sayable(each)) is not NOTHING]
-        # X | Y cannot be written for members known only here, and Python 3.10 has no other way
+        members = [narrowed for each in inner if (narrowed := _narrow_to_plain(each)) is not NOTHING]
+        # ``X | Y`` cannot be written for a runtime list of members, and Python 3.10 has no alternative to Union.
         return typing.Union[tuple(members)] if members and members != [type(None)] else NOTHING  # noqa: UP007
     if origin is tuple:
-        members = [each if each is Ellipsis else _sayable(each) for each in inner]
+        members = [each if each is Ellipsis else _narrow_to_plain(each) for each in inner]
         return NOTHING if NOTHING in members else types.GenericAlias(tuple, tuple(members))
     if origin is not None and isinstance(origin, type) and issubclass(origin, Sequence):
-        member = _sayable(inner[0])
+        member = _narrow_to_plain(inner[0])
         return NOTHING if member is NOTHING else types.GenericAlias(tuple, (member, ...))
     if annotation is dict or (isinstance(origin, type) and issubclass(origin, Mapping)):
         return dict[str, Any]

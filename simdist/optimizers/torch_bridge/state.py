@@ -1,11 +1,11 @@
-"""What a torch optimizer remembers, as plain data: taken out after a step, and put into a new instance before the next.
+"""Snapshots of a torch optimizer as plain data, taken after a step and restored before the next.
 
-A torch optimizer changes itself in place. A rule must not, so each step makes a new instance, gives it the memory of
-the last one, and takes a copy of what it holds afterwards. That is more than ``state_dict``: also the attributes of
-the instance (counters, wrapped optimizers, generators), wherever the class keeps what it needs.
+Torch optimizers mutate themselves, but simdist optimizers must be pure. Each step therefore creates a new instance,
+restores the previous snapshot into it, and takes a new snapshot afterward. A snapshot covers more than ``state_dict``:
+it also includes instance attributes such as counters, wrapped optimizers and generators.
 
-Plain means dicts with texts as keys, lists, tensors, numbers, texts and None, as checkpoints hold them. What is
-something else is a dict with the key :data:`KIND`, which says how it is made again.
+Plain data is what a checkpoint can hold: dicts with string keys, lists, tensors, numbers, strings and None. Any other
+value is encoded as a dict whose :data:`KIND` key specifies how to rebuild it.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from torch.optim import Optimizer
 
 from simdist.errors import ProgramError
 
-#: key of a dict that stands for something other than a dict
+#: Key that marks a dict as the encoding of a non-plain value.
 KIND = "$kind"
 
 Memory = dict[str, Any]
@@ -36,32 +36,34 @@ _SEQUENCES: dict[str, tuple[type[Any], Callable[[list[Any]], Any]]] = {
 
 
 @cache
-def _common() -> frozenset[str]:
-    """Return the attributes that every torch optimizer has, none of which holds numbers of the class itself.
+def _base_attributes() -> frozenset[str]:
+    """Return the attribute names that every torch optimizer has, none of which holds class-specific state.
 
-    Not when this file is imported: to make an optimizer torch imports its compiler, which takes seconds.
+    This is computed lazily because constructing an optimizer imports torch's compiler, which takes seconds.
     """
     return frozenset(vars(Optimizer([torch.zeros(1)], {})))
 
 
 def remember(optimizer: Optimizer, p: Tensor) -> Memory:
-    """Return copies of all that ``optimizer`` holds about its one parameter ``p``, and of its settings."""
+    """Return a snapshot of the state and settings of ``optimizer``, whose only parameter is ``p``."""
     (group,) = optimizer.param_groups
     return {
         "state": _encode(dict(optimizer.state), p),
         "group": {key: _encode(value, p) for key, value in group.items() if key != "params"},
-        "attributes": {key: _encode(value, p) for key, value in vars(optimizer).items() if key not in _common()},
-        "marks": _encode(vars(p), p),  # what a class hangs on the parameter itself
+        "attributes": {
+            key: _encode(value, p) for key, value in vars(optimizer).items() if key not in _base_attributes()
+        },
+        "marks": _encode(vars(p), p),  # attributes that the optimizer set on the parameter
     }
 
 
 def recall(optimizer: Optimizer, p: Tensor, memory: Memory) -> None:
-    """Put a memory into a new optimizer over ``p``, as if it had been there all along."""
+    """Restore a snapshot into a newly constructed optimizer whose only parameter is ``p``."""
     (group,) = optimizer.param_groups
-    # first the attributes: a wrapped optimizer may own what follows, and then both say the same
+    # Restore attributes first: a wrapped optimizer may share the state and group below, and both copies then agree.
     for key, value in memory["attributes"].items():
-        now = vars(optimizer).get(key)
-        vars(optimizer)[key] = _decode(value, p, now, key)
+        current = vars(optimizer).get(key)
+        vars(optimizer)[key] = _decode(value, p, current, key)
     vars(p).update(_decode(memory["marks"], p, vars(p), "parameter"))
     state = _decode(memory["state"], p, dict(optimizer.state), "state")
     optimizer.state.clear()
@@ -70,7 +72,7 @@ def recall(optimizer: Optimizer, p: Tensor, memory: Memory) -> None:
 
 
 def over_tensors(memory: Any, change: Callable[[Tensor], Tensor]) -> Any:
-    """Return the memory with ``change`` applied to every tensor in it."""
+    """Return a copy of a snapshot with ``change`` applied to every tensor."""
     if isinstance(memory, Tensor):
         return change(memory)
     if isinstance(memory, dict):
@@ -81,7 +83,7 @@ def over_tensors(memory: Any, change: Callable[[Tensor], Tensor]) -> Any:
 def _encode(value: Any, p: Tensor) -> Any:
     if value is None or isinstance(value, (bool, str)):
         return value
-    if isinstance(value, (int, float)):  # NumPy's numbers and enumerations too
+    if isinstance(value, (int, float)):  # includes NumPy scalars and enums
         return int(value) if isinstance(value, int) else float(value)
     if isinstance(value, Tensor):
         return {KIND: "parameter"} if value is p else value.detach().clone()
@@ -91,8 +93,8 @@ def _encode(value: Any, p: Tensor) -> Any:
         if all(isinstance(key, str) for key in value) and KIND not in value:
             return {key: _encode(item, p) for key, item in value.items()}
         return {KIND: "dict", "items": [[_encode(key, p), _encode(item, p)] for key, item in value.items()]}
-    for kind, (own, _) in _SEQUENCES.items():
-        if isinstance(value, own):
+    for kind, (cls, _) in _SEQUENCES.items():
+        if isinstance(value, cls):
             length = getattr(value, "maxlen", None)
             return {KIND: kind, "items": [_encode(item, p) for item in value], "maxlen": length}
     if isinstance(value, torch.dtype):
@@ -103,13 +105,13 @@ def _encode(value: Any, p: Tensor) -> Any:
         return {KIND: "optimizer", **remember(value, p)}
     if callable(value) or isinstance(value, (type, ModuleType)) or not hasattr(value, "__dict__"):
         return {KIND: "constructed", "class": type(value).__name__}
-    own = type(value)
+    cls = type(value)
     attributes = {key: _encode(item, p) for key, item in vars(value).items()}
-    return {KIND: "object", "class": f"{own.__module__}:{own.__qualname__}", "attributes": attributes}
+    return {KIND: "object", "class": f"{cls.__module__}:{cls.__qualname__}", "attributes": attributes}
 
 
 def _decode(value: Any, p: Tensor, now: Any, where: str) -> Any:
-    """Return what ``value`` stands for; ``now`` is what the new instance has in that place."""
+    """Decode a snapshot value; ``now`` is the new instance's current value at the same location."""
     if isinstance(value, Tensor):
         return value.clone()
     if isinstance(value, list):
@@ -140,17 +142,19 @@ def _decode(value: Any, p: Tensor, now: Any, where: str) -> Any:
         return now
     if kind == "object":
         module, _, name = value["class"].partition(":")
-        own: Any = importlib.import_module(module)
+        cls: Any = importlib.import_module(module)
         for part in name.split("."):
-            own = getattr(own, part)
-        # what the constructor made holds what cannot be saved, such as functions
-        made = now if type(now) is own else own.__new__(own)
-        holds = vars(made)
-        holds.update({k: _decode(item, p, holds.get(k), f"{where}.{k}") for k, item in value["attributes"].items()})
-        return made
+            cls = getattr(cls, part)
+        # Reuse the object that the constructor made, since it holds members that cannot be saved, such as functions.
+        instance = now if type(now) is cls else cls.__new__(cls)
+        attributes = vars(instance)
+        attributes.update(
+            {k: _decode(item, p, attributes.get(k), f"{where}.{k}") for k, item in value["attributes"].items()}
+        )
+        return instance
     if now is None:
         raise ProgramError(
             f"the optimizer keeps a {value['class']} in {where!r}, which cannot be saved; expected tensors, numbers, "
-            "texts, lists, dicts, or objects that hold these"
+            "strings, lists, dicts, or objects that contain only these"
         )
     return now
