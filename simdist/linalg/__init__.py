@@ -1,1 +1,1 @@
-"""Matrix kernels that accept any leading dimensions: orthonormal factors, Newton-Schulz, safe norms."""
+"""Batched matrix kernels (orthonormalization, Newton-Schulz, truncated SVD) and their cost models."""

@@ -1,4 +1,4 @@
-"""Values that steer a program: the one place where a tensor's content becomes a branch or a shape."""
+"""Data-dependent control flow that also works on meta tensors. All branches on tensor values go through here."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ T = TypeVar("T", bool, int)
 
 
 def decide(x: Tensor, planned: T) -> T:
-    """Return what a tensor of one number says, as a truth or a whole number (as ``planned`` is).
+    """Convert a one-element tensor to the type of ``planned`` (bool or int), for use in a branch or a shape.
 
-    On the meta device tensors have shapes but no values. There this is ``planned``: what ``simdist plan`` assumes,
-    which should be what is usual: well-conditioned matrices, no fall-back, ranks as they start.
+    Meta tensors have no values, so for them this returns ``planned``: the outcome that ``simdist plan`` assumes. Pass
+    the typical case, such as well-conditioned matrices, no fallback, or the initial rank.
 
     >>> import torch
     >>> decide(torch.tensor(3), planned=0), decide(torch.empty((), device="meta"), planned=True)

@@ -1,10 +1,10 @@
-"""What matrix algorithms cost, whatever the device: operations by kind of work, numbers moved, kernels launched.
+"""Device-independent costs of matrix algorithms: FLOPs by kind of work, memory traffic and kernel launches.
 
-FLOPs of decompositions come from :mod:`simdist.linalg.flops`.
+FLOP counts of decompositions come from :mod:`simdist.linalg.flops`.
 
-Launches are fitted to what cuSOLVER takes for small matrices, 4 us each: a QR 1.5 for each column and eight
-more, Cholesky one for four columns, an SVD twelve for each (docs/costs.md has the timings). QR and SVD are launched
-matrix by matrix (pytorch/pytorch#143281), products and Cholesky for a whole batch.
+Launch counts are fitted to cuSOLVER timings for small matrices at 4 us per launch (docs/costs.md): QR takes 8 plus 1.5
+per column, Cholesky one per four columns, and SVD 12 per column. QR and SVD are launched once per matrix
+(pytorch/pytorch#143281); matmuls and Cholesky once per batch.
 """
 
 from __future__ import annotations
@@ -16,20 +16,20 @@ from dataclasses import dataclass, replace
 from simdist.compute_types import NumberFormat, Work
 from simdist.linalg.flops import count_cholesky, count_qr, count_svd, count_triangular_solve
 
-#: of a QR: for each, and for each of its columns
+#: Kernel launches of a QR: per matrix and per column.
 _QR_KERNELS, _QR_COLUMN = 8, 1.5
 
 
 @dataclass(frozen=True)
 class Cost:
-    """A piece of an algorithm.
+    """The compute cost of one part of an algorithm.
 
     Attributes:
-        flops: operations.
-        numbers: that have to be read from and written to memory.
-        work: their kind.
-        kernels: launches.
-        format: of the numbers; "": that of what the algorithm is given.
+        flops: floating-point operations.
+        numbers: elements read from or written to memory.
+        work: kind of arithmetic.
+        kernels: kernel launches.
+        format: dtype of the arithmetic; "" means the dtype of the algorithm's input.
     """
 
     flops: float
@@ -40,15 +40,15 @@ class Cost:
 
 
 def summed(costs: Iterable[Cost]) -> list[Cost]:
-    """Return one cost for each kind of work and format."""
-    found: dict[tuple[Work, NumberFormat], Cost] = {}
-    for one in costs:
-        known = found.get((one.work, one.format))
-        if known is not None:
-            flops, numbers = known.flops + one.flops, known.numbers + one.numbers
-            one = replace(one, flops=flops, numbers=numbers, kernels=known.kernels + one.kernels)
-        found[one.work, one.format] = one
-    return list(found.values())
+    """Merge costs into one total per kind of work and dtype."""
+    totals: dict[tuple[Work, NumberFormat], Cost] = {}
+    for cost in costs:
+        previous = totals.get((cost.work, cost.format))
+        if previous is not None:
+            flops, numbers = previous.flops + cost.flops, previous.numbers + cost.numbers
+            cost = replace(cost, flops=flops, numbers=numbers, kernels=previous.kernels + cost.kernels)
+        totals[cost.work, cost.format] = cost
+    return list(totals.values())
 
 
 def product(m: int, n: int, k: int, matrices: float = 1) -> Cost:
@@ -57,19 +57,24 @@ def product(m: int, n: int, k: int, matrices: float = 1) -> Cost:
 
 
 def newton_schulz(m: int, n: int, steps: int, matrices: float = 1, symmetric: bool = False) -> Cost:
-    """Return the cost of quintic steps: with s <= l the sides, ``Y Y^T`` and ``(...) Y`` 2 s^2 l each, ``A A`` 2 s^3.
+    """Return the cost of ``steps`` quintic Newton-Schulz iterations.
+
+    With sides s <= l, each iteration takes 2 s^2 l FLOPs for ``A = Y Y^T``, 2 s^3 for ``A A`` and 2 s^2 l for the final
+    matmul with Y.
 
     Args:
-        symmetric: whether kernels compute only half of the two products that are symmetric.
+        symmetric: whether the kernels compute only half of the two symmetric matmuls.
     """
     short, long = min(m, n), max(m, n)
-    twins = (2.0 * short**2 * long + 2.0 * short**3) / (2 if symmetric else 1)
+    symmetric_flops = (2.0 * short**2 * long + 2.0 * short**3) / (2 if symmetric else 1)
     numbers = 3 * short * long + 4 * short**2
-    return Cost(matrices * steps * (twins + 2.0 * short**2 * long), matrices * steps * numbers, kernels=3 * steps)
+    return Cost(
+        matrices * steps * (symmetric_flops + 2.0 * short**2 * long), matrices * steps * numbers, kernels=3 * steps
+    )
 
 
 def householder_qr(rows: int, columns: int, matrices: float = 1) -> Cost:
-    """Return the cost of QR with Q formed: 2 m r^2 - 2/3 r^3 operations for R, and as many for Q."""
+    """Return the cost of a Householder QR of an m x r matrix: 2 m r^2 - 2/3 r^3 FLOPs each for R and Q."""
     flops = count_qr(rows, columns)
     return Cost(
         matrices * flops,
@@ -80,33 +85,33 @@ def householder_qr(rows: int, columns: int, matrices: float = 1) -> Cost:
 
 
 def cholesky(n: int, matrices: float = 1) -> Cost:
-    """Return the cost of the Cholesky factor of an n x n matrix, n^3 / 3 operations."""
+    """Return the cost of a Cholesky factorization of an n x n matrix, n^3 / 3 FLOPs."""
     return Cost(matrices * count_cholesky(n), matrices * 2 * n**2, "factorisation", math.ceil(n / 4))
 
 
 def triangular_solve(rows: int, columns: int, matrices: float = 1) -> Cost:
-    """Return the cost of ``[rows, columns]`` times the inverse of a triangle."""
+    """Return the cost of multiplying a ``[rows, columns]`` matrix by the inverse of a triangular matrix."""
     return Cost(
         matrices * count_triangular_solve(columns, rows), matrices * (2 * rows * columns + columns**2), "solves"
     )
 
 
 def cholesky_qr(rows: int, columns: int, matrices: float = 1, passes: int = 1) -> tuple[Cost, ...]:
-    """Return the cost of Gram matrices, 2 m r^2, of their Cholesky factors, and of solves, m r^2."""
+    """Return the costs of Cholesky QR: per pass, a Gram matrix, its factorization and a triangular solve."""
     gram = Cost(matrices * 2.0 * rows * columns**2, matrices * (rows * columns + columns**2))
     return (gram, cholesky(columns, matrices), triangular_solve(rows, columns, matrices)) * passes
 
 
 def singular_vectors(m: int, n: int, matrices: float = 1) -> Cost:
-    """Return the cost of a thin SVD with both factors, by a QR first: 6 l s^2 + 20 s^3 for sides s <= l."""
+    """Return the cost of a thin SVD with both factors, via QR: 6 l s^2 + 20 s^3 FLOPs for sides s <= l."""
     short, flops = min(m, n), count_svd(m, n)
     return Cost(matrices * flops, matrices * 3 * m * n, "factorisation", math.ceil(matrices) * 12 * short)
 
 
 def krylov(m: int, n: int, k: int, width: int, iterations: int, matrices: float = 1) -> tuple[Cost, ...]:
-    """Return the cost of randomised block Krylov with blocks of ``width`` columns.
+    """Return the costs of randomized block Krylov with blocks of ``width`` columns.
 
-    These are products, QRs, the projection, its small SVD, and the sum of pairs.
+    They cover the matmuls, the QRs, the projection, its small SVD, and the final sum of singular pairs.
     """
     short, long = min(m, n), max(m, n)
     span = min((iterations + 1) * width, short)

@@ -1,4 +1,4 @@
-"""Orthonormal discrete cosine transform (DCT-II) of blocks, as products with its matrix."""
+"""Orthonormal discrete cosine transform (DCT-II) of blocks, computed by matmul with the DCT matrix."""
 
 from __future__ import annotations
 
@@ -29,6 +29,6 @@ def dct(x: Tensor, dims: int) -> Tensor:
 
 
 def idct(x: Tensor, dims: int) -> Tensor:
-    """Undo :func:`dct`."""
+    """Invert :func:`dct`."""
     y = x @ _basis(x.shape[-1]).to(x)
     return _basis(x.shape[-2]).to(x).mT @ y if dims == 2 else y

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 
 def count_geqrf(m: int, n: int) -> float:
-    """Return the FLOPs of R and the Householder reflections."""
+    """Return the FLOPs of computing R and the Householder reflectors of a QR (LAPACK ``geqrf``)."""
     long, short = max(m, n), min(m, n)
     return 2.0 * long * short**2 - 2.0 * short**3 / 3
 
@@ -25,7 +25,7 @@ def count_qr(m: int, n: int, mode: str = "reduced") -> float:
     3844779
     """
     k = min(m, n)
-    # a reduced Q costs as much as its reflections did
+    # Forming the reduced Q costs as much as computing its reflectors.
     return count_geqrf(m, n) + {"r": 0.0, "reduced": count_geqrf(m, k), "complete": count_orgqr(m, m, k)}[mode]
 
 

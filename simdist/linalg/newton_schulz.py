@@ -1,4 +1,4 @@
-"""Newton-Schulz iterations towards the polar factor: odd quintic polynomials of a matrix (card 5)."""
+"""Quintic Newton-Schulz iteration, which approximates the polar factor of a matrix."""
 
 from __future__ import annotations
 
@@ -15,12 +15,13 @@ CoefficientSet = Literal["jordan", "microsoft", "polar_express"]
 
 @dataclass(frozen=True)
 class Coefficients:
-    """One (a, b, c) per step for ``Y <- a Y + (b A + c A^2) Y`` with ``A = Y Y^T``; the last is repeated if need be.
+    """Coefficients of the iteration ``Y <- a Y + (b A + c A^2) Y``, where ``A = Y Y^T``.
 
     Attributes:
+        steps: one (a, b, c) per iteration; the last is repeated for any further iterations.
         margin: the input is divided by ``margin`` times its Frobenius norm.
-        eps: added to that norm.
-        source: where the numbers come from.
+        eps: added to that divisor.
+        source: paper or repository that the coefficients come from.
     """
 
     steps: tuple[tuple[float, float, float], ...]
@@ -56,7 +57,7 @@ COEFFICIENTS: dict[CoefficientSet, Coefficients] = {
             (2.3465413258596377, -1.7097828382687081, 0.42323551169305323),
         ),
         1.02,
-        # what microsoft/dion's optimizers hand to it; a larger one shortens the steps of tiny gradients
+        # The value that microsoft/dion's optimizers pass; a larger eps would shrink the updates of tiny gradients.
         1e-8,
         "arXiv 2505.16932",
     ),
@@ -64,7 +65,7 @@ COEFFICIENTS: dict[CoefficientSet, Coefficients] = {
 
 
 def frobenius_norm(x: Tensor) -> Tensor:
-    """Return the norm of each matrix, ``[..., 1, 1]``, without overflow or underflow of the squares."""
+    """Return the Frobenius norm of each matrix, ``[..., 1, 1]``, avoiding overflow and underflow of the squares."""
     largest = x.abs().amax(dim=(-2, -1), keepdim=True)
     safe = torch.where(largest > 0, largest, torch.ones_like(largest))
     return largest * (x / safe).square().sum(dim=(-2, -1), keepdim=True).sqrt()
@@ -73,10 +74,11 @@ def frobenius_norm(x: Tensor) -> Tensor:
 def newton_schulz(
     x: Tensor, coefficients: CoefficientSet = "jordan", steps: int = 5, dtype: torch.dtype | None = None
 ) -> Tensor:
-    """Return an approximate polar factor of each matrix ``[..., m, n]``, in ``x``'s dtype; zero stays zero.
+    """Return an approximate polar factor of each matrix ``[..., m, n]``, in the dtype of ``x``.
 
-    The wide orientation is iterated, so that A is the smaller Gram matrix. ``dtype`` is that of the iteration
-    (None: ``x``'s own). Singular values end near one, not at one: how near depends on the coefficients (card 5).
+    Tall matrices are transposed so that A is the smaller Gram matrix. The iteration runs in ``dtype`` (default: that of
+    ``x``). The resulting singular values are only close to one; how close depends on the coefficients. Zero matrices
+    stay zero.
     """
     table = COEFFICIENTS[coefficients]
     tall = x.shape[-2] > x.shape[-1]

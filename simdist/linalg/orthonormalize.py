@@ -1,6 +1,6 @@
-"""Orthonormal columns: a zero-safe QR, and a Cholesky factor of a Gram matrix that leaves dependent columns out.
+"""Orthonormalization kernels: a QR that preserves zeros, and a Cholesky QR that drops dependent columns.
 
-All functions take any leading dimensions, and none lets one matrix of a stack influence another.
+All functions accept any leading batch dimensions, and matrices in a batch never affect each other.
 """
 
 from __future__ import annotations
@@ -14,25 +14,25 @@ from torch import Tensor
 from simdist.linalg.control_flow import decide
 from simdist.linalg.upcast import reduced_q
 
-#: the smallest positive and the largest float16, at which the ``fp16`` codec saturates
+#: Smallest positive float16, and the largest, at which the ``fp16`` codec saturates.
 _FP16_MIN, _FP16_MAX = 2.0**-24, torch.finfo(torch.float16).max
 
 
 def orthonormalize(p: Tensor) -> Tensor:
-    """Return orthonormal columns spanning those of each ``p`` (``[..., n, r]``, r <= n); all-zero matrices stay zero.
+    """Return an orthonormal basis for the columns of each ``p`` (``[..., n, r]``, r <= n).
 
-    Householder QR, hence the same answer for the same bits. Column signs are whatever Householder gives: they cancel
-    in ``U Vbar^T``, as W = M U flips with U. microsoft/dion's randomised Cholesky-QR returns the same columns up to
-    these signs, so its products are equal too; it is faster on GPUs, which changes no value that we look at.
+    This uses Householder QR and is deterministic. Column signs are arbitrary; they cancel in a low-rank update because
+    W = M U flips with U. microsoft/dion's randomized Cholesky QR is faster on GPUs, but returns the same columns up to
+    sign and so gives the same update.
 
-    Trailing columns that are zero stay zero too: they are the padding of a stack whose matrices differ in rank.
+    All-zero matrices stay zero. So do trailing zero columns, which pad a stack whose matrices differ in rank.
     """
     q = reduced_q(p)
     return torch.where(leading(p), q, torch.zeros_like(q))
 
 
 def leading(x: Tensor) -> Tensor:
-    """Return ``[..., 1, r]``: False for the zero columns at the end of each matrix, True for all before (NaN counts).
+    """Return a mask ``[..., 1, r]`` that is False for the trailing zero columns of each matrix (NaN is nonzero).
 
     >>> leading(torch.tensor([[0.0, 1.0, 0.0, 0.0]])).squeeze().tolist()
     [True, True, False, False]
@@ -42,20 +42,21 @@ def leading(x: Tensor) -> Tensor:
 
 
 def nonzero(x: Tensor) -> Tensor:
-    """Return ``[..., 1, 1]``: whether a matrix has any entry that is not zero (NaN counts)."""
+    """Return whether each matrix has a nonzero entry, ``[..., 1, 1]``. NaN counts as nonzero."""
     return (x != 0).any(dim=-1, keepdim=True).any(dim=-2, keepdim=True)
 
 
 class Triangle(NamedTuple):
-    """A Cholesky factor of a Gram matrix whose dependent columns are left out.
+    """Cholesky factor of a column-normalized Gram matrix ``W^T W``, with dependent columns dropped.
 
     Attributes:
-        lower: ``[..., r, r]`` lower triangular with positive diagonal, float64; for a column left out, a unit column.
-        weight: ``[..., 1, r]`` one over the column norms (zero for columns left out), float64.
-        keep: ``[..., 1, r]`` False for columns left out.
-        dependent: ``[..., 1, 1]`` whether W itself may tell more: some column was left out that is no mere noise, but
-            depends on others to within the rounding of the Gram matrix, or the Gram matrix is not finite.
-        precision: ``[..., 1, 1]`` relative rounding of the Gram matrix, see :func:`precision_of`.
+        lower: lower triangular with positive diagonal, float64 ``[..., r, r]``; dropped columns are unit vectors.
+        weight: reciprocal column norms of W, float64 ``[..., 1, r]``; zero for dropped columns.
+        keep: ``[..., 1, r]``, False for dropped columns.
+        dependent: ``[..., 1, 1]``, whether factorizing W directly could do better. True if the Gram matrix is not
+            finite, or if a column above the noise floor was dropped as dependent within the Gram matrix's rounding
+            error.
+        precision: relative rounding error of the Gram matrix, ``[..., 1, 1]``; see :func:`precision_of`.
     """
 
     lower: Tensor
@@ -66,41 +67,43 @@ class Triangle(NamedTuple):
 
     @property
     def upper(self) -> Tensor:
-        """R, ``[..., r, r]`` float64: ``W = Q R`` among the columns kept; of the others a row and column of identity.
+        """The factor R of ``W = Q R`` over the kept columns, float64 ``[..., r, r]``.
 
-        What the columns left out have along the others is not in it.
+        Rows and columns of dropped columns are those of the identity, so R omits their components along the kept
+        columns.
         """
         norms = torch.where(self.keep, 1 / torch.where(self.keep, self.weight, 1.0), 1.0)
         return among(self.keep, self.lower.mT * norms)
 
     @property
     def loss(self) -> Tensor:
-        """How far Q^T Q may be from the identity, ``[..., 1, 1]``: rounding times the condition of the scaled W^T W."""
+        """Estimated distance of Q^T Q from the identity, ``[..., 1, 1]``: precision times the Gram conditioning."""
         scaled = among(self.keep, self.lower.mT)
         smallest = torch.linalg.svdvals(scaled)[..., -1:, None].square()
-        # of a matrix that says nothing (zeros fit every number format), nothing can be lost
+        # With no kept columns there is no error, even though an all-zero matrix appears to have the lowest precision.
         return torch.where(self.keep.any(dim=-1, keepdim=True), self.precision / smallest, 0.0)
 
     def solve(self, w: Tensor) -> Tensor:
-        """Return ``w R^-1`` (``R^T R`` the Gram matrix), float64, with zeros in the columns left out."""
+        """Return ``Q = w R^-1`` in float64, with zeros in the dropped columns."""
         columns = w.double() * self.weight
         q = torch.linalg.solve_triangular(self.lower.mT, columns, upper=True, left=False)
         return torch.where(self.keep, q, torch.zeros_like(q))
 
 
 def among(keep: Tensor, square: Tensor) -> Tensor:
-    """Return ``square`` (``[..., r, r]``), its rows and columns those of the identity where ``keep`` is False.
+    """Replace the rows and columns of ``square`` (``[..., r, r]``) with the identity's where ``keep`` is False.
 
-    ``keep`` is ``[..., 1, r]``.
+    ``keep`` has shape ``[..., 1, r]``.
     """
     identity = torch.eye(square.shape[-1], dtype=square.dtype, device=square.device)
     return torch.where(keep & keep.mT, square, identity)
 
 
 def precision_of(x: Tensor) -> Tensor:
-    """Return ``[..., 1, 1]``: the unit roundoff of the coarsest number format that holds all of a matrix' entries.
+    """Return the epsilon ``[..., 1, 1]`` of the coarsest dtype that represents all entries of each matrix exactly.
 
-    A statistic that travelled is no better than its wire format, which an update rule is not told.
+    A communicated tensor is only as precise as its wire dtype. Optimizers have no access to that dtype, so it is
+    inferred from the values.
 
     >>> float(precision_of(torch.tensor([[1 / 3]], dtype=torch.float64).float().double())) == 2.0**-23
     True
@@ -112,24 +115,27 @@ def precision_of(x: Tensor) -> Tensor:
 
 
 def _is_representable(x: Tensor, dtype: torch.dtype) -> Tensor:
-    """Return ``[..., 1, 1]``: whether ``dtype`` holds all entries of a matrix exactly."""
+    """Return whether ``dtype`` represents all entries of each matrix exactly, ``[..., 1, 1]``."""
     return (x.to(dtype).to(x.dtype) == x).all(dim=-1, keepdim=True).all(dim=-2, keepdim=True)
 
 
 def triangle(gram: Tensor, length: int, noise: float, blocks: bool = False, floor: Tensor | None = None) -> Triangle:
-    """Factorise a Gram matrix ``W^T W`` (``[..., r, r]``) so that ``W R^-1`` has orthonormal columns.
+    """Factorize a Gram matrix ``W^T W`` (``[..., r, r]``) so that ``W R^-1`` has orthonormal columns.
 
-    Columns are first scaled to norm one, as Cholesky's error depends on the *scaled* condition: norms of Dion's
-    right factor differ by factors up to 7000 (card 1), which costs nothing here. Left out are columns that are zero,
-    that are rounding noise beside the largest, or that depend on those before them: their direction would be noise
-    blown up to length one. Where a Gram matrix overflowed, or saturated in float16, all are left out.
+    Columns are first scaled to unit norm, because Cholesky's error depends on the scaled condition number. That makes
+    it harmless that column norms of Dion's W differ by factors of up to 7000.
+
+    A column is dropped if it is zero, is rounding noise relative to the whole matrix, or depends on earlier columns,
+    since normalizing it would only amplify noise. All columns are dropped if the Gram matrix overflowed or saturated in
+    float16.
 
     Args:
-        gram: symmetric positive semidefinite up to rounding, in the numbers that travelled.
-        length: rows of W, that is, how many products were summed in float64 for each entry.
-        noise: a column that adds less than this fraction of W's Frobenius norm to those before it is rounding noise.
-        blocks: the matrices are blocks of columns of one W, ``[..., blocks, r, r]``, whose norm counts.
-        floor: ``[..., r]``, the length that each column must add; replaces the one derived from ``noise``.
+        gram: symmetric positive semidefinite up to rounding, with the values received from the all-reduce.
+        length: number of rows of W, i.e. the number of terms summed in float64 for each entry.
+        noise: a column is noise if its component orthogonal to the earlier columns is below this fraction of W's
+            Frobenius norm.
+        blocks: the matrices are column blocks of one W, ``[..., blocks, r, r]``, and ``noise`` refers to its norm.
+        floor: ``[..., r]``, minimum norm of each column's orthogonal component; overrides ``noise``.
     """
     low_rank = gram.shape[-1]
     precision = precision_of(gram).squeeze(-1)
@@ -139,37 +145,39 @@ def triangle(gram: Tensor, length: int, noise: float, blocks: bool = False, floo
     finite = finite & ~(half & (gram.amax(dim=(-2, -1), keepdim=True) == _FP16_MAX))
     gram = torch.where(finite, gram, torch.zeros_like(gram))
     squares = gram.diagonal(dim1=-2, dim2=-1)
-    least = noise**2 * squares.sum(dim=(-2, -1) if blocks else -1, keepdim=True) if floor is None else floor.square()
-    big = squares > least
-    weight = torch.where(big, squares, torch.ones_like(squares)).rsqrt() * big
+    min_square = (
+        noise**2 * squares.sum(dim=(-2, -1) if blocks else -1, keepdim=True) if floor is None else floor.square()
+    )
+    above_noise = squares > min_square
+    weight = torch.where(above_noise, squares, torch.ones_like(squares)).rsqrt() * above_noise
     scaled = weight.unsqueeze(-1) * gram * weight.unsqueeze(-2)
-    # columns left out become unit vectors: they neither break the factorisation nor touch the others
-    scaled = scaled + torch.diag_embed((~big).double())
-    # A squared sine below this is rounding, not a direction. The worst-case bound, r times the precision, would
-    # reject every column of a bfloat16 Gram matrix from r = 128 on.
+    # Dropped columns become unit vectors, so they neither break the factorization nor affect the other columns.
+    scaled = scaled + torch.diag_embed((~above_noise).double())
+    # A pivot (a squared sine) below this tolerance is rounding error. The worst-case bound, r times the precision,
+    # would reject every column of a bfloat16 Gram matrix for r >= 128.
     rounding = precision + half.squeeze(-1) * _FP16_MIN * weight.square()
     tolerance = min(low_rank, 4) * rounding + 10 * low_rank * math.sqrt(length) * torch.finfo(torch.float64).eps
-    tolerance = torch.maximum(tolerance, least * weight.square())
+    tolerance = torch.maximum(tolerance, min_square * weight.square())
     lower, failed = torch.linalg.cholesky_ex(scaled)
     pivots = lower.diagonal(dim1=-2, dim2=-1).square()
-    sound = (failed == 0) & (pivots > tolerance).all(dim=-1)
-    keep = big
-    # The branch saves time and decides nothing: sound matrices take the same values either way, and Gram matrices
-    # are replicated, so all workers go the same way.
-    if not decide(sound.all(), planned=True):
-        careful, independent = _cholesky_without_dependent_columns(scaled, tolerance)
-        lower = torch.where(sound[..., None, None], lower, careful)
-        keep = big & torch.where(sound[..., None], torch.ones_like(big), independent)
-    dependent = (big & ~keep).any(dim=-1)[..., None, None] | ~finite
+    ok = (failed == 0) & (pivots > tolerance).all(dim=-1)
+    keep = above_noise
+    # This branch only saves time: well-conditioned matrices get the same values either way. Gram matrices are
+    # replicated, so all workers take the same branch.
+    if not decide(ok.all(), planned=True):
+        fallback, independent = _cholesky_without_dependent_columns(scaled, tolerance)
+        lower = torch.where(ok[..., None, None], lower, fallback)
+        keep = above_noise & torch.where(ok[..., None], torch.ones_like(above_noise), independent)
+    dependent = (above_noise & ~keep).any(dim=-1)[..., None, None] | ~finite
     return Triangle(lower, (weight * keep).unsqueeze(-2), keep.unsqueeze(-2), dependent, precision.unsqueeze(-1))
 
 
 def stabilize(plain: Triangle, gram: Tensor, last: bool) -> Triangle:
-    """Return ``plain``, the factor of ``gram``, or a shifted one where a 16-bit Gram matrix is too coarse for it.
+    """Return ``plain``, the factor of ``gram``, or a shifted factor where a 16-bit Gram matrix is too coarse.
 
-    Such a matrix cannot separate close columns from dependent ones, and float16 also loses small and large ones.
-    Shifted Cholesky-QR (arXiv 1809.11085) keeps ``W R^-1`` bounded and improves its condition. Unless this pass is the
-    ``last``, all columns are kept, and the next pass decides which to leave out.
+    A 16-bit Gram matrix cannot distinguish nearly parallel columns from dependent ones, and float16 also loses very
+    small and very large columns. Shifted Cholesky QR (arXiv 1809.11085) keeps ``W R^-1`` bounded and improves its
+    conditioning. Unless this is the ``last`` pass, all columns are kept and the next pass decides which to drop.
     """
     finite = torch.isfinite(gram).all(dim=-1, keepdim=True).all(dim=-2, keepdim=True)
     shifts = finite & (plain.precision > torch.finfo(torch.float32).eps)
@@ -177,13 +185,13 @@ def stabilize(plain: Triangle, gram: Tensor, last: bool) -> Triangle:
         return plain
     keep = plain.keep if last else plain.keep | shifts
     inexact = torch.zeros_like(shifts)
-    # padding matrices are zero, which looks like 16 bits: they should not cost every step an SVD
+    # All-zero padding matrices look like 16-bit ones; exclude them so that they do not trigger an SVD at every step.
     if decide((shifts & plain.keep).any(), planned=False):
         inexact = plain.loss > 1
     shifts = shifts & (inexact | (keep != plain.keep).any(dim=-1, keepdim=True))
     gram = torch.where(shifts, gram.double(), 0.0)
     squares = gram.diagonal(dim1=-2, dim2=-1).unsqueeze(-2)
-    # columns whose squares underflowed are scaled up into float16's range
+    # Scale columns whose squares underflowed up into float16's range.
     weight = torch.where(squares > 0, squares, _FP16_MIN / 64).rsqrt() * keep
     scaled = among(keep & (squares > 0), weight.mT * gram * weight)
     shift = plain.precision - 2 * torch.linalg.eigvalsh(scaled)[..., :1, None].clamp(max=0)
@@ -196,15 +204,18 @@ def stabilize(plain: Triangle, gram: Tensor, last: bool) -> Triangle:
 
 
 def _cholesky_without_dependent_columns(gram: Tensor, tolerance: Tensor) -> tuple[Tensor, Tensor]:
-    """Cholesky column by column; a pivot at or below ``tolerance`` gets a unit column. Returns L and who is kept."""
+    """Run Cholesky column by column, replacing any column whose pivot is at most ``tolerance`` by a unit vector.
+
+    Returns the factor L and the mask of kept columns.
+    """
     low_rank = gram.shape[-1]
     lower = torch.zeros_like(gram)
     kept = []
     for j in range(low_rank):
-        left = gram[..., :, j] - (lower @ lower[..., j, :].unsqueeze(-1)).squeeze(-1)
-        pivot = left[..., j]
+        residual = gram[..., :, j] - (lower @ lower[..., j, :].unsqueeze(-1)).squeeze(-1)
+        pivot = residual[..., j]
         keep = pivot > tolerance[..., j]
-        column = left * torch.where(keep, pivot, torch.ones_like(pivot)).rsqrt().unsqueeze(-1)
+        column = residual * torch.where(keep, pivot, torch.ones_like(pivot)).rsqrt().unsqueeze(-1)
         below = torch.arange(low_rank, device=gram.device) >= j
         unit = torch.arange(low_rank, device=gram.device) == j
         lower[..., :, j] = torch.where(keep.unsqueeze(-1), column * below, unit.to(gram.dtype))

@@ -1,7 +1,7 @@
-"""QR of whole matrices with a positive diagonal of R, and the symmetric factors that are made from R.
+"""QR of unsharded matrices with a positive diagonal of R, and the polar-type factors computed from R.
 
-Everything is float64 and takes any leading dimensions. LAPACK gives the same bits for the same bits, so that workers
-who hold the same R (from an all-reduced Gram matrix) agree on its singular vectors without a broadcast.
+All functions work in float64 and accept any leading batch dimensions. LAPACK is deterministic, so workers that hold the
+same R (from an all-reduced Gram matrix) get the same singular vectors without a broadcast.
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ from simdist.linalg.orthonormalize import among, precision_of
 
 
 class PositiveQR(NamedTuple):
-    """``W = Q R`` with positive diag(R), columns that say nothing left out.
+    """A factorization ``W = Q R`` with positive diag(R), in which noise and dependent columns are dropped.
 
     Attributes:
-        q: ``[..., m, r]`` float64, orthonormal columns; zero where left out.
-        upper: ``[..., r, r]`` float64, R; a row and column of the identity where left out.
-        keep: ``[..., 1, r]`` False for columns left out.
+        q: orthonormal columns, float64 ``[..., m, r]``; dropped columns are zero.
+        upper: R, float64 ``[..., r, r]``; dropped rows and columns are those of the identity.
+        keep: ``[..., 1, r]``, False for dropped columns.
     """
 
     q: Tensor
@@ -31,47 +31,47 @@ class PositiveQR(NamedTuple):
 
 
 def positive_qr(w: Tensor, noise: float, blocks: bool = False) -> PositiveQR:
-    """Return the QR of each ``w`` (``[..., m, r]``, r <= m) by Householder, with the signs of R's diagonal fixed.
+    """Return the Householder QR of each ``w`` (``[..., m, r]``, r <= m), with signs fixed so that diag(R) > 0.
 
-    Left out are columns that add less than ``noise`` times the Frobenius norm to those before them, and columns that
-    depend on those before them to within the dtype in which they may have been sent
-    (:func:`simdist.linalg.orthonormalize.precision_of`). Matrices that are not finite lose all columns. With ``blocks``
-    the matrices are blocks of columns of one W, ``[..., blocks, m, r]``, whose norm counts.
+    A column is dropped if its component orthogonal to the earlier columns is below ``noise`` times the Frobenius norm,
+    or within the precision of the dtype in which it may have been sent
+    (:func:`simdist.linalg.orthonormalize.precision_of`). Non-finite matrices lose all columns. With ``blocks``, the
+    matrices are column blocks of one W, ``[..., blocks, m, r]``, and ``noise`` refers to its norm.
     """
-    one = (-3, -2, -1) if blocks else (-2, -1)
+    matrix_dims = (-3, -2, -1) if blocks else (-2, -1)
     finite = torch.isfinite(w).all(dim=-1, keepdim=True).all(dim=-2, keepdim=True)
     w = torch.where(finite, w, torch.zeros_like(w))
     tolerance = 2 * precision_of(w)
     w = w.double()
-    largest = w.abs().amax(dim=one, keepdim=True)
-    scale = torch.where(largest > 0, largest, torch.ones_like(largest))  # squares must neither overflow nor vanish
+    largest = w.abs().amax(dim=matrix_dims, keepdim=True)
+    scale = torch.where(largest > 0, largest, torch.ones_like(largest))  # avoid overflow and underflow of squares
     columns = w / scale
     norms = torch.linalg.vector_norm(columns, dim=-2, keepdim=True)
-    floor = noise * torch.linalg.vector_norm(norms, dim=one, keepdim=True)
-    big, least = (norms > floor) & finite, torch.maximum(floor, tolerance * norms)
+    floor = noise * torch.linalg.vector_norm(norms, dim=matrix_dims, keepdim=True)
+    above_noise, min_norm = (norms > floor) & finite, torch.maximum(floor, tolerance * norms)
     q, upper = torch.linalg.qr(columns)
     diagonal = upper.diagonal(dim1=-2, dim2=-1).unsqueeze(-2)
     signs = torch.where(diagonal >= 0, 1.0, -1.0).to(q)
-    sound = (big & (diagonal.abs() > least)).all(dim=-1, keepdim=True)
-    q, upper, keep = q * signs, upper * signs.mT, big
-    # The branch saves time and decides nothing: sound matrices take the same values either way.
-    if not decide(sound.all(), planned=True):
-        careful = _one_by_one(columns, least, big)
-        q, upper = torch.where(sound, q, careful.q), torch.where(sound, upper, careful.upper)
-        keep = torch.where(sound, keep, careful.keep)
+    ok = (above_noise & (diagonal.abs() > min_norm)).all(dim=-1, keepdim=True)
+    q, upper, keep = q * signs, upper * signs.mT, above_noise
+    # This branch only saves time: well-conditioned matrices get the same values either way.
+    if not decide(ok.all(), planned=True):
+        fallback = _gram_schmidt(columns, min_norm, above_noise)
+        q, upper = torch.where(ok, q, fallback.q), torch.where(ok, upper, fallback.upper)
+        keep = torch.where(ok, keep, fallback.keep)
     return PositiveQR(torch.where(keep, q, torch.zeros_like(q)), among(keep, upper * scale), keep)
 
 
-def _one_by_one(columns: Tensor, least: Tensor, big: Tensor) -> PositiveQR:
-    """Gram-Schmidt, each column twice (which suffices), where a column left out does not bear on those after it."""
+def _gram_schmidt(columns: Tensor, min_norm: Tensor, above_noise: Tensor) -> PositiveQR:
+    """Run Gram-Schmidt with one reorthogonalization per column; dropped columns do not affect later ones."""
     q, kept = torch.zeros_like(columns), []
     for j in range(columns.shape[-1]):
-        left = columns[..., j : j + 1]
+        residual = columns[..., j : j + 1]
         for _ in range(2):
-            left = left - q @ (q.mT @ left)
-        length = torch.linalg.vector_norm(left, dim=-2, keepdim=True)
-        keep = big[..., j : j + 1] & (length > least[..., j : j + 1])
-        q[..., j : j + 1] = torch.where(keep, left / torch.where(keep, length, 1.0), 0.0)
+            residual = residual - q @ (q.mT @ residual)
+        length = torch.linalg.vector_norm(residual, dim=-2, keepdim=True)
+        keep = above_noise[..., j : j + 1] & (length > min_norm[..., j : j + 1])
+        q[..., j : j + 1] = torch.where(keep, residual / torch.where(keep, length, 1.0), 0.0)
         kept.append(keep)
     return PositiveQR(q, q.mT @ columns, torch.cat(kept, dim=-1))
 
@@ -84,10 +84,10 @@ def polar_of(upper: Tensor) -> Tensor:
 
 
 def interpolated(upper: Tensor, tau: float) -> Tensor:
-    """Return ``R B^(-1/2)`` with ``B = (1-tau) diag(R^T R) + tau R^T R`` for each R, so that Q times it is W B^(-1/2).
+    """Return ``R B^(-1/2)`` for each R, where ``B = (1-tau) diag(R^T R) + tau R^T R``.
 
-    ``B^(-1/2)`` comes from the singular vectors of the two square roots of B's terms on top of each other, not from
-    B, whose condition is squared.
+    Multiplying Q by the result gives ``W B^(-1/2)``. ``B^(-1/2)`` is computed from the SVD of the stacked square roots
+    of B's two terms, because forming B would square the condition number.
     """
     norms = torch.linalg.vector_norm(upper, dim=-2)
     both = torch.cat([math.sqrt(1 - tau) * torch.diag_embed(norms), math.sqrt(tau) * upper], dim=-2)

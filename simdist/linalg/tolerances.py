@@ -9,7 +9,7 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
-#: how far above the rounding error all other directions must lie for a matrix to count as rank-deficient
+#: A matrix counts as rank-deficient only if all its other directions exceed the rounding error by this factor.
 _GAP = 4
 
 
@@ -27,8 +27,8 @@ def estimate_noise_floor(m: int, n: int, dtype: torch.dtype) -> float:
 def find_storage_noise(lengths: Tensor, norm: Tensor, m: int, n: int, dtype: torch.dtype) -> Tensor:
     """Return a mask of the directions that a rank-deficient matrix has only because it was rounded to ``dtype``.
 
-    A spectrum that decays smoothly through the rounding error has no numerical rank. Its weak directions are still
-    partly right, so none is masked unless a gap separates them from the others.
+    A spectrum that decays smoothly through the rounding error has no numerical rank. Its weak directions still carry
+    signal, so they are masked only if a gap separates them from the others.
 
     Args:
         lengths: ``[..., r]``, singular values or the diagonal of R.

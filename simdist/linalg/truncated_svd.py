@@ -1,8 +1,7 @@
-"""Leading singular pairs of a matrix, ``sum_{i <= k} u_i v_i^T``: exact by the SVD, or by randomised block Krylov.
+"""The sum of a matrix's top k singular pairs, ``sum_{i <= k} u_i v_i^T``, by SVD or randomized block Krylov.
 
-``D = U_k V_k^T`` maximises ``<M, D>`` over ``{||D||_op <= 1, ||D||_* <= k}``, where it reaches the Ky Fan k norm (the
-sum of the k largest singular values; card 7). With k the shorter side it is the polar factor, which Newton-Schulz
-approximates.
+``D = U_k V_k^T`` maximizes ``<M, D>`` over ``{||D||_op <= 1, ||D||_* <= k}``. The maximum is the Ky Fan k norm, the sum
+of the k largest singular values. With k = min(m, n), D is the polar factor that Newton-Schulz approximates.
 """
 
 from __future__ import annotations
@@ -20,11 +19,10 @@ from simdist.linalg.upcast import reduced_q, wide
 
 
 def leading_pairs(x: Tensor, k: int) -> Tensor:
-    """Return ``U_k V_k^T`` of each matrix ``[..., m, n]``, k at most its shorter side.
+    """Return ``U_k V_k^T`` for each matrix ``[..., m, n]``, with k <= min(m, n).
 
-    Singular values that are rounding noise beside the largest have no direction, and their pairs are left out: a
-    matrix of rank below k gives a partial isometry of that rank, and zero stays zero. Rows of zeros stay rows of zeros,
-    exactly. A matrix with numbers that are not finite gives NaN.
+    Pairs whose singular value is rounding noise are dropped, so a matrix of rank below k gives a partial isometry of
+    that rank. Zero matrices and zero rows stay exactly zero. Non-finite matrices give NaN.
     """
     return _leading(wide(x), k)[0].to(x.dtype)
 
@@ -35,24 +33,30 @@ def polar(x: Tensor) -> Tensor:
 
 
 class Krylov(NamedTuple):
-    """``pairs``: an approximate ``U_k V_k^T`` [m, n]; ``basis``: right singular vectors [long, w], best first."""
+    """Result of block Krylov.
+
+    Attributes:
+        pairs: approximation of ``U_k V_k^T``, ``[m, n]``.
+        basis: singular vectors on the longer side, ``[max(m, n), w]``, by descending singular value.
+    """
 
     pairs: Tensor
     basis: Tensor
 
 
 def krylov_leading_pairs(x: Tensor, k: int, start: Tensor, iterations: int) -> Krylov:
-    """Return approximate leading pairs by randomised block Krylov (Musco & Musco, arXiv 1504.05477, algorithm 2).
+    """Approximate ``U_k V_k^T`` by randomized block Krylov (Musco & Musco, arXiv 1504.05477, Algorithm 2).
 
-    With A = M or M^T, whichever is wide, the pairs are the best inside the span of ``[A S, (A A^T) A S, ...,
-    (A A^T)^q A S]``; each block is orthonormalised before the next product, which changes no span and saves precision.
-    Where this span is everything the result is exact; always ``||D||_op = 1`` and ``||D||_* = k`` (for rank k or more).
+    Let A be M or M^T, whichever is wide. The result is the best approximation within the span of ``[A S, (A A^T) A S,
+    ..., (A A^T)^q A S]``, and is exact if that span is the whole space. Each block is orthonormalized before the next
+    matmul, which preserves the span and improves precision. For rank k or more, the result D always has ``||D||_op =
+    1`` and ``||D||_* = k``.
 
     Args:
         x: matrices ``[..., m, n]``.
-        k: number of pairs, at most the shorter side.
-        start: S, ``[..., long, s]`` with long = max(m, n) and k <= s <= min(m, n).
-        iterations: q, the number of further blocks; 0 is a plain randomised range finder.
+        k: number of singular pairs, at most min(m, n).
+        start: starting block S, ``[..., max(m, n), s]`` with k <= s <= min(m, n).
+        iterations: q, the number of additional blocks; 0 gives a plain randomized range finder.
     """
     tall = x.shape[-2] > x.shape[-1]
     norm = frobenius_norm(x)
@@ -65,7 +69,7 @@ def krylov_leading_pairs(x: Tensor, k: int, start: Tensor, iterations: int) -> K
     pairs, right = _leading(q.mT @ a, k)
     pairs = q @ pairs
     pairs = pairs.mT if tall else pairs
-    return Krylov(_zero_rows_stay(x, pairs).to(x.dtype), right.to(x.dtype))
+    return Krylov(_preserve_zero_rows(x, pairs).to(x.dtype), right.to(x.dtype))
 
 
 def _leading(x: Tensor, k: int) -> tuple[Tensor, Tensor]:
@@ -74,19 +78,20 @@ def _leading(x: Tensor, k: int) -> tuple[Tensor, Tensor]:
     matrix = torch.where(finite, x, torch.zeros_like(x))
     u, s, vt = torch.linalg.svd(matrix, full_matrices=False)
     m, n = x.shape[-2:]
-    known = (s > max(m, n) * torch.finfo(x.dtype).eps * s[..., :1])[..., :k]
-    pairs = (u[..., :k] * known.unsqueeze(-2)) @ vt[..., :k, :]
-    # That is the SVD's worst-case error, 2e-4 at side 2,048 in float32. Smaller values may be real: float64 decides.
-    unsure = ~known.all(dim=-1)[..., None, None] & nonzero(matrix)
+    significant = (s > max(m, n) * torch.finfo(x.dtype).eps * s[..., :1])[..., :k]
+    pairs = (u[..., :k] * significant.unsqueeze(-2)) @ vt[..., :k, :]
+    # The threshold above is the SVD's worst-case error (2e-4 at size 2,048 in float32). Smaller singular values can
+    # still be real, so recheck them in float64.
+    unsure = ~significant.all(dim=-1)[..., None, None] & nonzero(matrix)
     if x.dtype != torch.float64 and decide(unsure.any(), planned=False):
         left, values, right = torch.linalg.svd(matrix.double(), full_matrices=False)
         real = values[..., :k] > estimate_noise_floor(m, n, x.dtype) * values.norm(dim=-1, keepdim=True)
         pairs = torch.where(unsure, ((left[..., :k] * real.unsqueeze(-2)) @ right[..., :k, :]).to(x.dtype), pairs)
-    pairs = torch.where(finite, _zero_rows_stay(x, pairs), torch.full_like(x, torch.nan))
+    pairs = torch.where(finite, _preserve_zero_rows(x, pairs), torch.full_like(x, torch.nan))
     return pairs, vt.mT
 
 
-def _zero_rows_stay(x: Tensor, pairs: Tensor) -> Tensor:
-    # U's rows vanish where x' do, but only up to rounding, and padding rows must never move
+def _preserve_zero_rows(x: Tensor, pairs: Tensor) -> Tensor:
+    # The SVD preserves zero rows only up to rounding, but padding rows must stay exactly zero.
     rows = (x != 0).any(dim=-1, keepdim=True)
     return torch.where(rows & nonzero(x), pairs, torch.zeros_like(pairs))

@@ -1,7 +1,7 @@
-"""LAPACK's factorisations for every floating type: what has no kernel in half precision is factorised in single.
+"""Helpers that run LAPACK factorizations of half-precision tensors in float32.
 
-``torch.linalg.qr`` and ``svd`` refuse bfloat16 and float16. Optimizers that hold such matrices (microsoft/dion's Dion
-among them) turn them to float32 for the factorisation and back; these do the same, and leave wider types as they are.
+``torch.linalg.qr`` and ``svd`` do not support bfloat16 or float16. Optimizers such as microsoft/dion's Dion therefore
+cast to float32 and back. These helpers do the same and leave wider dtypes unchanged.
 """
 
 from __future__ import annotations
@@ -11,12 +11,12 @@ from torch import Tensor
 
 
 def wide(x: Tensor) -> Tensor:
-    """Return x in at least single precision, the same object where it is that already."""
+    """Cast ``x`` to at least float32; a float32 or float64 tensor is returned as is."""
     return x.to(torch.promote_types(x.dtype, torch.float32))
 
 
 def reduced_q(x: Tensor) -> Tensor:
-    """Return Q of the reduced Householder QR of ``[..., m, n]``, in x's type.
+    """Return Q of the reduced Householder QR of ``x`` (``[..., m, n]``), in the dtype of ``x``.
 
     >>> reduced_q(torch.ones(4, 1, dtype=torch.bfloat16)).flatten().tolist()
     [-0.5, -0.5, -0.5, -0.5]
