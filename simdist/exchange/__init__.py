@@ -1,4 +1,4 @@
-"""Encoded messages among the members of an axis: what algorithms that compress for themselves send each other."""
+"""Collectives on codec-encoded messages, for algorithms that do their own compression."""
 
 from simdist.exchange.channel import Channel, MeanChannel, over_replicas
 from simdist.exchange.codec_rng import common_noise, receiver_noise, sender_noise

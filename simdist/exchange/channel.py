@@ -1,4 +1,4 @@
-"""Where messages travel, what keys the noise in their encoding, and which of their numbers are real."""
+"""Channels: the mesh axis, RNG key and padding mask used to exchange one tensor."""
 
 from __future__ import annotations
 
@@ -12,36 +12,39 @@ from simdist.program import Axis, Worker
 
 
 class Channel(Protocol):
-    """One tensor's way over one axis, as one worker (or a cohort) sees it."""
+    """Context for exchanging one tensor over one mesh axis.
+
+    A channel belongs to one worker or to a cohort (all workers simulated together in batched tensors).
+    """
 
     @property
     def axis(self) -> Axis:
-        """The axis, labelled for the ledger."""
+        """The mesh axis to communicate over, labeled for the ledger."""
 
     @property
     def worker(self) -> Worker:
-        """The handle."""
+        """The worker handle."""
 
     @property
     def key(self) -> str:
-        """What noise is drawn for: another key for every tensor and purpose."""
+        """RNG key for codec noise, unique to each tensor and purpose."""
 
     @property
     def step(self) -> int:
-        """The step; noise is drawn anew in each."""
+        """The step number, which also seeds the codec noise."""
 
     @property
     def scatter(self) -> bool:
-        """Whether each member wants only its own slice of a mean."""
+        """Whether each rank needs only its own slice of the mean (reduce-scatter rather than all-reduce)."""
 
     @property
     def real(self) -> Tensor | None:
-        """Which numbers of a message are not always zero, booleans ``[..., length]`` that members share; None: all."""
+        """Boolean mask ``[..., length]`` of the non-padding elements, equal on all ranks; None if no padding."""
 
 
 @dataclass(frozen=True)
 class MeanChannel:
-    """A channel on which everybody wants the whole mean; see :class:`Channel`."""
+    """A :class:`Channel` on which every rank needs the full mean."""
 
     axis: Axis
     worker: Worker
@@ -51,12 +54,12 @@ class MeanChannel:
     scatter: bool = False
 
     def clean(self, message: Tensor) -> Tensor:
-        """Return a message with zeros where nothing is real, whatever a codec made of it."""
+        """Zero the padding elements of a message, which a codec may have made nonzero."""
         return message if self.real is None else torch.where(self.real, message, 0)
 
 
 def over_replicas(worker: Worker, name: str, part: str, step: int, real: Tensor | None = None) -> MeanChannel:
-    """Return the channel of a tensor's ``part`` over the replicas; ``worker``'s label says for which purpose."""
+    """Return a channel over the replicas for ``part`` of tensor ``name``, keeping the worker's ledger purpose."""
     label = worker.mesh.workers.label
     named = worker.labelled(label.purpose, f"{name}:{part}", label.wire)
     return MeanChannel(named.mesh.replicas, named, f"{label.purpose}/{name}:{part}", step, real)

@@ -1,4 +1,4 @@
-"""Random numbers of encoders, drawn again by the decoders: keyed by step, tensor and worker."""
+"""Random numbers for stochastic codecs, keyed by step, tensor and worker so that decoders can regenerate them."""
 
 from __future__ import annotations
 
@@ -13,15 +13,15 @@ from simdist.exchange.channel import Channel
 from simdist.program import MeshShape
 from simdist.program.random import stream
 
-#: leading dimensions of a cohort: replicas, shards
+#: Number of leading worker dimensions (replicas, shards) when all workers are batched as a cohort.
 _LEAD = 2
 
 
 def sender_noise(codec: Codec, channel: Channel, what: str = "") -> Noise:
-    """Return the noise that encodes this worker's messages: every worker draws its own, or all the same.
+    """Return the noise source for encoding this worker's messages: per worker or shared, as the codec requires.
 
     Args:
-        what: tells several messages about one tensor in one step apart.
+        what: suffix that distinguishes several messages for the same tensor and step.
     """
     if codec.random == "no":
         return silent
@@ -36,38 +36,39 @@ def sender_noise(codec: Codec, channel: Channel, what: str = "") -> Noise:
 
 
 def receiver_noise(codec: Codec, channel: Channel, slices: int = 0, what: str = "") -> Noise:
-    """Return the noise that decodes the members' messages ``[..., members, length]``.
+    """Return the noise source for decoding the messages of all ranks, ``[..., members, length]``.
 
     Args:
-        slices: the senders encoded this many slices together, and this member received its own; 0: whole messages.
+        slices: number of slices that each sender encoded together, of which this rank received one; 0 for unsliced
+            messages.
     """
     if codec.random == "no":
         return silent
     if codec.random == "shared":
         return _shared(channel, what)
-    streams, me = _streams(channel, what), channel.worker.index
+    streams, worker_index = _streams(channel, what), channel.worker.index
     mesh = MeshShape(channel.worker.mesh.replicas.size, channel.worker.mesh.shards.size)
 
     def drawn(worker: int, shape: Sequence[int]) -> Tensor:
-        each = (slices, shape[-1]) if slices else (shape[-1],)
-        return torch.rand(each, generator=streams(worker))
+        noise_shape = (slices, shape[-1]) if slices else (shape[-1],)
+        return torch.rand(noise_shape, generator=streams(worker))
 
     def of_group(shape: Sequence[int]) -> Tensor:
-        assert me is not None
-        members = [drawn(worker, shape) for worker in mesh.group(channel.axis.name, me)]
-        return torch.stack([x[mesh.place(channel.axis.name, me)] if slices else x for x in members])
+        assert worker_index is not None
+        members = [drawn(worker, shape) for worker in mesh.group(channel.axis.name, worker_index)]
+        return torch.stack([x[mesh.place(channel.axis.name, worker_index)] if slices else x for x in members])
 
     def of_cohort(shape: Sequence[int]) -> Tensor:
         grid = channel.worker.ops.each(lambda worker: drawn(worker, shape))
         dim = {"replicas": 0, "shards": 1}[channel.axis.name]
-        # sender and slice change places; whole messages are the same for all receivers
+        # Swap the sender and slice dimensions. Unsliced messages are the same for all receivers.
         return grid.transpose(dim, _LEAD) if slices else grid.movedim(dim, -2).unsqueeze(dim)
 
-    return of_cohort if me is None else of_group
+    return of_cohort if worker_index is None else of_group
 
 
 def common_noise(codec: Codec, channel: Channel, what: str = "") -> Noise:
-    """Return the noise of a message ``[..., length]`` that all members encode alike, to get the same bits."""
+    """Return the noise source for a message ``[..., length]`` that all ranks must encode identically."""
     if codec.random == "no":
         return silent
     if codec.random == "shared":
@@ -82,13 +83,13 @@ def _purpose(channel: Channel, what: str) -> str:
 
 
 def _streams(channel: Channel, what: str) -> Callable[[int], torch.Generator]:
-    """Return every worker's stream, each begun once."""
+    """Return a function that maps a worker index to its RNG stream, creating each stream only once."""
     seed, purpose = channel.worker.seed, _purpose(channel, what)
     return lru_cache(maxsize=None)(lambda worker: stream(seed, purpose, worker, channel.step))
 
 
 def _shared(channel: Channel, what: str) -> Noise:
-    """The same numbers for all workers, and for all slices."""
+    """Return a noise source that gives the same values to all workers and all slices."""
     generator = stream(channel.worker.seed, _purpose(channel, what), None, channel.step)
 
     def draw(shape: Sequence[int]) -> Tensor:

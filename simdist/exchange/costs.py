@@ -1,4 +1,4 @@
-"""What encoding and decoding take a worker, for messages that a program encodes by itself: the clock prices it."""
+"""Encoding and decoding costs, attached to an axis so that the timing model charges them to its collectives."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from simdist.program import Axis
 
 
 def encoded(axis: Axis, encoding: str, encode: CodingCost | None = None, decode: CodingCost | None = None) -> Axis:
-    """Return the axis with what the ledger says of its payloads' encoding, and what that costs before and after."""
+    """Return ``axis`` labeled with an encoding name for the ledger and with the costs of encoding and decoding."""
     return axis.labelled(replace(axis.label, encoding=encoding, encode=encode, decode=decode))
 
 
@@ -25,13 +25,13 @@ def coded(
     encodes: bool = True,
     decodes: bool = True,
 ) -> Axis:
-    """Return the axis for messages of a codec.
+    """Return ``axis`` labeled with a codec's name and its encoding and decoding costs.
 
     Args:
-        own: what a worker encodes.
-        received: what it decodes; None: as many as it sent.
-        encodes: off where a payload is made of others, without encoding.
-        decodes: off where what arrives travels on as it is.
+        own: messages that this worker encodes.
+        received: messages that it decodes; None means the same as ``own``.
+        encodes: False if the payload is assembled from data that is already encoded.
+        decodes: False if the received data is forwarded without decoding.
     """
     return encoded(
         axis,
@@ -42,9 +42,6 @@ def coded(
 
 
 def adding(messages: int, length: int, dtype: torch.dtype, arrived: torch.dtype) -> CodingCost:
-    """Return what it costs to add up so many messages of plain numbers in a format, which arrived in another.
-
-    One kernel reads them all and writes their sum.
-    """
+    """Return the cost of one kernel that sums ``messages`` vectors of dtype ``arrived`` into one of ``dtype``."""
     moved = messages * length * arrived.itemsize + length * dtype.itemsize
     return CodingCost(messages * length, moved, 1, messages * length)

@@ -1,15 +1,16 @@
-"""How encoded gradients of all members come together: gathered, dealt out in slices, or summed as they are.
+"""All-gather, all-to-all and all-reduce of codec-encoded tensors.
 
-Bytes sent per worker, n members, s bytes of one encoded message, ring(n) = (n - 1) / n:
+Bytes sent per worker, for n ranks (``members`` in shapes), s bytes per encoded message and ring(n) = (n - 1) / n:
 
-- :func:`gathered`: every payload to everybody, ``(n - 1) s``;
-- :func:`dealt`: slice i of every member to member i, ``ring(n) s`` for s bytes of all slices;
-- :func:`summed`: payloads of linear codecs, an all-reduce ``2 ring(n) s`` or a reduce-scatter ``ring(n) s``;
-- :func:`returned`: slices back to everybody as plain numbers, ``ring(n)`` of the whole;
-- :func:`exact_mean`: what a codec's way of summing takes of these, without rounding sums;
-- :func:`two_shot`: dealt, and the owners' means gathered in the same codec, ``2 ring(n) s``.
+- :func:`gathered`: all-gather of every payload, ``(n - 1) s``;
+- :func:`dealt`: all-to-all that sends slice i of every rank to rank i, ``ring(n) s``, where s covers all slices;
+- :func:`summed`: for linear codecs, an all-reduce, ``2 ring(n) s``, or a reduce-scatter, ``ring(n) s``;
+- :func:`returned`: all-gather of unencoded slices, ``ring(n)`` times the size of the full tensor;
+- :func:`exact_mean`: whichever of these fits the codec's reduction, without rounding the sum;
+- :func:`two_shot`: all-to-all, then an all-gather of the slice means in the same codec, ``2 ring(n) s``.
 
-All but :func:`returned` say what became of this worker's own message as well: what error feedback compares with.
+All except :func:`returned` also return this worker's own message after encoding and decoding, which error feedback
+needs.
 """
 
 from __future__ import annotations
@@ -31,11 +32,14 @@ from simdist.program import Axis
 async def gathered(
     codec: Codec, x: Tensor, channel: Channel, part: str = "", *, summed: bool = True
 ) -> tuple[Tensor, Tensor]:
-    """Return all members' decoded messages ``[..., members, length]`` and this worker's own ``[..., length]``.
+    """Encode ``x``, all-gather the payloads and decode them.
 
     Args:
-        part: of the exchange, for the ledger, and to tell its noise from that of the others.
-        summed: whether the caller adds them up, which an implementation does as it decodes them.
+        part: ledger label, which also separates this message's noise from that of other parts.
+        summed: whether the caller sums the messages, which a real implementation would fuse with decoding.
+
+    Returns:
+        The decoded messages of all ranks, ``[..., members, length]``, and this worker's own, ``[..., length]``.
     """
     length = x.shape[-1]
     payload = codec.to_wire(x, sender_noise(codec, channel, part))
@@ -49,11 +53,15 @@ async def gathered(
 
 
 async def dealt(codec: Codec, x: Tensor, channel: Channel, whole: bool = False) -> tuple[Tensor, Tensor]:
-    """Return the members' decoded slices for this member ``[..., members, length]``, and this worker's own slices.
+    """Encode one slice per rank, exchange the slices with an all-to-all and decode them.
 
     Args:
-        x: this worker's slices ``[..., members, length]``, each a message.
-        whole: they are one message, cut (:meth:`simdist.codecs.Codec.encode_slices`).
+        x: this worker's slices, ``[..., members, length]``.
+        whole: encode the slices as parts of one message (:meth:`simdist.codecs.Codec.encode_slices`) rather than as
+            separate messages.
+
+    Returns:
+        The slices received from all ranks, ``[..., members, length]``, and this worker's own decoded slices.
     """
     length = x.shape[-1]
     payload = codec.to_wire(x, sender_noise(codec, channel), slices=whole)
@@ -67,69 +75,73 @@ async def dealt(codec: Codec, x: Tensor, channel: Channel, whole: bool = False) 
 
 
 async def summed(codec: Codec, x: Tensor, channel: Channel, exact: bool = False) -> tuple[Tensor, Tensor]:
-    """Return the mean message of a linear codec ``[..., length]`` and this worker's own (scattered: its slices).
+    """Average ``x`` over the ranks with a linear codec, whose payloads can be summed without decoding.
 
-    Numbers are added in the codec's ``sum_dtype``. Where that is the format that travels, as they go; else slices go to
-    owners, who add, and come back: the same bytes.
+    Sums accumulate in the codec's ``sum_dtype``. If that is the wire dtype, this is a plain all-reduce or
+    reduce-scatter. Otherwise each slice is sent to its owner, summed there and gathered back, for the same number of
+    bytes.
 
     Args:
-        exact: means come back in the run's number format (with more bytes if the codec's is coarser).
+        exact: return the means in the run's dtype, which costs more bytes if the codec's dtype is narrower.
+
+    Returns:
+        The mean, ``[..., length]``, and this worker's own decoded message (all its slices if the channel scatters).
     """
     length, members = x.shape[-1], channel.axis.size
     payload = codec.to_wire(x, sender_noise(codec, channel))
     own = codec.from_wire(payload, length, x.dtype, sender_noise(codec, channel))
-    wide = x.dtype if exact else codec.sum_dtype(x.dtype)
+    sum_dtype = x.dtype if exact else codec.sum_dtype(x.dtype)
     size = payload_bytes(payload, payload[0].shape[:-1].numel())
     sent = Messages(length, x.dtype, size, count=members if channel.scatter else 1)
     encode, decode = encoding(codec, sent), decoding(codec, replace(sent, count=1))
     parts = []
     coding = encode, decode
-    for place, numbers in enumerate(payload):
-        # all tensors are made at once, and undone when the last has arrived
-        encode, decode = coding[0] if place == 0 else None, coding[1] if place == len(payload) - 1 else None
-        count = numbers.shape[-1]
-        if numbers.dtype == wide:
+    for index, tensor in enumerate(payload):
+        # Charge encoding to the first tensor of the payload and decoding to the last.
+        encode, decode = coding[0] if index == 0 else None, coding[1] if index == len(payload) - 1 else None
+        count = tensor.shape[-1]
+        if tensor.dtype == sum_dtype:
             axis = encoded(channel.axis, codec.label, encode, decode)
             if channel.scatter:
-                parts.append((await axis.reduce_scatter(numbers, -2, mean=True, wire="packed")).squeeze(-2))
+                parts.append((await axis.reduce_scatter(tensor, -2, mean=True, wire="packed")).squeeze(-2))
             else:
-                parts.append(await axis.mean(numbers, wire="packed"))
+                parts.append(await axis.mean(tensor, wire="packed"))
             continue
-        slices = numbers if channel.scatter else cut(numbers, members)
-        # a number format is undone as numbers are added; what else a codec does is undone at the end
-        rest = None if codec.pointwise else decode
-        added = adding(members, slices.shape[-1], wide, numbers.dtype)
-        here = added + rest if channel.scatter and rest is not None else added
-        axis = encoded(channel.axis, codec.label, encode, here)
+        slices = tensor if channel.scatter else cut(tensor, members)
+        # The dtype cast is fused with the sum; any other decoding happens at the end.
+        remaining_decode = None if codec.pointwise else decode
+        sum_cost = adding(members, slices.shape[-1], sum_dtype, tensor.dtype)
+        receive_cost = sum_cost + remaining_decode if channel.scatter and remaining_decode is not None else sum_cost
+        axis = encoded(channel.axis, codec.label, encode, receive_cost)
         arrived = await axis.all_to_all(slices, split_dim=-2, concat_dim=-2, wire="packed")
-        mean = average(arrived.to(wide))
+        mean = average(arrived.to(sum_dtype))
         if channel.scatter:
             parts.append(mean)
         elif exact:
-            parts.append(await returned(mean, count, channel, rest))
+            parts.append(await returned(mean, count, channel, remaining_decode))
         else:
-            # a mean is within the range of what it is the mean of: no saturation
-            axis = encoded(channel.axis, codec.label, adding(1, mean.shape[-1], numbers.dtype, wide), decode)
-            back = await axis.all_gather(mean.to(numbers.dtype).unsqueeze(-2), -2, part="sum", wire="packed")
-            parts.append(uncut(back, count))
+            # A mean lies within the range of its inputs, so this cast cannot saturate.
+            axis = encoded(channel.axis, codec.label, adding(1, mean.shape[-1], tensor.dtype, sum_dtype), decode)
+            means = await axis.all_gather(mean.to(tensor.dtype).unsqueeze(-2), -2, part="sum", wire="packed")
+            parts.append(uncut(means, count))
     return codec.from_wire(tuple(parts), length, x.dtype, receiver_noise(codec, channel)), own
 
 
 async def returned(slice_mean: Tensor, length: int, channel: Channel, decode: CodingCost | None = None) -> Tensor:
-    """Return the whole ``[..., length]`` of every owner's slice ``[..., slice]``, in the run's number format.
+    """All-gather the owners' slices ``[..., slice]`` into the full ``[..., length]``, in the run's dtype.
 
     Args:
-        decode: what is left to be done with it.
+        decode: cost of any decoding that remains after the all-gather.
     """
     axis = encoded(channel.axis, native(slice_mean.dtype), decode=decode)
     return uncut(await axis.all_gather(slice_mean.unsqueeze(-2), -2, part="sum", wire="packed"), length)
 
 
 async def exact_mean(codec: Codec, x: Tensor, channel: Channel) -> tuple[Tensor, Tensor]:
-    """Return the mean of what becomes of all members' messages, and this worker's own: the codec's own way of summing.
+    """Return the mean of all ranks' decoded messages and this worker's own, using the codec's reduction.
 
-    Sums that come back from owners do so in the run's number format: a second rounding would part an estimate that
-    follows these means from the mean of the members' own estimates, for good.
+    Slice means return from their owners in the run's dtype. Rounding them again would permanently separate an estimate
+    that accumulates these means (as in EF21) from the mean of the ranks' own estimates.
     """
     if codec.reduction == "sum":
         return await summed(codec, x, channel, exact=True)
@@ -146,64 +158,67 @@ async def exact_mean(codec: Codec, x: Tensor, channel: Channel) -> tuple[Tensor,
 
 
 async def two_shot(codec: Codec, x: Tensor, error: Tensor, channel: Channel) -> tuple[Tensor, Tensor, Tensor]:
-    """Return the mean as it arrives, this worker's own message, both ``[..., length]``, and the owner's new error.
+    """Average ``x`` with a two-shot all-reduce that is compressed in both directions.
 
-    What the way back leaves out is kept by the slices' owners, whose slices are messages of their own, as 1-bit Adam
-    does (arXiv 2102.02888).
+    The owner of each slice encodes the slice's mean as a separate message and keeps the compression error as a
+    residual, as in 1-bit Adam (arXiv 2102.02888).
 
     Args:
-        error: what was left out of earlier means of this owner's slice, ``[..., ceil(length / members)]``.
+        error: residual of the slice that this worker owns, ``[..., ceil(length / members)]``.
+
+    Returns:
+        The decoded mean and this worker's own decoded message, both ``[..., length]``, and the new residual.
     """
     length = x.shape[-1]
     messages, own = await dealt(codec, cut(x, channel.axis.size), channel, whole=True)
     mean = clean_slice(average(messages), length, channel) + error
-    whole, back = await gathered(codec, mean, channel, "sum", summed=False)
-    return uncut(whole, length), uncut(own, length), clean_slice(mean - back, length, channel)
+    whole, own_mean = await gathered(codec, mean, channel, "sum", summed=False)
+    return uncut(whole, length), uncut(own, length), clean_slice(mean - own_mean, length, channel)
 
 
 def cut(x: Tensor, members: int) -> Tensor:
-    """Cut messages ``[..., length]`` into slices ``[..., members, ceil(length / members)]``, zeros at the end."""
+    """Split messages ``[..., length]`` into zero-padded slices ``[..., members, ceil(length / members)]``."""
     slices: Tensor = pad(x, (0, -x.shape[-1] % members)).unflatten(-1, (members, -1))
     return slices
 
 
 def uncut(slices: Tensor, length: int) -> Tensor:
-    """Undo :func:`cut`."""
+    """Concatenate slices and strip the padding; the inverse of :func:`cut`."""
     return slices.flatten(-2).narrow(-1, 0, length)
 
 
 def clean_slice(x: Tensor, length: int, channel: Channel) -> Tensor:
-    """Return this owner's slice ``[..., slice]`` of a cut message, with zeros where nothing real was cut."""
+    """Zero the padding elements in this rank's slice ``[..., slice]`` of a message of ``length`` elements."""
     if channel.real is None and length % channel.axis.size == 0:
         return x
     real = channel.worker.ops.alike(x.new_ones(length, dtype=torch.bool)) if channel.real is None else channel.real
-    mine = channel.axis.share(cut(real, channel.axis.size), -2).squeeze(-2)
-    return torch.where(mine, x, 0)
+    local_mask = channel.axis.share(cut(real, channel.axis.size), -2).squeeze(-2)
+    return torch.where(local_mask, x, 0)
 
 
 def total(messages: Tensor) -> Tensor:
-    """Return the sum over members of ``[..., members, length]``, added one by one in member order.
+    """Sum ``[..., members, length]`` over the ranks, sequentially in rank order.
 
-    Not by a kernel's own summation, whose order may depend on the shape in front.
+    ``Tensor.sum`` is avoided because its summation order can depend on the leading dimensions.
     """
-    if messages.is_meta:  # shapes have no order of additions, and members may be thousands
+    if messages.is_meta:  # order is irrelevant without values, and there can be thousands of ranks
         return messages.sum(-2, dtype=messages.dtype)
-    found = messages.select(-2, 0)
+    result = messages.select(-2, 0)
     for member in range(1, messages.shape[-2]):
-        found = found + messages.select(-2, member)
-    return found
+        result = result + messages.select(-2, member)
+    return result
 
 
 def average(messages: Tensor) -> Tensor:
-    """Return the mean over members of ``[..., members, length]``."""
+    """Average ``[..., members, length]`` over the ranks, summing in rank order."""
     return total(messages) / messages.shape[-2]
 
 
 def senders_mean(messages: Tensor) -> Tensor:
-    """Return the mean of ``[..., members, length]`` over the members whose number is not zero; 0 where all are."""
+    """Average each element of ``[..., members, length]`` over the ranks that sent a nonzero value (0 if none)."""
     return total(messages) / (messages != 0).sum(-2).clamp(min=1)
 
 
 def as_it_is(axis: Axis, dtype: torch.dtype) -> Axis:
-    """Return the axis for payloads of kind ``packed`` that are tensors in the run's number format, not encoded."""
+    """Return ``axis`` labeled for ``packed`` payloads that are unencoded tensors of ``dtype``."""
     return encoded(axis, native(dtype))
