@@ -1,4 +1,4 @@
-"""Gradient compressions and robust rules by name. A new one: a file here, and its import below."""
+"""Gradient compression and robust aggregation methods. To register a new one, import its module here."""
 
 from simdist.aggregation.aggregation import Aggregation, Tensors, compressions
 from simdist.aggregation.attacks import SignFlip

@@ -1,8 +1,9 @@
-"""The hook on which all stands that makes one gradient of those of an axis' members: compressions and robust rules.
+"""Base class for gradient aggregation methods, which include compression and robust aggregation.
 
-An aggregation replaces the averaging of gradients on one axis of the mesh, under any optimizer: over ``replicas`` in
-place of the all-reduce, over ``shards`` in place of FSDP's reduce-scatter. Most work tensor by tensor, as soon as
-gradients are there; one that compares whole models says so (:attr:`Aggregation.whole`) and gets all of them at once.
+An aggregation replaces gradient averaging on one mesh axis and works with any optimizer. On ``replicas`` it replaces
+the all-reduce; on ``shards`` it replaces FSDP's reduce-scatter. Most methods process each tensor as soon as its
+gradient is ready. A method that compares full-model gradients sets :attr:`Aggregation.whole` and receives them all at
+once.
 """
 
 from __future__ import annotations
@@ -20,68 +21,70 @@ from simdist.settings import Settings
 
 Tensors: TypeAlias = Mapping[str, Tensor]
 Links: TypeAlias = Mapping[str, Link]
-#: what :meth:`Aggregation.combine` returns: gradients and states, by parameter
+#: Return type of :meth:`Aggregation.combine`: gradients and states, keyed by parameter name.
 Combined: TypeAlias = tuple[dict[str, Tensor], dict[str, Any]]
 
 
 class Aggregation(Settings, ABC):
-    """A way in which the gradients of an axis' members become one; its fields are its settings."""
+    """Base class for methods that combine the gradients of all ranks on a mesh axis; its fields are settings."""
 
     name: str
 
-    #: the axes that the method is defined for
+    #: Mesh axes that the method supports.
     axes: ClassVar[tuple[Literal["replicas", "shards"], ...]] = ("replicas", "shards")
-    #: whether it needs the gradients of the whole model at once, after the backward pass; over ``replicas`` only
+    #: Whether the method needs all gradients at once, after the backward pass. Supported on ``replicas`` only.
     whole: ClassVar[bool] = False
 
     def check(self, axis: str) -> None:
-        """Raise InputError when the method is not defined for an axis."""
+        """Raise InputError if the method does not support this mesh axis."""
         if axis not in self.axes:
             raise InputError(
-                f"got {self.name!r}, which is defined for {' and '.join(self.axes)} only; expected it under "
-                f"compression.{self.axes[0]}, or another method here"
+                f"got {self.name!r}, which supports only {' and '.join(self.axes)}; expected it under "
+                f"compression.{self.axes[0]}, or a different method here"
             )
 
     def check_members(self, members: int) -> None:
-        """Raise InputError when the method's settings do not fit so many members, two or more."""
+        """Raise InputError if the settings are invalid for a group of ``members`` ranks (at least two)."""
 
     def takes(self, shape: tuple[int, ...]) -> bool:
-        """Return whether a tensor is aggregated so; the others are averaged as usual.
+        """Return whether the method applies to a tensor of this shape; other tensors are averaged normally.
 
         Args:
-            shape: of what one exchange is about: this worker's (padded) rows over ``replicas``, those of all members
-                over ``shards``.
+            shape: shape of the exchanged tensor: this worker's (padded) rows on ``replicas``, or the rows of all ranks
+                on ``shards``.
         """
         return True
 
     def completed_by(self) -> tuple[Mapping[str, Any], ...]:
-        """Return the settings of optimizers with which this is the published method; empty: those of any.
+        """Return the optimizer settings under which this matches the published method; empty if any optimizer does.
 
-        For methods that have a momentum of their own: another one after it would be taken twice.
+        This matters for methods with built-in momentum, where an optimizer with momentum would apply it twice.
         """
         return ()
 
     @abstractmethod
     def init(self, link: Link, x: Tensor) -> Any:
-        """Return the memory before the first step, a NamedTuple of tensors; ``x`` is a gradient of zeros."""
+        """Return the initial state, a NamedTuple of tensors; ``x`` is an all-zero gradient."""
 
     @abstractmethod
     async def combine(self, gradients: Tensors, states: Mapping[str, Any], links: Links) -> Combined:
-        """Return what stands for the mean gradients, and the new memories, by parameter.
+        """Aggregate the gradients and return the results and new states, keyed by parameter name.
 
         Args:
-            gradients: this worker's, each ``[..., *shape]``; scattered ``[..., members, *shape]``, a slice per member.
-                Of all parameters that the method takes where it is :attr:`whole`, else of some.
-            states: their memories.
-            links: where and when.
+            gradients: this worker's gradients, each ``[..., *shape]``, or ``[..., members, *shape]`` with one slice per
+                rank when scattering. If :attr:`whole` is set, this covers every parameter that the method applies to;
+                otherwise it can be a subset.
+            states: the state for each gradient.
+            links: the reduction context (axis, step, padding) for each gradient.
 
         Returns:
-            Each ``[..., *shape]``, the same bits on all members (scattered: this member's slice), and the new states.
-            What a mean has in padding rows is dropped; a state keeps its padding zero (:meth:`Link.clean`).
+            The aggregated gradients, each ``[..., *shape]``, and the new states. Gradients must be bitwise identical on
+            all ranks, or be this rank's slice when scattering. Their padding rows are discarded, but padding in a state
+            must stay zero (:meth:`Link.clean`).
         """
 
     def memory(self, state: Any, link: Link) -> dict[str, Tensor]:
-        """Return what differs between workers on purpose, by name, each flat ``[..., numbers]``, to be audited."""
+        """Return the per-worker state (e.g. residuals) for drift diagnostics, by name, each ``[..., numel]``."""
         return {}
 
 

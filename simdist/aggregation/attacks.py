@@ -1,6 +1,6 @@
-"""Wrong gradients: what attackers, or broken machines, hand in for theirs (card 7.2). Robust rules are held to them.
+"""Simulated Byzantine workers that submit corrupted gradients, for testing robust aggregation.
 
-They see what the others hand in, which costs them nothing; in all else they do as everybody does.
+Attackers can read the other workers' gradients at no cost. Apart from their gradients, they follow the protocol.
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ from simdist.settings import PositiveFloat, PositiveInt, Settings
 
 @dataclass(frozen=True)
 class Scene:
-    """Where gradients are made wrong.
+    """Context in which an attack corrupts a gradient.
 
     Attributes:
-        worker: the handle, or that of a cohort.
-        wrong: whether a worker attacks, ``[..., 1]``.
-        attackers: how many do.
-        key: names the gradient, for noise.
-        step: from 1.
+        worker: handle of the worker, or of a cohort (all workers simulated together in batched tensors).
+        wrong: whether each worker is an attacker, ``[..., 1]``.
+        attackers: number of attackers.
+        key: RNG key that identifies the gradient.
+        step: step number, starting at 1.
     """
 
     worker: Worker
@@ -39,40 +39,42 @@ class Scene:
     step: int
 
     async def right_mean(self, x: Tensor) -> Tensor:
-        """Return the mean of ``x`` over those who do not attack."""
-        everybody = self.worker.mesh.measuring().workers
-        right: Tensor = await everybody.sum(torch.where(self.wrong, 0, x))
-        return right / (everybody.size - self.attackers)
+        """Return the mean of ``x`` over the honest workers."""
+        workers = self.worker.mesh.measuring().workers
+        honest_sum: Tensor = await workers.sum(torch.where(self.wrong, 0, x))
+        return honest_sum / (workers.size - self.attackers)
 
 
 class Attack(Settings, ABC):
-    """What some workers hand in for the gradient of their batch.
+    """Base class for attacks, in which some workers submit a corrupted gradient.
 
     Attributes:
-        workers: how many do so: the first ones.
+        workers: number of attackers; they are the workers with the lowest indices.
     """
 
     name: str
     workers: PositiveInt = 1
 
     def check_workers(self, workers: int) -> None:
-        """Raise InputError when the attack makes no sense among so many workers."""
+        """Raise InputError if the attack is invalid for this total number of workers."""
         if self.workers >= workers:
-            raise InputError(f"workers: got {self.workers} of {workers}; expected fewer, so that somebody is right")
+            raise InputError(
+                f"workers: got {self.workers} of {workers}; expected fewer, so that at least one worker is honest"
+            )
 
     async def on(self, x: Tensor, worker: Worker, key: str, step: int) -> Tensor:
-        """Return what a worker hands in for some of its gradient's numbers ``[..., length]``.
+        """Return the gradient ``x`` (``[..., length]``), corrupted on attackers and unchanged on honest workers.
 
         Args:
-            key: another one for other numbers.
+            key: RNG key, unique to this part of the gradient.
         """
-        flags = worker.ops.each(lambda index: torch.tensor([index < self.workers], device=x.device))
-        wrong = await self.instead(x, Scene(worker, flags, self.workers, key, step))
-        return torch.where(flags, wrong, x)
+        is_attacker = worker.ops.each(lambda index: torch.tensor([index < self.workers], device=x.device))
+        corrupted = await self.instead(x, Scene(worker, is_attacker, self.workers, key, step))
+        return torch.where(is_attacker, corrupted, x)
 
     @abstractmethod
     async def instead(self, x: Tensor, scene: Scene) -> Tensor:
-        """Return what an attacker hands in for ``x``; all workers ask for the same, attackers or not."""
+        """Return the corrupted version of ``x``. Every worker calls this, so it may use collectives."""
 
 
 attacks: Registry[type[Attack]] = Registry("attack")
@@ -80,10 +82,10 @@ attacks: Registry[type[Attack]] = Registry("attack")
 
 @attacks.register("sign_flip")
 class SignFlip(Attack):
-    """Gradients with the other sign: ``-scale G``.
+    """Sign flip: attackers submit the negated gradient, ``-scale G``.
 
     Attributes:
-        scale: how many times as long they are.
+        scale: factor on the negated gradient.
     """
 
     name: str = "sign_flip"
@@ -95,10 +97,10 @@ class SignFlip(Attack):
 
 @attacks.register("noise")
 class Noise(Attack):
-    """Normal noise in place of gradients.
+    """Noise: attackers submit Gaussian noise instead of their gradient.
 
     Attributes:
-        scale: its size, in root mean squares of the gradient that it replaces, unit by unit.
+        scale: standard deviation of the noise, relative to the RMS of the gradient that it replaces in each FSDP unit.
     """
 
     name: str = "noise"
@@ -112,10 +114,10 @@ class Noise(Attack):
 
 @attacks.register("inner_product")
 class InnerProduct(Attack):
-    """Inner product manipulation (Fall of Empires, arXiv 1903.03936): ``-scale`` times the mean of the right gradients.
+    """Inner product manipulation: attackers submit ``-scale`` times the honest mean gradient (arXiv 1903.03936).
 
     Attributes:
-        scale: epsilon; 0.1 to 1 hides among the others, more is loud.
+        scale: epsilon in the paper ("Fall of Empires"). Values from 0.1 to 1 are hard to detect; larger ones stand out.
     """
 
     name: str = "inner_product"
@@ -127,10 +129,13 @@ class InnerProduct(Attack):
 
 @attacks.register("a_little")
 class ALittle(Attack):
-    """A little is enough (ALIE, arXiv 1902.06156): the right mean, less z of their standard deviations, in each number.
+    """A Little Is Enough (ALIE): attackers submit the honest mean minus z standard deviations (arXiv 1902.06156).
+
+    The mean and standard deviation are computed elementwise over the honest workers.
 
     Attributes:
-        z: null: the largest that half of all workers still stand further out than, by the paper's formula.
+        z: shift in standard deviations. Null uses the paper's formula: the largest shift at which the attackers and the
+            honest workers beyond them still form a majority.
     """
 
     name: str = "a_little"
@@ -140,15 +145,15 @@ class ALittle(Attack):
         super().check_workers(workers)
         if self.z is None and self._hidden(workers) <= 0:
             raise InputError(
-                f"z: got null with {self.workers} of {workers} workers, among which the paper's formula finds no place "
-                "to hide; expected a number such as 1, or more workers"
+                f"z: got null with {self.workers} of {workers} workers, for which the paper's formula gives no "
+                "positive shift; expected a number such as 1, or more workers"
             )
 
     def _hidden(self, workers: int) -> float:
-        """Return z such that as many right ones as a majority needs stand further from the mean."""
-        right = workers - self.workers
+        """Return the paper's z: enough honest workers lie beyond it to form a majority with the attackers."""
+        honest = workers - self.workers
         needed = workers // 2 + 1 - self.workers
-        return NormalDist().inv_cdf((right - needed) / right) if 0 < needed < right else 0.0
+        return NormalDist().inv_cdf((honest - needed) / honest) if 0 < needed < honest else 0.0
 
     async def instead(self, x: Tensor, scene: Scene) -> Tensor:
         mean = await scene.right_mean(x)

@@ -1,4 +1,4 @@
-"""Tensors cut in blocks, as DeMo and SparseLoCo do: a x b, the largest divisors of the two sides up to a limit."""
+"""Block partitioning of tensors for DeMo and SparseLoCo."""
 
 from __future__ import annotations
 
@@ -10,11 +10,14 @@ from torch import Tensor
 
 @dataclass(frozen=True)
 class Blocks:
-    """How a worker's rows ``(rows, ...)`` are cut: vectors in runs; of more dimensions all but the first are joined.
+    """A partition of a worker's shard into equal a x b blocks.
+
+    a and b are the largest divisors of the shard's sides that are at most ``limit``. Vectors are split into 1-D runs.
+    For tensors with more than two dimensions, all but the first are flattened.
 
     Attributes:
-        shape: of the rows.
-        limit: of a block's sides.
+        shape: shape of the shard, ``(rows, ...)``.
+        limit: maximum side length of a block.
     """
 
     shape: tuple[int, ...]
@@ -22,17 +25,17 @@ class Blocks:
 
     @property
     def sides(self) -> tuple[int, ...]:
-        """A block's shape: (a, b), of a vector (a,)."""
+        """Shape of one block: (a, b), or (a,) for a vector."""
         columns = (torch.Size(self.shape[1:]).numel(),) if len(self.shape) > 1 else ()
         return tuple(largest_divisor(side, self.limit) for side in (self.shape[0], *columns))
 
     @property
     def size(self) -> int:
-        """Numbers in a block."""
+        """Number of elements in one block."""
         return torch.Size(self.sides).numel()
 
     def cut(self, x: Tensor) -> Tensor:
-        """Cut ``[..., *shape]`` into blocks ``[..., number, a, b]`` (vectors: ``[..., number, a]``)."""
+        """Split ``[..., *shape]`` into blocks ``[..., num_blocks, a, b]`` (``[..., num_blocks, a]`` for vectors)."""
         if len(self.shape) == 1:
             vector: Tensor = x.unflatten(-1, (-1, *self.sides))
             return vector
@@ -42,7 +45,7 @@ class Blocks:
         return blocks
 
     def joined(self, blocks: Tensor) -> Tensor:
-        """Undo :meth:`cut`."""
+        """Reassemble blocks into ``[..., *shape]``; the inverse of :meth:`cut`."""
         if len(self.shape) == 1:
             return blocks.flatten(-2)
         rows = self.shape[0] // self.sides[0]

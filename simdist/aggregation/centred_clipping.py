@@ -1,4 +1,4 @@
-"""Centred clipping (Karimireddy et al., arXiv 2012.10333; card 7.1): nobody draws far from what was agreed on last."""
+"""Centered clipping (Karimireddy et al., arXiv 2012.10333), a robust aggregation method."""
 
 from __future__ import annotations
 
@@ -12,14 +12,16 @@ from simdist.settings import PositiveFloat, PositiveInt
 
 @compressions.register("centred_clipping")
 class CentredClipping(Comparing):
-    """Centred clipping (arXiv 2012.10333): the mean of what members would change, each change clipped.
+    """Centered clipping: averages gradients after clipping their distance to the last aggregate (arXiv 2012.10333).
 
-    ``v <- v + mean (x_i - v) min(1, radius / |x_i - v|)``, from the v of the step before, at first zero.
-    Sent per worker, n members: ``(n - 1) d b`` bytes; with F shards ``2 ring(F) n`` statistics an iteration as well.
+    ``v <- v + mean (x_i - v) min(1, radius / |x_i - v|)``, starting from the previous step's v (initially zero).
+
+    With n ranks and d elements of b bytes, each worker sends ``(n - 1) d b`` bytes. With F shards, each iteration also
+    all-reduces n scalars over the shards.
 
     Attributes:
-        radius: tau, how far one member may draw, in the gradient's unit.
-        iterations: L.
+        radius: clipping radius tau, in the units of the gradient.
+        iterations: number of clipping iterations per step (L in the paper).
     """
 
     name: str = "centred_clipping"
@@ -29,9 +31,9 @@ class CentredClipping(Comparing):
     follows: ClassVar[bool] = True
 
     async def chosen(self, members: Members, last: Tensors) -> Tensors:
-        centre = last
+        center = last
         for _ in range(self.iterations):
-            draws = only_finite((self.radius / await members.distances(centre)).clamp(max=1)) / members.count
-            drawn, stays = await members.mixed(draws), (1 - draws.sum(-1, keepdim=True))
-            centre = {name: stays.to(x.dtype) * centre[name] + x for name, x in drawn.items()}
-        return centre
+            weights = only_finite((self.radius / await members.distances(center)).clamp(max=1)) / members.count
+            weighted, center_weight = await members.mixed(weights), (1 - weights.sum(-1, keepdim=True))
+            center = {name: center_weight.to(x.dtype) * center[name] + x for name, x in weighted.items()}
+        return center

@@ -1,4 +1,4 @@
-"""One gradient on its way over one axis: what every aggregation is handed beside its numbers."""
+"""The context that an aggregation method receives with each gradient."""
 
 from __future__ import annotations
 
@@ -14,17 +14,20 @@ from simdist.program import Axis, Worker
 
 @dataclass(frozen=True)
 class Link:
-    """One tensor on its way over one axis, as one worker (or a cohort) sees it.
+    """Context for reducing one parameter's gradient over one mesh axis.
+
+    It belongs to one worker or to a cohort (all workers simulated together in batched tensors).
 
     Attributes:
-        axis: the axis, labelled for the ledger.
-        worker: the handle, labelled alike.
-        name: the parameter.
-        shape: this worker's rows of it, (rows, ...).
-        scatter: whether each member wants only its own slice of the mean (``shards``) or all of it (``replicas``).
-        step: the step, from 1.
-        lr: the scheduled learning rate of the parameter's rule.
-        real: which numbers of the gradient, as :meth:`flat` lays it out, are no padding; None: all.
+        axis: the mesh axis, labeled for the ledger.
+        worker: the worker handle, with the same label.
+        name: parameter name.
+        shape: shape of this worker's shard of the parameter, (rows, ...).
+        scatter: True if each rank needs only its own slice of the mean (``shards``), False if it needs the full mean
+            (``replicas``).
+        step: step number, starting at 1.
+        lr: scheduled learning rate of the parameter's optimizer.
+        real: mask of the non-padding elements, in the layout of :meth:`flat`; None if there is no padding.
     """
 
     axis: Axis
@@ -38,17 +41,17 @@ class Link:
 
     @property
     def key(self) -> str:
-        """What noise is drawn for (see :class:`simdist.exchange.Channel`, which this is)."""
+        """RNG key for codec noise, as required by the :class:`simdist.exchange.Channel` protocol."""
         return f"compression/{self.axis.name}/{self.name}"
 
     @property
     def dims(self) -> int:
-        """Dimensions of the gradient handed in, without worker axes; if scattered, members' slices stand in front."""
+        """Number of gradient dimensions, excluding worker dimensions but including the slice one if scattering."""
         return len(self.shape) + self.scatter
 
     @property
     def numel(self) -> int:
-        """Numbers in one worker's gradient."""
+        """Number of elements in one worker's gradient."""
         return prod(self.shape) * (self.axis.size if self.scatter else 1)
 
     async def compute(
@@ -60,15 +63,15 @@ class Link:
         work: Work = "elementwise",
         format: NumberFormat = "",
     ) -> None:
-        """Let the worker compress for a while, beyond what messages say of their encoding and decoding.
+        """Record compression compute other than the encoding and decoding costs attached to messages.
 
         Args:
-            what: the method, for people.
-            flops: operations.
-            memory_bytes: read and written.
-            kernels: launched.
+            what: human-readable label, usually the method's name.
+            flops: floating-point operations.
+            memory_bytes: bytes read and written.
+            kernels: kernel launches.
             work: kind of arithmetic.
-            format: of the factors of products.
+            format: dtype of the matmul operands.
         """
         await self.worker.compute(
             flops,
@@ -81,29 +84,29 @@ class Link:
         )
 
     async def passes(self, what: str, x: Tensor, count: float, kernels: int) -> None:
-        """Let the worker read or write ``count`` tensors like its gradient ``x``, number by number."""
+        """Record elementwise compute that reads or writes ``count`` tensors of the size and dtype of ``x``."""
         await self.compute(what, count * self.numel, count * self.numel * x.dtype.itemsize, kernels)
 
     def flat(self, x: Tensor) -> Tensor:
-        """Return the gradient as messages: ``[..., length]``, or ``[..., members, length]`` if scattered."""
+        """Flatten a gradient to ``[..., length]``, or to ``[..., members, length]`` when scattering."""
         return x.flatten(-len(self.shape))
 
     def shaped(self, flat: Tensor) -> Tensor:
-        """Return messages ``[..., length]`` as rows ``[..., *shape]``."""
+        """Reshape a flat tensor ``[..., length]`` to ``[..., *shape]``."""
         shaped: Tensor = flat.unflatten(-1, self.shape)
         return shaped
 
     def clean(self, flat: Tensor) -> Tensor:
-        """Return messages laid out as :meth:`flat` does, with zeros where the gradient is padding.
+        """Zero the padding elements of a tensor in the layout of :meth:`flat`.
 
-        Codecs without a zero (signs), and those that mix numbers (a truncated cosine transform), make something of
-        padding; in a memory it would be sent again and again, and count in scales.
+        Codecs that cannot represent zero (signs) or that mix elements (a truncated DCT) make padding nonzero. Left in a
+        residual, those values would be sent repeatedly and would distort scales.
         """
         return flat if self.real is None else torch.where(self.real, flat, 0)
 
     def clean_mean(self, flat: Tensor) -> Tensor:
-        """Return what this member gets, ``[..., length]``, with zeros where it is padding."""
+        """Zero the padding elements of the mean ``[..., length]`` that this rank receives."""
         if self.real is None:
             return flat
-        mine = self.axis.share(self.real, -2).squeeze(-2) if self.scatter else self.real
-        return torch.where(mine, flat, 0)
+        local_mask = self.axis.share(self.real, -2).squeeze(-2) if self.scatter else self.real
+        return torch.where(local_mask, flat, 0)

@@ -1,4 +1,4 @@
-"""Robust rules that look at each number of a gradient by itself (Yin et al., arXiv 1803.01498; card 7.1)."""
+"""Coordinate-wise robust aggregation: median, trimmed mean and mean around the median (arXiv 1803.01498)."""
 
 from __future__ import annotations
 
@@ -15,41 +15,42 @@ from simdist.program import together
 
 
 class Coordinatewise(Robust):
-    """Numbers are judged by those who own a slice of them, as in an all-reduce, and with its bytes."""
+    """Base class for coordinate-wise aggregation: each rank reduces one slice, at the cost of an all-reduce."""
 
     async def agreed(self, gradients: Tensors, last: Tensors, links: Links) -> dict[str, Tensor]:
-        found = await together(*(self._of_one(x, links[name]) for name, x in gradients.items()))
-        return dict(zip(gradients, found, strict=True))
+        results = await together(*(self._aggregate_tensor(x, links[name]) for name, x in gradients.items()))
+        return dict(zip(gradients, results, strict=True))
 
-    async def _of_one(self, x: Tensor, link: Link) -> Tensor:
+    async def _aggregate_tensor(self, x: Tensor, link: Link) -> Tensor:
         flat, members = link.flat(x), link.axis.size
         slices = flat if link.scatter else cut(flat, members)
         arrived = await link.axis.all_to_all(slices, split_dim=-2, concat_dim=-2)
-        # n numbers are sorted for each of the slice: n log n comparisons, of numbers read once
+        # Sorting the n values of each coordinate takes n log n comparisons and reads each value once.
         steps = (members - 1).bit_length()
         await link.compute(self.name, float(arrived.shape[-1] * members * steps), link.numel * x.dtype.itemsize, 1)
-        # infinities and NaN are at the ends, with the largest
-        found = self.middle(arrived.sort(-2).values)
+        # Sorting moves infinities to the ends and treats NaN as the largest value.
+        reduced = self.middle(arrived.sort(-2).values)
         if link.scatter:
-            return link.shaped(found)
-        whole = await link.axis.all_gather(found.unsqueeze(-2), -2, part="agreed")
+            return link.shaped(reduced)
+        whole = await link.axis.all_gather(reduced.unsqueeze(-2), -2, part="agreed")
         return link.shaped(uncut(whole, flat.shape[-1]))
 
     @abstractmethod
     def middle(self, ordered: Tensor) -> Tensor:
-        """Return ``[..., length]`` of the members' numbers ``[..., members, length]``, smallest first."""
+        """Reduce ``[..., members, length]``, sorted in ascending order over the ranks, to ``[..., length]``."""
 
 
 def trimmed(ordered: Tensor, wrong: int) -> Tensor:
-    """Return the mean of all but the smallest and largest ``wrong`` of ``[..., members, length]``."""
+    """Average sorted values ``[..., members, length]`` over the ranks, dropping ``wrong`` values at each end."""
     return average(ordered.narrow(-2, wrong, ordered.shape[-2] - 2 * wrong))
 
 
 @compressions.register("median")
 class Median(Coordinatewise):
-    """Coordinate-wise median (arXiv 1803.01498): bears wrong gradients of fewer than half of the members.
+    """Coordinate-wise median: tolerates corrupted gradients from fewer than half of the ranks (arXiv 1803.01498).
 
-    Sent per worker, n members: ``2 ring(n) d b`` bytes over replicas, as an all-reduce; half of that over shards.
+    With n ranks and d elements of b bytes, each worker sends ``2 (n-1)/n d b`` bytes over replicas, like an all-reduce,
+    or half of that over shards.
     """
 
     name: str = "median"
@@ -60,9 +61,9 @@ class Median(Coordinatewise):
 
 @compressions.register("trimmed_mean")
 class TrimmedMean(Outvoting, Coordinatewise):
-    """Coordinate-wise trimmed mean (arXiv 1803.01498): without the f smallest and the f largest of each number.
+    """Coordinate-wise trimmed mean: drops the f smallest and f largest values of each element (arXiv 1803.01498).
 
-    Bears ``f < n/2``; with the most that it bears it is the median. Bytes as ``median``.
+    Tolerates ``f < n/2`` faulty ranks; at the maximum f it equals the median. Sends the same bytes as ``median``.
     """
 
     name: str = "trimmed_mean"
@@ -77,9 +78,9 @@ class TrimmedMean(Outvoting, Coordinatewise):
 
 @compressions.register("mean_around_median")
 class MeanAroundMedian(Outvoting, Coordinatewise):
-    """Mean around the median (Meamed, arXiv 1802.10116): of the n - f numbers that are nearest to the median.
+    """Mean around the median (Meamed): averages the n - f values nearest to the median (arXiv 1802.10116).
 
-    Bears ``f < n/2``. Bytes as ``median``.
+    Applied per element. Tolerates ``f < n/2`` faulty ranks. Sends the same bytes as ``median``.
     """
 
     name: str = "mean_around_median"
@@ -91,6 +92,6 @@ class MeanAroundMedian(Outvoting, Coordinatewise):
     def middle(self, ordered: Tensor) -> Tensor:
         members = ordered.shape[-2]
         median = trimmed(ordered, (members - 1) // 2).unsqueeze(-2)
-        away = (ordered - median).abs().nan_to_num(nan=torch.inf)
-        nearest = away.sort(dim=-2, stable=True).indices.narrow(-2, 0, members - self.wrong(members))
+        distances = (ordered - median).abs().nan_to_num(nan=torch.inf)
+        nearest = distances.sort(dim=-2, stable=True).indices.narrow(-2, 0, members - self.wrong(members))
         return average(ordered.gather(-2, nearest))

@@ -1,4 +1,4 @@
-"""DeMo (arXiv 2411.19870; bloc97/DeMo) and FlexDeMo (arXiv 2502.06728): fast momentum components only (card 9)."""
+"""DeMo (arXiv 2411.19870; bloc97/DeMo) and FlexDeMo (arXiv 2502.06728): DCT top-k momentum compression."""
 
 from __future__ import annotations
 
@@ -17,31 +17,32 @@ from simdist.settings import Fraction, PositiveInt
 
 
 class Momentum(NamedTuple):
-    """``delta``: momentum that was not sent, of this worker's rows."""
+    """DeMo state: the momentum not yet sent (``delta``), for this worker's rows."""
 
     delta: Tensor
 
 
 @compressions.register("demo")
 class DeMo(Compression):
-    """DeMo (arXiv 2411.19870): the largest DCT coefficients of each worker's own momentum; FlexDeMo on shards' rows.
+    """DeMo: sends the largest DCT coefficients of each worker's momentum; FlexDeMo if sharded (arXiv 2411.19870).
 
-    ``delta <- decay delta + w G``; per chunk the ``k`` largest of its cosine coefficients travel and leave delta;
-    coefficients are merged by their mean over the workers that sent them. What stands for the gradient is in units of
-    ``w G``; the reference takes its sign: optimizer ``signum`` with momentum 0. Chunks are a x b with a and b the
-    largest divisors of the two sides up to ``chunk`` (vectors: length a; more dimensions: all but the first are
-    joined). Sent per worker, n members: ``(n - 1) chunks k (b_index + b_value)``; k is at most a chunk's numbers.
+    ``delta <- decay delta + w G``. The ``k`` largest DCT coefficients of each chunk are sent and subtracted from delta.
+    Each coefficient is averaged over the workers that sent it, where an exact zero counts as not sent. The result is in
+    units of ``w G``. The reference implementation steps along its sign; use optimizer ``signum`` with momentum 0 for
+    that.
 
-    A coefficient that was sent but is exactly zero counts as not sent.
+    Chunks are a x b, with a and b the largest divisors of the two sides up to ``chunk`` (see :class:`Blocks`). With n
+    ranks, each worker sends ``(n - 1) chunks k (b_index + b_value)`` bytes.
 
     Attributes:
-        decay: of the momentum delta.
-        k: coefficients of a chunk that travel.
-        chunk: longest side of a chunk.
-        weight: w, the learning rate as in the reference's code, or 1 (the same up to the schedule of the rate).
-        merge: ``senders``, as the reference; ``all`` divides by the number of workers.
-        index: bytes of indices: the reference's ``int64``, ``int32``, or ``packed`` bits.
-        values: number format of the coefficients.
+        decay: decay rate of the momentum.
+        k: number of coefficients sent per chunk, clamped to the chunk size.
+        chunk: maximum side length of a chunk.
+        weight: factor on the gradient in the momentum: the learning rate (``lr``, as in the reference code) or ``one``.
+            They differ only in how the learning rate schedule weights past gradients.
+        merge: average each coefficient over its ``senders``, as in the reference code, or over ``all`` workers.
+        index: encoding of the indices: ``int64`` as in the reference code, ``int32``, or bit-``packed``.
+        values: dtype in which the coefficients are sent.
     """
 
     name: str = "demo"
@@ -63,10 +64,10 @@ class DeMo(Compression):
         blocks = Blocks(link.shape, self.chunk)
         chunks, dims, size = blocks.cut(delta), len(blocks.sides), blocks.size
         codec = known_codec(f"topk(k={min(self.k, size)}, chunk={size}, index={self.index}, values={self.values})")
-        # gradient and momentum are read and their sum written; it is read again for what was left out, which is written
+        # Five passes: read gradient and momentum, write their sum, read it again, write the remainder.
         await link.passes(self.name, x, 5.0, 2)
-        # the momentum is transformed, and back come what was sent of it and what arrived: three transforms, each of a
-        # product with a small matrix a side that reads all numbers and writes them
+        # Three transforms: a DCT of the momentum, and inverse DCTs of the sent and the merged coefficients. Each takes
+        # one small matmul per dimension, which reads and writes every element.
         moved = 3 * dims * 2 * link.numel * x.dtype.itemsize
         flops = 3 * 2.0 * link.numel * sum(blocks.sides)
         await link.compute(self.name, flops, moved, 3 * dims, "products", format_of(x.dtype))
@@ -79,8 +80,8 @@ class DeMo(Compression):
         def back(flat: Tensor) -> Tensor:
             return blocks.joined(idct(flat.unflatten(-1, blocks.sides), dims))
 
-        left = link.clean(link.flat(delta - back(sent)))
-        return back(merged), Momentum(link.shaped(left))
+        remainder = link.clean(link.flat(delta - back(sent)))
+        return back(merged), Momentum(link.shaped(remainder))
 
     def completed_by(self) -> tuple[Mapping[str, Any], ...]:
         return (PLAIN_SIGNS,)

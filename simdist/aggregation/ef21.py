@@ -1,4 +1,4 @@
-"""EF21 (arXiv 2106.05203, 2110.03294): workers send what changed since their last estimate (card 11)."""
+"""EF21 (arXiv 2106.05203, 2110.03294): workers send compressed corrections to their gradient estimates."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from simdist.settings import Share
 
 
 class Estimates(NamedTuple):
-    """What workers hold of each other's gradients, flat.
+    """EF21 state, as flattened tensors.
 
     Attributes:
-        own: this worker's g_i, like its gradient.
-        mean: g, the mean of all members' g_i (over shards: of this member's slices).
-        momentum: v_i, or empty without momentum.
+        own: this worker's gradient estimate g_i.
+        mean: g, the mean of all ranks' g_i (on ``shards``, only this rank's slice).
+        momentum: v_i; empty without momentum.
         started: 0 before the first step, then 1.
     """
 
@@ -32,18 +32,19 @@ class Estimates(NamedTuple):
 
 @compressions.register("ef21")
 class EF21(Compression):
-    """EF21 (arXiv 2106.05203): the mean of estimates that move by the compressed difference to the gradient.
+    """EF21: each worker sends the compressed difference between its gradient and an estimate (arXiv 2106.05203).
 
-    ``c_i = C(v_i - g_i)`` travels; ``g_i += c_i``; ``g += mean c_i`` stands for the gradient, so g = mean g_i always.
-    ``v_i = (1 - eta) v_i + eta G_i`` with ``eta`` below 1 (EF21-SGDM): on noisy gradients plain EF21 (eta 1) stalls.
+    Worker i sends ``c_i = C(v_i - g_i)`` and updates ``g_i += c_i``. The optimizer receives ``g += mean c_i``, which
+    always equals the mean of the g_i. ``v_i = (1 - eta) v_i + eta G_i``. Plain EF21 (eta 1) stalls on noisy gradients;
+    ``eta`` below 1 gives EF21-SGDM.
 
-    Means of two-shot and of rounded codecs come back in the run's number format: a second rounding would part g from
-    the mean of the g_i for good. The codec should be a contraction, as for error feedback.
+    With two-shot and rounding codecs, the mean returns in the run's dtype, because rounding it again would permanently
+    separate g from the mean of the g_i. As for error feedback, the codec should be a contraction.
 
     Attributes:
-        codec: C, see ``error_feedback``.
-        eta: weight of the new gradient; 1: no momentum.
-        start: ``zero``, or ``dense``: the first gradient is sent whole, in the run's number format, to begin from.
+        codec: compressor C; see ``error_feedback`` for the collective that each codec uses.
+        eta: weight of the new gradient in the momentum; 1 disables momentum.
+        start: initial estimate: ``zero``, or ``dense`` to send the first gradient uncompressed in the run's dtype.
     """
 
     name: str = "ef21"
@@ -53,7 +54,7 @@ class EF21(Compression):
 
     def init(self, link: Link, x: Tensor) -> Estimates:
         flat = link.flat(x)
-        # the same on all members over replicas: a cohort must not hold it once for each
+        # The mean is identical on all replicas, so a cohort stores only one copy.
         mean = link.worker.ops.alike(flat.new_zeros(flat.shape[-1]))
         momentum = (flat if self.eta < 1 else flat.narrow(-1, 0, 0)).clone()
         return Estimates(flat.clone(), mean, momentum, torch.zeros((), dtype=x.dtype))
@@ -64,21 +65,21 @@ class EF21(Compression):
         if self.eta < 1:
             momentum = flat if first else (1 - self.eta) * momentum + self.eta * flat
         target = momentum if self.eta < 1 else flat
-        # gradient and estimate are read, their difference written; estimates and momentum are read and written
-        shared = 2.0 / link.axis.size if link.scatter else 2.0
-        await link.passes(self.name, x, 5.0 + shared + (2.0 if self.eta < 1 else 0.0), 3)
+        # Read the gradient and estimate, write their difference, and read and write the estimates and momentum.
+        mean_passes = 2.0 / link.axis.size if link.scatter else 2.0
+        await link.passes(self.name, x, 5.0 + mean_passes + (2.0 if self.eta < 1 else 0.0), 3)
         if first and self.start == "dense":
-            own, mean = target, await self._whole(target, link)
+            own, mean = target, await self._dense_mean(target, link)
         else:
             change, sent = await exact_mean(known_codec(self.codec), target - state.own, link)
             own, mean = state.own + link.clean(sent), state.mean + link.clean_mean(change)
         return link.shaped(mean), Estimates(own, mean, momentum, torch.ones_like(state.started))
 
-    async def _whole(self, target: Tensor, link: Link) -> Tensor:
+    async def _dense_mean(self, target: Tensor, link: Link) -> Tensor:
         axis = as_it_is(link.axis, target.dtype)
         if link.scatter:
-            mine: Tensor = await axis.reduce_scatter(target, -2, mean=True, wire="packed")
-            return mine.squeeze(-2)
+            local: Tensor = await axis.reduce_scatter(target, -2, mean=True, wire="packed")
+            return local.squeeze(-2)
         mean: Tensor = await axis.mean(target, wire="packed")
         return mean
 

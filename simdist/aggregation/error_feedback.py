@@ -1,4 +1,4 @@
-"""Error feedback (Seide et al. 2014; arXiv 1809.07599, 1901.09847): what a codec left out is sent later (card 11)."""
+"""Error feedback (Seide et al. 2014; arXiv 1809.07599, 1901.09847): compression error is sent in later steps."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from simdist.settings import Fraction
 
 
 class Memory(NamedTuple):
-    """What was not sent yet; tensors that are not needed are empty.
+    """Error-feedback state; unused tensors are empty.
 
     Attributes:
-        error: of this worker's gradient, of its shape.
-        sum_error: of the sums that this worker encoded on their way back, ``[..., slice]``.
-        momentum: running sum of gradients, of the gradient's shape.
+        error: residual of this worker's gradient, flattened.
+        sum_error: residual of the slice mean that this worker encodes for the all-gather, ``[..., slice]``.
+        momentum: decayed sum of the gradients, flattened.
     """
 
     error: Tensor
@@ -30,24 +30,26 @@ class Memory(NamedTuple):
 
 @compressions.register("error_feedback")
 class ErrorFeedback(Compression):
-    """Any codec, with its error added to the next gradient (EF14, 2014; EF-top-k and EF-sign, arXiv 1901.09847).
+    """Error feedback for any codec: adds the compression error to the next gradient (EF14; arXiv 1901.09847).
 
-    ``p = G + decay e``; ``c = C(p)`` travels; ``e = p - c``; the mean of all c stands for the gradient. Here the
-    learning rate comes after (the rule's), so errors are not rescaled when it changes. Tensor by tensor.
+    For each tensor: ``p = G + decay e``; send ``c = C(p)``; ``e = p - c``. The optimizer receives the mean of all c. It
+    applies the learning rate afterward, so residuals are not rescaled when the rate changes. This covers EF-top-k and
+    EF-sign.
 
-    The codec should be a contraction: what blows numbers up to be unbiased (``randk(rescale=True)``) would make errors
-    grow without bound, and is refused.
+    The codec should be a contraction. Codecs that scale values up to be unbiased (``randk(rescale=True)``) would make
+    the residual grow without bound and are rejected.
 
     Attributes:
-        codec: what travels. Codecs that sum (casts, ``randk``) are all-reduced; ``gather`` codecs (``topk``) are
-            gathered, ``(n - 1) s`` bytes; ``two_shot`` ones (``sign``, ``int8``) go to the slices' owners and back.
-            Over shards each slice is a message of its own, and goes to its owner.
-        decay: 1 keeps all that was left out (then sums telescope), less forgets.
-        momentum: of deep gradient compression (arXiv 1712.01887): ``u = momentum u + G`` is compressed in place of G.
-            Its momentum factor masking and clipping are not done.
-        way_back: how two-shot sums return: ``compressed``, with an error memory at their owners, as 1-bit Adam does
-            (arXiv 2102.02888), or ``exact``, in the run's number format. Sums of codecs that sum come back in the
-            codec's format, and what is rounded there is lost.
+        codec: compressor C. Linear codecs (casts, ``randk``) are all-reduced. ``gather`` codecs (``topk``) are
+            all-gathered, ``(n - 1) s`` bytes for n ranks and s bytes per message. ``two_shot`` codecs (``sign``,
+            ``int8``) send each slice to its owner and gather the means. On ``shards``, each slice is a separate message
+            to its owner.
+        decay: factor on the residual. At 1 no error is lost (the sums telescope); smaller values forget old errors.
+        momentum: momentum correction from Deep Gradient Compression (arXiv 1712.01887): compress ``u = momentum u + G``
+            instead of G. That paper's momentum factor masking and clipping are not implemented.
+        way_back: encoding of the means that two-shot codecs gather: ``compressed``, with a residual at each owner as in
+            1-bit Adam (arXiv 2102.02888), or ``exact``, in the run's dtype. Linear codecs always return the mean in
+            their own dtype, and that rounding error is lost.
     """
 
     name: str = "error_feedback"
@@ -58,13 +60,13 @@ class ErrorFeedback(Compression):
 
     def init(self, link: Link, x: Tensor) -> Memory:
         flat, codec = link.flat(x), known_codec(self.codec)
-        # a copy: a view would keep all of the gradient of zeros in memory
-        nothing = flat.narrow(-1, 0, 0).clone()
-        returns = not link.scatter and codec.reduction == "two_shot" and self.way_back == "compressed"
+        # Clone, because a view would keep the whole zero gradient alive.
+        empty = flat.narrow(-1, 0, 0).clone()
+        has_sum_error = not link.scatter and codec.reduction == "two_shot" and self.way_back == "compressed"
         return Memory(
             flat.clone(),
-            cut(flat, link.axis.size).select(-2, 0).clone() if returns else nothing,
-            flat.clone() if self.momentum else nothing,
+            cut(flat, link.axis.size).select(-2, 0).clone() if has_sum_error else empty,
+            flat.clone() if self.momentum else empty,
         )
 
     async def mean(self, x: Tensor, state: Any, link: Link) -> tuple[Tensor, Memory]:
@@ -72,15 +74,17 @@ class ErrorFeedback(Compression):
         new = link.flat(x)
         momentum = self.momentum * memory.momentum + new if self.momentum else memory.momentum
         p = (momentum if self.momentum else new) + self.decay * memory.error
-        # gradient and error are read and their sum written; it is read again for what was left out, which is written.
-        # The momentum is read and written as well, and owners have an error of their slice
-        back = 4.0 / link.axis.size if memory.sum_error.shape[-1] else 0.0
-        await link.passes(self.name, x, 5.0 + (2.0 if self.momentum else 0.0) + back, 2 + 2 * bool(back))
+        # Five passes: read gradient and residual, write their sum, read it again, write the new residual. The momentum
+        # and the owner's slice residual add their own reads and writes.
+        owner_passes = 4.0 / link.axis.size if memory.sum_error.shape[-1] else 0.0
+        await link.passes(
+            self.name, x, 5.0 + (2.0 if self.momentum else 0.0) + owner_passes, 2 + 2 * bool(owner_passes)
+        )
         mean, own, sum_error = await self._exchange(codec, p, memory.sum_error, link)
         return link.shaped(mean), Memory(link.clean(p - own), sum_error, momentum)
 
     async def _exchange(self, codec: Codec, p: Tensor, sum_error: Tensor, link: Link) -> tuple[Tensor, Tensor, Tensor]:
-        """Return the mean, this worker's own message as the others see it, and the owner's new error."""
+        """Return the mean, this worker's own decoded message, and the new residual of the slice that it owns."""
         if codec.reduction == "sum":
             mean, own = await summed(codec, p, link)
         elif link.scatter:

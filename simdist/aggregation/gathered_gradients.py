@@ -1,4 +1,4 @@
-"""The gradients of the whole model, of all members of an axis, as robust rules compare them."""
+"""Base class and helpers for robust aggregation methods that compare the full-model gradients of all ranks."""
 
 from __future__ import annotations
 
@@ -20,15 +20,16 @@ from simdist.program.purity_checks import pure
 
 @dataclass(frozen=True)
 class Members:
-    """What all members have handed in, as one worker (or a cohort) holds it.
+    """The all-gathered gradients of every rank on a mesh axis.
 
-    Distances are over all parameters and shards, and in float64, as squares leave the range of narrower numbers.
+    Distances span all parameters and shards. They are computed in float64, because the squares can overflow narrower
+    dtypes.
 
     Attributes:
-        gradients: by parameter, flat ``[..., members, length]``.
-        worker: labelled for what concerns the whole model.
-        numbers: in one member's gradients.
-        method: the rule, for people.
+        gradients: flattened gradients ``[..., members, length]``, keyed by parameter name.
+        worker: worker handle, labeled for the distance collectives.
+        numbers: total number of elements in one rank's gradients.
+        method: name of the aggregation method, used as the compute label.
     """
 
     gradients: Mapping[str, Tensor]
@@ -38,22 +39,22 @@ class Members:
 
     @classmethod
     async def gathered(cls, gradients: Tensors, links: Links, method: str) -> Members:
-        """Let everybody have everybody's gradients: ``(n - 1) d b`` bytes sent by each."""
+        """All-gather the gradients of all n ranks; each sends ``n - 1`` times the size of its own."""
         sent = [links[name].axis.all_gather(links[name].flat(x).unsqueeze(-2), -2) for name, x in gradients.items()]
-        found = dict(zip(gradients, await together(*sent), strict=True))
+        all_gradients = dict(zip(gradients, await together(*sent), strict=True))
         link = next(iter(links.values()))
         worker = link.worker.labelled(link.axis.label.purpose, "distances", "statistics")
-        return cls(found, worker, sum(each.numel for each in links.values()), method)
+        return cls(all_gradients, worker, sum(each.numel for each in links.values()), method)
 
     @property
     def count(self) -> int:
         return next(iter(self.gradients.values())).shape[-2]
 
     async def distances(self, point: Tensors) -> Tensor:
-        """Return how far every member is from a point, ``[..., members]``; NaN or infinite if its gradient is.
+        """Return each rank's Euclidean distance to ``point``, ``[..., members]``; non-finite if its gradient is.
 
         Args:
-            point: by parameter ``[..., length]``.
+            point: tensors ``[..., length]``, keyed by parameter name.
         """
         squares = [
             (x.double() - point[name].double().unsqueeze(-2)).square().sum(-1) for name, x in self.gradients.items()
@@ -63,29 +64,29 @@ class Members:
         return whole.sqrt()
 
     async def between(self) -> Tensor:
-        """Return the squared distances between members, ``[..., members, members]``; infinite where they are none."""
+        """Return the pairwise squared distances ``[..., members, members]``, with NaN replaced by infinity."""
         squares: list[Tensor] = []
         for x in self.gradients.values():
             wide = x.double()
-            each = [(wide - wide.narrow(-2, i, 1)).square().sum(-1) for i in range(self.count)]
-            squares.append(torch.stack(each, -2))
-        # a good implementation takes them from the products of all pairs
+            rows = [(wide - wide.narrow(-2, i, 1)).square().sum(-1) for i in range(self.count)]
+            squares.append(torch.stack(rows, -2))
+        # Record this as a matmul, since an efficient implementation would use the Gram matrix.
         await self._compute(2.0 * self.count, 1, "products")
         whole: Tensor = await self.worker.mesh.shards.sum(sum(squares[1:], squares[0]))
         return whole.nan_to_num(nan=torch.inf, posinf=torch.inf)
 
     async def mixed(self, weights: Tensor) -> dict[str, Tensor]:
-        """Return the sum of the members' gradients by weight, ``[..., length]`` each.
+        """Return the weighted sum of the ranks' gradients, ``[..., length]`` per parameter.
 
         Args:
-            weights: ``[..., members]``; who has none is not looked at, and may be no number.
+            weights: ``[..., members]``. Gradients with zero weight are ignored, even if they are not finite.
         """
         await self._compute(2.0, 1)
         each = weights.unsqueeze(-1)
         return {name: total(torch.where(each == 0, 0, x * each.to(x.dtype))) for name, x in self.gradients.items()}
 
     async def _compute(self, operations: float, kernels: int, work: Work = "elementwise") -> None:
-        """Let the worker pass once over all gradients, with so many operations for each number."""
+        """Record one pass over all gathered gradients, at ``operations`` FLOPs per element."""
         numbers = self.count * self.numbers
         size = next(iter(self.gradients.values())).dtype.itemsize
         await self.worker.compute(
@@ -99,7 +100,7 @@ class Members:
 
 
 class Comparing(Robust):
-    """A robust rule that compares the members' gradients of the whole model; each worker has them all, and decides."""
+    """Base class for robust methods in which every worker gathers and compares all ranks' full-model gradients."""
 
     axes: ClassVar[tuple[Literal["replicas", "shards"], ...]] = ("replicas",)
     whole: ClassVar[bool] = True
@@ -108,13 +109,13 @@ class Comparing(Robust):
         members = await Members.gathered(gradients, links, self.name)
         last = {name: links[name].flat(x) for name, x in last.items()} if self.follows else {}
         with pure(f"compression {self.name!r}", members.gradients, "the members' gradients"):
-            found = await self.chosen(members, last)
-        return {name: links[name].shaped(x) for name, x in found.items()}
+            aggregate = await self.chosen(members, last)
+        return {name: links[name].shaped(x) for name, x in aggregate.items()}
 
     @abstractmethod
     async def chosen(self, members: Members, last: Tensors) -> Tensors:
-        """Return what stands for the mean gradient, by parameter ``[..., length]``.
+        """Return the aggregated gradient, ``[..., length]`` per parameter.
 
         Args:
-            last: the same of the step before, at first zeros; nothing unless the rule :attr:`follows`.
+            last: the previous step's aggregate (initially zeros); empty unless :attr:`follows` is set.
         """

@@ -1,4 +1,4 @@
-"""Geometric median, or RFA (Pillutla et al., arXiv 1912.13445; card 7.1): by a few steps of smoothed Weiszfeld."""
+"""Geometric median, or RFA (Pillutla et al., arXiv 1912.13445), by smoothed Weiszfeld iteration."""
 
 from __future__ import annotations
 
@@ -12,15 +12,17 @@ from simdist.settings import PositiveFloat, PositiveInt
 
 @compressions.register("geometric_median")
 class GeometricMedian(Comparing):
-    """Geometric median (RFA, arXiv 1912.13445): the point with the smallest sum of distances to all gradients.
+    """Geometric median (RFA): the point that minimizes the sum of distances to all gradients (arXiv 1912.13445).
 
-    Smoothed Weiszfeld steps from zero: ``z <- sum b_i x_i / sum b_i`` with ``b_i = 1 / max(smoothing, |z - x_i|)``.
-    Bears wrong gradients of fewer than half of the members. Sent per worker, n members: ``(n - 1) d b`` bytes; with F
-    shards ``2 ring(F) n`` statistics an iteration as well.
+    Runs smoothed Weiszfeld iterations from zero: ``z <- sum b_i x_i / sum b_i`` with ``b_i = 1 / max(smoothing, |z -
+    x_i|)``. Tolerates corrupted gradients from fewer than half of the ranks.
+
+    With n ranks and d elements of b bytes, each worker sends ``(n - 1) d b`` bytes. With F shards, each iteration also
+    all-reduces n scalars over the shards.
 
     Attributes:
-        iterations: steps towards it.
-        smoothing: nu, the distance below which a member weighs no more.
+        iterations: number of Weiszfeld iterations.
+        smoothing: lower bound nu on the distances, which caps the weight of any one rank.
     """
 
     name: str = "geometric_median"

@@ -1,4 +1,4 @@
-"""Krum (Blanchard et al., arXiv 1703.02757; card 7.1): the gradient in the thick of the others."""
+"""Krum (Blanchard et al., arXiv 1703.02757), a robust aggregation method that selects a central gradient."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from simdist.settings import PositiveInt
 
 @compressions.register("krum")
 class Krum(Outvoting, Comparing):
-    """Krum (arXiv 1703.02757): the one gradient that is nearest to its n - f - 2 nearest others, by squared distances.
+    """Krum: selects the gradient closest to its n - f - 2 nearest neighbors in squared distance (arXiv 1703.02757).
 
-    Defined for ``n >= 2f + 3``. With ``best`` above 1 it is multi-Krum, the mean of so many. Sent per worker:
-    ``(n - 1) d b`` bytes; with F shards ``2 ring(F) n^2`` statistics as well.
+    Requires ``n >= 2f + 3`` for n ranks, f of them faulty. With d elements of b bytes, each worker sends ``(n - 1) d
+    b`` bytes. With F shards, n^2 scalars are also all-reduced over the shards.
 
     Attributes:
-        best: m, the number of gradients that are averaged; ``n - f`` at most.
+        best: number of best-scoring gradients to average, at most ``n - f``. Values above 1 give Multi-Krum.
     """
 
     name: str = "krum"
@@ -31,14 +31,14 @@ class Krum(Outvoting, Comparing):
 
     def check_members(self, members: int) -> None:
         super().check_members(members)
-        if self.best > (most := members - self.wrong(members)):
+        if self.best > (honest := members - self.wrong(members)):
             raise InputError(
-                f"best: got {self.best} for {members} members; expected at most {most}, which may be right"
+                f"best: got {self.best} for {members} ranks; expected at most {honest}, the number of honest ranks"
             )
 
     async def chosen(self, members: Members, last: Tensors) -> Tensors:
-        near = max(1, members.count - self.wrong(members.count) - 2)
-        # first of all comes a member's distance to itself
-        scores = (await members.between()).sort(-1).values.narrow(-1, 1, near).sum(-1)
+        neighbors = max(1, members.count - self.wrong(members.count) - 2)
+        # Skip the smallest entry, which is each rank's distance to itself.
+        scores = (await members.between()).sort(-1).values.narrow(-1, 1, neighbors).sum(-1)
         best = scores.sort(dim=-1, stable=True).indices.narrow(-1, 0, self.best)
         return await members.mixed(torch.zeros_like(scores).scatter(-1, best, 1 / self.best))

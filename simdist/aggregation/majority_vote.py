@@ -1,4 +1,4 @@
-"""signSGD with majority vote (arXiv 1802.04434, 1810.05291): one bit a number, both ways (card 12)."""
+"""signSGD with majority vote (arXiv 1802.04434, 1810.05291): one bit per element in both directions."""
 
 from __future__ import annotations
 
@@ -17,33 +17,36 @@ from simdist.settings import Fraction
 
 
 class Momentum(NamedTuple):
-    """``momentum``: this worker's running mean of gradients."""
+    """Majority vote state: the moving average of this worker's gradients."""
 
     momentum: Tensor
 
 
 def packing(sent: Messages) -> CodingCost:
-    """Return what it costs to read numbers and write their signs as bits."""
+    """Return the cost of reading the elements and writing their signs as bits."""
     return CodingCost(sent.numbers, sent.plain_bytes + sent.payload_bytes, 1, sent.numbers)
 
 
 def unpacking(sent: Messages, written: int) -> CodingCost:
-    """Return what it costs to read bits and write so many bytes for each."""
+    """Return the cost of reading sign bits and writing ``written`` bytes per element."""
     return CodingCost(sent.numbers, sent.payload_bytes + written * sent.numbers, 1, sent.numbers)
 
 
 @compressions.register("majority_vote")
 class MajorityVote(Compression):
-    """signSGD/Signum with majority vote (arXiv 1810.05291): packed signs to slice owners, packed votes back.
+    """signSGD/Signum with majority vote: workers exchange bit-packed signs and votes (arXiv 1810.05291).
 
-    ``m_i <- beta m_i + (1 - beta) G_i``; the sign that most workers have stands for the gradient: +1 or -1 in every
-    number, so that rule ``sgd`` makes Signum of it. A tie is +1, and so is the sign of zero and of NaN: one bit has no
-    third value. A worker whose gradients are not finite is thus outvoted, and seen in its loss alone.
-    Sent per worker, n members: ``2 ring(n) d/8`` bytes over replicas, half of that over shards (each needs the votes on
-    its own rows only). Chosen on both axes, shards vote first and replicas vote on their votes.
+    ``m_i <- beta m_i + (1 - beta) G_i``. Each slice's owner counts the signs of the m_i and returns the majority. The
+    optimizer receives +1 or -1 for every element, so optimizer ``sgd`` gives Signum. One bit has no third value, so
+    ties, zeros and NaNs all count as +1. A worker with non-finite gradients is therefore outvoted, and only its loss
+    shows the problem.
+
+    With n ranks and d elements, each worker sends ``2 (n-1)/n d/8`` bytes over replicas, or half of that over shards,
+    where it needs the votes for its own rows only. If enabled on both axes, shards vote first and replicas vote on the
+    results.
 
     Attributes:
-        beta: decay of each worker's momentum.
+        beta: decay rate of each worker's momentum.
     """
 
     name: str = "majority_vote"
@@ -55,25 +58,25 @@ class MajorityVote(Compression):
     async def mean(self, x: Tensor, state: Any, link: Link) -> tuple[Tensor, Momentum]:
         momentum = self.beta * state.momentum + (1 - self.beta) * x
         flat, members = link.flat(momentum), link.axis.size
-        # gradient and momentum are read, the momentum is written
+        # Three passes: read the gradient and momentum, write the momentum.
         await link.passes(self.name, x, 3.0, 1)
         slices = flat if link.scatter else cut(flat, members)
         length, signs = slices.shape[-1], pack(slices < 0, 1)
         sent = Messages(length, x.dtype, signs.shape[-1], count=members)
-        # all members' signs of the own slice are counted as they are unpacked
+        # Counting is fused with unpacking, so the unpacked signs are never written.
         axis = encoded(link.axis, "1 bit", packing(sent), unpacking(sent, written=0))
         arrived = await axis.all_to_all(signs, split_dim=-2, concat_dim=-2, wire="packed")
-        against = total(unpack(arrived, 1, length).long())
-        negative = 2 * against > members
+        negative_votes = total(unpack(arrived, 1, length).long())
+        negative = 2 * negative_votes > members
         if not link.scatter:
-            back = encoded(link.axis, "1 bit", decode=unpacking(sent, written=x.dtype.itemsize))
-            votes = await back.all_gather(pack(negative, 1).unsqueeze(-2), -2, part="votes", wire="packed")
+            return_axis = encoded(link.axis, "1 bit", decode=unpacking(sent, written=x.dtype.itemsize))
+            votes = await return_axis.all_gather(pack(negative, 1).unsqueeze(-2), -2, part="votes", wire="packed")
             negative = uncut(unpack(votes, 1, length), flat.shape[-1]) > 0
         vote = torch.where(negative, -1.0, 1.0).to(x.dtype)
         return link.shaped(vote), Momentum(momentum)
 
     def completed_by(self) -> tuple[Mapping[str, Any], ...]:
-        # the sign of a vote is the vote
+        # Votes are already signs, so both optimizers take the same step.
         return (PLAIN_SGD, PLAIN_SIGNS)
 
     def memory(self, state: Any, link: Link) -> dict[str, Tensor]:

@@ -1,4 +1,4 @@
-"""What robust rules share: a momentum before them, and how many wrong gradients they are to bear."""
+"""Base classes for robust aggregation: optional worker momentum, and the number of faulty ranks to tolerate."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from simdist.settings import Fraction, NaturalInt
 
 
 class Followed(NamedTuple):
-    """What a worker remembers of one gradient; empty where the rule has no use for it.
+    """Robust aggregation state for one gradient; unused tensors are empty.
 
     Attributes:
-        momentum: the running mean of its own.
-        last: what all members agreed on last.
+        momentum: moving average of this worker's gradients.
+        last: the previous step's aggregate.
     """
 
     momentum: Tensor
@@ -30,43 +30,44 @@ class Followed(NamedTuple):
 
 
 class Robust(Aggregation):
-    """A rule that wrong gradients of a few members cannot lead astray.
+    """Base class for aggregation methods that tolerate corrupted gradients from a few ranks.
 
-    Members compute wrong gradients, but carry the rule out rightly: bytes and bits are those of honest machines.
+    Faulty ranks submit corrupted gradients but run the aggregation itself correctly.
 
     Attributes:
-        beta: decay of each worker's momentum ``m <- beta m + (1 - beta) G``, which is handed in for its gradient: what
-            noise hides in one step shows over many (arXiv 2012.10333). 0: the gradient itself.
+        beta: decay rate of each worker's momentum, ``m <- beta m + (1 - beta) G``, which is aggregated instead of the
+            gradient. Averaging over steps exposes attacks that hide in one step's noise (arXiv 2012.10333). 0 disables
+            momentum.
     """
 
     beta: Fraction = 0.0
 
-    #: whether it begins from what was agreed on in the step before
+    #: Whether the method starts from the previous step's aggregate.
     follows: ClassVar[bool] = False
 
     def init(self, link: Link, x: Tensor) -> Followed:
-        nothing = x.flatten(-link.dims).narrow(-1, 0, 0)
-        # alike on all members: a cohort must not hold it once for each
-        last = link.worker.ops.alike(x.new_zeros(link.shape)) if self.follows else nothing
-        return Followed(x.clone() if self.beta else nothing, last)
+        empty = x.flatten(-link.dims).narrow(-1, 0, 0)
+        # The aggregate is identical on all ranks, so a cohort stores only one copy.
+        last = link.worker.ops.alike(x.new_zeros(link.shape)) if self.follows else empty
+        return Followed(x.clone() if self.beta else empty, last)
 
     async def combine(self, gradients: Tensors, states: Mapping[str, Any], links: Links) -> Combined:
         momenta = {name: state.momentum for name, state in states.items()}
         if self.beta:
             momenta = {name: self.beta * momenta[name] + (1 - self.beta) * x for name, x in gradients.items()}
-            # gradient and momentum are read, the momentum is written
+            # Three passes: read the gradient and momentum, write the momentum.
             await together(*(links[name].passes(self.name, x, 3.0, 1) for name, x in momenta.items()))
         last = {name: state.last for name, state in states.items()}
         means = await self.agreed(momenta if self.beta else gradients, last, links)
-        follows = means if self.follows else last
-        return means, {name: Followed(momenta[name], follows[name]) for name in gradients}
+        new_last = means if self.follows else last
+        return means, {name: Followed(momenta[name], new_last[name]) for name in gradients}
 
     @abstractmethod
     async def agreed(self, gradients: Tensors, last: Tensors, links: Links) -> dict[str, Tensor]:
-        """Return what stands for the mean of the members' gradients; all as in :meth:`Aggregation.combine`.
+        """Return the robust aggregate of the ranks' gradients, with shapes as in :meth:`Aggregation.combine`.
 
         Args:
-            last: what this returned in the step before, at first zeros; empty tensors unless the rule :attr:`follows`.
+            last: the previous step's result (initially zeros); empty tensors unless :attr:`follows` is set.
         """
 
     def completed_by(self) -> tuple[Mapping[str, Any], ...]:
@@ -77,10 +78,10 @@ class Robust(Aggregation):
 
 
 class Outvoting(Robust):
-    """A robust rule that is told how many members may be wrong.
+    """Base class for robust methods that take the number of faulty ranks as a setting.
 
     Attributes:
-        faulty: f, the number of members whose gradients may be anything; null: as many as the rule bears.
+        faulty: f, the number of ranks whose gradients may be arbitrary; null uses the most that the method tolerates.
     """
 
     faulty: NaturalInt | None = None
@@ -88,20 +89,20 @@ class Outvoting(Robust):
     @staticmethod
     @abstractmethod
     def bears(members: int) -> int:
-        """Return the largest f that the rule is defined for."""
+        """Return the largest number of faulty ranks that the method tolerates in a group of this size."""
 
     def wrong(self, members: int) -> int:
-        """Return f."""
+        """Return f, the number of ranks assumed to be faulty."""
         return self.bears(members) if self.faulty is None else self.faulty
 
     def check_members(self, members: int) -> None:
         if self.wrong(members) > self.bears(members):
             raise InputError(
-                f"faulty: got {self.faulty} for {members} members, of which {self.name} bears {self.bears(members)}; "
-                f"expected at most that, or null"
+                f"faulty: got {self.faulty} for {members} ranks, but {self.name} tolerates only "
+                f"{self.bears(members)}; expected at most that, or null"
             )
 
 
 def only_finite(weights: Tensor) -> Tensor:
-    """Return weights with zeros for members whose gradients are no numbers, whose distances are none either."""
+    """Replace non-finite weights, which come from non-finite gradients, with zeros."""
     return torch.where(weights.isfinite(), weights, 0)

@@ -1,4 +1,4 @@
-"""SparseLoCo (arXiv 2508.15706; tplr-y/CCLoco, tplr-ai/templar): sparse, quantised and decaying memory (card 10)."""
+"""SparseLoCo compression (arXiv 2508.15706; tplr-y/CCLoco, tplr-ai/templar): quantized block-wise top-k."""
 
 from __future__ import annotations
 
@@ -16,36 +16,39 @@ from simdist.settings import Fraction, PositiveInt
 
 
 class Unsent(NamedTuple):
-    """``error``: what was not sent, of this worker's rows."""
+    """SparseLoCo state: the error-feedback residual of this worker's rows."""
 
     error: Tensor
 
 
 @compressions.register("sparseloco")
 class SparseLoCo(Compression):
-    """SparseLoCo (arXiv 2508.15706): the largest numbers of every 64 x 64 block, in 2 bits each, with a fading memory.
+    """SparseLoCo: 2-bit top-k per 64 x 64 block, with a decaying error-feedback residual (arXiv 2508.15706).
 
-    ``e <- decay e + G``; per block the ``k`` largest of e travel as :class:`simdist.codecs.sparseloco.SparseLoCo` has
-    them and leave e; numbers are merged by their mean over the workers that sent them. Blocks are a x b with a and b
-    the largest divisors of the two sides up to ``block`` (vectors: length a). Sent per worker, n members:
-    ``(n - 1) (ceil(12 kept / 8) + ceil(2 kept / 8) + 24)`` bytes a tensor.
+    ``e <- decay e + G``. The ``k`` largest elements of each block of e are encoded with
+    :class:`simdist.codecs.sparseloco.SparseLoCo`, sent, and subtracted from e. Each element is averaged over the
+    workers that sent it, where a value that decodes to exactly zero counts as not sent. Blocks are a x b, with a and b
+    the largest divisors of the two sides up to ``block`` (length a for vectors). With n ranks, each worker sends ``(n -
+    1) (ceil(12 kept / 8) + ceil(2 kept / 8) + 24)`` bytes per tensor.
 
-    The method is that of an outer step: G is what the parameters moved in H local steps, and SGD of rate 1 comes after
-    it. Where gradients are reduced in every step, G is the gradient, and the rule's rate comes after. Decay and bins
-    are those of templar's settings, k is between CCLoco's 32 and templar's 128. Templar clips workers to their median
-    norm besides; CCLoco does not. A number that was sent but arrives as exactly zero counts as not sent.
+    The paper uses this in an outer step: G is the parameter change over H local steps, and SGD with learning rate 1
+    applies the result. If gradients are reduced at every step, G is the gradient and the optimizer's learning rate
+    applies.
+
+    The decay and quantization bins follow templar's settings, and k lies between CCLoco's 32 and templar's 128. Templar
+    also clips workers to their median norm; CCLoco does not.
 
     Attributes:
-        decay: of the memory e.
-        k: numbers of a block that travel.
-        block: longest side of a block.
-        merge: ``senders``, as both codes; ``all`` divides by the number of workers.
+        decay: decay rate of the residual e.
+        k: number of elements sent per block.
+        block: maximum side length of a block.
+        merge: average each element over its ``senders``, as in both reference implementations, or over ``all`` workers.
     """
 
     name: str = "sparseloco"
     decay: Fraction = 0.95
     k: PositiveInt = 64
-    # positions have 12 bits
+    # Indices have 12 bits, which limits blocks to 64 x 64.
     block: Annotated[int, Field(ge=1, le=64)] = 64
     merge: Literal["senders", "all"] = "senders"
 
@@ -58,7 +61,7 @@ class SparseLoCo(Compression):
         blocks = Blocks(link.shape, self.block)
         codec = known_codec(f"sparseloco(k={min(self.k, blocks.size)}, chunk={blocks.size})")
         error = self.decay * state.error + x
-        # gradient and error are read and their sum written; it is read again for what was left out, which is written
+        # Five passes: read gradient and residual, write their sum, read it again, write the new residual.
         await link.passes(self.name, x, 5.0, 2)
         cut = blocks.cut(error)
         messages, own = await gathered(codec, cut.flatten(-1 - len(blocks.sides)), link)
@@ -67,8 +70,8 @@ class SparseLoCo(Compression):
         def back(flat: Tensor) -> Tensor:
             return blocks.joined(flat.unflatten(-1, cut.shape[-1 - len(blocks.sides) :]))
 
-        left = link.clean(link.flat(error - back(own)))
-        return back(merged), Unsent(link.shaped(left))
+        remainder = link.clean(link.flat(error - back(own)))
+        return back(merged), Unsent(link.shaped(remainder))
 
     def completed_by(self) -> tuple[Mapping[str, Any], ...]:
         return (PLAIN_SGD,)
