@@ -19,16 +19,17 @@ from simdist.engines.worker_partition import split_into_blocks
 from simdist.errors import InputError, contained
 from simdist.machine.cpu_load import warn_if_shared
 from simdist.parallelism import Compressions, Precision
-from simdist.runs.clock_builders import build_pricer
+from simdist.runs.clock_builders import build_compute, build_pricer
 from simdist.runs.input_consistency import Inputs
 from simdist.scenario import Scenario, check_fits, check_machine, torch_dtype
 from simdist.scenario.size_limits import check_size
-from simdist.scenario.unused_settings import effects_of
+from simdist.scenario.unused_settings import describe_measured_times, effects_of
 from simdist.schedules import Job
 from simdist.timing.pacing import Pacer, patient
 
 if TYPE_CHECKING:
     from simdist.program.program import Program
+    from simdist.timing.compute.model import ComputeModel
     from simdist.workloads.workload import Task
 
 
@@ -36,15 +37,25 @@ if TYPE_CHECKING:
 def build_task(scenario: Scenario) -> Task:
     """Validate the scenario and load its model and data.
 
+    Runs use :func:`simdist.runs.preparation.prepare_run` instead, which makes the same checks and keeps the timing
+    models that it builds for them.
+
     Raises:
         InputError: if the machine, data, mesh or optimizer is incompatible with the scenario.
     """
     check_machine(scenario)
     check_size(scenario)
+    task = load_task(scenario)
+    check_fits(scenario, task.units)
+    return task
+
+
+def load_task(scenario: Scenario) -> Task:
+    """Set the number of PyTorch threads and load the scenario's model and data, without validating them."""
     set_threads(threads_of(scenario))
-    return fitted(
-        scenario, scenario.workload.build(scenario.seed, scenario.torch_dtype, torch.device(scenario.engine.device))
-    )
+    task = scenario.workload.build(scenario.seed, scenario.torch_dtype, torch.device(scenario.engine.device))
+    _set_output_dtype(scenario, task)
+    return task
 
 
 def fitted(scenario: Scenario, task: Task) -> Task:
@@ -53,18 +64,23 @@ def fitted(scenario: Scenario, task: Task) -> Task:
     Raises:
         InputError: if the task's parameters or examples are incompatible with the scenario.
     """
-    if scenario.precision.output_dtype is not None:
-        task.output_dtype = torch_dtype(scenario.precision.output_dtype)
+    _set_output_dtype(scenario, task)
     check_fits(scenario, task.units)
     return task
 
 
+def _set_output_dtype(scenario: Scenario, task: Task) -> None:
+    if scenario.precision.output_dtype is not None:
+        task.output_dtype = torch_dtype(scenario.precision.output_dtype)
+
+
 @contained(InputError)
-def build_job(scenario: Scenario, task: Task, planned: bool = False) -> Job:
+def build_job(scenario: Scenario, task: Task, planned: bool = False, *, compute: ComputeModel | None = None) -> Job:
     """Return the :class:`Job` from which the scenario's schedule builds the worker program.
 
     Args:
         planned: whether the job is for ``simdist plan``, which does not train.
+        compute: the scenario's compute-time model, if it has already been built.
 
     Raises:
         InputError: if a setting is incompatible with the model or schedule.
@@ -100,7 +116,9 @@ def build_job(scenario: Scenario, task: Task, planned: bool = False) -> Job:
         computes_in=scenario.computes_in,
         weight_decay_groups=scenario.weight_decay_groups,
     )
-    return replace(job, notes=tuple(effects_of(scenario, job, planned)))
+    notes = effects_of(scenario, job, planned)
+    notes += describe_measured_times(scenario, task, compute or build_compute(scenario))
+    return replace(job, notes=tuple(notes))
 
 
 def build_precision(scenario: Scenario) -> Precision:

@@ -18,8 +18,11 @@ def build_collectives(timed: Timed) -> Collectives:
     return collectives_named(timed.network.collectives)
 
 
-def build_pricer(timed: Timed) -> StepPricer:
+def build_pricer(timed: Timed, compute: ComputeModel | None = None) -> StepPricer:
     """Return the step-time model for the given network, compute and overlap settings.
+
+    Args:
+        compute: the result of :func:`build_compute`, if it has already been built.
 
     Raises:
         InputError: if the network has no host for some worker, or is disconnected.
@@ -29,7 +32,7 @@ def build_pricer(timed: Timed) -> StepPricer:
         timed.network.network(mesh.workers),
         (mesh.replicas, mesh.shards),
         build_collectives(timed),
-        build_compute(timed),
+        compute or build_compute(timed),
         timed.overlap,
     )
 

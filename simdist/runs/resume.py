@@ -9,15 +9,13 @@ from typing import TYPE_CHECKING, Any
 
 from simdist.compat.resumed_inputs import CORPUS_NOTE, find_former_defaults, matches_old_corpus_hash
 from simdist.errors import InputError
-from simdist.files.remote import require_credentials
 from simdist.results.io.checkpoints import Checkpoints
 from simdist.results.io.output_folder import held, kind_of
 from simdist.results.io.recorder import Recorder
 from simdist.results.io.schemas import Environment, read_json
-from simdist.runs.builders import build_job, build_task
 from simdist.runs.callbacks import NOBODY, Hooks
-from simdist.runs.clock_builders import build_pricer
 from simdist.runs.observers import Watch
+from simdist.runs.preparation import prepare_run
 from simdist.runs.resume_validation import HOW, SECONDS
 from simdist.runs.runner import drive
 from simdist.runs.session import Publish
@@ -100,8 +98,8 @@ def go_on(
         raise InputError(f"--ray-address: got an address with engine {scenario.engine.name!r}; expected --engine ray")
     if former := find_former_defaults(folder, scenario.to_dict()):
         scenario = override(scenario, former)
-    require_credentials(scenario.to_dict())
-    task = build_task(scenario)
+    job, pricer = prepare_run(scenario)
+    task = job.task
     environment = read_json(folder / "environment.json", Environment)
     recorded = environment.get("data_sha256")
     if recorded != task.data_hash and not matches_old_corpus_hash(scenario.to_dict()["workload"], recorded):
@@ -109,7 +107,6 @@ def go_on(
             f"got {str(folder)!r}, whose data has changed since the run started (sha256 {str(recorded)[:16]}, now "
             f"{task.data_hash[:16]}); expected the same files, or a new run"
         )
-    job, pricer = build_job(scenario, task), build_pricer(scenario)
     if recorded != task.data_hash:
         job = replace(job, notes=(*job.notes, CORPUS_NOTE))
         environment = {**environment, "data_sha256": task.data_hash, "original_data_sha256": recorded}

@@ -1,28 +1,29 @@
-"""``simdist run``: execution of one scenario into a run folder."""
+"""``simdist run``: execution of one scenario into a run folder.
+
+A run validates the scenario and builds its job (:mod:`simdist.runs.preparation`), executes the steps with the lockstep
+or event-driven driver, and records the results. ``simdist resume`` shares these steps.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
-from simdist.engines.engine import peak_rss_bytes
-from simdist.errors import Diverged, InputError, ProgramError, RunError, SimdistError, command, contained
-from simdist.files.remote import require_credentials
+from simdist.errors import ProgramError, command, contained
 from simdist.machine.numerics_fingerprint import arithmetic
-from simdist.machine.out_of_memory import is_out_of_memory, wanted, what_helps
 from simdist.ray.address import refuse_client
-from simdist.results.io.atomic import is_full
-from simdist.results.io.output_folder import claimed, kind_of, new_folder
+from simdist.results.io.output_folder import claimed, new_folder
 from simdist.results.io.recorder import Recorder
 from simdist.results.progress import Progress, print_summary
-from simdist.runs.builders import build_job, build_task
 from simdist.runs.callbacks import NOBODY, Hooks
-from simdist.runs.clock_builders import build_pricer
 from simdist.runs.code_hash import own_code
+from simdist.runs.event.driver import run_events
+from simdist.runs.failure_handling import save_on_failure
+from simdist.runs.lockstep.driver import run_lockstep
 from simdist.runs.observers import Watch
+from simdist.runs.preparation import prepare_run
 from simdist.runs.session import Publish, Session
 from simdist.tracking import chosen
 from simdist.tracking.async_logger import Following
@@ -59,18 +60,10 @@ def run(
     """
     if ray_address is not None:
         refuse_client(ray_address)
-    require_credentials(scenario.to_dict())
-    task = build_task(scenario)
-    job = build_job(scenario, task)
-    pricer = build_pricer(scenario)  # rejects an invalid network before the folder is created
-    data_sha256 = task.data_hash  # reads all examples, so inconsistent data is also rejected here
-    environment = {
-        "seed": scenario.seed,
-        "data_sha256": data_sha256,
-        "own_code": own_code(scenario.to_dict()),
-        "arithmetic": arithmetic(),
-        "notes": list(job.notes),
-    }
+    job, pricer = prepare_run(scenario)
+    # Hashing reads all examples, so inconsistent data is also rejected before the folder is created.
+    environment = _describe_environment(scenario, job)
+
     folder = out if out is not None else new_folder(Path("runs") / scenario.name)
     with claimed(folder, "run", made=out is None) as claim:
         recorder = Recorder(folder)
@@ -101,9 +94,7 @@ def drive(
         InputError: if the input is invalid. No step has run in that case.
         RunError: if the run fails. The folder contains everything recorded up to the failure.
     """
-    from simdist.runs.event.driver import run_events
-    from simdist.runs.lockstep.driver import run_lockstep
-
+    train = run_lockstep if scenario.schedule.uniform else run_events
     starting = "starting Ray and its actors" if scenario.engine.name == "ray" else "first step"
     with Progress(scenario.name, scenario.steps, progress is True, starting) as bar:
         session = Session(scenario, job, pricer, recorder, bar if isinstance(progress, bool) else progress)
@@ -112,9 +103,11 @@ def drive(
         session.hooks = hooks
         for note in job.notes:
             session.tell(note)
-        # User code, such as a custom topology, also runs in this process to simulate time.
-        with _build_tracker_logger(session) as session.following, _kept(session, give_back), contained(ProgramError):
-            train = run_lockstep if scenario.schedule.uniform else run_events
+        with (
+            _build_tracker_logger(session) as session.following,
+            save_on_failure(session, give_back),
+            contained(ProgramError),  # user code, such as a custom topology, also runs in this process
+        ):
             params, peak = train(session, ray_address)
             summary = session.save("stopped" if session.stopped else "done", params, peak)
             if params is not None:
@@ -125,46 +118,15 @@ def drive(
     return recorder.folder
 
 
-@contextmanager
-def _kept(session: Session, give_back: Callable[[], None]) -> Iterator[None]:
-    """Save partial results if the run ends early, and re-raise the error with instructions for resuming."""
-    try:
-        yield
-    except (Exception, KeyboardInterrupt) as error:
-        rows, folder = session.recorder.steps, session.recorder.folder
-        if isinstance(error, (InputError, KeyboardInterrupt)) and not session.stepped:
-            # No step has run, so release a newly created folder for the next attempt.
-            give_back()
-            if isinstance(error, KeyboardInterrupt) and kind_of(folder) == "run":
-                raise KeyboardInterrupt(f"interrupted; `{command('resume', folder)}` resumes the run") from None
-            raise
-        done = rows[-1]["step"] if rows else 0
-        statuses = {KeyboardInterrupt: "interrupted", Diverged: "diverged"}
-        status = next((name for kind, name in statuses.items() if isinstance(error, kind)), "failed")
-        session.extra["error"] = str(error)
-        details = f"results up to step {done} are saved in {folder}"
-        try:
-            session.save(status, None, peak_rss_bytes())
-        except OSError as second:
-            # Report the original error, and append the failure to save.
-            reason = "the disk is full" if is_full(second) else str(second)
-            details = f"results up to step {done} could not be written to {folder}: {reason}"
-        if not isinstance(error, Diverged):  # resuming would diverge again
-            details += f"\n{_describe_resume(session)}"
-        if isinstance(error, KeyboardInterrupt):
-            raise KeyboardInterrupt(f"interrupted; {details}") from None
-        if isinstance(error, SimdistError):
-            raise type(error)(f"{error}\n{details}") from error
-        if is_out_of_memory(error):
-            engine = session.scenario.engine
-            remedy = what_helps(engine.stacked, engine.chunk, 1)
-            raise RunError(f"out of memory after step {done}{wanted(error)}; {remedy}\n{details}") from error
-        if is_full(error):
-            raise RunError(f"the disk is full after step {done}: {error}\n{details}") from error
-        raise RunError(
-            f"{type(error).__name__} after step {done}: {error}\n{details}; "
-            "`simdist --debug run ...` shows the traceback"
-        ) from error
+def _describe_environment(scenario: Scenario, job: Job) -> dict[str, Any]:
+    """Return the run-specific entries of ``environment.json``."""
+    return {
+        "seed": scenario.seed,
+        "data_sha256": job.task.data_hash,
+        "own_code": own_code(scenario.to_dict()),
+        "arithmetic": arithmetic(),
+        "notes": list(job.notes),
+    }
 
 
 def _build_tracker_logger(session: Session) -> Following:
@@ -177,11 +139,3 @@ def _build_tracker_logger(session: Session) -> Following:
         session.tell(f"warning: {tracker} failed ({reason}); the run is not affected, and `{export}` exports it later")
 
     return Following(chosen(session.hooks.track), lambda: about(folder, session.scenario.to_dict()), failed)
-
-
-def _describe_resume(session: Session) -> str:
-    resume = f"`{command('resume', session.recorder.folder)}`"
-    step = session.last_saved()
-    if step == 0:
-        return f"{resume} restarts from step 1 because there is no checkpoint"
-    return f"{resume} resumes after step {step}"

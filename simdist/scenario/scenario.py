@@ -375,6 +375,11 @@ def check_fits(scenario: Scenario, units: Sequence[Unit]) -> None:
     """
     scenario.network.network(scenario.workers)
     scenario.compute.check(scenario.workers, [unit.name for unit in units])
+    check_optimizer_fits(scenario, units)
+
+
+def check_optimizer_fits(scenario: Scenario, units: Sequence[Unit]) -> None:
+    """Raise InputError if the optimizer cannot update a trainable matrix of ``units`` on the scenario's mesh."""
     mesh = scenario.mesh.shape
     for param in (param for unit in units for param in unit.params):
         if param.role == "matrix" and param.moves:

@@ -15,13 +15,13 @@ from simdist.optimizers.base import Rule
 from simdist.program.objective import Draw, MicroBatch
 from simdist.scenario.link_rates import followed, other_rates, without_unit
 from simdist.scenario.method_warnings import other_methods
-from simdist.timing.compute.codec_profiles import codec_times
-from simdist.timing.compute.profiles import read_profile
+from simdist.timing.compute.profiles import ProfileFile
 from simdist.units import format_rate
 
 if TYPE_CHECKING:
     from simdist.scenario.scenario import Scenario
     from simdist.schedules import Job
+    from simdist.timing.compute.model import ComputeModel
     from simdist.workloads.workload import ParamSpec, Task
 
 #: Generic optimizer settings, which are not reported as ignored.
@@ -59,7 +59,6 @@ def effects_of(scenario: Scenario, job: Job, planned: bool = False) -> list[str]
         *_note_bandwidth(scenario),
         *_note_compute_dtype(scenario),
         *_note_contention(scenario),
-        *_note_profiles(scenario, task),
     ]
 
 
@@ -293,14 +292,15 @@ def _note_contention(scenario: Scenario) -> list[str]:
     return [f"compute.contention: {lost:g} has no effect because overlap.policy is none"]
 
 
-def _note_profiles(scenario: Scenario, task: Task) -> Iterator[str]:
-    """Report the work that a compute profile does not cover, and the codecs that use measured times."""
-    compute = scenario.compute
+def describe_measured_times(scenario: Scenario, task: Task, compute: ComputeModel) -> Iterator[str]:
+    """Yield notes on the work that a compute profile does not cover, and on the codecs that use measured times."""
     if compute.profile is not None:
-        missing = read_profile(compute.profile).missing([unit.name for unit in task.units], scenario.optimizer.name)
+        profile = ProfileFile(compute.source, compute.profile)
+        missing = profile.missing([unit.name for unit in task.units], scenario.optimizer.name)
         if missing:
-            yield f"compute.profile: has no times for {', '.join(missing)}; they are estimated for {compute.device}"
-    times = codec_times(compute.codec)
+            device = scenario.compute.device
+            yield f"compute.profile: has no times for {', '.join(missing)}; they are estimated for {device}"
+    times = compute.codecs
     if times is not None and times.measured:
         names = dict.fromkeys(name for name, _ in times.measured)
         largest = min(points[-1][0] for points in times.measured.values())

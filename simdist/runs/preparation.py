@@ -1,0 +1,34 @@
+"""The validation and build steps that precede both a new run and a resumed run."""
+
+from __future__ import annotations
+
+from simdist.errors import InputError, contained
+from simdist.files.remote import require_credentials
+from simdist.runs.builders import build_job, load_task
+from simdist.runs.clock_builders import build_compute, build_pricer
+from simdist.scenario.scenario import Scenario, check_machine, check_optimizer_fits
+from simdist.scenario.size_limits import check_size
+from simdist.schedules import Job
+from simdist.timing.compute.model import check_units
+from simdist.timing.step_time import StepPricer
+
+
+@contained(InputError)
+def prepare_run(scenario: Scenario) -> tuple[Job, StepPricer]:
+    """Validate a scenario and return its training job and step-time model, without writing any files.
+
+    Raises:
+        InputError: if the scenario cannot run on this machine, or does not match its model, data or timing files.
+    """
+    require_credentials(scenario.to_dict())
+    check_machine(scenario)
+    check_size(scenario)
+
+    task = load_task(scenario)
+    compute = build_compute(scenario)  # reads and validates the profiles and straggler traces
+    pricer = build_pricer(scenario, compute)
+
+    if compute.profile is not None:
+        check_units(compute.profile, [unit.name for unit in task.units], compute.source)
+    check_optimizer_fits(scenario, task.units)
+    return build_job(scenario, task, compute=compute), pricer
