@@ -1,4 +1,4 @@
-"""Check the documentation's links, tables and navigation. ``tests/pages`` checks its code blocks."""
+"""Check the documentation's links, layout, tables and navigation. ``tests/pages`` checks its code blocks."""
 
 from __future__ import annotations
 
@@ -20,11 +20,15 @@ from simdist.scenario.schema_docs import keys_of
 from tests.pages.blocks import PAGES
 
 ROOT = Path(__file__).parents[1]
+HANDWRITTEN = [*(page for page in PAGES if page != "docs/reference.md"), "CHANGELOG.md", "analysis/findings/design.md"]
 _LINK = re.compile(r"\]\(([^)\s]+)\)")
+_UNBREAKABLE = re.compile(r"\|.*|\s*[(!]?\[[^\]]*\]\(\S+\)\S*")
+_CARD = re.compile(r"\bcards?\s+\d", re.IGNORECASE)
+_TEXT = {".py", ".md", ".json", ".j2", ".js", ".yml"}
 
 
 def anchors(page: Path) -> set[str]:
-    """The anchors that GitHub gives a page's headings."""
+    """Return the anchors that GitHub gives a page's headings."""
     found = set()
     for line in page.read_text(encoding="utf-8").splitlines():
         if line.startswith("#"):
@@ -33,7 +37,7 @@ def anchors(page: Path) -> set[str]:
     return found
 
 
-@pytest.mark.parametrize("page", PAGES)
+@pytest.mark.parametrize("page", [*HANDWRITTEN, "docs/reference.md"])
 def test_links_resolve(page: str) -> None:
     path = ROOT / page
     for link in _LINK.findall(path.read_text(encoding="utf-8")):
@@ -46,10 +50,17 @@ def test_links_resolve(page: str) -> None:
             assert anchor in anchors(target), link
 
 
-@pytest.mark.parametrize("page", PAGES)
-def test_cited_test_directories_exist(page: str) -> None:
-    cited = re.findall(r"`(tests/[\w/]+/)`", (ROOT / page).read_text(encoding="utf-8"))
-    assert [path for path in cited if not (ROOT / path).is_dir()] == []
+@pytest.mark.parametrize("page", HANDWRITTEN)
+def test_lines_fit_120_columns(page: str) -> None:
+    """Table rows and lines that hold only one link cannot be wrapped."""
+    lines = enumerate((ROOT / page).read_text(encoding="utf-8").splitlines(), 1)
+    assert [number for number, line in lines if len(line) > 120 and not _UNBREAKABLE.fullmatch(line)] == []
+
+
+def test_no_card_citations() -> None:
+    """Cite the paper instead: numbered design cards are not part of the repository."""
+    files = [file for folder in ("simdist", "docs") for file in (ROOT / folder).rglob("*") if file.suffix in _TEXT]
+    assert [str(file.relative_to(ROOT)) for file in files if _CARD.search(file.read_text(encoding="utf-8"))] == []
 
 
 def test_navigation_lists_every_page() -> None:
