@@ -20,7 +20,7 @@ repos:
         types_or: [python, pyi]
         pass_filenames: false
       - id: architecture
-        name: who may import whom
+        name: import rules
         entry: .venv/bin/python -m pytest -q -p no:cacheprovider tests/test_architecture.py
         language: system
         types_or: [python, pyi]

@@ -1,4 +1,4 @@
-# make demo | install | test | test-slow | fidelity | bench | lint | format | clean; each sets up what it needs first.
+# make demo | install | test | test-slow | fidelity | bench | lint | format | clean; each target installs what it needs.
 
 SHELL := bash -o pipefail
 PYTHON ?= python3
@@ -9,14 +9,14 @@ PIP_INSTALL = $(BIN)/python -m pip install --constraint constraints.txt --progre
 SHOWN = 2>&1 | tee -a .venv/install.log | while read -r first second rest; do case $$first in \
 	Collecting | Processing) printf '  %4d s  %s\n' $$SECONDS "$${second\#\#*/}" ;; \
 	Installing) printf '  %4d s  unpacking and compiling\n' $$SECONDS ;; esac; done || { tail -n 30 .venv/install.log >&2; exit 1; }
-# two processes for two cores; a file stays together, as its fixtures (a Ray cluster, say) are costly; in the order of
-# tests/conftest.py, which puts long files first so that no process waits for the other at the end
+# Two processes for two cores. Each file stays in one process, because fixtures such as a Ray cluster are expensive.
+# Keep the order from tests/conftest.py, which starts long files first to balance the processes.
 PYTEST := $(BIN)/python -m pytest --numprocesses 2 --dist loadfile --no-loadscope-reorder
 
-# one thread each: several processes share few cores, and sums must not depend on how many there are
+# One thread per process: the processes share few cores, and sums must not depend on the thread count.
 export OMP_NUM_THREADS ?= 1
 export PIP_DISABLE_PIP_VERSION_CHECK ?= 1
-# many processes start here, each some tenths of a second sooner with compiled files, which some containers switch off
+# Some containers disable bytecode caching, which slows each of the many processes that start here.
 export PYTHONDONTWRITEBYTECODE =
 
 .DEFAULT_GOAL := help
@@ -26,7 +26,7 @@ export PYTHONDONTWRITEBYTECODE =
 help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## /  make \1\t/p' $(MAKEFILE_LIST) | expand -t 20
 
-install: $(STAMP) ## make .venv with the pinned packages and simdist (PYTHON=python3.12 chooses the interpreter)
+install: $(STAMP) ## create .venv with the pinned packages and simdist (PYTHON=python3.12 selects the interpreter)
 
 $(STAMP): pyproject.toml constraints.txt
 	@$(PYTHON) -c 'import sys; sys.exit(not (3, 10) <= sys.version_info[:2] <= (3, 13))' || \
@@ -41,28 +41,28 @@ $(STAMP): pyproject.toml constraints.txt
 demo: $(STAMP) ## train, retime and plot bandwidth against convergence (ARGS="--verbose" passes options)
 	@$(BIN)/simdist demo $(if $(DEMO),--out "$(DEMO)") $(ARGS)
 
-test: $(STAMP) ## run the tests (not those marked slow, gpu or root)
+test: $(STAMP) ## run the quick test suite (about five minutes on two cores)
 	$(PYTEST)
 
-test-slow: $(STAMP) ## run the tests that take minutes
+test-slow: $(STAMP) ## run the remaining parameter cases and the expensive tests
 	$(PYTEST) -m slow
 
-fidelity: $(STAMP) ## predict the committed measurements of real links, real steps, SimGrid and nccl-tests; print the errors
+fidelity: $(STAMP) ## compare simulated times with the committed measurements
 	$(BIN)/python -m analysis.fidelity
 
-fidelity-measure: $(STAMP) ## the same, but first measure what is missing (root, iproute2, python3-simgrid; an hour for all)
+fidelity-measure: $(STAMP) ## first measure missing cases (needs root, iproute2, python3-simgrid; up to an hour)
 	$(BIN)/python -m analysis.fidelity --measure
 
-bench: $(STAMP) ## measure speed and memory against plain loops and peers (an hour on 2 idle cores; more to install Flower once)
+bench: $(STAMP) ## measure emulation overhead (an hour on two idle cores, plus installing Flower once)
 	$(BIN)/python -m analysis.benchmarks --make-flower
 
 docs: $(STAMP) ## build the documentation in build/site and check its links
 	@rm -rf build/pages && mkdir -p build/pages
 	@git ls-files -z --cached --others --exclude-standard | tar --null --files-from - --create | tar --extract --directory build/pages
 	@NO_MKDOCS_2_WARNING=1 $(BIN)/python -m mkdocs build --strict --config-file docs/mkdocs.yml
-	@echo "Read it, with search: $(BIN)/python -m http.server --bind 127.0.0.1 --directory build/site"
+	@echo "To browse it with search: $(BIN)/python -m http.server --bind 127.0.0.1 --directory build/site"
 
-reference: $(STAMP) ## write docs/reference.md and what `simdist list` shows, from the settings' docstrings
+reference: $(STAMP) ## regenerate docs/reference.md and the `simdist list` catalog from docstrings
 	$(BIN)/python -m simdist.commands.reference docs/reference.md
 
 lint: $(STAMP) ## check style, formatting and types
@@ -70,10 +70,10 @@ lint: $(STAMP) ## check style, formatting and types
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy
 
-format: $(STAMP) ## rewrite the sources in the project's format
+format: $(STAMP) ## apply ruff's fixes and formatting
 	$(BIN)/ruff check --fix .
 	$(BIN)/ruff format .
 
-clean: ## remove .venv and caches; runs/ stays
+clean: ## remove .venv and caches, but keep runs/
 	rm -rf .venv .mypy_cache .ruff_cache .pytest_cache .hypothesis build dist
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
