@@ -1,1 +1,1 @@
-"""From descriptors to seconds: devices, overlap, collectives on links, and the virtual clocks. No tensors."""
+"""Time simulation from operation descriptors, without tensors: devices, overlap, collectives and clocks."""

@@ -1,4 +1,4 @@
-"""Count the bytes of a ledger that cross the slow links, or the links of another bandwidth setting."""
+"""Counting of the ledger bytes that cross the slow links, or the links of another bandwidth setting."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from simdist.timing.event.types import Groups
 
 
 class LinkTraffic:
-    """Routes the messages of ledger entries and sums those that cross the links of one bandwidth setting.
+    """Counter of the bytes in ledger entries that cross the links of one bandwidth setting.
 
     A message counts once, however many of these links are on its route, so the sum never exceeds the bytes sent.
 
@@ -31,7 +31,7 @@ class LinkTraffic:
         self._cut = Cut(network, links) if links else None
         self._groups = Groups(mesh)
         self._senders: dict[bytes, Index] = {}
-        # holds the entries too, which keeps their keys valid
+        # The values keep the entries alive, so that their keys stay valid.
         self._counts: dict[tuple[object, ...], tuple[Entry, int]] = {}
 
     @property
@@ -63,7 +63,7 @@ class LinkTraffic:
         groups = np.array([entry.workers]) if entry.workers else self._groups.index[entry.axis]
         if cut.separates(groups):
             return entry.sent_bytes_total
-        # Like groups share one plan object, and hashing a plan is linear in the size of its group.
+        # Equivalent groups share one plan object, and hashing a plan is linear in the size of its group.
         by_plan: dict[int, list[int]] = defaultdict(list)
         for index, plan in enumerate(entry.plans):
             by_plan[id(plan)].append(index)

@@ -1,4 +1,4 @@
-"""The virtual clock of a lock-step run: chains priced steps. A run and its re-timing use this one class."""
+"""Simulated clock of a lockstep run, used both during training and for retiming."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ from simdist.timing.step_time import StepPricer, StepTiming
 
 @dataclass(frozen=True)
 class StepTimes:
-    """The times of one step.
+    """Simulated times of one step, in seconds.
 
     Attributes:
-        start: simulated seconds at which the first worker began the step.
-        simulated_seconds: when the last worker had finished it, since the start of the run.
-        compute_seconds: time computing, mean over workers.
-        exposed_comm_seconds: the rest of the step: waiting for the network or for other workers.
-        hidden_comm_seconds: of the computing, how long something was on the network meanwhile, mean over workers.
-        timing: the step's details, relative to ``start``.
+        start: time at which the first worker started the step, since the start of the run.
+        simulated_seconds: time at which the last worker finished the step, since the start of the run.
+        compute_seconds: compute time, averaged over workers.
+        exposed_comm_seconds: the rest of the step, spent waiting for the network or for other workers.
+        hidden_comm_seconds: compute time that overlapped with communication, averaged over workers.
+        timing: detailed times, relative to ``start``.
     """
 
     start: float
@@ -32,24 +32,24 @@ class StepTimes:
 
 
 class Exposure:
-    """The rest of each step beside computing, so that both add up to the run's time.
+    """Tracker of each step's exposed (non-compute) time, such that exposed and compute time sum to the run time.
 
-    Where workers drift apart, a step may end sooner after the last one than they compute in the mean: they were ahead.
-    The next steps make up for that.
+    If workers drift apart, the time between the ends of two steps can be less than the mean compute time. The deficit
+    is carried over to the following steps.
     """
 
     def __init__(self) -> None:
         self._ahead = 0.0
 
     def of(self, passed: float, computed: float) -> float:
-        """Return the exposed seconds of the next step."""
+        """Return the exposed seconds of the next step, given its elapsed and mean compute seconds."""
         rest = passed - computed - self._ahead
         self._ahead = max(0.0, -rest)
         return max(0.0, rest)
 
 
 class LockstepClock:
-    """Simulated time since the start of the run."""
+    """Clock that accumulates the simulated durations of consecutive lockstep steps."""
 
     def __init__(self, pricer: StepPricer) -> None:
         self._pricer = pricer
@@ -61,12 +61,12 @@ class LockstepClock:
 
     @property
     def state(self) -> dict[str, Any]:
-        """What the next step's times depend on, as plain data: equal states go on equally."""
+        """The clock's state as plain data; equal states give equal times for later steps."""
         lag = None if self._lag is None else list(self._lag)
         return {"start": self._start, "now": self._now, "lag": lag, "number": self._number}
 
     def advance(self, ops: StepOps) -> StepTimes:
-        """Price the next step and move the clock to its end."""
+        """Simulate the next step and advance the clock to its end."""
         self._number += 1
         timing = self._pricer.price(ops, self._lag, self._number, self._start)
         start, before = self._start, self._now

@@ -1,7 +1,7 @@
-"""Paced runs: transfers are held back for real, so that wall time follows simulated time.
+"""Paced runs, which sleep so that wall-clock time follows simulated time.
 
-The clock of a lock-step run is known wave by wave. After each wave the pacer waits until as much wall time has passed
-as simulated time; a machine that computes slower than the simulated one falls behind and is not sped up.
+After each wave of a lockstep run, the pacer waits until the elapsed wall-clock time reaches the simulated time. A
+machine that computes more slowly than the simulated device simply falls behind.
 """
 
 from __future__ import annotations
@@ -14,41 +14,38 @@ from simdist.errors import InputError
 from simdist.timing.step_time import StepPricer, StepTiming
 from simdist.units import format_time
 
-#: seconds of one wait above which the user is told, so that it is no hang to him
-_TOLD = 10.0
-#: and above which nobody can have meant it
-_LONGEST = 3600.0
+#: A wait longer than this many seconds is announced, so that it does not look like a hang.
+_NOTICE_SECONDS = 10.0
+#: A wait longer than this many seconds is rejected as a configuration mistake.
+_MAX_WAIT_SECONDS = 3600.0
 
 
 def patient(sleep: Callable[[float], None]) -> Callable[[float], None]:
-    """Return ``sleep`` for a paced run: the first long wait is told, and one of more than an hour is refused.
-
-    The function that is returned raises InputError for such a wait.
-    """
-    told = False
+    """Wrap ``sleep`` to announce the first long wait and to raise InputError for a wait of more than an hour."""
+    announced = False
 
     def wait(seconds: float) -> None:
-        nonlocal told
-        if seconds > _LONGEST:
+        nonlocal announced
+        if seconds > _MAX_WAIT_SECONDS:
             raise InputError(
-                f"network.mode: got 'paced' where one transfer takes {format_time(seconds)}, which would really be "
-                f"waited for; expected at most {format_time(_LONGEST)}: a faster network, or network.mode 'simulated'"
+                f"network.mode: got 'paced', but one transfer would take {format_time(seconds)} of real time; "
+                f"expected at most {format_time(_MAX_WAIT_SECONDS)}: use a faster network, or network.mode 'simulated'"
             )
-        if seconds > _TOLD and not told:
-            told = True
-            news = f"network.mode 'paced' waits for the transfers, now for {format_time(seconds)}"
-            print(f"simdist: {news}", file=sys.stderr, flush=True)
+        if seconds > _NOTICE_SECONDS and not announced:
+            announced = True
+            notice = f"network.mode 'paced': waiting {format_time(seconds)} for a transfer"
+            print(f"simdist: {notice}", file=sys.stderr, flush=True)
         sleep(seconds)
 
     return wait
 
 
 class Pacer:
-    """Holds every wave of every step until its simulated end.
+    """Callback that sleeps after each wave until the wall clock reaches the wave's simulated end time.
 
     Args:
-        clock: returns wall seconds.
-        sleep: waits for wall seconds.
+        clock: returns the wall-clock time in seconds.
+        sleep: sleeps for a number of wall-clock seconds.
     """
 
     def __init__(self, pricer: StepPricer, clock: Callable[[], float], sleep: Callable[[float], None]) -> None:
@@ -62,19 +59,19 @@ class Pacer:
         self._last: StepOps = ()
 
     def __call__(self, ops: StepOps) -> None:
-        """Wait for the end of the last wave of a step so far; a shorter record than last time begins a new step."""
+        """Sleep until the simulated end of the partial step ``ops``; if ``ops`` has not grown, a new step starts."""
         now = self._clock()
         if self._origin is None:
             self._origin = now
         if len(ops) <= len(self._last):
-            finished = self._price(self._last)
+            finished = self._simulate(self._last)
             self._number += 1
             self._step_start += finished.advance
             self._lag = finished.lag_after
         self._last = ops
-        due = self._origin + self._step_start + self._price(ops).duration
+        due = self._origin + self._step_start + self._simulate(ops).duration
         if due > now:
             self._sleep(due - now)
 
-    def _price(self, ops: StepOps) -> StepTiming:
+    def _simulate(self, ops: StepOps) -> StepTiming:
         return self._pricer.price(ops, self._lag, self._number, self._step_start)

@@ -12,12 +12,12 @@ from simdist.communication.descriptors import CollectiveOp, ComputeOp, WaveOps
 from simdist.network import FullMesh, Star
 from simdist.runs.builders import build_engine, build_job, build_task
 from simdist.scenario import Scenario
-from simdist.timing.compute.model import ComputeModel
 from simdist.timing.overlap import FSDP
 from simdist.timing.step_time import StepPricer
 from tests.parallelism.fsdp_streams import Work, ends, noted
 from tests.parallelism.real_fsdp import fake_processes, train
 from tests.parallelism.test_real_fsdp import CUTS, FROZEN, Cut, scenario
+from tests.timing.compute_models import model_with_speeds
 
 #: bytes per second of each link, and FLOP/s of each worker: between them, from nothing exposed to nothing hidden
 BYTES = 1000.0
@@ -55,7 +55,7 @@ def seconds(speed: float, one: Work) -> float:
 
 
 def pricer(chosen: Scenario, speed: float, ahead: int) -> StepPricer:
-    compute = ComputeModel.of_speeds([speed] * chosen.workers)
+    compute = model_with_speeds([speed] * chosen.workers)
     # a link for each pair, so that the axes of a mesh do not meet
     topology = Star if 1 in (chosen.mesh.replicas, chosen.mesh.shards) else FullMesh
     network = topology(bandwidth=8 * BYTES, latency=0).network(chosen.workers)

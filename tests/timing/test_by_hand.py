@@ -11,8 +11,8 @@ from simdist.communication.algorithms import collectives_named
 from simdist.communication.descriptors import CollectiveOp
 from simdist.files.yaml_io import parse
 from simdist.scenario import NETWORK
-from simdist.timing.compute.model import ComputeModel
 from simdist.timing.step_time import StepPricer
+from tests.timing.compute_models import model_with_speeds
 
 PAGE = Path(__file__).parents[2] / "docs" / "time.md"
 ROW = re.compile(r"^\| `(\{.*?\})` \| (\d+) \| (\w+) (\d+) \| (.*?) \| ([\d.]+) \|$", re.MULTILINE)
@@ -33,7 +33,7 @@ def test_the_case_takes_what_the_page_says(case: tuple[str, ...], exact: bool) -
         topology.network(count),
         (1, count),
         collectives_named(topology.collectives),
-        ComputeModel.of_speeds([1e12] * count),
+        model_with_speeds([1e12] * count),
         exact=exact,
     )
     step = ((CollectiveOp(operation, "shards", "optimizer", "w", "fp32", int(size)),),)

@@ -13,10 +13,10 @@ from simdist.errors import InputError
 from simdist.network import Star
 from simdist.runs.runner import run
 from simdist.scenario import Scenario
-from simdist.timing.compute.model import ComputeModel
 from simdist.timing.lockstep_clock import LockstepClock
 from simdist.timing.pacing import Pacer, patient
 from simdist.timing.step_time import StepPricer
+from tests.timing.compute_models import model_with_speeds
 
 GATHER = CollectiveOp("all_gather", "shards", "param_gather", "w", "fp32", 10**6)
 STEP: StepOps = ((ComputeOp(1e9),), (GATHER,), (SleepOp(0.25), ComputeOp(2e9)))
@@ -52,7 +52,7 @@ class FakeTime:
 
 
 def pricer(speeds: tuple[float, ...] = (1e10, 1e10)) -> StepPricer:
-    return StepPricer(Star(bandwidth=1e8, latency=1e-3).network(2), (1, 2), Ring(), ComputeModel.of_speeds(speeds))
+    return StepPricer(Star(bandwidth=1e8, latency=1e-3).network(2), (1, 2), Ring(), model_with_speeds(speeds))
 
 
 def simulated(steps: list[StepOps], speeds: tuple[float, ...] = (1e10, 1e10)) -> float:

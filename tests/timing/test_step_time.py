@@ -13,11 +13,11 @@ from simdist.communication.algorithms import Direct, Plan, Ring
 from simdist.communication.algorithms.base import OPS
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, SleepOp, StepOps, WaveOps
 from simdist.network import Star, Topology, TwoLevel
-from simdist.timing.compute.model import ComputeModel
 from simdist.timing.event.transport import Carrier
 from simdist.timing.event.types import DIAGNOSTIC
 from simdist.timing.graph.flow_replay import Replay
 from simdist.timing.step_time import StepPricer, StepTiming
+from tests.timing.compute_models import model_with_speeds
 
 MESHES = [(1, 4), (4, 1), (2, 2), (2, 4)]
 TOPOLOGIES = [
@@ -41,7 +41,7 @@ def pricer(
 ) -> StepPricer:
     count = mesh[0] * mesh[1]
     return StepPricer(
-        topology.network(count), mesh, plan or Ring(), ComputeModel.of_speeds(speeds or [1e12] * count), exact=exact
+        topology.network(count), mesh, plan or Ring(), model_with_speeds(speeds or [1e12] * count), exact=exact
     )
 
 

@@ -1,4 +1,4 @@
-"""Seconds of collectives that nothing else disturbs: round by round, all groups of an axis at once."""
+"""Closed-form durations of collectives on an otherwise idle network, for all groups of a mesh axis at once."""
 
 from __future__ import annotations
 
@@ -18,19 +18,19 @@ from simdist.timing.collectives.streaming import messages
 from simdist.timing.collectives.uncontended import TOGETHER as TOGETHER
 from simdist.timing.collectives.uncontended import Course, drained, run_phases
 
-_Used: TypeAlias = "npt.NDArray[np.bool_]"
+_LinkMask: TypeAlias = "npt.NDArray[np.bool_]"
 
 
 @dataclass(frozen=True, eq=False)
 class GroupTimes:
-    """How long the groups of an axis take for one collective.
+    """Duration and link usage of one collective, for each group of a mesh axis.
 
     Attributes:
-        seconds: of each group.
-        apart: whether no two groups share a link, so that each takes that long whenever it begins; otherwise the times
-            hold only if all groups begin together.
-        links: of each group, the links that it uses, ascending.
-        all_links: the links that any of them uses, ascending.
+        seconds: duration for each group.
+        apart: whether no two groups share a link. If so, the durations hold for any start times; otherwise they hold
+            only if all groups start together.
+        links: sorted indices of the links that each group uses.
+        all_links: sorted indices of the links that any group uses.
     """
 
     seconds: Floats
@@ -39,22 +39,22 @@ class GroupTimes:
     all_links: Index
 
     @classmethod
-    def of(cls, seconds: Floats, used: _Used) -> GroupTimes:
-        """Build the times of groups that use some links; shapes [groups], [groups, links]."""
-        return cls(seconds, _apart(used), tuple(map(np.flatnonzero, used)), np.flatnonzero(used.any(axis=0)))
+    def of(cls, seconds: Floats, used: _LinkMask) -> GroupTimes:
+        """Build an instance from durations (shape [groups]) and a link-usage mask (shape [groups, links])."""
+        return cls(seconds, _are_disjoint(used), tuple(map(np.flatnonzero, used)), np.flatnonzero(used.any(axis=0)))
 
 
 class CollectiveTimes:
-    """Times of collectives, remembered where the network does not change.
+    """Calculator of closed-form collective durations, cached if link capacities are constant.
 
     Attributes:
-        planner: which plan each group takes.
+        planner: selects the collective algorithm of each group.
 
     Args:
         network: routes and links between the workers.
     """
 
-    _REMEMBERED = 16384
+    _MAX_CACHED = 16384
 
     def __init__(self, network: Network, planner: Planner) -> None:
         self._network = network
@@ -63,57 +63,57 @@ class CollectiveTimes:
 
     @property
     def links(self) -> int:
-        """How many links the network has."""
+        """Number of links in the network."""
         return len(self._network.links)
 
     def times(
         self, axis: str, op: str, payload_bytes: int, root: int, starts: Floats, clock: float
     ) -> GroupTimes | None:
-        """Return the times of one collective, or None where they have no closed form.
+        """Return the per-group durations of one collective, or None if they have no closed form.
 
         Args:
-            starts: when each group begins, seconds after ``clock``.
-            clock: what the network's own clock shows then; matters if its capacities vary.
+            starts: start time of each group, in seconds after ``clock``.
+            clock: absolute simulated time; only matters if link capacities vary over time.
         """
         if self._network.varies:
-            return self._varying(axis, op, payload_bytes, root, starts, clock)
+            return self._on_varying_links(axis, op, payload_bytes, root, starts, clock)
         key = (axis, op, payload_bytes, root)
         if key not in self._times:
-            if len(self._times) >= self._REMEMBERED:
+            if len(self._times) >= self._MAX_CACHED:
                 del self._times[next(iter(self._times))]
-            self._times[key] = self._fixed(axis, op, payload_bytes, root)
+            self._times[key] = self._on_constant_links(axis, op, payload_bytes, root)
         return self._times[key]
 
-    def _fixed(self, axis: str, op: str, payload_bytes: int, root: int) -> GroupTimes | None:
+    def _on_constant_links(self, axis: str, op: str, payload_bytes: int, root: int) -> GroupTimes | None:
         groups = self.planner.groups.index[axis]
         plans = self.planner.plans(axis, op, payload_bytes, root)
         used = np.zeros((len(groups), len(self._network.links)), dtype=bool)
         seconds = np.zeros(len(groups))
         together = True
         for plan in dict.fromkeys(plans):
-            own = np.array([one == plan for one in plans])
+            selected = np.array([chosen == plan for chosen in plans])
             stream = plan.stream(op, payload_bytes, groups.shape[1], root) if groups.shape[1] > 1 else None
             if stream is not None:
-                loads = self.planner.loads.loads(groups[own], stream.edges)
-                seconds[own], used[own] = loads.over(stream), loads.used
+                loads = self.planner.loads.loads(groups[selected], stream.edges)
+                seconds[selected], used[selected] = loads.over(stream), loads.used
                 together = together and bool(np.ptp(loads.together) <= TOGETHER * loads.together.max())
                 continue
-            course = Course(int(own.sum()), plan.in_flight(op), asks=plan.asks(op))
-            seen, marked = set[int](), used[own]
+            course = Course(int(selected.sum()), plan.in_flight(op), asks=plan.asks(op))
+            seen, marked = set[int](), used[selected]
             phases = plan.phases(op, payload_bytes, groups.shape[1], root) if groups.shape[1] > 1 else ()
-            for lanes in run_phases(phases, self.planner.lanes, groups[own], course):
-                if id(lanes) not in seen:  # looked up again for every round
+            for lanes in run_phases(phases, self.planner.lanes, groups[selected], course):
+                if id(lanes) not in seen:  # the same route set recurs across rounds
                     seen.add(id(lanes))
                     lanes.mark(marked)
-            seconds[own], used[own] = course.over, marked
+            seconds[selected], used[selected] = course.over, marked
             together = together and course.together
-        found = GroupTimes.of(seconds, used)
-        return found if found.apart or (together and len(set(plans)) == 1) else None
+        times = GroupTimes.of(seconds, used)
+        return times if times.apart or (together and len(set(plans)) == 1) else None
 
-    def _varying(
+    def _on_varying_links(
         self, axis: str, op: str, payload_bytes: int, root: int, starts: Floats, clock: float
     ) -> GroupTimes | None:
-        """Time a collective from where the network's clock stands; no two segments need take equally long."""
+        """Time a collective segment by segment, starting at ``clock``, on links whose capacities vary over time."""
         groups = self.planner.groups.by_axis[axis]
         plans = self.planner.plans(axis, op, payload_bytes, root)
         rounds = [messages(plan, op, payload_bytes, len(groups[0]), root) for plan in plans]
@@ -122,13 +122,13 @@ class CollectiveTimes:
         for number, (group, own) in enumerate(zip(groups, rounds, strict=True)):
             for source, target in {message[:2] for transfers, _ in own for message in transfers}:
                 used[number, list(self._network.route(group[source], group[target]).links)] = True
-        if not _apart(used):
-            return None  # their flows meet, and would have to stay together to the bit at every change
+        if not _are_disjoint(used):
+            return None  # groups that share links would have to stay exactly in sync at every capacity change
         seconds = np.zeros(len(groups))
         for number, (group, own, plan, tail) in enumerate(zip(groups, rounds, plans, tails, strict=True)):
             if tail is not None:
                 [(transfers, _)] = own
-                links = [self._network.route(group[one], group[other]).links for one, other, _ in transfers]
+                links = [self._network.route(group[sender], group[receiver]).links for sender, receiver, _ in transfers]
                 routes = [tail._replace(links=own) for own in links]
                 sizes = [size for *_, size in transfers]
                 seconds[number] = drain(self._network.sharing, routes, sizes, clock + float(starts[number])).max()
@@ -142,5 +142,5 @@ class CollectiveTimes:
         return GroupTimes.of(seconds, used)
 
 
-def _apart(used: _Used) -> bool:
+def _are_disjoint(used: _LinkMask) -> bool:
     return bool((used.sum(axis=0) <= 1).all())

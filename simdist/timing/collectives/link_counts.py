@@ -1,9 +1,9 @@
-"""Lanes of very many messages: counted link by link before, and mostly instead of, looking at them one by one.
+"""Fast timing of very large message sets from the number of messages on each link.
 
-Where all messages have one size, counts tell when the last one arrives. The smallest of max-min fair rates is that of
-the link with the least capacity per message. It is full of messages that go at this rate until they end, all at once,
-whatever others do, and no other message is ever slower: so the last message leaves then. If one with the longest
-latency is among them, it is the last to arrive, too.
+If all messages have the same size, per-link counts determine when the last one arrives. The lowest max-min fair rate is
+that of the link with the least capacity per message. All messages on this bottleneck link run at that rate until they
+finish together, and no other message is ever slower, so the last message leaves at that time. If a message with the
+highest latency crosses the bottleneck, it is also the last to arrive.
 """
 
 from __future__ import annotations
@@ -21,44 +21,45 @@ from simdist.network.flow_simulator import Window, held
 from simdist.network.network import Ends, Network
 from simdist.timing.collectives.route_sets import Index, Lanes, Spans
 
-#: messages looked at together: what arrays of them take is bounded
-_AT_A_TIME = 2**20
+#: Messages counted per batch, which bounds the size of temporary arrays.
+_BATCH_SIZE = 2**20
 
 
 class CountedLanes:
-    """:class:`simdist.timing.collectives.route_sets.Lanes` to the outside: the same seconds, up to rounding.
+    """Drop-in replacement for :class:`simdist.timing.collectives.route_sets.Lanes` that uses per-link counts.
 
-    Where sizes differ, or counts do not decide, it is the exact lanes that answer.
+    The times are equal up to rounding. It falls back to per-message routes if message sizes differ or the counts do not
+    determine the result.
     """
 
     def __init__(self, network: Network, groups: Index, source: Column, target: Column) -> None:
         self._network, self._groups = network, groups
-        # half as large, as there may be millions
+        # int32 halves the memory; there may be millions of messages.
         self._source, self._target = source.astype(np.int32), target.astype(np.int32)
         ends = network.ends
         self._counts = None if ends is None else _Counts.of(network, ends, groups, source, target)
 
     @cached_property
     def exact(self) -> Lanes:
-        """The lanes, message by message."""
+        """The equivalent per-message route set, built on first use."""
         source, target = self._source.astype(np.int64), self._target.astype(np.int64)
         return Lanes(self._network, self._groups, source, target)
 
     @property
     def held_bytes(self) -> int:
-        """The memory that these take, about."""
+        """Approximate memory footprint in bytes."""
         own = 0 if self._counts is None else self._counts.crossings.nbytes
         return own + self._source.nbytes + self._target.nbytes + (self.exact.held_bytes if "exact" in vars(self) else 0)
 
     def mark(self, used: npt.NDArray[np.bool_]) -> None:
-        """Mark the links that each group uses; shape [groups, links]."""
+        """Set the entries of ``used`` (shape [groups, links]) for the links that each group uses."""
         if self._counts is None:
             self.exact.mark(used)
         else:
             used |= self._counts.crossings > 0
 
     def spans(self, size: Column) -> Spans:
-        """Return when the messages of each group, of the given sizes in bytes, have left and arrived."""
+        """Return each group's departure and arrival times for messages of the given sizes in bytes."""
         counts = self._counts
         if counts is None or not counts.decide or size.min() != size.max():
             return self.exact.spans(size)
@@ -67,25 +68,27 @@ class CountedLanes:
         return Spans(left, arrived, arrived + counts.word, empty=not size[0])
 
     def turned(self, turn: Turn, steps: int) -> Spans:
-        """Return the same for each step of sizes that go around; shapes [steps, groups]."""
+        """Return :meth:`spans` for every step of a rotating size pattern; shapes [steps, groups]."""
         if np.all(turn.sizes == turn.sizes[0]) and self._counts is not None and self._counts.decide:
-            left, arrived, told, empty = self.spans(turn.sizes)
-            return Spans(np.tile(left, (steps, 1)), np.tile(arrived, (steps, 1)), np.tile(told, (steps, 1)), empty)
+            left, arrived, acknowledged, empty = self.spans(turn.sizes)
+            return Spans(
+                np.tile(left, (steps, 1)), np.tile(arrived, (steps, 1)), np.tile(acknowledged, (steps, 1)), empty
+            )
         return self.exact.turned(turn, steps)
 
 
 @dataclass(frozen=True)
 class _Counts:
-    """What messages put on links.
+    """Per-link message counts and the timing parameters derived from them.
 
     Attributes:
-        crossings: how many messages of each group cross each link; shape [groups, links].
-        rate: bit/s of the slowest messages.
-        latency: the longest of each group, s; shape [groups].
-        word: how long the way back of such a message takes, s; shape [groups].
-        windows: of its connection, in each group.
-        decide: whether each group has a message of its longest latency among the slowest, and none's way there and back
-            is longer.
+        crossings: number of messages of each group on each link; shape [groups, links].
+        rate: rate of the slowest messages, in bit/s.
+        latency: highest message latency of each group, in seconds; shape [groups].
+        word: acknowledgment latency of the highest-latency message, in seconds; shape [groups].
+        windows: the most restrictive connection window of each group.
+        decide: whether the counts determine the times: in every group, a highest-latency message is among the slowest,
+            and no message has a longer round trip.
     """
 
     crossings: npt.NDArray[np.int32]
@@ -99,33 +102,35 @@ class _Counts:
     def of(cls, network: Network, ends: Ends, groups: Index, source: Column, target: Column) -> _Counts:
         crossings = np.zeros((len(groups), len(network.links)), dtype=np.int32)
         seen: dict[int, _Sample] = {}
-        step = max(1, _AT_A_TIME // len(groups))
+        step = max(1, _BATCH_SIZE // len(groups))
         for first in range(0, len(source), step):
-            one = groups[:, source[first : first + step]]
-            other = groups[:, target[first : first + step]]
-            group = np.repeat(np.arange(len(groups)), one.shape[1])
-            _count(network, ends, group, one.ravel(), other.ravel(), crossings, seen)
+            senders = groups[:, source[first : first + step]]
+            receivers = groups[:, target[first : first + step]]
+            group = np.repeat(np.arange(len(groups)), senders.shape[1])
+            _count(network, ends, group, senders.ravel(), receivers.ravel(), crossings, seen)
         load = crossings.sum(axis=0)
         share = np.divide(network.capacities, load, out=np.full(len(load), np.inf), where=load > 0)
         slowest = share == share.min(initial=np.inf)
-        latency, word, both = np.zeros((3, len(groups)))
-        late = np.zeros(len(groups), dtype=bool)
+        latency, word, round_trip = np.zeros((3, len(groups)))
+        latest_is_slowest = np.zeros(len(groups), dtype=bool)
         windows = [Window()] * len(groups)
         for sample in seen.values():
-            route, own = network.route(sample.one, sample.other), sample.group
-            if route.latency >= latency[own]:
-                among = bool(slowest[list(route.links)].any()) if route.links else not load.any()
-                late[own] = among or (late[own] and route.latency == latency[own])
-                word[own] = max(route.word, word[own] if route.latency == latency[own] else 0.0)
-                latency[own] = route.latency
-            windows[own] = max(windows[own], route.window)
-            both[own] = max(both[own], route.latency + route.word)
-        decide = bool((late & (latency + word >= both)).all())
+            route, index = network.route(sample.one, sample.other), sample.group
+            if route.latency >= latency[index]:
+                on_bottleneck = bool(slowest[list(route.links)].any()) if route.links else not load.any()
+                latest_is_slowest[index] = on_bottleneck or (
+                    latest_is_slowest[index] and route.latency == latency[index]
+                )
+                word[index] = max(route.word, word[index] if route.latency == latency[index] else 0.0)
+                latency[index] = route.latency
+            windows[index] = max(windows[index], route.window)
+            round_trip[index] = max(round_trip[index], route.latency + route.word)
+        decide = bool((latest_is_slowest & (latency + word >= round_trip)).all())
         return cls(crossings, float(share.min(initial=np.inf)), latency, word, tuple(windows), decide)
 
 
 class _Sample(NamedTuple):
-    """A message of a group, from one worker to another."""
+    """A representative message of a group, from worker ``one`` to worker ``other``."""
 
     group: int
     one: int
@@ -141,25 +146,30 @@ def _count(
     crossings: npt.NDArray[np.int32],
     seen: dict[int, _Sample],
 ) -> None:
-    """Count some messages; ``seen`` gets one for each group and way between switches."""
-    moving = one != other
-    group, one, other = group[moving], one[moving], other[moving]
-    apart = ends.host[one] != ends.host[other]
-    own_links = ((ends.up, one, apart), (ends.down, other, apart), (ends.out, one, ~apart), (ends.into, other, ~apart))
-    for links, workers, crossing in own_links:
-        own = crossing & (links[workers] >= 0)
-        np.add.at(crossings, (group[own], links[workers[own]]), 1)
+    """Add a batch of messages to ``crossings``, and one sample per group and switch-to-switch path to ``seen``."""
+    remote = one != other
+    group, one, other = group[remote], one[remote], other[remote]
+    between_hosts = ends.host[one] != ends.host[other]
+    access_links = (
+        (ends.up, one, between_hosts),
+        (ends.down, other, between_hosts),
+        (ends.out, one, ~between_hosts),
+        (ends.into, other, ~between_hosts),
+    )
+    for links, workers, crossing in access_links:
+        selected = crossing & (links[workers] >= 0)
+        np.add.at(crossings, (group[selected], links[workers[selected]]), 1)
     sites = int(ends.site.max()) + 1
     hosts = int(ends.host.max()) + 1
-    # between their own links, workers of one host exchange over the host's, if over any
-    way = np.where(apart, ends.site[one] * sites + ends.site[other], sites * sites + ends.host[one])
-    every = group * (sites * sites + hosts) + way
-    kinds, first, count = np.unique(every, return_index=True, return_counts=True)
+    # A path is identified by its pair of sites or, for a message within a host, by the host.
+    path = np.where(between_hosts, ends.site[one] * sites + ends.site[other], sites * sites + ends.host[one])
+    keys = group * (sites * sites + hosts) + path
+    kinds, first, count = np.unique(keys, return_index=True, return_counts=True)
     for kind, at, times in zip(kinds.tolist(), first.tolist(), count.tolist(), strict=True):
         sample = seen.setdefault(kind, _Sample(int(group[at]), int(one[at]), int(other[at])))
-        way_between = network.route(sample.one, sample.other).links
-        leaving, arriving = (ends.up, ends.down) if apart[at] else (ends.out, ends.into)
+        path_links = network.route(sample.one, sample.other).links
+        leaving, arriving = (ends.up, ends.down) if between_hosts[at] else (ends.out, ends.into)
         own_first, own_last = int(leaving[sample.one] >= 0), int(arriving[sample.other] >= 0)
-        way_between = way_between[own_first : len(way_between) - own_last]
-        for link in way_between:
+        path_links = path_links[own_first : len(path_links) - own_last]
+        for link in path_links:
             crossings[sample.group, link] += times

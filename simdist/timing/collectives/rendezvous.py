@@ -1,4 +1,4 @@
-"""Messages that wait until their receivers have asked for them, as gloo's do (``Pair::send``, ``Pair::recv``)."""
+"""Gloo's rendezvous protocol (``Pair::send``, ``Pair::recv``): a send waits for the matching receive."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ Send: TypeAlias = "Callable[[int, int, int, Callable[[], None]], None]"
 
 @dataclass(slots=True, eq=False)
 class _Offer:
-    """A message that its sender is ready to send; ``behind``: what to do when it has arrived."""
+    """A message that is ready to be sent; ``behind`` holds the notifications that are queued behind it."""
 
     source: int
     op: SendOp
@@ -26,91 +26,100 @@ class _Offer:
 
 
 class Rendezvous:
-    """Starts each message when the receiver's word for it has come to the sender.
+    """Protocol state that starts each message when the receiver's ready notification reaches the sender.
 
-    A word takes the latency of the way. Both directions between two workers are one connection, and a word stands
-    behind the messages that its speaker has begun to send there.
+    A notification takes the latency of the route. Both directions between two workers share one connection, so a
+    notification queues behind the messages that its worker has already started to send on that connection.
 
     Args:
-        network: the way of words.
-        carrier: knows the time.
-        send: puts a message on its way: from, to, bytes, and what to do when it has arrived.
-        apart: who begins at one instant does so within so many seconds, one after the other, in truth. If a word takes
-            less, whoever comes second finds the other's there.
+        network: provides the latency of notifications.
+        carrier: provides the current time and timers.
+        send: callback that starts a message, given source, target, bytes and an arrival callback.
+        apart: real-world skew, in seconds, between workers that start at the same simulated time. A notification with a
+            lower latency is treated as already delivered when the second worker starts.
     """
 
     def __init__(self, network: Network, carrier: Carrier, send: Send, apart: float) -> None:
         self._network = network
         self._carrier = carrier
         self._send = send
-        self._apart = apart
-        #: per receiver, in order: messages without a word, and words without a message
+        self._skew = apart
+        #: Per receiver, in order: sends without a matching notification, and notifications without a matching send.
         self._offers: dict[int, list[_Offer]] = defaultdict(list)
-        self._words: dict[int, list[ReceiveOp]] = defaultdict(list)
-        #: the message begun last between two workers, until it has arrived
-        self._under_way: dict[tuple[int, int], _Offer] = {}
+        self._notifications: dict[int, list[ReceiveOp]] = defaultdict(list)
+        #: The most recently started message between two workers, until it arrives.
+        self._in_flight: dict[tuple[int, int], _Offer] = {}
 
     def offer(self, source: int, op: SendOp, arrived: Callable[[], None]) -> None:
-        """Send a message once its receiver has asked for it."""
+        """Post a send, which starts once the receiver has posted a matching receive."""
         offer = _Offer(source, op, arrived)
-        word = next((word for word in self._words[op.to] if word.takes(offer.source, offer.op.tag)), None)
-        if word is None:
+        notification = next(
+            (
+                notification
+                for notification in self._notifications[op.to]
+                if notification.takes(offer.source, offer.op.tag)
+            ),
+            None,
+        )
+        if notification is None:
             self._offers[op.to].append(offer)
             return
-        self._words[op.to].remove(word)
-        if word.source is None:  # who asks anybody first hears who has something, and then answers
-            way = self._network.route(source, op.to).word
-            self._carrier.at(self._carrier.now + way, partial(self._answer, op.to, offer))
+        self._notifications[op.to].remove(notification)
+        if notification.source is None:  # a wildcard receiver must first be notified of the sender, and then replies
+            latency = self._network.route(source, op.to).word
+            self._carrier.at(self._carrier.now + latency, partial(self._accept, op.to, offer))
         else:
             self._start(offer)
 
     def ask(self, receiver: int, op: ReceiveOp) -> None:
-        """Tell the sender that its message may come."""
+        """Post a receive and notify the sender."""
         offer = next((offer for offer in self._offers[receiver] if op.takes(offer.source, offer.op.tag)), None)
         if offer is not None:
             self._offers[receiver].remove(offer)
-            self._answer(receiver, offer)
-        elif op.source is None or self._near(receiver, op.source):
-            self._words[receiver].append(op)
+            self._accept(receiver, offer)
+        elif op.source is None or self._is_within_skew(receiver, op.source):
+            self._notifications[receiver].append(op)
         else:
-            self._say(receiver, op.source, partial(self._hear, receiver, op))
+            self._notify(receiver, op.source, partial(self._on_notification, receiver, op))
 
     def release(self) -> None:
-        """Start all messages that still wait for a word."""
+        """Start all messages that are still waiting for a notification."""
         for receiver in sorted(self._offers):
             for offer in self._offers.pop(receiver):
                 self._start(offer)
 
-    def _near(self, speaker: int, hearer: int) -> bool:
-        return self._network.route(speaker, hearer).word < self._apart
+    def _is_within_skew(self, sender: int, recipient: int) -> bool:
+        return self._network.route(sender, recipient).word < self._skew
 
-    def _answer(self, receiver: int, offer: _Offer) -> None:
-        if self._near(receiver, offer.source):  # the message is begun before its sender can say anything else
-            self._under_way[offer.source, receiver] = offer
-        self._say(receiver, offer.source, partial(self._start, offer))
+    def _accept(self, receiver: int, offer: _Offer) -> None:
+        if self._is_within_skew(
+            receiver, offer.source
+        ):  # the message starts before its sender can send any notification
+            self._in_flight[offer.source, receiver] = offer
+        self._notify(receiver, offer.source, partial(self._start, offer))
 
-    def _hear(self, receiver: int, op: ReceiveOp) -> None:
+    def _on_notification(self, receiver: int, op: ReceiveOp) -> None:
         offer = next((offer for offer in self._offers[receiver] if op.takes(offer.source, offer.op.tag)), None)
         if offer is None:
-            self._words[receiver].append(op)
+            self._notifications[receiver].append(op)
         else:
             self._offers[receiver].remove(offer)
             self._start(offer)
 
-    def _say(self, speaker: int, hearer: int, heard: Callable[[], None]) -> None:
-        before = self._under_way.get((speaker, hearer))
-        if before is None:
-            self._carrier.at(self._carrier.now + self._network.route(speaker, hearer).word, heard)
+    def _notify(self, sender: int, recipient: int, on_delivery: Callable[[], None]) -> None:
+        blocking = self._in_flight.get((sender, recipient))
+        if blocking is None:
+            self._carrier.at(self._carrier.now + self._network.route(sender, recipient).word, on_delivery)
         else:
-            before.behind.append(heard)
+            blocking.behind.append(on_delivery)
 
     def _start(self, offer: _Offer) -> None:
-        self._under_way[offer.source, offer.op.to] = offer
+        self._in_flight[offer.source, offer.op.to] = offer
         self._send(offer.source, offer.op.to, offer.op.payload_bytes, partial(self._arrive, offer))
 
     def _arrive(self, offer: _Offer) -> None:
-        if self._under_way.get((offer.source, offer.op.to)) is offer:
-            del self._under_way[offer.source, offer.op.to]
+        if self._in_flight.get((offer.source, offer.op.to)) is offer:
+            del self._in_flight[offer.source, offer.op.to]
         offer.arrived()
-        for heard in offer.behind:
-            heard()
+        for on_delivery in offer.behind:
+            on_delivery()

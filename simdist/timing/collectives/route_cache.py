@@ -1,4 +1,4 @@
-"""Lanes that were looked up before: collectives of all sizes take the same ones."""
+"""Cache of route sets, which collectives of all payload sizes share."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from simdist.network.network import Network
 from simdist.timing.collectives.link_counts import CountedLanes
 from simdist.timing.collectives.route_sets import Index, Lanes
 
-#: from this many messages on, links are counted first
+#: Route sets with at least this many messages are timed from per-link counts.
 MANY = 2**10
 
 Laid: TypeAlias = "Lanes | CountedLanes"
@@ -21,48 +21,48 @@ _Key: TypeAlias = "tuple[object, ...]"
 
 
 class LaneBook:
-    """Remembers lanes, the oldest of which are forgotten.
+    """Size-bounded cache of route sets that evicts the oldest entries first.
 
     Args:
-        network: routes and links, none of which vary.
+        network: routes and links; capacities must be constant.
     """
 
-    #: bytes that remembered lanes may take in all
+    #: Maximum total size of the cached route sets, in bytes.
     _REMEMBERED = 2**29
 
     def __init__(self, network: Network) -> None:
         self._network = network
         self._known: dict[_Key, Laid] = {}
-        #: bytes of each when it was last asked for, and of all
-        self._weights: dict[_Key, int] = {}
+        #: Size of each entry at its last lookup, in bytes; ``_held`` is their sum.
+        self._sizes: dict[_Key, int] = {}
         self._held = 0
         self._last: _Key = ()
 
     def lanes(self, groups: Index, source: Column, target: Column) -> Laid:
-        """Return the lanes of messages between these members of these groups."""
+        """Return the route set for messages from the ``source`` to the ``target`` group ranks in each group."""
         key = _key(groups, source, target)
-        self._weigh(self._last)  # again, as it may have been looked at more closely since
-        found = self._known.get(key)
-        if found is None:
-            many = len(groups) * len(source) >= MANY
-            found = self._known[key] = (CountedLanes if many else Lanes)(self._network, groups, source, target)
-            self._weigh(key)
+        self._update_size(self._last)  # the last entry may have grown by building its per-message routes
+        routes = self._known.get(key)
+        if routes is None:
+            is_large = len(groups) * len(source) >= MANY
+            routes = self._known[key] = (CountedLanes if is_large else Lanes)(self._network, groups, source, target)
+            self._update_size(key)
             while self._held > self._REMEMBERED and len(self._known) > 1:
                 oldest = next(iter(self._known))
                 del self._known[oldest]
-                self._held -= self._weights.pop(oldest)
+                self._held -= self._sizes.pop(oldest)
         self._last = key
-        return found
+        return routes
 
-    def _weigh(self, key: _Key) -> None:
+    def _update_size(self, key: _Key) -> None:
         if key in self._known:
-            weight = self._known[key].held_bytes
-            self._held += weight - self._weights.get(key, 0)
-            self._weights[key] = weight
+            size = self._known[key].held_bytes
+            self._held += size - self._sizes.get(key, 0)
+            self._sizes[key] = size
 
 
 def _key(groups: Index, source: Column, target: Column) -> _Key:
-    """Return what lanes are remembered by: digests, as millions of messages would make long keys."""
+    """Return a cache key made of digests, because a route set may have millions of messages."""
     digests = (hashlib.blake2b(np.ascontiguousarray(column).data).digest() for column in (groups, source, target))
-    # two groups of two are not one of four, although the numbers are the same
+    # The shape distinguishes two groups of two from one group of four with the same workers.
     return (groups.shape, *digests)

@@ -1,4 +1,4 @@
-"""Which plan carries out which collective: what ``network.collectives`` names, for these workers on these hosts."""
+"""Selection of the algorithm for each collective, from ``network.collectives`` and the worker placement."""
 
 from __future__ import annotations
 
@@ -22,17 +22,17 @@ from simdist.timing.graph.tasks import Task
 
 
 class Planner:
-    """Chooses plans group by group and remembers the choice.
+    """Selector that chooses and caches the collective algorithm for each group of workers.
 
     Attributes:
-        groups: of workers along each axis of the mesh.
-        lanes: the routes of whatever was priced round by round.
-        loads: the same of streams.
+        groups: the groups of workers along each mesh axis.
+        lanes: cached routes of collectives that are timed round by round.
+        loads: cached link loads of streamed collectives.
 
     Args:
-        network: where workers sit: plans may know which of them are near each other.
+        network: provides the worker placement, which topology-aware algorithms use.
         mesh: (replicas, shards).
-        collectives: a plan, or a profile that chooses one by operation, size and members.
+        collectives: a fixed algorithm, or a profile that chooses one by operation, payload size and group.
     """
 
     def __init__(self, network: Network, mesh: tuple[int, int], collectives: Collectives) -> None:
@@ -45,44 +45,46 @@ class Planner:
             axis: tuple(_shape(network, group) for group in groups) for axis, groups in self.groups.by_axis.items()
         }
         self._chosen: dict[tuple[str, str, int, int], tuple[Plan, ...]] = {}
-        self._windows: dict[tuple[str, str, int, int], Floats] = {}
+        self._slow_start_delays: dict[tuple[str, str, int, int], Floats] = {}
 
     def plans(self, axis: str, op: str, payload_bytes: int, root: int = 0) -> tuple[Plan, ...]:
-        """Return the plan of each group of an axis, in the order of the groups."""
+        """Return the collective algorithm of each group of an axis, in group order."""
         key = (axis, op, payload_bytes, root)
-        found = self._chosen.get(key)
-        if found is None:
+        plans = self._chosen.get(key)
+        if plans is None:
             by_shape: dict[GroupShape, Plan] = {}
             for group, shape in zip(self.groups.by_axis[axis], self._shapes[axis], strict=True):
                 if shape not in by_shape:
-                    alone = partial(self.seconds_alone, group, op, payload_bytes, root)
-                    by_shape[shape] = self._collectives.choose(op, payload_bytes, shape, root, alone)
+                    estimate_seconds = partial(self.seconds_alone, group, op, payload_bytes, root)
+                    by_shape[shape] = self._collectives.choose(op, payload_bytes, shape, root, estimate_seconds)
                     check_own(by_shape[shape], op, payload_bytes, len(group), root)
-            found = self._chosen[key] = tuple(by_shape[shape] for shape in self._shapes[axis])
-        return found
+            plans = self._chosen[key] = tuple(by_shape[shape] for shape in self._shapes[axis])
+        return plans
 
     def waits(self, task: Task) -> Floats | None:
-        """Return for how long each group waits for TCP's windows before a collective of a step (s); None: none does."""
+        """Return each group's TCP slow-start delay for a collective task in seconds, or None if none applies."""
         op = task.collective
         if op is None or not task.first or self._network.first_window == np.inf:
             return None
         return self.windows(op.axis, op.op, task.payload_bytes, op.root)
 
     def windows(self, axis: str, op: str, payload_bytes: int, root: int = 0) -> Floats:
-        """Return for how long each group of an axis waits for TCP's windows if its connections have rested (s)."""
+        """Return each group's TCP slow-start delay in seconds, assuming that its connections were idle."""
         key = (axis, op, payload_bytes, root)
-        if key not in self._windows:
+        if key not in self._slow_start_delays:
             groups, plans = self.groups.index[axis], self.plans(*key)
             seconds = np.zeros(len(groups))
             for plan in dict.fromkeys(plans) if self._network.first_window < np.inf and groups.shape[1] > 1 else ():
-                own = np.array([one == plan for one in plans])
+                selected = np.array([chosen == plan for chosen in plans])
                 phases = plan.phases(op, payload_bytes, groups.shape[1], root)
-                seconds[own] = tcp_slow_start.of_collective(self._network.first_window, phases, self.lanes, groups[own])
-            self._windows[key] = seconds
-        return self._windows[key]
+                seconds[selected] = tcp_slow_start.of_collective(
+                    self._network.first_window, phases, self.lanes, groups[selected]
+                )
+            self._slow_start_delays[key] = seconds
+        return self._slow_start_delays[key]
 
     def segments(self, axis: str, op: str, payload_bytes: int, root: int, number: int) -> Segments:
-        """Return the messages of a collective in one group of an axis."""
+        """Return the segment schedule of a collective for group ``number`` of an axis."""
         plan = self.plans(axis, op, payload_bytes, root)[number]
         members = len(self.groups.by_axis[axis][number])
         rounds = messages(plan, op, payload_bytes, members, root)
@@ -90,22 +92,24 @@ class Planner:
         return Segments(rounds, plan.in_flight(op), tails[number], asks=plan.asks(op))
 
     def tails(self, axis: str, op: str, payload_bytes: int, root: int) -> tuple[Route | None, ...]:
-        """Return for each group of an axis what messages of a stream take besides their links.
+        """Return each group's tail: the extra latency and window of a streamed collective, as a route without links.
 
-        None stands for rounds of messages, each of which arrives when it does.
+        The entry is None for a group whose algorithm is timed round by round.
         """
         plans = self.plans(axis, op, payload_bytes, root)
         tails: list[Route | None] = [None] * len(plans)
         for plan in dict.fromkeys(plans):
-            groups = [group for group, own in zip(self.groups.by_axis[axis], plans, strict=True) if own == plan]
+            groups = [group for group, chosen in zip(self.groups.by_axis[axis], plans, strict=True) if chosen == plan]
             stream = plan.stream(op, payload_bytes, len(groups[0]), root) if len(groups[0]) > 1 else None
             if stream is not None:
-                found = iter(self.loads.loads(groups, stream.edges).tails(stream))
-                tails = [next(found) if own == plan else tail for own, tail in zip(plans, tails, strict=True)]
+                plan_tails = iter(self.loads.loads(groups, stream.edges).tails(stream))
+                tails = [
+                    next(plan_tails) if chosen == plan else tail for chosen, tail in zip(plans, tails, strict=True)
+                ]
         return tuple(tails)
 
     def seconds_alone(self, group: tuple[int, ...], op: str, payload_bytes: int, root: int, plan: Plan) -> float:
-        """Return how long a plan takes one group when nothing else is under way."""
+        """Return the duration of a collective algorithm for one group on an otherwise idle network."""
         stream = plan.stream(op, payload_bytes, len(group), root) if len(group) > 1 else None
         if stream is not None:
             return float(self.loads.loads([group], stream.edges).seconds(stream)[0])
@@ -119,13 +123,15 @@ class Planner:
 
 
 def _shape(network: Network, group: Sequence[int]) -> GroupShape:
-    islands, servers = (_renumbered([of[worker] for worker in group]) for of in (network.islands, network.servers))
-    if len(set(servers)) == len(group):  # each has its own, and a card, whatever its number
+    islands, servers = (
+        _renumber([labels[worker] for worker in group]) for labels in (network.islands, network.servers)
+    )
+    if len(set(servers)) == len(group):  # every rank has its own server and NIC, so their indices are irrelevant
         return GroupShape(len(group), islands)
-    return GroupShape(len(group), islands, servers, _renumbered([network.cards[worker] for worker in group]))
+    return GroupShape(len(group), islands, servers, _renumber([network.cards[worker] for worker in group]))
 
 
-def _renumbered(islands: Sequence[object]) -> tuple[int, ...]:
-    """Number islands from 0 in the order in which members meet them, so that like groups have like shapes."""
+def _renumber(islands: Sequence[object]) -> tuple[int, ...]:
+    """Renumber labels from 0 in order of first appearance, so that equivalent groups have equal shapes."""
     numbers: dict[object, int] = {}
     return tuple(numbers.setdefault(island, len(numbers)) for island in islands)

@@ -1,9 +1,9 @@
-"""Seconds of streams: collectives whose connections all carry equally much at once.
+"""Durations of streamed collectives, in which all connections carry equal amounts of data concurrently.
 
-How long they need for that is the load of the busiest link. The rest of a stream's time, latency above all, comes as a
-*tail* after the last byte has left. The smallest of max-min fair rates is that of the link with the least capacity per
-message; it is full of messages that go at this rate until they end. So the last byte leaves when that link is done, in
-the closed evaluation and in the replay alike.
+The busiest link determines the transfer time. The rest of the duration, mostly latency, is modeled as a *tail* after
+the last byte has left. The lowest max-min fair rate is that of the link with the least capacity per message, and the
+messages on that link keep this rate until they finish. The last byte therefore leaves when that link is done, both in
+the closed-form evaluation and in the replay.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from simdist.timing.collectives.route_sets import Index
 
 
 def messages(plan: Plan, op: str, payload_bytes: int, members: int, root: int = 0) -> Rounds:
-    """Return the messages of a collective as they are timed: round by round, or those of a stream all at once."""
+    """Return the rounds of messages used to time a collective; a streamed collective is a single round."""
     stream = plan.stream(op, payload_bytes, members, root) if members > 1 else None
     if stream is None:
         return plan.rounds(op, payload_bytes, members, root)
@@ -33,12 +33,12 @@ def messages(plan: Plan, op: str, payload_bytes: int, members: int, root: int = 
 
 
 class Loads:
-    """What the connections of a stream put on the links, in each of some groups that begin together.
+    """Link loads caused by the connections of a streamed collective, for groups that start together.
 
     Attributes:
-        alone: seconds for each byte that the connections carry, when only this group is at work; shape [groups].
-        together: the same with all groups at work.
-        used: the links that each group uses; shape [groups, links].
+        alone: seconds per byte carried by each connection if only one group is active; shape [groups].
+        together: seconds per byte if all groups are active; shape [groups].
+        used: mask of the links that each group uses; shape [groups, links].
     """
 
     def __init__(self, network: Network, groups: Index, edges: Edges) -> None:
@@ -61,11 +61,11 @@ class Loads:
         load = crossings.sum(axis=0) * seconds
         self.together: Floats = np.where(self.used, load, 0.0).max(axis=1, initial=0.0)
         self._latency, self._pace, self._ahead = latency, pace, ahead
-        self._which = which.reshape(-1)
+        self._pair_of_edge = which.reshape(-1)
 
     @cached_property
-    def _alike(self) -> tuple[Index, Index]:
-        """One group of each kind, and the kind of each group."""
+    def _group_classes(self) -> tuple[Index, Index]:
+        """A representative group of each equivalence class, and the class of each group."""
         _, first, kind = np.unique(
             np.column_stack([self.alone, self._near, self._latency, self._ahead]),
             axis=0,
@@ -75,57 +75,58 @@ class Loads:
         return first, kind.reshape(-1)
 
     def over(self, stream: Stream) -> Floats:
-        """Return when the collective of each group is over if all begin together (s); shape [groups]."""
+        """Return each group's duration in seconds if all groups start together; shape [groups]."""
         return np.maximum(self.together * stream.size + self._tails(stream), self.seconds(stream))
 
     def tails(self, stream: Stream) -> list[Route]:
-        """Return for each group what its messages take besides their links: a way without links.
+        """Return each group's tail, as a route without links.
 
-        Its latency is how long the collective goes on after its last byte has left. Its window holds them until the
-        collective would be over with nothing else under way: who waits for links meanwhile waits no longer.
+        The route's latency is the time from the last byte leaving to the end of the collective. Its window keeps the
+        collective from ending sooner than on an idle network; time spent waiting for busy links counts toward this
+        minimum.
         """
         times = zip(self._tails(stream).tolist(), self.seconds(stream).tolist(), strict=True)
         return [Route((), tail, window=Window(0.0, tail - least)) for tail, least in times]
 
     def seconds(self, stream: Stream) -> Floats:
-        """Return how long the collective of each group takes when only this group is at work; shape [groups]."""
-        return self._priced(stream, windows=not stream.as_known)
+        """Return each group's duration in seconds if no other group is active; shape [groups]."""
+        return self._durations(stream, windows=not stream.as_known)
 
     def _tails(self, stream: Stream) -> Floats:
-        return self._priced(stream, windows=False) - self.alone * stream.size
+        return self._durations(stream, windows=False) - self.alone * stream.size
 
-    def _priced(self, stream: Stream, *, windows: bool) -> Floats:
-        first, kind = self._alike
-        found = []
+    def _durations(self, stream: Stream, *, windows: bool) -> Floats:
+        first, kind = self._group_classes
+        durations = []
         for group in first.tolist():
-            carrying = float((self._near if stream.as_known else self.alone)[group] * stream.size)
+            transfer_seconds = float((self._near if stream.as_known else self.alone)[group] * stream.size)
             if windows:
-                carrying = max(carrying, self._held(stream, group))
-            found.append(stream.seconds(carrying, self._latency[group, self._which]))
-        return np.array(found)[kind]
+                transfer_seconds = max(transfer_seconds, self._window_limited_seconds(stream, group))
+            durations.append(stream.seconds(transfer_seconds, self._latency[group, self._pair_of_edge]))
+        return np.array(durations)[kind]
 
-    def _held(self, stream: Stream, group: int) -> float:
-        """Return for how long windows hold the last bytes of a stream back."""
+    def _window_limited_seconds(self, stream: Stream, group: int) -> float:
+        """Return the minimum transfer time that the connection windows allow for a group's stream."""
         ahead = self._ahead[group]
         pace = np.maximum(self._pace[group], 2 * ahead / stream.window) / stream.connections
         return float((pace * stream.size - ahead).max())
 
 
 class LoadBook:
-    """Remembers loads: streams of all sizes take the same connections."""
+    """Cache of link loads, which streamed collectives of all payload sizes share."""
 
-    _REMEMBERED = 64
+    _MAX_CACHED = 64
 
     def __init__(self, network: Network) -> None:
         self._network = network
-        self._known: dict[tuple[Edges, bytes], Loads] = {}
+        self._cache: dict[tuple[Edges, bytes], Loads] = {}
 
     def loads(self, groups: Index | Sequence[Sequence[int]], edges: Edges) -> Loads:
-        """Return the loads of some connections in groups of workers; shape [groups, members]."""
+        """Return the link loads of the connections ``edges`` in ``groups`` (shape [groups, members])."""
         index: npt.NDArray[np.intp] = np.asarray(groups, dtype=np.intp)
         key = edges, index.tobytes()
-        if key not in self._known:
-            if len(self._known) >= self._REMEMBERED:
-                del self._known[next(iter(self._known))]
-            self._known[key] = Loads(self._network, index, edges)
-        return self._known[key]
+        if key not in self._cache:
+            if len(self._cache) >= self._MAX_CACHED:
+                del self._cache[next(iter(self._cache))]
+            self._cache[key] = Loads(self._network, index, edges)
+        return self._cache[key]

@@ -1,9 +1,10 @@
-"""What TCP's windows cost while they open: seconds in which a sender waits to hear from its receiver.
+"""TCP slow start: the time a sender waits for acknowledgments while its congestion window grows.
 
-A connection that has rested sends its first window, and twice as much after each time there and back (slow start, RFC
-5681, 3.1), until a window lasts as long as that way. Linux closes the windows of connections that rest for longer than
-a retransmission timeout, 200 ms and more (RFC 5681, 4.1). So in a step the first collective of each kind on an axis
-begins with rested connections, and those after it with open ones; workers that talk at different times go by the clock.
+A connection that was idle sends its initial window and doubles it after each round trip (RFC 5681, 3.1), until sending
+one window takes a full round trip. Linux resets the window of a connection that is idle for longer than the
+retransmission timeout, which is at least 200 ms (RFC 5681, 4.1). In a lockstep step, the first collective of each kind
+on an axis therefore pays for slow start and later ones do not. Asynchronous workers use the simulated idle time
+instead.
 """
 
 from __future__ import annotations
@@ -19,21 +20,21 @@ from simdist.network.network import Network
 from simdist.timing.collectives.route_cache import LaneBook
 from simdist.timing.collectives.route_sets import Index
 
-#: seconds after which a connection has rested: the shortest retransmission timeout of Linux (TCP_RTO_MIN)
+#: Idle seconds after which slow start restarts: Linux's minimum retransmission timeout (TCP_RTO_MIN).
 REST = 0.2
-#: steps of a phase after which windows are open, or too wide to matter: each step at least doubles what was sent
-_STEPS = 40
+#: Steps of a phase after which the window no longer matters, since each step at least doubles the bytes sent.
+_MAX_STEPS = 40
 
 
 def waited(size: float, before: float, first: float, wire: float, way: float) -> float:
-    """Return the seconds that a message waits for its connection's window.
+    """Return the seconds by which slow start delays a message.
 
     Args:
-        size: of the message, in bytes.
-        before: bytes that went over the connection since it rested.
-        first: bytes of the first window.
-        wire: seconds that the message takes on the wire.
-        way: seconds there and back.
+        size: message size in bytes.
+        before: bytes sent on the connection since it was last idle.
+        first: initial window in bytes.
+        wire: transmission time of the message in seconds.
+        way: round-trip time in seconds.
 
     >>> waited(30_000, 0, 10_000, wire=0.003, way=0.020)
     0.019
@@ -47,36 +48,36 @@ def waited(size: float, before: float, first: float, wire: float, way: float) ->
 
 
 def of_message(network: Network, source: int, target: int, size: int) -> float:
-    """Return the seconds that a message between two workers waits on a connection that has rested."""
+    """Return the slow-start delay, in seconds, of a point-to-point message on a connection that was idle."""
     if math.isinf(network.first_window):
         return 0.0
-    links, latency, word, window = network.route(source, target)
+    links, latency, ack_latency, window = network.route(source, target)
     wire = max(window.held(size), *(size * 8 / float(network.capacities[link]) for link in links))
-    return waited(size, 0.0, network.first_window, wire, latency + word)
+    return waited(size, 0.0, network.first_window, wire, latency + ack_latency)
 
 
 def of_collective(first: float, phases: Sequence[Phase], book: LaneBook, groups: Index) -> Floats:
-    """Return the seconds that groups wait for windows in a collective, if all its connections have rested.
+    """Return each group's slow-start delay, in seconds, for a collective whose connections were all idle.
 
-    In each round the longest message counts, at the rate at which the round's bytes leave.
+    Each round is delayed according to its largest message, sent at the rate of the round as a whole.
 
     Args:
-        first: bytes of the first window.
-        groups: the workers of each; shape [groups, members].
+        first: initial window in bytes.
+        groups: the workers of each group; shape [groups, members].
     """
     seconds = np.zeros(len(groups))
     if math.isinf(first):
         return seconds
-    sent: dict[int, float] = {}  # by lanes, of which the book has one for each set of pairs
+    sent: dict[int, float] = {}  # keyed by route set; the cache has one per set of sender-receiver pairs
     for phase in phases:
-        for step in range(min(phase.steps, _STEPS)):
+        for step in range(min(phase.steps, _MAX_STEPS)):
             source, target, size = phase.moves(step).messages()
-            longest = float(size.max(initial=0))
-            if not longest:
+            largest = float(size.max(initial=0))
+            if not largest:
                 continue
             lanes = book.lanes(groups, source, target)
             spans, before = lanes.spans(size), sent.get(id(lanes), 0.0)
-            ways = zip(spans.left.tolist(), (spans.told - spans.left).tolist(), strict=True)
-            seconds += [waited(longest, before, first, wire, way) for wire, way in ways]
-            sent[id(lanes)] = before + longest
+            timings = zip(spans.left.tolist(), (spans.told - spans.left).tolist(), strict=True)
+            seconds += [waited(largest, before, first, wire, round_trip) for wire, round_trip in timings]
+            sent[id(lanes)] = before + largest
     return seconds

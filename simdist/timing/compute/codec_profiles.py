@@ -1,12 +1,14 @@
-"""``compute.codec``: whether encoding and decoding take time, or the times that were measured, from a file.
+"""Parsing of ``compute.codec``: estimated, free or measured encoding and decoding times.
 
-The file is YAML or JSON: codecs as ``simdist list codecs`` and the ledger call them, with their settings or without,
-and the seconds of so many numbers. Of n messages that everybody decodes, the numbers of all count::
+Measured times come from a YAML or JSON file. Its keys are codec names as shown by ``simdist list codecs`` and the
+ledger, with or without settings. Each entry maps element counts to durations. If every worker decodes n messages, the
+elements of all n count::
 
     topk: {encode: {1e6: 0.3ms, 1e8: 8ms}, decode: {1e6: 20us, 1e8: 1.1ms}}
     int8(bucket=256): {encode: {1e8: 300us}}
 
-What a file does not name is priced as without one. ``python -m analysis.fidelity.measure_codecs`` writes such a file.
+Anything missing from the file is estimated from the device. ``python -m analysis.fidelity.measure_codecs`` writes such
+a file.
 """
 
 from __future__ import annotations
@@ -24,20 +26,20 @@ from simdist.timing.compute.codec_times import FREE, CodecTimes, Points
 from simdist.units import parse_time
 
 PRICED = "priced"
-#: shown in tables beside what was reckoned so
+#: Also shown in tables, next to results that assume free compression.
 FREE_OF_CHARGE = "free"
 WORDS = (PRICED, FREE_OF_CHARGE)
-#: how alike a name is that is taken for a mistake
-_NEARLY = 0.8
-_WAYS = ("encode", "decode")
+#: Similarity to a built-in codec name above which an unknown name is treated as a typo.
+_TYPO_CUTOFF = 0.8
+_DIRECTIONS = ("encode", "decode")
 _EXPECTED = "expected codecs with encode and decode, such as topk: {encode: {1e6: 0.3ms, 1e8: 8ms}}"
 
 
 def codec_times(chosen: str) -> CodecTimes | None:
-    """Return the times that ``compute.codec`` names; None: those that the device is reckoned to take.
+    """Return the codec times selected by ``compute.codec``, or None to estimate them from the device.
 
     Raises:
-        InputError: for a file that cannot be read or says something else, with file and key.
+        InputError: if the file is unreadable or malformed; the message names the file and key.
     """
     if chosen in WORDS:
         return FREE if chosen == FREE_OF_CHARGE else None
@@ -45,31 +47,36 @@ def codec_times(chosen: str) -> CodecTimes | None:
     if not isinstance(data, Mapping) or not drop_remarks(data):
         raise InputError(f"{chosen}: got {data!r}; {_EXPECTED}")
     measured: dict[tuple[str, str], Points] = {}
-    for codec, ways in drop_remarks(data).items():
-        name = _label(str(codec), chosen)
-        if not isinstance(ways, Mapping) or not ways:
-            raise InputError(f"{chosen}, {codec}: got {ways!r}; {_EXPECTED}")
-        for way, times in respell_keys(drop_remarks(ways), _WAYS).items():
-            if way not in _WAYS:
+    for codec, directions in drop_remarks(data).items():
+        name = _normalize_name(str(codec), chosen)
+        if not isinstance(directions, Mapping) or not directions:
+            raise InputError(f"{chosen}, {codec}: got {directions!r}; {_EXPECTED}")
+        for direction, times in respell_keys(drop_remarks(directions), _DIRECTIONS).items():
+            if direction not in _DIRECTIONS:
                 raise InputError(
-                    f"{chosen}, {codec}: got an unknown key {way!r}; {_EXPECTED}.{suggest(str(way), _WAYS)}"
+                    f"{chosen}, {codec}: got an unknown key {direction!r}; {_EXPECTED}."
+                    f"{suggest(str(direction), _DIRECTIONS)}"
                 )
-            measured[name, way] = _points(times, f"{chosen}, {codec}.{way}")
+            measured[name, direction] = _parse_points(times, f"{chosen}, {codec}.{direction}")
     return CodecTimes(measured)
 
 
-def _label(codec: str, chosen: str) -> str:
-    """Return a codec's name as :class:`CodecTimes` looks it up, however its settings are written.
+def _normalize_name(codec: str, chosen: str) -> str:
+    """Normalize a codec name and its settings to the key used by :class:`CodecTimes`.
 
-    A name that is none of simdist's is taken for the user's own: no code is loaded to look.
+    A name that is not built in is assumed to be a user-defined codec; no user code is loaded to verify it.
     """
-    from simdist.codecs import codec_named, codecs  # here, as they load torch
+    from simdist.codecs import codec_named, codecs  # imported lazily because it loads torch
 
     name = codec.partition("(")[0]
     if name not in codecs.names():
-        meant = get_close_matches(name.lower(), codecs.names(), 1, _NEARLY)
-        if meant or ":" in name:
-            hint = f"Did you mean {meant[0]!r}?" if meant else "Expected its `name`, as the ledger has it, not a path."
+        matches = get_close_matches(name.lower(), codecs.names(), 1, _TYPO_CUTOFF)
+        if matches or ":" in name:
+            hint = (
+                f"Did you mean {matches[0]!r}?"
+                if matches
+                else "Expected the codec's `name` from the ledger, not a path."
+            )
             raise InputError(f"{chosen}, {codec}: got an unknown codec. {hint}")
         return codec
     try:
@@ -79,20 +86,22 @@ def _label(codec: str, chosen: str) -> str:
     return f"{label}()" if "(" in codec and "(" not in label else label
 
 
-def _points(times: Any, where: str) -> Points:
+def _parse_points(times: Any, where: str) -> Points:
     if not isinstance(times, Mapping) or not times:
         raise InputError(
-            f"{where}: got {times!r}; expected numbers with their seconds, such as {{1e6: 0.3ms, 1e8: 8ms}}"
+            f"{where}: got {times!r}; expected element counts with durations, such as {{1e6: 0.3ms, 1e8: 8ms}}"
         )
-    found = []
-    for numbers, time in times.items():
+    points = []
+    for elements, time in times.items():
         try:
-            count, seconds = float(numbers), parse_time(time)
+            count, seconds = float(elements), parse_time(time)
         except (TypeError, ValueError) as error:
             raise InputError(
-                f"{where}: {error}; expected numbers with their seconds, such as {{1e6: 0.3ms}}"
+                f"{where}: {error}; expected element counts with durations, such as {{1e6: 0.3ms}}"
             ) from error
         if not 0 < count < float("inf") or seconds < 0:
-            raise InputError(f"{where}: got {numbers!r}: {time!r}; expected some numbers, and zero or more seconds")
-        found.append((count, seconds))
-    return tuple(sorted(found))
+            raise InputError(
+                f"{where}: got {elements!r}: {time!r}; expected a positive element count and zero or more seconds"
+            )
+        points.append((count, seconds))
+    return tuple(sorted(points))

@@ -1,4 +1,4 @@
-"""Measured seconds of encoding and decoding, which stand in for what a device is reckoned to take."""
+"""Measured encoding and decoding times, which replace the roofline estimate."""
 
 from __future__ import annotations
 
@@ -9,25 +9,26 @@ from typing import TypeAlias
 
 from simdist.communication.descriptors import ComputeOp
 
-#: so many numbers in all, and the seconds that they took; sorted
+#: Sorted (total elements, seconds) measurements.
 Points: TypeAlias = "tuple[tuple[float, float], ...]"
 
 
 @dataclass(frozen=True)
 class CodecTimes:
-    """What a worker of speed one takes to encode and decode.
+    """Encoding and decoding times of a worker with relative speed 1.
 
     Attributes:
-        measured: codec and ``encode`` or ``decode`` to what was measured. ``topk`` stands for any settings,
-            ``topk()`` for the defaults, ``topk(k=4)`` for these.
-        free: nothing else takes time either, gradient compressions included; else it is left to the device.
+        measured: measurements by codec name and direction (``encode`` or ``decode``). ``topk`` matches any settings,
+            ``topk()`` the defaults, and ``topk(k=4)`` exactly those settings.
+        free: if true, unmeasured codecs and gradient compression take no time; otherwise their time is estimated from
+            the device.
     """
 
     measured: Mapping[tuple[str, str], Points]
     free: bool = False
 
     def seconds(self, op: ComputeOp) -> float | None:
-        """Return the seconds of an operation; None: they are not known here."""
+        """Return the duration of an operation in seconds, or None if it must be estimated from the device."""
         if not op.numbers:
             return None
         exact = op.what if "(" in op.what else f"{op.what}()"
@@ -38,23 +39,24 @@ class CodecTimes:
         return 0.0 if self.free else None
 
 
-#: as if compressing were free
+#: Codec times under which all compression takes no time.
 FREE = CodecTimes({}, free=True)
 
 
 def between(points: Points, numbers: float) -> float:
-    """Return the seconds of so many numbers: on the line between two measurements.
+    """Return the seconds for ``numbers`` elements, interpolated linearly between measurements.
 
-    Fewer than were measured take as long as the fewest, as launches do; more take longer in proportion.
+    Below the smallest measurement the time is constant, as kernel launches dominate. Above the largest it grows
+    proportionally.
 
     >>> [between(((10, 1.0), (20, 3.0)), numbers) for numbers in (5, 15, 40)]
     [1.0, 2.0, 6.0]
     """
-    place = bisect_left(points, (numbers, 0.0))
-    if place == 0:
+    index = bisect_left(points, (numbers, 0.0))
+    if index == 0:
         return points[0][1]
-    (few, less), (most, longest) = points[place - 1], points[-1]
-    if place == len(points):
-        return longest * numbers / most
-    many, more = points[place]
-    return less + (more - less) * (numbers - few) / (many - few)
+    (low, low_time), (largest, largest_time) = points[index - 1], points[-1]
+    if index == len(points):
+        return largest_time * numbers / largest
+    high, high_time = points[index]
+    return low_time + (high_time - low_time) * (numbers - low) / (high - low)

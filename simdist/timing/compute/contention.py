@@ -1,9 +1,10 @@
-"""What passes lose beside collectives: NCCL's kernels run on the GPU that computes.
+"""Slowdown of forward and backward passes by NCCL kernels that run concurrently on the same GPU.
 
-A collective holds some of its GPU's multiprocessors until it is over and moves its bytes through the memory. So it is
-work for the GPU, too: a share of the collective's time, due from when it begins, at the expense of the passes that run
-meanwhile. Where none runs it costs nothing. NCCL opens as many channels as a network can fill, each of which holds a
-multiprocessor, so that the share is in proportion to what the network carries at best.
+A collective occupies some of the GPU's multiprocessors while it runs and moves its bytes through GPU memory. This is
+modeled as extra compute work: a fraction of the collective's duration, which becomes ready when the collective starts
+and delays the passes that run meanwhile. It costs nothing if no pass is running. NCCL opens as many channels as the
+network can saturate, and each occupies a multiprocessor, so the fraction is proportional to the network's peak
+throughput.
 """
 
 from __future__ import annotations
@@ -18,30 +19,30 @@ from simdist.timing.compute.model import ComputeModel
 from simdist.timing.graph.sections import sections
 from simdist.timing.graph.tasks import StepGraph, Task, own_stream
 
-#: what passes through each member of a payload, times members / (members - 1): the "bus bandwidth" of nccl-tests
-#: (NVIDIA/nccl-tests, doc/PERFORMANCE.md)
-_THROUGH: Mapping[str, int] = {"all_reduce": 2}
-#: bytes of a message that shows what a network carries at best
-_LARGE = 2**34
+#: Each rank moves factor * payload * (ranks - 1) / ranks bytes, where the factor defaults to 1: the "bus bandwidth" of
+#: nccl-tests (NVIDIA/nccl-tests, doc/PERFORMANCE.md).
+_BUS_FACTORS: Mapping[str, int] = {"all_reduce": 2}
+#: Payload size, in bytes, used to probe the network's peak throughput.
+_PROBE_BYTES = 2**34
 
 
 class Contention:
-    """How long collectives keep their workers from computing.
+    """Estimator of the compute time that workers lose to the kernels of collectives.
 
     Args:
         network: routes and links between the workers.
-        planner: which plan each group takes.
-        compute: which share of their time it is, and at which rate.
+        planner: selects the collective algorithm of each group.
+        compute: provides the lost fraction and the link rate at which that fraction applies.
     """
 
     def __init__(self, network: Network, planner: Planner, compute: ComputeModel) -> None:
         self._varies = network.varies
         self._planner = planner
         self._compute = compute
-        self._alone: dict[tuple[str, str, int, int], float] = {}
+        self._durations: dict[tuple[str, str, int, int], float] = {}
 
     def kernel_seconds(self, task: Task) -> float:
-        """Return what a collective takes of its workers' computing."""
+        """Return the seconds of compute time that a collective task takes from each of its workers."""
         op = task.collective
         assert op is not None
         return self._share(op.axis, op.op, op.root, task.payload_bytes) * self._seconds(
@@ -52,49 +53,53 @@ class Contention:
         share, links = self._compute.contention, self._compute.links
         if links is None:
             return share
-        # a long message may see links vary very often
-        size = payload_bytes if self._varies else max(_LARGE, payload_bytes)
+        # On time-varying links, a large probe would have to simulate very many capacity changes.
+        size = payload_bytes if self._varies else max(_PROBE_BYTES, payload_bytes)
         members = len(self._planner.groups.by_axis[axis][0])
         seconds = self._seconds(axis, op, size, root)
-        through = _THROUGH.get(op, 1) * size * (members - 1) / members
-        return share * min(1.0, through / (links * seconds)) if seconds else share
+        bus_bytes = _BUS_FACTORS.get(op, 1) * size * (members - 1) / members
+        return share * min(1.0, bus_bytes / (links * seconds)) if seconds else share
 
     def _seconds(self, axis: str, op: str, payload_bytes: int, root: int) -> float:
-        """Return how long a collective takes at least when nothing else is under way: one group of each plan."""
+        """Return a collective's shortest duration on an idle network, trying one group per algorithm."""
         key = (axis, op, payload_bytes, root)
-        if key not in self._alone:
+        if key not in self._durations:
             groups, plans = self._planner.groups.by_axis[axis], self._planner.plans(*key)
             first = dict(zip(reversed(plans), reversed(groups), strict=True))
-            self._alone[key] = min(
+            self._durations[key] = min(
                 self._planner.seconds_alone(group, op, payload_bytes, root, plan) for plan, group in first.items()
             )
-        return self._alone[key]
+        return self._durations[key]
 
 
 def with_kernels(graph: StepGraph, seconds: Callable[[Task], float]) -> tuple[StepGraph, dict[int, float]]:
-    """Return a graph in which collectives beside passes have kernels, and what these take by their number.
+    """Add a kernel task for each collective that overlaps with a forward or backward pass.
 
-    Kernels may begin when their collective may. What waits for all that is under way waits for them, too.
+    A kernel task becomes ready together with its collective. Tasks that wait for all outstanding work also wait for
+    kernel tasks.
 
     Args:
-        seconds: what a collective takes of its workers' computing.
+        seconds: returns the compute time that a collective takes from its workers.
+
+    Returns:
+        The new graph, and the duration of each kernel task by task index.
     """
     tasks: list[Task] = []
-    taken: dict[int, float] = {}
-    numbers: list[int] = []  # of the tasks as they were
-    before: tuple[int, ...] = ()
+    kernel_seconds: dict[int, float] = {}
+    new_indices: list[int] = []  # new index of each original task
+    previous_kernels: tuple[int, ...] = ()
     for part, _ in sections(graph):
-        own: list[int] = []
+        section_kernels: list[int] = []
         for task, earlier in zip(graph.tasks[part], graph.earlier[part], strict=True):
-            opens = before if all(number < part.start for number in earlier) else ()
-            numbers.append(len(tasks))
-            tasks.append(replace(task, after=(*(numbers[number] for number in task.after), *opens)))
-            due = seconds(task) if task.beside else 0.0
-            if due:
+            barrier = previous_kernels if all(number < part.start for number in earlier) else ()
+            new_indices.append(len(tasks))
+            tasks.append(replace(task, after=(*(new_indices[number] for number in task.after), *barrier)))
+            duration = seconds(task) if task.beside else 0.0
+            if duration:
                 work = ComputeOp(0.0, purpose="communication", what=f"kernels of {task.row}")
-                after = (*(numbers[number] for number in sorted(earlier)), *opens)
-                own.append(len(tasks))
-                taken[len(tasks)] = due
+                after = (*(new_indices[number] for number in sorted(earlier)), *barrier)
+                section_kernels.append(len(tasks))
+                kernel_seconds[len(tasks)] = duration
                 tasks.append(Task((work,), (), own_stream("kernels", len(tasks)), after))
-        before = tuple(own)
-    return StepGraph(graph.step, tuple(tasks)), taken
+        previous_kernels = tuple(section_kernels)
+    return StepGraph(graph.step, tuple(tasks)), kernel_seconds

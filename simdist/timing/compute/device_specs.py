@@ -1,6 +1,7 @@
-"""What devices can do: peaks of the makers' data sheets, and rates that others measured; each with its source.
+"""Device presets: peak rates from vendor data sheets and published measurements, each with its source.
 
-Peaks are dense (not sparse). What nobody is known to have measured is called a guess. docs/costs.md has the table.
+Peaks are for dense, not sparse, arithmetic. Values without a known measurement are labeled as guesses. See
+docs/costs.md for a table.
 """
 
 from __future__ import annotations
@@ -11,8 +12,8 @@ from dataclasses import dataclass
 from simdist.compute_types import NumberFormat
 from simdist.registry import Registry
 
-#: what runs products of a format where a device has no units for it
-_NEXT: Mapping[NumberFormat, NumberFormat] = {
+#: Fallback dtype for matmuls if a device has no hardware support for a dtype.
+_FALLBACK_DTYPES: Mapping[NumberFormat, NumberFormat] = {
     "float8": "bfloat16",
     "bfloat16": "float32",
     "float16": "float32",
@@ -23,7 +24,7 @@ _NEXT: Mapping[NumberFormat, NumberFormat] = {
 
 @dataclass(frozen=True)
 class Known:
-    """A number that is in no data sheet, and where it is from."""
+    """A value that is not in any data sheet, together with its source."""
 
     value: float
     source: str
@@ -31,21 +32,22 @@ class Known:
 
 @dataclass(frozen=True)
 class Device:
-    """A preset.
+    """Performance characteristics of a compute device.
 
-    ``memory_bytes`` is what the data sheet says in decimal gigabytes. The boards have some percent more (80 GB are
-    80 GiB), about what driver and libraries take. None: as much as the machine has.
+    ``memory_bytes`` is the data sheet's figure in decimal gigabytes. Real boards have a few percent more ("80 GB" is 80
+    GiB), which is about what the driver and libraries use.
 
     Attributes:
-        peaks: FLOP/s of matrix products by the number format of their factors; ``float32`` is plain IEEE arithmetic.
-        memory_bytes_per_second: peak rate of its memory; None: never the bottleneck.
-        memory_bytes: its size.
-        source: of all these.
-        products: share of a peak that large plain products reach, such as those of Newton-Schulz.
-        factorisation: FLOP/s of QR, Cholesky and the like in single precision, where columns are not what takes time.
-        launch: seconds that each of many small kernels takes at least.
-        contention: share of a collective's time that passes lose beside it, where it is as fast as ``links``.
-        links: bytes per second that collectives move through a device of a server, each way; None: nothing is known.
+        peaks: peak matmul FLOP/s by operand dtype; ``float32`` is plain IEEE arithmetic.
+        memory_bytes_per_second: peak memory bandwidth, or None if memory is never the bottleneck.
+        memory_bytes: memory size, or None if it depends on the host machine.
+        source: source of the three values above.
+        products: fraction of the peak that large matmuls reach, such as those of Newton-Schulz.
+        factorisation: float32 FLOP/s of QR, Cholesky and similar factorizations when per-column overhead is negligible.
+        launch: minimum seconds per kernel in a sequence of small kernels.
+        contention: fraction of a collective's duration that concurrent passes lose if the collective runs at the rate
+            ``links``.
+        links: bytes per second per direction that collectives move through one device of a server, or None if unknown.
     """
 
     peaks: Mapping[NumberFormat, float]
@@ -59,15 +61,15 @@ class Device:
     links: float | None
 
     def runs(self, format: NumberFormat) -> NumberFormat:
-        """Return the format in whose units products of a format run; of "" the fastest with 16 bits or more."""
+        """Return the dtype in which matmuls of dtype ``format`` run; ``""`` selects the fastest with 16+ bits."""
         if not format:
-            return max((one for one in self.peaks if one != "float8"), key=lambda one: self.peaks[one])
+            return max((dtype for dtype in self.peaks if dtype != "float8"), key=lambda dtype: self.peaks[dtype])
         while format not in self.peaks:
-            format = _NEXT[format]
+            format = _FALLBACK_DTYPES[format]
         return format
 
     def peak(self, format: NumberFormat = "") -> float:
-        """Return the peak FLOP/s of matrix products whose factors have this format."""
+        """Return the peak matmul FLOP/s for operands of dtype ``format``."""
         return self.peaks[self.runs(format)]
 
     @property
@@ -76,12 +78,12 @@ class Device:
         rate = "" if self.memory_bytes_per_second is None else f", {self.memory_bytes_per_second / 1e12:g} TB/s"
         best = self.runs("")
         others = ", ".join(f"{name} {peak / 1e12:g}" for name, peak in self.peaks.items() if name != best)
-        beside = "" if self.links is None else f" at {self.links / 1e9:g} GB/s"
+        link_rate = "" if self.links is None else f" at {self.links / 1e9:g} GB/s"
         return (
             f"{self.peaks[best] / 1e12:g} TFLOP/s in {best}{f' ({others})' if others else ''}{rate}{size}; "
-            f"large products reach {self.products.value:.0%}, factorisations {self.factorisation.value / 1e12:g} "
-            f"TFLOP/s, a launch takes {self.launch.value * 1e6:g} us; passes lose {self.contention.value:.0%} of the "
-            f"time of collectives beside them{beside}. {self.source}"
+            f"large matmuls reach {self.products.value:.0%}, factorizations {self.factorisation.value / 1e12:g} "
+            f"TFLOP/s, a kernel launch takes {self.launch.value * 1e6:g} us; passes lose {self.contention.value:.0%} "
+            f"of the duration of overlapping collectives{link_rate}. {self.source}"
         )
 
 
@@ -89,51 +91,50 @@ CUSTOM = "custom"
 
 devices: Registry[Device] = Registry("device")
 
-# -- large products ---------------------------------------------------------------------------------------------------
+# -- large matmuls ----------------------------------------------------------------------------------------------------
 
 _NEWTON_SCHULZ = Known(0.676, "five Newton-Schulz steps on 8 H100: marin-community/marin#6493")
-#: best shapes of each card (Maximum Achievable Matmul FLOPS: stas00/ml-engineering, compute/accelerator/README.md),
-#: times what Newton-Schulz has of an H100's own best, 0.676 / 0.803
-_BEST_SHAPES = (
-    "guess: what the best shapes reach ({:.1%}, stas00/ml-engineering), less what Newton-Schulz loses on H100"
-)
+#: Each GPU's efficiency on its best shapes (Maximum Achievable Matmul FLOPS: stas00/ml-engineering,
+#: compute/accelerator/README.md), scaled by the H100's ratio of Newton-Schulz to best-shape efficiency, 0.676 / 0.803.
+_BEST_SHAPES = "guess: best-shape efficiency ({:.1%}, stas00/ml-engineering), scaled by the Newton-Schulz ratio on H100"
 
 
-def _products(best: float) -> Known:
+def _estimate_matmul_efficiency(best: float) -> Known:
     return Known(round(best * 0.676 / 0.803, 2), _BEST_SHAPES.format(best))
 
 
 _LIKE_H100 = Known(0.68, "guess: as on H100")
 
-# -- factorisations ---------------------------------------------------------------------------------------------------
+# -- factorizations ---------------------------------------------------------------------------------------------------
 
-#: 64 factors of 2048 x 2048 are 183 GFLOP; the card is not named, and taken for an H100
+#: 64 factorizations of 2048 x 2048 are 183 GFLOP. The source does not name the GPU; an H100 is assumed.
 _CHOLESKY = Known(8.2e12, "64 Cholesky factors of 2048 x 2048 in 22.2 ms: pytorch/pytorch#173515")
 
 
-def _factorisation(float32: float) -> Known:
-    """Return an H100's share of the peak of plain float32, 8.2 of 67, for other cards that run cuSOLVER."""
-    return Known(float(f"{float32 * 8.2 / 67:.2g}"), "guess: H100's share of the float32 peak")
+def _estimate_factorization_rate(float32: float) -> Known:
+    """Estimate a cuSOLVER GPU's factorization rate from its float32 peak, using the H100's ratio of 8.2 / 67."""
+    return Known(float(f"{float32 * 8.2 / 67:.2g}"), "guess: the same fraction of the float32 peak as on H100")
 
 
 # -- launches ---------------------------------------------------------------------------------------------------------
 
-_LAUNCH = Known(4e-6, "guess: what cuSOLVER's QR takes a column on H100 (16 x 16 in 60 us: pytorch/pytorch#173788)")
+_LAUNCH = Known(4e-6, "guess: time per column of cuSOLVER's QR on H100 (16 x 16 in 60 us: pytorch/pytorch#173788)")
 
-# -- collectives beside passes ----------------------------------------------------------------------------------------
+# -- contention between collectives and passes ------------------------------------------------------------------------
 
-#: What NCCL reckons with between the GPUs of a server: NVLink, or PCIe 4 (v2.30.7, src/graph/topo.h)
+#: Bandwidth that NCCL assumes between the GPUs of a server: NVLink or PCIe 4 (v2.30.7, src/graph/topo.h).
 _B200_LINKS, _HOPPER_LINKS, _A100_LINKS, _V100_LINKS, _PCIE = 18 * 40.1e9, 18 * 20.6e9, 12 * 20e9, 6 * 20e9, 24e9
 
-#: With communication hidden, steps of GPT and Llama on 4 A100, H100, MI250 or MI210 took 1.189 times as long as their
-#: passes alone, and without overlap 1.102 times as long as that: 0.19 of 0.31 was lost
-_NVLINK = Known(0.6, "guess: as whole steps on 4 GPUs lost on average (arXiv 2507.03114)")
+#: With overlap, GPT and Llama steps on 4 A100, H100, MI250 or MI210 GPUs took 1.189 times as long as their passes
+#: alone, and 1.102 times longer again without overlap. So 0.19 of the 0.31 spent on communication was not hidden.
+_NVLINK = Known(0.6, "guess: average loss of full training steps on 4 GPUs (arXiv 2507.03114)")
 
-#: two multiprocessors of some 130 (NVIDIA/nccl#689), and three times the rate of PCIe from the memory (#1428)
-_NO_NVLINK = Known(0.1, "guess: the share of multiprocessors and memory that NCCL takes at the rate of PCIe")
+#: NCCL uses 2 of about 130 multiprocessors (NVIDIA/nccl#689) and memory bandwidth of three times the PCIe rate
+#: (NVIDIA/nccl#1428).
+_NO_NVLINK = Known(0.1, "guess: fraction of multiprocessors and memory bandwidth that NCCL uses at PCIe rates")
 
 
-#: H100 and H200 SXM differ in memory only
+#: H100 and H200 SXM differ only in memory.
 _HOPPER: Mapping[NumberFormat, float] = {
     "float8": 1979e12,
     "bfloat16": 989e12,
@@ -156,8 +157,8 @@ for _name, _device in {
         8e12,
         180e9,
         "NVIDIA HGX B200 data sheet, HBM3e",
-        _products(0.776),
-        _factorisation(75e12),
+        _estimate_matmul_efficiency(0.776),
+        _estimate_factorization_rate(75e12),
         _LAUNCH,
         _NVLINK,
         _B200_LINKS,
@@ -168,7 +169,7 @@ for _name, _device in {
         141e9,
         "NVIDIA H200 SXM data sheet, HBM3e",
         _LIKE_H100,
-        _factorisation(67e12),
+        _estimate_factorization_rate(67e12),
         _LAUNCH,
         _NVLINK,
         _HOPPER_LINKS,
@@ -189,8 +190,8 @@ for _name, _device in {
         2.039e12,
         80e9,
         "NVIDIA A100 80GB SXM data sheet, HBM2e",
-        _products(0.869),
-        _factorisation(19.5e12),
+        _estimate_matmul_efficiency(0.869),
+        _estimate_factorization_rate(19.5e12),
         _LAUNCH,
         _NVLINK,
         _A100_LINKS,
@@ -207,10 +208,10 @@ for _name, _device in {
         5.3e12,
         192e9,
         "AMD Instinct MI300X data sheet, HBM3",
-        _products(0.514),
+        _estimate_matmul_efficiency(0.514),
         Known(2.4e11, "QR of 2048 x 2048 in 94 ms: pytorch/pytorch#151066"),
         _LAUNCH,
-        Known(0.79, "what large products and collectives lost of the time that could be hidden: arXiv 2412.14335"),
+        Known(0.79, "fraction of hideable time lost when large matmuls overlap collectives: arXiv 2412.14335"),
         7 * 48e9,  # ROCm/rccl#1210
     ),
     "l40s": Device(
@@ -226,7 +227,7 @@ for _name, _device in {
         48e9,
         "NVIDIA L40S data sheet, GDDR6; float64: 1/64 of float32",
         _LIKE_H100,
-        _factorisation(91.6e12),
+        _estimate_factorization_rate(91.6e12),
         _LAUNCH,
         _NO_NVLINK,
         _PCIE,
@@ -237,7 +238,7 @@ for _name, _device in {
         48e9,
         "NVIDIA A40 data sheet, GDDR6; float64: 1/64 of float32",
         _LIKE_H100,
-        _factorisation(37.4e12),
+        _estimate_factorization_rate(37.4e12),
         _LAUNCH,
         _NO_NVLINK,
         _PCIE,
@@ -255,7 +256,7 @@ for _name, _device in {
         24e9,
         "NVIDIA Ada GPU architecture white paper, with float32 accumulate, GDDR6X",
         _LIKE_H100,
-        _factorisation(82.6e12),
+        _estimate_factorization_rate(82.6e12),
         _LAUNCH,
         _NO_NVLINK,
         _PCIE,
@@ -264,9 +265,9 @@ for _name, _device in {
         {"float16": 125e12, "float32": 15.7e12, "float64": 7.8e12},
         900e9,
         32e9,
-        "NVIDIA V100 SXM2 data sheet, HBM2; no units for bfloat16, which runs as float32",
+        "NVIDIA V100 SXM2 data sheet, HBM2; no bfloat16 support, so it runs as float32",
         _LIKE_H100,
-        _factorisation(15.7e12),
+        _estimate_factorization_rate(15.7e12),
         _LAUNCH,
         _NVLINK,
         _V100_LINKS,
@@ -275,11 +276,11 @@ for _name, _device in {
         {"float32": 96e9},
         12.8e9,
         None,
-        "one AVX2 core: 3 GHz x 2 FMA units x 8 lanes x 2 operations; half a channel of DDR4-3200; no units for other "
-        "formats, all of which have this one rate",
+        "one AVX2 core: 3 GHz x 2 FMA units x 8 lanes x 2 operations; half a channel of DDR4-3200; all dtypes run at "
+        "the float32 rate",
         Known(0.8, "guess"),
-        Known(38e9, "guess: half of what products reach, as torch does on one core of an EPYC (docs/costs.md)"),
-        Known(0.0, "it launches nothing"),
+        Known(38e9, "guess: half the matmul rate, as torch reaches on one EPYC core (docs/costs.md)"),
+        Known(0.0, "nothing to launch on a CPU"),
         Known(0.0, "nothing was lost in measured steps of DDP over gloo (analysis/fidelity/training)"),
         None,
     ),

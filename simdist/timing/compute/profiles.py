@@ -1,13 +1,13 @@
-"""Measured seconds of computing, from a file: they stand in for the roofline where they are given.
+"""Compute profiles: files of measured times that replace the roofline estimate.
 
-A profile is a YAML or JSON file of what one worker computes in one step, and names what was measured::
+A profile is a YAML or JSON file with one worker's compute times for one step::
 
-    forward: {root: 0.8ms, blocks.0: 2.1ms}   # unit by unit, or in all: forward: 5ms
+    forward: {root: 0.8ms, blocks.0: 2.1ms}   # per unit, or in total: forward: 5ms
     backward: 9.7ms
-    optimizer: {adamw: 1.5ms, muon: 4ms}    # whole updates of runs with that optimizer.name
+    optimizer: {adamw: 1.5ms, muon: 4ms}    # the full update, by optimizer.name
 
-What it does not name is left to the roofline of the device beside it (compression, clipping, other optimizers), and a
-run says so. Seconds of a whole pass are shared among the units in proportion to their roofline times.
+Anything not listed (compression, clipping, other optimizers) falls back to the roofline estimate of the configured
+device, and the run reports this. A total for a pass is divided among the units in proportion to their roofline times.
 ``analysis/fidelity/measure_profile.py`` writes such a file.
 """
 
@@ -30,34 +30,34 @@ _EXPECTED = "expected seconds under forward, backward or optimizer"
 
 @dataclass(frozen=True)
 class ProfileFile:
-    """A profile and the file that it is from."""
+    """A parsed compute profile and the path of its file."""
 
     path: str
     seconds: Profile
 
     def check_units(self, units: Iterable[str]) -> None:
-        """Raise InputError when the profile names a unit that is none of ``units``."""
+        """Raise InputError if the profile names a unit that is not in ``units``."""
         check_units(self.seconds, units, self.path)
 
     def missing(self, units: Iterable[str], optimizer: str) -> list[str]:
-        """Return what a run with these units and this optimizer computes that was not measured."""
-        found, every = [], list(units)
+        """Describe the passes and the optimizer update of a run that the profile does not cover."""
+        missing, all_units = [], list(units)
         for purpose in PASSES:
-            left = [unit for unit in every if {(purpose, unit), (purpose, None)}.isdisjoint(self.seconds)]
-            if left:
-                found.append(purpose if left == every else f"{purpose} of {', '.join(left)}")
+            unmeasured = [unit for unit in all_units if {(purpose, unit), (purpose, None)}.isdisjoint(self.seconds)]
+            if unmeasured:
+                missing.append(purpose if unmeasured == all_units else f"{purpose} of {', '.join(unmeasured)}")
         measured = (OPTIMIZER, optimizer) in self.seconds or (OPTIMIZER, None) in self.seconds
-        return found if measured else [*found, f"the update of {optimizer}"]
+        return missing if measured else [*missing, f"the update of {optimizer}"]
 
 
 def read_profile(path: str) -> ProfileFile:
-    """Read a profile.
+    """Read a compute profile from a YAML or JSON file.
 
     Raises:
-        InputError: for a file that cannot be read, another key, no entry, or a time that is negative or no number; with
-            file and key.
+        InputError: if the file is unreadable or empty, or has an unknown key or an invalid or negative time; the
+            message names the file and key.
     """
-    data = parse(read_text(Path(path), "compute.profile", "YAML or JSON file"), path)  # YAML contains JSON
+    data = parse(read_text(Path(path), "compute.profile", "YAML or JSON file"), path)  # JSON is a subset of YAML
     if not isinstance(data, Mapping) or not data:
         raise InputError(f"{path}: got {data!r}; {_EXPECTED}")
     known = (*PASSES, OPTIMIZER)
@@ -66,25 +66,23 @@ def read_profile(path: str) -> ProfileFile:
         if purpose not in known:
             raise InputError(f"{path}, {purpose}: got an unknown key; {_EXPECTED}.{suggest(str(purpose), known)}")
         if isinstance(value, Mapping):
-            kind = (
-                "optimizer names with seconds each" if purpose == OPTIMIZER else "seconds, or units with seconds each"
-            )
+            kind = "a time per optimizer name" if purpose == OPTIMIZER else "a total time, or a time per unit"
             if not value:
                 raise InputError(f"{path}, {purpose}: got nothing; expected {kind}")
             for name, each in value.items():
-                seconds[purpose, str(name)] = _seconds(each, f"{path}, {purpose}.{name}")
+                seconds[purpose, str(name)] = _parse_seconds(each, f"{path}, {purpose}.{name}")
         else:
-            seconds[purpose, None] = _seconds(value, f"{path}, {purpose}")
+            seconds[purpose, None] = _parse_seconds(value, f"{path}, {purpose}")
             if purpose == OPTIMIZER:
                 warn_deprecated(f"`optimizer: {value}` in {path}", f"`optimizer: {{OPTIMIZER_NAME: {value}}}`")
     return ProfileFile(path, seconds)
 
 
-def _seconds(value: Any, where: str) -> float:
+def _parse_seconds(value: Any, where: str) -> float:
     try:
-        found = parse_time(value)
+        seconds = parse_time(value)
     except ValueError as error:
         raise InputError(f"{where}: {error}") from error
-    if found < 0:
+    if seconds < 0:
         raise InputError(f"{where}: got {value!r}; expected zero or more seconds")
-    return found
+    return seconds

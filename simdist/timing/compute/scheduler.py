@@ -1,7 +1,8 @@
-"""One thing at a time: how the computing tasks of a step share their worker's device.
+"""Preemptive priority scheduling of a step's compute tasks on each worker's device.
 
-Of tasks that could run, the earliest of the graph does; those that it interrupts go on afterwards. Streams of a real
-GPU run side by side and slow each other down: all is done at the same time as here, the earlier task somewhat later.
+A device runs one task at a time. Among the ready tasks, the earliest in the graph runs, and preempted tasks resume
+afterward. Streams on a real GPU instead run concurrently and slow each other down: all work finishes at the same time
+as in this model, but the earlier task finishes somewhat later.
 """
 
 from __future__ import annotations
@@ -18,92 +19,92 @@ from simdist.timing.event.transport import Carrier
 
 
 class Agenda:
-    """When tasks run on the devices of all workers, asked for in the order of the graph."""
+    """Vectorized compute scheduler for all workers; tasks must be added in graph order."""
 
     def __init__(self, workers: int) -> None:
-        #: begin and end of what was asked for, and when the last worker is done with it
+        #: Per scheduled task: start and end on each worker, and the latest end.
         self._spans: list[tuple[Floats, Floats, float]] = []
         self._last = np.full(workers, -np.inf)
 
     def add(self, ready: Floats, seconds: Floats) -> tuple[Floats, Floats]:
-        """Return when a task begins and ends that could begin at ``ready`` and takes ``seconds``; shapes [workers]."""
+        """Schedule a task that is ready at ``ready`` and return its start and end times; all shapes are [workers]."""
         begin, end = ready, ready + seconds
         if (self._last > ready).any():
-            begin, end = self._in_the_gaps(ready, seconds)
-        # what has no length is no work, and interrupts nothing
+            begin, end = self._fill_gaps(ready, seconds)
+        # A zero-length task never delays another task.
         if seconds.any():
             self._spans.append((begin, end, float(end.max())))
             self._last = np.maximum(self._last, end)
         return begin, end
 
-    def _in_the_gaps(self, ready: Floats, seconds: Floats) -> tuple[Floats, Floats]:
-        # within a span its worker is busy from the first instant to the last, whoever interrupts whom
+    def _fill_gaps(self, ready: Floats, seconds: Floats) -> tuple[Floats, Floats]:
+        # A worker is busy throughout each span, even if the span's own task was preempted.
         earliest = float(ready.min())
         spans = [span for span in self._spans if span[2] > earliest]
         begins, ends = np.array([span[0] for span in spans]), np.array([span[1] for span in spans])
         order = np.argsort(begins, axis=0, kind="stable")
         begins, ends = np.take_along_axis(begins, order, 0), np.take_along_axis(ends, order, 0)
-        at, left, begin = ready.copy(), seconds.copy(), np.where(seconds > 0, np.nan, ready)
+        at, remaining, begin = ready.copy(), seconds.copy(), np.where(seconds > 0, np.nan, ready)
         for busy, free in zip(begins, ends, strict=True):
-            room = busy - at
-            begin = np.where(np.isnan(begin) & (room > TOGETHER * busy), at, begin)
-            gap = np.minimum(np.maximum(room, 0.0), left)
-            left = left - gap
-            # a task that is done stays where it ended; one that has not begun waits, however short it is
-            waits = (left > TOGETHER * (at + gap)) | np.isnan(begin)
+            idle = busy - at
+            begin = np.where(np.isnan(begin) & (idle > TOGETHER * busy), at, begin)
+            gap = np.minimum(np.maximum(idle, 0.0), remaining)
+            remaining = remaining - gap
+            # A finished task keeps its end time; a task that has not started must wait, however short it is.
+            waits = (remaining > TOGETHER * (at + gap)) | np.isnan(begin)
             at = np.where(waits, np.maximum(at + gap, free), at + gap)
-        return np.where(np.isnan(begin), at, begin), at + left
+        return np.where(np.isnan(begin), at, begin), at + remaining
 
 
 class Processor:
-    """The same for one worker, event by event.
+    """Event-driven compute scheduler for one worker, equivalent to :class:`Agenda`.
 
     Args:
-        over: called with a task's number and when it began, at its end.
+        over: callback invoked with a task's index and start time when the task ends.
     """
 
     def __init__(self, carrier: Carrier, over: Callable[[int, float], None]) -> None:
         self._carrier = carrier
-        self._over = over
-        #: numbers of the tasks that are not done, the earliest first; and the seconds that each still takes
+        self._on_end = over
+        #: Heap of unfinished task indices; ``_left`` holds their remaining seconds.
         self._waiting: list[int] = []
         self._left: dict[int, float] = {}
         self._begun: dict[int, float] = {}
         self._since = 0.0
-        self._turns = 0
+        self._generation = 0
 
     def add(self, number: int, seconds: float) -> None:
-        """Compute a task as soon as nothing earlier is there to compute."""
+        """Queue a task, which runs whenever no task with a lower index is pending."""
         now = self._carrier.now
         if not seconds:
-            self._carrier.at(now, partial(self._over, number, now))
+            self._carrier.at(now, partial(self._on_end, number, now))
             return
         self._left[number] = seconds
         if self._waiting and number < (running := self._waiting[0]):
             done = now - self._since
             begun = done > TOGETHER * now
             if (begun or running in self._begun) and self._left[running] - done <= TOGETHER * now:
-                self._end(self._turns)  # both at one instant, but for rounding
+                self._end(self._generation)  # the running task ends at this instant, up to rounding
             elif begun:
                 self._begun.setdefault(running, self._since)
                 self._left[running] -= done
         heapq.heappush(self._waiting, number)
         if self._waiting[0] == number:
-            self._go_on()
+            self._run_next()
 
-    def _go_on(self) -> None:
+    def _run_next(self) -> None:
         self._since = self._carrier.now
-        self._turns += 1
-        self._carrier.at(self._since + self._left[self._waiting[0]], partial(self._end, self._turns))
+        self._generation += 1
+        self._carrier.at(self._since + self._left[self._waiting[0]], partial(self._end, self._generation))
 
     def _end(self, turn: int) -> None:
-        if turn != self._turns:  # it was interrupted
+        if turn != self._generation:  # stale timer of a preempted task
             return
         number = heapq.heappop(self._waiting)
         del self._left[number]
         begun = self._begun.pop(number, self._since)
         if self._waiting:
-            self._go_on()
+            self._run_next()
         else:
-            self._turns += 1
-        self._over(number, begun)
+            self._generation += 1
+        self._on_end(number, begun)

@@ -1,7 +1,7 @@
-"""Compute settings: how fast simulated workers compute.
+"""Settings for the compute speed of simulated workers.
 
-Presets are in ``device_sheets.py``. ``compute.mfu`` says which share of a peak the passes of training reach,
-``compute.mbu`` which share of the memory's rate is reached.
+Device presets are in :mod:`simdist.timing.compute.device_specs`. ``compute.mfu`` is the fraction of peak FLOP/s reached
+by forward and backward passes, and ``compute.mbu`` is the fraction of peak memory bandwidth reached.
 """
 
 from __future__ import annotations
@@ -24,49 +24,50 @@ from simdist.units import Bytes, Seconds
 STRAGGLERS = Kind(stragglers, Stragglers, "simdist.timing.compute.stragglers")
 
 
-#: share of the rate of products that triangular solves reach, as their blocks are products; a guess on GPUs
+#: Rate of triangular solves relative to matmuls, which their blocked form is made of; a guess for GPUs.
 SOLVES = 0.5
 
 
-def _word_or_file(value: str) -> str:
+def _keyword_or_path(value: str) -> str:
     return value if value in WORDS else whole_path(value)
 
 
 class ComputeSettings(Settings):
-    """How fast simulated workers compute; wall time is never read.
+    """Compute speed of the simulated workers; wall-clock time is never used.
 
-    An operation takes as long as its arithmetic, its memory traffic or its launches, whichever is longest (roofline);
-    measured seconds stand in for that where there are some. Arithmetic has a rate by its kind and number format. The
-    defaults of both utilisations are assumptions, not measurements.
+    An operation takes the maximum of its arithmetic, memory and kernel launch time (a roofline model), unless measured
+    times are given. The arithmetic rate depends on the kind of work and the dtype. The defaults of ``mfu`` and ``mbu``
+    are assumptions, not measurements.
 
-    A ``custom`` device has one rate for all arithmetic, ``peak_flops`` x ``mfu``, as a processor core has, and launches
-    nothing, until ``peaks``, ``products``, ``factorisation``, ``launch`` and ``contention`` say more: on GPUs they
-    should.
+    By default, a ``custom`` device behaves like a CPU core: all arithmetic runs at ``peak_flops`` x ``mfu``, and kernel
+    launches are free. To model a GPU, also set ``peaks``, ``products``, ``factorisation``, ``launch`` and
+    ``contention``.
 
     Attributes:
-        device: a preset of ``simdist list devices``, or ``custom``.
-        mfu: model FLOPs utilisation, the share of the peak that the passes of training reach.
-        peak_flops: peak FLOP/s of one worker, with ``device: custom`` and only then.
-        peaks: the same by number format, where they differ: ``{float32: 67e12}``; the others have ``peak_flops``.
-        mbu: memory bandwidth utilisation, the share of the memory's peak rate that is reached.
-        peak_memory: bytes per second of one worker's memory, with ``device: custom`` and only then; without it memory
-            is never the bottleneck.
-        memory: bytes of one worker's memory, in place of the device's, such as 40GB of an A100 (``simdist plan`` says
-            what fits).
-        products: share of the peak that large plain products reach (Newton-Schulz); null: the device's own.
-        factorisation: FLOP/s of QR, Cholesky and the like; null: the device's own.
-        launch: time that each of many small kernels takes at least; null: the device's own.
-        contention: share of a collective's time that passes lose beside it, under an ``overlap.policy``, where it is as
-            fast as the device's links to others of its server; on slower networks less, in proportion. 0: nothing, as
-            is possible at best; null: the device's own.
-        tf32: products of float32 run on TF32 units, as ``torch.set_float32_matmul_precision("high")`` lets them; else
-            in plain float32, torch's default.
+        device: a preset from ``simdist list devices``, or ``custom``.
+        mfu: model FLOPs utilization: the fraction of peak FLOP/s that forward and backward passes reach.
+        peak_flops: peak FLOP/s of one worker; required with ``device: custom`` and not allowed otherwise.
+        peaks: peak FLOP/s of a custom device by dtype, such as ``{float32: 67e12}``; other dtypes use ``peak_flops``.
+        mbu: memory bandwidth utilization: the fraction of peak memory bandwidth that is reached.
+        peak_memory: peak memory bandwidth of one worker in bytes per second, only with ``device: custom``; if unset,
+            memory is never the bottleneck.
+        memory: memory size of one worker, overriding the device's, such as 40GB for an A100; ``simdist plan`` reports
+            whether a run fits.
+        products: fraction of peak FLOP/s that large matmuls reach, such as those of Newton-Schulz; null uses the
+            device's value.
+        factorisation: FLOP/s of QR, Cholesky and similar factorizations; null uses the device's value.
+        launch: minimum time per kernel in a sequence of small kernels; null uses the device's value.
+        contention: fraction of a collective's duration that overlapping passes lose (see ``overlap.policy``) if it runs
+            at the device's intra-server link rate; proportionally less on slower networks. 0 is the best case; null
+            uses the device's value.
+        tf32: run float32 matmuls in TF32, as with ``torch.set_float32_matmul_precision("high")``; otherwise they run in
+            plain float32, torch's default.
         speeds: relative speed by worker index, for workers that differ from 1.0 (0.5 takes twice as long).
-        profile: file of measured seconds (see :mod:`simdist.timing.compute.profiles`), of a worker of speed one.
-        codec: what encoding, decoding and gradient compression take: ``priced``, as the device is reckoned to need for
-            it; ``free``: nothing, which tables say; or a file of measured seconds (see ``codec_profiles.py``).
-        stragglers: how speeds vary from step to step (see ``stragglers.py``): ``lognormal``, ``occasional``,
-            ``trace``; null: not at all.
+        profile: file of compute times measured on a worker with speed 1 (see :mod:`simdist.timing.compute.profiles`).
+        codec: time taken by encoding, decoding and gradient compression: ``priced`` estimates it from the device,
+            ``free`` makes it zero (marked in tables), and a file path gives measured times (see ``codec_profiles.py``).
+        stragglers: model of step-to-step speed variation (see ``stragglers.py``): ``lognormal``, ``occasional`` or
+            ``trace``; null means no variation.
     """
 
     device: str = "h100"
@@ -83,7 +84,7 @@ class ComputeSettings(Settings):
     tf32: bool = False
     speeds: dict[NaturalInt, PositiveFloat] = Field(default_factory=dict)
     profile: AbsolutePath | None = None
-    codec: Annotated[str, AfterValidator(_word_or_file)] = PRICED
+    codec: Annotated[str, AfterValidator(_keyword_or_path)] = PRICED
     stragglers: Annotated[
         Taking[SerializeAsAny[Stragglers] | None],
         BeforeValidator(lambda value: None if value is None else STRAGGLERS.choose(value)),
@@ -108,27 +109,29 @@ class ComputeSettings(Settings):
             if self.device != CUSTOM and value:
                 shown = f"{value:g}" if isinstance(value, (int, float)) else str(value)
                 raise ValueError(
-                    f"got {key} {shown} with device {self.device!r}, whose peak is known; "
-                    f"expected device 'custom' with {key}"
+                    f"got {key} {shown} with device {self.device!r}, a preset with fixed peaks; expected device "
+                    f"'custom' with {key}"
                 )
         if "" in self.peaks:
-            raise ValueError(f"got peaks {self.peaks}; expected number formats such as float32, and peak_flops for all")
+            raise ValueError(
+                f"got peaks {self.peaks}; expected dtypes such as float32 as keys, and peak_flops for the rest"
+            )
         if self.tf32 and "tf32" not in self.sheet.peaks:
             raise ValueError(
-                f"got tf32 with device {self.device!r}, which has no such units; expected tf32 false"
+                f"got tf32 with device {self.device!r}, which does not support TF32; expected tf32 false"
                 + (", or peaks with tf32" if self.device == CUSTOM else "")
             )
         return self
 
     def check(self, workers: int, units: Collection[str]) -> None:
-        """Read the files that are named here.
+        """Validate the profile, straggler and codec files that these settings refer to.
 
         Args:
-            workers: how many there are.
+            workers: number of workers.
             units: names of the model's FSDP units.
 
         Raises:
-            InputError: when a file cannot be read, or does not fit the workers or units.
+            InputError: if a file is unreadable or does not match the workers or units.
         """
         if self.profile is not None:
             read_profile(self.profile).check_units(units)
@@ -138,72 +141,74 @@ class ComputeSettings(Settings):
 
     @property
     def compresses_free(self) -> bool:
-        """Whether encoding, decoding and compressing are taken to need no time."""
+        """Whether encoding, decoding and gradient compression are assumed to take no time."""
         return self.codec == FREE_OF_CHARGE
 
     @property
     def sheet(self) -> Device:
-        """The device's peaks and rates; of a custom one as far as it was described."""
+        """The device specification: a preset, or one built from the custom settings."""
         if self.device != CUSTOM:
             return devices.get(self.device)
         assert self.peak_flops is not None
-        same: dict[NumberFormat, float] = {one: self.peak_flops for one in FORMATS if one not in ("", "tf32")}
-        unsaid = "compute.mfu, as nothing else is said"
+        default_peaks: dict[NumberFormat, float] = {
+            dtype: self.peak_flops for dtype in FORMATS if dtype not in ("", "tf32")
+        }
+        default_source = "compute.mfu, by default"
         return Device(
-            {**same, **self.peaks},
+            {**default_peaks, **self.peaks},
             self.peak_memory,
             self.memory,
             "scenario",
-            Known(self.mfu, unsaid),
-            Known(self.peak_flops * self.mfu, unsaid),
-            Known(0.0, "none, as nothing else is said"),
-            Known(0.0, "none, as nothing else is said"),
+            Known(self.mfu, default_source),
+            Known(self.peak_flops * self.mfu, default_source),
+            Known(0.0, "none, by default"),
+            Known(0.0, "none, by default"),
             None,
         )
 
     @property
     def flops_per_second(self) -> float:
-        """FLOP/s of a worker of relative speed one in the passes of training, in the device's fastest format."""
+        """FLOP/s of forward and backward passes at relative speed 1, in the device's fastest dtype."""
         return self.rates["training", ""]
 
     @property
     def rates(self) -> dict[tuple[str, str], float]:
-        """FLOP/s of such a worker by kind of work and number format (:mod:`simdist.compute_types`)."""
-        sheet, found = self.sheet, dict[tuple[str, str], float]()
-        plain = sheet.peak("float32")
+        """FLOP/s at relative speed 1, by kind of work and dtype (see :mod:`simdist.compute_types`)."""
+        sheet, rates = self.sheet, dict[tuple[str, str], float]()
+        float32_peak = sheet.peak("float32")
         products = sheet.products.value if self.products is None else self.products
         factorisation = sheet.factorisation.value if self.factorisation is None else self.factorisation
-        # a peak counts a multiply-add as two operations, which elementwise work seldom has
-        elementwise = plain * self.mfu if self.device == CUSTOM else plain / 2
+        # Peak rates count a fused multiply-add as two operations, but elementwise work rarely fuses.
+        elementwise = float32_peak * self.mfu if self.device == CUSTOM else float32_peak / 2
         solves = products * (1.0 if self.device == CUSTOM else SOLVES)
-        for one in FORMATS:
-            peak = sheet.peak("tf32" if self.tf32 and one == "float32" else one)
-            found["training", one] = peak * self.mfu
-            found["products", one] = peak * products
-            # libraries have no lower precision than single for these
-            found["solves", one] = (sheet.peak(one) if one == "float64" else plain) * solves
-            slower = min(1.0, sheet.peak("float64") / plain) if one == "float64" else 1.0
-            found["factorisation", one] = factorisation * slower
-            found["elementwise", one] = elementwise * slower
-        return found
+        for dtype in FORMATS:
+            peak = sheet.peak("tf32" if self.tf32 and dtype == "float32" else dtype)
+            rates["training", dtype] = peak * self.mfu
+            rates["products", dtype] = peak * products
+            # Libraries run solves and factorizations in at least float32.
+            rates["solves", dtype] = (sheet.peak(dtype) if dtype == "float64" else float32_peak) * solves
+            precision_factor = min(1.0, sheet.peak("float64") / float32_peak) if dtype == "float64" else 1.0
+            rates["factorisation", dtype] = factorisation * precision_factor
+            rates["elementwise", dtype] = elementwise * precision_factor
+        return rates
 
     @property
     def launch_seconds(self) -> float:
-        """What each of many small kernels takes at least."""
+        """Minimum seconds per kernel in a sequence of small kernels."""
         return self.sheet.launch.value if self.launch is None else self.launch
 
     @property
     def lost_share(self) -> float:
-        """Share of the time of fast collectives that passes lose beside them."""
+        """Fraction of a full-rate collective's duration that overlapping passes lose."""
         return self.sheet.contention.value if self.contention is None else self.contention
 
     @property
     def memory_bytes_per_second(self) -> float | None:
-        """Rate at which such a worker reads or writes its memory, peak x mbu; None: never the bottleneck."""
+        """Effective memory bandwidth (peak x mbu) at relative speed 1, or None if it is never the bottleneck."""
         peak = self.sheet.memory_bytes_per_second
         return None if peak is None else peak * self.mbu
 
     @property
     def memory_bytes(self) -> float | None:
-        """Size of one worker's memory; None: not known."""
+        """Memory size of one worker in bytes, or None if unknown."""
         return self.sheet.memory_bytes if self.memory is None else self.memory

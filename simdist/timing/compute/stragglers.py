@@ -1,9 +1,9 @@
-"""Stragglers: how much longer than usual each worker computes in a step.
+"""Straggler models: per-step slowdown factors for each worker.
 
-A worker's slowness in a step multiplies the seconds of all that it computes then; sleeps and transfers stay as they
-are. It depends on (step, worker) and the settings alone, so that a run and its re-timing see the same stragglers. Where
-workers do not run in lock step, a worker's k-th computation takes the place of step k. Workers that are always slower
-than others are ``compute.speeds``.
+A worker's slowdown factor multiplies all of its compute time in a step; sleeps and transfers are unaffected. The factor
+depends only on the step, the worker and the settings, so a run and its retiming see the same stragglers. For workers
+that do not run in lockstep, the k-th computation counts as step k. Use ``compute.speeds`` for workers that are always
+slower.
 """
 
 from __future__ import annotations
@@ -24,25 +24,25 @@ from simdist.network.lognormal import lognormal
 from simdist.registry import Registry
 from simdist.settings import AbsolutePath, Fraction, NaturalFloat, NaturalInt, Settings
 
-#: step (from 1) to the slowness of each worker: 1 is as usual, 2 takes twice as long
+#: Maps a step (from 1) to each worker's slowdown factor: 1 is normal speed, 2 takes twice as long.
 Slowness: TypeAlias = "Callable[[int], tuple[float, ...]]"
 
 
 class Stragglers(Settings, ABC):
-    """How workers' speeds vary from step to step.
+    """Base class for models of step-to-step variation in worker speed.
 
     Attributes:
-        name: name in the registry.
+        name: name of the straggler model.
     """
 
     name: str
 
     @abstractmethod
     def slowness(self, workers: int) -> Slowness:
-        """Return the slowness of so many workers.
+        """Return a function that maps a step to the slowdown factors of ``workers`` workers.
 
         Raises:
-            InputError: when a file cannot be read, or does not fit so many workers.
+            InputError: if an input file is unreadable or does not match the number of workers.
         """
 
     def input_notes(self) -> tuple[str, ...]:
@@ -55,14 +55,14 @@ stragglers: Registry[type[Stragglers]] = Registry("straggler model")
 
 @stragglers.register("lognormal")
 class Lognormal(Stragglers):
-    """Every worker is faster or slower in every step: independent log-normal slowness of mean one.
+    """Independent log-normal slowdown with mean 1 for every worker and step.
 
-    exp(sigma z - sigma^2 / 2) with a standard normal z for each (step, worker). A worker's draws do not depend on how
-    many others there are.
+    The factor is exp(sigma z - sigma^2 / 2), with a standard normal z for each (step, worker). A worker's samples do
+    not depend on the number of workers.
 
     Attributes:
-        sigma: standard deviation of the slowness' logarithm; 0: nobody straggles.
-        seed: of the draws.
+        sigma: standard deviation of the logarithm of the slowdown factor; 0 disables straggling.
+        seed: random seed.
     """
 
     name: str = "lognormal"
@@ -76,28 +76,29 @@ class Lognormal(Stragglers):
         return at
 
 
-def _not_faster(value: float) -> float:
+def _check_factor(value: float) -> float:
     if not 1 <= value < math.inf:
-        raise ValueError(f"got {value!r}; expected 1 or more: how many times as long a straggler takes")
+        raise ValueError(f"got {value!r}; expected a slowdown factor of 1 or more")
     return value
 
 
 @stragglers.register("occasional")
 class Occasional(Stragglers):
-    """Now and then a worker is slow: by a factor, with a probability, independently in every step.
+    """Fixed slowdown that hits each worker independently in each step with a given probability.
 
-    With computing time c a synchronous step of n workers waits for (1 + (factor - 1) (1 - (1 - p)^n)) c on average, as
-    one straggler is enough. Gradient coding (Tandon, Lei, Dimakis & Karampatziakis 2017) is about such stragglers.
+    With compute time c and probability p, a synchronous step of n workers takes (1 + (factor - 1) (1 - (1 - p)^n)) c on
+    average, because one straggler delays all workers. Gradient coding (Tandon, Lei, Dimakis & Karampatziakis 2017)
+    addresses this kind of straggler.
 
     Attributes:
-        probability: that a worker is slow in a step.
-        factor: how many times as long it takes then.
-        seed: of the draws. With the same seed, whoever is slow at a probability is slow at all higher ones.
+        probability: probability that a worker is slow in a step.
+        factor: multiplier on the compute time of a slow worker.
+        seed: random seed. For a fixed seed, a worker that is slow in a step stays slow at any higher probability.
     """
 
     name: str = "occasional"
     probability: Fraction
-    factor: Annotated[NaturalFloat, AfterValidator(_not_faster)]
+    factor: Annotated[NaturalFloat, AfterValidator(_check_factor)]
     seed: NaturalInt = 0
 
     def slowness(self, workers: int) -> Slowness:
@@ -110,14 +111,14 @@ class Occasional(Stragglers):
 
 @stragglers.register("trace")
 class Trace(Stragglers):
-    """Recorded slowness, from a CSV file with the columns step, worker and slowness (docs/data.md).
+    """Recorded slowdown factors from a CSV file with the columns step, worker and slowness (docs/data.md).
 
-    Steps count from 1, workers from 0; a worker without a row for a step is as fast as usual.
+    Steps count from 1 and workers from 0. A worker without a row for a step runs at normal speed.
 
     Attributes:
-        path: the file.
-        repeat: begin again after the last step that the file names; else nobody straggles from there on.
-        decimal: what stands before decimals, ``.`` or ``,``, where numbers such as 1.250 do not tell.
+        path: path of the CSV file.
+        repeat: restart the trace after its last step; otherwise all later steps run at normal speed.
+        decimal: decimal separator, ``.`` or ``,``, for files in which values such as 1.250 are ambiguous.
     """
 
     name: str = "trace"
@@ -131,9 +132,9 @@ class Trace(Stragglers):
     def slowness(self, workers: int) -> Slowness:
         recorded: dict[int, dict[int, float]] = {}
         sheet = _read_table(Path(self.path), self.decimal)
-        steps = _parse_column(sheet, 0, lambda cell: _whole(cell, 1))
-        indices = _parse_column(sheet, 1, lambda cell: _whole(cell, 0))
-        factors = _parse_column(sheet, 2, _above_zero)
+        steps = _parse_column(sheet, 0, lambda cell: _parse_integer(cell, 1))
+        indices = _parse_column(sheet, 1, lambda cell: _parse_integer(cell, 0))
+        factors = _parse_column(sheet, 2, _parse_positive)
         for row, (step, worker, factor) in enumerate(zip(steps, indices, factors, strict=True)):
             if worker >= workers:
                 raise InputError(
@@ -147,7 +148,7 @@ class Trace(Stragglers):
                 )
             in_step[worker] = factor
         if not recorded:
-            raise InputError(f"got {self.path} without a row; {_EXPECTED}")
+            raise InputError(f"got {self.path} without data rows; {_EXPECTED}")
         period = max(recorded)
 
         def at(step: int) -> tuple[float, ...]:
@@ -158,12 +159,12 @@ class Trace(Stragglers):
 
 
 _COLUMNS = ("step", "worker", "slowness")
-_EXPECTED = f"expected a line of headings, {','.join(_COLUMNS)}, and rows such as 3,0,1.5"
+_EXPECTED = f"expected the header {','.join(_COLUMNS)} and rows such as 3,0,1.5"
 _Number = TypeVar("_Number", int, float)
 
 
 def _read_table(path: Path, decimal: Sign | None) -> Sheet:
-    """Return the rows of (step, worker, slowness)."""
+    """Read the step, worker and slowness columns of a trace file."""
     sheet = read_sheet(path, "compute.stragglers", decimal, lambda row: set(map(fold, row)).issuperset(_COLUMNS))
     headings = list(map(fold, sheet.headings))
     if any(headings.count(name) != 1 for name in _COLUMNS):
@@ -190,15 +191,15 @@ def _float_or_nan(text: str) -> float:
         return math.nan
 
 
-def _whole(text: str, least: int) -> int:
+def _parse_integer(text: str, least: int) -> int:
     value = _float_or_nan(text)  # pandas writes 1.0 and numpy.savetxt 1.0e+00.
     if not (value.is_integer() and value >= least):
-        raise ValueError(f"expected a whole number from {least} on")
+        raise ValueError(f"expected an integer of at least {least}")
     return int(value)
 
 
-def _above_zero(text: str) -> float:
+def _parse_positive(text: str) -> float:
     value = _float_or_nan(text)
     if not 0 < value < math.inf:
-        raise ValueError("expected a number above zero, such as 1.5 for half as long again")
+        raise ValueError("expected a positive number, such as 1.5 for 50% longer")
     return value

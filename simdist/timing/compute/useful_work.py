@@ -1,7 +1,7 @@
-"""What of a run's computing trains its model: a forward and a backward pass of every batch, each once.
+"""Useful compute time of a run: one forward and one backward pass per batch.
 
-What an optimizer or a compression computes is a price, not the work, and neither is a forward pass that runs again as
-its activations were not kept: it is no part of a model's FLOPs (Chowdhery et al. 2022, PaLM, arXiv 2204.02311, app. B).
+Optimizer and compression work counts as overhead. So do forward passes recomputed for activation checkpointing, which
+are not part of model FLOPs (Chowdhery et al. 2022, PaLM, arXiv 2204.02311, app. B).
 """
 
 from __future__ import annotations
@@ -14,16 +14,16 @@ from simdist.timing.compute.model import PASSES, ComputeModel
 
 
 def useful_seconds(program: Sequence[StepOps], model: ComputeModel, *, checkpointed: bool = False) -> float:
-    """Return the simulated seconds of some steps that are useful work, on average over the workers.
+    """Return the simulated seconds of useful compute in the given steps, averaged over workers.
 
-    They do not depend on the network.
+    The result does not depend on the network.
 
     Args:
-        checkpointed: the run had activation checkpointing. Earlier versions recorded a second forward pass as a part of
-            the backward pass, which is then told by the memory that it moves.
+        checkpointed: whether the run used activation checkpointing. Older recordings merge the recomputed forward pass
+            into the backward pass; it is then detected by its memory traffic.
     """
-    steps = {id(step): step for step in program}  # most are the same object
-    useful = {key: _useful(step, model.step_seconds(step), checkpointed) for key, step in steps.items()}
+    steps = {id(step): step for step in program}  # most steps are the same object
+    useful = {key: _useful_step_seconds(step, model.step_seconds(step), checkpointed) for key, step in steps.items()}
     return math.fsum(useful[id(step)] * _mean(model.slowness_in(number)) for number, step in enumerate(program, 1))
 
 
@@ -31,26 +31,26 @@ def _mean(values: Sequence[float]) -> float:
     return math.fsum(values) / len(values)
 
 
-def _again(op: object) -> bool:
-    """Whether an operation is a forward pass that a backward pass needs once more."""
+def _is_recomputation(op: object) -> bool:
+    """Return whether an operation is a forward pass recomputed during the backward pass."""
     return isinstance(op, ComputeOp) and op.purpose == "backward" and op.what == "forward"
 
 
-def _useful(step: StepOps, seconds: Mapping[tuple[int, int], float], checkpointed: bool) -> float:
-    merged = checkpointed and not any(_again(op) for wave in step for op in wave)
+def _useful_step_seconds(step: StepOps, seconds: Mapping[tuple[int, int], float], checkpointed: bool) -> float:
+    merged = checkpointed and not any(_is_recomputation(op) for wave in step for op in wave)
     forward: dict[str, tuple[float, float]] = {}
-    found = []
-    for (wave, item), taken in sorted(seconds.items()):
+    terms = []
+    for (wave, item), duration in sorted(seconds.items()):
         op = step[wave][item]
         assert isinstance(op, ComputeOp)
-        if op.purpose not in PASSES or _again(op):
+        if op.purpose not in PASSES or _is_recomputation(op):
             continue
-        found.append(taken)
+        terms.append(duration)
         if op.purpose == "forward":
-            forward[op.tensor] = op.memory_bytes, taken
+            forward[op.tensor] = op.memory_bytes, duration
         elif merged and op.tensor in forward:
-            weights, once = forward[op.tensor]
-            # a backward pass moves weights and gradients; what moves more has read the weights before, too
+            weights, forward_seconds = forward[op.tensor]
+            # A backward pass moves weights and gradients; any more traffic indicates a recomputed forward pass.
             if op.memory_bytes > 2 * weights:
-                found.append(-once)
-    return math.fsum(found)
+                terms.append(-forward_seconds)
+    return math.fsum(terms)

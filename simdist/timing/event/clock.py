@@ -1,16 +1,17 @@
-"""The virtual clock of workers that ask for different things: descriptors in, times out, one clock per worker.
+"""Event-driven simulated clock for asynchronous workers, with one clock per worker.
 
-Workers hand in *waves*, items that are in flight together: one at a time where what comes next depends on the answer,
-else a whole step, whose waves may overlap. Either becomes a graph of tasks as a lock-step step does. Beyond that:
+Workers submit *waves*: sets of operations that are in flight together. A worker submits one wave at a time if its next
+action depends on the result, or else a whole step, whose waves may overlap. Both become a task graph, like a lockstep
+step. In addition:
 
-- A collective starts, group by group, when its last member has asked for it. The k-th collective that each member of
-  a group asks for on an axis must be the same one.
-- Fusion: collectives of one task that a group starts together run as one schedule. Their payloads add up, latency is
-  paid once, they start and end together. Each still is an event, and a ledger row, of its own.
-- Messages go by :mod:`simdist.timing.event.mailbox`; what a wave has received is decoded when the rest of it is over.
-- Collectives for diagnostics synchronise, but take no time.
+- A collective starts in a group once its last rank has issued it. The k-th collective on an axis must be the same on
+  all ranks of the group.
+- Collectives of one task that start together are fused: their payloads add up, latency is paid once, and they end
+  together. Each still has its own event and ledger row.
+- Messages go through :mod:`simdist.timing.event.mailbox` and are decoded when the rest of their wave has finished.
+- Diagnostic collectives synchronize workers but take no time.
 
-Times are seconds as floats. Nothing here reads a wall clock; ties go by (time, worker, counter).
+Times are in seconds. The wall clock is never read, and ties are broken by (time, worker, counter).
 """
 
 from __future__ import annotations
@@ -42,14 +43,14 @@ __all__ = ["Answer", "Event", "Place", "Timeline", "Woken"]
 
 
 @dataclass(frozen=True)
-class _Prepared:
-    """Some waves as tasks, whoever asks for them and when.
+class _PreparedWaves:
+    """The task graph of a sequence of waves, independent of the submitting worker and the time.
 
     Attributes:
-        origins: for each wave of the graph, which of the waves it is a phase of, and the index of its first item there.
-        turns: of the collective at a place in a task: how many the program asks for before it on its axis.
-        asked: how many these are in all, by axis.
-        parts: in how many tasks the collective at a place travels.
+        origins: for each wave of the graph, the submitted wave that it is a phase of and the offset of its items.
+        turns: for each collective, by position and task, the number of earlier collectives on its axis.
+        asked: total number of collectives by axis.
+        parts: number of tasks that the collective at each position is split into.
     """
 
     costs: Costed
@@ -60,25 +61,25 @@ class _Prepared:
 
 
 @dataclass(slots=True)
-class _Waiting:
-    """What a worker has handed in: in which ``step``, from which ``wave`` on, and what has come of it so far.
+class _Submission:
+    """Progress of a worker's current submission, which belongs to ``step`` and starts at wave number ``wave``.
 
     Attributes:
-        talks: tasks under way that involve others, with their collectives that are not over.
-        carried: of a collective that travels in parts, the bytes and the event of each.
+        talks: running communication tasks, each with its unfinished collectives.
+        carried: payload bytes and event of each finished part of a split collective.
     """
 
     worker: int
     step: int
     wave: int
-    prepared: _Prepared
+    prepared: _PreparedWaves
     slowness: float
     answers: dict[Place, Answer]
     talks: dict[int, list[_Collective]] = field(default_factory=dict)
     carried: dict[step_items.Place, list[tuple[int, Event]]] = field(default_factory=dict)
 
     def place(self, at: step_items.Place) -> Place:
-        """Return where an item of the graph stands in the worker's program."""
+        """Convert a position in the graph to a position in the worker's program."""
         wave, first = self.prepared.origins[at[0]]
         return Place(self.worker, self.wave + wave, first + at[1])
 
@@ -89,7 +90,7 @@ class _Waiting:
 
 @dataclass(slots=True, eq=False)
 class _Collective:
-    """One of a group; ``present``: the members that have asked for it, with their task and its place in their graph."""
+    """One group's collective; ``present`` maps each worker that has issued it to its task index and position."""
 
     op: CollectiveOp
     group: tuple[int, ...]
@@ -98,19 +99,19 @@ class _Collective:
 
 
 class Timeline(Executor):
-    """Times of waves handed in by workers, as they come.
+    """Discrete-event simulator that times the waves of operations submitted by workers.
 
     Args:
         network: routes and links between the workers.
         mesh: (replicas, shards).
-        collectives: how groups carry out collectives.
-        compute: how long workers compute.
-        start: when each worker begins (default: all at zero).
-        carrier: what carries messages (default: the network's links).
-        overlap: what of a step may run at the same time.
+        collectives: the collective algorithm, or a profile that selects one.
+        compute: model of the workers' compute times.
+        start: start time of each worker (default: zero).
+        carrier: transport for messages (default: simulated over the network's links).
+        overlap: policy for overlapping communication with computation.
 
     Attributes:
-        events: what is over and has not been taken yet, in order of completion.
+        events: completed events that :meth:`take` has not returned yet, in order of completion.
     """
 
     def __init__(
@@ -134,88 +135,90 @@ class Timeline(Executor):
         self._contention = Contention(network, self._planner, compute)
         self._prepared = lru_cache(maxsize=4096)(self._prepare)
         self._passes: tuple[ComputeOp, ...] = ()
-        self._post = Post(network, self._carrier, collectives.meets, self._on_wire)
+        self._mailbox = Post(network, self._carrier, collectives.meets, self._count_in_flight)
         self._clocks = [0.0] * count if start is None else [float(time) for time in start]
         self._usage = [Usage() for _ in range(count)]
-        # per worker: its waves so far, those of them that computed, and its collectives by axis
+        # Per worker: the number of waves, of waves that compute, and of collectives by axis.
         self._waves, self._computed = [0] * count, [0] * count
-        self._asked = [Counter[str]() for _ in range(count)]
-        self._waiting: dict[int, _Waiting] = {}
+        self._issued = [Counter[str]() for _ in range(count)]
+        self._submissions: dict[int, _Submission] = {}
         self._complete: set[int] = set()
-        #: by (axis, group's first worker, turn): who is there
+        #: Collectives that are still missing ranks, by (axis, first worker of the group, sequence number).
         self._gathering: dict[tuple[str, int, int], _Collective] = {}
-        #: by (axis, group's first worker, op): when one was over last
-        self._used: dict[tuple[str, int, str], float] = {}
+        #: End time of the latest collective, by (axis, first worker of the group, op).
+        self._last_used: dict[tuple[str, int, str], float] = {}
 
     @property
     def now(self) -> float:
-        """The current instant in seconds."""
+        """The current simulated time in seconds."""
         return self._carrier.now
 
     def clock(self, worker: int) -> float:
-        """Return when the worker last woke."""
+        """Return the time at which the worker last woke up."""
         return self._clocks[worker]
 
     def take(self) -> list[Event]:
-        """Return what is over since the last call, in order of completion, and forget it."""
+        """Return and clear the events completed since the last call, in order of completion."""
         taken, self.events = self.events, []
         return taken
 
     def compute_seconds(self, worker: int) -> float:
-        """Return how long the worker has been busy computing, in all."""
+        """Return the worker's total compute time so far."""
         return self._usage[worker].busy
 
     def hidden_seconds(self, worker: int) -> float:
-        """Return for how much of that time something of the worker's was on the network."""
+        """Return the part of the worker's compute time that overlapped with its communication."""
         return self._usage[worker].hidden
 
     def submit(self, worker: int, ops: WaveOps, step: int = 1) -> int:
-        """Let a worker that is awake wait for a wave, from its own current time on; return the wave's number.
+        """Submit an awake worker's next wave at that worker's current time, and return the wave's number.
 
-        A worker that :meth:`advance` has woken hands in its next wave before the next call of it, or never. Each wave
-        that computes is one turn of a worker that straggles.
+        A worker woken by :meth:`advance` must submit its next wave, if any, before the next call to :meth:`advance`.
+        For straggler models, each wave that computes counts as one step.
 
         Raises:
-            ProgramError: when a collective differs from what the other members of its group ask for, or a message
-                goes to a worker that does not exist.
+            ProgramError: if a collective differs from the one issued by the other ranks of its group, or a message is
+                sent to a worker that does not exist.
         """
         number = self._waves[worker]
         self._computed[worker] += any(isinstance(op, ComputeOp) for op in ops)
-        self._hand_in(worker, (ops,), step, max(1, self._computed[worker]), len(ops))
+        self._submit(worker, (ops,), step, max(1, self._computed[worker]), len(ops))
         return number
 
     def submit_step(self, worker: int, waves: StepOps, step: int) -> None:
-        """The same for all waves of a step, which get no answers; workers straggle by the step."""
-        self._hand_in(worker, waves, step, step, 0)
+        """Submit all waves of a step at once; they return no results, and straggler models use ``step``."""
+        self._submit(worker, waves, step, step, 0)
 
     def advance(self) -> list[Woken]:
-        """Move to the next instant at which all that a worker waits for is over; return who wakes, in worker order.
+        """Advance to the next time at which a worker's submission completes, and return the woken workers in order.
 
-        Returns an empty list when nobody waits any more; messages still under way have arrived then.
+        Returns an empty list if no worker is waiting; all in-flight messages have arrived by then.
 
         Raises:
-            DeadlockError: when workers wait and nothing can happen any more.
+            DeadlockError: if workers are waiting but no further event can occur.
         """
         while True:
-            self._settle()
-            if self._post.hand_out():
+            self._process_due_events()
+            if self._mailbox.hand_out():
                 continue
             if self._complete:
                 return [self._wake(worker) for worker in sorted(self._complete)]
             upcoming = self._carrier.next_time()
             if upcoming is None:
-                if self._waiting:
-                    raise DeadlockError(f"deadlock at {self.now:.6g} simulated seconds: " + "; ".join(self._reasons()))
+                if self._submissions:
+                    raise DeadlockError(
+                        f"deadlock at {self.now:.6g} simulated seconds: " + "; ".join(self._describe_blocked())
+                    )
                 return []
             self._carrier.now = upcoming
 
     def release(self) -> None:
-        """See :meth:`Post.release`."""
-        self._post.release()
+        """Start all messages that still wait for a matching receive; see :meth:`Post.release`."""
+        self._mailbox.release()
 
     # -- graphs -----------------------------------------------------------------------------------------------------
 
-    def _prepare(self, waves: StepOps) -> _Prepared:
+    def _prepare(self, waves: StepOps) -> _PreparedWaves:
         step: list[WaveOps] = []
         origins: list[step_items.Place] = []
         for number, wave in enumerate(waves):
@@ -224,18 +227,20 @@ class Timeline(Executor):
         self._passes = self._compute.same_passes(waves, self._passes)
         costs = costed(tuple(step), self._overlap, self._compute, self._contention)
         tasks, turns, asked = enumerate(costs.graph.tasks), {}, Counter[str]()
-        # in the program's order, whatever overlaps
+        # Number the collectives in program order, regardless of overlap.
         for at, number, axis in sorted((at, n, t.collective.axis) for n, t in tasks if t.collective for at in t.places):
             turns[at, number] = asked[axis]
             asked[axis] += 1
-        return _Prepared(costs, origins, turns, asked, Counter(at for at, _ in turns))
+        return _PreparedWaves(costs, origins, turns, asked, Counter(at for at, _ in turns))
 
-    def _hand_in(self, worker: int, waves: StepOps, step: int, turn: int, answered: int) -> None:
-        assert worker not in self._waiting, f"worker {worker} already waits"
-        assert self._clocks[worker] >= self.now, f"worker {worker} slept through {self.now - self._clocks[worker]} s"
+    def _submit(self, worker: int, waves: StepOps, step: int, turn: int, answered: int) -> None:
+        assert worker not in self._submissions, f"worker {worker} is already waiting"
+        assert self._clocks[worker] >= self.now, (
+            f"worker {worker} is {self.now - self._clocks[worker]} s behind the clock"
+        )
         prepared, slowness, wave = self._prepared(waves), self._compute.slowness_in(turn)[worker], self._waves[worker]
         answers = dict.fromkeys(Place(worker, wave, item) for item in range(answered))
-        self._waiting[worker] = _Waiting(worker, step, wave, prepared, slowness, answers)
+        self._submissions[worker] = _Submission(worker, step, wave, prepared, slowness, answers)
         self._waves[worker] += len(waves)
         graph, seconds = prepared.costs.graph, prepared.costs.on_workers([slowness])[:, 0].tolist()
         begin = partial(self._launch, worker, graph, seconds) if graph.tasks else partial(self._complete.add, worker)
@@ -248,8 +253,8 @@ class Timeline(Executor):
     def _wake(self, worker: int) -> Woken:
         self._complete.discard(worker)
         self._clocks[worker] = self.now
-        waiting = self._waiting.pop(worker)
-        self._asked[worker].update(waiting.prepared.asked)
+        waiting = self._submissions.pop(worker)
+        self._issued[worker].update(waiting.prepared.asked)
         return Woken(worker, self.now, tuple(waiting.answers.values()))
 
     def _begin(self, worker: int, number: int) -> None:
@@ -257,8 +262,8 @@ class Timeline(Executor):
             self._usage[worker].change(self.now, computing=1)
         super()._begin(worker, number)
 
-    def _ended(self, worker: int, number: int, begun: float) -> None:
-        running, waiting, usage = self._running[worker], self._waiting[worker], self._usage[worker]
+    def _on_task_end(self, worker: int, number: int, begun: float) -> None:
+        running, waiting, usage = self._running[worker], self._submissions[worker], self._usage[worker]
         task = running.graph.tasks[number]
         if task.computes:
             usage.change(self.now, computing=-1)
@@ -272,24 +277,24 @@ class Timeline(Executor):
         if not running.left:
             self._complete.add(worker)
 
-    def _on_wire(self, worker: int, change: int) -> None:
+    def _count_in_flight(self, worker: int, change: int) -> None:
         self._usage[worker].change(self.now, talking=change)
 
-    def _talk(self, worker: int, number: int) -> None:
-        task, waiting = self._running[worker].graph.tasks[number], self._waiting[worker]
+    def _communicate(self, worker: int, number: int) -> None:
+        task, waiting = self._running[worker].graph.tasks[number], self._submissions[worker]
         op, place = task.ops[0], waiting.place(task.places[0])
         joined = waiting.talks[number] = []
         if isinstance(op, SendOp):
-            self._post.send(op, place, partial(self._delivered, waiting, number, op, place, self.now))
+            self._mailbox.send(op, place, partial(self._on_delivered, waiting, number, op, place, self.now))
             if not op.wait:
                 self._end(worker, number, self.now)
         elif isinstance(op, ReceiveOp):
-            self._post.receive(worker, op, partial(self._taken, number, op, place, self.now))
+            self._mailbox.receive(worker, op, partial(self._on_received, number, op, place, self.now))
         else:
             for at, part in zip(task.places, task.ops, strict=True):
                 assert isinstance(part, CollectiveOp)
                 joined.append(self._join(worker, number, at, part))
-            if fused := [one for one in joined if len(one.present) == len(one.group)]:
+            if fused := [collective for collective in joined if len(collective.present) == len(collective.group)]:
                 self._start(fused, task.free)
 
     # -- collectives ------------------------------------------------------------------------------------------------
@@ -298,15 +303,15 @@ class Timeline(Executor):
         group = self._groups.of(op.axis, worker)
         if not 0 <= op.root < len(group):
             raise ProgramError(
-                f"worker {worker} asks for {op_name(op)} from root {op.root}; expected 0 to {len(group) - 1}"
+                f"worker {worker} issued {op_name(op)} with root {op.root}; expected 0 to {len(group) - 1}"
             )
-        turn = self._asked[worker][op.axis] + self._waiting[worker].prepared.turns[at, number]
+        turn = self._issued[worker][op.axis] + self._submissions[worker].prepared.turns[at, number]
         collective = self._gathering.setdefault((op.axis, group[0], turn), _Collective(op, group, turn))
         if collective.op != op:
             raise ProgramError(
-                f"worker {next(iter(collective.present))} asks for {op_detail(collective.op)}, but worker {worker} of "
-                f"the same group asks for {op_detail(op)}; as number {turn + 1} on the axis {op.axis} all members must "
-                "ask for the same collective"
+                f"worker {next(iter(collective.present))} issued {op_detail(collective.op)}, but worker {worker} of "
+                f"the same group issued {op_detail(op)}; collective number {turn + 1} on the axis {op.axis} must be "
+                "the same on all ranks"
             )
         collective.present[worker] = number, at
         if len(collective.present) == len(group):
@@ -316,32 +321,32 @@ class Timeline(Executor):
     def _start(self, fused: list[_Collective], free: bool) -> None:
         op, group = fused[0].op, fused[0].group
         index = self._groups.by_axis[op.axis].index(group)
-        what = op.axis, op.op, 0 if free else sum(one.op.payload_bytes for one in fused), op.root
-        segments = Segments((), 1) if free else self._planner.segments(*what, index)
-        rested = self.now - self._used.get((op.axis, group[0], op.op), -math.inf) > tcp_slow_start.REST
-        wait = float(self._planner.windows(*what)[index]) if rested and not free else 0.0
+        key = op.axis, op.op, 0 if free else sum(part.op.payload_bytes for part in fused), op.root
+        segments = Segments((), 1) if free else self._planner.segments(*key, index)
+        was_idle = self.now - self._last_used.get((op.axis, group[0], op.op), -math.inf) > tcp_slow_start.REST
+        wait = float(self._planner.windows(*key)[index]) if was_idle and not free else 0.0
         for worker in group:
-            self._on_wire(worker, 1)
-        over = partial(self._carried, fused, self.now, self._planner.plans(*what)[index])
-        self._carrier.after(wait, partial(self._carrier.collective, group, segments, over))
+            self._count_in_flight(worker, 1)
+        on_end = partial(self._on_collective_end, fused, self.now, self._planner.plans(*key)[index])
+        self._carrier.after(wait, partial(self._carrier.collective, group, segments, on_end))
 
-    def _carried(self, fused: Sequence[_Collective], start: float, plan: Plan) -> None:
+    def _on_collective_end(self, fused: Sequence[_Collective], start: float, plan: Plan) -> None:
         op, group = fused[0].op, fused[0].group
-        self._used[op.axis, group[0], op.op] = self.now
+        self._last_used[op.axis, group[0], op.op] = self.now
         for collective in fused:
-            self._tell(collective, start, plan)
+            self._record_event(collective, start, plan)
         for worker in group:
-            self._on_wire(worker, -1)
+            self._count_in_flight(worker, -1)
             for collective in fused:
-                number, talks = collective.present[worker][0], self._waiting[worker].talks
+                number, talks = collective.present[worker][0], self._submissions[worker].talks
                 talks[number].remove(collective)
                 if not talks[number]:
                     self._end(worker, number, start)
 
-    def _tell(self, collective: _Collective, start: float, plan: Plan) -> None:
-        """Make an event of a collective; of one that travels in parts after the last, with the plan of the largest."""
-        places = tuple(self._waiting[worker].place(collective.present[worker][1]) for worker in collective.group)
-        first = self._waiting[collective.group[0]]
+    def _record_event(self, collective: _Collective, start: float, plan: Plan) -> None:
+        """Record a collective's event; a split one is recorded after its last part, with the largest part's plan."""
+        places = tuple(self._submissions[worker].place(collective.present[worker][1]) for worker in collective.group)
+        first = self._submissions[collective.group[0]]
         wave, item = at = collective.present[first.worker][1]
         whole = first.prepared.costs.graph.step[wave][item]
         event = Event(whole, "collective", places, start, self.now, turn=collective.turn, plan=plan, step=first.step)
@@ -351,36 +356,36 @@ class Timeline(Executor):
             event = replace(event, start=parts[0][1].start, plan=max(parts, key=lambda part: part[0])[1].plan)
             self.events.append(event)
             for place in places:
-                self._waiting[place.worker].answer(place, event)
+                self._submissions[place.worker].answer(place, event)
 
     # -- messages ---------------------------------------------------------------------------------------------------
 
-    def _delivered(self, waiting: _Waiting, number: int, op: SendOp, place: Place, start: float) -> None:
+    def _on_delivered(self, waiting: _Submission, number: int, op: SendOp, place: Place, start: float) -> None:
         self.events.append(event := Event(op, "send", (place,), start, self.now, step=waiting.step))
         if op.wait:
             waiting.answer(place, event)
             self._end(place.worker, number, start)
 
-    def _taken(self, number: int, op: ReceiveOp, place: Place, start: float, sent: SendOp, source: Place) -> None:
-        running, waiting = self._running[place.worker], self._waiting[place.worker]
+    def _on_received(self, number: int, op: ReceiveOp, place: Place, start: float, sent: SendOp, source: Place) -> None:
+        running, waiting = self._running[place.worker], self._submissions[place.worker]
         if sent.decode is not None:
-            decoding = running.graph.later[number][0]  # the task that closes every wave with a receive
+            decoding = running.graph.later[number][0]  # every wave with a receive ends in a decode task
             running.seconds[decoding] += self._compute.coding_seconds((sent.decode,)) * waiting.slowness
         self.events.append(Event(op, "receive", (place,), start, self.now, source, step=waiting.step))
         waiting.answer(place, source)
         self._end(place.worker, number, start)
 
-    def _reasons(self) -> Iterator[str]:
-        """Say what everybody waits for."""
-        for worker, waiting in sorted(self._waiting.items()):
+    def _describe_blocked(self) -> Iterator[str]:
+        """Yield a description of each blocked operation, for the deadlock message."""
+        for worker, waiting in sorted(self._submissions.items()):
             for number, collectives in waiting.talks.items():
                 op = waiting.prepared.costs.graph.tasks[number].ops[0]
                 if isinstance(op, SendOp):
-                    yield f"worker {worker} waits until worker {op.to} asks for its message tagged {op.tag!r}"
+                    yield f"worker {worker} waits for worker {op.to} to receive its message tagged {op.tag!r}"
                 elif isinstance(op, ReceiveOp):
-                    source = "anybody" if op.source is None else f"worker {op.source}"
+                    source = "any worker" if op.source is None else f"worker {op.source}"
                     tagged = "" if op.tag is None else f" tagged {op.tag!r}"
                     yield f"worker {worker} waits for a message from {source}{tagged}"
-                for one in collectives:
-                    absent = [member for member in one.group if member not in one.present]
-                    yield f"worker {worker} waits in {op_name(one.op)} for {worker_list(absent)}"
+                for collective in collectives:
+                    absent = [member for member in collective.group if member not in collective.present]
+                    yield f"worker {worker} waits in {op_name(collective.op)} for {worker_list(absent)}"

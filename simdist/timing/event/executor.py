@@ -1,8 +1,8 @@
-"""Graphs of tasks, one for each worker, run event by event.
+"""Event-driven execution of one task graph per worker.
 
-A task begins when all that it comes after has ended on its worker. Computing takes turns on the worker's device, sleep
-runs beside it, and whatever travels shares the links. Who meets whom is left open: where all workers have one graph,
-a task's number says it (:mod:`simdist.timing.graph.flow_replay`); else the order of asking
+A task starts when all of its dependencies on the same worker have ended. Compute tasks share the worker's device,
+sleeps run concurrently with them, and transfers share the links. Subclasses match collectives across workers: by task
+index if all workers run the same graph (:mod:`simdist.timing.graph.flow_replay`), or by issue order
 (:mod:`simdist.timing.event.clock`).
 """
 
@@ -21,12 +21,12 @@ from simdist.timing.graph.tasks import StepGraph
 
 @dataclass(slots=True)
 class Running:
-    """A worker's graph under way.
+    """Execution state of one worker's task graph.
 
     Attributes:
-        seconds: of each task that computes or sleeps.
-        waits: for how many tasks each one still waits.
-        left: how many have not ended.
+        seconds: duration of each compute or sleep task.
+        waits: number of unfinished dependencies of each task.
+        left: number of unfinished tasks.
     """
 
     graph: StepGraph
@@ -36,10 +36,10 @@ class Running:
 
 
 class Executor(ABC):
-    """Runs one graph at a time on each worker.
+    """Base class for event-driven executors that run one task graph at a time on each worker.
 
     Args:
-        carrier: knows the time, and carries messages.
+        carrier: provides the current time, timers and message transport.
     """
 
     def __init__(self, workers: int, carrier: Carrier) -> None:
@@ -49,21 +49,21 @@ class Executor(ABC):
         self._ready: deque[tuple[int, int]] = deque()
 
     @abstractmethod
-    def _talk(self, worker: int, number: int) -> None:
-        """Begin a task that involves other workers, and call :meth:`_end` when it is over."""
+    def _communicate(self, worker: int, number: int) -> None:
+        """Start a communication task, and arrange for :meth:`_end` to be called when it completes."""
 
     @abstractmethod
-    def _ended(self, worker: int, number: int, begun: float) -> None:
-        """Hear that a task has just ended."""
+    def _on_task_end(self, worker: int, number: int, begun: float) -> None:
+        """Handle the end of a task that started at time ``begun``."""
 
     def _launch(self, worker: int, graph: StepGraph, seconds: list[float]) -> None:
-        """Let a worker begin a graph now."""
+        """Start executing a graph on a worker at the current time."""
         waits = list(map(len, graph.earlier))
         self._running[worker] = Running(graph, seconds, waits, len(waits))
         self._ready.extend((worker, number) for number, count in enumerate(waits) if not count)
 
-    def _settle(self) -> None:
-        """Let all happen that is due at this instant."""
+    def _process_due_events(self) -> None:
+        """Process all events that are due at the current time."""
         self._begin_ready()
         while self._carrier.is_due():
             self._carrier.happen()
@@ -81,7 +81,7 @@ class Executor(ABC):
         elif isinstance(task.ops[0], SleepOp):
             self._carrier.at(now + running.seconds[number], partial(self._end, worker, number, now))
         else:
-            self._talk(worker, number)
+            self._communicate(worker, number)
 
     def _end(self, worker: int, number: int, begun: float) -> None:
         running = self._running[worker]
@@ -90,4 +90,4 @@ class Executor(ABC):
             running.waits[later] -= 1
             if not running.waits[later]:
                 self._ready.append((worker, later))
-        self._ended(worker, number, begun)
+        self._on_task_end(worker, number, begun)

@@ -1,7 +1,7 @@
-"""Messages from one worker to another: when they leave, when they arrive, and which receive takes which.
+"""Simulation of point-to-point messages: departure, arrival and matching with receives.
 
-A message goes at once, or under a profile whose library waits for it (gloo) when its receiver has asked. Those of one
-(sender, receiver, tag) keep their order.
+A message departs immediately, unless the collectives profile (gloo) makes it wait for the matching receive. Messages
+with the same (sender, receiver, tag) are delivered in order.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from simdist.timing.collectives.rendezvous import Rendezvous
 from simdist.timing.event.transport import Carrier
 from simdist.timing.event.types import Place
 
-#: is told the message that a receive takes, and where it was sent
+#: Callback that gets the send matched by a receive, and the send's position in its program.
 Taker = Callable[[SendOp, Place], None]
 
 
@@ -33,11 +33,11 @@ class _Message:
 
 
 class Post:
-    """Carries messages, and keeps them until they are asked for.
+    """Point-to-point message service that buffers delivered messages until a receive matches them.
 
     Args:
-        meets: see :class:`Rendezvous`; None: no message waits for its receiver.
-        on_wire: is told a sender, and 1 when its message leaves, -1 when it has arrived.
+        meets: start skew in seconds for :class:`Rendezvous`, or None if sends do not wait for receives.
+        on_wire: callback invoked with the sender and 1 when a message departs, or -1 when it arrives.
     """
 
     def __init__(
@@ -47,23 +47,23 @@ class Post:
         self._carrier = carrier
         self._on_wire = on_wire
         self._rendezvous = None if meets is None else Rendezvous(network, carrier, self._depart, meets)
-        #: when a message from one worker to another arrived last
-        self._used: dict[tuple[int, int], float] = {}
-        self._lanes: dict[tuple[int, int, str], deque[_Message]] = defaultdict(deque)
-        #: per receiver: what is delivered and not yet taken, with its time and sender; and what it asks for
+        #: Time of the latest arrival, by (sender, receiver).
+        self._last_arrival: dict[tuple[int, int], float] = {}
+        self._channels: dict[tuple[int, int, str], deque[_Message]] = defaultdict(deque)
+        #: Per receiver: unmatched messages with their delivery time and sender, and pending receives.
         self._delivered: dict[int, list[tuple[float, int, _Message]]] = defaultdict(list)
         self._receiving: dict[int, list[tuple[ReceiveOp, Taker]]] = defaultdict(list)
-        #: receivers for whom something has arrived, or who have asked, since they last took what they could
-        self._fresh: set[int] = set()
+        #: Receivers with a new message or a new receive since the last matching pass.
+        self._to_match: set[int] = set()
 
     def send(self, op: SendOp, place: Place, delivered: Callable[[], None]) -> None:
-        """Put a message on its way; raise ProgramError if it goes to a worker that does not exist."""
+        """Send a message; raise ProgramError if the target worker does not exist."""
         if not 0 <= op.to < self._network.workers:
             raise ProgramError(
                 f"worker {place.worker} sends a message to worker {op.to}; expected 0 to {self._network.workers - 1}"
             )
         message = _Message(op, place, delivered)
-        self._lanes[place.worker, op.to, op.tag].append(message)
+        self._channels[place.worker, op.to, op.tag].append(message)
         arrived = partial(self._arrive, message)
         if self._rendezvous is None:
             self._depart(place.worker, op.to, op.payload_bytes, arrived)
@@ -71,47 +71,52 @@ class Post:
             self._rendezvous.offer(place.worker, op, arrived)
 
     def receive(self, worker: int, op: ReceiveOp, take: Taker) -> None:
-        """Ask for a message, which :meth:`hand_out` brings."""
+        """Post a receive, which :meth:`hand_out` later matches with a message."""
         self._receiving[worker].append((op, take))
-        self._fresh.add(worker)
+        self._to_match.add(worker)
         if self._rendezvous is not None:
             self._rendezvous.ask(worker, op)
 
     def release(self) -> None:
-        """Let messages go that wait for a receiver who will never ask."""
+        """Start all messages that still wait for a matching receive, which will never be posted."""
         if self._rendezvous is not None:
             self._rendezvous.release()
 
     def hand_out(self) -> bool:
-        """Let receives take what is there, of one instant the lowest sender's first; return whether any was tried."""
-        fresh, self._fresh = sorted(worker for worker in self._fresh if worker in self._receiving), set()
-        for receiver in fresh:
+        """Match pending receives with delivered messages, and return whether any receiver was checked.
+
+        Messages delivered at the same time are matched in order of sender index.
+        """
+        receivers, self._to_match = sorted(worker for worker in self._to_match if worker in self._receiving), set()
+        for receiver in receivers:
             delivered = self._delivered[receiver]
             delivered.sort(key=lambda entry: entry[:2])
             for op, take in self._receiving.pop(receiver):
-                match = next((one for one in delivered if op.takes(one[1], one[2].op.tag)), None)
+                match = next(
+                    (candidate for candidate in delivered if op.takes(candidate[1], candidate[2].op.tag)), None
+                )
                 if match is None:
                     self._receiving[receiver].append((op, take))
                 else:
                     delivered.remove(match)
                     take(match[2].op, match[2].place)
-        return bool(fresh)
+        return bool(receivers)
 
     def _depart(self, source: int, target: int, size: int, arrived: Callable[[], None]) -> None:
         self._on_wire(source, 1)
-        rested = self._carrier.now - self._used.get((source, target), -math.inf) > tcp_slow_start.REST
-        wait = tcp_slow_start.of_message(self._network, source, target, size) if rested else 0.0
+        was_idle = self._carrier.now - self._last_arrival.get((source, target), -math.inf) > tcp_slow_start.REST
+        wait = tcp_slow_start.of_message(self._network, source, target, size) if was_idle else 0.0
         self._carrier.after(wait, partial(self._carrier.message, source, target, size, arrived))
 
     def _arrive(self, message: _Message) -> None:
-        """Deliver what has arrived with nothing earlier of the same lane still under way."""
+        """Mark a message as arrived, and deliver the arrived messages of its channel in send order."""
         source, target, now = message.place.worker, message.op.to, self._carrier.now
         message.arrived = True
         self._on_wire(source, -1)
-        self._used[source, target] = now
-        lane = self._lanes[source, target, message.op.tag]
-        while lane and lane[0].arrived:
-            ready = lane.popleft()
+        self._last_arrival[source, target] = now
+        channel = self._channels[source, target, message.op.tag]
+        while channel and channel[0].arrived:
+            ready = channel.popleft()
             self._delivered[target].append((now, source, ready))
-            self._fresh.add(target)
+            self._to_match.add(target)
             ready.delivered()

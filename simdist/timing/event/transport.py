@@ -1,4 +1,4 @@
-"""The instants of an event-driven clock: timers, and messages as flows over the links."""
+"""Event source of the event-driven clock: timers, and messages simulated as flows over links."""
 
 from __future__ import annotations
 
@@ -14,26 +14,26 @@ from simdist.timing.collectives.segments import Segments
 
 
 class Roads(Protocol):
-    """What a carrier asks of a network."""
+    """The part of a network's interface that :class:`Carrier` needs."""
 
     @property
     def sharing(self) -> Sharing:
-        """Fair rates on its links."""
+        """The model that assigns fair rates to flows on the links."""
 
     def route(self, source: int, target: int) -> Route:
-        """Return the links and the latency (s) from one place to another."""
+        """Return the route (links and latency in seconds) between two endpoints."""
 
 
 class Carrier:
-    """Carries messages and whole collectives over a network, and calls back at given times.
+    """Simulated transport that sends messages and collectives over a network and runs timer callbacks.
 
     Args:
         network: routes and links between the workers.
-        start: what the network's own clock shows at time zero.
-        watch: told (time, bit/s in use on each link) whenever that changes.
+        start: absolute simulated time that corresponds to ``now == 0``; matters if link capacities vary.
+        watch: callback invoked with (time, bit/s in use on each link) whenever the link usage changes.
 
     Attributes:
-        now: the current instant, moved on by whoever owns this, never past :meth:`next_time`.
+        now: the current time. The caller advances it, but never past :meth:`next_time`.
     """
 
     def __init__(
@@ -47,19 +47,19 @@ class Carrier:
         self._count = 0
 
     def at(self, time: float, action: Callable[[], None]) -> None:
-        """Call ``action`` at a time; of one instant, in the order of asking."""
+        """Schedule ``action`` for ``time``; actions with equal times run in the order they were scheduled."""
         self._count += 1
         heapq.heappush(self._timers, (time, self._count, action))
 
     def after(self, seconds: float, action: Callable[[], None]) -> None:
-        """Call ``action`` after some seconds; at once if there are none."""
+        """Schedule ``action`` after a delay, or call it immediately if the delay is zero."""
         if seconds:
             self.at(self.now + seconds, action)
         else:
             action()
 
     def next_time(self) -> float | None:
-        """Return the next instant at which something happens; None if nothing ever will."""
+        """Return the time of the next event, or None if no event is pending."""
         timer = self._timers[0][0] if self._timers else None
         flow = self._flows.next_time()
         if timer is None or flow is None:
@@ -67,12 +67,12 @@ class Carrier:
         return min(timer, flow)
 
     def is_due(self) -> bool:
-        """Whether something is still to happen at this instant."""
+        """Return whether an event is due at the current time."""
         due = self.next_time()
         return due is not None and due <= self.now
 
     def happen(self) -> None:
-        """Let what is due happen, timers before arrivals; that may make more of this instant due."""
+        """Run the due timers and then the due arrivals; their callbacks may make further events due."""
         while self._timers and self._timers[0][0] <= self.now:
             heapq.heappop(self._timers)[2]()
         for flow in self._flows.advance(self.now):
@@ -83,21 +83,23 @@ class Carrier:
         self._start(self._network.route(source, target), size, arrived)
 
     def collective(self, group: Sequence[int], segments: Segments, over: Callable[[], None]) -> None:
-        """Send whatever of a group's collective may be sent now, and so on until everything has arrived."""
+        """Send a group's collective segment by segment, and call ``over`` when all segments have arrived."""
         while (started := segments.start()) is not None:
             number, transfers = started
-            asks = segments.asks and any(size for *_, size in transfers)
-            go_on = partial(self.collective, group, segments, over)
+            needs_ack = segments.asks and any(size for *_, size in transfers)
+            proceed = partial(self.collective, group, segments, over)
             for source, target, size in transfers:
                 route = self._network.route(group[source], group[target])
                 if segments.tail is not None:
                     route = segments.tail._replace(links=route.links)
                 if segments.in_flight == 1:
-                    # a barrier waits for the arrival alone: leaving and arriving are one event
-                    self._start(route, size, partial(self._both, segments, number, go_on))
+                    # With barrier rounds only the arrival matters, so departure and arrival are one event.
+                    self._start(route, size, partial(self._on_barrier_arrival, segments, number, proceed))
                 else:
-                    left = partial(self._left, segments, number, route.latency, asks * route.word, go_on)
-                    self._start(route._replace(latency=0.0), size, left)
+                    on_departure = partial(
+                        self._on_departure, segments, number, route.latency, needs_ack * route.word, proceed
+                    )
+                    self._start(route._replace(latency=0.0), size, on_departure)
         if segments.over:
             over()
 
@@ -106,34 +108,36 @@ class Carrier:
         self._arrivals[self._count] = arrived
         self._flows.start(self._count, route, size, self.now)
 
-    def _both(self, segments: Segments, number: int, go_on: Callable[[], None]) -> None:
+    def _on_barrier_arrival(self, segments: Segments, number: int, proceed: Callable[[], None]) -> None:
         segments.left()
         segments.arrived(number)
         segments.told(number)
-        go_on()
+        proceed()
 
-    def _left(self, segments: Segments, number: int, latency: float, word: float, go_on: Callable[[], None]) -> None:
+    def _on_departure(
+        self, segments: Segments, number: int, latency: float, word: float, proceed: Callable[[], None]
+    ) -> None:
         segments.left()
-        self.at(self.now + latency, partial(self._arrived, segments, number, word, go_on))
-        go_on()
+        self.at(self.now + latency, partial(self._on_arrival, segments, number, word, proceed))
+        proceed()
 
-    def _arrived(self, segments: Segments, number: int, word: float, go_on: Callable[[], None]) -> None:
+    def _on_arrival(self, segments: Segments, number: int, word: float, proceed: Callable[[], None]) -> None:
         segments.arrived(number)
         if word and not segments.over:
-            self.at(self.now + word, partial(self._told, segments, number, go_on))
+            self.at(self.now + word, partial(self._on_acknowledgment, segments, number, proceed))
         else:
             segments.told(number)
-        go_on()
+        proceed()
 
     @staticmethod
-    def _told(segments: Segments, number: int, go_on: Callable[[], None]) -> None:
+    def _on_acknowledgment(segments: Segments, number: int, proceed: Callable[[], None]) -> None:
         segments.told(number)
         if not segments.over:
-            go_on()
+            proceed()
 
 
 class FreeCarrier(Carrier):
-    """Carries everything at once: while values are computed that do not depend on time."""
+    """Transport that delivers everything instantly, for computing values that do not depend on timing."""
 
     def message(self, source: int, target: int, size: int, arrived: Callable[[], None]) -> None:
         self.at(self.now, arrived)

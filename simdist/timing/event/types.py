@@ -1,4 +1,4 @@
-"""What the virtual clock speaks of: places in programs, events, groups of workers, and words for its errors."""
+"""Data types of the event-driven clock, and helpers for its error messages."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from simdist.communication.descriptors import CollectiveOp, ComputeOp, ReceiveOp
 
 Op: TypeAlias = "CollectiveOp | ComputeOp | SleepOp | SendOp | ReceiveOp"
 
-#: Same as ``simdist.program.mesh.DIAGNOSTIC``, written again because that package imports torch.
+#: Duplicates ``simdist.program.mesh.DIAGNOSTIC``, because that package imports torch.
 DIAGNOSTIC = "diagnostic"
 
 
 class Place(NamedTuple):
-    """Where in whose program an item stands: the worker, the number of its wave (from 0), the item's index in it."""
+    """Position of an operation in a worker's program: worker, wave number (from 0) and index within the wave."""
 
     worker: int
     wave: int
@@ -27,18 +27,18 @@ class Place(NamedTuple):
 
 @dataclass(frozen=True)
 class Event:
-    """Something that is over.
+    """A completed operation with its simulated start and end time.
 
     Attributes:
-        op: its descriptor.
+        op: the operation's descriptor.
         kind: ``collective``, ``send``, ``receive``, ``compute`` or ``sleep``.
-        places: where it was asked for: by each member of the group in member order, by the sender, the receiver, ...
-        start: when it began: for a collective when its last member had asked for it.
-        end: when it was complete: for a send when it was delivered.
-        message: for a receive, the place of the send that it took.
-        turn: for a collective, how many its members had asked for on that axis before.
-        plan: for a collective, what carried it out.
-        step: in which the first of its workers asked for it.
+        places: position of the operation in each issuing worker's program; in group rank order for a collective.
+        start: start time; for a collective, the time at which its last rank issued it.
+        end: end time; for a send, the delivery time.
+        message: for a receive, the position of the matched send.
+        turn: for a collective, the number of collectives that its ranks issued earlier on the same axis.
+        plan: for a collective, the algorithm that executed it.
+        step: the step in which the first worker in ``places`` issued the operation.
     """
 
     op: Op
@@ -53,16 +53,16 @@ class Event:
 
     @property
     def members(self) -> tuple[int, ...]:
-        """The workers that asked, in member order."""
+        """The workers that issued the operation, in group rank order."""
         return tuple(place.worker for place in self.places)
 
 
-#: What an item is answered with: a collective or awaited send that is over, or the send that a receive took.
+#: Result of an operation: the event of a collective or blocking send, or the position of a receive's matched send.
 Answer: TypeAlias = "Event | Place | None"
 
 
 class Woken(NamedTuple):
-    """A worker whose wave is complete at ``time``, with one answer per item."""
+    """A worker whose wave completed at ``time``, with one result per operation of the wave."""
 
     worker: int
     time: float
@@ -71,27 +71,28 @@ class Woken(NamedTuple):
 
 @dataclass(slots=True)
 class Usage:
-    """Seconds for which a worker has been ``busy`` computing; ``hidden``: with something of its own on the network."""
+    """A worker's compute seconds: ``busy`` in total, and ``hidden`` while its communication was in flight."""
 
     busy: float = 0.0
     hidden: float = 0.0
     _computing: int = 0
-    _talking: int = 0
+    _communicating: int = 0
     _since: float = 0.0
 
     def change(self, now: float, computing: int = 0, talking: int = 0) -> None:
-        """Hear that so many more tasks compute, or travel, from now on."""
-        if self._computing and self._talking:
+        """Record a change, at time ``now``, in the number of running compute and communication tasks."""
+        if self._computing and self._communicating:
             self.hidden += now - self._since
         self._computing += computing
-        self._talking += talking
+        self._communicating += talking
         self._since = now
 
 
 class Groups:
     """The groups of workers along each axis of a replicas x shards mesh.
 
-    ``shards``: the workers of one replica; ``replicas``: those with the same shard; ``workers``: all.
+    A ``shards`` group is the workers of one replica, a ``replicas`` group is the workers that hold the same shard, and
+    the single ``workers`` group contains all workers.
     """
 
     def __init__(self, mesh: tuple[int, int]) -> None:
@@ -102,29 +103,29 @@ class Groups:
             "shards": tuple(tuple(range(r * shards, (r + 1) * shards)) for r in range(replicas)),
             "workers": (tuple(range(count)),),
         }
-        #: the same as arrays, shape [groups, members]
+        #: The groups of each axis as an array of shape [groups, members].
         self.index = {axis: np.array(groups, dtype=np.intp) for axis, groups in self.by_axis.items()}
         self._of = {
             (axis, worker): group for axis, groups in self.by_axis.items() for group in groups for worker in group
         }
 
     def of(self, axis: str, worker: int) -> tuple[int, ...]:
-        """Return the members of the worker's group, in member order."""
+        """Return the workers in the same group as ``worker`` along an axis, in group rank order."""
         return self._of[axis, worker]
 
 
 def op_name(op: CollectiveOp) -> str:
-    """Return a collective in three words."""
+    """Format a collective's operation, tensor and axis for an error message."""
     return f"{op.op} {op.tensor!r} on {op.axis}"
 
 
 def op_detail(op: CollectiveOp) -> str:
-    """Return all that the members of a group must agree on."""
+    """Format a collective with all the fields that must match across the ranks of a group."""
     root = f", root {op.root}" if op.op == "broadcast" else ""
     return f"{op_name(op)} ({op.purpose}, {op.payload_bytes} bytes as {op.codec}{root})"
 
 
 def worker_list(workers: Iterable[int]) -> str:
-    """Return ``worker 1`` or ``workers 0, 1``."""
+    """Format worker indices as ``worker 1`` or ``workers 0, 1``."""
     numbers = [str(worker) for worker in workers]
     return f"worker{'s' if len(numbers) > 1 else ''} {', '.join(numbers)}"

@@ -1,8 +1,8 @@
-"""Times of a task graph without events: max-plus along the streams, checked afterwards.
+"""Closed-form (max-plus) evaluation of a task graph's times, without event simulation.
 
-Collectives are assumed not to disturb each other. If in the times found so no two of them use a link at the same time,
-these are the true times: by induction over the instants at which something begins. Otherwise there is no answer, and
-the graph has to be replayed flow by flow (:mod:`simdist.timing.graph.flow_replay`).
+The evaluation assumes that collectives do not contend with each other, and checks this afterward. If no two collectives
+use a link at the same time, the computed times are exact, by induction over the start times. Otherwise there is no
+result, and the graph must be replayed flow by flow (:mod:`simdist.timing.graph.flow_replay`).
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ from simdist.timing.graph.tasks import StepGraph, Task
 
 @dataclass(frozen=True)
 class TaskTimes:
-    """When each task runs on each worker, in seconds from the step's start; shape [tasks, workers].
+    """Start and end time of each task on each worker, in seconds from the start of the step.
 
     Attributes:
-        begin: for a collective when the last member of the group has come to it.
-        end: when it is over.
-        finish: when each worker has nothing left to do; shape [workers].
+        begin: start times; a collective starts when its last rank reaches it. Shape [tasks, workers].
+        end: end times; shape [tasks, workers].
+        finish: time at which each worker has finished all of its tasks; shape [workers].
     """
 
     begin: Floats
@@ -35,12 +35,12 @@ class TaskTimes:
 
 
 class Evaluation:
-    """Evaluates one graph.
+    """Closed-form evaluator for one task graph.
 
     Args:
-        seconds: of each compute or sleep task on each worker, shape [tasks, workers]; zero for collectives.
-        lag: when each worker begins the step; shape [workers].
-        clock: what the network's clock shows at the step's start.
+        seconds: duration of each compute or sleep task, and zero for collectives; shape [tasks, workers].
+        lag: time at which each worker starts the step; shape [workers].
+        clock: absolute simulated time at the start of the step.
     """
 
     def __init__(
@@ -52,12 +52,12 @@ class Evaluation:
         self._seconds = seconds
         self._lag = lag
         self._clock = clock
-        #: (begin, end, links) of everything that uses links: one entry per group, or one for all groups together
+        #: (start, end, links) of each collective: one entry per group, or one entry for all groups together.
         self._uses: list[tuple[float, float, Index]] = []
         self._links = times.links
 
     def run(self) -> TaskTimes | None:
-        """Return the times, or None where collectives meet on a link and have to be replayed."""
+        """Return the task times, or None if collectives contend for a link and the graph must be replayed."""
         tasks = self._graph.tasks
         shape = (len(tasks), len(self._lag))
         begin, end = np.empty(shape), np.empty(shape)
@@ -73,14 +73,14 @@ class Evaluation:
             elif task.collective is None:
                 begin[number] = ready
                 end[number] = ready + self._seconds[number]
-            elif not self._meet(task, ready, begin[number], end[number]):
+            elif not self._time_collective(task, ready, begin[number], end[number]):
                 return None
             free[task.stream] = end[number]
             np.maximum(finish, end[number], out=finish)
-        return TaskTimes(begin, end, finish) if self._undisturbed() else None
+        return TaskTimes(begin, end, finish) if self._is_uncontended() else None
 
-    def _meet(self, task: Task, ready: Floats, begin: Floats, end: Floats) -> bool:
-        """Fill in when the groups of a collective begin and end; False where they have no closed form."""
+    def _time_collective(self, task: Task, ready: Floats, begin: Floats, end: Floats) -> bool:
+        """Write a collective's times into ``begin`` and ``end``; return False if they have no closed form."""
         op = task.collective
         assert op is not None
         groups = self._groups.index[op.axis]
@@ -89,30 +89,30 @@ class Evaluation:
         if task.free:
             end[groups] = starts[:, None]
             return True
-        waits = self._times.planner.waits(task)
-        if waits is not None:  # the first bytes leave after that
-            starts = starts + waits
-        found = self._times.times(op.axis, op.op, task.payload_bytes, op.root, starts, self._clock)
-        if found is None:
+        delays = self._times.planner.waits(task)
+        if delays is not None:  # TCP slow start delays the transfer
+            starts = starts + delays
+        durations = self._times.times(op.axis, op.op, task.payload_bytes, op.root, starts, self._clock)
+        if durations is None:
             return False
         together = starts.max() - starts.min() <= TOGETHER * starts.max()
-        if not (found.apart or together):
+        if not (durations.apart or together):
             return False
-        end[groups] = (starts + found.seconds)[:, None]
-        self._note(found, starts)
+        end[groups] = (starts + durations.seconds)[:, None]
+        self._record_link_use(durations, starts)
         return True
 
-    def _note(self, found: GroupTimes, starts: Floats) -> None:
+    def _record_link_use(self, found: GroupTimes, starts: Floats) -> None:
         ends = starts + found.seconds
-        alike = bool((starts == starts[0]).all() and (ends == ends[0]).all())
-        if found.apart and not alike:
+        in_sync = bool((starts == starts[0]).all() and (ends == ends[0]).all())
+        if found.apart and not in_sync:
             uses = zip(starts.tolist(), ends.tolist(), found.links, strict=True)
             self._uses += [use for use in uses if use[1] > use[0]]
         elif ends.max() > starts.min():
             self._uses.append((float(starts.min()), float(ends.max()), found.all_links))
 
-    def _undisturbed(self) -> bool:
-        """Whether no link is used by two collectives at once."""
+    def _is_uncontended(self) -> bool:
+        """Return whether no link is used by two collectives at the same time."""
         last = np.zeros(self._links)
         for start, end, links in sorted(self._uses, key=lambda use: use[:2]):
             if (last[links] - start > TOGETHER * start).any():

@@ -1,6 +1,7 @@
-"""Times of a task graph event by event: every transfer is a flow, and all that are under way share the links fairly.
+"""Event-driven replay of a task graph, in which concurrent transfers are flows that share links fairly.
 
-This is the judge of :mod:`simdist.timing.graph.closed_form`, and what prices steps in which traffic meets traffic.
+The replay times steps whose collectives contend for links. It is also the reference implementation for
+:mod:`simdist.timing.graph.closed_form`.
 """
 
 from __future__ import annotations
@@ -27,8 +28,8 @@ from simdist.timing.graph.tasks import StepGraph, Task
 
 
 @dataclass(slots=True, eq=False)
-class _Meeting:
-    """A collective of one group: how many have come, and the messages still to run."""
+class _GroupCollective:
+    """One group's collective: the number of ranks that have reached it, and its remaining segments."""
 
     number: int
     group: tuple[int, ...]
@@ -36,22 +37,23 @@ class _Meeting:
     present: int = 0
 
 
-#: Messages times workers up to which a replay without likenesses is begun: each message may change the rate of as many
-#: others. This many take about a day.
+#: Limit on messages x workers for a replay without symmetry reduction; each message may change the rate of one flow per
+#: worker. A replay of this size takes about a day.
 LONGEST = 10**11
 
 
 class Replay(Executor):
-    """Plays one graph on all workers.
+    """Event-driven executor that runs the same task graph on all workers.
 
     Args:
-        network: routes and links.
-        planner: which plan each group takes.
-        seconds: of each compute or sleep task on each worker, shape [tasks, workers].
-        lag: when each worker begins the step; shape [workers].
-        clock: what the network's clock shows at the step's start.
-        watch: told (time, bit/s in use on each link) whenever that changes.
-        lump: let one worker, group and message stand for all that the step cannot tell apart: the same times, sooner.
+        network: routes and links between the workers.
+        planner: selects the collective algorithm of each group.
+        seconds: duration of each compute or sleep task; shape [tasks, workers].
+        lag: time at which each worker starts the step; shape [workers].
+        clock: absolute simulated time at the start of the step.
+        watch: callback invoked with (time, bit/s in use on each link) whenever the link usage changes.
+        lump: simulate one representative of each class of equivalent workers, groups and messages. This is faster and
+            gives the same times.
     """
 
     def __init__(
@@ -68,7 +70,7 @@ class Replay(Executor):
     ) -> None:
         self._graph = graph
         self._planner = planner
-        # links that vary with time may do so one by one, and a watcher wants to see all
+        # Time-varying links can break the symmetry, and ``watch`` needs the usage of every link.
         self._like = alike(graph, network, planner, seconds, lag) if lump and not network.varies and not watch else None
         if self._like is not None:
             seconds, lag = seconds[:, self._like.first], lag[self._like.first]
@@ -76,28 +78,28 @@ class Replay(Executor):
         self._lag = lag
         super().__init__(len(lag), Carrier(self._like or network, clock, watch))
         self._begins, self._ends = np.zeros(seconds.shape), np.zeros(seconds.shape)
-        self._meetings: dict[tuple[int, int], _Meeting] = {}
+        self._collectives: dict[tuple[int, int], _GroupCollective] = {}
 
     def run(self) -> TaskTimes:
-        """Return when each task runs on each worker.
+        """Return the start and end time of each task on each worker.
 
         Raises:
-            RunError: when a transfer waits for a link that never comes up again, or there are too many to be replayed.
+            RunError: if a transfer waits for a link that never recovers, or there are too many messages to replay.
         """
         if self._like is None:
-            self._refuse_the_endless()
+            self._check_replay_size()
         for worker, start in enumerate(self._lag.tolist()):
             self._carrier.at(start, partial(self._launch, worker, self._graph, self._seconds[:, worker].tolist()))
         while (upcoming := self._carrier.next_time()) is not None:
             self._carrier.now = upcoming
-            self._settle()
-        assert not any(one.left for one in self._running.values()), "tasks come after earlier ones only"
+            self._process_due_events()
+        assert not any(running.left for running in self._running.values()), "tasks may only depend on earlier tasks"
         finish = np.maximum(self._ends.max(axis=0, initial=0.0), self._lag)
-        of = slice(None) if self._like is None else self._like.worker_of
-        return TaskTimes(self._begins[:, of], self._ends[:, of], finish[of])
+        columns = slice(None) if self._like is None else self._like.worker_of
+        return TaskTimes(self._begins[:, columns], self._ends[:, columns], finish[columns])
 
-    def _refuse_the_endless(self) -> None:
-        """Raise RunError for a step that would take days."""
+    def _check_replay_size(self) -> None:
+        """Raise RunError if replaying the step would take days."""
         messages, workers = 0, len(self._lag)
         for task in self._graph.tasks:
             if task.collective is not None and not task.free:
@@ -106,42 +108,44 @@ class Replay(Executor):
                     messages += sum(len(transfers) * repeat for transfers, repeat in rounds)
                 if messages * workers > LONGEST:
                     raise RunError(
-                        f"got a step in which collectives of {workers} workers meet on links, differently for each "
-                        f"worker: {messages:.1e} messages or more would have to be followed one by one, which takes "
-                        "days; expected workers that are alike (network.topology star, rail-optimised or two-level, "
-                        "network.routing=shortest, compute without differences), fewer of them, or no overlap "
+                        f"got a step in which the collectives of {workers} workers contend for links asymmetrically: "
+                        f"simulating its {messages:.1e} or more messages individually would take days; expected "
+                        "symmetric workers (network.topology star, rail-optimised or two-level, "
+                        "network.routing=shortest, equal compute speeds), fewer workers, or no overlap "
                         "(overlap.policy=none)"
                     )
 
-    def _talk(self, worker: int, number: int) -> None:
+    def _communicate(self, worker: int, number: int) -> None:
         task, op = self._graph.tasks[number], self._graph.tasks[number].collective
-        assert op is not None, "lock-step programs send no messages"
-        ways: Sequence[int]
+        assert op is not None, "lockstep programs send no point-to-point messages"
+        endpoints: Sequence[int]
         if self._like is None:
-            group = ways = self._planner.groups.of(op.axis, worker)
+            group = endpoints = self._planner.groups.of(op.axis, worker)
             index = self._planner.groups.by_axis[op.axis].index(group)
         else:
             index, group = self._like.group(op.axis, worker)
-            ways = self._like.messages
-        meeting = self._meetings.get((number, index))
-        if meeting is None:
-            meeting = self._meetings[number, index] = _Meeting(number, group, self._segments(number, index))
-        meeting.present += 1
-        if meeting.present == len(group):
-            over = partial(self._end_meeting, meeting, self._carrier.now)
-            go = partial(self._carrier.collective, ways, meeting.segments, over)
-            waits = self._planner.waits(task)
-            self._carrier.after(0.0 if waits is None else float(waits[index]), go)
+            endpoints = self._like.messages
+        collective = self._collectives.get((number, index))
+        if collective is None:
+            collective = self._collectives[number, index] = _GroupCollective(
+                number, group, self._segments(number, index)
+            )
+        collective.present += 1
+        if collective.present == len(group):
+            on_end = partial(self._end_collective, collective, self._carrier.now)
+            send = partial(self._carrier.collective, endpoints, collective.segments, on_end)
+            delays = self._planner.waits(task)
+            self._carrier.after(0.0 if delays is None else float(delays[index]), send)
 
-    def _ended(self, worker: int, number: int, begun: float) -> None:
+    def _on_task_end(self, worker: int, number: int, begun: float) -> None:
         self._begins[number, worker], self._ends[number, worker] = begun, self._carrier.now
 
-    def _end_meeting(self, meeting: _Meeting, begun: float) -> None:
-        for worker in meeting.group:
-            self._end(worker, meeting.number, begun)
+    def _end_collective(self, collective: _GroupCollective, begun: float) -> None:
+        for worker in collective.group:
+            self._end(worker, collective.number, begun)
 
     def _segments(self, number: int, index: int) -> Segments:
-        """Return the messages of a collective in one group."""
+        """Return the segment schedule of collective task ``number`` for group ``index``."""
         task = self._graph.tasks[number]
         op = task.collective
         assert op is not None
@@ -151,12 +155,12 @@ class Replay(Executor):
             return self._planner.segments(op.axis, op.op, task.payload_bytes, op.root, index)
         plan, rounds = rounds_of(task, self._planner, index)
         tail = self._planner.tails(op.axis, op.op, task.payload_bytes, op.root)[index]
-        rounds = tuple((self._like.round(op.axis, index, one), repeat) for one, repeat in rounds)
+        rounds = tuple((self._like.round(op.axis, index, transfers), repeat) for transfers, repeat in rounds)
         return Segments(rounds, plan.in_flight(op.op), tail, asks=plan.asks(op.op))
 
 
 def rounds_of(task: Task, planner: Planner, index: int) -> tuple[Plan, Rounds]:
-    """Return the plan of a group for a collective that travels, and its messages."""
+    """Return the algorithm and the rounds of messages of a collective task for group ``index``."""
     op = task.collective
     assert op is not None
     plan = planner.plans(op.axis, op.op, task.payload_bytes, op.root)[index]
@@ -164,36 +168,45 @@ def rounds_of(task: Task, planner: Planner, index: int) -> tuple[Plan, Rounds]:
 
 
 def alike(graph: StepGraph, network: Network, planner: Planner, seconds: Floats, lag: Floats) -> Likeness | None:
-    """Return what stands for what in a step; None where nothing stands for anything else.
+    """Return the equivalence classes of a step's workers and messages, or None if there is no symmetry.
 
     Args:
-        seconds: of local work; shape [tasks, workers].
-        lag: when each worker begins; shape [workers].
+        seconds: duration of each compute or sleep task; shape [tasks, workers].
+        lag: time at which each worker starts the step; shape [workers].
     """
     collectives: dict[tuple[str, str, int, int], Task] = {}
     for task in graph.tasks:
         if task.collective is not None and not task.free:
             op = task.collective
             collectives.setdefault((op.axis, op.op, task.payload_bytes, op.root), task)
-    ways: dict[str, list[list[tuple[Plan, Route | None]]]] = {
-        axis: [[] for _ in own] for axis, own in planner.groups.by_axis.items()
+    algorithms: dict[str, list[list[tuple[Plan, Route | None]]]] = {
+        axis: [[] for _ in entries] for axis, entries in planner.groups.by_axis.items()
     }
     uniform: dict[tuple[str, Pairs], bool] = {}
     senders: dict[tuple[str, Pairs], set[int]] = {}
     for (axis, op_name, payload_bytes, root), task in collectives.items():
         plans = planner.plans(axis, op_name, payload_bytes, root)
         tails = planner.tails(axis, op_name, payload_bytes, root)
-        for own, plan, tail in zip(ways[axis], plans, tails, strict=True):
-            own.append((plan, tail))
+        for entries, plan, tail in zip(algorithms[axis], plans, tails, strict=True):
+            entries.append((plan, tail))
         for plan in dict.fromkeys(plans):
-            groups = {index for index, one in enumerate(plans) if one == plan}
+            groups = {index for index, chosen in enumerate(plans) if chosen == plan}
             _, rounds = rounds_of(task, planner, min(groups))
             for transfers in filter(None, (transfers for transfers, _ in rounds)):
                 key = axis, tuple(message[:2] for message in transfers)
                 uniform[key] = uniform.get(key, True) and len({size for *_, size in transfers}) <= 1
                 senders.setdefault(key, set()).update(groups)
     patterns = [Pattern(*key, tuple(sorted(senders[key])), even) for key, even in uniform.items()]
-    found = Likeness(
-        network, planner.groups, patterns, {axis: list(map(tuple, own)) for axis, own in ways.items()}, seconds, lag
+    symmetry = Likeness(
+        network,
+        planner.groups,
+        patterns,
+        {axis: list(map(tuple, entries)) for axis, entries in algorithms.items()},
+        seconds,
+        lag,
     )
-    return found if len(found.first) < network.workers or len(found.messages) < sum(p.size for p in patterns) else None
+    return (
+        symmetry
+        if len(symmetry.first) < network.workers or len(symmetry.messages) < sum(p.size for p in patterns)
+        else None
+    )

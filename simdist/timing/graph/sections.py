@@ -1,4 +1,4 @@
-"""A step cut where everything that follows waits for everything before: its sections are priced one after the other."""
+"""Splitting of a task graph at barriers into sections that can be simulated one after another."""
 
 from __future__ import annotations
 
@@ -15,27 +15,27 @@ from simdist.timing.graph.tasks import StepGraph
 
 
 def sections(graph: StepGraph) -> Iterator[tuple[slice, StepGraph]]:
-    """Yield the sections of a graph: which tasks, and a graph of them alone.
+    """Yield each section of a graph as a slice of task indices and the corresponding subgraph.
 
-    On each worker every task of a section comes after all tasks of the sections before it.
+    On each worker, every task of a section depends on all tasks of the earlier sections.
     """
     tasks = graph.tasks
-    before: list[int] = []  # of each task, those that it comes after, as bits
+    ancestors: list[int] = []  # bit mask of each task's transitive dependencies
     for waits_for in graph.earlier:
-        found = 0
+        mask = 0
         for earlier in waits_for:
-            found |= before[earlier] | 1 << earlier
-        before.append(found)
-    # each comes after all tasks below a number; a cut is where that holds for all that follow
-    below = [(~found & (found + 1)).bit_length() - 1 for found in before]
+            mask |= ancestors[earlier] | 1 << earlier
+        ancestors.append(mask)
+    # Task i depends on all tasks with an index under below[i]. Cut at n if below[i] >= n for all i >= n.
+    below = [(~mask & (mask + 1)).bit_length() - 1 for mask in ancestors]
     least = list(accumulate(reversed(below), min))[::-1]
-    cuts = [number for number, one in enumerate(least) if one >= number]
+    cuts = [number for number, bound in enumerate(least) if bound >= number]
     for start, stop in pairwise([*cuts, len(tasks)]):
-        own = tuple(
+        section_tasks = tuple(
             replace(task, after=tuple(earlier - start for earlier in task.after if earlier >= start))
             for task in tasks[start:stop]
         )
-        yield slice(start, stop), StepGraph(graph.step, own)
+        yield slice(start, stop), StepGraph(graph.step, section_tasks)
 
 
 def one_by_one(
@@ -44,19 +44,19 @@ def one_by_one(
     lag: Floats,
     run: Callable[[StepGraph, Floats, Floats], TaskTimes],
 ) -> TaskTimes | None:
-    """Run sections one after the other, or return None where some worker is done with one before another.
+    """Simulate sections in sequence, or return None if the workers do not all finish a section at the same time.
 
-    Where all are done with a section together, nothing of it is on the network any more when the next one begins.
+    If all workers finish a section together, none of its traffic is still in flight when the next section starts.
 
     Args:
-        seconds: of local work; shape [tasks, workers].
-        lag: when each worker begins; shape [workers].
-        run: prices one of them from its graph, seconds and lag.
+        seconds: duration of each compute or sleep task; shape [tasks, workers].
+        lag: time at which each worker starts the step; shape [workers].
+        run: simulates one section, given its graph, task durations and lag.
     """
     begin, end, finish = np.zeros_like(seconds), np.zeros_like(seconds), lag
     for number, (tasks, graph) in enumerate(parts):
         if number and finish.max() - finish.min() > TOGETHER * finish.max():
             return None
-        found = run(graph, seconds[tasks], finish)
-        begin[tasks], end[tasks], finish = found.begin, found.end, found.finish
+        times = run(graph, seconds[tasks], finish)
+        begin[tasks], end[tasks], finish = times.begin, times.end, times.finish
     return TaskTimes(begin, end, finish)

@@ -1,4 +1,4 @@
-"""Items of a recorded step, and parts of them: tasks may carry a reduction, or run a pass, in several goes."""
+"""Operations of a recorded step, which can be split so that several tasks each run a part."""
 
 from __future__ import annotations
 
@@ -8,16 +8,16 @@ from typing import NamedTuple, TypeAlias
 from simdist.communication.descriptors import CollectiveOp, ComputeOp
 from simdist.timing.event.types import Op
 
-#: (wave, item) in a recorded step
+#: Position in a recorded step: (wave index, item index).
 Place: TypeAlias = "tuple[int, int]"
 
 
 class Item(NamedTuple):
-    """What a task does of one item of a step: all of it, or a part.
+    """An operation of a recorded step, or the part of it that one task runs.
 
     Attributes:
-        op: the part as an operation of its own.
-        share: of the recorded operation's seconds, where it is computed.
+        op: descriptor of the part.
+        share: for a compute operation, the part's fraction of the recorded operation's duration.
     """
 
     place: Place
@@ -25,7 +25,7 @@ class Item(NamedTuple):
     share: float = 1.0
 
     def computed(self, start: float, stop: float) -> Item:
-        """Return the part of something computed from one share of it, 0 to 1, to another."""
+        """Return the part of a compute operation between the fractions ``start`` and ``stop``, both in [0, 1]."""
         assert isinstance(self.op, ComputeOp)
         share = stop - start
         if share == 1:
@@ -34,9 +34,10 @@ class Item(NamedTuple):
         return self._replace(op=op, share=share)
 
     def carrying(self, start: int, stop: int, count: int) -> Item:
-        """Return the part of a collective that carries the numbers ``start`` to ``stop`` of its ``count``.
+        """Return the part of a collective that carries elements ``start`` to ``stop`` out of ``count``.
 
-        Parts that meet add up to it: bytes exactly, and what is encoded and decoded. Each launches its own kernels.
+        Adjacent parts add up to the whole operation, both in payload bytes (exactly) and in encoding and decoding work.
+        Each part launches its own kernels.
         """
         assert isinstance(self.op, CollectiveOp)
         if (start, stop) == (0, count):

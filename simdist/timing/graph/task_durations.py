@@ -1,4 +1,4 @@
-"""From what a worker asks for to its tasks, with the seconds of those that are local: the same for every clock."""
+"""Conversion of a step's operations to a task graph with compute and sleep durations, shared by both clocks."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ from simdist.timing.overlap import Overlap
 
 @dataclass(frozen=True, eq=False)
 class Costed:
-    """A graph, and what its local work takes.
+    """A task graph with the durations of its compute and sleep tasks.
 
     Attributes:
-        seconds: of each compute task at speed one, and of each sleep at any speed; shape [tasks].
-        computes: which tasks take longer on a slow worker; shape [tasks].
-        kernels: seconds of a worker's computing that collectives take, by the number of their task.
+        seconds: duration of each compute task at relative speed 1, and of each sleep; shape [tasks].
+        computes: mask of the tasks that scale with a worker's slowdown factor; shape [tasks].
+        kernels: compute seconds taken by the kernels of collectives, by task index.
     """
 
     graph: StepGraph
@@ -33,29 +33,29 @@ class Costed:
     kernels: Mapping[int, float]
 
     def on_workers(self, slowness: Sequence[float]) -> Floats:
-        """Return the seconds of every local task on some workers, shape [tasks, workers]; all sleep alike."""
+        """Return the task durations scaled by each worker's slowdown factor; shape [tasks, workers]."""
         return self.seconds[:, None] * np.where(self.computes[:, None], np.array(slowness), 1.0)
 
 
 def costed(step: StepOps, overlap: Overlap, compute: ComputeModel, contention: Contention) -> Costed:
-    """Return the tasks of some waves.
+    """Build the task graph of a sequence of waves and estimate the durations of its local tasks.
 
     Raises:
-        InputError: when the profile names a unit that the step has not.
+        InputError: if the compute profile names a unit that is not in the step.
     """
     graph, kernels = overlap.graph(step), dict[int, float]()
     if compute.contention:
         graph, kernels = with_kernels(graph, contention.kernel_seconds)
-    computing = compute.step_seconds(step)
+    op_seconds = compute.step_seconds(step)
     seconds = np.zeros(len(graph.tasks))
     for number, task in enumerate(graph.tasks):
         if number in kernels:
             seconds[number] = kernels[number]
         elif task.computes:
-            known = [computing[place] for place in task.places]
-            seconds[number] = task.share * math.fsum(known) if known else compute.coding_seconds(task.ops)
+            durations = [op_seconds[place] for place in task.places]
+            seconds[number] = task.share * math.fsum(durations) if durations else compute.coding_seconds(task.ops)
         elif isinstance(first := task.ops[0], SleepOp):
             seconds[number] = first.seconds
-    # a collective holds a slow worker no longer than others
+    # The kernels of collectives take the same time on slow and fast workers.
     computes = np.array([task.computes and n not in kernels for n, task in enumerate(graph.tasks)], dtype=bool)
     return Costed(graph, seconds, computes, kernels)

@@ -1,11 +1,11 @@
-"""A step as a graph of tasks on streams: what the clock runs, whatever overlaps with what.
+"""Representation of a training step as a graph of tasks on streams.
 
-A recorded step is a sequence of waves. An overlap policy (:mod:`simdist.timing.overlap`) turns it into tasks: a
-worker runs the tasks of one stream in the order of the graph, and begins a task when the stream is
-free and all tasks that it comes after have ended.
+A recorded step is a sequence of *waves*: sets of operations that are in flight together. An overlap policy
+(:mod:`simdist.timing.overlap`) converts the waves to tasks. A worker runs the tasks of one stream in graph order, and
+starts a task when its stream is free and all of its dependencies have ended.
 
-A worker computes one thing at a time, whatever the streams (:mod:`simdist.timing.compute.scheduler`): what is compressed
-under a backward pass takes its time from that pass.
+A worker runs one compute task at a time across all streams (:mod:`simdist.timing.compute.scheduler`), so compression
+that overlaps with a backward pass delays that pass.
 """
 
 from __future__ import annotations
@@ -20,27 +20,27 @@ from simdist.timing.event.types import DIAGNOSTIC
 from simdist.timing.graph.step_items import Item, Place
 
 COMPUTE = "compute"
-#: what stands between the name of a task's row and its number, where it has a stream of its own
-_OWN = " #"
-#: what it takes to decode a message is known when it has come
-_UNOPENED = ComputeOp(0.0, purpose="decode")
+#: Separates the display name from the task index in the name of a single-task stream.
+_INDEX_SEPARATOR = " #"
+#: Placeholder for decoding a received message, whose cost is known only after it arrives.
+_PENDING_DECODE = ComputeOp(0.0, purpose="decode")
 
 
 @dataclass(frozen=True)
 class Task:
-    """One thing that a worker does on a stream.
+    """A unit of work that a worker runs on a stream.
 
     Attributes:
-        ops: one item of any kind, or collectives of equal (axis, op, root) that run as one schedule: their
-            payloads add up and latency is paid once (NCCL group calls, DDP's buckets). Or all that a wave encodes
-            before it sends, or decodes when everything has arrived.
-        places: (wave, item) of each in the recorded step; none for encoding and decoding. Tasks that have one in common
-            do a part of it each, and ``ops`` are these parts.
-        stream: tasks of one stream run one after the other, in the order of the graph.
-        after: numbers of the tasks of the same worker that must have ended.
-        share: of the seconds of what is computed in parts.
-        first: whether it is the first collective of its kind on its axis in the step: connections have rested.
-        beside: whether it is a collective that is meant to run beside passes.
+        ops: a single operation; or fused collectives with equal (axis, op, root), whose payloads add up and whose
+            latency is paid once (as in NCCL group calls and DDP buckets); or all encode or all decode operations of a
+            wave.
+        places: (wave, item) position of each operation in the recorded step; empty for encoding and decoding. Tasks
+            that share a position each run a part of that operation, and ``ops`` holds the parts.
+        stream: name of the stream; tasks on one stream run sequentially, in graph order.
+        after: indices of the same worker's tasks that must end first.
+        share: for a split compute operation, this task's fraction of its duration.
+        first: whether this is the step's first collective of its kind on its axis, which pays for TCP slow start.
+        beside: whether this is a collective that is meant to overlap with forward or backward passes.
     """
 
     ops: WaveOps
@@ -53,18 +53,18 @@ class Task:
 
     @cached_property
     def collective(self) -> CollectiveOp | None:
-        """The first of the collectives, which says axis, op and root; None for local work."""
+        """The first collective, which determines the axis, op and root; None for other kinds of task."""
         first = self.ops[0]
         return first if isinstance(first, CollectiveOp) else None
 
     @cached_property
     def free(self) -> bool:
-        """Whether this is a measurement: workers wait for each other, but nothing travels."""
+        """Whether this is a diagnostic collective, which synchronizes workers but sends no data."""
         return self.collective is not None and self.collective.purpose == DIAGNOSTIC
 
     @cached_property
     def payload_bytes(self) -> int:
-        """The joint payload of the collectives."""
+        """Total payload of the task's collectives, in bytes."""
         return sum(op.payload_bytes for op in self.ops if isinstance(op, CollectiveOp))
 
     @property
@@ -73,39 +73,39 @@ class Task:
 
     @property
     def row(self) -> str:
-        """What people call the stream: tasks that wait for nothing but what they come after share one name."""
-        return self.stream.partition(_OWN)[0]
+        """Display name of the stream, which related single-task streams share."""
+        return self.stream.partition(_INDEX_SEPARATOR)[0]
 
 
 @dataclass(frozen=True)
 class StepGraph:
-    """The tasks of a worker's step; a task comes after earlier ones only."""
+    """The tasks of one worker's step, in topological order."""
 
     step: StepOps
     tasks: tuple[Task, ...]
 
     @cached_property
     def earlier(self) -> tuple[frozenset[int], ...]:
-        """Of each task, those that must have ended: what it comes after, and the one before it on its stream."""
+        """The direct dependencies of each task, including its predecessor on the same stream."""
         last: dict[str, int] = {}
-        found = []
+        dependencies = []
         for number, task in enumerate(self.tasks):
-            found.append(frozenset((*task.after, *([last[task.stream]] if task.stream in last else ()))))
+            dependencies.append(frozenset((*task.after, *([last[task.stream]] if task.stream in last else ()))))
             last[task.stream] = number
-        return tuple(found)
+        return tuple(dependencies)
 
     @cached_property
     def later(self) -> tuple[tuple[int, ...], ...]:
-        """Of each task, those that wait for it, in order."""
-        found: list[list[int]] = [[] for _ in self.tasks]
+        """The direct dependents of each task, in graph order."""
+        dependents: list[list[int]] = [[] for _ in self.tasks]
         for number, earlier in enumerate(self.earlier):
-            for one in earlier:
-                found[one].append(number)
-        return tuple(map(tuple, found))
+            for dependency in earlier:
+                dependents[dependency].append(number)
+        return tuple(map(tuple, dependents))
 
 
 class GraphBuilder(LegacyGraphBuilder):
-    """Collects tasks wave by wave."""
+    """Builder that converts the waves of a recorded step to a task graph."""
 
     def __init__(self, step: StepOps) -> None:
         self.step = step
@@ -113,7 +113,7 @@ class GraphBuilder(LegacyGraphBuilder):
         self._kinds: set[tuple[str, str]] = set()
 
     def items(self, wave: int) -> list[Item]:
-        """Return the items of a wave, whole."""
+        """Return the operations of a wave as unsplit items."""
         return [Item((wave, item), op) for item, op in enumerate(self.step[wave])]
 
     def add(
@@ -123,7 +123,7 @@ class GraphBuilder(LegacyGraphBuilder):
         stream: Callable[[CollectiveOp], str],
         compute: str = COMPUTE,
     ) -> tuple[int, ...]:
-        """Add all items of some waves, as if they were one wave: see :meth:`add_items`."""
+        """Add the operations of several waves as if they were one wave; see :meth:`add_items`."""
         return self.add_items([item for wave in waves for item in self.items(wave)], after, stream, compute)
 
     def add_items(
@@ -133,44 +133,44 @@ class GraphBuilder(LegacyGraphBuilder):
         stream: Callable[[CollectiveOp], str],
         compute: str = COMPUTE,
     ) -> tuple[int, ...]:
-        """Add items that are in flight together, and return the numbers of their tasks.
+        """Add tasks for items that are in flight together, and return the indices of the final tasks.
 
         Args:
-            after: what all of them come after.
-            stream: the stream of a collective.
-            compute: where computing is shown. On ``COMPUTE`` one thing follows the other; elsewhere each has a stream
-                of its own, and passes run beside all that is added.
+            after: indices of the tasks that all items depend on.
+            stream: returns the stream name for a collective.
+            compute: display name for compute tasks. With ``COMPUTE`` they run sequentially on the main stream. With any
+                other name, each gets its own stream, and the added tasks overlap with the passes.
         """
-        every = [item.op for item in items]
-        encodes = tuple(op.encode for op in every if isinstance(op, CollectiveOp | SendOp) and op.encode is not None)
-        decodes = tuple(op.decode for op in every if isinstance(op, CollectiveOp) and op.decode is not None)
-        if not decodes and any(isinstance(op, ReceiveOp) for op in every):
-            decodes = (_UNOPENED,)
+        all_ops = [item.op for item in items]
+        encodes = tuple(op.encode for op in all_ops if isinstance(op, CollectiveOp | SendOp) and op.encode is not None)
+        decodes = tuple(op.decode for op in all_ops if isinstance(op, CollectiveOp) and op.decode is not None)
+        if not decodes and any(isinstance(op, ReceiveOp) for op in all_ops):
+            decodes = (_PENDING_DECODE,)
         if encodes:
-            after = (self._put(encodes, (), compute, after),)
-        joined: dict[tuple[object, ...], list[Item]] = {}
+            after = (self._append_task(encodes, (), compute, after),)
+        fused: dict[tuple[object, ...], list[Item]] = {}
         for item in items:
             op = item.op
             if isinstance(op, CollectiveOp):
                 key: tuple[object, ...] = (op.axis, op.op, op.root, op.purpose == DIAGNOSTIC)
             else:
                 key = item.place
-            joined.setdefault(key, []).append(item)
+            fused.setdefault(key, []).append(item)
         first = len(self._tasks)
-        for among in joined.values():
-            one = among[0].op
-            if isinstance(one, CollectiveOp):
-                on = stream(one)
-            elif isinstance(one, ComputeOp):
-                on = compute
+        for task_items in fused.values():
+            first_op = task_items[0].op
+            if isinstance(first_op, CollectiveOp):
+                stream_name = stream(first_op)
+            elif isinstance(first_op, ComputeOp):
+                stream_name = compute
             else:
-                on = f"sleep {among[0].place[1]}"  # sleeps and messages of one wave run beside each other
-            ops, places = tuple(item.op for item in among), tuple(item.place for item in among)
-            self._put(ops, places, on, after, among[0].share, beside=compute != COMPUTE)
+                stream_name = f"sleep {task_items[0].place[1]}"  # sleeps and messages of one wave run concurrently
+            ops, places = tuple(item.op for item in task_items), tuple(item.place for item in task_items)
+            self._append_task(ops, places, stream_name, after, task_items[0].share, beside=compute != COMPUTE)
         ends = tuple(range(first, len(self._tasks)))
-        return (self._put(decodes, (), compute, ends),) if decodes else ends
+        return (self._append_task(decodes, (), compute, ends),) if decodes else ends
 
-    def _put(
+    def _append_task(
         self,
         ops: WaveOps,
         places: tuple[Place, ...],
@@ -179,31 +179,31 @@ class GraphBuilder(LegacyGraphBuilder):
         share: float = 1.0,
         beside: bool = False,
     ) -> int:
-        number, one = len(self._tasks), ops[0]
-        own = isinstance(one, ComputeOp) and stream != COMPUTE
-        on, first = own_stream(stream, number) if own else stream, False
-        travels = isinstance(one, CollectiveOp) and one.purpose != DIAGNOSTIC
-        if isinstance(one, CollectiveOp) and travels:
-            first = (one.axis, one.op) not in self._kinds
-            self._kinds.add((one.axis, one.op))
-        self._tasks.append(Task(ops, places, on, tuple(after), share, first, beside and travels))
+        number, first_op = len(self._tasks), ops[0]
+        has_own_stream = isinstance(first_op, ComputeOp) and stream != COMPUTE
+        stream_name, first = own_stream(stream, number) if has_own_stream else stream, False
+        communicates = isinstance(first_op, CollectiveOp) and first_op.purpose != DIAGNOSTIC
+        if isinstance(first_op, CollectiveOp) and communicates:
+            first = (first_op.axis, first_op.op) not in self._kinds
+            self._kinds.add((first_op.axis, first_op.op))
+        self._tasks.append(Task(ops, places, stream_name, tuple(after), share, first, beside and communicates))
         return number
 
     def graph(self) -> StepGraph:
-        """Return what has been added so far."""
+        """Return the graph of the tasks added so far."""
         return StepGraph(self.step, tuple(self._tasks))
 
 
 def own_stream(row: str, number: int) -> str:
-    """Name a stream that a task has for itself, on a row that others may share."""
-    return f"{row}{_OWN}{number}"
+    """Return the name of a stream used only by task ``number`` and displayed under the name ``row``."""
+    return f"{row}{_INDEX_SEPARATOR}{number}"
 
 
 def side_by_side(op: CollectiveOp) -> str:
-    """Name a stream for collectives that run beside all others of their wave."""
+    """Return a stream name that lets a collective run in parallel with the other collectives of its wave."""
     return f"{op.op} on {op.axis} from {op.root}{' (free)' if op.purpose == DIAGNOSTIC else ''}"
 
 
 def communicator(op: CollectiveOp) -> str:
-    """Name the stream of an axis' communicator: its collectives run one after the other, as NCCL's do."""
+    """Return the stream name of a mesh axis's communicator, whose collectives run sequentially, as in NCCL."""
     return f"{op.axis}{' (free)' if op.purpose == DIAGNOSTIC else ''}"

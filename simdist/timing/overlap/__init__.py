@@ -1,4 +1,4 @@
-"""What runs under what: policies that turn a recorded step into tasks; importing this package registers them all."""
+"""Policies for overlapping communication with computation; importing this package registers them all."""
 
 from simdist.timing.overlap.ddp import DDP
 from simdist.timing.overlap.fsdp import FSDP

@@ -1,4 +1,4 @@
-"""DDP's buckets: which gradients are reduced together, and from when on."""
+"""Assignment of gradients to DDP buckets, and the point at which each bucket becomes ready."""
 
 from __future__ import annotations
 
@@ -14,25 +14,25 @@ from simdist.timing.overlap.passes import RecordedPass
 
 
 class Instant(NamedTuple):
-    """A moment of computing: the number of a pass, and the share of it that is done, 0 to 1."""
+    """A point in the computation: the index of a pass and its completed fraction, from 0 to 1."""
 
     number: int
     done: float
 
 
-#: items that are in flight together, one wave after the other
+#: A sequence of waves, each of which holds items that are in flight together.
 Waves: TypeAlias = "tuple[tuple[Item, ...], ...]"
 
 
 class Bucket(NamedTuple):
-    """What is reduced together, once all of it is ready and all buckets before are on their way."""
+    """Gradients that are reduced together, once all of them are ready and all earlier buckets have been launched."""
 
     ready: Instant
     waves: Waves
 
 
-class _Part(NamedTuple):
-    """A gradient that travels in a collective with others, which have ``among`` numbers in all; ``size`` in bytes."""
+class _GradientPart(NamedTuple):
+    """One gradient of ``size`` bytes within a collective that carries ``among`` elements in total."""
 
     ready: Instant
     size: int
@@ -41,114 +41,122 @@ class _Part(NamedTuple):
     among: int
 
 
-class _Unit(NamedTuple):
-    """Reductions of a unit that stay together; ``size`` in bytes."""
+class _UnitReductions(NamedTuple):
+    """The reductions of one unit that cannot be split across buckets; ``size`` is in bytes."""
 
     ready: Instant
     size: int
     waves: Waves
 
 
-Load = TypeVar("Load", _Part, _Unit)
+Load = TypeVar("Load", _GradientPart, _UnitReductions)
 
 
 def buckets(step: StepOps, passes: Sequence[RecordedPass], first: int, limit: int) -> list[Bucket]:
-    """Return the buckets of some passes, in the order in which they are reduced.
+    """Return the DDP buckets for a sequence of passes, in reduction order.
 
-    A bucket closes when it has reached its size in bytes: ``first``, then ``limit``. Gradients fill them by their bytes
-    before encoding, in the order in which they are complete. Where a step may leave some out, DDP keeps the buckets
-    that it began with: filled in the order in which the model has its parameters, the last one reduced first.
-
-    Units whose gradients do not travel one by one have buckets of their own, filled by what they send.
+    A bucket closes when it reaches its size in bytes: ``first`` for the first bucket, then ``limit``. Gradients fill
+    buckets by their size before encoding, in the order in which they become ready. If a step may leave parameters
+    unused, DDP keeps its initial buckets, which are filled in parameter registration order and reduced in reverse.
+    Units whose gradients are not sent individually use separate buckets, filled by payload size.
     """
-    parts, units = _loads(step, passes)
-    kept = any(part.gradient.registered for part in parts)
-    parts.sort(key=lambda part: (part.gradient.registered, part.ready) if kept else (0, part.ready))
+    parts, units = _collect_reductions(step, passes)
+    keeps_initial = any(part.gradient.registered for part in parts)
+    parts.sort(key=lambda part: (part.gradient.registered, part.ready) if keeps_initial else (0, part.ready))
     sent: Counter[Place] = Counter()
-    found = [Bucket(max(part.ready for part in some), (_joined(some, sent),)) for some in _filled(parts, first, limit)]
-    if kept:
-        found.reverse()
-    # each is launched after the one before
-    instants = accumulate((bucket.ready for bucket in found), max)
-    found = [bucket._replace(ready=ready) for bucket, ready in zip(found, instants, strict=True)]
-    for some in _filled(units, first, limit):
-        rounds = zip_longest(*(unit.waves for unit in some), fillvalue=())
-        found.append(Bucket(some[-1].ready, tuple(tuple(item for wave in waves for item in wave) for waves in rounds)))
-    return sorted(found, key=lambda bucket: bucket.ready)
+    result = [
+        Bucket(max(part.ready for part in contents), (_slice_collectives(contents, sent),))
+        for contents in _fill_buckets(parts, first, limit)
+    ]
+    if keeps_initial:
+        result.reverse()
+    # A bucket is never launched before its predecessor.
+    instants = accumulate((bucket.ready for bucket in result), max)
+    result = [bucket._replace(ready=ready) for bucket, ready in zip(result, instants, strict=True)]
+    for contents in _fill_buckets(units, first, limit):
+        rounds = zip_longest(*(unit.waves for unit in contents), fillvalue=())
+        result.append(
+            Bucket(contents[-1].ready, tuple(tuple(item for wave in waves for item in wave) for waves in rounds))
+        )
+    return sorted(result, key=lambda bucket: bucket.ready)
 
 
 def rounds(step: StepOps, passes: Sequence[RecordedPass]) -> list[list[RecordedPass]]:
-    """Cut passes where a forward pass follows reductions: it waits for them, as DDP's backward pass ends with them."""
-    found: list[list[RecordedPass]] = [[]]
-    for one in passes:
-        forward = one.compute is not None and not _backward(step, one.compute)
-        if forward and any(other.reductions for other in found[-1]):
-            found.append([])
-        found[-1].append(one)
-    return found
+    """Split passes before each forward pass that follows a reduction, since DDP's backward waits for reductions."""
+    groups: list[list[RecordedPass]] = [[]]
+    for current in passes:
+        forward = current.compute is not None and not _backward_units(step, current.compute)
+        if forward and any(other.reductions for other in groups[-1]):
+            groups.append([])
+        groups[-1].append(current)
+    return groups
 
 
-def _filled(loads: Sequence[Load], first: int, limit: int) -> list[list[Load]]:
-    found: list[list[Load]] = []
-    size, wanted = 0, 0
+def _fill_buckets(loads: Sequence[Load], first: int, limit: int) -> list[list[Load]]:
+    filled: list[list[Load]] = []
+    size, capacity = 0, 0
     for load in loads:
-        if size >= wanted:
-            found.append([])
-            size, wanted = 0, limit if found[1:] else first
-        found[-1].append(load)
+        if size >= capacity:
+            filled.append([])
+            size, capacity = 0, limit if filled[1:] else first
+        filled[-1].append(load)
         size += load.size
-    return found
+    return filled
 
 
-def _joined(parts: Sequence[_Part], sent: Counter[Place]) -> tuple[Item, ...]:
-    """Return what the collectives of some gradients carry of them, after the numbers that were ``sent`` before."""
+def _slice_collectives(parts: Sequence[_GradientPart], sent: Counter[Place]) -> tuple[Item, ...]:
+    """Return the slices of the collectives that carry ``parts``, and advance the element offsets in ``sent``."""
     before = sent.copy()
     for part in parts:
         sent[part.item.place] += part.gradient.numbers
-    travels = {part.item.place: part for part in parts}
-    return tuple(part.item.carrying(before[place], sent[place], part.among) for place, part in travels.items())
+    by_collective = {part.item.place: part for part in parts}
+    return tuple(part.item.carrying(before[place], sent[place], part.among) for place, part in by_collective.items())
 
 
-def _loads(step: StepOps, passes: Sequence[RecordedPass]) -> tuple[list[_Part], list[_Unit]]:
-    """Return what some passes leave to be reduced."""
-    parts: list[_Part] = []
-    units: list[_Unit] = []
-    backward: dict[str, list[int]] = {}  # passes of each unit since the last forward pass
-    for number, one in enumerate(passes):
-        names = [] if one.compute is None else _backward(step, one.compute)
+def _collect_reductions(
+    step: StepOps, passes: Sequence[RecordedPass]
+) -> tuple[list[_GradientPart], list[_UnitReductions]]:
+    """Return the individual gradients and the unsplittable units that the passes need to reduce."""
+    parts: list[_GradientPart] = []
+    units: list[_UnitReductions] = []
+    backward: dict[str, list[int]] = {}  # each unit's backward passes since the last forward pass
+    for number, current in enumerate(passes):
+        names = [] if current.compute is None else _backward_units(step, current.compute)
         if not names:
             backward = {}
         for name in names:
             backward.setdefault(name, []).append(number)
-        together = []
-        for wave in one.reductions:
+        unsplittable = []
+        for wave in current.reductions:
             items = tuple(Item((wave, place), op) for place, op in enumerate(step[wave]))
             if all(isinstance(item.op, CollectiveOp) and item.op.gradients for item in items):
-                parts += [part for item in items for part in _parts(item, backward)]
+                parts += [part for item in items for part in _split_gradients(item, backward)]
             else:
-                together.append(items)
-        if together:
-            size = sum(item.op.payload_bytes for wave in together for item in wave if isinstance(item.op, CollectiveOp))
-            units.append(_Unit(Instant(number, 1.0), size, tuple(together)))
+                unsplittable.append(items)
+        if unsplittable:
+            size = sum(
+                item.op.payload_bytes for wave in unsplittable for item in wave if isinstance(item.op, CollectiveOp)
+            )
+            units.append(_UnitReductions(Instant(number, 1.0), size, tuple(unsplittable)))
     return parts, units
 
 
-def _backward(step: StepOps, wave: int) -> list[str]:
-    """Return the units that a wave takes backward."""
+def _backward_units(step: StepOps, wave: int) -> list[str]:
+    """Return the names of the units whose backward pass runs in a wave."""
     return [op.tensor for op in step[wave] if isinstance(op, ComputeOp) and op.purpose == "backward"]
 
 
-def _parts(item: Item, backward: dict[str, list[int]]) -> list[_Part]:
-    """Return the gradients of a collective; ``backward``: the passes of each unit so far."""
+def _split_gradients(item: Item, backward: dict[str, list[int]]) -> list[_GradientPart]:
+    """Return the gradients of a collective; ``backward`` maps each unit to its backward passes so far."""
     op = item.op
     assert isinstance(op, CollectiveOp)
-    among = sum(gradient.numbers for gradient in op.gradients)
-    found = []
+    total_elements = sum(gradient.numbers for gradient in op.gradients)
+    parts = []
     for gradient in op.gradients:
-        # what no pass makes is all zeros from the start
+        # A gradient that no pass produces is zero, and ready from the start.
         ready = Instant(0, 0.0)
         if op.tensor in backward:
-            own = backward[op.tensor]
-            ready = Instant(own[max(0, len(own) - 1 - gradient.passes_left)], gradient.done)
-        found.append(_Part(ready, gradient.numbers * op.number_bytes, item, gradient, among))
-    return found
+            unit_passes = backward[op.tensor]
+            ready = Instant(unit_passes[max(0, len(unit_passes) - 1 - gradient.passes_left)], gradient.done)
+        parts.append(_GradientPart(ready, gradient.numbers * op.number_bytes, item, gradient, total_elements))
+    return parts

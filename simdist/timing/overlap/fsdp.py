@@ -1,4 +1,4 @@
-"""FSDP's overlap: gathers run under earlier passes, reductions under later ones."""
+"""FSDP overlap policy: all-gathers overlap with earlier passes, and reductions with later ones."""
 
 from __future__ import annotations
 
@@ -11,21 +11,22 @@ from simdist.timing.overlap.policy import overlaps
 
 @overlaps.register("fsdp")
 class FSDP(PassOverlap):
-    """PyTorch FSDP2's schedule: gathers under the passes before, reduce-scatters under the backward passes after.
+    """PyTorch FSDP2's schedule: all-gathers are prefetched, and reduce-scatters overlap with backward.
 
-    The order in which work is issued with ``prefetch`` = 1 (FSDP2's default: implicit in forward, ``BACKWARD_PRE`` in
-    backward): gather 1, gather 2, pass 1, gather 3, pass 2, reduce 2, gather 4, pass 3, ... Each axis of the mesh has a
-    communicator whose collectives run in that order, one at a time; communicators of different axes (HSDP's all-reduce
-    over replicas) run beside each other and share links. The optimizer waits for all reductions, and its own waves
-    follow one after the other.
+    With ``prefetch`` = 1 (FSDP2's default: implicit in forward, ``BACKWARD_PRE`` in backward), the issue order is:
+    gather 1, gather 2, pass 1, gather 3, pass 2, reduce 2, gather 4, pass 3, ... Each mesh axis has one communicator,
+    whose collectives run sequentially in that order. Communicators of different axes (such as HSDP's all-reduce over
+    replicas) run concurrently and share links. The optimizer waits for all reductions, and its own operations do not
+    overlap across waves.
 
-    What waits for what is as ``torch.distributed.fsdp._fully_shard`` (2.13) tells its CUDA streams: memory bounds how
-    far gathers run ahead, and a backward pass waits for all reduce-scatters but the latest, whose buffer may live.
+    The dependencies follow the CUDA stream synchronization of ``torch.distributed.fsdp._fully_shard`` (2.13): memory
+    limits how far gathers run ahead, and a backward pass waits for all reduce-scatters except the latest, whose buffer
+    may stay allocated.
 
     Attributes:
-        prefetch: how many units ahead parameters are gathered. In backward a gather may begin when the pass that uses
-            the gather ``prefetch`` before it begins; in forward, where FSDP2 keeps one more buffer, one pass earlier.
-            0: when the pass before has ended.
+        prefetch: number of units whose parameters are gathered ahead. In backward, a unit's gather may start when the
+            pass ``prefetch`` units earlier starts; in forward, where FSDP2 keeps one more buffer, one pass sooner. With
+            0, it starts when the previous pass has ended.
     """
 
     policy: str = "fsdp"
@@ -40,44 +41,45 @@ class FSDP(PassOverlap):
 
     def add_passes(self, builder: GraphBuilder, passes: list[RecordedPass], before: tuple[int, ...]) -> tuple[int, ...]:
         computed: list[tuple[int, ...]] = []
-        #: what the passes that gather wait for, by number: when that has ended they begin
+        #: The tasks that must end before each pass starts, by pass index.
         begins: dict[int, tuple[int, ...]] = {}
-        gathering = [number for number, one in enumerate(passes) if one.gathers]
+        gathering = [number for number, current in enumerate(passes) if current.gathers]
         gathered: list[tuple[int, ...]] = []
         scattered: list[tuple[int, ...]] = []
         ends: list[int] = list(before)
 
         def gather_up_to(number: int, ahead: int) -> None:
-            """Issue the gathers of passes up to a number, and so many more."""
-            wanted = sum(user <= number for user in gathering) + ahead
-            for place in range(len(gathered), min(wanted, len(gathering))):
-                user = gathering[place]
-                earlier = place - self.prefetch - passes[user].forward
+            """Issue the gathers for all passes up to index ``number``, plus ``ahead`` more."""
+            target = sum(consumer <= number for consumer in gathering) + ahead
+            for place in range(len(gathered), min(target, len(gathering))):
+                consumer = gathering[place]
+                earlier = place - self.prefetch - passes[consumer].forward
                 if not self.prefetch:
-                    last = computed[user - 1] if user else before
+                    last = computed[consumer - 1] if consumer else before
                 else:
                     last = begins[gathering[earlier]] if earlier >= 0 else before
-                for wave in passes[user].gathers:
+                for wave in passes[consumer].gathers:
                     last = builder.add([wave], last, communicator, HOOKS)
                 gathered.append(last)
 
-        for number, one in enumerate(passes):
+        for number, current in enumerate(passes):
             gather_up_to(number, 0)
-            own = gathered[gathering.index(number)] if one.gathers else ()
-            # the buffers of all reduce-scatters but the latest are waited for
+            own_gather = gathered[gathering.index(number)] if current.gathers else ()
+            # Wait for the buffers of all reduce-scatters except the latest.
             buffers = scattered[-2] if len(scattered) > 1 else ()
-            waits = tuple(dict.fromkeys((*(computed[-1] if computed else before), *own, *buffers)))
-            if one.compute is None:
-                ends.extend(own)
+            waits = tuple(dict.fromkeys((*(computed[-1] if computed else before), *own_gather, *buffers)))
+            if current.compute is None:
+                ends.extend(own_gather)
                 break
             begins[number] = waits
             gather_up_to(number, self.prefetch)
-            last = builder.add([one.compute], waits, communicator)
+            last = builder.add([current.compute], waits, communicator)
             computed.append(last)
-            for wave in one.reductions:
+            for wave in current.reductions:
                 axes = {op.axis for op in builder.step[wave] if isinstance(op, CollectiveOp)}
                 if "replicas" in axes and scattered:
-                    # what crosses replicas may be of all units so far; their scatters went in order
+                    # A cross-replica reduction may cover all units so far. Their reduce-scatters ran in order, so
+                    # waiting for the latest is enough.
                     last = tuple(dict.fromkeys((*last, *scattered[-1])))
                 last = builder.add([wave], last, communicator, HOOKS)
                 if "shards" in axes:

@@ -1,4 +1,4 @@
-"""No overlap: one thing after the other, as the program says it."""
+"""Overlap policy that runs a step sequentially, in program order."""
 
 from __future__ import annotations
 
@@ -9,9 +9,10 @@ from simdist.timing.overlap.policy import Overlap, overlaps
 
 @overlaps.register("none")
 class NoOverlap(Overlap):
-    """Every wave waits for the one before: all communication is exposed, which is simple and hand-checkable.
+    """Sequential execution: all communication is exposed, so times are easy to check by hand.
 
-    Items of one wave still run side by side: what a program awaits together is in flight together.
+    Each wave waits for the previous one. Operations within a wave, which the program awaits together, still run in
+    parallel.
     """
 
     policy: str = "none"

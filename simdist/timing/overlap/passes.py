@@ -1,4 +1,4 @@
-"""A recorded step cut into passes over FSDP units, with what each gathers before and reduces after."""
+"""Splitting of a recorded step into per-unit passes, each with its preceding gathers and following reductions."""
 
 from __future__ import annotations
 
@@ -13,20 +13,20 @@ from simdist.timing.compute.model import PASSES
 from simdist.timing.graph.tasks import GraphBuilder, StepGraph, side_by_side
 from simdist.timing.overlap.policy import Overlap
 
-#: where what travels is encoded and decoded: as soon as it can be, at the expense of the passes that run meanwhile
+#: Display name of encode and decode tasks, which run as early as possible and delay concurrent passes.
 HOOKS = "compression"
 
 
 @accept_old_arguments(init_pass)
 @dataclass
 class RecordedPass:
-    """One unit's forward or backward pass, as numbers of waves.
+    """One unit's forward or backward pass, as indices of waves in the recorded step.
 
     Attributes:
-        gathers: what brings the unit's parameters together before it.
-        compute: the pass itself; None where a record ends before it.
-        forward: whether it is a forward pass.
-        reductions: what is done with its gradients afterwards, one wave after the other.
+        gathers: the waves that gather the unit's parameters before the pass.
+        compute: the wave of the pass itself, or None if the recording ends before it.
+        forward: whether this is a forward pass.
+        reductions: the waves that reduce the unit's gradients after the pass, in order.
     """
 
     gathers: list[int]
@@ -37,7 +37,7 @@ class RecordedPass:
 
 @dataclass
 class Rest:
-    """A wave that belongs to no pass (the optimizer, measurements): it waits for all before, all after for it."""
+    """A wave outside any pass, such as the optimizer update or diagnostics; it acts as a barrier."""
 
     wave: int
 
@@ -46,7 +46,7 @@ Section: TypeAlias = "list[RecordedPass] | Rest"
 
 
 class PassOverlap(Overlap, LegacyPassOverlap):
-    """A policy for the passes of a step; all else stays in order, one wave after the other."""
+    """Base class for policies that overlap only forward and backward passes; all other waves run sequentially."""
 
     def graph(self, step: StepOps) -> StepGraph:
         builder = GraphBuilder(step)
@@ -59,52 +59,52 @@ class PassOverlap(Overlap, LegacyPassOverlap):
         return builder.graph()
 
     def needs_timeless(self, timeless: bool) -> str | None:
-        """Return the problem of a schedule whose workers take what arrives first."""
+        """Return an error message if the schedule depends on timing (``timeless`` is false), or else None."""
         if timeless:
             return None
         return (
-            f"got {self.policy!r} with a schedule whose workers take what arrives first, and go on by that; "
+            f"got {self.policy!r} with a schedule whose results depend on the order in which messages arrive; "
             "expected 'none'"
         )
 
     @abstractmethod
     def add_passes(self, builder: GraphBuilder, passes: list[RecordedPass], before: tuple[int, ...]) -> tuple[int, ...]:
-        """Add a run of passes that comes after the tasks ``before``; return what the rest of the step waits for."""
+        """Add consecutive passes that depend on the tasks ``before``; return the tasks that later work waits for."""
 
 
 def sections(step: StepOps) -> list[Section]:
-    """Cut a step into runs of passes and what stands between them, in order."""
-    found: list[Section] = []
+    """Split a step into sequences of consecutive passes and the waves between them, in order."""
+    result: list[Section] = []
     gathers: list[int] = []
     for number, wave in enumerate(step):
-        kind = _kind(wave)
-        current = found[-1] if found and isinstance(found[-1], list) else None
+        kind = _classify_wave(wave)
+        current = result[-1] if result and isinstance(result[-1], list) else None
         if kind == "gather":
             gathers.append(number)
         elif kind == "pass":
             forward = all(isinstance(op, ComputeOp) and op.purpose == "forward" for op in wave)
             if current is None or (forward and not current[-1].forward):
-                # the next micro-batch: FSDP2 and DDP begin it when all of the last one is over
+                # FSDP2 and DDP start a micro-batch only after the previous one has finished completely.
                 current = []
-                found.append(current)
+                result.append(current)
             current.append(RecordedPass(gathers, number, forward))
             gathers = []
         elif kind == "reduction" and current is not None and not gathers:
             current[-1].reductions.append(number)
         else:
-            found.extend(Rest(gather) for gather in gathers)
+            result.extend(Rest(gather) for gather in gathers)
             gathers = []
-            found.append(Rest(number))
-    if gathers:  # a record that ends early, as paced runs hand it in
-        last = found[-1] if found and isinstance(found[-1], list) else None
+            result.append(Rest(number))
+    if gathers:  # paced runs pass partial steps, which may end after a gather
+        last = result[-1] if result and isinstance(result[-1], list) else None
         if last is None:
-            found.append([RecordedPass(gathers, None)])
+            result.append([RecordedPass(gathers, None)])
         else:
             last.append(RecordedPass(gathers, None))
-    return found
+    return result
 
 
-def _kind(wave: WaveOps) -> str:
+def _classify_wave(wave: WaveOps) -> str:
     if not wave:
         return "nothing"
     if all(isinstance(op, CollectiveOp) and op.purpose == "param_gather" for op in wave):

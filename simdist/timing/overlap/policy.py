@@ -1,4 +1,4 @@
-"""Base class of overlap policies: what of a step's traffic may run under its computing."""
+"""Base class and registry of policies for overlapping communication with computation."""
 
 from __future__ import annotations
 
@@ -12,30 +12,33 @@ from simdist.timing.graph.tasks import StepGraph
 
 
 class Overlap(Settings, LegacyOverlap, ABC):
-    """How a framework schedules a step; values and bytes do not depend on it, so it may change in a re-timing.
+    """Base class for policies that decide which communication overlaps with computation in a step.
+
+    The policy affects neither training results nor byte counts, so it can be changed when retiming a run.
 
     Attributes:
-        policy: name in the registry.
+        policy: name of the overlap policy.
     """
 
     policy: str
 
     @property
     def gathered_ahead(self) -> int:
-        """How many units have their parameters gathered while an earlier one is under way: memory, not time."""
+        """Number of units whose parameters are prefetched while another unit runs; used for memory estimates."""
         return 0
 
     @abstractmethod
     def graph(self, step: StepOps) -> StepGraph:
-        """Return the tasks of a recorded step, in an order in which each comes after all that it waits for."""
+        """Return the task graph of a recorded step, with the tasks in topological order."""
 
     @abstractmethod
     def problem(self, shards: int, timeless: bool) -> str | None:
-        """Say what is wrong with this policy, and what to write instead; None: nothing.
+        """Return an error message with a remedy if this policy does not suit the run, or else None.
 
         Args:
-            shards: size of that axis of the mesh.
-            timeless: whether all of a step is known before it is priced, as no value depends on time.
+            shards: size of the mesh's shard axis.
+            timeless: whether the schedule is independent of timing, so that a whole step is known before it is
+                simulated.
         """
 
 

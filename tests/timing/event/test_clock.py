@@ -15,9 +15,9 @@ from simdist.communication.descriptors import CollectiveOp, ComputeOp, ReceiveOp
 from simdist.errors import DeadlockError, ProgramError
 from simdist.network import Star
 from simdist.program.transfer_labels import DIAGNOSTIC as PROGRAM_DIAGNOSTIC
-from simdist.timing.compute.model import ComputeModel
 from simdist.timing.event.clock import Place, Timeline, Woken
 from simdist.timing.event.types import DIAGNOSTIC, Groups
+from tests.timing.compute_models import model_with_speeds
 
 MS = 1e-3
 
@@ -25,7 +25,7 @@ MS = 1e-3
 def timeline(mesh: tuple[int, int], plan: Plan | None = None, speeds: list[float] | None = None) -> Timeline:
     count = mesh[0] * mesh[1]
     network = Star(bandwidth=8e6, latency=1e-3).network(count)
-    return Timeline(network, mesh, plan or Ring(), ComputeModel.of_speeds(speeds or [1.0] * count))
+    return Timeline(network, mesh, plan or Ring(), model_with_speeds(speeds or [1.0] * count))
 
 
 def reduce(size: int = 1000, tensor: str = "w", axis: str = "shards", op: str = "all_reduce") -> CollectiveOp:
@@ -300,7 +300,7 @@ def test_workers_may_start_late() -> None:
         Star(bandwidth=8e6, latency=1e-3).network(2),
         (1, 2),
         Ring(),
-        ComputeModel.of_speeds([1.0, 1.0]),
+        model_with_speeds([1.0, 1.0]),
         start=[0.5, 0.25],
     )
     woken = run(clock, {0: [(reduce(),)], 1: [(SleepOp(0.0),), (reduce(),)]})

@@ -17,10 +17,10 @@ from simdist.communication.ledger import Ledger
 from simdist.compute_types import Gradient
 from simdist.network import Star, Topology, TwoLevel
 from simdist.program import MeshShape
-from simdist.timing.compute.model import ComputeModel
 from simdist.timing.graph.tasks import StepGraph
 from simdist.timing.overlap import DDP, FSDP, NoOverlap, Overlap
 from simdist.timing.step_time import StepPricer, StepTiming
+from tests.timing.compute_models import model_with_speeds
 from tests.timing.graph_laws import bare, check_every_op_runs_once, check_order
 from tests.timing.recorded_steps import CASES, POLICIES, SETUPS, backward_only, recorded, suits, training_steps
 
@@ -40,7 +40,7 @@ def pricer(
     """Workers that are all alike, by default on a star whose speed makes neither traffic nor computing negligible."""
     workers = mesh[0] * mesh[1]
     network = (topology or Star(bandwidth=1e8, latency=1e-5)).network(workers)
-    return StepPricer(network, mesh, plan or Ring(), ComputeModel.of_speeds([flops_per_second] * workers), policy)
+    return StepPricer(network, mesh, plan or Ring(), model_with_speeds([flops_per_second] * workers), policy)
 
 
 # -- what a policy keeps ----------------------------------------------------------------------------------------------
