@@ -1,1 +1,1 @@
-"""The only door to Ray: blocks of workers in actors, and calls as tasks."""
+"""Ray integration: actors that host blocks of workers, and tasks. No other package uses Ray directly."""

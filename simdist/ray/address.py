@@ -1,7 +1,7 @@
-"""Whether a Ray head is at an address, before Ray itself goes there.
+"""Check that a Ray head is running at an address before connecting to it.
 
-Ray's own client waits for minutes where something else listens, or nothing, and cannot be interrupted. So the question
-is put by a process of its own, which ends after some seconds whatever happens.
+If nothing listens at the address, or another service does, Ray's client blocks for minutes and cannot be interrupted.
+The check therefore runs in a subprocess with a timeout of a few seconds.
 """
 
 from __future__ import annotations
@@ -15,16 +15,16 @@ from typing import NamedTuple
 
 from simdist.errors import InputError
 
-#: seconds for an address to take a connection, and for what is there to answer as a Ray head does
+#: Timeouts, in seconds, for opening the connection and for the reply of the Ray head.
 OPEN_SECONDS = 4
 ANSWER_SECONDS = 6
 
-#: arguments: port, the seconds above, and hosts of which the first that takes a connection counts; prints that host,
-#: then what came of the question, and of a Ray head its living nodes, each as ID@ADDRESS@SOCKET.
-#: Alarms end the process, even in the middle of a system call.
-_ASK = """
+#: Probe script. Arguments: the port, the two timeouts, and candidate hosts. It prints the first host that accepts a
+#: connection, then the result of the query and, for a Ray head, each live node as ID@ADDRESS@SOCKET. SIGALRM ends the
+#: process even during a system call.
+_PROBE_SCRIPT = """
 import signal, sys
-sys.path = [path for path in sys.path if path]  # no module of the working directory
+sys.path = [path for path in sys.path if path]  # never import from the working directory
 import socket
 port, to_open, to_answer, *hosts = sys.argv[1:]
 signal.alarm(int(to_open))
@@ -42,7 +42,7 @@ from ray._raylet import GcsClient
 signal.alarm(int(to_answer))
 try:
     head = GcsClient(address=f"[{host}]:{port}" if ":" in host else f"{host}:{port}")
-except Exception as error:  # Ray has no one class for what a stranger answers
+except Exception as error:  # Ray raises various exception types if the service is not a Ray head
     print(type(error).__name__)
 else:
     print("ray", flush=True)
@@ -56,11 +56,11 @@ _EXPECTED = "expected HOST:PORT of a running Ray head (see `ray start --head`), 
 
 @dataclass(frozen=True)
 class Head:
-    """A Ray head that answers.
+    """A reachable Ray head.
 
     Attributes:
-        address: as Ray takes it.
-        loopback: whether it can be reached from its own machine only.
+        address: the address in the form that ``ray.init`` accepts.
+        loopback: whether the head is reachable only from its own machine.
     """
 
     address: str
@@ -68,33 +68,33 @@ class Head:
 
 
 def find_head(address: str) -> Head:
-    """Return the Ray head at an address, ``HOST:PORT`` or ``auto``, after OPEN_SECONDS + ANSWER_SECONDS at most.
+    """Return the Ray head at ``HOST:PORT`` or ``auto``, waiting at most OPEN_SECONDS + ANSWER_SECONDS.
 
     Raises:
-        InputError: when there is none, it wants a token, or this machine is no node of its cluster.
+        InputError: if there is no head, it requires a token, or this machine is not a node of its cluster.
     """
     from ray._private import services
 
-    what = f"--ray-address: got {address!r}"
+    prefix = f"--ray-address: got {address!r}"
     refuse_client(address)
     try:
-        named = services.get_ray_address_from_environment(address, None) if address == "auto" else address
-        # Ray takes 127.0.0.1 for this machine's address in its network, where a head may not listen
-        host, port = _split(services.canonicalize_bootstrap_address(named) or "")
+        resolved = services.get_ray_address_from_environment(address, None) if address == "auto" else address
+        # Ray replaces 127.0.0.1 with this machine's network address, on which the head may not be listening.
+        host, port = _split_address(services.canonicalize_bootstrap_address(resolved) or "")
     except (ConnectionError, ValueError, OSError) as error:
-        raise InputError(f"{what}, which is no address of a Ray head ({error}); {_EXPECTED}") from error
-    answer = _ask(port, *dict.fromkeys([host, _split(named)[0]]))
+        raise InputError(f"{prefix}, which is not the address of a Ray head ({error}); {_EXPECTED}") from error
+    answer = _ask(port, *dict.fromkeys([host, _split_address(resolved)[0]]))
     if not answer:
-        raise InputError(f"{what}, where nothing answers within {OPEN_SECONDS} s; {_EXPECTED}")
+        raise InputError(f"{prefix}, which did not respond within {OPEN_SECONDS} s; {_EXPECTED}")
     if answer[1:] == ["AuthenticationError"] and address != "auto":
         raise InputError(
-            f"{what}, a Ray cluster that wants a token; expected RAY_AUTH_MODE=token in front of the command, with the "
-            "cluster's ~/.ray/auth_token on this machine (on the head itself, --ray-address auto does)"
+            f"{prefix}, a Ray cluster that requires a token; expected RAY_AUTH_MODE=token in the environment and the "
+            "cluster's ~/.ray/auth_token on this machine (on the head node, --ray-address auto is enough)"
         )
     if answer[1:2] not in (["ray"], ["AuthenticationError"]):
-        raise InputError(f"{what}, where something listens that is no Ray head; {_EXPECTED}")
-    _be_a_node(
-        what,
+        raise InputError(f"{prefix}, but the service listening there is not a Ray head; {_EXPECTED}")
+    _check_local_node(
+        prefix,
         f"[{host}]:{port}" if ":" in host else f"{host}:{port}",
         [_Node(*node.split("@", 2)) for node in answer[2:]],
     )
@@ -102,7 +102,7 @@ def find_head(address: str) -> Head:
 
 
 class _Node(NamedTuple):
-    """A living node: ``socket`` is the path at which its Ray process takes calls of its own machine."""
+    """A live cluster node; ``socket`` is the path of its raylet's Unix socket."""
 
     id: str
     address: str
@@ -110,27 +110,27 @@ class _Node(NamedTuple):
 
 
 def refuse_client(address: str) -> None:
-    """Refuse an address of Ray Client, or of a page, by its form alone.
+    """Reject a Ray Client (``ray://``) or dashboard URL based on its syntax alone.
 
     Raises:
-        InputError: naming it, or the variable that ``auto`` takes it from.
+        InputError: if the address, or ``RAY_ADDRESS`` in the case of ``auto``, is a URL.
     """
-    named = os.environ.get("RAY_ADDRESS", "") if address == "auto" else address
-    if "://" in named:
-        source = "--ray-address" if named == address else "RAY_ADDRESS, for --ray-address auto"
+    resolved = os.environ.get("RAY_ADDRESS", "") if address == "auto" else address
+    if "://" in resolved:
+        source = "--ray-address" if resolved == address else "RAY_ADDRESS, for --ray-address auto"
         raise InputError(
-            f"{source}: got {named!r}, and a run needs the head itself, not Ray Client (ray://) or a page of it; "
-            f"{_EXPECTED}"
+            f"{source}: got {resolved!r}, but a run needs the head's own address, not a Ray Client (ray://) or "
+            f"dashboard URL; {_EXPECTED}"
         )
 
 
-def _be_a_node(what: str, head: str, nodes: Sequence[_Node]) -> None:
-    """Make sure that this machine is a node, and that this account may use it.
+def _check_local_node(what: str, head: str, nodes: Sequence[_Node]) -> None:
+    """Raise InputError unless this machine is a cluster node that the current user may access.
 
-    Ray would wait for a minute, and then say nothing of use; or end this process from inside its C++.
+    Ray itself would wait for a minute and give an unhelpful error, or abort this process from C++.
 
     Args:
-        nodes: the living ones; empty where the head did not tell.
+        nodes: the live nodes; empty if the head did not report them.
     """
     from ray._private import services
 
@@ -141,36 +141,37 @@ def _be_a_node(what: str, head: str, nodes: Sequence[_Node]) -> None:
         "simdist run SCENARIO --engine ray --ray-address auto`"
     )
     local = services.find_node_ids()
-    here = [node for node in nodes if node.id in local]
-    if not here:
+    local_nodes = [node for node in nodes if node.id in local]
+    if not local_nodes:
         addresses = sorted({node.address for node in nodes})
         more = f" and {len(addresses) - 4} more" if len(addresses) > 4 else ""
         raise InputError(
-            f"{what}, a Ray cluster of which this machine is no node (its nodes: {', '.join(addresses[:4])}{more}); "
-            f"expected a command on one of them. Either make this machine one, without work for others: "
-            f"`ray start --address={head} --num-cpus=0`; or send the command there: {submit}"
+            f"{what}, but this machine is not a node of that Ray cluster (its nodes: "
+            f"{', '.join(addresses[:4])}{more}); expected the command to run on one of its nodes. Either join the "
+            f"cluster without offering CPUs: `ray start --address={head} --num-cpus=0`; or submit the command as a "
+            f"job: {submit}"
         )
-    if all(os.path.exists(node.socket) and not os.access(node.socket, os.W_OK) for node in here):
+    if all(os.path.exists(node.socket) and not os.access(node.socket, os.W_OK) for node in local_nodes):
         raise InputError(
-            f"{what}, a Ray cluster whose node on this machine belongs to another account, for itself; expected no "
-            f"address, for a Ray of your own; or a node that all accounts may use, by `umask 0` in front of its `ray "
-            f"start`; or the command sent to that account: {submit}"
+            f"{what}, but the cluster's node on this machine is private to another account; expected no address, to "
+            "start an embedded Ray; or a node that all accounts may use (run `umask 0` before `ray start`); or the "
+            f"command submitted as a job: {submit}"
         )
 
 
-def _split(address: str) -> tuple[str, int]:
-    """Return host and port.
+def _split_address(address: str) -> tuple[str, int]:
+    """Split ``HOST:PORT`` into host and port.
 
     Raises:
-        ValueError: for something else.
+        ValueError: if the address has another form.
     """
     host, _, port = address.rpartition(":")
     if not host or not 0 < int(port) < 1 << 16:
-        raise ValueError("host and port were expected")
+        raise ValueError("missing host or invalid port")
     return host.strip("[]"), int(port)
 
 
 def _ask(port: int, *hosts: str) -> list[str]:
-    """Return which host took a connection, and what came of asking there; as much as there was time for."""
-    command = [sys.executable, "-c", _ASK, str(port), str(OPEN_SECONDS), str(ANSWER_SECONDS), *hosts]
+    """Run the probe script and return its output lines, which are incomplete if it timed out."""
+    command = [sys.executable, "-c", _PROBE_SCRIPT, str(port), str(OPEN_SECONDS), str(ANSWER_SECONDS), *hosts]
     return subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True).stdout.splitlines()

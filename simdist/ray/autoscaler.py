@@ -1,7 +1,7 @@
-"""Whether the autoscaler of a Ray cluster may still bring nodes for what waits there.
+"""Detection of whether a Ray cluster's autoscaler may still add nodes for pending work.
 
-Ray has two autoscalers; ``ray up`` and KubeRay take the second by now. Neither says how many nodes it may bring, but
-both say what waits and which nodes are on their way.
+Ray has two autoscalers, v1 and v2; ``ray up`` and KubeRay now use v2. Neither reports how many nodes it may add, but
+both report pending demand and pending nodes.
 """
 
 from __future__ import annotations
@@ -13,21 +13,21 @@ import time
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
-#: Seconds to wait for nodes that an autoscaler brings: those of a cloud take minutes to come up.
+#: Seconds to wait for autoscaled nodes; cloud instances take minutes to start.
 GROW_SECONDS = 900
 
-#: Seconds of an autoscaler that does nothing about what waits, until it is taken at its word. Between two of its steps
-#: (a node is ordered, starts, joins) it may seem idle for some.
+#: Seconds for which an autoscaler may ignore pending demand before it is assumed not to add nodes. It can appear idle
+#: for a while between requesting a node, the node starting and the node joining.
 IDLE_SECONDS = 60
 
 
 class Autoscaler(NamedTuple):
-    """What an autoscaler does now.
+    """A snapshot of an autoscaler's status.
 
     Attributes:
-        at: seconds of one clock at which it was so.
-        waiting: whether something waits for room.
-        bringing: whether nodes are on their way.
+        at: time of the snapshot in seconds; only differences are meaningful.
+        waiting: whether any work is waiting for resources.
+        bringing: whether new nodes are being launched.
     """
 
     at: float
@@ -36,32 +36,32 @@ class Autoscaler(NamedTuple):
 
 
 class Growth:
-    """How far a cluster can grow, as its autoscaler says or shows in the meantime."""
+    """Estimator of how far a cluster can grow, from its autoscaler's configuration or observed behavior."""
 
     def __init__(self) -> None:
         self._idle_since: float | None = None
 
     @property
     def idle(self) -> bool:
-        """Whether there is an autoscaler that did nothing about what waits when it was last looked at."""
+        """Whether an autoscaler was ignoring pending demand at the last check."""
         return self._idle_since is not None
 
     def most(self) -> float:
-        """Return how many CPUs the cluster may come to: 0 where no nodes will come, infinity where nobody says."""
-        from ray._private.state import state  # no public function tells
+        """Return the cluster's maximum CPU count: 0 if no nodes will be added, or infinity if the limit is unknown."""
+        from ray._private.state import state  # Ray has no public API for the limit
         from ray.experimental.internal_kv import _internal_kv_get
 
         try:
-            most = state.get_max_resources_from_cluster_config()
-        except AttributeError:  # another version of Ray
-            most = None
-        if most:
-            return float(most.get("CPU", 0))
-        status = _internal_kv_get("__autoscaling_status")  # which the second autoscaler never writes
+            limits = state.get_max_resources_from_cluster_config()
+        except AttributeError:  # not available in all Ray versions
+            limits = None
+        if limits:
+            return float(limits.get("CPU", 0))
+        status = _internal_kv_get("__autoscaling_status")  # only written by the v1 autoscaler
         return math.inf if self.hopes(first(json.loads(status)) if status else second()) else 0
 
     def hopes(self, now: Autoscaler | None) -> bool:
-        """Tell whether nodes may come, by what was seen until now."""
+        """Record an autoscaler snapshot and return whether more nodes may still be added."""
         if now is None:
             return False
         if now.bringing or not now.waiting:
@@ -73,13 +73,13 @@ class Growth:
 
 
 def first(status: Mapping[str, Any]) -> Autoscaler | None:
-    """Return what Ray's first autoscaler does, from its status; None where it only watches.
+    """Parse the status report of Ray's v1 autoscaler; return None if it only monitors the cluster.
 
     >>> first({"time": 7.0, "autoscaler_report": {"active_nodes": {"ray.head.default": 1}}})
     Autoscaler(at=7.0, waiting=False, bringing=False)
     """
     report, load = status.get("autoscaler_report") or {}, status.get("load_metrics_report") or {}
-    if not _of_types(report.get("active_nodes") or {}):
+    if not _has_configured_types(report.get("active_nodes") or {}):
         return None
     return Autoscaler(
         status["time"],
@@ -89,25 +89,25 @@ def first(status: Mapping[str, Any]) -> Autoscaler | None:
 
 
 def second() -> Autoscaler | None:
-    """Return what Ray's second autoscaler does; None where there is none, or it only watches."""
+    """Query the status of Ray's v2 autoscaler; return None if it is absent or only monitors the cluster."""
     import ray
 
     try:
         from ray.autoscaler.v2.sdk import get_cluster_status
-    except ImportError:  # another version of Ray
+    except ImportError:  # not available in all Ray versions
         return None
     status = get_cluster_status(ray.get_runtime_context().gcs_address)
-    kinds = [node.ray_node_type_name for node in (*status.active_nodes, *status.idle_nodes)]
-    if status.stats.autoscaler_version in (None, "", "0") or not _of_types(kinds):
+    node_types = [node.ray_node_type_name for node in (*status.active_nodes, *status.idle_nodes)]
+    if status.stats.autoscaler_version in (None, "", "0") or not _has_configured_types(node_types):
         return None
-    waits = status.resource_demands
+    demands = status.resource_demands
     return Autoscaler(
         time.monotonic(),
-        waiting=bool(waits.placement_group_demand or waits.ray_task_actor_demand),
+        waiting=bool(demands.placement_group_demand or demands.ray_task_actor_demand),
         bringing=bool(status.pending_nodes or status.pending_launches),
     )
 
 
-def _of_types(kinds: Iterable[str]) -> bool:
-    """Return whether nodes are of types that somebody has defined; where Ray only watches, each has its own or none."""
+def _has_configured_types(kinds: Iterable[str]) -> bool:
+    """Return whether any node type is user-defined; without autoscaling, types are empty or generated per node."""
     return any(kind and not re.fullmatch("node_[0-9a-f]+", kind) for kind in kinds)

@@ -1,4 +1,4 @@
-"""Ray itself: an embedded one on this machine, or a running cluster to attach to."""
+"""Connection to Ray: either an embedded instance on this machine or a running cluster."""
 
 from __future__ import annotations
 
@@ -17,69 +17,69 @@ from simdist.ray.runtime_env import package_whole, runtime_env
 
 
 def cores() -> int:
-    """Return how many cores this process may use."""
+    """Return the number of CPU cores available to this process."""
     try:
         return len(os.sched_getaffinity(0))
-    except AttributeError:  # not on macOS
+    except AttributeError:  # not available on macOS
         return os.cpu_count() or 1
 
 
 def default_actors(device: str) -> int:
-    """Return one actor per core of this machine, or per GPU when the tensors live there."""
+    """Return the default number of actors: one per GPU for ``cuda``, otherwise one per CPU core."""
     return max(1, torch.cuda.device_count()) if device == "cuda" else cores()
 
 
 def given(address: str | None) -> str | None:
-    """Return the address of a cluster; None for an embedded Ray, which Ray itself calls ``local``."""
+    """Return the cluster address, mapping Ray's ``local`` to None, which selects an embedded Ray."""
     return None if address == "local" else address
 
 
 def connect(address: str | None, actors: int) -> bool:
-    """Start an embedded Ray, or attach to a running one; return whether this call started it.
+    """Start an embedded Ray or attach to a cluster; return False if Ray was already initialized.
 
-    The embedded one has as many CPU slots as there are actors, so that more actors than cores share the cores instead
-    of waiting for ever (see :mod:`simdist.ray.embedded`). To a cluster this package and the working
-    directory travel along (see :mod:`simdist.ray.runtime_env`).
+    An embedded Ray gets at least one CPU slot per actor, so that surplus actors share cores instead of waiting forever
+    (see :mod:`simdist.ray.embedded`). For a cluster, this package and the working directory are uploaded (see
+    :mod:`simdist.ray.runtime_env`).
 
     Raises:
-        InputError: when no Ray head answers at the address, or the working directory cannot travel.
+        InputError: if no Ray head responds at the address, or the working directory cannot be uploaded.
     """
     os.environ.setdefault("RAY_USAGE_STATS_ENABLED", "0")
     os.environ.setdefault("RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO", "0")
     os.environ.setdefault("RAY_DEDUP_LOGS", "0")
-    # errors of the peers of a lost actor, of which the first says it all
+    # The peers of a lost actor all fail too, but only the first error is informative.
     os.environ.setdefault("RAY_IGNORE_UNHANDLED_ERRORS", "1")
-    # events that nobody reads, at a place where another account than the node's may not write: Ray would abort
+    # The event log is unused, and Ray aborts if its directory belongs to another account.
     os.environ.setdefault("RAY_event_log_reporter_enabled", "0")
-    # a busy machine may take longer than the default half a minute to start Ray
+    # On a busy machine, Ray may take longer than the default 30 s to start.
     os.environ.setdefault("RAY_raylet_start_wait_time_s", "120")
-    # workers add this to the niceness of this process, whose own is what its user has chosen; Ray's default is 15
+    # Ray adds this value (default: 15) to the workers' niceness; keep the niceness that the user chose.
     os.environ.setdefault("RAY_worker_niceness", "0")
     import ray
 
-    # in a notebook it would ask for packages that draw its own tables there
+    # In notebooks, Ray would suggest installing packages for its widgets.
     logging.getLogger("ray.widgets.util").setLevel(logging.ERROR)
     if ray.is_initialized():
         return False
     address = given(address)
-    quiet: dict[str, Any] = {"log_to_driver": False, "logging_level": logging.ERROR}
+    logging_options: dict[str, Any] = {"log_to_driver": False, "logging_level": logging.ERROR}
     if address is None:
-        _news(shown=False)
-        start_embedded(max(cores(), actors), **quiet)
+        _set_ray_reports(shown=False)
+        start_embedded(max(cores(), actors), **logging_options)
         return True
     head = find_head(address)
-    travels = runtime_env()
-    _news(shown=False)
+    env = runtime_env()
+    _set_ray_reports(shown=False)
     try:
         with signals_left_alone(), package_whole(), on_loopback() if head.loopback else nullcontext():
-            ray.init(address=head.address, runtime_env=travels, **quiet)
+            ray.init(address=head.address, runtime_env=env, **logging_options)
     except ray.exceptions.RuntimeEnvSetupError as error:
-        with suppress(Exception):  # what has been opened of the connection; the error that counts is raised below
+        with suppress(Exception):  # close the partial connection; the relevant error is raised below
             disconnect()
         raise InputError(
-            f"got the working directory {os.getcwd()!r}, which cannot be sent to the Ray cluster "
-            f"({first_line(error)}); expected the folder of the scenario: run simdist there, or list in "
-            ".rayignore what the nodes do not need"
+            f"got the working directory {os.getcwd()!r}, which cannot be uploaded to the Ray cluster "
+            f"({first_line(error)}); expected the scenario's folder: run simdist there, or list files that the nodes "
+            "do not need in .rayignore"
         ) from error
     except (ConnectionError, RuntimeError, ValueError, OSError) as error:
         raise InputError(
@@ -91,7 +91,7 @@ def connect(address: str | None, actors: int) -> bool:
 
 @contextmanager
 def kept_alive(address: str | None, actors: int) -> Iterator[None]:
-    """Hold one Ray open for several runs, so that each does not wait for its own to start."""
+    """Keep one Ray connection open across several runs, so that Ray starts only once."""
     started = connect(address, actors)
     try:
         yield
@@ -101,9 +101,9 @@ def kept_alive(address: str | None, actors: int) -> Iterator[None]:
 
 
 def disconnect() -> None:
-    """Leave a Ray that :func:`connect` has started or attached to; an embedded one ends."""
+    """Undo :func:`connect`, shutting Ray down if it is embedded."""
     end_ray()
-    _news(shown=True)
+    _set_ray_reports(shown=True)
 
 
 def first_line(error: BaseException | None) -> str:
@@ -112,15 +112,16 @@ def first_line(error: BaseException | None) -> str:
     return lines[0] if lines else type(error).__name__
 
 
-def _news(shown: bool, _own: list[Any] = []) -> None:  # noqa: B006 - a list on purpose: it keeps Ray's own function
-    """Have Ray print its own news of lost processes, tens of lines on stdout, or not: our errors say it in a sentence.
+def _set_ray_reports(shown: bool, _original: list[Any] = []) -> None:  # noqa: B006 - the default stores Ray's original function
+    """Enable or disable Ray's verbose reports of lost processes on stdout; simdist's errors summarize them.
 
-    There is no setting for it. Where a version of Ray does it otherwise, its news are printed.
+    Ray has no setting for this, so a private function is patched. If that function is missing, the reports stay
+    enabled.
     """
     import ray._private.worker as inside
 
-    if not shown and not _own and hasattr(inside, "print_to_stdstream"):
-        _own.append(inside.print_to_stdstream)
+    if not shown and not _original and hasattr(inside, "print_to_stdstream"):
+        _original.append(inside.print_to_stdstream)
         inside.print_to_stdstream = lambda *_, **__: None
-    elif shown and _own:
-        inside.print_to_stdstream = _own.pop()
+    elif shown and _original:
+        inside.print_to_stdstream = _original.pop()

@@ -1,7 +1,7 @@
-"""The embedded Ray: for this process alone, on loopback, in a folder of its own, and gone when it ends.
+"""Embedded Ray instance that is private to this process, listens on loopback and uses a temporary folder.
 
-Ray has no settings for some of this, so that private names of it are put elsewhere while it starts. Where a version of
-Ray does not look there, it starts in its own way.
+Ray has no settings for some of this, so private Ray attributes are patched during startup. A Ray version that does not
+use those attributes starts with its default behavior.
 """
 
 from __future__ import annotations
@@ -21,64 +21,64 @@ from simdist.machine.tempdirs import own_folder
 from simdist.ray.fork_server import fork_server
 from simdist.ray.isolation import disable_api_server, ensure_auth_token
 
-#: bytes of the longest path that Ray makes sockets at, below its folder for temporary files, and of what a socket takes
-_BELOW, _LONGEST = 86, 103
+#: Bytes that Ray's longest socket path adds to the temporary directory, and the maximum length of a socket path.
+_SOCKET_SUFFIX_BYTES, _MAX_SOCKET_PATH_BYTES = 86, 103
 
-#: what ends together with the embedded Ray
-_held = ExitStack()
+#: Resources that are released when the embedded Ray shuts down.
+_resources = ExitStack()
 
 
 def start_embedded(cpus: int, **quiet: Any) -> None:
-    """Start a Ray with so many CPU slots and no dashboard, and connect to it; if that is cut short, nothing is left."""
+    """Start a local Ray with ``cpus`` CPU slots and no dashboard, and connect to it; clean up if startup fails."""
     import ray
 
     ensure_auth_token()
     started: list[subprocess.Popen[bytes]] = []
     with ExitStack() as stack:
-        above = tempfile.gettempdir()
-        fits = len(os.fsencode(above)) + _BELOW <= _LONGEST
-        folder = stack.enter_context(own_folder(Path(above if fits else "/tmp")))
-        forked = stack.enter_context(fork_server(folder)) if sys.platform == "linux" else []
-        stack.callback(_end, started)
-        with signals_left_alone(), on_loopback(), disable_api_server(), _apart(started, forked):
-            # "local": without it Ray would attach to a cluster that happens to run on this machine
+        temp_root = tempfile.gettempdir()
+        fits = len(os.fsencode(temp_root)) + _SOCKET_SUFFIX_BYTES <= _MAX_SOCKET_PATH_BYTES
+        folder = stack.enter_context(own_folder(Path(temp_root if fits else "/tmp")))
+        fork_args = stack.enter_context(fork_server(folder)) if sys.platform == "linux" else []
+        stack.callback(_kill_all, started)
+        with signals_left_alone(), on_loopback(), disable_api_server(), _manage_processes(started, fork_args):
+            # Without "local", Ray would attach to any cluster that is running on this machine.
             ray.init("local", num_cpus=cpus, include_dashboard=False, _temp_dir=str(folder / "ray"), **quiet)
-        _held.push(stack.pop_all())
+        _resources.push(stack.pop_all())
 
 
 def end_ray() -> None:
-    """Leave the Ray that this process is connected to; an embedded one ends."""
+    """Disconnect from Ray, shutting it down if it is embedded."""
     import ray
 
-    with _held:
+    with _resources:
         ray.shutdown()
 
 
 @contextmanager
 def signals_left_alone() -> Iterator[None]:
-    """Keep Ray from taking SIGTERM for itself, as it would end this process with nothing saved.
+    """Prevent Ray from replacing the SIGTERM handler, since Ray's handler exits without saving a checkpoint.
 
-    Its C++ part takes it, too, to print a stack before it hands the signal on: so ours is put back.
+    Ray's C++ core also installs a handler, which prints a stack trace, so the Python handler is reinstalled on exit.
     """
     import ray._private.utils as inside
 
-    before = inside.set_sigterm_handler
+    original = inside.set_sigterm_handler
     inside.set_sigterm_handler = lambda handler: None
     try:
         yield
     finally:
-        inside.set_sigterm_handler = before
-        ours = signal.getsignal(signal.SIGTERM)
-        if ours is not None and threading.current_thread() is threading.main_thread():
-            signal.signal(signal.SIGTERM, ours)
+        inside.set_sigterm_handler = original
+        python_handler = signal.getsignal(signal.SIGTERM)
+        if python_handler is not None and threading.current_thread() is threading.main_thread():
+            signal.signal(signal.SIGTERM, python_handler)
 
 
 @contextmanager
 def on_loopback() -> Iterator[None]:
-    """Have Ray take this machine's loopback address for its own, so that its servers listen there and nowhere else.
+    """Make Ray use the loopback address as this node's address, so that its servers listen only there.
 
-    It is Ray's own switch, which is read when Ray is imported, as a scenario may have done, and by the processes that
-    it starts.
+    Both Ray's constant and its environment variable are set: Ray reads the variable at import time, which may have
+    passed already, and again in each process that it starts.
     """
     from ray._private import ray_constants as inside
 
@@ -96,31 +96,32 @@ def on_loopback() -> Iterator[None]:
 
 
 @contextmanager
-def _apart(started: list[subprocess.Popen[bytes]], forked: Sequence[str]) -> Iterator[None]:
-    """Note the processes that Ray starts, have them in a session of their own, and its workers forked.
+def _manage_processes(started: list[subprocess.Popen[bytes]], forked: Sequence[str]) -> Iterator[None]:
+    """Record the processes that Ray starts, give each its own session, and route workers through the fork server.
 
-    Otherwise they would end at once when the terminal closes or a whole group of processes is told to end, while this
-    one still wants to save. Not where Ray looks for them in our group when this process has died.
+    Without separate sessions, closing the terminal or signaling the process group would kill Ray while this process is
+    still saving. Sessions are used only on Linux; elsewhere Ray relies on the process group to clean up after this
+    process dies.
     """
     import ray._private.services
 
     inside: Any = ray._private.services
-    before = inside.ConsolePopen
+    original = inside.ConsolePopen
 
     def start(command: Sequence[str], *args: Any, **settings: Any) -> Any:
-        command = [_with_forks(word, forked) for word in command]
-        started.append(before(command, *args, **settings, start_new_session=sys.platform == "linux"))
+        command = [_insert_fork_client(argument, forked) for argument in command]
+        started.append(original(command, *args, **settings, start_new_session=sys.platform == "linux"))
         return started[-1]
 
     inside.ConsolePopen = start
     try:
         yield
     finally:
-        inside.ConsolePopen = before
+        inside.ConsolePopen = original
 
 
-def _with_forks(word: str, forked: Sequence[str]) -> str:
-    """Return a word of the command of Ray's node; that which says how to start a worker, with what forks it instead."""
+def _insert_fork_client(word: str, forked: Sequence[str]) -> str:
+    """Insert the fork client into a raylet argument if that argument is the Python worker command."""
     import ray
 
     program = str(Path(ray.__file__).parent / "_private" / "workers" / "default_worker.py")
@@ -129,7 +130,7 @@ def _with_forks(word: str, forked: Sequence[str]) -> str:
     return word.replace(program, subprocess.list2cmdline([*forked, program]))
 
 
-def _end(processes: list[subprocess.Popen[bytes]]) -> None:
+def _kill_all(processes: list[subprocess.Popen[bytes]]) -> None:
     for process in reversed(processes):
         process.kill()
         with suppress(subprocess.TimeoutExpired):

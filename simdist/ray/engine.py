@@ -1,8 +1,8 @@
-"""The Ray engine for lock-step programs: actors that each hold a block of workers.
+"""Ray engine for lockstep programs, in which each actor hosts a block of workers.
 
-The actors run the lock-step loop by themselves and exchange tensors among each other (see
-``socket_transport.py``); the driver hears from them once per step. One thread per actor by default, sums by
-the pairwise tree over all workers: the bits are those of the inline engine for any number of actors.
+The actors run the lockstep loop themselves and exchange tensors directly (see ``socket_transport.py``); the driver
+receives one result per step. Actors use one thread by default, and sums follow a fixed pairwise tree over all workers,
+so results are bitwise identical to the inline engine's for any number of actors.
 """
 
 from __future__ import annotations
@@ -31,20 +31,23 @@ from simdist.program import MeshShape, Worker
 from simdist.program.program import Program
 from simdist.ray.actors import Actor, ActorGroup, Failure
 
-#: Steps that the actors are told to run ahead of the one that the driver reads.
+#: Number of steps submitted to the actors ahead of the step whose result the driver is waiting for.
 AHEAD = 2
 
 
 @dataclass(frozen=True)
 class Stacking:
-    """How an actor runs its block: a coroutine per worker, or one stacked cohort (``chunk``: see EngineSettings)."""
+    """Execution mode of an actor's block: one coroutine per worker, or one cohort with stacked tensors.
+
+    A cohort computes the workers of a block together. For ``chunk``, see ``EngineSettings``.
+    """
 
     stacked: bool = False
     chunk: int | None = None
 
 
 class BlockActor(Actor):
-    """One block of workers in one process. Methods return a :class:`Failure` instead of raising for users' errors."""
+    """Actor that runs one block of workers; its methods return user-facing errors as :class:`Failure` values."""
 
     def __init__(self, me: int, blocks: Sequence[range], mesh: MeshShape, threads: int, stacking: Stacking) -> None:
         self.blocks = blocks
@@ -55,16 +58,16 @@ class BlockActor(Actor):
         set_threads(threads)
 
     def node(self) -> tuple[str, str]:
-        """Return the id of this node and Ray's address of it, so that the driver can decide how blocks meet."""
+        """Return this node's Ray ID and IP address, which the driver uses to decide how blocks connect."""
         import ray
 
         return str(ray.get_runtime_context().get_node_id()), str(ray.util.get_node_ip_address())
 
     def open_door(self, ports: str | None, loopback: bool) -> Door | Failure:
-        """Take connections of other blocks from now on, and return where.
+        """Start listening for connections from other blocks, and return the endpoint.
 
         Args:
-            ports: a range to take one of.
+            ports: range of ports to choose from.
             loopback: whether all blocks are on this node.
         """
         import ray
@@ -85,10 +88,11 @@ class BlockActor(Actor):
         doors: Sequence[Door],
         secret: bytes,
     ) -> Failure | None:
-        """Join the other blocks, which take connections at their doors, and make this block's workers."""
+        """Connect to the other blocks at the endpoints ``doors``, and create this block's workers."""
         try:
-            # first, as one node may take minutes longer to make its program; held here, as connections have to outlive
-            # an error: others would tell of a lost one before the driver hears why
+            # Connect first, because building the program may take minutes longer on some nodes. Keep the connections on
+            # self so that they outlive an error; otherwise peers would report a disconnect before the driver sees the
+            # cause.
             self.exchange = self._join(doors, secret)
             program = make_program()
             workers, resolver = self._workers(make_wiring(), seed)
@@ -99,11 +103,11 @@ class BlockActor(Actor):
         return None
 
     def _workers(self, wiring: Wiring, seed: int) -> tuple[list[Worker], Resolver]:
-        mine = self.blocks[self.me]
+        indices = self.blocks[self.me]
         if self.stacking.stacked:
-            cohort = block_cohort(self.mesh, mine, seed, self.stacking.chunk)
+            cohort = block_cohort(self.mesh, indices, seed, self.stacking.chunk)
             return [cohort], StackedBlockResolver(self.mesh, wiring, self.exchange)
-        workers = [inline_worker(self.mesh, index, seed) for index in mine]
+        workers = [inline_worker(self.mesh, index, seed) for index in indices]
         return workers, BlockResolver(self.mesh, wiring, self.exchange)
 
     def _join(self, doors: Sequence[Door], secret: bytes) -> Exchange:
@@ -112,9 +116,9 @@ class BlockActor(Actor):
         return SocketExchange(self.blocks, self.me, meet(self.listening, doors, self.me, secret))
 
     def step(self, step: int) -> StepOutcome | Failure | None:
-        """Run one step; only the first block reports what it did, since all did the same."""
+        """Run one step; only block 0 returns the outcome, which is the same for all blocks."""
         if self.broken:
-            # asked for ahead of the step that failed: to begin it would confuse the others, who are told by the driver
+            # This step was queued before an earlier one failed; running it would desynchronize the peers.
             return None
         self.broken = True
         try:
@@ -125,18 +129,18 @@ class BlockActor(Actor):
         return outcome if self.me == 0 else None
 
     def save(self) -> bytes | Failure:
-        """Return the states of this block's workers."""
+        """Return the serialized state of this block's workers."""
         try:
             return self.block.save(self.blocks[self.me])
         except SimdistError as error:
             return Failure(error)
 
     def restore(self, blocks: Sequence[Any], step: int) -> Failure | None:
-        """Go on from saved states.
+        """Restore this block's workers from a checkpoint.
 
         Args:
-            blocks: references to what the blocks of the run that was saved had been, those of this block's workers.
-            step: the step after which they were saved.
+            blocks: object references to the saved blocks that contain this block's workers.
+            step: the step after which the checkpoint was saved.
         """
         import ray
 
@@ -147,23 +151,23 @@ class BlockActor(Actor):
         return None
 
     def parameters(self) -> dict[str, Tensor] | Failure | None:
-        """Return the full parameters, from the first block."""
+        """Return the full model parameters on block 0, and None on other blocks."""
         try:
-            found = self.block.parameters()
+            params = self.block.parameters()
         except SimdistError as error:
             return Failure(error)
-        return {name: x.cpu() for name, x in found.items()} if self.me == 0 else None
+        return {name: x.cpu() for name, x in params.items()} if self.me == 0 else None
 
 
 class RayEngine(Engine):
-    """Blocks of workers on Ray actors, on an embedded Ray or an existing one.
+    """Lockstep engine that runs blocks of workers as actors on an embedded Ray or an existing cluster.
 
     Args:
-        make_program: makes the program in each actor (a picklable function).
-        make_wiring: the same for codecs, which may be in files of the node's.
-        make_hold: makes each actor's pacing, for paced runs.
+        make_program: picklable function that builds the program in each actor.
+        make_wiring: picklable function that builds the codecs in each actor, where user files may have other paths.
+        make_hold: builds each actor's pacing callback, for paced runs.
         blocks, device, threads, address, squeeze: see :class:`simdist.ray.actors.ActorGroup`.
-        ports: at which actors take connections of each other (see :func:`simdist.engines.ipc.rendezvous.port_range`).
+        ports: port range for connections between actors (see :func:`simdist.engines.ipc.rendezvous.port_range`).
     """
 
     def __init__(
@@ -185,8 +189,8 @@ class RayEngine(Engine):
         if stacking.stacked:
             for block in blocks:
                 part_of_mesh(mesh, block)
-        helps = what_helps(stacking.stacked, stacking.chunk, len(blocks))
-        self._group = ActorGroup(blocks, device, address, threads, helps, squeeze, mesh.shards)
+        memory_advice = what_helps(stacking.stacked, stacking.chunk, len(blocks))
+        self._group = ActorGroup(blocks, device, address, threads, memory_advice, squeeze, mesh.shards)
         self._actor_args = (list(blocks), mesh, threads, stacking)
         self._start_args = (make_program, make_wiring, seed, make_hold)
         self._ports = ports
@@ -212,7 +216,7 @@ class RayEngine(Engine):
             yield self._group.results(ahead.pop(0))[0]
 
     def save(self) -> Iterator[SavedPart]:
-        # one by one: the driver never holds more than one block
+        # Fetch one block at a time to bound the driver's memory.
         for index, workers in enumerate(self._group.blocks):
             data: bytes = self._group.results([self._group.begin_one(index, "save")], [index])[0]
             yield SavedPart(workers, data)
@@ -220,22 +224,24 @@ class RayEngine(Engine):
     def restore(self, parts: Sequence[SavedPart], step: int) -> None:
         import ray
 
-        wanted: dict[int, list[Any]] = {index: [] for index in range(len(self._group.blocks))}
-        for held, data in parts:
+        by_actor: dict[int, list[Any]] = {index: [] for index in range(len(self._group.blocks))}
+        for saved, data in parts:
             reference = ray.put(data)
             for index, block in enumerate(self._group.blocks):
-                if block.start < held.stop and held.start < block.stop:
-                    wanted[index].append(reference)
-        self._group.results([self._group.begin_one(i, "restore", mine, step) for i, mine in wanted.items()])
+                if block.start < saved.stop and saved.start < block.stop:
+                    by_actor[index].append(reference)
+        self._group.results(
+            [self._group.begin_one(i, "restore", references, step) for i, references in by_actor.items()]
+        )
 
     @property
     def intact_after(self) -> int | None:
-        """Other blocks may be in the middle of a step that has failed in one."""
+        """Always None: if a step fails in one block, other blocks may be partway through it."""
         return None
 
     def parameters(self) -> dict[str, Tensor]:
-        found: dict[str, Tensor] = self._group.call("parameters")[0]
-        return {name: torch.as_tensor(x) for name, x in found.items()}
+        params: dict[str, Tensor] = self._group.call("parameters")[0]
+        return {name: torch.as_tensor(x) for name, x in params.items()}
 
     def nodes(self) -> list[Node]:
         return self._group.described()

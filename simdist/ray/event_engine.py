@@ -1,7 +1,7 @@
-"""Workers that talk at different times on Ray actors: the driver owns time and order, they own coroutines and tensors.
+"""Ray engine for asynchronous workers: the driver orders events, and actors hold the coroutines and tensors.
 
-A parcel is an object reference that the sending actor puts into Ray's store; the receiving actor fetches it from
-there, so that the driver passes on references only.
+The sending actor puts each payload into Ray's object store and the receiving actor fetches it from there, so the driver
+forwards only object references ("parcels").
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from simdist.ray.actors import Actor, ActorGroup, Failure
 
 
 class EventActor(Actor):
-    """The coroutines of one block of workers in one process."""
+    """Actor that runs the coroutines of one block of workers."""
 
     def __init__(self, me: int, blocks: Sequence[range], mesh: MeshShape, threads: int) -> None:
         self.mine = blocks[me]
@@ -35,7 +35,7 @@ class EventActor(Actor):
         set_threads(threads)
 
     def start(self, make_script: Callable[[], Script], make_wiring: Callable[[], Wiring], seed: int) -> Failure | None:
-        """Make this block's workers."""
+        """Create this block's workers."""
         import ray
 
         try:
@@ -45,34 +45,34 @@ class EventActor(Actor):
         return None
 
     def resume(self, deliveries: Mapping[int, tuple[Delivery, ...] | None]) -> list[Asked] | Failure:
-        """Resume some of this block's workers."""
+        """Resume the given workers with their deliveries, and return their next requests."""
         try:
             return self.block.resume(deliveries)
         except SimdistError as error:
             return Failure(error)
 
     def save(self, parcels: Parcels) -> bytes | Failure:
-        """Return where this block's workers are, and what they have sent that is under way."""
+        """Serialize the state of this block's workers and of their in-flight messages."""
         try:
             return self.block.save(parcels)
         except SimdistError as error:
             return Failure(error)
 
     def restore(self, blocks: Sequence[bytes]) -> Parcels | Failure:
-        """Go on from saved workers, this block's among them."""
+        """Restore this block's workers from the saved blocks that contain them."""
         try:
             return self.block.restore(blocks)
         except SimdistError as error:
             return Failure(error)
 
     def parameters(self) -> dict[str, Tensor] | None:
-        """Return the final parameters, if they are one of this block's workers'."""
-        found = self.block.parameters()
-        return None if found is None else {name: x.cpu() for name, x in found.items()}
+        """Return the final parameters, or None if no worker of this block holds them."""
+        params = self.block.parameters()
+        return None if params is None else {name: x.cpu() for name, x in params.items()}
 
 
 class RayEventEngine(EventEngine):
-    """All coroutines of a run, dealt out to Ray actors (see :class:`ActorGroup` for the arguments)."""
+    """Event engine that distributes workers over Ray actors; see :class:`ActorGroup` for the arguments."""
 
     def __init__(
         self,
@@ -99,26 +99,26 @@ class RayEventEngine(EventEngine):
         by_actor: dict[int, dict[int, tuple[Delivery, ...] | None]] = defaultdict(dict)
         for worker, answers in deliveries.items():
             by_actor[self._owner[worker]][worker] = answers
-        begun = [self._group.begin_one(actor, "resume", mine) for actor, mine in by_actor.items()]
-        found: list[list[Asked]] = self._group.results(begun, list(by_actor))
-        return sorted((asked for block in found for asked in block), key=lambda asked: asked.worker)
+        references = [self._group.begin_one(actor, "resume", batch) for actor, batch in by_actor.items()]
+        requests: list[list[Asked]] = self._group.results(references, list(by_actor))
+        return sorted((request for block in requests for request in block), key=lambda request: request.worker)
 
     def save(self, parcels: Parcels) -> Iterator[SavedPart]:
         for index, workers in enumerate(self._group.blocks):
-            mine = {place: parcel for place, parcel in parcels.items() if place.worker in workers}
-            data: bytes = self._group.results([self._group.begin_one(index, "save", mine)], [index])[0]
+            sent = {place: parcel for place, parcel in parcels.items() if place.worker in workers}
+            data: bytes = self._group.results([self._group.begin_one(index, "save", sent)], [index])[0]
             yield SavedPart(workers, data)
 
     def restore(self, parts: Sequence[SavedPart]) -> Parcels:
-        found: dict[Any, Any] = {}
+        parcels: dict[Any, Any] = {}
         for index, workers in enumerate(self._group.blocks):
             data = [part.data for part in parts if not set(workers).isdisjoint(part.workers)]
-            found |= self._group.results([self._group.begin_one(index, "restore", data)], [index])[0]
-        return found
+            parcels |= self._group.results([self._group.begin_one(index, "restore", data)], [index])[0]
+        return parcels
 
     def parameters(self) -> dict[str, Tensor] | None:
-        found = next((params for params in self._group.call("parameters") if params is not None), None)
-        return None if found is None else {name: torch.as_tensor(x) for name, x in found.items()}
+        final = next((params for params in self._group.call("parameters") if params is not None), None)
+        return None if final is None else {name: torch.as_tensor(x) for name, x in final.items()}
 
     def nodes(self) -> list[Node]:
         return self._group.described()

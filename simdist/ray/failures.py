@@ -1,4 +1,4 @@
-"""What has happened to an actor that is gone, as far as Ray knows, in a sentence for people."""
+"""Classification of Ray errors, and user-facing descriptions of lost actors and tasks."""
 
 from __future__ import annotations
 
@@ -10,25 +10,25 @@ from simdist.engines.ipc.rendezvous import Parted, Unreachable
 from simdist.errors import InputError
 from simdist.ray.cluster import first_line
 
-#: seconds for a node's Ray process to take a connection
+#: Timeout, in seconds, for connecting to a node's raylet.
 ANSWER_SECONDS = 3
 
 
 class NodePort(NamedTuple):
-    """Where the Ray process of a node listens."""
+    """The host and port on which a node's raylet listens."""
 
     host: str
     port: int
 
 
-#: of actors and of tasks, in Ray's own words
+#: Phrases in Ray's actor and task errors that indicate a dead node.
 _NODE_GONE = ("node has died", "node was terminated", "NODE_DIED", "node it was running on is dead")
 
 _LOW_ON_MEMORY = ("running low on memory", "memory pressure", "memory monitor")
 
 
 def is_loss(error: BaseException | None) -> bool:
-    """Return whether an error means that a process, a node or what it held is gone, and no mistake in a program."""
+    """Return whether an error means that a process, node or object was lost, as opposed to a program bug."""
     from ray import exceptions
 
     lost = (
@@ -44,16 +44,16 @@ def is_loss(error: BaseException | None) -> bool:
 
 
 def lost_touch(error: BaseException | None) -> bool:
-    """Return whether an error in an actor may only follow from another one's end: a connection broke off."""
+    """Return whether an actor's error is a broken connection, which may just be a symptom of a peer's death."""
     return is_loss(error) or isinstance(error, (Parted, Unreachable))
 
 
 def what_happened(error: BaseException, helps: str, node: NodePort | None = None) -> str:
-    """Return what became of an actor, from the error that Ray gave.
+    """Describe how an actor or task was lost, as a phrase that follows its name in an error message.
 
     Args:
-        helps: what to do about too little memory.
-        node: that it was on: if that is gone, Ray itself may take a quarter of a minute to notice.
+        helps: advice to append if the node ran out of memory.
+        node: the actor's node, which is probed directly because Ray may take 15 s to notice a dead node.
     """
     from ray import exceptions
 
@@ -61,26 +61,28 @@ def what_happened(error: BaseException, helps: str, node: NodePort | None = None
     if isinstance(error, exceptions.OutOfMemoryError) or any(words in text for words in _LOW_ON_MEMORY):
         used = re.search(r"was\s+(\S+) used / (\S+) limit", text)
         full = f" ({used[1]} of {used[2]} used)" if used else ""
-        return f"was killed by Ray's memory monitor: its node{_address(text)} ran out of memory{full}; {helps}"
+        return (
+            f"was killed by Ray's memory monitor: its node{_format_node_address(text)} ran out of memory{full}; {helps}"
+        )
     if (gone := None if node is None else gone_node(node)) is not None:
-        return f"died with its node {gone}, which does not answer any more"
-    if isinstance(error, Parted):  # both nodes are there, but not the network between them
+        return f"died with its node {gone}, which no longer responds"
+    if isinstance(error, Parted):  # both nodes are alive, but the network between them failed
         return first_line(error)
     if isinstance(error, exceptions.ActorUnavailableError):
-        return "cannot be reached any more (its process or its node is gone)"
+        return "is no longer reachable (its process or its node is gone)"
     if isinstance(error, (exceptions.ActorDiedError, exceptions.NodeDiedError)):
-        return _how_it_died(text)
+        return _describe_death(text)
     if isinstance(error, exceptions.LocalRayletDiedError):
-        return "is lost with the Ray node that this process was connected to"
+        return "was lost together with the Ray node that this process was connected to"
     if isinstance(error, exceptions.ObjectLostError):
-        return "asked for a tensor that is lost with the process that held it"
-    return f"is lost ({first_line(error)})"
+        return "requested a tensor that was lost together with the process that held it"
+    return f"was lost ({first_line(error)})"
 
 
 def gone_node(node: NodePort) -> str | None:
-    """Return the address of a node whose Ray process does not answer; None while it does.
+    """Return the node's address if its raylet does not accept connections, or None if it does.
 
-    Only the node itself is asked: where the cluster's head is lost, Ray ends whoever asks that.
+    The node is probed directly, because Ray terminates a process that queries a dead head.
     """
     try:
         socket.create_connection((node.host, node.port), timeout=ANSWER_SECONDS).close()
@@ -90,45 +92,48 @@ def gone_node(node: NodePort) -> str | None:
 
 
 def refusal(error: BaseException) -> str | None:
-    """Return why an actor could not be made at all, such as a library that a node lacks; None for other errors."""
+    """Return the reason why an actor's constructor failed, such as a missing library, or None for other errors."""
     return quoted_error(error) if getattr(error, "actor_init_failed", False) else None
 
 
 def not_taken_over(error: BaseException) -> InputError:
-    """Return the error for Ray's that a node could not unpack what travels to it."""
-    wanted = "nodes with the same Python, Ray and torch as here"
+    """Convert Ray's error about a failed runtime environment setup to an InputError."""
+    expected = "nodes with the same Python, Ray and torch as here"
     if "No space left" in str(error):
-        wanted = "room in Ray's folder on every node: empty /tmp/ray there, or choose another by `ray start --temp-dir`"
+        expected = (
+            "free space in Ray's temporary folder on every node: empty /tmp/ray, or choose another folder with `ray "
+            "start --temp-dir`"
+        )
     return InputError(
-        f"got a Ray cluster whose nodes cannot take over this package and the working directory "
-        f"({quoted_error(error)}); expected {wanted}"
+        f"got a Ray cluster whose nodes cannot set up this package and the working directory ({quoted_error(error)}); "
+        f"expected {expected}"
     )
 
 
 def quoted_error(error: BaseException) -> str:
-    """Return the error that an error of Ray quotes with its traceback: the last line that begins with one's name."""
+    """Return the last exception line of the traceback that is embedded in a Ray error."""
     lines = [line.strip() for line in str(error).strip().splitlines()] or [type(error).__name__]
     return next((line for line in reversed(lines) if re.match(r"[\w.]+(Error|Exception|Interrupt)\b", line)), lines[-1])
 
 
-def _how_it_died(text: str) -> str:
-    where = _address(text)
+def _describe_death(text: str) -> str:
+    where = _format_node_address(text)
     if any(words in text for words in _NODE_GONE):
         return f"died with its node{where}, which is gone"
     if "ray.kill" in text or "INTENDED_USER_EXIT" in text:
-        return f"died{where}: somebody ended it through Ray"
+        return f"died{where}: it was terminated through Ray"
     pid = re.search(r"^\s*pid: (\d+)", text, re.MULTILINE)
     process = f" (process {pid[1]}{where})" if pid else where
-    return f"died{process}: it was killed, or crashed (dmesg there says if the system ran out of memory)"
+    return f"died{process}: it was killed, or crashed (check dmesg on that node for out-of-memory kills)"
 
 
-def _address(text: str) -> str:
-    found = re.search(r"(?:^\s*ip: |IP: |ip=)([\w.:]+)", text, re.MULTILINE)
-    return f" on {found[1].rstrip(',.')}" if found else ""
+def _format_node_address(text: str) -> str:
+    match = re.search(r"(?:^\s*ip: |IP: |ip=)([\w.:]+)", text, re.MULTILINE)
+    return f" on {match[1].rstrip(',.')}" if match else ""
 
 
 def oldest(errors: dict[int, Any]) -> int:
-    """Return the actor whose end explains the others': one that died rather than one that cannot be reached."""
+    """Return the actor most likely to be the root cause, preferring a dead actor to an unreachable one."""
     from ray import exceptions
 
     return min(errors, key=lambda actor: (isinstance(errors[actor], exceptions.ActorUnavailableError), actor))

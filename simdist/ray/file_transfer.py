@@ -1,6 +1,7 @@
-"""Folders on their way between the driver and a task, in pieces of a few MiB, where no file system is shared.
+"""Chunked transfer of folders between the driver and Ray tasks, for clusters without a shared file system.
 
-So neither side holds a big folder in memory. What arrives is written aside and takes its place when all of it is there.
+Chunks are a few MiB, so neither side holds a large folder in memory. Incoming files are staged next to the target and
+moved into place once the transfer is complete.
 """
 
 from __future__ import annotations
@@ -9,26 +10,26 @@ import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
-#: bytes of a file that travel as one object
+#: Maximum chunk size in bytes; each chunk is one Ray object.
 PIECE = 8 << 20
 
-#: a file's path in its folder, and bytes to put at its end
+#: A chunk: a file's relative path, and the bytes to append to that file.
 Piece = tuple[str, bytes]
 
 
 def travelling(folder: Path) -> frozenset[str]:
-    """Return which files of a folder :func:`pieces_of` sends."""
-    return frozenset(name for name in _names(folder) if (folder / name).is_file())
+    """Return the relative paths of the files that :func:`pieces_of` sends."""
+    return frozenset(name for name in _list_entries(folder) if (folder / name).is_file())
 
 
 def pieces_of(folder: Path) -> Iterator[Piece]:
-    """Yield a folder's files; nothing where there is no folder."""
+    """Yield the chunks of all files in a folder, or nothing if the folder does not exist."""
     for name in sorted(travelling(folder)):
         yield from pieces_of_file(folder / name, name)
 
 
 def pieces_of_file(path: Path, name: str) -> Iterator[Piece]:
-    """Yield a file's bytes; of an empty file one empty piece."""
+    """Yield the chunks of a file; an empty file yields one empty chunk."""
     with path.open("rb") as file:
         data = file.read(PIECE)
         yield name, data
@@ -37,10 +38,10 @@ def pieces_of_file(path: Path, name: str) -> Iterator[Piece]:
 
 
 def write(piece: Piece, folder: Path, *, again: bool) -> None:
-    """Write a piece into a folder.
+    """Write a chunk to its file in ``folder``.
 
     Args:
-        again: there were others of the same file.
+        again: append to the file, because earlier chunks of it have been written.
     """
     name, data = piece
     (folder / name).parent.mkdir(parents=True, exist_ok=True)
@@ -49,41 +50,42 @@ def write(piece: Piece, folder: Path, *, again: bool) -> None:
 
 
 class Arrival:
-    """A folder that arrives piece by piece.
+    """Staging area for a folder that is received in chunks.
 
     Args:
-        target: where it is to be; it is written beside that.
+        target: the folder's final path; chunks are staged in a sibling folder.
     """
 
     def __init__(self, target: Path) -> None:
         self._target = target
         self._folder = target.with_name(f".{target.name}.arriving")
-        self._begun: set[str] = set()
+        self._received: set[str] = set()
         self.drop()
 
     def take(self, piece: Piece) -> None:
-        """Write a piece."""
-        write(piece, self._folder, again=piece[0] in self._begun)
-        self._begun.add(piece[0])
+        """Write a chunk to the staging folder."""
+        write(piece, self._folder, again=piece[0] in self._received)
+        self._received.add(piece[0])
 
     def settle(self, sent: frozenset[str]) -> None:
-        """Put what has arrived in its place.
+        """Move the staged folder to the target path.
 
         Args:
-            sent: files that were there and have travelled to the task: these are replaced. All others stay.
+            sent: existing files that were sent to the task. They are replaced, and all other existing files are kept.
 
         Raises:
-            FileExistsError: when another one has come into the place of a new folder; what has arrived is kept.
+            FileExistsError: if a target that was empty has been filled in the meantime; the received files are kept
+                next to it.
         """
         if not self._folder.exists():
             return
         old = self._target.with_name(f".{self._target.name}.old")
-        others = _names(self._target) - sent
+        others = _list_entries(self._target) - sent
         if others and not sent:
             kept = self._target.with_name(f"{self._target.name}.arrived")
             self._folder.replace(kept)
-            raise FileExistsError(f"{self._target} holds something that came meanwhile; the results are in {kept}")
-        for name in others - self._begun:
+            raise FileExistsError(f"{self._target} was written to during the run; the results are in {kept}")
+        for name in others - self._received:
             (self._folder / name).parent.mkdir(parents=True, exist_ok=True)
             (self._target / name).replace(self._folder / name)
         if self._target.exists():
@@ -92,11 +94,11 @@ class Arrival:
         shutil.rmtree(old, ignore_errors=True)
 
     def drop(self) -> None:
-        """Forget what has arrived."""
+        """Delete the staging folder."""
         shutil.rmtree(self._folder, ignore_errors=True)
 
 
-def _names(folder: Path) -> set[str]:
-    """Return everything below a folder but folders."""
-    found = (path for path in folder.rglob("*") if path.is_symlink() or not path.is_dir())
-    return {path.relative_to(folder).as_posix() for path in found}
+def _list_entries(folder: Path) -> set[str]:
+    """Return the relative paths of all files and symlinks under a folder."""
+    paths = (path for path in folder.rglob("*") if path.is_symlink() or not path.is_dir())
+    return {path.relative_to(folder).as_posix() for path in paths}

@@ -1,8 +1,7 @@
-"""What the embedded Ray starts in the place of its worker program: it asks the fork server to become that.
+"""Launcher that the embedded Ray runs instead of its worker script, to fork the worker from the fork server.
 
-It is run as a script, by ``python -I -S``, so that it takes milliseconds: arguments are the server's socket, and the
-command of the worker program without its interpreter. Where the server does not answer, the program starts as Ray
-would do it.
+It runs as a script under ``python -I -S``, so it starts in milliseconds. Its arguments are the server's socket path and
+the worker command without the interpreter. If the server does not respond, the worker starts normally.
 """
 
 from __future__ import annotations
@@ -13,13 +12,13 @@ import socket
 import sys
 from pathlib import Path
 
-#: by which the system chooses whom to end when it runs out of memory: Ray offers its workers first
+#: The OOM killer's priority setting, which Ray raises so that its workers are killed first.
 OFFERED = Path("/proc/self/oom_score_adj")
 
 
 def main(server: str, *command: str) -> None:
-    """Have a program run in a fork of the server, or in this process's place if there is none."""
-    wanted = {
+    """Run ``command`` in a fork of the server, or exec it in this process if the server is unavailable."""
+    request = {
         "command": command,
         "environment": dict(os.environ),
         "folder": os.getcwd(),
@@ -27,14 +26,14 @@ def main(server: str, *command: str) -> None:
         "offered": OFFERED.read_text(),
     }
     try:
-        with socket.socket(socket.AF_UNIX) as asking:
-            asking.connect(server)
-            socket.send_fds(asking, [b" "], [0, 1, 2])
-            asking.sendall(json.dumps(wanted).encode() + b"\n")
-            begun = asking.recv(1)
+        with socket.socket(socket.AF_UNIX) as connection:
+            connection.connect(server)
+            socket.send_fds(connection, [b" "], [0, 1, 2])
+            connection.sendall(json.dumps(request).encode() + b"\n")
+            started = connection.recv(1)
     except OSError:
-        begun = b""
-    if not begun:
+        started = b""
+    if not started:
         os.execv(sys.executable, [sys.executable, *command])
 
 

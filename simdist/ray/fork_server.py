@@ -1,9 +1,9 @@
-"""A process that imports once what every actor needs, and is forked for each of them.
+"""Fork server that imports the actors' modules once and then forks each Ray worker process.
 
-Torch and this package take some 3 s of CPU to import: eight actors on two cores would be busy for twelve seconds with
-it. The server knows nothing of Ray; whoever is forked begins Ray's worker program from the start, with the environment,
-folder, priority and output that Ray has given :mod:`simdist.ray.fork_client`. Whatever goes wrong here, workers
-start as Ray starts them.
+Importing torch and this package takes about 3 s of CPU time, so eight actors on two cores would spend 12 s on imports.
+The server is independent of Ray: each fork runs Ray's worker script from the start, with the environment, working
+directory, priority and standard streams that Ray gave to :mod:`simdist.ray.fork_client`. On any failure, workers start
+normally instead.
 """
 
 from __future__ import annotations
@@ -27,13 +27,13 @@ from simdist.ray.fork_client import OFFERED
 
 CLIENT = Path(__file__).with_name("fork_client.py")
 
-#: what every actor imports; nothing that starts a thread, as pyarrow does, which results are written with
+#: Modules that every actor imports. None of them may start a thread, as pyarrow (used to write results) does.
 MODULES = ("simdist.runs.builders", "simdist.ray.engine")
 
-#: for who asks to say what is wanted
+#: Timeout, in seconds, for reading a client's request.
 ASK_SECONDS = 5
 
-#: finds modules where the process that starts it does, and leaves to its children what Python itself would look through
+#: Server script. It imports from the parent's ``sys.path`` and passes Python's default path on to its forks.
 _PROGRAM = """
 import json, sys
 own, sys.path = [path for path in sys.path if path], json.loads(sys.argv[1])
@@ -44,13 +44,13 @@ serve(int(sys.argv[2]), own)
 
 @contextmanager
 def fork_server(folder: Path) -> Iterator[list[str]]:
-    """Start a server that imports MODULES.
+    """Run a fork server that preloads MODULES for the duration of the context.
 
     Args:
-        folder: for its socket.
+        folder: directory for the server's socket.
 
     Yields:
-        what to put between the interpreter and a worker program, so that this is forked from the server.
+        Arguments to insert between the interpreter and a worker script so that the worker is forked from the server.
     """
     address = str(folder / "fork")
     with socket.socket(socket.AF_UNIX) as listening:
@@ -59,8 +59,8 @@ def fork_server(folder: Path) -> Iterator[list[str]]:
         server = subprocess.Popen(
             [sys.executable, "-c", _PROGRAM, json.dumps(sys.path), str(listening.fileno())],
             pass_fds=[listening.fileno()],
-            env={"OMP_NUM_THREADS": "1", **os.environ},  # which is what Ray gives its workers
-            stdin=subprocess.PIPE,  # ends with this process, and the server with it
+            env={"OMP_NUM_THREADS": "1", **os.environ},  # the value that Ray sets for its workers
+            stdin=subprocess.PIPE,  # closes when this process exits, which stops the server
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,
             start_new_session=True,
@@ -73,65 +73,65 @@ def fork_server(folder: Path) -> Iterator[list[str]]:
 
 
 def serve(listening: int, path: Sequence[str]) -> None:
-    """Import MODULES, and fork for whoever asks, until nobody holds the other end of stdin.
+    """Import MODULES, then fork once per client request until stdin is closed.
 
     Args:
-        listening: the socket's file number.
-        path: where a program that is forked looks for modules, besides its own folder.
+        listening: file descriptor of the listening socket.
+        path: module search path of the forked scripts, in addition to their own folder.
     """
     for name in MODULES:
-        with suppress(ImportError):  # then the worker program will say it
+        with suppress(ImportError):  # the worker will report the error itself
             importlib.import_module(name)
     if len(os.listdir("/proc/self/task")) > 1:
-        return  # of several threads only one would be there after a fork, and whatever the others hold stays locked
+        return  # forking is unsafe: locks held by other threads would stay locked in the child
     gc.collect()
-    gc.freeze()  # else each child's first collection would copy the pages that it shares
-    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # whoever ends is forgotten
+    gc.freeze()  # otherwise each child's first collection would copy the shared pages
+    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # reap children automatically
     command = None
-    with socket.socket(fileno=listening) as door:
+    with socket.socket(fileno=listening) as listener:
         while command is None:
-            if sys.stdin in select.select([door, sys.stdin], [], [])[0]:
+            if sys.stdin in select.select([listener, sys.stdin], [], [])[0]:
                 return
-            with door.accept()[0] as asking:
-                command = _forked_for(asking)
+            with listener.accept()[0] as connection:
+                command = _fork_for_client(connection)
     sys.argv, sys.path = command, [str(Path(command[0]).parent), *path]
     runpy.run_path(command[0], run_name="__main__")
 
 
-def _forked_for(asking: socket.socket) -> list[str] | None:
-    """Fork for a client. Return None in the server, and in the child the program to run with its arguments."""
+def _fork_for_client(connection: socket.socket) -> list[str] | None:
+    """Fork for one client; return the command to run in the child, and None in the server."""
     files: list[int] = []
-    asking.settimeout(ASK_SECONDS)
+    connection.settimeout(ASK_SECONDS)
     try:
-        _, files, _, _ = socket.recv_fds(asking, 1, 3)
-        with asking.makefile("rb") as line:
-            wanted = json.loads(line.readline())
+        _, files, _, _ = socket.recv_fds(connection, 1, 3)
+        with connection.makefile("rb") as line:
+            request = json.loads(line.readline())
         if os.fork():
             return None
-    except (OSError, ValueError):  # whoever gets no answer helps itself
+    except (OSError, ValueError):  # without a reply, the client starts the worker itself
         return None
     else:
         try:
-            _settle(wanted, files)
-            asking.sendall(b"1")
+            _adopt_client_state(request, files)
+            connection.sendall(b"1")
         except BaseException:
-            os._exit(1)  # no second server
-        return list(wanted["command"])
+            os._exit(1)  # the child must not continue as a second server
+        return list(request["command"])
     finally:
         for file in files:
             os.close(file)
 
 
-def _settle(wanted: Mapping[str, Any], files: Sequence[int]) -> None:
-    """Give this process what its client has, so that it is as if Python had just been started there."""
-    os.setpgid(0, 0)  # whoever ends its group ends no other
-    os.setpriority(os.PRIO_PROCESS, 0, wanted["priority"])
-    OFFERED.write_text(wanted["offered"])
+def _adopt_client_state(request: Mapping[str, Any], files: Sequence[int]) -> None:
+    """Apply the client's priority, environment, working directory and standard streams to this process."""
+    os.setpgid(0, 0)  # killing this worker's process group must not kill other workers
+    os.setpriority(os.PRIO_PROCESS, 0, request["priority"])
+    OFFERED.write_text(request["offered"])
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     os.environ.clear()
-    os.environ.update(wanted["environment"])
-    os.chdir(wanted["folder"])
+    os.environ.update(request["environment"])
+    os.chdir(request["folder"])
     for target, file in enumerate(files):
         os.dup2(file, target)
     if "numpy" in sys.modules:
-        sys.modules["numpy"].random.seed()  # not the same numbers in all; Python does so for its own
+        sys.modules["numpy"].random.seed()  # Python reseeds its own generator after a fork, but NumPy does not

@@ -1,4 +1,4 @@
-"""Places for actors on a Ray cluster: one for each block of workers, spread over the nodes, all of them or none."""
+"""All-or-nothing reservation of Ray resources for actors, spread over the nodes of a cluster."""
 
 from __future__ import annotations
 
@@ -12,27 +12,27 @@ from simdist.ray.autoscaler import GROW_SECONDS, IDLE_SECONDS, Growth
 from simdist.ray.cluster import cores
 from simdist.ray.failures import NodePort
 
-#: Seconds to wait for places that others hold, and after how many to say so.
+#: Seconds to wait for resources that other jobs hold, and seconds before the wait is announced.
 PLACE_SECONDS = 180
 PATIENCE_SECONDS = 5
 
-#: CPUs are reserved in Ray's own smallest unit
+#: Ray's smallest resource fraction.
 _UNIT = 1e-4
 
 
 class Places:
-    """A placement group (strategy SPREAD) with a bundle for each actor, or for those that belong together.
+    """A Ray placement group (strategy SPREAD) with one bundle per actor, or per set of colocated actors.
 
     Attributes:
-        nodes: of each actor, once the places are reserved.
+        nodes: the node of each actor, available after :meth:`reserve`.
 
     Args:
-        actors: how many places.
-        threads: cores that each actor uses.
-        device: ``cpu`` or ``cuda``; actors on GPUs share them evenly.
-        embedded: whether Ray runs on this machine for this run alone: then actors may share cores.
-        squeeze: share what CPUs there are rather than refuse: for a run that goes on after the loss of a node.
-        together: so many neighbours get one node, where there is room for that at once; it divides ``actors``.
+        actors: number of actors.
+        threads: number of cores that each actor uses.
+        device: ``cpu`` or ``cuda``; CUDA actors share the GPUs evenly.
+        embedded: whether Ray is private to this run, in which case actors may share cores.
+        squeeze: share the available CPUs instead of raising if there are too few; used to resume after a node is lost.
+        together: number of consecutive actors to colocate on one node if resources are free now; divides ``actors``.
     """
 
     def __init__(
@@ -46,42 +46,43 @@ class Places:
         self._squeeze = squeeze
         self._growth = Growth()
         self._group: Any = None
-        self._asked: Mapping[str, float] = {}
+        self._requested: Mapping[str, float] = {}
         self.nodes: list[NodePort] = []
 
     def reserve(self) -> list[dict[str, Any]]:
-        """Reserve all places; return each actor's options, such that neighbours in the list share a node.
+        """Reserve resources and return each actor's Ray options, ordered so that adjacent actors share a node.
 
         Raises:
-            InputError: when the cluster is too small and cannot grow, or there are no places for longer than
-                PLACE_SECONDS (GROW_SECONDS while an autoscaler may bring nodes).
+            InputError: if the cluster is too small and cannot grow, or resources stay unavailable for PLACE_SECONDS
+                (GROW_SECONDS while an autoscaler may add nodes).
         """
         from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
-        need = self._need()
-        if self._together > 1 and not self._found_together(need):
+        need = self._actor_resources()
+        if self._together > 1 and not self._try_reserve_colocated(need):
             self.release()
             self._together = 1
-        begun, told = time.monotonic(), False
-        while not self._found(need):
+        started, announced = time.monotonic(), False
+        while not self._try_reserve(need):
             growing = bool(self._growth.most())
-            patience = GROW_SECONDS if growing else PLACE_SECONDS
-            if not told:
-                hope = f"its autoscaler has {IDLE_SECONDS} s to begin to bring nodes, and " if growing else ""
+            timeout = GROW_SECONDS if growing else PLACE_SECONDS
+            if not announced:
+                autoscaler_note = f"its autoscaler has {IDLE_SECONDS} s to start adding nodes; " if growing else ""
                 print(
-                    f"simdist: waiting for places on the Ray cluster for {self._wanted()}: {_there_is()}; "
-                    f"{hope}after {patience} s this ends",
+                    f"simdist: waiting for resources on the Ray cluster for {self._describe_request()}: "
+                    f"{_describe_free_resources()}; {autoscaler_note}giving up after {timeout} s",
                     file=sys.stderr,
                 )
-                told = True
-            elif time.monotonic() > begun + patience:
+                announced = True
+            elif time.monotonic() > started + timeout:
                 raise InputError(
-                    f"engine.actors: got {self._wanted()}, which the Ray cluster had no places for within "
-                    f"{patience} s: {_there_is()}; expected fewer engine.actors, or the other jobs to end first"
+                    f"engine.actors: got {self._describe_request()}, but the Ray cluster could not place them within "
+                    f"{timeout} s: {_describe_free_resources()}; expected fewer engine.actors, or the other jobs to "
+                    "finish first"
                 )
-            # nodes may have come or gone meanwhile: Ray needs some seconds to notice
-            need = self._need()
-        order = self._by_node()
+            # Nodes may have joined or left in the meantime, which Ray takes a few seconds to notice.
+            need = self._actor_resources()
+        order = self._assign_bundles()
         return [
             {
                 **need,
@@ -92,78 +93,78 @@ class Places:
             for index in order
         ]
 
-    def _found_together(self, need: Mapping[str, float]) -> bool:
-        """Ask for whole groups, unless no node could hold them. Ray adds up no parts of several CPUs or GPUs."""
+    def _try_reserve_colocated(self, need: Mapping[str, float]) -> bool:
+        """Try to reserve colocated bundles, which requires large enough nodes and whole CPUs and GPUs per actor."""
         groups = sum(room(node, need) // self._together for node in _nodes())
         whole = all(float(count).is_integer() for count in need.values())
-        return whole and groups * self._together >= self._actors and self._found(need)
+        return whole and groups * self._together >= self._actors and self._try_reserve(need)
 
-    def _found(self, need: Mapping[str, float]) -> bool:
-        """Ask for the places; whether they are there within PATIENCE_SECONDS. What has been asked for stays asked."""
+    def _try_reserve(self, need: Mapping[str, float]) -> bool:
+        """Request the placement group and return whether it is ready within PATIENCE_SECONDS; the request persists."""
         from ray.util.placement_group import placement_group
 
-        if need != self._asked:
+        if need != self._requested:
             self.release()
             bundle = {"CPU": need["num_cpus"], **({"GPU": need["num_gpus"]} if "num_gpus" in need else {})}
             bundles = [{kind: count * self._together for kind, count in bundle.items()}]
             bundles *= self._actors // self._together
-            self._group, self._asked = placement_group(bundles, strategy="SPREAD"), dict(need)
+            self._group, self._requested = placement_group(bundles, strategy="SPREAD"), dict(need)
         ready: bool = self._group.wait(PATIENCE_SECONDS)
         return ready
 
     def release(self) -> None:
-        """Give the places back; whoever still has one is killed."""
+        """Remove the placement group, which kills any actors still in it."""
         if self._group is None:
             return
         from ray.util.placement_group import remove_placement_group
 
         remove_placement_group(self._group)
-        self._group, self._asked = None, {}
+        self._group, self._requested = None, {}
 
-    def _need(self) -> dict[str, float]:
+    def _actor_resources(self) -> dict[str, float]:
         import ray
 
-        have = ray.cluster_resources()
+        available = ray.cluster_resources()
         need: dict[str, float] = {"num_cpus": 1 if self._embedded else self._threads}
         if self._device == "cuda":
-            gpus = have.get("GPU", 0)
+            gpus = available.get("GPU", 0)
             if not gpus:
                 raise InputError("engine.device: got 'cuda', but the Ray cluster has no GPU; expected 'cpu'")
             need["num_gpus"] = gpu_share(self._actors, int(gpus))
-        places = sum(room(node, need) for node in _nodes())
-        if places >= self._actors or self._growth.most() >= need["num_cpus"] * self._actors:
+        capacity = sum(room(node, need) for node in _nodes())
+        if capacity >= self._actors or self._growth.most() >= need["num_cpus"] * self._actors:
             return need
-        if self._squeeze and have.get("CPU", 0) >= _UNIT * self._actors:
+        if self._squeeze and available.get("CPU", 0) >= _UNIT * self._actors:
             need["num_cpus"] = largest_share([node.get("CPU", 0) for node in _nodes()], self._actors)
             return need
-        beside = ", of which those beside a GPU count" if "num_gpus" in need else ""
-        more = ", and its autoscaler brings no more for them" if self._growth.idle else ""
+        gpu_note = " (only CPUs on GPU nodes count)" if "num_gpus" in need else ""
+        autoscaler_note = ", and its autoscaler is not adding nodes" if self._growth.idle else ""
         raise InputError(
-            f"engine.actors: got {self._wanted()}, but the Ray cluster has {have.get('CPU', 0):g} CPUs on "
-            f"{len(_nodes())} nodes{beside}{more}; expected at most {places} actors: write "
-            f"engine.actors={max(places, 1)}, or add nodes to the cluster"
+            f"engine.actors: got {self._describe_request()}, but the Ray cluster has {available.get('CPU', 0):g} CPUs "
+            f"on {len(_nodes())} nodes{gpu_note}{autoscaler_note}; expected at most {capacity} actors: set "
+            f"engine.actors={max(capacity, 1)}, or add nodes to the cluster"
         )
 
-    def _wanted(self) -> str:
+    def _describe_request(self) -> str:
         each = "" if self._threads == 1 or self._embedded else f" of {self._threads} CPUs each (engine.threads)"
         return f"{self._actors} actors{each}"
 
-    def _by_node(self) -> list[int]:
-        """Return each actor's bundle, node by node, so that neighbouring blocks talk within a machine."""
+    def _assign_bundles(self) -> list[int]:
+        """Return each actor's bundle index, grouped by node so that adjacent blocks communicate within a machine."""
         import ray
         from ray.util.placement_group import placement_group_table
 
         node_of: dict[int, str] = placement_group_table(self._group)["bundles_to_node_id"]
         bundles = by_node([node_of[index] for index in range(len(node_of))])
         order = [index for index in bundles for _ in range(self._together)]
-        # now, as the head may be lost when somebody asks for them
+        # Look up the addresses now, because the head may be gone by the time they are needed.
         ports = {node["NodeID"]: NodePort(node["NodeManagerAddress"], node["NodeManagerPort"]) for node in ray.nodes()}
         self.nodes = [ports[node_of[index]] for index in order]
         return order
 
 
 def sharing_a_replica(blocks: Sequence[range], shards: int) -> int:
-    """Return how many neighbouring blocks hold whole replicas between them; 1 where only all do, which are spread.
+    """Return the fewest consecutive blocks that together hold only whole replicas, or 1 if that takes all blocks.
 
     >>> [sharing_a_replica([range(at, at + 2) for at in range(0, 12, 2)], shards) for shards in (2, 3, 4, 12)]
     [1, 3, 2, 1]
@@ -173,9 +174,9 @@ def sharing_a_replica(blocks: Sequence[range], shards: int) -> int:
 
 
 def by_node(nodes: Sequence[str]) -> list[int]:
-    """Return the indices of places node by node, those with most places first.
+    """Return bundle indices grouped by node, starting with the node that has the most bundles.
 
-    Shards of one replica are neighbours among the blocks, so that most replicas have theirs on one node.
+    The shards of a replica are in adjacent blocks, so this order keeps most replicas on a single node.
 
     >>> by_node(["a", "b", "b", "c", "b", "b", "a", "c"])
     [1, 2, 4, 5, 0, 6, 3, 7]
@@ -185,7 +186,7 @@ def by_node(nodes: Sequence[str]) -> list[int]:
 
 
 def gpu_share(actors: int, gpus: int) -> float:
-    """Return which part of a GPU each actor takes where all share them evenly; an actor never spans two.
+    """Return each actor's fraction of a GPU if the actors share the GPUs evenly and none spans two GPUs.
 
     >>> gpu_share(2, 4), gpu_share(3, 2), gpu_share(7, 1)
     (1.0, 0.5, 0.1428)
@@ -195,54 +196,57 @@ def gpu_share(actors: int, gpus: int) -> float:
 
 
 def room(node: Mapping[str, float], need: Mapping[str, float]) -> int:
-    """Return how many actors a node has room for, were it free: each takes so many CPUs, and its share of one GPU.
+    """Return the number of actors that fit on an idle node, given each actor's CPU and GPU requirements.
 
     >>> room({"CPU": 8}, {"num_cpus": 2}), room({"CPU": 8}, {"num_cpus": 2, "num_gpus": 0.5})
     (4, 0)
     >>> room({"CPU": 8, "GPU": 1}, {"num_cpus": 2, "num_gpus": 0.5})
     2
     """
-    places = int(node.get("CPU", 0) // need["num_cpus"])
+    capacity = int(node.get("CPU", 0) // need["num_cpus"])
     if "num_gpus" not in need:
-        return places
-    return min(places, int(node.get("GPU", 0)) * (round(1 / _UNIT) // round(need["num_gpus"] / _UNIT)))
+        return capacity
+    return min(capacity, int(node.get("GPU", 0)) * (round(1 / _UNIT) // round(need["num_gpus"] / _UNIT)))
 
 
 def largest_share(cpus: Sequence[float], actors: int) -> float:
-    """Return how many CPUs each actor can have where nodes with that many CPUs have to take all of them.
+    """Return the largest CPU share per actor at which all actors fit on nodes with the given CPU counts.
 
     >>> largest_share([2, 0], 4), largest_share([2, 1], 2)
     (0.5, 1.0)
     """
-    # whole numbers of Ray's unit: of fractions the last one might not fit
+    # Use integer multiples of Ray's unit, so that rounding cannot keep the last actor from fitting.
     units = [round(node / _UNIT) for node in cpus]
     shares = sorted({node // count for node in units for count in range(1, actors + 1)} - {0}, reverse=True)
     return next(share for share in shares if sum(node // share for node in units) >= actors) * _UNIT
 
 
 def warn_if_crowded(actors: int, threads: int) -> None:
-    """Say on stderr when actors on this machine have more threads than it has cores, and what to write."""
-    have = cores()
-    if actors * threads <= have:
+    """Warn on stderr if the local actors have more threads in total than this machine has cores."""
+    available = cores()
+    if actors * threads <= available:
         return
     with_threads = f" of {threads} threads" if threads > 1 else ""
-    fits = max(1, have // threads)
-    better = f"engine.actors={fits}" if fits * threads <= have else f"engine.actors=1 and engine.threads={have}"
+    fits = max(1, available // threads)
+    suggestion = (
+        f"engine.actors={fits}" if fits * threads <= available else f"engine.actors=1 and engine.threads={available}"
+    )
     print(
-        f"simdist: warning: engine.actors: got {actors} actors{with_threads} on {have} cores: they take turns, and "
-        f"each is a process with its own copy of data and model; expected {better}, which gives the same values faster",
+        f"simdist: warning: engine.actors: got {actors} actors{with_threads} on {available} cores: they compete for "
+        f"cores, and each is a process with its own copy of the data and model; expected {suggestion}, which gives "
+        "the same results faster",
         file=sys.stderr,
     )
 
 
 def _nodes() -> list[dict[str, float]]:
-    """Return the resources of every node that is alive."""
+    """Return the resources of every live node."""
     import ray
 
     return [node["Resources"] for node in ray.nodes() if node["Alive"]]
 
 
-def _there_is() -> str:
+def _describe_free_resources() -> str:
     import ray
 
     free = ray.available_resources()
@@ -251,4 +255,4 @@ def _there_is() -> str:
         for kind, total in sorted(ray.cluster_resources().items())
         if kind in ("CPU", "GPU")
     ]
-    return f"{' and '.join(parts) or 'no CPU is there'} on {len(_nodes())} nodes"
+    return f"{' and '.join(parts) or 'no CPUs are available'} on {len(_nodes())} nodes"

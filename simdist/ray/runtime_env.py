@@ -1,7 +1,7 @@
-"""What travels to the nodes of a cluster: this package, the working directory, and the paths that lead into it.
+"""Upload of this package and the working directory to a Ray cluster, and translation of paths on its nodes.
 
-Ray copies both to every node (its ``runtime_env``) and starts actors inside of the copy. A scenario names the user's
-files by whole paths, which hold on the driver's machine only; an actor reads them from its own copy.
+Ray copies both to every node (its ``runtime_env``) and starts actors inside the copy. A scenario refers to user files
+by absolute paths that are valid only on the driver's machine, so actors map them to their own copy.
 """
 
 from __future__ import annotations
@@ -26,59 +26,62 @@ from simdist.registry import arrive, typed_in
 
 PACKAGE = Path(__file__).parents[1]
 
-#: stays behind, besides what .gitignore and .rayignore name, and what cannot travel: results, environments, caches
+#: Results, environments and caches are never uploaded. Neither are files that .gitignore or .rayignore list, or that
+#: Ray cannot package.
 STAYS = (
     *("/runs/*", "!/runs/*.py", ".git", ".venv", "venv"),
     *("__pycache__", ".mypy_cache", ".pytest_cache", ".ruff_cache", ".hypothesis"),
 )
 
-#: bytes that may travel without a word
+#: Uploads larger than this many bytes trigger a notice.
 HEAVY = 50_000_000
 
-#: bytes of which Ray makes no package that it takes (512 MiB, compressed), even of texts, which shrink to a quarter; it
-#: would read and compress all of them first
+#: Uploads larger than this many bytes exceed Ray's limit (512 MiB compressed) even if they shrink to a quarter, as text
+#: does. Ray would only find out after reading and compressing everything.
 TOO_HEAVY = 4 * 512 * 2**20
 
-#: set by Ray for the driver of a submitted job
+#: Set by Ray for the driver of a submitted job.
 _JOB = "RAY_JOB_CONFIG_JSON_ENV_VAR"
 _UPLOAD = "upload_py_modules_if_needed"
 
-#: a whole path, alone, as a corpus (``file:PATH``), or of a class in a file (``PATH.py:Name``, with settings or not)
+#: An absolute path: bare, as a corpus (``file:PATH``), or as a class in a file (``PATH.py:Name``, with optional
+#: settings).
 _PATH = re.compile(r"(?P<before>(?:file:)?)(?P<path>/.*?)(?P<after>(?<=\.py):[A-Za-z_].*)?")
 
 
 def runtime_env() -> dict[str, Any]:
-    """Return the ``runtime_env`` of a driver that attaches to a cluster: what its job has not brought along by itself.
+    """Return the ``runtime_env`` for attaching to a cluster, omitting fields that a submitted job already sets.
 
     Raises:
-        InputError: when the working directory is gone, or far too big.
+        InputError: if the working directory no longer exists or is far too large.
     """
-    given = json.loads(os.environ.get(_JOB) or "{}").get("runtime_env") or {}
+    job_env = json.loads(os.environ.get(_JOB) or "{}").get("runtime_env") or {}
     env: dict[str, Any] = {}
-    if "py_modules" not in given:
+    if "py_modules" not in job_env:
         env["py_modules"] = [str(PACKAGE)]
-    if "working_dir" not in given:
+    if "working_dir" not in job_env:
         env["working_dir"] = _working_directory()
     home = env.get("working_dir")
-    if env and "excludes" not in given:
-        stays = list(cannot_travel(home)) if home else []
-        env["excludes"] = [*STAYS, *map(_literally, stays)]
-        if outward := sorted(path for path in stays if home and _leads_out(home, path)):
-            _tell(
-                f"links that lead out of the working directory do not travel to the nodes: {_some(outward)}; where a "
-                "node needs what is there, copy it into the directory, or name its own path if all nodes have it"
+    if env and "excludes" not in job_env:
+        excluded = list(cannot_travel(home)) if home else []
+        env["excludes"] = [*STAYS, *map(_exclude_pattern, excluded)]
+        if outward := sorted(path for path in excluded if home and _points_outside(home, path)):
+            _notify_once(
+                "symlinks that point outside the working directory are not uploaded to the nodes: "
+                f"{_format_paths(outward)}; if the nodes need a target, copy it into the directory, or use its real "
+                "path if all nodes have it"
             )
     if home:
-        _tell_weight(home, env.get("excludes", []))
+        _check_upload_size(home, env.get("excludes", []))
     return env
 
 
 @contextmanager
 def package_whole() -> Iterator[None]:
-    """Let this package travel whole while Ray attaches.
+    """Keep the working directory's exclude patterns from applying to this package's upload.
 
-    Ray leaves out of modules what is to stay of the working directory, and has no setting against it: a link called
-    ``results`` there would cost ``simdist.results``.
+    Ray applies ``excludes`` to ``py_modules`` too and has no setting to prevent it. An excluded symlink named
+    ``results`` would otherwise remove ``simdist.results`` from the upload.
     """
     import ray._private.worker as inside
 
@@ -97,11 +100,11 @@ def package_whole() -> Iterator[None]:
         setattr(inside, _UPLOAD, upload)
 
 
-def _tell_weight(folder: str, excludes: Sequence[str]) -> None:
-    """Say what travels where that is much: every node gets all of it, and nothing is computed until then.
+def _check_upload_size(folder: str, excludes: Sequence[str]) -> None:
+    """Warn if the working directory upload is large, since every node must download it before the run starts.
 
     Raises:
-        InputError: when it is so much that Ray would refuse it, after minutes.
+        InputError: if the upload is so large that Ray would reject it after minutes of work.
     """
     sizes = weights(Path(folder), excludes)
     total = sum(sizes.values())
@@ -109,19 +112,19 @@ def _tell_weight(folder: str, excludes: Sequence[str]) -> None:
         return
     largest = sorted(sizes, key=lambda name: -sizes[name])[:3]
     parts = ", ".join(f"{name} {sizes[name] / 1e6:.0f} MB" for name in largest)
-    remedy = f"a line for each file or folder in {folder}/.rayignore leaves out what nodes do not need"
+    remedy = f"list files or folders that the nodes do not need in {folder}/.rayignore"
     if total > TOO_HEAVY:
         raise InputError(
-            f"got {total / 1e6:.0f} MB in the working directory (most: {parts}), which would travel to every node; "
-            f"expected at most 512 MiB, compressed: {remedy}"
+            f"got {total / 1e6:.0f} MB in the working directory (largest: {parts}), which would be uploaded to every "
+            f"node; expected at most 512 MiB, compressed: {remedy}"
         )
-    _tell(f"{total / 1e6:.0f} MB of the working directory travel to every node (most: {parts}); {remedy}")
+    _notify_once(f"uploading {total / 1e6:.0f} MB of the working directory to every node (largest: {parts}); {remedy}")
 
 
 def weights(folder: Path, excludes: Sequence[str]) -> dict[str, int]:
-    """Return how many bytes of a folder travel, by its immediate entries, as Ray itself chooses them.
+    """Return the bytes that Ray would upload from each top-level entry of a folder.
 
-    It has no public function for that; where a version of Ray has another one, nothing is counted.
+    This uses private Ray functions; the result is empty if the installed Ray version lacks them.
     """
     from ray._private.runtime_env import packaging as inside
 
@@ -139,65 +142,65 @@ def weights(folder: Path, excludes: Sequence[str]) -> dict[str, int]:
 
 
 @cache
-def _tell(news: str) -> None:
-    """Print a line on stderr, once: a run that starts again attaches anew."""
-    print(f"simdist: {news}", file=sys.stderr)
+def _notify_once(message: str) -> None:
+    """Print a notice to stderr only once, even if a restarted run attaches again."""
+    print(f"simdist: {message}", file=sys.stderr)
 
 
-def _some(paths: Sequence[str]) -> str:
+def _format_paths(paths: Sequence[str]) -> str:
     return ", ".join(paths[:3]) + (f" and {len(paths) - 3} more" if len(paths) > 3 else "")
 
 
 def cannot_travel(folder: str) -> Iterator[str]:
-    """Yield the paths below a folder at which Ray would wait or go round for ever, or fail.
+    """Yield the relative paths under a folder that must be excluded from the upload.
 
-    These are pipes, sockets and devices, links to nothing or to a folder that they are in, and what may not be read;
-    and links out of the folder, behind which may be any amount of whatever else is on this machine.
+    Ray hangs or fails on pipes, sockets, devices, dangling or cyclic symlinks, and unreadable entries. Symlinks that
+    point outside the folder are excluded too, because they could upload any amount of unrelated data.
     """
     root = os.stat(folder)
-    yield from _below(folder, "", frozenset({(root.st_dev, root.st_ino)}))
+    yield from _find_unuploadable(folder, "", frozenset({(root.st_dev, root.st_ino)}))
 
 
-def _below(root: str, inside: str, above: frozenset[tuple[int, int]]) -> Iterator[str]:
+def _find_unuploadable(root: str, inside: str, above: frozenset[tuple[int, int]]) -> Iterator[str]:
     for name in os.listdir(os.path.join(root, inside)):
         if name in STAYS or (inside == "runs" and not name.endswith(".py")):
             continue
         path = os.path.join(inside, name)
-        whole = os.path.join(root, path)
+        full_path = os.path.join(root, path)
         try:
-            found = os.stat(whole)
+            status = os.stat(full_path)
         except OSError:
             yield path
             continue
-        this = (found.st_dev, found.st_ino)
-        if _leads_out(root, path):
+        inode = (status.st_dev, status.st_ino)
+        if _points_outside(root, path):
             yield path
-        elif stat.S_ISDIR(found.st_mode) and this not in above and os.access(whole, os.R_OK | os.X_OK):
-            yield from _below(root, path, above | {this})
-        elif not stat.S_ISREG(found.st_mode) or not os.access(whole, os.R_OK):
+        elif stat.S_ISDIR(status.st_mode) and inode not in above and os.access(full_path, os.R_OK | os.X_OK):
+            yield from _find_unuploadable(root, path, above | {inode})
+        elif not stat.S_ISREG(status.st_mode) or not os.access(full_path, os.R_OK):
             yield path
 
 
-def _leads_out(root: str, path: str) -> bool:
-    """Return whether a path below a folder is a link to something that is not below it."""
-    whole, home = os.path.join(root, path), os.path.realpath(root)
-    return os.path.islink(whole) and os.path.commonpath([home, os.path.realpath(whole)]) != home
+def _points_outside(root: str, path: str) -> bool:
+    """Return whether ``path``, relative to ``root``, is a symlink to a target outside ``root``."""
+    full_path, home = os.path.join(root, path), os.path.realpath(root)
+    return os.path.islink(full_path) and os.path.commonpath([home, os.path.realpath(full_path)]) != home
 
 
-def _literally(path: str) -> str:
-    """Return the pattern of a .gitignore that fits a path; Ray's reader knows no way to write odd characters."""
+def _exclude_pattern(path: str) -> str:
+    """Return a .gitignore pattern that matches a path, with ``?`` for special characters, which Ray cannot escape."""
     return "/" + re.sub(r"[^\w/.,=+-]", "?", path)
 
 
 @dataclass(frozen=True)
 class Luggage:
-    """Plain settings on their way from the driver to an actor.
+    """Settings as plain data, packaged for sending from the driver to an actor or task on another node.
 
     Attributes:
         data: the settings, with the driver's paths.
         home: the driver's working directory.
-        files: the whole paths in ``data`` at which the driver finds something.
-        typed: what ``data`` name of the driver's notebook, pickled with all that it uses; empty: nothing.
+        files: the absolute paths in ``data`` that exist on the driver.
+        typed: pickled notebook-defined classes and functions that ``data`` refers to; empty if there are none.
     """
 
     data: Mapping[str, Any]
@@ -207,88 +210,89 @@ class Luggage:
 
     @classmethod
     def packed(cls, data: Mapping[str, Any]) -> Luggage:
-        """Pack settings, in the driver.
+        """Package settings on the driver.
 
         Raises:
-            InputError: for a class or function from a notebook that cannot travel.
+            InputError: if a class or function defined in a notebook cannot be pickled.
         """
-        found: set[str] = set()
+        existing: set[str] = set()
 
         def note(path: str) -> str:
-            if _is_there(path):
-                found.add(path)
+            if _exists(path):
+                existing.add(path)
             return path
 
-        _with_paths(data, note)
-        return cls(data, _working_directory(), frozenset(found), _pickled(typed_in(data)))
+        _map_paths(data, note)
+        return cls(data, _working_directory(), frozenset(existing), _pickle_definitions(typed_in(data)))
 
     def unpacked(self) -> dict[str, Any]:
-        """Return the settings with paths that lead to this node's copies, in an actor.
+        """Return the settings with their paths mapped to this node's copy of the working directory.
 
-        Nothing changes where the working directory has not travelled: on an embedded Ray.
+        Paths are unchanged on an embedded Ray, where nothing is uploaded.
 
         Raises:
-            InputError: for a file that this node does not have.
+            InputError: if a file is missing on this node.
         """
         if self.typed:
             arrive(pickle.loads(self.typed))
-        return self.at(os.getcwd(), this_node()) if _has_travelled() else dict(self.data)
+        return self.at(os.getcwd(), this_node()) if _was_uploaded() else dict(self.data)
 
     def path_here(self, path: str) -> str:
-        """Return where this node has a file of the driver's."""
-        return self._here(path, os.getcwd(), this_node()) if _has_travelled() else path
+        """Map a path on the driver to the corresponding path on this node."""
+        return self._map_path(path, os.getcwd(), this_node()) if _was_uploaded() else path
 
     def at(self, copy: str, place: str) -> dict[str, Any]:
-        """Return the settings for where a copy of the working directory is.
+        """Return the settings with their paths mapped to a copy of the working directory.
 
         Args:
-            copy: its path.
-            place: the machine's name, for messages.
+            copy: path of the copy.
+            place: name of the machine, for error messages.
 
         Raises:
-            InputError: for a file that is neither in the copy nor at its own place.
+            InputError: if a file exists neither in the copy nor at its original path.
         """
-        unpacked: dict[str, Any] = _with_paths(self.data, lambda path: self._here(path, copy, place))
+        unpacked: dict[str, Any] = _map_paths(self.data, lambda path: self._map_path(path, copy, place))
         return unpacked
 
-    def _here(self, path: str, copy: str, place: str) -> str:
-        inside = os.path.relpath(path, self.home)
-        travelled = os.path.join(copy, inside)
-        if not inside.startswith(os.pardir) and _is_there(travelled):
-            return travelled
-        if path in self.files and not _is_there(path):
+    def _map_path(self, path: str, copy: str, place: str) -> str:
+        relative = os.path.relpath(path, self.home)
+        uploaded = os.path.join(copy, relative)
+        if not relative.startswith(os.pardir) and _exists(uploaded):
+            return uploaded
+        if path in self.files and not _exists(path):
             raise InputError(
-                f"got {path!r}, which is not on {place}; expected a file below the working directory {self.home!r}, "
-                f"which travels to every node (but for what .gitignore or .rayignore name, links out of it, and "
-                f"{', '.join(STAYS)}), or a path that all nodes share"
+                f"got {path!r}, which is not on {place}; expected a file under the working directory {self.home!r}, "
+                "which is uploaded to every node (except for entries in .gitignore or .rayignore, symlinks that "
+                f"point outside it, and {', '.join(STAYS)}), or a path that all nodes share"
             )
         return path
 
 
 def this_node() -> str:
-    """Name the machine of an actor or task, for messages."""
+    """Return a description of the current Ray node for error messages."""
     import ray
 
     return f"the Ray node {ray.util.get_node_ip_address()}"
 
 
-def _has_travelled() -> bool:
+def _was_uploaded() -> bool:
     import ray
 
     return "working_dir" in ray.get_runtime_context().runtime_env
 
 
-def _pickled(things: Mapping[str, Any]) -> bytes:
-    if not things:
+def _pickle_definitions(definitions: Mapping[str, Any]) -> bytes:
+    if not definitions:
         return b""
     from ray import cloudpickle
 
     try:
-        data: bytes = cloudpickle.dumps(things)
-    except Exception as error:  # whatever objects raise that cannot be pickled
+        data: bytes = cloudpickle.dumps(definitions)
+    except Exception as error:  # unpicklable objects can raise any exception
         raise InputError(
-            f"got {', '.join(things)} from a notebook's cells, which cannot travel to Ray's processes "
-            f"({type(error).__name__}: {error}); expected engine 'inline' or 'stacked', or what they use in a file"
+            f"got {', '.join(definitions)} from notebook cells, which cannot be pickled for Ray's processes "
+            f"({type(error).__name__}: {error}); expected engine 'inline' or 'stacked', or their dependencies defined "
+            "in a file"
         ) from error
     return data
 
@@ -298,22 +302,23 @@ def _working_directory() -> str:
         return os.getcwd()
     except OSError as error:
         raise InputError(
-            f"the working directory is gone ({error.strerror}); expected an existing one: go to another folder"
+            f"the working directory no longer exists ({error.strerror}); expected an existing one: change to another "
+            "folder"
         ) from error
 
 
-def _is_there(path: str) -> bool:
-    """Whether there is such a file or folder, or one that fits where it is a pattern."""
+def _exists(path: str) -> bool:
+    """Return whether a path exists or, if it is a glob pattern, has a match."""
     return os.path.exists(path) or (glob.has_magic(path) and next(glob.iglob(path, recursive=True), None) is not None)
 
 
-def _with_paths(value: Any, change: Callable[[str], str]) -> Any:
-    """Return plain data with every whole path in it changed."""
+def _map_paths(value: Any, change: Callable[[str], str]) -> Any:
+    """Return a copy of nested plain data with ``change`` applied to every absolute path."""
     if isinstance(value, Mapping):
-        return {key: _with_paths(item, change) for key, item in value.items()}
+        return {key: _map_paths(item, change) for key, item in value.items()}
     if isinstance(value, (list, tuple)):
-        return [_with_paths(item, change) for item in value]
-    found = _PATH.fullmatch(value) if isinstance(value, str) else None
-    if found is None:
+        return [_map_paths(item, change) for item in value]
+    match = _PATH.fullmatch(value) if isinstance(value, str) else None
+    if match is None:
         return value
-    return f"{found['before']}{change(found['path'])}{found['after'] or ''}"
+    return f"{match['before']}{change(match['path'])}{match['after'] or ''}"

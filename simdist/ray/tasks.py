@@ -1,12 +1,12 @@
-"""Calls that each fill a folder, side by side as Ray tasks, on this machine or on a cluster's nodes.
+"""Parallel execution of calls that each write an output folder, as Ray tasks on this machine or a cluster.
 
-On this machine a task writes to the folder itself, so that what it has done outlives whoever started it. On a cluster,
-where no file system need be shared, it writes to a folder of its own, which then travels (see :mod:`ray_travel`); what
-there was already travels to it first.
+On this machine, a task writes directly to its folder, so its output survives if the driver dies. A cluster may have no
+shared file system, so there a task receives the folder's existing contents, writes to a temporary folder, and sends the
+result back (see :mod:`simdist.ray.file_transfer`).
 
-Ray itself never repeats a task here: it would mix the pieces of two tries, and it counts without telling. A task that
-is lost (its process or node is gone, or ran out of memory) is tried again from here, a bounded number of times; one
-that fails by itself is not.
+Ray's own retries are disabled, because they are silent and would mix the chunks of two attempts. Instead, this module
+retries a lost task (its process or node died, or ran out of memory) a limited number of times. A task that fails with
+its own error is not retried.
 """
 
 from __future__ import annotations
@@ -30,27 +30,27 @@ from simdist.ray.file_transfer import Arrival, Piece, pieces_of, travelling, wri
 from simdist.ray.node_checks import describe, unlike
 from simdist.ray.placement import PATIENCE_SECONDS
 
-#: new tries of a call whose task was lost
+#: Maximum number of retries of a call whose task was lost.
 RETRIES = 3
-#: how many pieces of what a task sends may wait for the driver
+#: Maximum number of a task's chunks that may be queued for the driver.
 WAITING = 4
-#: calls that are handed to Ray at a time, for each CPU of the cluster: some wait, so that an autoscaler sees them
+#: Calls submitted per cluster CPU. Some of them stay pending, so that an autoscaler sees the demand.
 AHEAD = 2
-#: seconds for tasks to end by themselves when nobody wants their results any more
+#: Seconds that canceled tasks get to exit before they are killed.
 CANCEL_SECONDS = 10
 
 
 @dataclass(frozen=True)
 class Call:
-    """Something to do on a free node.
+    """A function call that runs as a Ray task and writes an output folder.
 
     Attributes:
-        name: of its folder, and for messages.
-        fill: called with its folder, which does not exist yet or holds what an earlier try has left there; returns what
-            went wrong, or nothing.
-        cpus: that it uses by itself.
-        cuda: whether it uses a GPU by itself.
-        actors: CPUs that its own actors take, on whatever nodes; infinity for a call that wants to be alone.
+        name: name of the output folder, also used in messages.
+        fill: called with the output folder, which is absent or holds the output of an earlier attempt. Returns an error
+            message, or an empty string on success.
+        cpus: number of CPUs that the task itself uses.
+        cuda: whether the task itself uses a GPU.
+        actors: number of CPUs used by the actors that the call starts on any node; infinity to run the call alone.
     """
 
     name: str
@@ -61,15 +61,15 @@ class Call:
 
 
 @dataclass
-class _Flight:
-    """A call under way.
+class _RunningCall:
+    """State of a call whose task is running.
 
     Attributes:
-        losses: how many tasks have been lost with it.
-        arrival: its folder, where that travels.
-        sent: files that have travelled to the task.
-        problem: what went wrong, once the task has said so; None before.
-        whole: whether the task has sent all that it had.
+        losses: number of earlier attempts whose task was lost.
+        arrival: staging area for the output folder, or None if the task writes to the folder directly.
+        sent: existing files that were sent to the task.
+        problem: the task's error message (empty on success), or None while it is still running.
+        whole: whether the task has sent all of its output.
     """
 
     call: Call
@@ -86,7 +86,7 @@ class _Flight:
             self.arrival.take(arrived)
 
     def settle(self) -> None:
-        """Put the folder in its place; half of one must not replace the checkpoints that are there."""
+        """Move the received folder into place if it is complete; a partial one must not replace checkpoints."""
         if self.arrival and self.whole:
             self.arrival.settle(self.sent)
         self.drop()
@@ -99,179 +99,178 @@ class _Flight:
 def fill_folders(
     calls: Sequence[Call], into: Path, at_once: int | None, tell: Callable[[str], None], *, here: bool
 ) -> Iterator[tuple[str, str]]:
-    """Carry out calls on the Ray that this process is connected to; yield (name, what went wrong) as they end.
+    """Run calls as tasks on the connected Ray, and yield (name, error message) as each one finishes.
 
-    What a call left, if anything, is then in ``into / name``. Calls with actors of their own begin when the others are
-    done, as many at a time as the cluster has CPUs for.
+    The error message is empty on success, and any output of a call is in ``into / name`` by then. Calls that start
+    their own actors run after the others, as many at a time as the cluster has CPUs for.
 
     Args:
-        here: tasks run on this machine, and write there themselves.
-        at_once: at most so many; None: as many as have room.
-        tell: hears of lost tasks, and of waiting for room.
+        here: whether the tasks run on this machine and write to their folders directly.
+        at_once: maximum number of concurrent calls; None means as many as fit.
+        tell: callback for messages about lost tasks and about waiting for resources.
 
     Raises:
-        InputError: when no node has room for a call, nor comes while an autoscaler may bring one; or
-            when none can run it.
-        RunError: when the disk is full, or cannot be written.
+        InputError: if no node is large enough for a call and no autoscaler adds one, or no node can run the call.
+        RunError: if the disk is full or not writable.
     """
     import ray
 
-    missing, growth = _no_room(calls), Growth()
-    if missing and not growth.most():
-        raise InputError(missing)
-    deadline, told = time.monotonic() + GROW_SECONDS, False
+    shortage, growth = _describe_unschedulable(calls), Growth()
+    if shortage and not growth.most():
+        raise InputError(shortage)
+    deadline, announced = time.monotonic() + GROW_SECONDS, False
     options = {"max_retries": 0, "num_returns": "streaming", "_generator_backpressure_num_objects": WAITING}
     into = into.absolute()
     queue = deque((call, 0) for call in sorted(calls, key=lambda call: call.actors > 0))
-    flying: dict[Any, _Flight] = {}
+    running: dict[Any, _RunningCall] = {}
     try:
-        while queue or flying:
-            while queue and _has_room(queue[0][0], [flight.call for flight in flying.values()], at_once):
+        while queue or running:
+            while queue and _can_submit(queue[0][0], [state.call for state in running.values()], at_once):
                 call, losses = queue.popleft()
                 needs = {"num_cpus": 0 if call.actors else call.cpus, "num_gpus": _gpu_share(call, at_once)}
-                stream, flight = _begin(call, losses, into / call.name, here, {**options, **needs})
-                flying[stream] = flight
-            ready, _ = ray.wait(list(flying), num_returns=1, timeout=PATIENCE_SECONDS if missing else None)
+                stream, state = _submit(call, losses, into / call.name, here, {**options, **needs})
+                running[stream] = state
+            ready, _ = ray.wait(list(running), num_returns=1, timeout=PATIENCE_SECONDS if shortage else None)
             if not ready:
-                if not told:
-                    tell(f"Waiting for the cluster to grow: {missing}")
-                    told = True
+                if not announced:
+                    tell(f"Waiting for the cluster to grow: {shortage}")
+                    announced = True
                 elif time.monotonic() > deadline:
-                    raise InputError(f"{missing} (no such node came within {GROW_SECONDS} s)")
-                missing = _no_room(calls)
-                if missing and not growth.most():
-                    raise InputError(f"{missing}, as its autoscaler brings no other node")
+                    raise InputError(f"{shortage} (no suitable node joined within {GROW_SECONDS} s)")
+                shortage = _describe_unschedulable(calls)
+                if shortage and not growth.most():
+                    raise InputError(f"{shortage}, and the autoscaler is not adding nodes")
                 continue
             stream = ready[0]
-            flight = flying[stream]
-            loss = _advance(stream, flight)
-            if loss is None and flight.problem is None:
+            state = running[stream]
+            loss = _advance(stream, state)
+            if loss is None and state.problem is None:
                 continue
-            del flying[stream]
-            if loss is not None and flight.losses < RETRIES:
-                tell(f"{flight.call.name}: its task {loss}. Trying again ({flight.losses + 1} of {RETRIES} times)")
-                queue.appendleft((flight.call, flight.losses + 1))
+            del running[stream]
+            if loss is not None and state.losses < RETRIES:
+                tell(f"{state.call.name}: its task {loss}. Trying again (retry {state.losses + 1} of {RETRIES})")
+                queue.appendleft((state.call, state.losses + 1))
                 continue
-            flight.settle()
-            yield flight.call.name, flight.problem or (f"its task {loss} ({RETRIES} new tries)" if loss else "")
+            state.settle()
+            yield state.call.name, state.problem or (f"its task {loss} (after {RETRIES} retries)" if loss else "")
     except OSError as error:
         raise RunError(f"results could not be written to {into}: {error}") from error
     finally:
-        _cancel(list(flying))
-        for flight in flying.values():
-            flight.drop()
+        _cancel(list(running))
+        for state in running.values():
+            state.drop()
 
 
-def _begin(call: Call, losses: int, folder: Path, here: bool, options: dict[str, Any]) -> tuple[Any, _Flight]:
-    """Hand a call to Ray."""
+def _submit(call: Call, losses: int, folder: Path, here: bool, options: dict[str, Any]) -> tuple[Any, _RunningCall]:
+    """Submit a call as a Ray task, and return its result stream and state."""
     import ray
 
     if here:
-        return ray.remote(_fill_here).options(**options).remote(call.fill, folder), _Flight(call, losses, None)
-    flight = _Flight(call, losses, Arrival(folder), travelling(folder))
-    before = [ray.put(piece) for piece in pieces_of(folder)]
-    return ray.remote(_fill_there).options(**options).remote(call.fill, call.name, before, versions()), flight
+        return ray.remote(_run_local).options(**options).remote(call.fill, folder), _RunningCall(call, losses, None)
+    state = _RunningCall(call, losses, Arrival(folder), travelling(folder))
+    chunks = [ray.put(piece) for piece in pieces_of(folder)]
+    return ray.remote(_run_remote).options(**options).remote(call.fill, call.name, chunks, versions()), state
 
 
-def _fill_here(fill: Callable[[Path], str], folder: Path) -> Iterator[str]:
-    """Run in a task: fill a folder of this machine, and say what went wrong."""
-    _be_cancellable()
+def _run_local(fill: Callable[[Path], str], folder: Path) -> Iterator[str]:
+    """Run ``fill`` directly on the output folder, and yield its error message."""
+    _enable_cancellation()
     yield fill(folder)
 
 
-def _fill_there(
+def _run_remote(
     fill: Callable[[Path], str], name: str, before: Sequence[Any], driver: Mapping[str, str]
 ) -> Iterator[Piece | str]:
-    """Run in a task: fill a folder, send it, and say at last what went wrong.
+    """Run ``fill`` in a temporary folder, then yield the folder's chunks and finally the error message.
 
     Args:
-        before: references to the pieces of what the folder holds already.
-        driver: the versions of whoever wants the folder; nothing is done by others.
+        before: object references to the chunks of the folder's existing contents.
+        driver: the driver's package versions; ``fill`` is not run if this node's versions differ.
     """
     import ray
 
-    _be_cancellable()
-    with own_folder() as above:
-        folder, begun = above / name, set()
+    _enable_cancellation()
+    with own_folder() as temp_root:
+        folder, written = temp_root / name, set()
         for reference in before:
             piece: Piece = ray.get(reference)
-            write(piece, folder, again=piece[0] in begun)
-            begun.add(piece[0])
+            write(piece, folder, again=piece[0] in written)
+            written.add(piece[0])
         problem = unlike(driver, [describe()]) or fill(folder)
         yield from pieces_of(folder)
     yield problem
 
 
-def _be_cancellable() -> None:
-    """Have Ray's cancellation raise KeyboardInterrupt; it does nothing where Ctrl-C is ignored.
+def _enable_cancellation() -> None:
+    """Re-enable SIGINT if it is ignored, since Ray cancels a task by raising KeyboardInterrupt.
 
-    That is so in whatever a shell's background job has started.
+    Processes started by a shell's background job inherit an ignored SIGINT.
     """
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
-def _advance(stream: Any, flight: _Flight) -> str | None:
-    """Take the next piece of a task. Return what became of the task if it is lost.
+def _advance(stream: Any, state: _RunningCall) -> str | None:
+    """Process a task's next output; return a description of the loss if the task was lost, or else None.
 
     Raises:
-        InputError: when no node can run it.
+        InputError: if the node cannot set up the runtime environment.
     """
     import ray
 
     try:
-        flight.take(ray.get(next(stream)))
+        state.take(ray.get(next(stream)))
     except StopIteration:
-        flight.problem = flight.problem or "it ended without a word"
+        state.problem = state.problem or "the task ended without a result"
     except ray.exceptions.RuntimeEnvSetupError as error:
         raise not_taken_over(error) from error
     except ray.exceptions.RayTaskError as error:
         cause = error.cause
         if not is_loss(cause):
-            flight.problem = f"{type(cause).__name__}: {first_line(cause)}"
+            state.problem = f"{type(cause).__name__}: {first_line(cause)}"
             return None
-        return what_happened(cause, _HELPS)
+        return what_happened(cause, _MEMORY_ADVICE)
     except ray.exceptions.WorkerCrashedError:
         return "died: its process was killed, or crashed"
     except ray.exceptions.RayError as error:
         if not is_loss(error):
             raise
-        return what_happened(error, _HELPS)
+        return what_happened(error, _MEMORY_ADVICE)
     return None
 
 
-_HELPS = "what helps: fewer points at a time (--parallel)"
+_MEMORY_ADVICE = "try fewer points at a time (--parallel)"
 
 
 def _cancel(streams: Sequence[Any]) -> None:
-    """End tasks: first they may tidy up."""
+    """Cancel tasks, and kill those that have not exited within CANCEL_SECONDS."""
     import ray
 
-    left = list(streams)
+    pending = list(streams)
     for force, seconds in ((False, CANCEL_SECONDS), (True, 0)):
-        for stream in left:
+        for stream in pending:
             ray.cancel(stream, force=force)
-        if left and seconds:
-            _, left = ray.wait([stream.completed() for stream in left], num_returns=len(left), timeout=seconds)
+        if pending and seconds:
+            _, pending = ray.wait([stream.completed() for stream in pending], num_returns=len(pending), timeout=seconds)
 
 
-def _has_room(call: Call, others: Sequence[Call], at_once: int | None) -> bool:
+def _can_submit(call: Call, others: Sequence[Call], at_once: int | None) -> bool:
     import ray
 
     if not others:
         return True
     if at_once is not None and len(others) >= at_once:
         return False
-    most = Growth().most()
-    # where the autoscaler does not say how far it goes, more are begun as nodes come
-    cpus: float = max(ray.cluster_resources().get("CPU", 0), most if math.isfinite(most) else 0)
+    max_cpus = Growth().most()
+    # If the autoscaler's limit is unknown, more calls are submitted as nodes join.
+    cpus: float = max(ray.cluster_resources().get("CPU", 0), max_cpus if math.isfinite(max_cpus) else 0)
     if call.actors:
         return call.actors + sum(other.actors or other.cpus for other in others) <= cpus
     return len(others) < max(1, math.ceil(AHEAD * cpus))
 
 
 def _gpu_share(call: Call, at_once: int | None) -> float:
-    """Return how many GPUs a call takes: one, or a part where more calls are wanted at once than there are GPUs."""
+    """Return a call's GPU share: 0 on CPU, otherwise 1, or a fraction if ``at_once`` exceeds the GPU count."""
     if not call.cuda:
         return 0
     import ray
@@ -280,8 +279,8 @@ def _gpu_share(call: Call, at_once: int | None) -> float:
     return float(min(1.0, gpus / at_once)) if at_once else 1.0
 
 
-def _no_room(calls: Sequence[Call]) -> str:
-    """Say which call no node can take now, however free it is; Ray would wait for one for ever."""
+def _describe_unschedulable(calls: Sequence[Call]) -> str:
+    """Return an error message if a call fits on no node even when idle, since Ray would wait forever."""
     import ray
 
     nodes = [node["Resources"] for node in ray.nodes() if node["Alive"]]

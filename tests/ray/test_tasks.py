@@ -18,7 +18,7 @@ from simdist.ray import file_transfer as ray_travel
 from simdist.ray import tasks as ray_tasks
 from simdist.ray.cluster import kept_alive
 from simdist.ray.file_transfer import Arrival, travelling
-from simdist.ray.tasks import Call, _Flight, fill_folders
+from simdist.ray.tasks import Call, _RunningCall, fill_folders
 from tests.ray import shared
 
 pytestmark = pytest.mark.usefixtures("cluster")
@@ -246,7 +246,7 @@ def test_a_cluster_that_may_grow_is_given_time(tmp_path: Path, monkeypatch: pyte
 def test_half_a_folder_does_not_replace_the_one_that_is_there(tmp_path: Path) -> None:
     (folder := tmp_path / "point").mkdir()
     (folder / "checkpoint").write_text("good")
-    flight = _Flight(Call("point", str), 0, Arrival(folder), travelling(folder))
+    flight = _RunningCall(Call("point", str), 0, Arrival(folder), travelling(folder))
     flight.take(("checkpoint", b"to"))
     flight.settle()
     assert (folder / "checkpoint").read_text() == "good"
