@@ -1,1 +1,1 @@
-"""The real machine underneath: its signals, output, temporary folders, memory and arithmetic."""
+"""Utilities for the host machine: signals, standard streams, temporary folders, memory and numerics."""

@@ -1,4 +1,4 @@
-"""Python's collector of reference cycles, kept from going over thousands of waiting workers again and again."""
+"""Garbage collector tuning that avoids repeatedly scanning thousands of suspended workers."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ _NEVER = 2**30
 
 @contextmanager
 def only_young() -> Iterator[None]:
-    """Collect young objects only, until the block ends.
+    """Disable full garbage collections within the context, while still collecting the young generations.
 
-    A collection of the oldest generation walks through all that is alive, which in the middle of a step is all
-    coroutines and what they hold: for 4,096 workers they took a third of a step. Between steps little is left of it.
-    Cycles that die young, as a worker's in its own pass do, are still found at once.
+    A full collection scans all live objects, which during a step include every worker coroutine and its state. With
+    4,096 workers, this took a third of the step time. Few of those objects are alive between steps. Short-lived cycles,
+    such as those in a worker's forward and backward pass, are still collected promptly.
     """
     young, middle, old = gc.get_threshold()
     gc.set_threshold(young, middle, _NEVER)

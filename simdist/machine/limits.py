@@ -1,7 +1,7 @@
-"""How much simdist takes on: of what it makes an object for, and in bytes of this machine.
+"""Upper limits on scenario sizes, and checks against this machine's memory.
 
-A number with a zero too many must be answered at once, not after the memory is full. So what a scenario asks for in
-numbers is counted before it is made. The limits were measured: at them a user waits for minutes, on one core.
+A mistyped size should fail immediately instead of after filling the memory, so sizes are checked before any objects are
+created. The limits are based on measurements: at a limit, the work takes minutes on one core.
 """
 
 from __future__ import annotations
@@ -15,12 +15,12 @@ from simdist.units import format_size
 
 
 class Limit(NamedTuple):
-    """The most of something that is made one by one.
+    """An upper limit on the number of objects of one kind.
 
     Attributes:
-        most: how many.
-        things: what they are, for messages.
-        why: what so many cost.
+        most: the maximum count.
+        things: plural name of the objects, for error messages.
+        why: reason for the limit, for error messages.
     """
 
     most: int
@@ -28,47 +28,47 @@ class Limit(NamedTuple):
     why: str
 
     def check(self, got: int, where: str) -> None:
-        """Raise InputError for more; ``where`` is the key that asks for them, or what does."""
+        """Raise InputError if ``got`` exceeds the limit; ``where`` names the responsible setting."""
         if got > self.most:
-            raise InputError(f"{where}: got {got:,} {self.things}; expected at most {self.most:,}, as {self.why}")
+            raise InputError(f"{where}: got {got:,} {self.things}; expected at most {self.most:,}, because {self.why}")
 
 
-WORKERS = Limit(65_536, "workers", "a plan of so many takes half a minute, and a run far longer")
-HOSTS = Limit(65_536, "hosts", "every one gets a node and routes, whether it is used or not")
-LINKS = Limit(2_000_000, "links between nodes", "a full mesh of 1,000 hosts has half of that, and takes seconds")
-THREADS = Limit(1024, "threads", "no machine has as many cores, and each takes memory")
-TENSORS = Limit(100_000, "tensors of parameters", "Llama 3 405B has 1,137")
-MICRO_BATCHES = Limit(10_000, "micro-batches in a step", "they are run one after the other")
-PLANNED_STEPS = Limit(1000, "passes to plan (steps x accumulate)", "each takes a tenth of a second and all are alike")
-FOLLOWED_STEPS = Limit(4096, "passes to plan (workers x steps x accumulate)", "workers that differ are followed singly")
-POINTS = Limit(10_000, "combinations", "each is a run of its own, and all are checked before the first one starts")
+WORKERS = Limit(65_536, "workers", "planning that many takes half a minute, and a run far longer")
+HOSTS = Limit(65_536, "hosts", "each host gets a node and routes, even if it is unused")
+LINKS = Limit(2_000_000, "links between nodes", "a full mesh of 1,000 hosts has half as many and takes seconds")
+THREADS = Limit(1024, "threads", "no machine has that many cores, and each thread uses memory")
+TENSORS = Limit(100_000, "parameter tensors", "Llama 3 405B has 1,137")
+MICRO_BATCHES = Limit(10_000, "micro-batches in a step", "they run sequentially")
+PLANNED_STEPS = Limit(1000, "passes to plan (steps x accumulate)", "each takes about 0.1 s and they are identical")
+FOLLOWED_STEPS = Limit(4096, "passes to plan (workers x steps x accumulate)", "each worker is simulated separately")
+POINTS = Limit(10_000, "combinations", "each is a separate run, and all are validated before the first one starts")
 
-#: where Linux says what a container may use: control groups version 2 and 1
-_GROUPS = ("/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes")
+#: Container memory limit on Linux, for cgroup v2 and v1.
+_CGROUP_FILES = ("/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes")
 
 
 def machine_memory() -> int:
-    """Return the bytes of memory that this process may use at most: the machine's, or its container's."""
+    """Return the memory available to this process in bytes: physical memory, or a lower container limit."""
     sizes = [os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")]
-    for file in _GROUPS:
+    for file in _CGROUP_FILES:
         try:
             sizes.append(int(Path(file).read_text("ascii")))
-        except (OSError, ValueError):  # no such group, or "max"
+        except (OSError, ValueError):  # no such cgroup, or the value is "max"
             continue
     return min(sizes)
 
 
 def check_memory(needed: float, what: str, instead: str) -> None:
-    """Raise InputError for what needs more memory than there is.
+    """Raise InputError if ``needed`` bytes exceed the memory of this machine.
 
     Args:
-        needed: bytes, at least.
-        what: that needs them, and for what.
-        instead: what to write.
+        needed: lower bound on the required bytes.
+        what: description of the input that needs the memory.
+        instead: suggested alternative for the error message.
     """
-    there = machine_memory()
-    if needed > there:
+    available = machine_memory()
+    if needed > available:
         raise InputError(
-            f"got {what}: {format_size(needed)} of memory at least, where this machine has {format_size(there)}; "
-            f"expected {instead}"
+            f"got {what}: this needs at least {format_size(needed)} of memory, but this machine has "
+            f"{format_size(available)}; expected {instead}"
         )

@@ -1,8 +1,8 @@
-"""The arithmetic of a machine: all on which the last bits of trained numbers depend, besides scenario and seed.
+"""Numerics fingerprint: the properties of a machine that affect the last bits of training results.
 
-Kernels of matrix products, sums and exponentials are chosen by the processor, by what torch was built with and for, and
-by the number of threads. Each choice rounds in its own way. So equal bits are promised on one kind of processor and one
-torch build; ledgers and simulated seconds do not depend on any of it.
+The kernels for matmuls, sums and exponentials depend on the processor, the torch build and the number of threads, and
+each kernel rounds differently. Results are therefore bitwise deterministic only for one processor type and torch build.
+Ledgers and simulated times do not depend on any of these.
 """
 
 from __future__ import annotations
@@ -16,10 +16,10 @@ from typing import Any, TypeAlias
 
 from simdist import __version__
 
-#: what :func:`arithmetic` returns, as JSON holds it
+#: A fingerprint as returned by :func:`arithmetic` or loaded from JSON.
 Arithmetic: TypeAlias = "Mapping[str, str | int]"
 
-#: keys of an :data:`Arithmetic`, and what they are called in messages
+#: Keys of an :data:`Arithmetic`, with their display names.
 TITLES = {
     "processor": "processor",
     "architecture": "architecture",
@@ -29,26 +29,27 @@ TITLES = {
     "threads": "number of torch threads",
     "device": "GPU",
 }
-#: of these, what a machine has whatever a run asks of it
+#: The keys that depend only on the machine, not on a run's settings.
 OF_MACHINE = {key: title for key, title in TITLES.items() if key not in ("threads", "device")}
 
-#: what must be of one version wherever a part of a run is computed, and what it is called in messages
+#: Packages whose versions must match on all nodes of a run, with their display names.
 VERSIONS = {"python": "Python", "simdist": "simdist", "torch": "torch", "numpy": "numpy"}
 
-#: nodes that a message names before it only counts them
-_NAMED = 4
+#: Maximum number of nodes that a message lists by name.
+_MAX_LISTED = 4
 
-_CPUS = Path("/proc/cpuinfo")
+_CPUINFO = Path("/proc/cpuinfo")
 
 
 @dataclass(frozen=True)
 class Node:
-    """A machine that computes a part of a run, as a process on it says.
+    """Description of a machine that computes part of a run, as reported by a process on that machine.
 
     Attributes:
-        name: for people: address and host name on a cluster, else the host name.
-        versions: by the keys of VERSIONS; torch's without its local tag, as ``+cpu`` and ``+cu126`` work together.
-        arithmetic: of the process.
+        name: display name: IP address and host name on a cluster, otherwise the host name.
+        versions: package versions by the keys of VERSIONS. Torch's omits the local tag, because ``+cpu`` and ``+cu126``
+            builds are compatible.
+        arithmetic: the numerics fingerprint of the process.
     """
 
     name: str
@@ -57,7 +58,7 @@ class Node:
 
 
 def versions() -> dict[str, str]:
-    """Return the versions of what runs in this process (not those that a package's files claim)."""
+    """Return the versions of Python and the imported packages, which may differ from the installed metadata."""
     import numpy
     import torch
 
@@ -69,82 +70,87 @@ def versions() -> dict[str, str]:
     }
 
 
-def told_apart(said: Sequence[tuple[str, Mapping[str, Any]]], titles: Mapping[str, str]) -> str:
-    """Return in words who says what, where they differ; empty where they do not.
+def told_apart(reports: Sequence[tuple[str, Mapping[str, Any]]], titles: Mapping[str, str]) -> str:
+    """Describe the values that differ between named machines, or return an empty string if all agree.
 
     >>> told_apart([("a", {"torch": "2.9"}), ("b", {"torch": "2.13"}), ("c", {"torch": "2.9"})], VERSIONS)
     'torch 2.9 on a and c; torch 2.13 on b'
     """
-    unlike = [key for key in titles if len({each.get(key) for _, each in said}) > 1]
+    differing = [key for key in titles if len({report.get(key) for _, report in reports}) > 1]
     kinds: dict[str, dict[str, None]] = {}
-    for name, each in said:
-        kinds.setdefault(", ".join(f"{titles[key]} {each.get(key, 'none')}" for key in unlike), {})[name] = None
-    return "; ".join(f"{kind} on {_listed(list(names))}" for kind, names in kinds.items()) if unlike else ""
+    for name, report in reports:
+        kinds.setdefault(", ".join(f"{titles[key]} {report.get(key, 'none')}" for key in differing), {})[name] = None
+    return "; ".join(f"{kind} on {_join_names(list(names))}" for kind, names in kinds.items()) if differing else ""
 
 
-def _listed(names: Sequence[str]) -> str:
-    more = [f"{len(names) - _NAMED} more"] if len(names) > _NAMED else []
-    *first, last = [*names[:_NAMED], *more]
+def _join_names(names: Sequence[str]) -> str:
+    more = [f"{len(names) - _MAX_LISTED} more"] if len(names) > _MAX_LISTED else []
+    *first, last = [*names[:_MAX_LISTED], *more]
     return f"{', '.join(first)} and {last}" if first else last
 
 
 def arithmetic() -> dict[str, str | int]:
-    """Return the arithmetic of this process, as ``environment.json`` and ``summary.json`` have it.
+    """Return this process's numerics fingerprint, as stored in ``environment.json`` and ``summary.json``.
 
-    ``torch`` is the version with its local tag (``+cpu``), ``torch_build`` the start of a hash of what torch was built
-    with; ``device`` is there where the process computes on a GPU.
+    ``torch`` is the version including its local tag (``+cpu``), and ``torch_build`` is a hash prefix of torch's build
+    configuration. ``device`` is present only if the process uses a GPU.
     """
     import torch
 
-    built = [line for line in torch.__config__.show().splitlines() if "CPU capability usage" not in line]
-    found: dict[str, str | int] = {
+    build_config = [line for line in torch.__config__.show().splitlines() if "CPU capability usage" not in line]
+    fingerprint: dict[str, str | int] = {
         "processor": processor(),
         "architecture": platform.machine(),
         "cpu_capability": torch.backends.cpu.get_cpu_capability(),
         "torch": str(torch.__version__),
-        "torch_build": hashlib.sha256("\n".join(built).encode()).hexdigest()[:12],
+        "torch_build": hashlib.sha256("\n".join(build_config).encode()).hexdigest()[:12],
         "threads": torch.get_num_threads(),
     }
     if torch.cuda.is_initialized():
-        found["device"] = torch.cuda.get_device_name()
-    return found
+        fingerprint["device"] = torch.cuda.get_device_name()
+    return fingerprint
 
 
-def processor(cpus: Path = _CPUS) -> str:
-    """Return the model of this machine's processor, with its family and model numbers where it has any.
+def processor(cpus: Path = _CPUINFO) -> str:
+    """Return the name of this machine's processor, with its family and model numbers if available.
 
-    Virtual machines shorten the name (``AMD EPYC``); the numbers tell one generation from the next.
+    Virtual machines shorten the name (``AMD EPYC``), so the numbers are needed to distinguish generations.
 
     Args:
-        cpus: a file like Linux' ``/proc/cpuinfo``; where there is none, :mod:`platform` is asked.
+        cpus: a file in the format of Linux's ``/proc/cpuinfo``; if it is missing, :mod:`platform` is used.
     """
-    told: dict[str, str] = {}
+    fields: dict[str, str] = {}
     try:
         with cpus.open(encoding="utf-8", errors="replace") as file:
             for line in file:
                 key, _, value = line.partition(":")
-                told.setdefault(key.strip(), value.strip())
+                fields.setdefault(key.strip(), value.strip())
                 if not line.strip():
-                    break  # the other processors are like the first
+                    break  # the first processor is representative
     except OSError:
         pass
-    if "model name" in told:
-        numbers = [f"{word} {told[key]}" for word, key in (("family", "cpu family"), ("model", "model")) if key in told]
-        return told["model name"] + (f" ({', '.join(numbers)})" if numbers else "")
-    if "CPU part" in told:  # 64-bit Arm
-        return f"implementer {told.get('CPU implementer', 'unknown')}, part {told['CPU part']}"
+    if "model name" in fields:
+        numbers = [
+            f"{word} {fields[key]}" for word, key in (("family", "cpu family"), ("model", "model")) if key in fields
+        ]
+        return fields["model name"] + (f" ({', '.join(numbers)})" if numbers else "")
+    if "CPU part" in fields:  # 64-bit Arm
+        return f"implementer {fields.get('CPU implementer', 'unknown')}, part {fields['CPU part']}"
     return platform.processor() or platform.machine()
 
 
 def merged(found: Sequence[Arithmetic]) -> dict[str, str | int]:
-    """Return the arithmetic of several processes as one; where they differ, all values joined by "and"."""
-    keys = dict.fromkeys(key for one in found for key in one)
-    values = {key: list(dict.fromkeys(one[key] for one in found if key in one)) for key in keys}
-    return {key: some[0] if len(some) == 1 else " and ".join(sorted(map(str, some))) for key, some in values.items()}
+    """Merge the fingerprints of several processes, joining differing values with "and"."""
+    keys = dict.fromkeys(key for fingerprint in found for key in fingerprint)
+    values = {key: list(dict.fromkeys(fingerprint[key] for fingerprint in found if key in fingerprint)) for key in keys}
+    return {
+        key: distinct[0] if len(distinct) == 1 else " and ".join(sorted(map(str, distinct)))
+        for key, distinct in values.items()
+    }
 
 
 def differences(was: Arithmetic, now: Arithmetic) -> list[str]:
-    """Return in words what differs: ``processor was A, is B``; empty where the bits are the same."""
+    """Describe each difference between two fingerprints, in the form ``processor was A, is B``."""
     missing = {"device": "none"}
     return [
         f"{title} was {was.get(key, missing.get(key, 'not recorded'))}, "

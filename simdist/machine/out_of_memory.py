@@ -1,21 +1,21 @@
-"""Out of memory, in the words of whoever ran out: how it is recognised, and what a user can do about it."""
+"""Detection of out-of-memory errors, and advice for reducing memory use."""
 
 from __future__ import annotations
 
 import errno
 import sys
 
-#: how torch's CPU allocator says it: a plain RuntimeError
+#: Torch's CPU allocator raises a plain RuntimeError with this text.
 _CPU_ALLOCATOR = "can't allocate memory"
 
 
 def is_out_of_memory(error: BaseException | None) -> bool:
-    """Return whether memory ran out: Python's, NumPy's and Arrow's MemoryError, torch's on CPU or GPU, the system's.
+    """Return whether an exception is an out-of-memory error from Python, NumPy, Arrow, torch or the OS.
 
     >>> is_out_of_memory(MemoryError()), is_out_of_memory(ValueError("memory"))
     (True, False)
     """
-    torch = sys.modules.get("torch")  # where nobody has loaded it, it is not torch's
+    torch = sys.modules.get("torch")  # if torch is not imported, it cannot have raised the error
     if isinstance(error, MemoryError) or (torch is not None and isinstance(error, torch.OutOfMemoryError)):
         return True
     if isinstance(error, OSError):
@@ -24,39 +24,39 @@ def is_out_of_memory(error: BaseException | None) -> bool:
 
 
 def wanted(error: BaseException | None) -> str:
-    """Return what was asked for, in the allocator's own words, as `` (...)``; empty where it says nothing.
+    """Return the allocator's description of the failed allocation as `` (...)``, or an empty string.
 
     >>> wanted(MemoryError()), wanted(MemoryError("Unable to allocate 8.0 TiB"))
     ('', ' (Unable to allocate 8.0 TiB)')
     """
     text = str(error or "").strip().partition("\n")[0]
-    at = text.find("DefaultCPUAllocator")  # after the place in torch's own sources
+    at = text.find("DefaultCPUAllocator")  # skip the location in torch's source code
     text = text[max(at, 0) :].removeprefix("DefaultCPUAllocator: ").partition(" Error code ")[0].rstrip(" .")
     return f" ({text})" if text else ""
 
 
 def what_helps(stacked: bool, chunk: int | None, processes: int) -> str:
-    """Return what to set, for the end of a message.
+    """Return advice on settings that reduce memory use, to append to an error message.
 
     Args:
-        stacked: whether workers run as stacked cohorts.
-        chunk: ``engine.chunk``, workers whose gradients a cohort computes at a time.
-        processes: how many processes hold workers.
+        stacked: whether workers run as cohorts, with their tensors stacked.
+        chunk: ``engine.chunk``, the number of workers whose gradients a cohort computes at a time.
+        processes: number of processes that host workers.
 
     >>> what_helps(True, 64, 1)
-    'what helps: engine.chunk below 64, a smaller workload.batch or model'
+    'try engine.chunk below 64, a smaller workload.batch or model'
     """
     if not stacked:
-        helps = ["engine.name 'stacked' (with Ray: engine.block 'stacked'), which holds once what workers share"]
+        remedies = ["engine.name 'stacked' (with Ray: engine.block 'stacked'), which stores shared tensors only once"]
     elif chunk is None:
-        helps = ["a small engine.chunk, such as 1"]
+        remedies = ["a small engine.chunk, such as 1"]
     elif chunk > 1:
-        helps = [f"engine.chunk below {chunk}"]
+        remedies = [f"engine.chunk below {chunk}"]
     else:
-        helps = []
-    helps.append("a smaller workload.batch or model")
+        remedies = []
+    remedies.append("a smaller workload.batch or model")
     if processes > 1:
-        helps.append(
-            f"fewer engine.actors on a machine (here {processes} in all; each is a process with a copy of the data)"
+        remedies.append(
+            f"fewer engine.actors per machine (now {processes} in total; each is a process with a copy of the data)"
         )
-    return f"what helps: {', '.join(helps)}"
+    return f"try {', '.join(remedies)}"

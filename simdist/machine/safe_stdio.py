@@ -1,7 +1,7 @@
-"""Standard output and error that never end the work: whoever reads them may go away, and their disk may be full.
+"""Standard output and error streams whose write failures never abort a run.
 
-A closed pipe (``simdist sweep ... | head -1``), a full disk behind ``2> log`` and a descriptor that was closed from the
-start (``>&-``) make every print raise, somewhere in the middle of a run. Here what cannot be written is dropped.
+With a closed pipe (``simdist sweep ... | head -1``), a full disk behind ``2> log`` or a closed descriptor (``>&-``),
+any print would raise in the middle of a run. These streams drop the output instead.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ from typing import Any
 from simdist.credentials import redact
 from simdist.errors import RunError
 
-#: descriptors behind which there was no room
-_full: set[int] = set()
+#: Descriptors on which a write failed for lack of disk space.
+_full_descriptors: set[int] = set()
 
 
-class _Patient(io.RawIOBase):
-    """A descriptor for writing; from the first failure on, it and all who share it write to nowhere."""
+class _SafeWriter(io.RawIOBase):
+    """Raw writer that redirects its file descriptor to the null device after the first failed write."""
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
@@ -29,13 +29,13 @@ class _Patient(io.RawIOBase):
     def write(self, data: Any) -> int:
         try:
             return os.write(self._descriptor, data)
-        except BlockingIOError:  # a pipe that does not wait by itself, and is full
+        except BlockingIOError:  # a non-blocking pipe is full
             select.select([], [self._descriptor], [])
             return 0
         except OSError as error:
             if error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG):
-                _full.add(self._descriptor)
-            _to_nowhere(self._descriptor)
+                _full_descriptors.add(self._descriptor)
+            _redirect_to_devnull(self._descriptor)
             return len(data)
 
     def writable(self) -> bool:
@@ -49,7 +49,7 @@ class _Patient(io.RawIOBase):
 
 
 class _RedactingStream(io.TextIOWrapper):
-    """Masks credentials in URLs, including those in usage errors and third-party logs."""
+    """Text stream that masks credentials in URLs, including those in usage errors and third-party logs."""
 
     def write(self, text: str, /) -> int:
         super().write(redact(text))
@@ -57,41 +57,41 @@ class _RedactingStream(io.TextIOWrapper):
 
 
 def print_patiently() -> None:
-    """Let standard output and error outlive their readers, from here to the end of the process."""
+    """Replace ``sys.stdout`` and ``sys.stderr`` with streams that ignore write failures."""
     for descriptor in (0, 1, 2):
         try:
             os.fstat(descriptor)
         except OSError:
-            # closed: the next file that is opened would get its number, and whatever is printed
-            _to_nowhere(descriptor)
+            # Otherwise the next opened file would reuse the closed descriptor and receive the printed output.
+            _redirect_to_devnull(descriptor)
     sys.stdin = sys.stdin or open(0, encoding="utf-8", closefd=False)  # noqa: SIM115  # it stays open like the others
-    sys.stdout, sys.stderr = (_patient(stream, number) for number, stream in ((1, sys.stdout), (2, sys.stderr)))
+    sys.stdout, sys.stderr = (
+        _make_safe_stream(stream, number) for number, stream in ((1, sys.stdout), (2, sys.stderr))
+    )
 
 
 def check_answer() -> None:
-    """Make sure that standard output took all that a program is to read there; a reader who left wants no more of it.
+    """Flush standard output and check that a full disk has not truncated it; a closed pipe is not an error.
 
     Raises:
-        RunError: when its disk was full.
+        RunError: if the disk behind standard output was full.
     """
     sys.stdout.flush()
-    if 1 in _full:
-        raise RunError(
-            "the answer on standard output is cut off, as the disk is full there; results in folders are whole"
-        )
+    if 1 in _full_descriptors:
+        raise RunError("standard output is truncated because its disk is full; the result folders are complete")
 
 
-def _patient(stream: Any, descriptor: int) -> io.TextIOWrapper:
+def _make_safe_stream(stream: Any, descriptor: int) -> io.TextIOWrapper:
     encoding = getattr(stream, "encoding", None) or "utf-8"
-    raw = _Patient(descriptor)
-    # a table's lines are no reason to fail where the terminal's encoding has none
+    raw = _SafeWriter(descriptor)
+    # Escape characters that the encoding lacks, such as table borders, instead of raising.
     return _RedactingStream(
         io.BufferedWriter(raw), encoding, errors="backslashreplace", line_buffering=descriptor == 2 or raw.isatty()
     )
 
 
-def _to_nowhere(descriptor: int) -> None:
-    nowhere = os.open(os.devnull, os.O_RDWR)
-    if nowhere != descriptor:
-        os.dup2(nowhere, descriptor)
-        os.close(nowhere)
+def _redirect_to_devnull(descriptor: int) -> None:
+    devnull = os.open(os.devnull, os.O_RDWR)
+    if devnull != descriptor:
+        os.dup2(devnull, descriptor)
+        os.close(devnull)

@@ -1,6 +1,8 @@
-"""Ctrl-C, SIGTERM and SIGHUP: a run finishes its step and saves; all else tidies up; once more, and it ends at once.
+"""Graceful handling of Ctrl-C, SIGTERM and SIGHUP.
 
-Signals that are ignored when the command starts stay so: SIGHUP under nohup, SIGINT of a shell's background jobs.
+On the first signal, a run finishes its step and saves, and other commands clean up. A second signal stops the process
+immediately. Signals that are ignored at startup stay ignored, such as SIGHUP under nohup and SIGINT in a shell's
+background jobs.
 """
 
 from __future__ import annotations
@@ -19,16 +21,17 @@ from typing import Any, NoReturn, TypeVar, cast
 F = TypeVar("F", bound=Callable[..., Any])
 
 SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-#: seconds within which a signal is the same one again: `timeout`, `make` and others pass on what we have got ourselves
+#: Signals within this many seconds count as one: `timeout`, `make` and others forward signals that this process has
+#: also received directly.
 ECHO_SECONDS = 0.1
 
 
-class _Ending:
-    """How far this process has got with being interrupted.
+class _InterruptState:
+    """Process-wide interruption state.
 
     Attributes:
-        wanted: whether a run has been told to stop.
-        begun: whether a KeyboardInterrupt is on its way up.
+        wanted: whether a run has received a request to stop.
+        begun: whether a KeyboardInterrupt is already propagating.
     """
 
     wanted = False
@@ -36,37 +39,37 @@ class _Ending:
     _last = -1.0
 
     def is_echo(self) -> bool:
-        """Note a signal; return whether it only repeats one."""
+        """Record a signal and return whether it duplicates the previous one."""
         last, self._last = self._last, time.monotonic()
         return last >= 0 and self._last < last + ECHO_SECONDS
 
 
-_ending = _Ending()
+_ending = _InterruptState()
 
 
 def begin_anew() -> None:
-    """Forget that somebody wanted to stop, in a process that goes on, as a notebook's does."""
+    """Clear any earlier stop request, for long-lived processes such as notebook kernels."""
     _ending.wanted = _ending.begun = False
 
 
 def hear() -> None:
-    """Take SIGTERM and SIGHUP as Ctrl-C from now on, in a process that is one command."""
+    """Install handlers that treat SIGTERM and SIGHUP like Ctrl-C, for a process that runs a single command."""
     for number in SIGNALS:
         if signal.getsignal(number) is not signal.SIG_IGN:
             signal.signal(number, _interrupt)
 
 
 def hear_no_more() -> None:
-    """Ignore signals from now on: there is nothing left to interrupt but Python's own end, which cannot take them."""
+    """Ignore SIGINT, SIGTERM and SIGHUP from now on, because interpreter shutdown cannot handle them safely."""
     for number in SIGNALS:
         signal.signal(number, signal.SIG_IGN)
 
 
 def leave(status: int) -> NoReturn:
-    """End this process at once, with a status, once all files are closed.
+    """Flush the standard streams and exit immediately with ``status``; other files must already be closed.
 
-    Python's own end would turn the status of an interrupted command into that of a killed one (where it was interrupted
-    in a string that is executed, as dataclasses do), and Ray's threads can crash it.
+    Normal interpreter shutdown is skipped because Ray's threads can crash it. It would also report an interrupted
+    command as killed if the interrupt occurred inside ``exec`` of a string, which dataclasses use.
     """
     for output in (sys.stdout, sys.stderr):
         with suppress(OSError, ValueError):
@@ -75,10 +78,10 @@ def leave(status: int) -> NoReturn:
 
 
 def _interrupt(number: int, frame: FrameType | None) -> None:
-    if _heard(number):
+    if _record_signal(number):
         return
     if _ending.begun:
-        # in the middle of tidying up: an exception would come out at any place, of Ray's threads too
+        # Cleanup is already running, and another exception could surface anywhere, even in Ray's threads.
         with suppress(OSError):
             os.write(2, b"Interrupted at once\n")
         os._exit(130)
@@ -86,71 +89,71 @@ def _interrupt(number: int, frame: FrameType | None) -> None:
     raise KeyboardInterrupt
 
 
-def _heard(number: int) -> bool:
-    """Note a signal; return whether it only repeats one."""
+def _record_signal(number: int) -> bool:
+    """Record a signal, detaching from the terminal on SIGHUP, and return whether the signal is a duplicate."""
     if number == signal.SIGHUP:
-        _leave_terminal()
+        _detach_from_terminal()
     return _ending.is_echo()
 
 
-def _leave_terminal() -> None:
-    """Write to nowhere where a terminal is gone: there an error would come of it, in the middle of saving."""
+def _detach_from_terminal() -> None:
+    """Redirect stdout and stderr to the null device if the terminal is gone, so that printing cannot abort a save."""
     for output in (1, 2):
         try:
             os.write(output, b"")
         except OSError:
-            nowhere = os.open(os.devnull, os.O_WRONLY)
-            os.dup2(nowhere, output)
-            os.close(nowhere)
+            devnull = os.open(os.devnull, os.O_WRONLY)
+            os.dup2(devnull, output)
+            os.close(devnull)
 
 
 class Interruption:
-    """Whether somebody wants the run to stop.
+    """Deferred signal handler that lets a run finish its current step before stopping.
 
     Attributes:
-        wanted: the signal's name, once one has come in.
+        wanted: name of the received signal, or None if there has been none.
     """
 
     def __init__(self, tell: Callable[[str], None]) -> None:
         self.wanted: str | None = None
-        self._tell = tell
+        self._notify = tell
 
     @contextmanager
     def awaited(self) -> Iterator[None]:
-        """Note signals instead of raising KeyboardInterrupt in the middle of a step, until the block ends.
+        """Record the first signal within the context instead of raising KeyboardInterrupt in the middle of a step.
 
-        Signals that are ignored stay so. Only a program's main thread hears any.
+        Ignored signals stay ignored. Outside the main thread, this has no effect.
         """
         if threading.current_thread() is not threading.main_thread():
             yield
             return
-        before: dict[signal.Signals, Any] = {}
+        previous: dict[signal.Signals, Any] = {}
         for number in SIGNALS:
             handler = signal.getsignal(number)
-            # None: somebody else's C code, which could not be put back
+            # None means a handler installed by C code, which could not be restored.
             if handler is not signal.SIG_IGN and handler is not None:
-                before[number] = signal.signal(number, self._hear)
+                previous[number] = signal.signal(number, self._on_signal)
         try:
             yield
         finally:
-            _ending.begun = _ending.begun or self.wanted is not None  # what comes now is the second
-            for number, handler in before.items():
+            _ending.begun = _ending.begun or self.wanted is not None  # any further signal counts as the second
+            for number, handler in previous.items():
                 signal.signal(number, handler)
 
-    def _hear(self, number: int, frame: FrameType | None) -> None:
-        if _heard(number):
+    def _on_signal(self, number: int, frame: FrameType | None) -> None:
+        if _record_signal(number):
             return
         if self.wanted is not None:
             _ending.begun = True
             raise KeyboardInterrupt
         self.wanted, _ending.wanted = signal.Signals(number).name, True
-        self._tell(f"{self.wanted}: finishing the step under way, then saving; once more stops at once")
+        self._notify(f"{self.wanted}: finishing the current step, then saving; interrupt again to stop at once")
 
 
 def unless_stopped(work: F) -> F:
-    """Return a function that does one piece of work after another, and no more once somebody wanted to stop.
+    """Wrap ``work`` so that it raises KeyboardInterrupt instead of starting once a stop has been requested.
 
-    A run that is told so in its last step ends as if nothing had been said.
+    A run that is interrupted in its last step returns normally, so the next run must check for the request.
     """
 
     @functools.wraps(work)

@@ -1,7 +1,8 @@
-"""Temporary folders that do not outlive their owner for long, however that ends.
+"""Temporary folders that are cleaned up even if their owning process is killed.
 
-The owner holds a lock on a file in its folder, which ends with the process. A folder whose file nobody holds any more
-was left by somebody who was killed, and goes at the next start. Without that file a folder is nobody's business.
+The owner holds a lock on a marker file in the folder, and the OS releases the lock when the process exits. A folder
+with an unlocked marker is abandoned and is removed the next time simdist starts. A folder without a marker is never
+removed.
 """
 
 from __future__ import annotations
@@ -20,51 +21,51 @@ OWNER = ".simdist-owner"
 
 @contextmanager
 def own_folder(within: Path | None = None) -> Iterator[Path]:
-    """Hold a new folder that goes at the end, unless :func:`keep` was called with it.
+    """Create a temporary folder that is removed on exit, unless it is passed to :func:`keep`.
 
     Args:
-        within: where to make it; default: where the system has its temporary files.
+        within: parent directory (default: the system's temporary directory).
     """
-    held = None
-    while held is None:  # another start may take it for abandoned in the moment before it is locked
+    lock = None
+    while lock is None:  # another process may remove the folder as abandoned before it is locked
         folder = Path(tempfile.mkdtemp(prefix=PREFIX, dir=within))
-        held = _lock(folder, os.O_CREAT)
+        lock = _lock(folder, os.O_CREAT)
     try:
         yield folder
     finally:
         if (folder / OWNER).exists():
             _remove(folder)
-        os.close(held)
+        os.close(lock)
 
 
 def keep(folder: Path) -> None:
-    """Have a folder stay, even when its owner is gone: it holds results that are nowhere else."""
+    """Exempt a temporary folder from cleanup, for example because it holds the only copy of some results."""
     (folder / OWNER).unlink(missing_ok=True)
 
 
 def remove_abandoned(*within: Path) -> None:
-    """Remove the folders of owners that are gone; those of live ones and of other users stay.
+    """Remove the current user's temporary folders whose owning process has exited.
 
     Args:
-        within: where to look; default: wherever :func:`own_folder` may have been.
+        within: directories to search (default: the default locations of :func:`own_folder`).
     """
-    for place in within or _places():
-        for file in place.glob(f"{PREFIX}*/{OWNER}"):
-            with suppress(OSError):  # gone meanwhile, or none that we may read
-                if file.stat().st_uid == os.getuid() and (held := _lock(file.parent)) is not None:
+    for root in within or _default_roots():
+        for file in root.glob(f"{PREFIX}*/{OWNER}"):
+            with suppress(OSError):  # already removed, or not readable
+                if file.stat().st_uid == os.getuid() and (lock := _lock(file.parent)) is not None:
                     _remove(file.parent)
-                    os.close(held)
+                    os.close(lock)
 
 
-def _places() -> set[Path]:
+def _default_roots() -> set[Path]:
     try:
         return {Path(tempfile.gettempdir()), Path("/tmp")}
-    except OSError:  # nowhere can anything be written: a matter for who wants to
+    except OSError:  # no writable temporary directory; code that needs one will report it
         return {Path("/tmp")}
 
 
 def _remove(folder: Path) -> None:
-    """Remove a folder; what cannot go now (somebody still writes there) may go at the next start."""
+    """Remove a folder; if some entries cannot be removed yet, keep its marker so that a later cleanup retries."""
     for path in folder.iterdir():
         if path.name != OWNER:
             shutil.rmtree(path, ignore_errors=True) if path.is_dir() and not path.is_symlink() else path.unlink()
@@ -73,19 +74,19 @@ def _remove(folder: Path) -> None:
 
 
 def _lock(folder: Path, flags: int = 0) -> int | None:
-    """Lock a folder's file and return what holds the lock; None where somebody else has it, or it is gone."""
+    """Lock a folder's marker file and return its descriptor, or None if it is already locked or missing."""
     file = folder / OWNER
     try:
-        held = os.open(file, os.O_RDWR | os.O_NOFOLLOW | flags, 0o600)
+        descriptor = os.open(file, os.O_RDWR | os.O_NOFOLLOW | flags, 0o600)
     except FileNotFoundError:
         return None
     try:
-        fcntl.flock(held, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        if os.path.samestat(os.fstat(held), os.stat(file)):
-            return held
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        if os.path.samestat(os.fstat(descriptor), os.stat(file)):
+            return descriptor
     except OSError as error:
-        # a file system without locks: its owner cannot be told, so that such folders are never abandoned
+        # On a file system without locks, only the creator succeeds, so the folder never counts as abandoned.
         if flags and not isinstance(error, (BlockingIOError, FileNotFoundError)):
-            return held
-    os.close(held)
+            return descriptor
+    os.close(descriptor)
     return None
