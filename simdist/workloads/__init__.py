@@ -1,4 +1,4 @@
-"""Models, data and losses: one file per workload, registered by name."""
+"""Workloads: models with their data and loss, registered by name."""
 
 from simdist.workloads.byte_gpt import ByteGPT
 from simdist.workloads.decoder import Decoder

@@ -1,7 +1,7 @@
-"""How much memory a piece of a model needs while it runs forward and back: live tensors, followed on the meta device.
+"""Activation memory of a forward and backward pass, measured on the meta device.
 
-What is followed are storages: each is there from the operation that makes it until nobody holds it any more, as PyTorch
-frees memory. Kernels' own workspace and the allocator's rounding are not seen.
+A storage counts from the operation that allocates it until its last reference is dropped, which is when PyTorch frees
+it. Kernel workspaces and allocator rounding are not included.
 """
 
 from __future__ import annotations
@@ -25,10 +25,10 @@ T = TypeVar("T")
 
 
 def on_gpu(function: Callable[..., T]) -> Callable[..., T]:
-    """Return a function that keeps what it would with a GPU's kernels."""
+    """Wrap ``function`` so that it saves the same tensors for backward as fused GPU kernels do."""
 
     def run(*args: Any, **kwargs: Any) -> T:
-        # here, not around all: what is checkpointed comes here once more, in the backward pass
+        # Enter the mode on every call, because activation checkpointing calls this again in the backward pass.
         with FusedKernels():
             return function(*args, **kwargs)
 
@@ -36,39 +36,39 @@ def on_gpu(function: Callable[..., T]) -> Callable[..., T]:
 
 
 def checkpointed(function: Callable[..., T], checkpointing: Checkpointing) -> Callable[..., T]:
-    """Return a function that keeps no more for its backward pass than is said."""
+    """Wrap ``function`` in activation checkpointing of the given mode."""
     if checkpointing == "none":
         return function
-    how: dict[str, Any] = {"use_reentrant": False, "preserve_rng_state": False}
+    options: dict[str, Any] = {"use_reentrant": False, "preserve_rng_state": False}
     if checkpointing == "selective":
-        how["context_fn"] = lambda: create_selective_checkpoint_contexts(_Selecting())
-    return partial(checkpoint, function, **how)
+        options["context_fn"] = lambda: create_selective_checkpoint_contexts(_SelectivePolicy())
+    return partial(checkpoint, function, **options)
 
 
-class _Selecting:
-    """Keep what attention returns, and every other matrix product of a call: torchtitan's choice of operations."""
+class _SelectivePolicy:
+    """Selective checkpointing policy of torchtitan: save the outputs of attention and of every second matmul."""
 
     def __init__(self) -> None:
-        self._products = {False: 0, True: 0}
+        self._matmul_counts = {False: 0, True: 0}
 
     def __call__(self, context: Any, operation: Any, *args: Any, **kwargs: Any) -> CheckpointPolicy:
         name = operation.overloadpacket.__name__
-        keeps = name.startswith("_scaled_dot_product")
+        save = name.startswith("_scaled_dot_product")
         if name in ("mm", "addmm"):
-            keeps = self._products[context.is_recompute] % 2 == 0
-            self._products[context.is_recompute] += 1
-        return CheckpointPolicy.MUST_SAVE if keeps else CheckpointPolicy.PREFER_RECOMPUTE
+            save = self._matmul_counts[context.is_recompute] % 2 == 0
+            self._matmul_counts[context.is_recompute] += 1
+        return CheckpointPolicy.MUST_SAVE if save else CheckpointPolicy.PREFER_RECOMPUTE
 
 
 class Live(TorchDispatchMode):
-    """Adds up the storages that are there.
+    """Dispatch mode that tracks the total size of live tensor storages.
 
     Args:
-        exempt: tensors that are somebody else's.
+        exempt: Tensors whose storages are not counted.
 
     Attributes:
-        now: bytes that are there.
-        peak: the most that there were since the last :meth:`restart`.
+        now: Bytes currently allocated.
+        peak: Maximum of ``now`` since the last :meth:`restart`.
     """
 
     def __init__(self, exempt: Iterable[Tensor] = ()) -> None:
@@ -82,7 +82,7 @@ class Live(TorchDispatchMode):
         return False  # see FlopCounter
 
     def restart(self) -> None:
-        """Look for a new peak from here on."""
+        """Reset the peak to the currently allocated bytes."""
         self.peak = self.now
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
@@ -92,19 +92,19 @@ class Live(TorchDispatchMode):
         return out
 
     def follow(self, x: Tensor) -> None:
-        """Count a tensor's storage from here on until it is freed."""
-        number = storage_of(x)
-        if number in self._seen:
+        """Count the storage of ``x`` until the storage is freed."""
+        storage_id = storage_of(x)
+        if storage_id in self._seen:
             return
         storage = x.untyped_storage()
         size = storage.nbytes()
-        self._seen.add(number)
+        self._seen.add(storage_id)
         self.now += size
         self.peak = max(self.peak, self.now)
-        weakref.finalize(storage, self._freed, number, size)
+        weakref.finalize(storage, self._on_free, storage_id, size)
 
-    def _freed(self, number: int, size: int) -> None:
-        self._seen.discard(number)
+    def _on_free(self, storage_id: int, size: int) -> None:
+        self._seen.discard(storage_id)
         self.now -= size
 
 
@@ -116,13 +116,14 @@ def footprint_of(
     constants: Iterable[Tensor] = (),
     checkpointing: Checkpointing = "none",
 ) -> Footprint:
-    """Return the footprint of ``function(params, x)``, run on the meta device.
+    """Measure the memory footprint of ``function(params, x)`` on the meta device.
 
     Args:
-        shapes: of the parameters, which are of ``dtype``.
-        x: the input; its gradient is wanted where it requires one.
-        constants: tensors that ``function`` uses besides, and that exist once for the whole model.
-        checkpointing: what is kept for the backward pass, and what is computed once more there.
+        shapes: Parameter shapes by name.
+        x: The input. Its gradient is computed if it requires grad.
+        dtype: The dtype of the parameters.
+        constants: Other tensors that ``function`` uses. They exist once per model and are not counted.
+        checkpointing: The activation checkpointing mode.
     """
     params = {
         name: torch.empty(shape, dtype=dtype, device=x.device, requires_grad=True) for name, shape in shapes.items()
@@ -131,23 +132,23 @@ def footprint_of(
         y = checkpointed(on_gpu(function), checkpointing)(params, x)
         forward, kept = live.peak, live.now
         end = ended(y)
-        # whoever needs the output has saved it
+        # Drop the output, so that it stays alive only if autograd saved it.
         del y
         live.restart()
-        wanted = [*params.values(), *([x] if x.requires_grad else [])]
-        found = torch.autograd.grad(end, wanted, allow_unused=True)
-    grads = sum(grad.nbytes for grad in found[: len(params)] if grad is not None)
+        leaves = [*params.values(), *([x] if x.requires_grad else [])]
+        leaf_grads = torch.autograd.grad(end, leaves, allow_unused=True)
+    grads = sum(grad.nbytes for grad in leaf_grads[: len(params)] if grad is not None)
     return Footprint(forward, kept, 0.0, max(0, live.peak - kept), grads)
 
 
 def ended(y: Tensor) -> Tensor:
-    """Return a scalar that needs a tensor, and whose backward pass hands it a gradient."""
-    found: Tensor = _End.apply(y)  # type: ignore[no-untyped-call]  # torch leaves it without types
-    return found
+    """Return a dummy scalar loss whose backward pass produces a gradient for ``y``."""
+    loss: Tensor = _DummyLoss.apply(y)  # type: ignore[no-untyped-call]  # torch leaves it without types
+    return loss
 
 
-class _End(torch.autograd.Function):
-    """What comes after a stretch: it hands the gradient of the output back, and holds neither."""
+class _DummyLoss(torch.autograd.Function):
+    """Stand-in for the rest of the model: allocates the output gradient in backward and saves no tensors."""
 
     @staticmethod
     def forward(ctx: Any, y: Tensor) -> Tensor:

@@ -1,7 +1,7 @@
-"""A small modern decoder on the bytes of real text.
+"""A small byte-level decoder-only language model.
 
-RMSNorm, rotary embeddings, causal attention, SwiGLU or squared ReLU, and a head that is not tied to the embedding.
-Separate q, k and v matrices, as spectral update rules treat each matrix by itself.
+The model uses RMSNorm, rotary embeddings, causal attention, a SwiGLU or squared-ReLU MLP, and an untied output head.
+The q, k and v projections are separate matrices, because spectral optimizers update each matrix independently.
 """
 
 from __future__ import annotations
@@ -28,30 +28,32 @@ from simdist.workloads.flops import PassCost, cost_of
 from simdist.workloads.workload import Footprint, ParamSpec, Size, Task, Unit, Workload, workloads
 
 VOCABULARY = 256
-#: the gated MLP's hidden size is rounded up to a multiple of this
+#: The default SwiGLU hidden size is rounded up to a multiple of this value.
 _HIDDEN_MULTIPLE = 32
 _ROTARY_BASE = 10_000.0
 
 
 @workloads.register("byte_gpt")
 class ByteGPT(Workload):
-    """Small modern decoder (RMSNorm, rotary, SwiGLU or ReLU², untied head) on the bytes of real text.
+    """Small byte-level decoder (RMSNorm, rotary, SwiGLU or ReLU², untied head) trained on real text.
 
     Attributes:
-        width: size of the residual stream; a multiple of ``2 * heads``.
-        depth: number of blocks.
-        heads: attention heads.
-        context: bytes that a prediction may look back on, and predictions per sequence.
-        batch: sequences per worker and step.
-        mlp: ``swiglu`` (three matrices) or ``relu2`` (two).
-        hidden: inner size of the MLP; null means 4 width for ``relu2`` and 8/3 width, rounded up to a multiple of
-            32, for ``swiglu`` (about equal parameters).
-        corpus: ``stdlib``, ``torch``, ``kjv``, ``file:PATH`` of a text, a folder of texts or a pattern, or a URL.
-        format: of these files: ``auto``, ``text``, ``bytes``, ``gzip``, an encoding, ... (docs/data.md).
-        parts: whether their names say what is to train on: ``auto``, ``named``, ``joined`` (docs/data.md).
-        field: of files of rows (Parquet, ``.jsonl``, a saved data set of Hugging Face), where the text is.
-        validation_batches: fixed batches of 8 sequences each, evenly spaced over the held-out tenth.
-        repeat: hides the note that a step draws more examples than the training data has.
+        width: Size of the residual stream. Must be a multiple of ``2 * heads``.
+        depth: Number of transformer blocks.
+        heads: Number of attention heads.
+        context: Sequence length in bytes.
+        batch: Number of sequences per worker and step.
+        mlp: MLP type: ``swiglu`` (three matrices) or ``relu2`` (two).
+        hidden: Hidden size of the MLP. If null, 4 x width for ``relu2``, and 8/3 x width rounded up to a multiple of 32
+            for ``swiglu``, which gives about the same parameter count.
+        corpus: Training text: ``stdlib``, ``torch``, ``kjv``, ``file:PATH`` (a text file, folder or glob pattern), or a
+            URL.
+        format: Format of the corpus files: ``auto``, ``text``, ``bytes``, ``gzip``, an encoding, ... (docs/data.md).
+        parts: Whether file names define the training and validation splits: ``auto``, ``named`` or ``joined``
+            (docs/data.md).
+        field: Column that holds the text in Parquet, ``.jsonl`` or saved Hugging Face datasets.
+        validation_batches: Number of fixed validation batches of 8 sequences, evenly spaced over the held-out data.
+        repeat: Whether to suppress the note that one step samples more examples than the training set contains.
     """
 
     loss_unit: ClassVar[str] = "nats per byte"
@@ -72,7 +74,7 @@ class ByteGPT(Workload):
     repeat: bool = False
 
     @model_validator(mode="after")
-    def _heads_fit(self) -> Self:
+    def _check_heads(self) -> Self:
         if self.width % (2 * self.heads):
             raise ValueError(
                 f"got width {self.width} with {self.heads} heads; expected a multiple of 2 * heads = "
@@ -83,7 +85,7 @@ class ByteGPT(Workload):
 
     @property
     def hidden_size(self) -> int:
-        """Inner size of the MLP."""
+        """Hidden size of the MLP, with the default resolved."""
         if self.hidden is not None:
             return self.hidden
         if self.mlp == "relu2":
@@ -92,7 +94,7 @@ class ByteGPT(Workload):
 
     def size(self) -> Size:
         block, root = Size.of(self.block_specs(0), self.depth), Size.of(self.root_specs())
-        # of each position: queries, keys, values, what attention returns, the MLP's inner numbers, and the scores
+        # Activations per position: queries, keys, values, attention output, MLP hidden state and attention scores.
         inner = self.depth * (4 * self.width + self.hidden_size + self.heads * self.context)
         kept = self.batch * self.context * (inner + VOCABULARY)
         return Size(block.tensors + root.tensors, block.parameters + root.parameters, kept)
@@ -106,7 +108,7 @@ class ByteGPT(Workload):
         return task
 
     def block_specs(self, index: int) -> tuple[ParamSpec, ...]:
-        """Parameters of block ``index``, in forward order."""
+        """Return the parameter specs of block ``index``, in forward order."""
         d, h = self.width, self.hidden_size
         shapes: dict[str, tuple[int, ...]] = {"norm1": (d,)}
         shapes |= {f"attn.{name}": (d, d) for name in ("q", "k", "v", "out")}
@@ -119,7 +121,7 @@ class ByteGPT(Workload):
         )
 
     def root_specs(self) -> tuple[ParamSpec, ...]:
-        """Embedding, final norm and head."""
+        """Return the parameter specs of the embedding, the final norm and the output head."""
         return (
             ParamSpec("embed", (VOCABULARY, self.width), "embedding"),
             ParamSpec("norm", (self.width,), "vector"),
@@ -128,9 +130,9 @@ class ByteGPT(Workload):
 
 
 class ByteGPTTask(Task):
-    """The decoder with its text; a batch is ``(tokens,)``, int64 [batch, context + 1]."""
+    """Task of the ``byte_gpt`` workload. A batch is ``(tokens,)``, int64 [batch, context + 1]."""
 
-    joins = vectorises = True  # a mean over predictions, of which all sequences have as many
+    joins = vectorises = True  # the loss is a mean over sequences of equal length
 
     def __init__(self, settings: ByteGPT, text: Windows, seed: int, dtype: torch.dtype, device: torch.device) -> None:
         self.settings = settings
@@ -145,17 +147,18 @@ class ByteGPTTask(Task):
         self.validation: Sequence[tuple[Tensor]] = text.validation(settings.validation_batches)
 
     def initial(self) -> dict[str, Tensor]:
-        """Weights of std 1/sqrt(fan_in), those that write to the residual stream divided by sqrt(2 depth).
+        """Return the initial parameters.
 
-        The embedding has std 1 (RMSNorm follows), the head 0.1/sqrt(width): first predictions are nearly uniform,
-        but gradients are not zero, as they would be behind a zero head.
+        Matrices have std 1/sqrt(fan_in), further divided by sqrt(2 * depth) if they write to the residual stream. The
+        embedding has std 1, since RMSNorm follows it. The head has std 0.1/sqrt(width), so the first predictions are
+        nearly uniform; a zero head would also zero the gradients of all earlier layers.
         """
         params = {}
         for spec in (spec for unit in self.units for spec in unit.params):
             if spec.role == "vector":
                 values = torch.ones(spec.shape, dtype=torch.float64)
             else:
-                values = _scale(spec, self.settings.depth) * normal(spec.shape, self._seed, f"initial/{spec.name}")
+                values = _init_std(spec, self.settings.depth) * normal(spec.shape, self._seed, f"initial/{spec.name}")
             params[spec.name] = values.to(torch.float32).to(device=self._device, dtype=self._dtype)
         return params
 
@@ -163,7 +166,7 @@ class ByteGPTTask(Task):
         return (self._text.batch(slot, step),)
 
     def loss(self, params: dict[str, Tensor], batch: tuple[Tensor, ...]) -> Tensor:
-        """Mean cross entropy of the next byte, in nats per byte."""
+        """Return the mean next-byte cross entropy, in nats per byte."""
         (tokens,) = batch
         x = F.embedding(tokens[:, :-1], params["embed"])
         if x.dtype not in self._tables:
@@ -180,15 +183,17 @@ class ByteGPTTask(Task):
 def _footprints(
     settings: ByteGPT, dtype: torch.dtype, output_dtype: torch.dtype, checkpointing: Checkpointing
 ) -> tuple[Footprint, ...]:
-    """Cached, as the plans of several optimizers or networks ask for the same model's."""
+    """Measure the memory footprints. Cached, because plans for several optimizers or networks share one model."""
     meta = torch.device("meta")
     tokens = torch.empty(settings.batch, settings.context, dtype=torch.int64, device=meta)
     x = torch.empty(settings.batch, settings.context, settings.width, dtype=dtype, device=meta, requires_grad=True)
     tables = _tables(settings, dtype, meta)
-    root, block = ({one.name: one.shape for one in specs} for specs in (settings.root_specs(), settings.block_specs(0)))
-    outputs = []  # as most training loops hold them until the next step
+    root, block = (
+        {spec.name: spec.shape for spec in specs} for specs in (settings.root_specs(), settings.block_specs(0))
+    )
+    outputs = []  # most training loops keep the logits alive until the next step
 
-    def judged(params: dict[str, Tensor], x: Tensor) -> Tensor:
+    def head_loss(params: dict[str, Tensor], x: Tensor) -> Tensor:
         outputs.append(_read_out(params, x))
         return parts.cross_entropy(outputs[-1], tokens, output_dtype)
 
@@ -198,11 +203,11 @@ def _footprints(
     constants = [*tables, tokens]
     first = footprint_of(lambda params, x: F.embedding(x, params["embed"]), root, tokens, dtype, constants)
     each = footprint_of(run, block, x, dtype, constants, checkpointing)
-    last = footprint_of(judged, root, x, dtype, constants)
+    last = footprint_of(head_loss, root, x, dtype, constants)
     return (first, *[each] * settings.depth, last._replace(held=float(outputs[0].nbytes)))
 
 
-def _scale(spec: ParamSpec, depth: int) -> float:
+def _init_std(spec: ParamSpec, depth: int) -> float:
     if spec.role == "embedding":
         return 1.0
     std = 1 / math.sqrt(spec.shape[1])
@@ -228,10 +233,10 @@ def _norm(x: Tensor, gain: Tensor) -> Tensor:
 
 
 def _attend(q: Tensor, k: Tensor, v: Tensor, mask: Tensor) -> Tensor:
-    """Causal attention over [batch, heads, context, size], written out; ``mask`` is -inf above the diagonal.
+    """Compute unfused causal attention over [batch, heads, context, size]; ``mask`` is -inf above the diagonal.
 
-    ``F.scaled_dot_product_attention`` takes a fused CPU kernel that has no batching rule for ``torch.func.vmap``,
-    and would take another one (other bits) where it has.
+    ``F.scaled_dot_product_attention`` is avoided: its fused CPU kernel has no ``torch.func.vmap`` batching rule, and
+    the kernels that have one round differently.
     """
     scores = (q / math.sqrt(q.shape[-1])) @ k.mT
     return (scores + mask).softmax(-1) @ v
@@ -261,20 +266,20 @@ def _read_out(params: dict[str, Tensor], x: Tensor) -> Tensor:
 
 
 def _units(settings: ByteGPT) -> tuple[Unit, ...]:
-    """The root unit and one unit per block; FLOPs are counted on one sequence and are proportional to the batch."""
+    """Return the root unit and one unit per block. FLOPs are counted on one sequence and scaled by the batch size."""
     x = torch.zeros(1, settings.context, settings.width, requires_grad=True)
     tables = _tables(settings, torch.float32, x.device)
     target = torch.zeros(settings.context, dtype=torch.int64)
 
-    def counted(function: Callable[[dict[str, Tensor], Tensor], Tensor], specs: Sequence[ParamSpec]) -> PassCost:
+    def count_cost(function: Callable[[dict[str, Tensor], Tensor], Tensor], specs: Sequence[ParamSpec]) -> PassCost:
         before = [spec.name for spec in specs if spec.role == "embedding"]
         return cost_of(function, {spec.name: spec.shape for spec in specs}, x, before).times(settings.batch)
 
-    def judged(params: dict[str, Tensor], x: Tensor) -> Tensor:
+    def head_loss(params: dict[str, Tensor], x: Tensor) -> Tensor:
         return parts.cross_entropy(_read_out(params, x), target)
 
     root = settings.root_specs()
-    # all blocks are alike, so one is counted
-    block = counted(lambda params, x: _block(settings, tables, params, "blocks.0.", x), settings.block_specs(0))
+    # All blocks are identical, so count only one.
+    block = count_cost(lambda params, x: _block(settings, tables, params, "blocks.0.", x), settings.block_specs(0))
     blocks = (block.unit(f"blocks.{i}", settings.block_specs(i)) for i in range(settings.depth))
-    return (counted(judged, root).unit("root", root), *blocks)
+    return (count_cost(head_loss, root).unit("root", root), *blocks)

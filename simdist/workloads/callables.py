@@ -1,4 +1,4 @@
-"""A user's functions in settings: given as functions, kept as import paths, so that saved scenarios find them again."""
+"""User callables in settings, stored as import paths so that a saved scenario can load them again."""
 
 from __future__ import annotations
 
@@ -16,57 +16,60 @@ from simdist.settings import Taking
 def path_of(thing: Any) -> str:
     """Return the import path of a function or class: ``package.module:name`` or ``/path/file.py:name``.
 
-    Strings of that form are returned with the file's absolute path.
+    A string of that form is returned with its file path made absolute.
 
     Raises:
-        InputError: for anything that cannot be found again by name (a lambda, an inner function, a partial), or may
-            not be imported (:mod:`simdist.files.import_trust`).
+        InputError: If the object cannot be imported by name (a lambda, nested function or partial), or the import is
+            not trusted (:mod:`simdist.files.import_trust`).
     """
     if isinstance(thing, str):
-        where, colon, name = thing.rpartition(":")
-        if not (colon and where and name):
+        location, colon, name = thing.rpartition(":")
+        if not (colon and location and name):
             raise InputError(
                 f"got {thing!r}; expected an import path, such as 'model.py:make_model' or 'package.module:make_model'"
             )
-        admit(where, thing, called=True)  # it is imported later, maybe in another process, where nobody can be asked
+        # Check trust now: the import may happen later in another process, which cannot prompt the user.
+        admit(location, thing, called=True)
         return absolute(thing)
     name, module = getattr(thing, "__qualname__", "<none>"), getattr(thing, "__module__", None)
     if not callable(thing) or module is None or "<" in name:
-        plain = (
-            "torch.nn.functional.cross_entropy, say, or " if type(thing).__module__ == "torch.nn.modules.loss" else ""
+        loss_hint = (
+            "a functional loss such as torch.nn.functional.cross_entropy, or "
+            if type(thing).__module__ == "torch.nn.modules.loss"
+            else ""
         )
         raise InputError(
-            f"got {thing!r}; expected {plain}a function or class defined at the top level of a file, "
-            "so that the saved scenario can name it (no lambda, inner function or partial); name an object that "
-            "stands at the top level of a file by its path, 'path/file.py:name'"
+            f"got {thing!r}; expected {loss_hint}a function or class defined at the top level of a file, so that the "
+            "saved scenario can import it (no lambda, inner function or partial); refer to any other top-level "
+            "object by its path, 'path/file.py:name'"
         )
     return name_of(thing)
 
 
-#: a setting that takes a callable or its import path, and holds the path
+#: Setting type that accepts a callable or an import path, and stores the import path.
 Reference = Annotated[Taking[str], BeforeValidator(path_of)]
 
 
 def resolve(path: str, what: str) -> Callable[..., Any]:
-    """Import what ``path`` leads to.
+    """Import the callable at ``path``; ``what`` names the setting in error messages.
 
     Raises:
-        InputError: when it leads nowhere or to something that cannot be called; ``what`` names the setting.
+        InputError: If the import fails or the object is not callable.
     """
     registry: Registry[Callable[..., Any]] = Registry(what)
-    found = registry.get(path)
-    if not callable(found):
-        raise InputError(f"got {what} {path!r}, which is {found!r}; expected a function")
-    return found
+    function = registry.get(path)
+    if not callable(function):
+        raise InputError(f"got {what} {path!r}, which is {function!r}; expected a function")
+    return function
 
 
 def call(path: str, what: str, *args: Any) -> Any:
-    """Call what ``path`` leads to; an exception inside becomes an InputError that names the setting and the path."""
+    """Import and call the function at ``path``, re-raising exceptions as InputError that names the setting ``what``."""
     function = resolve(path, what)
     try:
         with contained(InputError):
             return function(*args)
     except InputError:
         raise
-    except Exception as error:  # whatever a user's function raises
+    except Exception as error:  # user code may raise anything
         raise InputError(f"{what} {path!r} raised {type(error).__name__}: {error}") from error

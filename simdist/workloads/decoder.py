@@ -1,6 +1,6 @@
-"""Decoder-only transformers as large language models have them: the presets of ``simdist plan`` are its settings.
+"""Configurable decoder-only transformer, the architecture behind the ``simdist plan`` presets.
 
-It trains as well, on the bytes or tokens of real text, where it is small enough: so plans can be held against runs.
+Small configurations can also be trained on bytes or tokens, so that estimates can be checked against real runs.
 """
 
 from __future__ import annotations
@@ -26,43 +26,46 @@ from simdist.workloads.data.windows import Windows
 from simdist.workloads.flops import PassCost, cost_of
 from simdist.workloads.workload import Footprint, ParamSpec, Role, Size, Task, Unit, Workload, workloads
 
-#: standard deviation of first weights, as in GPT-2
+#: Standard deviation of the initial weights, as in GPT-2.
 _STD = 0.02
 META = torch.device("meta")
 
 
 @workloads.register("decoder")
 class Decoder(Workload):
-    """Decoder-only transformer at any size (GPT-2, Llama 3; presets of `simdist plan`) on bytes or tokens of text.
+    """Decoder-only transformer of any size (GPT-2, Llama 3; the `simdist plan` presets) on bytes or tokens.
 
-    Pre-norm blocks. Query, key and value weights are matrices of their own, also where the published code joins them,
-    as spectral rules treat each matrix by itself. FLOPs and memory are counted on the meta device.
+    Blocks are pre-norm. The query, key and value weights are separate matrices even where the published model fuses
+    them, because spectral optimizers update each matrix independently. FLOPs and memory are counted on the meta device.
 
     Attributes:
-        width: size of the residual stream.
-        depth: number of blocks.
-        heads: of queries.
-        kv_heads: of keys and values; null: as many (grouped queries, arXiv 2305.13245, with fewer).
-        hidden: inner size of the MLP.
-        vocabulary: rows of embedding and head, one for each byte (256) or token of the corpus, or more.
-        context: tokens that a prediction may look back on, and predictions per sequence.
-        batch: sequences per worker and step.
-        norm: ``rms`` or ``layer``.
-        positions: ``rotary``, or ``learned``: a row of a table for each of ``window`` positions.
-        window: rows of that table; null: ``context``.
-        rotary_base: theta of rotary positions.
-        mlp: ``swiglu`` (three matrices) or ``gelu`` (two).
-        biases: linear layers have biases (the head never).
-        tied: the head is the embedding.
-        attention: what FLOPs and activations are those of: ``fused`` kernels, which compute scores again backwards, or
-            ``written_out``, which keep them. Values do not depend on it.
-        corpus: ``stdlib``, ``torch``, ``kjv``, or ``file:PATH`` of a text, a file of tokens, a folder of either, or a
-            pattern.
-        format: of these files: ``auto``, ``text``, ``tokens``, ``uint16``, ``gzip``, an encoding, ... (docs/data.md).
-        parts: whether their names say what is to train on: ``auto``, ``named``, ``joined`` (docs/data.md).
-        field: of files of rows (Parquet, ``.jsonl``, a saved data set of Hugging Face), where the text is.
-        validation_batches: fixed batches of 8 sequences each of the held-out tenth.
-        repeat: hides the note that a step draws more examples than the training data has.
+        width: Size of the residual stream.
+        depth: Number of transformer blocks.
+        heads: Number of query heads.
+        kv_heads: Number of key/value heads. If null, equal to ``heads``. Fewer gives grouped-query attention (arXiv
+            2305.13245).
+        hidden: Hidden size of the MLP.
+        vocabulary: Vocabulary size. Must cover every byte (256) or token ID of the corpus.
+        context: Sequence length in tokens.
+        batch: Number of sequences per worker and step.
+        norm: Normalization layer: ``rms`` (RMSNorm) or ``layer`` (LayerNorm).
+        positions: Position encoding: ``rotary``, or ``learned`` for an embedding table with ``window`` rows.
+        window: Number of rows of the learned position table. If null, equal to ``context``.
+        rotary_base: Base (theta) of the rotary embeddings.
+        mlp: MLP type: ``swiglu`` (three matrices) or ``gelu`` (two).
+        biases: Whether linear layers have biases. The output head never has one.
+        tied: Whether the output head shares the embedding matrix.
+        attention: Attention kernel assumed for FLOP and memory counts: ``fused`` recomputes the scores in the backward
+            pass, ``written_out`` saves them. Does not affect the loss.
+        corpus: Training data: ``stdlib``, ``torch``, ``kjv``, or ``file:PATH`` (a text or token file, a folder or a
+            glob pattern).
+        format: Format of the corpus files: ``auto``, ``text``, ``tokens``, ``uint16``, ``gzip``, an encoding, ...
+            (docs/data.md).
+        parts: Whether file names define the training and validation splits: ``auto``, ``named`` or ``joined``
+            (docs/data.md).
+        field: Column that holds the text in Parquet, ``.jsonl`` or saved Hugging Face datasets.
+        validation_batches: Number of fixed validation batches of 8 sequences, taken from the held-out data.
+        repeat: Whether to suppress the note that one step samples more examples than the training set contains.
     """
 
     loss_unit: ClassVar[str] = "nats per token"
@@ -92,7 +95,7 @@ class Decoder(Workload):
     repeat: bool = False
 
     @model_validator(mode="after")
-    def _parts_fit(self) -> Self:
+    def _check_sizes(self) -> Self:
         pairs = 2 if self.positions == "rotary" else 1
         if self.width % (pairs * self.heads):
             raise ValueError(f"got width {self.width}; expected a multiple of {pairs} * heads = {pairs * self.heads}")
@@ -100,11 +103,12 @@ class Decoder(Workload):
             raise ValueError(f"got {self.kv} kv_heads for {self.heads} heads; expected a divisor of {self.heads}")
         if self.vocabulary < 256 and ":" not in self.corpus:
             raise ValueError(
-                f"got vocabulary {self.vocabulary} with corpus {self.corpus!r}; expected at least 256, as it is bytes"
+                f"got vocabulary {self.vocabulary} with corpus {self.corpus!r}; expected at least 256, because the "
+                "corpus is read as bytes"
             )
         if self.positions == "learned" and self.rows < self.context:
             raise ValueError(
-                f"got context {self.context} with learned positions for {self.rows}; expected a context of at most "
+                f"got context {self.context} with {self.rows} learned positions; expected a context of at most "
                 f"{self.rows}, or a larger window"
             )
         if self.positions == "rotary" and self.window is not None:
@@ -113,23 +117,23 @@ class Decoder(Workload):
 
     @property
     def kv(self) -> int:
-        """Heads of keys and values."""
+        """Number of key/value heads, with the default resolved."""
         return self.kv_heads or self.heads
 
     @property
     def rows(self) -> int:
-        """Rows of the table of learned positions."""
+        """Number of rows of the learned position table."""
         return self.window or self.context
 
     def size(self) -> Size:
         block, root = Size.of(self.block_specs(""), self.depth), Size.of(self.root_specs())
-        # of each position: queries, what attention returns, the MLP's inner numbers, and the scores
+        # Activations per position: queries, attention output, MLP hidden state and attention scores.
         inner = self.depth * (2 * self.width + self.hidden + self.heads * self.context)
         kept = self.batch * self.context * (inner + self.vocabulary)
         return Size(block.tensors + root.tensors, block.parameters + root.parameters, kept)
 
     def build(self, seed: int, dtype: torch.dtype, device: torch.device) -> DecoderTask:
-        # a plan needs no text
+        # A dry run on the meta device needs no corpus.
         text, notes = None, tuple[str, ...]()
         if device.type != "meta":
             corpus = load_corpus(self.corpus, self.format, self.parts, self.field)
@@ -141,7 +145,7 @@ class Decoder(Workload):
         return task
 
     def block_specs(self, prefix: str) -> tuple[ParamSpec, ...]:
-        """Parameters of a block whose names begin with ``prefix``, in forward order."""
+        """Return the parameter specs of one block in forward order, with ``prefix`` prepended to each name."""
         d, h, kv = self.width, self.hidden, self.kv * (self.width // self.heads)
         layers = {"attn.q": (d, d), "attn.k": (kv, d), "attn.v": (kv, d), "attn.out": (d, d)}
         mlp = {"mlp.gate": (h, d)} if self.mlp == "swiglu" else {}
@@ -150,7 +154,7 @@ class Decoder(Workload):
         return tuple(ParamSpec(prefix + name, shape, role) for name, shape, role in specs)
 
     def root_specs(self) -> tuple[ParamSpec, ...]:
-        """Embedding, positions, final norm and head."""
+        """Return the parameter specs of the token and position embeddings, the final norm and the output head."""
         table = (self.vocabulary, self.width)
         specs: list[tuple[str, tuple[int, ...], Role]] = [("embed.weight", table, "embedding")]
         if self.positions == "learned":
@@ -174,9 +178,12 @@ class Decoder(Workload):
 
 
 class DecoderTask(Task):
-    """The decoder with its text; a batch is ``(tokens,)``, int64 [batch, context + 1]. Without text it is for plans."""
+    """Task of the ``decoder`` workload. A batch is ``(tokens,)``, int64 [batch, context + 1].
 
-    joins = vectorises = True  # a mean over predictions, of which all sequences have as many
+    With ``text=None`` the task has no data and supports only ``simdist plan``.
+    """
+
+    joins = vectorises = True  # the loss is a mean over sequences of equal length
 
     def __init__(
         self, settings: Decoder, text: Windows | None, seed: int, dtype: torch.dtype, device: torch.device
@@ -193,28 +200,28 @@ class DecoderTask(Task):
         self._tables = {dtype: _tables(settings, dtype, device)}
 
     def initial(self) -> dict[str, Tensor]:
-        """Normal weights of std 0.02, those that write to the residual stream over sqrt(2 depth), as in GPT-2."""
+        """Return GPT-2's initialization: normal with std 0.02, divided by sqrt(2 * depth) for residual projections."""
         params = {}
         for spec in (spec for unit in self.units for spec in unit.params):
             if spec.role == "vector":
                 make = torch.ones if spec.name.endswith("weight") else torch.zeros
                 values = make(spec.shape, dtype=torch.float64, device=self._device)
             else:
-                writes = spec.name.endswith((".out.weight", ".down.weight"))
-                std = _STD / math.sqrt(2 * self.settings.depth) if writes else _STD
+                is_residual = spec.name.endswith((".out.weight", ".down.weight"))
+                std = _STD / math.sqrt(2 * self.settings.depth) if is_residual else _STD
                 values = std * normal(spec.shape, self._seed, f"initial/{spec.name}")
             params[spec.name] = values.to(torch.float32).to(device=self._device, dtype=self._dtype)
         return params
 
     def batch(self, slot: int, step: int) -> tuple[Tensor]:
-        assert self._text is not None, "a plan reads no text"
+        assert self._text is not None, "a task built on the meta device has no corpus"
         return (self._text.batch(slot, step),)
 
     def loss(self, params: dict[str, Tensor], batch: tuple[Tensor, ...]) -> Tensor:
-        """Mean cross entropy of the next token, in nats."""
+        """Return the mean next-token cross entropy, in nats."""
         (tokens,) = batch
         settings = self.settings
-        x = _embedded(settings, params, tokens[:, :-1])
+        x = _embed(settings, params, tokens[:, :-1])
         if x.dtype not in self._tables:
             self._tables[x.dtype] = _tables(settings, x.dtype, self._device)
         tables = self._tables[x.dtype]
@@ -231,18 +238,18 @@ class DecoderTask(Task):
         attend = parts.fused if settings.attention == "fused" else parts.written_out(tables.mask)
         constants = [*tables, tokens]
         root, block = (
-            {one.name: one.shape for one in specs} for specs in (settings.root_specs(), settings.block_specs(""))
+            {spec.name: spec.shape for spec in specs} for specs in (settings.root_specs(), settings.block_specs(""))
         )
 
-        outputs = []  # as most training loops hold them until the next step
+        outputs = []  # most training loops keep the logits alive until the next step
 
-        def judged(params: dict[str, Tensor], x: Tensor) -> Tensor:
+        def head_loss(params: dict[str, Tensor], x: Tensor) -> Tensor:
             outputs.append(_read_out(settings, params, x))
             return parts.cross_entropy(outputs[-1], tokens, self.output_dtype)
 
-        first = footprint_of(lambda params, tokens: _embedded(settings, params, tokens), root, tokens, dtype, constants)
+        first = footprint_of(lambda params, tokens: _embed(settings, params, tokens), root, tokens, dtype, constants)
         each = footprint_of(_block(settings, tables, attend), block, x, dtype, constants, checkpointing)
-        last = footprint_of(judged, root, x, dtype, constants)
+        last = footprint_of(head_loss, root, x, dtype, constants)
         return (first, *[each] * settings.depth, last._replace(held=float(outputs[0].nbytes)))
 
 
@@ -258,8 +265,8 @@ def _block(
     return partial(parts.block, heads=settings.heads, kv=settings.kv, at=at, attend=attend)
 
 
-def _embedded(settings: Decoder, params: dict[str, Tensor], tokens: Tensor) -> Tensor:
-    """Return the start of the residual stream [batch, context, width]."""
+def _embed(settings: Decoder, params: dict[str, Tensor], tokens: Tensor) -> Tensor:
+    """Return the token and position embeddings, [batch, context, width]."""
     x = F.embedding(tokens, params["embed.weight"])
     return x + params["positions.weight"][: x.shape[1]] if settings.positions == "learned" else x
 
@@ -270,19 +277,19 @@ def _read_out(settings: Decoder, params: dict[str, Tensor], x: Tensor) -> Tensor
 
 
 def _units(settings: Decoder) -> tuple[Unit, ...]:
-    """The root unit and one unit per block, all of which are alike: one is counted, on one sequence."""
+    """Return the root unit and one unit per block. FLOPs are counted on one block and one sequence, then scaled."""
     x = torch.empty(1, settings.context, settings.width, device=META, requires_grad=True)
     targets = torch.empty(1, settings.context, dtype=torch.int64, device=META)
     tables = _tables(settings, torch.float32, META)
     attend = parts.fused if settings.attention == "fused" else parts.written_out(tables.mask)
 
-    def counted(function: Callable[[dict[str, Tensor], Tensor], Tensor], specs: Sequence[ParamSpec]) -> PassCost:
+    def count_cost(function: Callable[[dict[str, Tensor], Tensor], Tensor], specs: Sequence[ParamSpec]) -> PassCost:
         shapes = {spec.name: spec.shape for spec in specs}
         before = [spec.name for spec in specs if spec.role == "embedding"]
         return cost_of(function, shapes, x, before).times(settings.batch)
 
     root = settings.root_specs()
-    block = counted(_block(settings, tables, attend), settings.block_specs(""))
+    block = count_cost(_block(settings, tables, attend), settings.block_specs(""))
     blocks = (block.unit(f"blocks.{i}", settings.block_specs(f"blocks.{i}.")) for i in range(settings.depth))
-    judged = counted(lambda params, x: parts.cross_entropy(_read_out(settings, params, x), targets), root)
-    return (judged.unit("root", root), *blocks)
+    root_cost = count_cost(lambda params, x: parts.cross_entropy(_read_out(settings, params, x), targets), root)
+    return (root_cost.unit("root", root), *blocks)

@@ -1,8 +1,8 @@
-"""The parts of a decoder-only transformer as functions of parameters: norms, attention, MLPs.
+"""Functional building blocks of a decoder-only transformer: norms, attention and MLPs.
 
-Shapes: the residual stream is ``[batch, context, width]``; queries ``[batch, kv, group, context, size]`` with ``kv``
-heads of keys and values, each shared by ``group`` heads of queries (arXiv 2305.13245); keys and values
-``[batch, kv, context, size]``.
+The residual stream has shape ``[batch, context, width]``. Keys and values have shape ``[batch, kv, context, size]``.
+Queries have shape ``[batch, kv, group, context, size]``: each of the ``kv`` key/value heads is shared by ``group``
+query heads (grouped-query attention, arXiv 2305.13245).
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import torch.nn.functional as F
 from torch import Tensor
 
 Params = dict[str, Tensor]
-#: (queries, keys, values) to outputs, shaped as the queries
+#: Maps (queries, keys, values) to an output with the shape of the queries.
 Attention = Callable[[Tensor, Tensor, Tensor], Tensor]
 
 EPS = 1e-5
@@ -37,7 +37,7 @@ class Tables(NamedTuple):
 
 
 def tables(context: int, size: int, base: float, dtype: torch.dtype, device: torch.device) -> Tables:
-    """Return angles as in Su et al., arXiv 2104.09864, for heads of ``size`` numbers, and the mask."""
+    """Return the rotary tables (Su et al., arXiv 2104.09864) for head size ``size``, and the causal mask."""
     frequencies = base ** (-torch.arange(0, size, 2, dtype=torch.float64, device=device) / size)
     angles = torch.outer(torch.arange(context, dtype=torch.float64, device=device), frequencies)
     mask = torch.ones(context, context, dtype=torch.bool, device=device).triu(1)
@@ -45,13 +45,13 @@ def tables(context: int, size: int, base: float, dtype: torch.dtype, device: tor
 
 
 def rotated(x: Tensor, at: Tables) -> Tensor:
-    """Turn pairs of numbers (x_i, x_(i + size/2)) of ``[..., context, size]`` by their position."""
+    """Apply rotary embeddings to ``x`` [..., context, size], pairing element i with element i + size/2."""
     a, b = x.chunk(2, dim=-1)
     return torch.cat((a * at.cos - b * at.sin, a * at.sin + b * at.cos), dim=-1)
 
 
 def normed(x: Tensor, params: Params, name: str) -> Tensor:
-    """RMSNorm, or LayerNorm where the parameter ``name.bias`` is there."""
+    """Apply LayerNorm if ``params`` contains ``{name}.bias``, otherwise RMSNorm."""
     gain, bias = params[f"{name}.weight"], params.get(f"{name}.bias")
     if bias is None:
         return F.rms_norm(x, gain.shape, gain, EPS)
@@ -59,14 +59,14 @@ def normed(x: Tensor, params: Params, name: str) -> Tensor:
 
 
 def linear(x: Tensor, params: Params, name: str) -> Tensor:
-    """Return ``x W^T``, and the bias where there is one."""
+    """Apply the linear layer ``name``, with its bias if ``params`` contains one."""
     return F.linear(x, params[f"{name}.weight"], params.get(f"{name}.bias"))
 
 
 def written_out(mask: Tensor) -> Attention:
-    """Return causal attention as products and a softmax.
+    """Return a causal attention function built from explicit matmuls and a softmax.
 
-    Fused CPU kernels have no batching rule for ``torch.func.vmap``, and give other bits where they have.
+    Fused CPU kernels are avoided: they either lack a ``torch.func.vmap`` batching rule or round differently.
     """
 
     def attend(q: Tensor, k: Tensor, v: Tensor) -> Tensor:
@@ -78,10 +78,10 @@ def written_out(mask: Tensor) -> Attention:
 
 
 def fused(q: Tensor, k: Tensor, v: Tensor) -> Tensor:
-    """Attention as flash kernels do it: scores are not kept but computed again backwards (arXiv 2307.08691).
+    """Run flash attention (arXiv 2307.08691) on meta tensors, for counting FLOPs and memory.
 
-    To be counted, on the meta device. The queries that share a head of keys stand one after the other, as in kernels
-    for grouped queries. The half of the scores that a causal mask leaves out is counted, as is usual.
+    The scores are recomputed in the backward pass instead of being saved. Query heads that share a key head are
+    concatenated along the sequence, as in grouped-query kernels. By convention, causally masked scores count too.
     """
     assert q.is_meta
     out = torch.ops.aten._scaled_dot_product_flash_attention(q.flatten(-3, -2), k, v)[0]
@@ -100,16 +100,16 @@ def cross_entropy(logits: Tensor, targets: Tensor, dtype: torch.dtype | None = N
 
 
 def block(params: Params, x: Tensor, heads: int, kv: int, at: Tables | None, attend: Attention) -> Tensor:
-    """Run one pre-norm block on the residual stream.
+    """Run one pre-norm transformer block on the residual stream ``x``.
 
     Args:
-        params: ``norm1``, ``attn.{q,k,v,out}``, ``norm2``, ``mlp.{gate,up,down}`` (no gate: GELU) with ``.weight``, and
-            ``.bias`` where there are biases.
-        at: rotary tables; None: positions are not a matter of the block.
+        params: The ``.weight`` and optional ``.bias`` of ``norm1``, ``attn.{q,k,v,out}``, ``norm2`` and
+            ``mlp.{gate,up,down}``. The MLP is SwiGLU if ``mlp.gate`` is present, otherwise GELU.
+        at: Rotary tables, or None to skip rotary embeddings.
     """
     h = normed(x, params, "norm1")
     q, k, v = (linear(h, params, f"attn.{name}") for name in ("q", "k", "v"))
-    # [batch, context, heads size] -> [batch, kv, group, context, size] and [batch, kv, context, size]
+    # [batch, context, heads * size] -> [batch, kv, group, context, size] and [batch, kv, context, size]
     q = q.unflatten(-1, (kv, heads // kv, -1)).permute(0, 2, 3, 1, 4)
     k, v = (y.unflatten(-1, (kv, -1)).transpose(1, 2) for y in (k, v))
     if at is not None:

@@ -1,4 +1,4 @@
-"""A multi-layer perceptron on the 1797 hand-written digits (8 x 8 pixels) of scikit-learn, or on MNIST's like."""
+"""An MLP classifier for scikit-learn's 1,797 handwritten digits (8 x 8 pixels) or for MNIST-format images."""
 
 from __future__ import annotations
 
@@ -21,24 +21,26 @@ from simdist.workloads.flops import count_flops
 from simdist.workloads.workload import ParamSpec, Size, Task, Unit, Workload, workloads
 
 PIXELS, CLASSES = 64, 10
-#: of the images, held out for validation (the same ones for every seed)
+#: Fraction of the images held out for validation. The split is the same for every seed.
 VALIDATION_FRACTION = 0.2
 
 
 @workloads.register("digits")
 class Digits(Workload):
-    """Perceptron (ReLU) on scikit-learn's hand-written digits (extra `digits`), or on MNIST or Fashion-MNIST.
+    """ReLU MLP on scikit-learn's handwritten digits (extra `digits`), MNIST or Fashion-MNIST.
 
-    The first layer reads pixels and counts as an embedding, the last one is the head; the ``depth`` square layers
-    between them are the hidden matrices, one unit each.
+    The input layer has the role ``embedding`` and the output layer the role ``head``. The ``depth`` square layers
+    between them have the role ``matrix`` and form one FSDP unit each.
 
     Attributes:
-        images: a folder with MNIST's files, such as ``/usr/share/datasets/fashion-mnist``; null: scikit-learn's digits.
-        hidden: width of the hidden layers.
-        depth: square layers between the first and the last one.
-        batch: images per worker and step.
-        validation_batches: fixed batches of 8 images each, at most as many as the held-out fifth gives (digits: 44).
-        repeat: hides the note that a step draws more examples than the training data has.
+        images: Folder with MNIST-format files, such as ``/usr/share/datasets/fashion-mnist``. If null, scikit-learn's
+            digits are used.
+        hidden: Width of the hidden layers.
+        depth: Number of square layers between the input and output layers.
+        batch: Number of images per worker and step.
+        validation_batches: Number of fixed validation batches of 8 images, limited by the size of the held-out 20% (44
+            batches for the digits).
+        repeat: Whether to suppress the note that one step samples more examples than the training set contains.
     """
 
     loss_unit: ClassVar[str] = "nats per image"
@@ -53,7 +55,7 @@ class Digits(Workload):
 
     @property
     def pixels(self) -> int:
-        """Numbers in an image."""
+        """Number of pixels per image."""
         return PIXELS if self.images is None else SIDE**2
 
     def size(self) -> Size:
@@ -70,9 +72,9 @@ class Digits(Workload):
 
 
 class DigitsTask(Task):
-    """The perceptron with its images; a batch is ``(images [batch, pixels] in 0..1, labels [batch])``."""
+    """Task of the ``digits`` workload. A batch is ``(images [batch, pixels] in 0..1, labels [batch])``."""
 
-    joins = vectorises = True  # a mean over images
+    joins = vectorises = True  # the loss is a mean over images
 
     def __init__(
         self, settings: Digits, examples: Examples, seed: int, dtype: torch.dtype, device: torch.device
@@ -88,7 +90,7 @@ class DigitsTask(Task):
         self._seed, self._dtype, self._device = seed, dtype, device
 
     def initial(self) -> dict[str, Tensor]:
-        """Weights of std sqrt(2 / fan_in), a tenth of that in the head; biases zero."""
+        """Return normal weights with std sqrt(2 / fan_in), scaled by 0.1 in the head, and zero biases."""
         params = {}
         for spec in (spec for unit in self.units for spec in unit.params):
             if spec.role == "vector":
@@ -103,7 +105,7 @@ class DigitsTask(Task):
         return self._examples.batch(slot, step)
 
     def loss(self, params: dict[str, Tensor], batch: tuple[Tensor, ...]) -> Tensor:
-        """Mean cross entropy of the digit, in nats."""
+        """Return the mean cross entropy, in nats."""
         x, labels = batch
         x = x.to(params["input.weight"].dtype)
         for name in ("input", *(f"blocks.{i}" for i in range(self.settings.depth))):

@@ -1,7 +1,7 @@
-"""The door to Hugging Face's ``transformers``: language models and tokenizers by name.
+"""Loading of language models and tokenizers from Hugging Face ``transformers``.
 
-A name is an architecture (``gpt2``), a model on huggingface.co (``distilbert/distilgpt2``) or a folder (``./mine``).
-Only the second kind ever asks the network, and no code that comes with a model is run.
+A model name is an architecture (``gpt2``), a model on huggingface.co (``distilbert/distilgpt2``) or a local folder
+(``./mine``). Only the second kind uses the network. Code shipped with a model is never executed.
 """
 
 from __future__ import annotations
@@ -18,156 +18,161 @@ from torch import nn
 from simdist.errors import InputError, installing, suggest
 from simdist.settings import whole_path
 
-#: how many characters are cut into tokens at once: of one long text, all of which is held with its places
-_PIECE = 1 << 20
-#: loading takes it, and no configuration has it
+#: Characters tokenized per call. Bounds memory, since a tokenizer keeps the offsets of every token of its input.
+_CHUNK_CHARS = 1 << 20
+#: A key that ``from_dict`` accepts although it is not an attribute of any configuration.
 _ATTENTION = "attn_implementation"
-#: of a model of bytes, among which none is special
+#: Configuration values of a byte-level model without special tokens.
 _BYTES = {"vocab_size": 256, "bos_token_id": None, "eos_token_id": None, "pad_token_id": None}
 
 
 def check_model(name: str) -> str:
-    """Return a model's name, that of a folder with its whole path; looks nowhere."""
+    """Return the model name, with a folder path made absolute. Does not check that the model exists."""
     return whole_path(name) if name.startswith(("/", "~", ".")) else name
 
 
 def is_architecture(name: str) -> bool:
-    """Whether a name is that of a kind of model, not of one somebody has made."""
+    """Return whether ``name`` is an architecture, as opposed to a Hub model or a local folder."""
     return "/" not in name
 
 
 def configured(name: str, revision: str, changes: Mapping[str, Any], *, on_bytes: bool) -> Any:
-    """Return a model's configuration, with some of its values changed.
+    """Load a model's configuration and apply overrides.
 
     Args:
-        name: an architecture, whose defaults are taken, or a model with a configuration of its own.
-        revision: of a model on huggingface.co.
-        changes: key to value, as the configuration calls them.
-        on_bytes: an architecture gets a vocabulary of bytes, among which none is special, unless ``changes`` say more.
+        name: An architecture, which starts from its default configuration, or a Hub model or folder.
+        revision: Revision of a model on huggingface.co.
+        changes: Overrides, keyed by configuration attribute.
+        on_bytes: Whether an architecture defaults to a 256-byte vocabulary without special tokens.
 
     Raises:
-        InputError: without transformers; for a name that leads nowhere, a model that predicts no next token, and keys
-            that the configuration has not.
+        InputError: If transformers is not installed, the model is unknown or not a causal language model, or an
+            override is invalid.
     """
-    library = _library()
-    kinds, own = library.CONFIG_MAPPING, dict[str, Any]()
+    library = _import_transformers()
+    config_classes, saved = library.CONFIG_MAPPING, dict[str, Any]()
     if is_architecture(name):
         kind = name
     else:
-        own, _ = _loaded(library.PreTrainedConfig.get_config_dict, name, revision)
-        kind = own.get("model_type")
-    if kind not in kinds:
-        of = "" if kind == name else f" of the kind {kind!r}"
+        saved, _ = _load(library.PreTrainedConfig.get_config_dict, name, revision)
+        kind = saved.get("model_type")
+    if kind not in config_classes:
+        type_hint = "" if kind == name else f" of model type {kind!r}"
         raise InputError(
-            f"workload.model: got {name!r}{of}, which transformers {library.__version__} does not know; expected an "
-            "architecture, such as gpt2 or llama, a model on huggingface.co, such as distilbert/distilgpt2, or a "
-            f"folder, ./mine.{suggest(str(kind), kinds)}"
+            f"workload.model: got {name!r}{type_hint}, which is unknown to transformers {library.__version__}; "
+            "expected an architecture, such as gpt2 or llama, a model on huggingface.co, such as "
+            f"distilbert/distilgpt2, or a folder, such as ./mine.{suggest(str(kind), config_classes)}"
         )
-    default = kinds[kind]()
+    default = config_classes[kind]()
     for key in changes:
-        if not (key in own or hasattr(default, key) or key == _ATTENTION):
+        if not (key in saved or hasattr(default, key) or key == _ATTENTION):
             raise InputError(
-                f"workload.config: got {key!r}, which the configuration of {name!r} has not; expected one of its keys."
-                f"{suggest(key, default.to_dict())}"
+                f"workload.config: got {key!r}, which is not in the configuration of {name!r}; expected one of its "
+                f"keys.{suggest(key, default.to_dict())}"
             )
-    if on_bytes and not own:
-        own = {key: value for key, value in _BYTES.items() if hasattr(default, key)}
-    # some keys are other names of older ones
+    if on_bytes and not saved:
+        saved = {key: value for key, value in _BYTES.items() if hasattr(default, key)}
+    # Resolve aliases, such as hidden_size for GPT-2's n_embd.
     changes = {default.attribute_map.get(key, key): value for key, value in changes.items()}
     try:
-        found = kinds[kind].from_dict({**own, **changes})
-    except Exception as error:  # whatever a configuration's own checks raise
-        raise InputError(f"workload.config: got {changes}, which {name!r} does not take: {_told(error)}") from error
-    if type(found) not in library.MODEL_FOR_CAUSAL_LM_MAPPING:
+        config = config_classes[kind].from_dict({**saved, **changes})
+    except Exception as error:  # configuration validators may raise anything
         raise InputError(
-            f"workload.model: got {name!r}, of the kind {kind!r}, which predicts no next token; expected a "
-            "causal language model, such as gpt2 (others train as workload.name: module)"
+            f"workload.config: got {changes}, which is invalid for {name!r}: {_one_line(error)}"
+        ) from error
+    if type(config) not in library.MODEL_FOR_CAUSAL_LM_MAPPING:
+        raise InputError(
+            f"workload.model: got {name!r} of model type {kind!r}, which does not predict the next token; expected a "
+            "causal language model, such as gpt2 (use workload.name: module for other models)"
         )
-    attention = str(found._attn_implementation)
+    attention = str(config._attn_implementation)
     if "/" in attention:
         raise InputError(
-            f"workload.config: got the attention {attention!r}, which is code on huggingface.co; expected "
-            "attn_implementation: sdpa, or eager"
+            f"workload.config: got attention implementation {attention!r}, which would run code from huggingface.co; "
+            "expected attn_implementation: sdpa, or eager"
         )
-    found.use_cache = False
-    return found
+    config.use_cache = False
+    return config
 
 
 def fresh(name: str, config: Any) -> nn.Module:
-    """Return a model with first weights as transformers draws them, from torch's global generator, in float32.
+    """Create a float32 model with the default initialization of transformers, drawn from torch's global RNG.
 
     Raises:
-        InputError: for values that do not fit each other.
+        InputError: If the configuration values are inconsistent.
     """
     try:
-        model: nn.Module = _library().AutoModelForCausalLM.from_config(config, dtype=torch.float32)
-    except Exception as error:  # whatever the model's own code raises
+        model: nn.Module = _import_transformers().AutoModelForCausalLM.from_config(config, dtype=torch.float32)
+    except Exception as error:  # model code may raise anything
         raise InputError(
-            f"workload.config: no {name!r} can be made with it: {_told(error)}; expected values that fit each other"
+            f"workload.config: cannot build {name!r} from this configuration: {_one_line(error)}; expected consistent "
+            "values"
         ) from error
     return model.train()
 
 
 def on_shapes(name: str, config: Any) -> nn.Module:
-    """Return a model on the meta device, which runs there; see :func:`fresh`."""
-    # without a cache transformers looks for texts that are packed, by the values of positions
+    """Create a model on the meta device, adjusted so that its forward pass runs there; see :func:`fresh`."""
+    # Without a KV cache, transformers reads the position IDs to detect packed sequences, which fails on meta tensors.
     config.use_cache = True
     with torch.device("meta"):
         model = fresh(name, config)
-    # the cache would be held as long as the output
+    # Drop the KV cache from the output; otherwise it would count as live memory.
     model.register_forward_hook(lambda _, given, output: type(output)(logits=output.logits))
     return model
 
 
 def pretrained(name: str, revision: str, config: Any) -> nn.Module:
-    """Return a model with the weights that it was published with, in float32.
+    """Load a model with its pretrained weights, in float32.
 
     Raises:
-        InputError: when they are not there, cannot be reached, or have other shapes than the configuration.
+        InputError: If the weights are missing or unreachable, or their shapes do not match the configuration.
     """
-    loading = _library().AutoModelForCausalLM.from_pretrained
-    found: nn.Module = _loaded(loading, name, revision, config=config, dtype=torch.float32)
-    return found.train()
+    loading = _import_transformers().AutoModelForCausalLM.from_pretrained
+    model: nn.Module = _load(loading, name, revision, config=config, dtype=torch.float32)
+    return model.train()
 
 
 def cutter(name: str, revision: str) -> Callable[[str], npt.NDArray[np.int32]]:
-    """Return a function that cuts a text into the tokens of a model, without special ones.
+    """Return a function that tokenizes a string with the model's tokenizer, without adding special tokens.
 
     Raises:
-        InputError: when there is no tokenizer of that name.
+        InputError: If the tokenizer cannot be loaded.
     """
-    tokenizer = _loaded(_library().AutoTokenizer.from_pretrained, name, revision)
+    tokenizer = _load(_import_transformers().AutoTokenizer.from_pretrained, name, revision)
 
     def cut(text: str) -> npt.NDArray[np.int32]:
-        pieces = (text[start : start + _PIECE] for start in range(0, len(text), _PIECE))
-        found = [tokenizer(piece, add_special_tokens=False, verbose=False)["input_ids"] for piece in pieces]
-        return np.concatenate([np.asarray(one, np.int32) for one in found])
+        pieces = (text[start : start + _CHUNK_CHARS] for start in range(0, len(text), _CHUNK_CHARS))
+        chunk_ids = [tokenizer(piece, add_special_tokens=False, verbose=False)["input_ids"] for piece in pieces]
+        return np.concatenate([np.asarray(ids, np.int32) for ids in chunk_ids])
 
     return cut
 
 
-def _loaded(loading: Callable[..., Any], name: str, revision: str, **more: Any) -> Any:
-    """Load something of a model: its configuration, tokenizer or weights."""
+def _load(loading: Callable[..., Any], name: str, revision: str, **more: Any) -> Any:
+    """Call a ``from_pretrained``-style loader with remote code disabled, and re-raise failures as InputError."""
     try:
         return loading(name, revision=revision, trust_remote_code=False, **more)
-    except Exception as error:  # OSError for what is not there, and whatever libraries raise for broken files
+    except Exception as error:  # OSError for missing files, but any type for corrupt ones
         expected = (
-            "a folder that save_pretrained has written"
+            "a folder written by save_pretrained"
             if name.startswith("/")
-            else "a model of huggingface.co that can be reached from here or was loaded before; where there is no "
-            f"network, take it elsewhere by `hf download {name} --local-dir mine`, and write ./mine for it"
+            else (
+                "a model on huggingface.co that is reachable or already cached; to work offline, run `hf download "
+                f"{name} --local-dir mine` on another machine and use ./mine as the model"
+            )
         )
         raise InputError(
-            f"got the model {name!r}, which cannot be loaded: {_told(error)}; expected {expected}"
+            f"got the model {name!r}, which cannot be loaded: {_one_line(error)}; expected {expected}"
         ) from error
 
 
-def _told(error: Exception) -> str:
-    """Return an error in one line; the libraries use many."""
+def _one_line(error: Exception) -> str:
+    """Return the error message collapsed to a single line."""
     return " ".join(str(error).split()).removesuffix(".") or type(error).__name__
 
 
-def _library() -> ModuleType:
+def _import_transformers() -> ModuleType:
     try:
         import transformers
         from transformers.utils import logging
@@ -177,5 +182,5 @@ def _library() -> ModuleType:
             f"the extra 'transformers': {installing('transformers')}"
         ) from error
     logging.disable_progress_bar()
-    found: ModuleType = transformers
-    return found
+    library: ModuleType = transformers
+    return library

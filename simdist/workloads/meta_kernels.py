@@ -1,7 +1,8 @@
-"""Kernels that GPUs have and the meta device takes apart: what they keep for the backward pass, without their numbers.
+"""Meta-device stand-ins for fused GPU kernels, for measuring activation memory.
 
-On shapes alone ``F.rms_norm`` and ``F.scaled_dot_product_attention`` run as many small operations, which keep copies in
-single precision, and all scores. On a GPU one kernel does each, and keeps its input and a number a row.
+On meta tensors, ``F.rms_norm`` and ``F.scaled_dot_product_attention`` decompose into many small operations that save
+float32 copies and the full attention scores for backward. The fused GPU kernels save little more than their inputs and
+one statistic per row. The stand-ins save the same tensors as those kernels and compute no values.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from torch.overrides import TorchFunctionMode
 
 
 class FusedKernels(TorchFunctionMode):
-    """Lets functions that run inside keep what GPU kernels keep; for tensors on the meta device."""
+    """Thread-local mode that replaces RMSNorm and attention by fused stand-ins. For meta tensors only."""
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
@@ -45,8 +46,8 @@ def _with_fused_attention(function: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _norm(input: Tensor, normalized_shape: Any, weight: Tensor | None = None, eps: float | None = None) -> Tensor:
-    found: Tensor = _Norm.apply(input, weight, len(normalized_shape))  # type: ignore[no-untyped-call]  # torch leaves it without types
-    return found
+    out: Tensor = _Norm.apply(input, weight, len(normalized_shape))  # type: ignore[no-untyped-call]  # torch leaves it without types
+    return out
 
 
 def _attend(
@@ -59,25 +60,22 @@ def _attend(
     scale: float | None = None,
     enable_gqa: bool = False,
 ) -> Tensor:
-    """Return what a flash kernel does, which keeps no scores.
-
-    Heads of keys and values that several heads of queries share are not copied.
-    """
+    """Emulate flash attention, which saves no scores and does not copy shared key/value heads."""
     if enable_gqa:
         shared = query.unflatten(-3, (key.shape[-3], -1)).flatten(-3, -2)
-        each: Tensor = _attend(shared, key, value).unflatten(-2, (-1, query.shape[-2])).flatten(-4, -3)
-        return each
+        per_head: Tensor = _attend(shared, key, value).unflatten(-2, (-1, query.shape[-2])).flatten(-4, -3)
+        return per_head
     leading = torch.broadcast_shapes(*(x.shape[:-2] for x in (query, key, value)))
     query, key, value = (x.expand(*leading, *x.shape[-2:]) for x in (query, key, value))
     if len(leading) == 2 and query.shape[-1] == value.shape[-1]:
-        found: Tensor = torch.ops.aten._scaled_dot_product_flash_attention(query, key, value)[0]
-        return found
+        flash_out: Tensor = torch.ops.aten._scaled_dot_product_flash_attention(query, key, value)[0]
+        return flash_out
     out: Tensor = _Attention.apply(query, key, value)  # type: ignore[no-untyped-call]  # torch leaves it without types
     return out
 
 
 class _Norm(torch.autograd.Function):
-    """Keeps the input and one number a row."""
+    """Fused RMSNorm stand-in that saves the input, the weight and one float32 statistic per row."""
 
     @staticmethod
     def forward(ctx: Any, x: Tensor, weight: Tensor | None, dims: int) -> Tensor:
@@ -92,7 +90,10 @@ class _Norm(torch.autograd.Function):
 
 
 class _Attention(torch.autograd.Function):
-    """For other dimensions; keeps queries, keys, values, the result, and one number a query (arXiv 2307.08691)."""
+    """Flash attention stand-in (arXiv 2307.08691) for shapes that torch's flash operator does not support.
+
+    Saves the queries, keys, values, the output and one float32 statistic per query.
+    """
 
     @staticmethod
     def forward(ctx: Any, q: Tensor, k: Tensor, v: Tensor) -> Tensor:

@@ -1,4 +1,4 @@
-"""A user's own ``nn.Module``, loss and dataset as a workload."""
+"""Workload for a user-defined ``nn.Module``, loss and dataset."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ from simdist.workloads.module_adapter.throughput_unit import counted
 from simdist.workloads.rng import Drawing, generator_state, keyed
 from simdist.workloads.workload import Footprint, Task, Workload, workloads
 
-#: part of a dataset that is held out where nothing is said
+#: Default fraction of the dataset that is held out for validation.
 FRACTION = 0.1
 
 
@@ -45,40 +45,41 @@ FRACTION = 0.1
 class ModuleWorkload(Workload):
     """Your own nn.Module, loss and dataset, given as functions in a scenario file.
 
-    The functions are stored as import paths (``/path/file.py:make_model``), so that a saved scenario repeats the run;
-    such paths can be written too. They must be defined at the top level of a file. docs/models.md says what is
-    supported, how, and what is refused.
+    The functions must be defined at the top level of a file. They are stored as import paths
+    (``/path/file.py:make_model``) so that a saved scenario can reproduce the run, and you can also pass such paths
+    directly. See docs/models.md for the supported module features.
 
     Attributes:
-        model: returns the module, in the modes (``train()``, ``eval()``) that its layers shall train in. It is called
-            with the global random generators set from the run's seed. A float32 module is brought to the run's dtype.
-        loss: takes (output, target), returns the loss of the batch; null: the module is called with the whole batch and
-            returns its loss: a scalar, the only scalar of a tuple, or ``.loss``.
-        dataset: returns a dataset of (input, ..., target) tuples or of dicts, by items or iterable.
-        batch: examples per worker and step.
-        collate: from a list of examples to a batch; null: ``torch.utils.data.default_collate``.
-        target: key of the target in dict batches; the others are the module's keyword arguments. Null: the one of
-            labels, label, targets, target, y that is there.
-        examples: how many examples of an iterable dataset are taken; null: all.
-        units: submodules that are FSDP units of their own (``encoder.*``); null: the elements of every ModuleList
-            and Sequential at the outermost level that has one.
-        roles: parameter name pattern to role, where the default is not what you want (``simdist check`` shows it):
-            weights of matrix products and convolutions are ``matrix``, but ``head`` where no other one follows and
-            ``embedding`` where they are looked up or are a convolution that reads the data; all else is ``vector``.
-            ``stacked`` is a parameter of more than two dimensions that holds matrices (experts); kernels are flattened.
-        split: parameter name pattern to the number of matrices that are joined in it along dimension 0, which become
-            parameters of their own (3 for the q, k, v of ``in_proj_weight``).
-        unreached: patterns of the parameters that no loss ever reaches, which keep their values; null: found by a
-            trial.
-        changing: patterns of buffers that training changes now and then, besides those that a trial finds.
-        joins: your word that the loss is a mean over the examples of a batch, each with the same weight and by itself,
-            so that an engine may join workers' batches in one pass. Saves time on ``stacked``. It is held against
+        model: Function that returns the module, with each layer in the mode (``train()`` or ``eval()``) to use for
+            training. It is called with the global RNGs seeded from the run's seed. A float32 module is cast to the
+            run's dtype.
+        loss: Function of (output, target) that returns the batch loss. If null, the module receives the whole batch and
+            must return the loss: as a scalar, as the only scalar in a tuple, or as ``.loss``.
+        dataset: Function that returns a map-style or iterable dataset of (input, ..., target) tuples or dicts.
+        batch: Number of examples per worker and step.
+        collate: Function that turns a list of examples into a batch. If null, ``torch.utils.data.default_collate``.
+        target: Key of the target in dict batches; the other entries are passed to the module as keyword arguments. If
+            null, whichever of labels, label, targets, target and y is present.
+        examples: Number of examples to read from an iterable dataset. If null, all of them.
+        units: Patterns of the submodules that become FSDP units (``encoder.*``). If null, the children of the outermost
+            ModuleList and Sequential containers.
+        roles: Mapping from parameter name patterns to roles, overriding the inferred ones (``simdist check`` shows
+            them). Matmul and convolution weights default to ``matrix``, the last such weight to ``head``, lookup tables
+            and input convolutions to ``embedding``, and everything else to ``vector``. Use ``stacked`` for a stack of
+            matrices (experts); other parameters with more than two dimensions are flattened.
+        split: Mapping from parameter name patterns to the number of matrices fused along dimension 0. Each matrix
+            becomes a separate parameter (use 3 for the q, k and v of ``in_proj_weight``).
+        unreached: Patterns of parameters that never receive a gradient and so keep their values. If null, they are
+            detected in a few trial passes.
+        changing: Patterns of buffers that training updates only occasionally, which the trial passes may miss.
+        joins: Whether engines may concatenate several workers' batches into one pass, which speeds up the ``stacked``
+            engine. Requires a loss that is an equally weighted mean of independent per-example losses. Checked against
             separate losses in steps 1, 2, 4, 8, ...
-        validation: returns a dataset to judge on, by the same rules as ``dataset``, all of which is then trained on;
-            null: part of ``dataset`` is held out, and its examples are made as those in training are (augmented).
-        validation_fraction: part of the dataset that is held out, the same for every seed.
-        validation_batches: fixed batches of 8 examples, at most as many as there are to judge on.
-        repeat: hides the note that a step draws more examples than the training data has.
+        validation: Function that returns a validation dataset of the same form as ``dataset``. If null, part of
+            ``dataset`` is held out, with the same augmentation as in training.
+        validation_fraction: Fraction of the dataset held out for validation. The split is the same for every seed.
+        validation_batches: Number of fixed validation batches of 8 examples, limited by the available data.
+        repeat: Whether to suppress the note that one step samples more examples than the training set contains.
     """
 
     name: str = "module"
@@ -104,8 +105,8 @@ class ModuleWorkload(Workload):
     def _one_way_to_validate(self) -> ModuleWorkload:
         if self.validation is not None and self.validation_fraction != FRACTION:
             raise ValueError(
-                f"got validation {self.validation!r} and validation_fraction {self.validation_fraction:g}, which holds "
-                "out part of the dataset where there is no other to judge on; expected one of them"
+                f"got both validation {self.validation!r} and validation_fraction {self.validation_fraction:g}; "
+                "expected only one of them, because validation_fraction applies only without a validation dataset"
             )
         return self
 
@@ -122,51 +123,52 @@ class ModuleWorkload(Workload):
             device=device,
             validation_batches=self.validation_batches,
         )
-        # the data must not depend on the run's seed, or validation losses would not compare
+        # The data must not depend on the run's seed, or validation losses would not be comparable across seeds.
         with keyed("dataset"):
             dataset = call(self.dataset, "dataset")
         fraction = self.validation_fraction if self.validation is None else 0.0
         training = data(dataset, self.dataset, take=self.examples, validation_fraction=fraction)
-        judged = None
+        validation_data = None
         if self.validation is not None:
             with keyed("dataset"):
                 dataset = beginning(call(self.validation, "validation"), self.validation_batches * VALIDATION_BATCH)
-            judged = data(dataset, self.validation, take=None, validation_fraction=1.0)
-        return ModuleTask(self, brought(module, dtype, device), training, judged, seed)
+            validation_data = data(dataset, self.validation, take=None, validation_fraction=1.0)
+        return ModuleTask(self, brought(module, dtype, device), training, validation_data, seed)
 
 
 class ModuleTask(Task):
-    """The module with its data; a batch is what the dataset's collation makes.
+    """Task that runs a user's module on collated batches.
 
-    Passes run the module itself, with a worker's values in its own parameters and buffers (:class:`ModuleValues`).
+    All workers share one module instance. Before each pass, :class:`ModuleValues` copies the worker's parameters and
+    buffers into the module.
 
     Args:
-        judged: a dataset for validation only; None: part of ``data`` is held out.
+        validation_data: A separate validation dataset, or None to use the held-out part of ``data``.
     """
 
     skips = True
 
     def __init__(
-        self, settings: ModuleSettings, module: nn.Module, data: Batches, judged: Batches | None, seed: int
+        self, settings: ModuleSettings, module: nn.Module, data: Batches, validation_data: Batches | None, seed: int
     ) -> None:
         self._dtype = next(module.parameters()).dtype
         self.samples_per_step = settings.batch
         self.examples = None if settings.repeat else data.examples
-        self.validation: Sequence[Any] = list(enumerate((judged or data).validation))
+        self.validation: Sequence[Any] = list(enumerate((validation_data or data).validation))
         self.audited = settings.joins
         self.joins = settings.joins
-        self._data, self._judged, self._module, self._seed = data, judged, module, seed
-        self._held = Held(module, settings.split)
-        self._calling = Calling(module, settings.model, settings.loss, settings.target)
+        self._data, self._validation_data, self._module, self._seed = data, validation_data, module, seed
+        self._layout = Held(module, settings.split)
+        self._loss_caller = Calling(module, settings.model, settings.loss, settings.target)
         self._device = next(module.parameters()).device
-        if self._device.type != "meta":  # where the user's own objects would lose their numbers
+        if self._device.type != "meta":  # moving the user's other objects to meta would destroy their values
             State(*self.remembering).bring_others(module, self._dtype, self._device)
         self._modes = trained_in(module)
         self._training = True
-        self._values = ModuleValues(module, self._held)
+        self._values = ModuleValues(module, self._layout)
 
-        start = {name: x.clone() for name, x in self._held.values().items()}
-        #: buffers that training changes, as it starts with them, and the others
+        start = {name: x.clone() for name, x in self._layout.values().items()}
+        #: Initial values of the buffers that training changes, and the values of all other buffers.
         self._changing: dict[str, Tensor] = {}
         self._constants: dict[str, Tensor] = {}
         self._generators: dict[str, tuple[Any, int]] = {}
@@ -180,25 +182,25 @@ class ModuleTask(Task):
                 return self.run(start, trial.buffers, MicroBatch(self.batch(slot, 1), draw))
 
         with all_differentiated(module):
-            uses = used_as(loss(0), self._held.own, module)
-        specs = param_specs(self._held, uses, settings.roles, trial.unreached, trial.sometimes)
+            uses = used_as(loss(0), self._layout.own, module)
+        specs = param_specs(self._layout, uses, settings.roles, trial.unreached, trial.sometimes)
         self._initial = {spec.name: start[spec.name].reshape(spec.shape) for spec in specs}
-        begun = {**trial.buffers, **self._initial}
-        self._changing = {name: begun[name] for name in trial.changing}
+        initial_state = {**trial.buffers, **self._initial}
+        self._changing = {name: initial_state[name] for name in trial.changing}
         losses = [partial(loss, slot) for slot in range(PROBES)]
-        # what the backward pass draws by itself
+        # Seed the RNGs for any random numbers that the backward pass draws.
         with keyed(f"{seed}/units"), grouped_mm_in_any_dtype(self._device):
-            measured = measured_units(module, losses, self._held.own, specs, unit_names(module, settings.units))
+            measured = measured_units(module, losses, self._layout.own, specs, unit_names(module, settings.units))
         self.units, self.stretches = measured.units, measured.stretches
-        self.notes = (*data.notes, *(judged.notes if judged else ()), *measured.notes)
+        self.notes = (*data.notes, *(validation_data.notes if validation_data else ()), *measured.notes)
         self._values.put(start, trial.buffers)
 
     @cached_property
-    def data_hash(self) -> str:  # type: ignore[override]  # read only here, and found when it is asked for
-        """The hash of all data; it takes a look at every example, which workers in other processes never need."""
-        if self._judged is None:
+    def data_hash(self) -> str:  # type: ignore[override] # read-only and lazy here
+        """SHA-256 of the data. Lazy, because hashing reads every example and remote workers never need it."""
+        if self._validation_data is None:
             return self._data.sha256()
-        return hashlib.sha256(f"{self._data.sha256()} {self._judged.sha256()}".encode()).hexdigest()
+        return hashlib.sha256(f"{self._data.sha256()} {self._validation_data.sha256()}".encode()).hexdigest()
 
     @property
     def counted(self) -> tuple[int, str]:
@@ -206,13 +208,13 @@ class ModuleTask(Task):
 
     @property
     def module(self) -> nn.Module:
-        """The module itself. Its parameters are those of the start, until a pass puts others into it."""
+        """The user's module, holding the initial parameters until a pass loads other values."""
         return self._module
 
     @property
     def remembering(self) -> tuple[object, ...]:
-        """What may hold state besides parameters and buffers."""
-        return self._module, self._calling.function
+        """The objects that may hold state other than parameters and buffers: the module and the loss function."""
+        return self._module, self._loss_caller.function
 
     def initial(self) -> dict[str, Tensor]:
         return {name: value.clone() for name, value in self._initial.items()}
@@ -221,7 +223,7 @@ class ModuleTask(Task):
         return {name: x.clone() for name, x in self._changing.items()}
 
     def constants(self) -> dict[str, Tensor]:
-        # DDP cannot send sparse ones: whoever has them tells it to leave them alone
+        # DDP cannot broadcast sparse buffers, so real training setups exclude them.
         return {name: x for name, x in self._constants.items() if x.layout == torch.strided}
 
     def batch(self, slot: int, step: int) -> Any:
@@ -234,27 +236,27 @@ class ModuleTask(Task):
             yield drawing
 
     def loss(self, params: dict[str, Tensor], batch: Any) -> Tensor:
-        """Return the training loss of a batch; random numbers are drawn as the caller has keyed them."""
+        """Return the detached training loss of a batch, using the current state of the global RNGs."""
         return self.run(params, self._changing, MicroBatch(batch, Draw(0, 0))).detach()
 
     def forward(
         self, params: dict[str, Tensor], buffers: dict[str, Tensor], micro: MicroBatch
     ) -> tuple[Tensor, dict[str, Tensor]]:
-        """Return the loss, by whose graph the module's own parameters are differentiated, and the buffers after it."""
+        """Return the loss and the updated buffers. Gradients flow to the module's parameters, not to ``params``."""
         loss = self.run(params, buffers, micro)
-        return loss, self._left(params, buffers, f"in step {micro.draw.step}")
+        return loss, self._collect_buffers(params, buffers, f"in step {micro.draw.step}")
 
     def footprints(self, dtype: torch.dtype, checkpointing: Checkpointing) -> Sequence[Footprint] | None:
-        def given(x: Any) -> Any:
+        def prepare_input(x: Any) -> Any:
             return x.to("meta", dtype if x.is_floating_point() else None) if isinstance(x, Tensor) else x
 
         batch = self.batch(0, 1)
 
         def run(module: nn.Module) -> Tensor:
-            def called(*args: Any, **kwargs: Any) -> Any:
-                return self._output(module(*args, **kwargs))
+            def call_module(*args: Any, **kwargs: Any) -> Any:
+                return self._cast_output(module(*args, **kwargs))
 
-            return self._calling.loss(called, tree_map(given, batch))
+            return self._loss_caller.loss(call_module, tree_map(prepare_input, batch))
 
         return module_footprints(self._module, self.stretches or (), batch, run, dtype, checkpointing)
 
@@ -266,62 +268,64 @@ class ModuleTask(Task):
         self, params: dict[str, Tensor], buffers: dict[str, Tensor], micro: MicroBatch, part: Callable[[Tensor], Tensor]
     ) -> Passed:
         loss = part(self.run(params, buffers, micro))
-        # as users do it: hooks see it, and what runs again in the backward pass finds its parameters
+        # Call backward() as a training loop does, so that hooks fire and recomputation finds the module's parameters.
         loss.backward()
         gradients = self._values.gradients(params)
-        return Passed(loss.detach(), gradients, self._left(params, buffers, f"in step {micro.draw.step}"))
+        return Passed(loss.detach(), gradients, self._collect_buffers(params, buffers, f"in step {micro.draw.step}"))
 
     def judge(self, params: dict[str, Tensor], buffers: dict[str, Tensor], batch: Any) -> Tensor:
-        """Return the validation loss of a batch in eval mode; what it draws is the same in every validation."""
-        number, data = batch
-        self._mode(training=False)
+        """Return the validation loss of a batch in eval mode, with the same random numbers in every evaluation."""
+        index, data = batch
+        self._set_mode(training=False)
         self._values.put(params, buffers)
-        with keyed(f"validation/{number}"):
+        with keyed(f"validation/{index}"):
             loss = self._run(data, params).detach()
-        self._check_constants("in a validation")
+        self._check_constants("during validation")
         return loss
 
     def run(self, params: dict[str, Tensor], buffers: Mapping[str, Tensor], micro: MicroBatch) -> Tensor:
-        """Return the training loss; the module holds afterwards what the pass has made of its values."""
-        self._mode(training=True)
+        """Load ``params`` and ``buffers`` into the module and return the training loss of ``micro``."""
+        self._set_mode(training=True)
         self._values.put(params, buffers)
         return self._run(micro.data, params)
 
     def _run(self, data: Any, params: dict[str, Tensor]) -> Tensor:
         dtype = next(iter(params.values())).dtype
 
-        def given(x: Any) -> Any:
+        def prepare_input(x: Any) -> Any:
             if not isinstance(x, Tensor):
                 return x
-            # as FSDP2 casts forward inputs to what the parameters are cast to
+            # FSDP2 likewise casts forward inputs to the parameter dtype.
             cast = dtype != self._dtype and x.is_floating_point()
-            # the module may change it in place, or ask for its gradient
+            # Always copy: the module may modify its input in place or set requires_grad on it.
             return x.to(dtype) if cast else x.clone()
 
         with grouped_mm_in_any_dtype(self._device):
-            return self._calling.loss(self._called, tree_map(given, data))
+            return self._loss_caller.loss(self._call_module, tree_map(prepare_input, data))
 
-    def _called(self, *args: Any, **kwargs: Any) -> Any:
-        return self._output(self._module(*args, **kwargs))
+    def _call_module(self, *args: Any, **kwargs: Any) -> Any:
+        return self._cast_output(self._module(*args, **kwargs))
 
-    def _output(self, output: Any) -> Any:
-        wanted = self.output_dtype
-        if wanted is None:
+    def _cast_output(self, output: Any) -> Any:
+        dtype = self.output_dtype
+        if dtype is None:
             return output
-        return tree_map(lambda x: x.to(wanted) if isinstance(x, Tensor) and x.is_floating_point() else x, output)
+        return tree_map(lambda x: x.to(dtype) if isinstance(x, Tensor) and x.is_floating_point() else x, output)
 
-    def _left(self, params: dict[str, Tensor], buffers: dict[str, Tensor], when: str) -> dict[str, Tensor]:
-        """Return the buffers after a pass.
+    def _collect_buffers(self, params: dict[str, Tensor], buffers: dict[str, Tensor], when: str) -> dict[str, Tensor]:
+        """Return the updated buffers after a pass.
 
         Raises:
-            RunError: when it has changed what a trial at the start found to stay.
+            RunError: If the pass changed a parameter, buffer or RNG that stayed constant in the initial probe.
         """
         for name in self._values.changed(params, buffers):
-            raise RunError(f"{changed_parameter(name)}; it did so {when}, not yet in a trial at the start")
+            raise RunError(
+                f"{changed_parameter(name)}; the change first occurred {when}, not in the initial trial passes"
+            )
         self._check_constants(when)
         for where, (generator, state) in self._generators.items():
             if generator_state(generator) != state:
-                raise RunError(f"{own_generator(where)}; it was first drawn from {when}")
+                raise RunError(f"{own_generator(where)}; it was first used {when}")
         return self._values.after(params, buffers)
 
     def _check_constants(self, when: str) -> None:
@@ -330,13 +334,13 @@ class ModuleTask(Task):
                 now = self._module.get_buffer(name)
                 if not extends(now, x):
                     raise RunError(
-                        f"the module changed its buffer {name!r} {when}, which it had not done in a trial at the "
-                        f"start; expected workload.changing: [{name!r}], the patterns of buffers that training changes "
-                        "now and then"
+                        f"the module changed its buffer {name!r} {when}, but not in the initial trial passes; "
+                        f"expected workload.changing: [{name!r}], which lists the buffers that training updates only "
+                        "occasionally"
                     )
                 self._constants[name] = now.detach().clone()
 
-    def _mode(self, *, training: bool) -> None:
+    def _set_mode(self, *, training: bool) -> None:
         if training == self._training:
             return
         for layer, mode in self._modes.items():

@@ -1,8 +1,8 @@
-"""Random numbers of users' models and data, keyed: the same on every engine, on any number of actors, after a resume.
+"""Deterministic random numbers for user models and datasets.
 
-Users' code draws from the global generators of torch, NumPy and :mod:`random`. Around every call of it these are set
-from a key (the run's seed, what for, the slot, the step) and put back afterwards, so that nothing depends on what was
-drawn before, and nobody else's numbers change.
+User code draws from the global RNGs of torch, NumPy and :mod:`random`. Around each call into user code, these RNGs are
+seeded from a key (run seed, purpose, slot and step) and restored afterwards. The numbers are therefore the same on
+every engine, with any number of actors and after a resume, and other code's random streams are unaffected.
 """
 
 from __future__ import annotations
@@ -19,51 +19,50 @@ import numpy as np
 import torch
 from torch import Tensor
 
-#: what random numbers are drawn from
+#: The recognized random number generator types.
 GENERATORS = (torch.Generator, np.random.Generator, np.random.RandomState, np.random.BitGenerator, random.Random)
 
 
 @dataclass
 class Drawing:
-    """What happened while the global generators were keyed; ``used`` is known afterwards, where it was asked for."""
+    """Record of RNG use in a :func:`keyed` context; ``used`` is set on exit if ``watched`` was true."""
 
     used: bool = False
 
 
 def number_of(key: str) -> int:
-    """Return 63 bits that depend on the key alone."""
+    """Derive a 63-bit seed from a string key."""
     return int.from_bytes(hashlib.blake2b(key.encode(), digest_size=8).digest(), "little") >> 1
 
 
-# numpy's stubs leave out two of its functions
+# NumPy's type stubs omit get_bit_generator and set_bit_generator.
 _random: Any = np.random
 
-#: takes the place of NumPy's own global bit generator while it is keyed: to swap is a hundred times cheaper than to
-#: copy
+#: Replaces NumPy's global bit generator inside :func:`keyed`. Swapping is about 100 times faster than saving the state.
 _NUMPY = np.random.MT19937()
 
 
 @contextmanager
 def keyed(key: str, *, watched: bool = False) -> Iterator[Drawing]:
-    """Set the global generators from ``key`` for the while.
+    """Seed the global RNGs from ``key`` and restore their states on exit.
 
     Args:
-        key: such as ``"0/module/3/17"``: seed, purpose, slot, step.
-        watched: find out whether anything was drawn.
+        key: Name of the random stream, such as ``"0/module/3/17"`` (seed, purpose, step, slot).
+        watched: Whether to record in the yielded object if any random numbers were drawn.
     """
-    number, drawing = number_of(key), Drawing()
+    seed, usage = number_of(key), Drawing()
     cpu, python, numpy = torch.default_generator.get_state(), random.getstate(), _random.get_bit_generator()
     cuda = torch.cuda.get_rng_state_all() if torch.cuda.is_initialized() else []
     _random.set_bit_generator(np.random.MT19937() if numpy is _NUMPY else _NUMPY)
     try:
-        torch.default_generator.manual_seed(number)
+        torch.default_generator.manual_seed(seed)
         if cuda:
-            torch.cuda.manual_seed_all(number)
-        np.random.seed([number & 0xFFFFFFFF, number >> 32])  # noqa: NPY002 - users' code draws from the global state
-        random.seed(number)
-        begun = _states() if watched else []
-        yield drawing
-        drawing.used = watched and _states() != begun
+            torch.cuda.manual_seed_all(seed)
+        np.random.seed([seed & 0xFFFFFFFF, seed >> 32])  # noqa: NPY002 - user code draws from the global state
+        random.seed(seed)
+        initial_states = _states() if watched else []
+        yield usage
+        usage.used = watched and _states() != initial_states
     finally:
         torch.default_generator.set_state(cpu)
         if cuda:
@@ -73,29 +72,34 @@ def keyed(key: str, *, watched: bool = False) -> Iterator[Drawing]:
 
 
 def _states() -> list[object]:
-    """Return where the global generators are, as something that compares."""
+    """Return a snapshot of the global RNG states that supports ``==``."""
     cuda = torch.cuda.get_rng_state_all() if torch.cuda.is_initialized() else []
-    held = _random.get_bit_generator().state["state"]
-    found: list[object] = [bytes(x.numpy()) for x in (torch.default_generator.get_state(), *(x.cpu() for x in cuda))]
-    return [*found, held["key"].tobytes(), held["pos"], random.getstate()]
+    numpy_state = _random.get_bit_generator().state["state"]
+    torch_states: list[object] = [
+        bytes(x.numpy()) for x in (torch.default_generator.get_state(), *(x.cpu() for x in cuda))
+    ]
+    return [*torch_states, numpy_state["key"].tobytes(), numpy_state["pos"], random.getstate()]
 
 
 def places(seed: int, purpose: str, step: int, first: int, count: int, below: int) -> torch.Tensor:
-    """Return which of ``below`` things the examples ``first``, ..., ``first + count - 1`` of a step are: int64 [count].
+    """Sample ``count`` dataset indices in ``[0, below)``, starting at position ``first`` of a step's global batch.
 
-    Drawn with replacement. Each draw is keyed by the example's place among all examples of the step, not by whose it
-    is: one worker with a batch of 16, four with 4 and sixteen with 1 draw the same. Philox (Salmon et al., SC 2011)
-    gives the n-th number without the ones before it; what a remainder favours of 2^64 is below 1e-9.
+    Sampling is with replacement. Each index depends on the example's position in the global batch, not on the worker,
+    so one worker with batch size 16 and four workers with batch size 4 see the same examples. Philox (Salmon et al., SC
+    2011) can jump directly to the n-th number. The modulo bias is below 1e-9.
+
+    Returns:
+        An int64 tensor of shape [count].
     """
     key = int.from_bytes(hashlib.blake2b(f"{seed}/{purpose}/{step}".encode(), digest_size=16).digest(), "little")
-    # four numbers for each value of the counter
+    # Philox yields four numbers per counter value.
     block, skip = divmod(first, 4)
     drawn = np.random.Philox(key=key, counter=block).random_raw(skip + count)[skip:]
     return torch.from_numpy((drawn % np.uint64(below)).astype(np.int64))
 
 
 def generator_state(x: Any) -> int:
-    """Return a checksum of where a random generator is."""
+    """Return a checksum of a random generator's state."""
     if isinstance(x, torch.Generator):
         return checksum(x.get_state())
     if isinstance(x, random.SystemRandom):
@@ -105,25 +109,25 @@ def generator_state(x: Any) -> int:
     if isinstance(x, np.random.RandomState):
         return zlib.crc32(repr(x.get_state(legacy=False)).encode())
     bits = x.bit_generator if isinstance(x, np.random.Generator) else x
-    return zlib.crc32(_text(bits.state).encode())
+    return zlib.crc32(_serialize_state(bits.state).encode())
 
 
-def _text(state: Any) -> str:
-    """Return a nest of dicts as text; arrays, which ``repr`` shortens, by their bytes."""
+def _serialize_state(state: Any) -> str:
+    """Serialize nested dicts to a string, using checksums for arrays because ``repr`` truncates them."""
     if isinstance(state, Mapping):
-        return str({key: _text(value) for key, value in state.items()})
+        return str({key: _serialize_state(value) for key, value in state.items()})
     return str(zlib.crc32(state.tobytes())) if isinstance(state, np.ndarray) else repr(state)
 
 
 def global_generators() -> list[Any]:
-    """Return those that are keyed for every pass."""
+    """Return the global RNGs that :func:`keyed` seeds."""
     numpy: Any = np.random
     cuda = torch.cuda.default_generators if torch.cuda.is_initialized() else ()
     return [torch.default_generator, numpy.mtrand._rand, vars(random)["_inst"], *cuda]
 
 
 def checksum(x: Tensor | np.ndarray[Any, Any]) -> int:
-    """Return a checksum of an array's bytes; of its shape alone, where it is on another device or sparse."""
+    """Return a checksum of an array's bytes, or only of its shape and dtype if it is sparse or not on the CPU."""
     if isinstance(x, Tensor):
         if x.device.type != "cpu" or x.layout != torch.strided or not x.numel():
             return zlib.crc32(repr((x.shape, x.dtype)).encode())

@@ -1,8 +1,8 @@
-"""Matrix regression with a known optimum and a chosen spectrum: the cheap workload of the laws.
+"""Synthetic matrix regression with a known optimum and a configurable spectrum, used to test invariants cheaply.
 
-For every matrix X (rows x columns) the loss is ½ ||(X - X*) A^½||², where A is symmetric with the chosen
-eigenvalues in a random basis. Its gradient (X - X*) A has about that spectrum. A worker's batch adds linear terms
-<N, X - X*>: noise that is drawn anew each step, and a fixed difference between workers.
+For each matrix X (rows x columns) the loss is ½ ||(X - X*) A^½||², where A is symmetric and has the configured
+eigenvalues in a random basis. The gradient (X - X*) A has approximately that spectrum. A worker's batch adds linear
+terms <N, X - X*>, where N is the sum of per-step noise and a fixed per-worker offset.
 """
 
 from __future__ import annotations
@@ -24,21 +24,21 @@ from simdist.workloads.workload import ParamSpec, Size, Task, Unit, Workload, wo
 
 @workloads.register("teacher")
 class Teacher(Workload):
-    """Matrix regression with a known optimum and a chosen spectrum (very cheap; for laws about rank).
+    """Matrix regression with a known optimum and a configurable spectrum (very cheap; for testing rank effects).
 
     Attributes:
-        rows: rows of each matrix (fan-out), and length of the bias.
-        columns: columns of each matrix (fan-in).
-        matrices: how many, each a unit of its own.
-        bias: adds one vector parameter, in the root unit (without it there is no root unit).
-        spectrum: eigenvalues of A. A number p means 1, 2^-p, 3^-p, ... (0: all ones); a list gives them, and the
-            ones that are left out are zero, so that gradients have exactly that rank.
-        noise: size of the noise in the gradient: each entry has this standard deviation, over sqrt(batch).
-            With noise 0 and heterogeneity 0, gradients are exact.
-        heterogeneity: size of the fixed difference between workers' gradients. Workers 2k and 2k + 1 get opposite
-            ones, so that with an even number of workers the optimum stays where it is. With ``accumulate`` it is
-            micro-batches that differ, like as many workers.
-        batch: noise samples per worker and step.
+        rows: Number of rows of each matrix (fan-out), and the length of the bias.
+        columns: Number of columns of each matrix (fan-in).
+        matrices: Number of matrices. Each is a separate FSDP unit.
+        bias: Whether to add one vector parameter. It forms the root unit; without it there is no root unit.
+        spectrum: Eigenvalues of the curvature matrix A. A number p means 1, 2^-p, 3^-p, ... (0 gives all ones). A list
+            gives the leading eigenvalues and sets the rest to zero, which fixes the rank of the gradients.
+        noise: Standard deviation of the noise in each gradient element, before division by sqrt(batch). Gradients are
+            exact if ``noise`` and ``heterogeneity`` are both 0.
+        heterogeneity: Scale of a fixed per-worker gradient offset. Workers 2k and 2k + 1 get opposite offsets, so the
+            optimum is unchanged for an even number of workers. With ``accumulate``, each micro-batch counts as a
+            worker.
+        batch: Number of noise samples per worker and step.
     """
 
     name: str = "teacher"
@@ -52,7 +52,7 @@ class Teacher(Workload):
     batch: PositiveInt = 1
 
     @model_validator(mode="after")
-    def _spectrum_fits(self) -> Self:
+    def _check_spectrum(self) -> Self:
         if isinstance(self.spectrum, tuple) and len(self.spectrum) > self.columns:
             raise ValueError(
                 f"got a spectrum of {len(self.spectrum)} eigenvalues for {self.columns} columns; "
@@ -69,7 +69,7 @@ class Teacher(Workload):
 
     def size(self) -> Size:
         matrices = self.matrices * self.rows * self.columns
-        # the curvature of each matrix, and the noise of each sample, are as large
+        # Elements of the curvature matrices and of the per-sample noise.
         held = self.matrices * self.columns**2 + self.batch * matrices
         return Size(self.matrices + self.bias, matrices + self.bias * self.rows, held)
 
@@ -78,15 +78,18 @@ class Teacher(Workload):
 
 
 class TeacherTask(Task):
-    """The regression; a batch is ``(linear, [linear of the bias])``: [batch, matrices, rows, columns], [batch, rows].
+    """Task of the ``teacher`` workload.
+
+    A batch holds the coefficients of the linear terms: [batch, matrices, rows, columns] for the matrices and, if there
+    is a bias, [batch, rows] for the bias.
 
     Attributes:
-        optimum: the parameters of least loss.
-        optimal_loss: the loss there, without noise and heterogeneity.
+        optimum: The parameters that minimize the loss.
+        optimal_loss: The loss at the optimum, without noise and heterogeneity.
         root_a: A^½, [matrices, columns, columns].
     """
 
-    joins = vectorises = True  # linear in a mean over samples
+    joins = vectorises = True  # the loss is linear in a mean over samples
     optimal_loss: float = 0.0
 
     def __init__(self, settings: Teacher, seed: int, dtype: torch.dtype, device: torch.device) -> None:
@@ -109,7 +112,7 @@ class TeacherTask(Task):
         return values.to(torch.float32).to(self._device, self._dtype)
 
     def initial(self) -> dict[str, Tensor]:
-        """Normal draws of std 1/sqrt(columns), like the optimum, but others."""
+        """Return normal parameters with std 1/sqrt(columns), drawn independently of the optimum."""
         return {spec.name: self._draw("initial", spec) for unit in self.units for spec in unit.params}
 
     def batch(self, slot: int, step: int) -> tuple[Tensor, ...]:
@@ -122,7 +125,7 @@ class TeacherTask(Task):
         linear = torch.zeros((s.batch, *shape), dtype=torch.float64)
         if s.noise:
             for i in range(s.batch):
-                # keyed by the sample's place among all of the step
+                # Seeded by the sample's position in the step's global batch.
                 linear[i] += s.noise * normal(shape, self._seed, f"batch/{part}", slot * s.batch + i, step)
         if s.heterogeneity:
             sign = 1 if slot % 2 == 0 else -1
@@ -130,7 +133,7 @@ class TeacherTask(Task):
         return linear.to(self._device, self._dtype)
 
     def loss(self, params: dict[str, Tensor], batch: tuple[Tensor, ...]) -> Tensor:
-        """½ Σ ||(X - X*) A^½||² + ½ ||b - b*||² + the batch's mean linear term; zero at the optimum."""
+        """Return ½ Σ ||(X - X*) A^½||² + ½ ||b - b*||² + the batch's mean linear term, which is 0 at the optimum."""
         dtype = params["matrices.0"].dtype
         total = torch.zeros((), dtype=self.output_dtype or dtype, device=self._device)
         for i in range(self.settings.matrices):

@@ -1,4 +1,4 @@
-"""Any causal language model of Hugging Face's ``transformers`` on text: with fresh weights, or fine-tuned."""
+"""Workload for pretraining or fine-tuning any causal language model from Hugging Face ``transformers``."""
 
 from __future__ import annotations
 
@@ -28,38 +28,42 @@ BYTES = "bytes"
 
 @workloads.register("transformers")
 class Transformers(Workload):
-    """Any causal language model of Hugging Face on text, fresh or fine-tuned; needs the extra ``transformers``.
+    """Any Hugging Face causal language model, trained from scratch or fine-tuned; needs the extra ``transformers``.
 
-    The model is transformers' own module with its own names, and is treated as every ``module`` is (docs/models.md):
-    its blocks are FSDP units, tied weights are one parameter, dropout is drawn by (seed, step, slot).
+    The model keeps its original parameter names and is handled like a ``module`` workload (docs/models.md): its blocks
+    are FSDP units, tied weights are one parameter, and dropout is seeded by (seed, step, slot).
 
     Attributes:
-        model: an architecture (``gpt2``, ``llama``, ...) with its defaults; a model on huggingface.co
-            (``distilbert/distilgpt2``); or a folder, written with ``./``, ``~`` or ``/`` before it.
-        config: values of the model's configuration that shall be others, by the names that they have there
-            (``{n_layer: 2, n_embd: 64}``); ``attn_implementation`` chooses its attention.
-        pretrained: begin with the published weights, not with fresh ones.
-        revision: branch, tag or commit of a model on huggingface.co; a branch may move on.
-        tokenizer: ``bytes``, or the model whose tokens the text is cut into; null: those of ``model``, and bytes for an
-            architecture, which then has a vocabulary of 256.
-        context: tokens that a prediction may look back on, and predictions per sequence.
-        batch: sequences per worker and step.
-        corpus: ``stdlib``, ``torch``, ``kjv``, or ``file:PATH`` of a text, a file of tokens, a folder of either, or a
-            pattern.
-        format: of these files: ``auto``, ``text``, ``tokens``, ``uint16``, ``gzip``, an encoding, ... (docs/data.md).
-        parts: whether their names say what is to train on: ``auto``, ``named``, ``joined`` (docs/data.md).
-        field: of files of rows (Parquet, ``.jsonl``, a saved data set of Hugging Face), where the text is.
-        units: submodules that are FSDP units of their own (``model.layers.*``); null: the blocks.
-        roles: parameter name pattern to role, where the default is not what you want (``simdist check`` shows it).
-        split: parameter name pattern to the number of matrices that are joined in it along dimension 0.
-        joins: your word that engines may join workers' batches in one pass: so it is without dropout. Saves time on
-            ``stacked``. It is held against separate losses in steps 1, 2, 4, 8, ...
-        validation_batches: fixed batches of 8 sequences each of the held-out tenth.
-        repeat: hides the note that a step draws more examples than the training data has.
+        model: An architecture (``gpt2``, ``llama``, ...) with its default configuration, a model on huggingface.co
+            (``distilbert/distilgpt2``), or a local folder starting with ``./``, ``~`` or ``/``.
+        config: Overrides for the model's configuration, such as ``{n_layer: 2, n_embd: 64}``. The key
+            ``attn_implementation`` selects the attention implementation.
+        pretrained: Whether to start from the published weights instead of a random initialization.
+        revision: Branch, tag or commit of a model on huggingface.co. A branch can change between runs.
+        tokenizer: ``bytes``, or the model whose tokenizer to use. If null, the tokenizer of ``model``, or bytes (a
+            vocabulary of 256) if ``model`` is an architecture.
+        context: Sequence length in tokens.
+        batch: Number of sequences per worker and step.
+        corpus: Training data: ``stdlib``, ``torch``, ``kjv``, or ``file:PATH`` (a text or token file, a folder or a
+            glob pattern).
+        format: Format of the corpus files: ``auto``, ``text``, ``tokens``, ``uint16``, ``gzip``, an encoding, ...
+            (docs/data.md).
+        parts: Whether file names define the training and validation splits: ``auto``, ``named`` or ``joined``
+            (docs/data.md).
+        field: Column that holds the text in Parquet, ``.jsonl`` or saved Hugging Face datasets.
+        units: Patterns of the submodules that become FSDP units (``model.layers.*``). If null, the transformer blocks.
+        roles: Mapping from parameter name patterns to roles, overriding the inferred ones (``simdist check`` shows
+            them).
+        split: Mapping from parameter name patterns to the number of matrices fused along dimension 0. Each matrix
+            becomes a separate parameter.
+        joins: Whether engines may concatenate several workers' batches into one pass, which speeds up the ``stacked``
+            engine. Requires a model without dropout. Checked against separate losses in steps 1, 2, 4, 8, ...
+        validation_batches: Number of fixed validation batches of 8 sequences, taken from the held-out data.
+        repeat: Whether to suppress the note that one step samples more examples than the training set contains.
     """
 
     loss_unit: ClassVar[str] = "nats per token"
-    # what a module's workload may say besides: here it is known
+    # The remaining ModuleSettings are fixed for causal language models.
     loss: ClassVar[str] = "simdist.workloads.transformers:next_token"
     target: ClassVar[None] = None
     unreached: ClassVar[None] = None
@@ -85,26 +89,26 @@ class Transformers(Workload):
     repeat: bool = False
 
     @model_validator(mode="after")
-    def _names_fit(self) -> Self:
+    def _check_names(self) -> Self:
         if self.pretrained and hugging_face.is_architecture(self.model):
             raise ValueError(
-                f"got pretrained with the architecture {self.model!r}, which has no weights; expected a model that "
-                "has, such as openai-community/gpt2, or a folder, ./mine"
+                f"got pretrained with the architecture {self.model!r}, which has no weights; expected a model with "
+                "published weights, such as openai-community/gpt2, or a folder, such as ./mine"
             )
         if self.tokenizer not in (None, BYTES) and hugging_face.is_architecture(self.tokenizer):
             raise ValueError(
                 f"got tokenizer {self.tokenizer!r}; expected bytes, a model on huggingface.co, such as "
-                "openai-community/gpt2, or a folder, ./mine"
+                "openai-community/gpt2, or a folder, such as ./mine"
             )
         return self
 
     def size(self) -> Size:
-        sizes = [x.numel() for x in hugging_face.on_shapes(self.model, self._configured()).parameters()]
+        sizes = [x.numel() for x in hugging_face.on_shapes(self.model, self._load_config()).parameters()]
         return Size(len(sizes), sum(sizes))
 
     def build(self, seed: int, dtype: torch.dtype, device: torch.device) -> ModuleTask:
-        config = self._configured()
-        if device.type == "meta":  # a plan needs neither text nor weights
+        config = self._load_config()
+        if device.type == "meta":  # a dry run needs neither the corpus nor the weights
             module, text = hugging_face.on_shapes(self.model, config), None
         else:
             corpus = self._text(config.get_text_config().vocab_size)
@@ -120,30 +124,32 @@ class Transformers(Workload):
         return ModuleTask(self, brought(module, dtype, device), _NextTokens(self, text), None, seed)
 
     @property
-    def _cut_by(self) -> str:
-        """The model whose tokens the text is cut into, or ``bytes``."""
+    def _tokenizer_name(self) -> str:
+        """Name of the model whose tokenizer is used, or ``bytes``."""
         if self.tokenizer is not None:
             return self.tokenizer
         return BYTES if hugging_face.is_architecture(self.model) else self.model
 
-    def _configured(self) -> Any:
-        found = hugging_face.configured(self.model, self.revision, self.config, on_bytes=self._cut_by == BYTES)
-        most = getattr(found.get_text_config(), "max_position_embeddings", None)
-        if most is not None and self.context > most:
+    def _load_config(self) -> Any:
+        config = hugging_face.configured(self.model, self.revision, self.config, on_bytes=self._tokenizer_name == BYTES)
+        max_positions = getattr(config.get_text_config(), "max_position_embeddings", None)
+        if max_positions is not None and self.context > max_positions:
             raise InputError(
-                f"workload.context: got {self.context} for {self.model!r}, which is made for {most} positions; "
-                f"expected at most {most}, or more max_position_embeddings in workload.config"
+                f"workload.context: got {self.context} for {self.model!r}, which supports {max_positions} positions; "
+                f"expected at most {max_positions}, or a larger max_position_embeddings in workload.config"
             )
-        return found
+        return config
 
     def _text(self, vocabulary: int) -> Corpus:
         corpus = load_corpus(self.corpus, self.format, self.parts, self.field)
-        if corpus.unit == "bytes" and self._cut_by != BYTES:
-            # a tokenizer of another model has nothing to do with this one's revisions
-            corpus = _tokenised(corpus, self._cut_by, self.revision if self._cut_by == self.model else "main")
+        if corpus.unit == "bytes" and self._tokenizer_name != BYTES:
+            # The revision applies only to the model, not to a tokenizer from another repository.
+            corpus = _tokenize_cached(
+                corpus, self._tokenizer_name, self.revision if self._tokenizer_name == self.model else "main"
+            )
         elif corpus.unit != "bytes" and self.tokenizer is not None:
             raise InputError(
-                f"workload.tokenizer: got {self.tokenizer!r} with corpus {self.corpus!r}, which holds tokens already; "
+                f"workload.tokenizer: got {self.tokenizer!r} with corpus {self.corpus!r}, which is already tokenized; "
                 "expected null"
             )
         corpus.need_vocabulary(vocabulary, "workload.config={{vocab_size: {}}}")
@@ -152,12 +158,12 @@ class Transformers(Workload):
 
 
 def next_token(output: Any, targets: Tensor) -> Tensor:
-    """Return the mean cross entropy of ``targets`` [batch, context] under ``output.logits``, in nats."""
+    """Return the mean cross entropy of ``output.logits`` for ``targets`` [batch, context], in nats."""
     return F.cross_entropy(output.logits.flatten(0, 1), targets.flatten())
 
 
 class _NextTokens:
-    """Windows of a text as (tokens, the tokens after them), each int64 [batch, context]; for plans only the shapes."""
+    """Batches of (input tokens, next tokens), each int64 [batch, context]; meta tensors if ``text`` is None."""
 
     def __init__(self, settings: Transformers, text: Windows | None) -> None:
         self._text, self._shape = text, (settings.batch, settings.context + 1)
@@ -179,31 +185,31 @@ def _pair(tokens: Tensor) -> tuple[Tensor, Tensor]:
     return tokens[:, :-1], tokens[:, 1:]
 
 
-@lru_cache(maxsize=1)  # a sweep trains on one text many times; a corpus is known by which object it is
-def _tokenised(corpus: Corpus, tokenizer: str, revision: str) -> Corpus:
+@lru_cache(maxsize=1)  # sweeps reuse one corpus; Corpus objects hash by identity
+def _tokenize_cached(corpus: Corpus, tokenizer: str, revision: str) -> Corpus:
     return tokenised(corpus, hugging_face.cutter(tokenizer, revision))
 
 
 def _check_causal(module: nn.Module, name: str, length: int) -> None:
-    """Refuse a model that sees what it is to predict, as BERT does by its defaults.
+    """Reject a model whose predictions depend on future tokens, as BERT's do by default.
 
     Raises:
-        InputError: when the last token changes what is said before it.
+        InputError: If changing the last token changes the logits of earlier positions.
     """
     tokens = torch.zeros(2, length, dtype=torch.int64)
     tokens[1, -1] = 1
     module.eval()
     try:
         with torch.no_grad():
-            one, other = module(tokens).logits[:, :-1]
-    except Exception as error:  # whatever the model's own code raises
+            logits, perturbed_logits = module(tokens).logits[:, :-1]
+    except Exception as error:  # model code may raise anything
         raise InputError(
-            f"workload.model: {name!r} raised {type(error).__name__} on {length} tokens: {error}; expected values in "
-            "workload.config that fit each other"
+            f"workload.model: {name!r} raised {type(error).__name__} on {length} tokens: {error}; expected consistent "
+            "values in workload.config"
         ) from error
     module.train()
-    if not torch.allclose(one, other, rtol=1e-3, atol=1e-4, equal_nan=True):
+    if not torch.allclose(logits, perturbed_logits, rtol=1e-3, atol=1e-4, equal_nan=True):
         raise InputError(
-            f"workload.model: got {name!r}, whose predictions depend on the tokens that they are to predict; expected "
-            "a causal model: workload.config={is_decoder: true} makes one of BERT and its like"
+            f"workload.model: got {name!r}, whose predictions depend on future tokens; expected a causal model: for "
+            f"BERT-style models, set workload.config={{is_decoder: true}}"
         )

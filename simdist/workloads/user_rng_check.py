@@ -1,7 +1,7 @@
-"""Random generators of users' own: found where their code can reach them, to notice when one draws.
+"""Discovery of user-owned random generators, so that draws from them can be detected.
 
-What is drawn from the global generators is keyed (:mod:`simdist.workloads.rng`). A generator of one's own goes on
-from wherever it was, so that an example depends on who asked for which ones before: on the number of workers.
+The global RNGs are reseeded for each example (:mod:`simdist.workloads.rng`). A user-owned generator is not, so an
+example would depend on which examples were loaded before it, and therefore on the number of workers.
 """
 
 from __future__ import annotations
@@ -19,27 +19,27 @@ import numpy as np
 import torch
 
 _GENERATORS = (torch.Generator, np.random.Generator, np.random.RandomState, np.random.BitGenerator, random.Random)
-#: packages whose code draws from the global generators, and whose modules are large
-_KNOWN = frozenset({"torch", "numpy", "random", "builtins", "collections", "functools", "typing", "abc"})
-#: values of a container that are looked at: lists of transforms are short, and lists of examples alike
-_FIRST = 64
-#: objects that are looked at in all
-_MOST = 20_000
+#: Packages that are not searched: they use the global RNGs, and their modules are large.
+_SKIPPED_PACKAGES = frozenset({"torch", "numpy", "random", "builtins", "collections", "functools", "typing", "abc"})
+#: Items searched per container. Lists of transforms are short, and the items of a list of examples are similar.
+_MAX_ITEMS = 64
+#: Maximum total number of objects searched.
+_MAX_OBJECTS = 20_000
 
 
 class OwnGenerators:
-    """The generators that some objects reach: by attributes, and by the names that their functions use.
+    """The non-global random generators reachable from some objects through attributes, closures and global names.
 
     Args:
-        roots: a dataset, its collation.
+        roots: Objects to search, such as a dataset and its collate function.
     """
 
     def __init__(self, *roots: Any) -> None:
-        self._found = list(_reached(roots))
+        self._generators = list(_find_generators(roots))
 
     def states(self) -> list[bytes]:
-        """Return where they are, as something that compares."""
-        return [pickle.dumps(_state(one)) for one in self._found]
+        """Return a snapshot of the generators' states that supports ``==``."""
+        return [pickle.dumps(_state(generator)) for generator in self._generators]
 
 
 def _state(generator: Any) -> Any:
@@ -50,69 +50,69 @@ def _state(generator: Any) -> Any:
     if isinstance(generator, np.random.BitGenerator):
         return generator.state
     if isinstance(generator, random.SystemRandom):
-        return None  # has no state, and never gives a number twice
+        return None  # stateless, and never reproducible
     return generator.getstate() if isinstance(generator, random.Random) else generator.get_state()
 
 
-def _reached(roots: Iterable[Any]) -> Iterator[Any]:
-    """Yield every generator that can be reached, but the global ones."""
-    # ``random.random`` and ``np.random.rand`` are methods of these
-    seen = {id(one) for one in (random.random.__self__, np.random.mtrand._rand, torch.default_generator)}  # type: ignore[attr-defined]  # no names in the stubs
-    waiting = deque(roots)
-    kept: list[Any] = []  # ids are only theirs for as long as they live
-    while waiting and len(kept) < _MOST:
-        one = waiting.popleft()
-        if id(one) in seen:
+def _find_generators(roots: Iterable[Any]) -> Iterator[Any]:
+    """Yield every generator reachable from ``roots``, except the global ones."""
+    # ``random.random`` and ``np.random.rand`` are bound methods of the global generators.
+    seen = {id(obj) for obj in (random.random.__self__, np.random.mtrand._rand, torch.default_generator)}  # type: ignore[attr-defined] # missing from the stubs
+    queue = deque(roots)
+    kept: list[Any] = []  # keeps visited objects alive, so that their ids are not reused
+    while queue and len(kept) < _MAX_OBJECTS:
+        obj = queue.popleft()
+        if id(obj) in seen:
             continue
-        seen.add(id(one))
-        kept.append(one)
-        if isinstance(one, _GENERATORS):
-            yield one
+        seen.add(id(obj))
+        kept.append(obj)
+        if isinstance(obj, _GENERATORS):
+            yield obj
         else:
-            waiting.extend(_inside(one))
+            queue.extend(_referents(obj))
 
 
-def _inside(one: Any) -> Iterator[Any]:
-    """Yield what an object holds or, as a function, uses."""
-    if isinstance(one, dict):
-        yield from islice(one.values(), _FIRST)
-    elif isinstance(one, (list, tuple, set, frozenset, deque)):
-        yield from islice(one, _FIRST)
-    elif isinstance(one, FunctionType):
-        yield from _used(one)
-    elif isinstance(one, MethodType):
-        yield from (one.__self__, one.__func__)
-    elif isinstance(one, partial):
-        yield from (one.func, one.args, one.keywords)
-    elif isinstance(one, (staticmethod, classmethod)):
-        yield one.__func__
-    elif isinstance(one, property):
-        yield one.fget
-    elif isinstance(one, type):
-        if not _is_known(one.__module__):
-            yield from (*vars(one).values(), *one.__bases__)
-    elif not isinstance(one, (ModuleType, torch.Tensor, np.ndarray, str, bytes, int, float, type(None))):
-        yield type(one)
-        yield from getattr(one, "__dict__", {}).values()
-        for owner in type(one).__mro__:
+def _referents(obj: Any) -> Iterator[Any]:
+    """Yield the objects that ``obj`` contains or, for a function, refers to."""
+    if isinstance(obj, dict):
+        yield from islice(obj.values(), _MAX_ITEMS)
+    elif isinstance(obj, (list, tuple, set, frozenset, deque)):
+        yield from islice(obj, _MAX_ITEMS)
+    elif isinstance(obj, FunctionType):
+        yield from _function_referents(obj)
+    elif isinstance(obj, MethodType):
+        yield from (obj.__self__, obj.__func__)
+    elif isinstance(obj, partial):
+        yield from (obj.func, obj.args, obj.keywords)
+    elif isinstance(obj, (staticmethod, classmethod)):
+        yield obj.__func__
+    elif isinstance(obj, property):
+        yield obj.fget
+    elif isinstance(obj, type):
+        if not _is_skipped(obj.__module__):
+            yield from (*vars(obj).values(), *obj.__bases__)
+    elif not isinstance(obj, (ModuleType, torch.Tensor, np.ndarray, str, bytes, int, float, type(None))):
+        yield type(obj)
+        yield from getattr(obj, "__dict__", {}).values()
+        for owner in type(obj).__mro__:
             slots = vars(owner).get("__slots__", ())
-            yield from (getattr(one, name, None) for name in ([slots] if isinstance(slots, str) else slots))
+            yield from (getattr(obj, name, None) for name in ([slots] if isinstance(slots, str) else slots))
 
 
-def _used(function: FunctionType) -> Iterator[Any]:
-    """Yield what a function closes over, has as defaults, and names of its module or of modules there."""
-    if _is_known(function.__module__):
+def _function_referents(function: FunctionType) -> Iterator[Any]:
+    """Yield a function's closure values, defaults, and the globals and module attributes that its code refers to."""
+    if _is_skipped(function.__module__):
         return
     for cell in function.__closure__ or ():
         try:
             yield cell.cell_contents
-        except ValueError:  # not filled yet
+        except ValueError:  # empty cell
             continue
     yield from (function.__defaults__, function.__kwdefaults__)
     names = set(_names(function.__code__))
     for name in names:
         value = function.__globals__.get(name)
-        if isinstance(value, ModuleType) and not _is_known(value.__name__):
+        if isinstance(value, ModuleType) and not _is_skipped(value.__name__):
             yield from (vars(value)[inner] for inner in names if inner in vars(value))
         else:
             yield value
@@ -125,5 +125,5 @@ def _names(code: CodeType) -> Iterator[str]:
             yield from _names(constant)
 
 
-def _is_known(module: str | None) -> bool:
-    return module is not None and module.partition(".")[0] in _KNOWN
+def _is_skipped(module: str | None) -> bool:
+    return module is not None and module.partition(".")[0] in _SKIPPED_PACKAGES

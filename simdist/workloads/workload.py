@@ -1,7 +1,7 @@
-"""What is trained: parameters in FSDP units, batches per worker, a functional loss, and its FLOPs.
+"""Workload interface: parameters grouped into FSDP units, per-worker batches, a functional loss and FLOP counts.
 
-A :class:`Workload` is settings; :meth:`Workload.build` reads the data and returns a :class:`Task`, which holds
-tensors. The engine knows nothing else of a model.
+A :class:`Workload` holds settings. :meth:`Workload.build` loads the data and returns a :class:`Task`, which holds the
+tensors. Engines access a model only through this interface.
 """
 
 from __future__ import annotations
@@ -27,22 +27,23 @@ from simdist.settings import Settings
 
 Role = Literal["matrix", "embedding", "head", "vector"]
 
-#: gradients in the order in which they are complete, each with the places in a unit's ``params`` that it is of: several
-#: where one parameter of the model is held in parts
+#: Gradients in the order in which they become ready. Each is paired with its indices into the unit's ``params``; there
+#: are several indices if a model parameter is split into parts.
 InOrder: TypeAlias = "tuple[tuple[tuple[int, ...], Gradient], ...]"
 
 
 @dataclass(frozen=True)
 class ParamSpec:
-    """One parameter: its name, full shape, and the role that decides which update rule it gets.
+    """Name, unsharded shape and role of one parameter.
 
-    ``matrix`` is a hidden 2-D weight (fan_out x fan_in), or of more dimensions a stack of such (experts); everything
-    one-dimensional is a ``vector``.
+    The role selects the optimizer for the parameter. A ``matrix`` is a hidden 2-D weight (fan_out x fan_in) or a stack
+    of such weights (experts). Every one-dimensional parameter is a ``vector``.
 
     Attributes:
-        trained: False for a frozen parameter: it is stored and gathered like the others, and has no gradient.
-        reached: False where no loss ever reaches it, so that torch's ``grad`` would stay None: it keeps its value.
-        always: False where some batches do not reach it.
+        trained: False for a frozen parameter, which is stored and gathered as usual but has no gradient.
+        reached: False if the loss never depends on the parameter, so that its ``grad`` stays None and its value does
+            not change.
+        always: False if some batches produce no gradient for the parameter.
     """
 
     name: str
@@ -61,15 +62,18 @@ class ParamSpec:
 @accept_old_arguments(init_unit)
 @dataclass(frozen=True)
 class Unit(LegacyUnit):
-    """Parameters that FSDP gathers together, and the FLOPs of one worker's batch through them.
+    """An FSDP unit: parameters that are all-gathered together, with the FLOPs for one worker's batch.
 
     Attributes:
-        root: the root unit (embedding, final norm, head), which FSDP2 by default keeps gathered until backward.
-        forward_flops: per worker and step; the backward pass is booked as ``backward_flops``.
-        calls: how often a forward pass calls it: FSDP2 gathers it for each call. 0: never, though it has parameters.
-        differentiated: whether a backward pass goes through it: not where all is frozen up to its end.
-        again: what activation checkpointing computes once more.
-        gradients: of its trained parameters; empty: when they are complete is not known.
+        root: Whether this is the root unit (embedding, final norm, head), which FSDP2 by default keeps gathered until
+            the backward pass.
+        forward_flops: FLOPs of the forward pass, per worker and step.
+        backward_flops: FLOPs of the backward pass, per worker and step.
+        calls: Number of calls per forward pass; FSDP2 gathers the unit for each call. 0 for an unused unit.
+        differentiated: Whether the backward pass runs through the unit. False if the unit and everything before it are
+            frozen.
+        again: Fractions of the forward FLOPs that activation checkpointing recomputes.
+        gradients: When the gradients of the trained parameters become ready. Empty if unknown.
     """
 
     name: str
@@ -84,17 +88,17 @@ class Unit(LegacyUnit):
 
 
 class Footprint(NamedTuple):
-    """Bytes of one stretch of a model for one worker's batch, above what was there when it began.
+    """Activation memory of one forward segment for one worker's batch, in bytes.
 
-    A stretch begins forward when its input is there, and backward when the gradient of its output has taken the place
-    of its output.
+    Each value is relative to the memory in use when the segment starts. The forward pass starts once the input exists,
+    and the backward pass once the output gradient has replaced the output.
 
     Attributes:
-        forward: at the peak of the forward pass.
-        kept: after it: what the backward pass needs, and the output.
-        held: of that, what a training loop holds until the next step: the model's output.
-        backward: at the peak of the backward pass, with the gradients of its parameters.
-        gradients: those of its parameters, as they are before they are reduced.
+        forward: Peak during the forward pass.
+        kept: Memory still in use after the forward pass: the tensors saved for backward, and the output.
+        held: The part of ``kept`` that a training loop holds until the next step, namely the model's output.
+        backward: Peak during the backward pass, including parameter gradients.
+        gradients: Size of the parameter gradients before reduction.
     """
 
     forward: float
@@ -108,23 +112,24 @@ class Task(LegacyTask, ABC):
     """A workload with its data loaded, on one device and in one dtype.
 
     Attributes:
-        units: in forward order, the root unit first; every parameter is in exactly one.
-        stretches: what a forward pass runs, in order, the root's own work too; None: each unit in turn, and the
-            root's work last.
-        data_hash: sha256 of the training data, for ``environment.json``.
-        samples_per_step: examples (for text: bytes) in one worker's batch.
-        unit: what these are called.
-        examples: how many different training examples there are to draw from; None: no end of them.
-        validation: fixed batches, the same on every worker, whatever the training batch.
-        joins: the loss of several batches joined along dimension 0 is the mean of their losses, whatever the
-            parameters, and nothing is drawn on the way: engines may join workers' batches in one pass. Only for what is
-            known to be so; a loss that weighs examples (padding), mixes them or sums is none of these.
-        vectorises: the loss is safe under ``torch.func.vmap``.
-        audited: ``joins`` is a user's word, and engines hold it against separate losses now and then.
-        output_dtype: number format in which the model hands its output to the loss; None: as it comes.
-        skips: a step may leave a parameter without a gradient, which then sits it out, as torch's optimizers pass over
-            a ``grad`` of None.
-        notes: lines that a user should read before the run: what was left out, what was assumed.
+        units: The FSDP units in forward order, root first. Every parameter belongs to exactly one.
+        stretches: The segments of a forward pass in execution order, including the root's computation. None means one
+            segment per unit, with the root last.
+        data_hash: SHA-256 of the training data, recorded in ``environment.json``.
+        samples_per_step: Number of examples (for text, bytes or tokens) in one worker's batch.
+        unit: Name of the unit of ``samples_per_step``.
+        examples: Number of distinct training examples, or None if unlimited.
+        validation: Fixed validation batches, identical on all workers and independent of the training batch size.
+        joins: Whether engines may concatenate several workers' batches along dimension 0 into one pass. The loss of the
+            concatenation must equal the mean of the separate losses for all parameter values, and the model must not
+            draw random numbers. Losses that weight examples (padding), mix them or sum over them do not qualify.
+        vectorises: Whether the loss is safe under ``torch.func.vmap``.
+        audited: Whether ``joins`` was declared by the user, so that engines periodically check it against separate
+            losses.
+        output_dtype: The dtype to which the model's output is cast before the loss, or None for no cast.
+        skips: Whether a step may leave a parameter without a gradient. The parameter is then not updated, as with
+            ``grad=None`` in ``torch.optim``.
+        notes: Messages shown to the user before the run, such as skipped files and assumptions.
     """
 
     units: tuple[Unit, ...]
@@ -143,73 +148,73 @@ class Task(LegacyTask, ABC):
 
     @property
     def counted(self) -> tuple[int, str]:
-        """How much one worker's batch holds in the unit of its throughput: ``(4096, "tokens")``."""
+        """Size of one worker's batch in the unit used for throughput, such as ``(4096, "tokens")``."""
         return self.samples_per_step, self.unit
 
     @abstractmethod
     def initial(self) -> dict[str, Tensor]:
-        """Return the initial full parameters, the frozen ones too, the same on every call."""
+        """Return the initial unsharded parameters, including frozen ones. Every call must return the same values."""
 
     def buffers(self) -> dict[str, Tensor]:
-        """Return the buffers that training changes (batch norm's), as every worker starts with them."""
+        """Return the initial values of the buffers that training updates, such as batch norm statistics."""
         return {}
 
     def constants(self) -> dict[str, Tensor]:
-        """Return the model's other buffers, which training does not change; DDP sends them, too."""
+        """Return the buffers that training does not update. DDP broadcasts these as well."""
         return {}
 
     @abstractmethod
     def batch(self, slot: int, step: int) -> Any:
-        """Return the examples of a slot in a step: tensors of equal shapes for all slots.
+        """Return the batch for ``slot`` in ``step``. Tensor shapes must be the same for all slots.
 
-        A slot is a worker, or with ``accumulate`` one of its micro-batches (see
-        :class:`simdist.program.objective.Draw`). What is drawn depends on the place of each example among all of the
-        step: slot 1 of batches of 4 has the examples 4 to 7, as slots 2 and 3 of batches of 2 together.
+        A slot is a worker or, with ``accumulate``, one micro-batch of a worker (see
+        :class:`simdist.program.objective.Draw`). Examples depend only on their position in the step's global batch:
+        slot 1 with batch size 4 gets examples 4 to 7, the same as slots 2 and 3 with batch size 2.
         """
 
     @abstractmethod
     def loss(self, params: dict[str, Tensor], batch: Any) -> Tensor:
-        """Return the mean loss of a batch, a scalar; functional and differentiable.
+        """Return the mean loss of a batch as a differentiable scalar, without side effects.
 
-        It computes in the number format of the parameters it is given.
+        The computation runs in the dtype of ``params``.
         """
 
     def forward(
         self, params: dict[str, Tensor], buffers: dict[str, Tensor], micro: MicroBatch
     ) -> tuple[Tensor, dict[str, Tensor]]:
-        """Return the training loss of a micro-batch and the buffers after it; nothing that is given changes."""
+        """Return the training loss of a micro-batch and the updated buffers, without modifying the arguments."""
         return self.loss(params, micro.data), buffers
 
     @property
     def differentiate(self) -> Differentiate | None:
-        """A pass that differentiates itself (:data:`Differentiate`); None: engines differentiate :meth:`forward`."""
+        """A custom forward-backward function (:data:`Differentiate`), or None to use autograd on :meth:`forward`."""
         return None
 
     def footprints(self, dtype: torch.dtype, checkpointing: Checkpointing) -> Sequence[Footprint] | None:
-        """Return the memory of each of the :attr:`stretches`, for plans; None: not known.
+        """Return the activation memory of each forward segment in :attr:`stretches`, or None if unknown.
 
         Args:
-            dtype: in which the passes work.
-            checkpointing: what every unit but the root keeps for its backward pass.
+            dtype: The dtype of the forward and backward passes.
+            checkpointing: The activation checkpointing mode of every unit except the root.
         """
         return derive_footprints(self.units, dtype.itemsize, checkpointing != "none")
 
     def around(self, draw: Draw) -> AbstractContextManager[object]:
-        """Return the context of a forward and backward pass: where models draw random numbers, keyed by ``draw``."""
+        """Return the context manager for a forward and backward pass, for example to seed RNGs from ``draw``."""
         return nullcontext()
 
     def judge(self, params: dict[str, Tensor], buffers: dict[str, Tensor], batch: Any) -> Tensor:
-        """Return the validation loss of a batch, a scalar."""
+        """Return the validation loss of a batch as a scalar."""
         return self.loss(params, batch)
 
 
 class Size(NamedTuple):
-    """What a model will be, as its settings tell before it is built; zeros where they do not.
+    """Model size estimated from the settings before the model is built. Unknown values are 0.
 
     Attributes:
-        tensors: its parameters.
-        parameters: numbers in all of them.
-        batch: numbers that the passes of one worker's batch hold at the same time, at least.
+        tensors: Number of parameter tensors.
+        parameters: Total number of parameter elements.
+        batch: Lower bound on the number of activation elements alive at once for one worker's batch.
     """
 
     tensors: int = 0
@@ -218,7 +223,7 @@ class Size(NamedTuple):
 
     @classmethod
     def of(cls, specs: Iterable[ParamSpec], times: int = 1) -> Size:
-        """Return the size of so many times these parameters."""
+        """Return the size of ``times`` copies of the given parameters."""
         sizes = [math.prod(spec.shape) for spec in specs]
         return cls(times * len(sizes), times * sum(sizes))
 
@@ -227,21 +232,22 @@ class Workload(Settings, ABC):
     """Settings of a model, its data and its loss."""
 
     name: str
-    #: unit of the loss, for axis labels
+    #: Unit of the loss, for axis labels.
     loss_unit: ClassVar[str] = "loss"
 
     def size(self) -> Size:
-        """Return how large the model will be: what is absurd or does not fit is refused by that before the build."""
+        """Estimate the model's size, so that an oversized model can be rejected before it is built."""
         return Size()
 
     @abstractmethod
     def build(self, seed: int, dtype: torch.dtype, device: torch.device) -> Task:
         """Load the data and return the task.
 
-        A plan asks for the device ``meta``: it wants units and :meth:`Task.initial` there, and no data.
+        ``simdist plan`` passes the ``meta`` device. The task then needs only its units and :meth:`Task.initial`, and no
+        data.
 
         Raises:
-            InputError: for missing, empty or too short data.
+            InputError: If the data is missing, empty or too short.
         """
 
 

@@ -1,1 +1,1 @@
-"""What is learned from: texts, tokens and users' datasets."""
+"""Training data: text corpora, token files and user datasets."""

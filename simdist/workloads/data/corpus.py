@@ -1,4 +1,4 @@
-"""Texts, as bytes or tokens: sources of Python and torch, the King James Bible, or the user's own files."""
+"""Text corpora as bytes or tokens: the Python and PyTorch sources, the King James Bible, or the user's files."""
 
 from __future__ import annotations
 
@@ -34,33 +34,31 @@ __all__ = [
     "tokenised",
 ]
 
-#: the last part of every corpus whose files do not say by their names which part they are, held out for validation
+#: Fraction at the end of a corpus that is held out for validation, unless file names define the split.
 VALIDATION_FRACTION = 0.1
 
 _NAMES = ("stdlib", "torch", "kjv")
-#: characters of a text in UTF-8 that may be none
-_MOST_BROKEN = 0.001
-#: tokens that are hashed and looked at in one go
+#: Maximum fraction of undecodable characters in a UTF-8 corpus.
+_MAX_INVALID_FRACTION = 0.001
+#: Number of tokens hashed and range-checked at a time.
 _CHUNK = 1 << 23
-#: vocabularies that are offered are multiples of this, as embeddings of such sizes are fast
-_ROUND = 64
+#: Suggested vocabulary sizes are multiples of this value, since such embeddings are faster.
+_VOCABULARY_MULTIPLE = 64
 
 
 @dataclass(frozen=True, eq=False)
 class Corpus:
-    """A text, with a training part and a validation part.
+    """A sequence of bytes or tokens, split into training and validation data.
 
     Attributes:
-        name: the specification it was loaded from.
-        training: bytes or tokens, one-dimensional, on the CPU: uint8, or the integers of a token file, which is mapped
-            and not copied where it is one file.
-        validation: likewise: the last :data:`VALIDATION_FRACTION`, or the files that are so called.
-        sha256: of both parts, one after the other, as little-endian numbers; before them the length of the first, where
-            names say the parts. ``stdlib`` depends on the version of Python and ``torch`` on that of torch, so the hash
-            belongs to a run's record.
+        name: The specification from which the corpus was loaded.
+        training: A 1-D CPU tensor of uint8 bytes or integer tokens. A single token file is memory-mapped, not copied.
+        validation: The last :data:`VALIDATION_FRACTION` of the data, or the files named as validation data.
+        sha256: Hash of both splits in order, as little-endian integers, preceded by the training length if file names
+            define the split. Runs record it because ``stdlib`` and ``torch`` depend on the installed versions.
         unit: ``bytes`` or ``tokens``.
-        highest: the highest of all; -1 where there is none.
-        notes: what the user should know: what was read, what was left out and why.
+        highest: The largest byte or token value, or -1 if the corpus is empty.
+        notes: Messages for the user about the files read and skipped.
     """
 
     name: str
@@ -73,27 +71,27 @@ class Corpus:
 
     @property
     def tokens(self) -> Tensor:
-        """Both parts, one after the other: a copy."""
+        """A copy of the training data followed by the validation data."""
         return torch.cat((self.training, self.validation))
 
     def need(self, window: int, key: str = "context") -> None:
-        """Raise InputError unless both parts hold a window of ``window`` bytes or tokens."""
-        whole = len(self.training) + len(self.validation)
+        """Raise InputError unless both splits contain at least ``window`` bytes or tokens."""
+        total = len(self.training) + len(self.validation)
         for part, tokens in (("training", self.training), ("validation", self.validation)):
             if len(tokens) < window:
-                least = int(window / VALIDATION_FRACTION) + 1
+                minimum = int(window / VALIDATION_FRACTION) + 1
                 raise InputError(
-                    f"got corpus {self.name!r} of {whole} {self.unit}, whose {part} part has {len(tokens)}; "
-                    f"expected at least {window} ({key} + 1) in both parts: use a text of {least} {self.unit} or more, "
-                    f"or a smaller {key}"
+                    f"got corpus {self.name!r} of {total} {self.unit}, whose {part} split has {len(tokens)}; expected "
+                    f"at least {window} ({key} + 1) in both splits: use a corpus of {minimum} {self.unit} or more, or "
+                    f"a smaller {key}"
                 )
 
     def need_vocabulary(self, vocabulary: int, instead: str) -> None:
-        """Raise InputError unless everything is below ``vocabulary``.
+        """Raise InputError unless every token is less than ``vocabulary``.
 
         Args:
-            vocabulary: the model's.
-            instead: what to write in place of it; ``{}`` stands for a vocabulary that is large enough.
+            vocabulary: The model's vocabulary size.
+            instead: Template of the setting to suggest, with ``{}`` for a sufficient vocabulary size.
         """
         if self.highest < vocabulary:
             return
@@ -105,20 +103,21 @@ class Corpus:
                 if numbers.max() < vocabulary and numbers[1::2].any():
                     name = np.dtype(narrower).name
                     raise InputError(
-                        f"{got}; expected {self.unit} below it, as all are if the numbers are {name}: write "
-                        f"workload.format: {name}"
+                        f"{got}; expected {self.unit} below the vocabulary size, which holds if the data is read as "
+                        f"{name}: set workload.format: {name}"
                     )
-        enough = -(-(self.highest + 1) // _ROUND) * _ROUND
+        enough = -(-(self.highest + 1) // _VOCABULARY_MULTIPLE) * _VOCABULARY_MULTIPLE
         raise InputError(
-            f"{got}; expected {self.unit} below it: write {instead.format(enough)} (or any from {self.highest + 1} on)"
+            f"{got}; expected {self.unit} below the vocabulary size: set {instead.format(enough)} (or any size of at "
+            f"least {self.highest + 1})"
         )
 
 
 def check_spec(spec: str) -> str:
-    """Return ``spec`` if it names a kind of corpus that exists, with the whole path of a file; reads nothing.
+    """Validate a corpus specification and return it with any file path made absolute. No data is read.
 
     Raises:
-        InputError: for an unknown name.
+        InputError: If the corpus name is unknown.
     """
     if spec in _NAMES:
         return spec
@@ -131,25 +130,26 @@ def check_spec(spec: str) -> str:
 
 
 def load_corpus(spec: str, format: str = "auto", parts: Parts = "auto", field: str = FIELD) -> Corpus:
-    """Load ``stdlib``, ``torch``, ``kjv``, or ``file:PATH``: texts, rows or tokens, a folder or a pattern of them.
+    """Load a built-in corpus, or text, tabular or token files.
 
     Args:
-        spec: the corpus; also the URL of a file or folder, as fsspec knows them.
-        format: of the files at a path: see :mod:`simdist.workloads.data.corpus_files`.
-        parts: whether their names say what is to train on: ``auto``: where it is clear; ``named``; ``joined``: no.
-        field: of rows, where the text is.
+        spec: ``stdlib``, ``torch``, ``kjv``, ``file:PATH`` (a file, folder or glob pattern), or an fsspec URL.
+        format: The file format; see :mod:`simdist.workloads.data.corpus_files`.
+        parts: Whether file names define the splits: ``auto`` (if unambiguous), ``named`` (always) or ``joined``
+            (never).
+        field: The column that holds the text in tabular files.
 
     Raises:
-        InputError: for an unknown name or format, a missing extra or file, files that are not in the format, or an
-            empty corpus.
+        InputError: If the name or format is unknown, an extra or file is missing, a file does not match the format, or
+            the corpus is empty.
     """
     check_spec(spec)
     check_format(format)
-    for key, value, usual in (("format", format, "auto"), ("parts", parts, "auto"), ("field", field, FIELD)):
-        if spec in _NAMES and value != usual:
+    for key, value, default in (("format", format, "auto"), ("parts", parts, "auto"), ("field", field, FIELD)):
+        if spec in _NAMES and value != default:
             raise InputError(
-                f"got workload.{key} {value!r} with corpus {spec!r}, which needs none; expected {key}: {usual}, or a "
-                "corpus file:PATH"
+                f"got workload.{key} {value!r} with the built-in corpus {spec!r}, to which it does not apply; "
+                f"expected {key}: {default}, or a corpus file:PATH"
             )
     if spec == "stdlib":
         return _stdlib()
@@ -158,47 +158,47 @@ def load_corpus(spec: str, format: str = "auto", parts: Parts = "auto", field: s
     if spec == "kjv":
         return _split(spec, _kjv())
     local = spec.startswith("file:")
-    # tokens that are mapped outlive their file's name
+    # Memory-mapped tokens stay valid after a downloaded copy is deleted.
     with nullcontext(Path(spec.removeprefix("file:")).expanduser()) if local else copy_of(spec) as path:
-        read = read_files(path, spec, format, parts, field)
-    if read.validation is None:
-        return _split(spec, read.training, read.unit, read.notes)
-    # the same text has other losses where another part of it validates
-    digest = hashlib.sha256(len(read.training).to_bytes(8, "little"))
-    return _corpus(spec, read.training, read.validation, read.unit, read.notes, digest)
+        files = read_files(path, spec, format, parts, field)
+    if files.validation is None:
+        return _split(spec, files.training, files.unit, files.notes)
+    # Hash the split point too, since the same text gives different losses with a different split.
+    digest = hashlib.sha256(len(files.training).to_bytes(8, "little"))
+    return _make_corpus(spec, files.training, files.validation, files.unit, files.notes, digest)
 
 
 def tokenised(corpus: Corpus, cut: Callable[[str], Tokens]) -> Corpus:
-    """Return a text in UTF-8 as tokens, each part by itself.
+    """Tokenize a UTF-8 byte corpus, processing the training and validation splits separately.
 
     Args:
-        cut: from a text to its tokens.
+        cut: Function that maps a string to token IDs.
 
     Raises:
-        InputError: when it is no UTF-8.
+        InputError: If the corpus is not valid UTF-8.
     """
     parts = []
     for part in (corpus.training, corpus.validation):
         text = part.numpy().tobytes().decode(errors="replace")
-        # a part may begin and end within a character, and a text may hold a few that are broken
-        if text.count("\ufffd") > _MOST_BROKEN * len(text) + 8:
+        # Tolerate a few invalid characters; a split may also start or end in the middle of one.
+        if text.count("\ufffd") > _MAX_INVALID_FRACTION * len(text) + 8:
             raise InputError(
-                f"got corpus {corpus.name!r}, which is not in UTF-8, to be cut into tokens; expected workload.format: "
-                "its encoding, such as latin-1"
+                f"got corpus {corpus.name!r}, which cannot be tokenized because it is not in UTF-8; expected "
+                "workload.format: its encoding, such as latin-1"
             )
         parts.append(cut(text))
     training, validation = parts
-    # which part is which belongs to it, as for files whose names say so
+    # Hash the split point too, as for splits defined by file names.
     digest = hashlib.sha256(len(training).to_bytes(8, "little"))
-    return _corpus(corpus.name, training, validation, "tokens", corpus.notes, digest)
+    return _make_corpus(corpus.name, training, validation, "tokens", corpus.notes, digest)
 
 
 def _split(name: str, whole: Tokens, unit: str = "bytes", notes: tuple[str, ...] = ()) -> Corpus:
     cut = len(whole) - int(len(whole) * VALIDATION_FRACTION)
-    return _corpus(name, whole[:cut], whole[cut:], unit, notes, hashlib.sha256())
+    return _make_corpus(name, whole[:cut], whole[cut:], unit, notes, hashlib.sha256())
 
 
-def _corpus(
+def _make_corpus(
     name: str, training: Tokens, validation: Tokens, unit: str, notes: tuple[str, ...], digest: hashlib._Hash
 ) -> Corpus:
     if not len(training):
@@ -210,8 +210,8 @@ def _corpus(
             lowest, highest = int(chunk.min()), max(highest, int(chunk.max()))
             if lowest < 0:
                 raise InputError(
-                    f"got corpus {name!r} with the token {lowest}; expected numbers from 0, or another workload.format "
-                    f"if these are no {part.dtype.name}"
+                    f"got corpus {name!r} with the token {lowest}; expected non-negative token IDs, or another "
+                    f"workload.format if the data is not {part.dtype.name}"
                 )
             digest.update(chunk.data)
     return Corpus(
@@ -219,14 +219,14 @@ def _corpus(
     )
 
 
-@cache  # read once, as sweeps train on them many times
+@cache  # sweeps load the same corpus many times
 def _stdlib() -> Corpus:
-    return _split("stdlib", _owned(stdlib()))
+    return _split("stdlib", _writable_array(stdlib()))
 
 
 @cache
 def _torch() -> Corpus:
-    return _split("torch", _owned(torch_sources()))
+    return _split("torch", _writable_array(torch_sources()))
 
 
 def _kjv() -> Tokens:
@@ -240,9 +240,9 @@ def _kjv() -> Tokens:
             f"expected the extra 'kjv': {installing('kjv')} (or use corpus 'stdlib')"
         ) from error
     text: str = module.bible.scripture_content
-    return _owned(text.encode())
+    return _writable_array(text.encode())
 
 
-def _owned(data: bytes) -> Tokens:
-    # a copy, as torch tensors may not share read-only memory
+def _writable_array(data: bytes) -> Tokens:
+    # Copy, because torch tensors cannot share read-only memory.
     return np.frombuffer(bytearray(data), np.uint8)

@@ -1,21 +1,22 @@
-"""A corpus of the user's files: texts, or tokens, by what the files are or by what ``format`` says.
+"""Reading of a corpus from user files, with the format detected or given by the ``format`` setting.
 
 =================  ====================================================================================================
-``format``         what is read
+``format``         Files that are read
 =================  ====================================================================================================
-``auto``           texts, also those in rows (Parquet, Arrow, JSON); or files that say themselves that they hold
-                   tokens (``.npy``, shards with llm.c's header)
-``text``           texts only, as they are
-``rows``           the texts in files of rows only
-``tokens``         such token files only
-``bytes``          every file, whatever bytes it holds
-``uint16``, ...    raw little-endian ``uint16``, ``uint32``, ``int32`` or ``int64``; of a folder ``*.bin`` and ``*.npy``
-``gzip``, ...      compressed texts: ``gzip``, ``bz2``, ``xz``
-an encoding        texts in it, brought to UTF-8: ``utf-16``, ``latin-1``, any that Python knows
+``auto``           plain text, text in tabular files (Parquet, Arrow, JSON), or token files with a header (``.npy``,
+                   llm.c shards)
+``text``           plain text only, unparsed
+``rows``           text in tabular files only
+``tokens``         token files with a header only
+``bytes``          every file, as raw bytes
+``uint16``, ...    raw little-endian ``uint16``, ``uint32``, ``int32`` or ``int64``; in a folder, ``*.bin`` and
+``*.npy``
+``gzip``, ...      compressed text: ``gzip``, ``bz2``, ``xz``
+an encoding        text in any encoding that Python supports (``utf-16``, ``latin-1``), converted to UTF-8
 =================  ====================================================================================================
 
-Texts of a folder are joined by the hash of their path, as those of ``stdlib`` are, and tokens by name. Where names say
-which part files are (``train.bin`` and ``val.bin``, ``wiki.valid.tokens``), these are the parts.
+Text files are concatenated in the order of their path hashes, and token files in name order. File names such as
+``train.bin``, ``val.bin`` or ``wiki.valid.tokens`` define the training and validation splits.
 """
 
 from __future__ import annotations
@@ -50,23 +51,22 @@ from simdist.workloads.data.text_files import (
 )
 from simdist.workloads.data.token_files import Tokens, is_token_file, joined, read_tokens
 
-#: how the parts of a corpus are told: by the files' names, where they say it clearly; by them, whatever else there is;
-#: or not at all
+#: Whether file names define the splits: only if unambiguous (``auto``), always (``named``) or never (``joined``).
 Parts: TypeAlias = Literal["auto", "named", "joined"]
 
-#: of a row, where its text is, unless the user says another
+#: Default name of the text column in tabular files.
 FIELD = "text"
 
 _FORMATS = ("auto", "text", "rows", "tokens", "bytes", *RAW, *COMPRESSIONS)
-#: suffixes of raw token files in a folder
+#: Suffixes of raw token files in a folder.
 _RAW_SUFFIXES = (".bin", ".npy")
 _STRUCTURED = re.compile(r"\.(json|csv|tsv)(\.(gz|bz2|xz))?$", re.IGNORECASE)
-#: one of several files, as Hugging Face's ``datasets`` calls them
+#: Shard names of Hugging Face ``datasets``, such as ``train-00000-of-00004``.
 _SHARD = re.compile(r"(.*)-\d{5}-of-(\d{5})")
 
 
 class Files(NamedTuple):
-    """What was read: one part, or two where the files say so; in which unit; and what the user should know of it."""
+    """Data read from corpus files. ``validation`` is None unless the file names define a validation split."""
 
     training: Tokens
     validation: Tokens | None
@@ -74,16 +74,16 @@ class Files(NamedTuple):
     notes: tuple[str, ...]
 
 
-class _Read(NamedTuple):
+class _LoadedFile(NamedTuple):
     member: Member
     data: Tokens
 
 
 def check_format(format: str) -> str:
-    """Return ``format`` if there is such a one.
+    """Return ``format`` if it is a known corpus format or text encoding.
 
     Raises:
-        InputError: if not.
+        InputError: If the format is unknown.
     """
     if format in _FORMATS:
         return format
@@ -98,81 +98,85 @@ def check_format(format: str) -> str:
 
 
 def read_files(path: Path, spec: str, format: str, parts: Parts = "auto", field: str = FIELD) -> Files:
-    """Read the files at a path.
+    """Read the corpus files at ``path``.
 
     Args:
-        path: a file, a folder, or a pattern with ``*``.
-        spec: the corpus as the user wrote it, for messages.
-        format: as above, checked.
-        parts: whether names say what is to train on.
-        field: of rows, where the text is.
+        path: A file, folder or glob pattern.
+        spec: The corpus as the user specified it, for messages.
+        format: A format accepted by :func:`check_format`.
+        parts: Whether file names define the splits.
+        field: The column that holds the text in tabular files.
 
     Raises:
-        InputError: when there is nothing, nothing is left, a file is not what it should be, or names say the parts of
-            some files and not of others.
+        InputError: If no usable file exists, a file does not match the format, or only some file names indicate a
+            split.
     """
     listing = files_at(path)
     if listing is None:
         raise InputError(f"got corpus {spec!r}, but there is no such file or folder; expected file:PATH")
     if listing.alone and not listing.members:
-        raise InputError(f"got corpus {spec!r}, which cannot be read ({listing.left_out}); expected a file of text")
-    if field != FIELD and not any(_has_rows(one.path, format, field, listing.whole) for one in listing.members):
+        raise InputError(f"got corpus {spec!r}, which cannot be read ({listing.left_out}); expected a text file")
+    if field != FIELD and not any(_has_rows(entry.path, format, field, listing.whole) for entry in listing.members):
         raise InputError(
-            f"got workload.field {field!r} with corpus {spec!r}, which has no rows; expected field: {FIELD}, or files "
-            "of Parquet, Arrow or JSON rows (workload.format: rows, where names do not say it)"
+            f"got workload.field {field!r} with corpus {spec!r}, which has no rows; expected field: {FIELD}, or "
+            "Parquet, Arrow or JSON files (set workload.format: rows if the file names do not indicate the format)"
         )
     if listing.alone:
-        return _alone(listing.members[0], spec, format, field)
-    texts, tokens = _sorted_out(listing, spec, format, field)
+        return _read_single_file(listing.members[0], spec, format, field)
+    texts, tokens = _read_listing(listing, spec, format, field)
     if texts and tokens:
         other = "rows" if _has_rows(texts[0].member.path, format, field, listing.whole) else "text"
         raise InputError(
-            f"got corpus {spec!r} with texts ({texts[0].member.name}, ...) and token files ({tokens[0].member.name}, "
-            f"...); expected workload.format: tokens or {other}, whichever you mean"
+            f"got corpus {spec!r} with both text files ({texts[0].member.name}, ...) and token files "
+            f"({tokens[0].member.name}, ...); expected workload.format: tokens or {other} to choose between them"
         )
-    # no text is lost for being empty, and none is left if all are
-    if not any(len(one.data) for one in (*texts, *tokens)):
-        raise _nothing_left(spec, format, listing.left_out)
-    files = _joined(texts or tokens, "bytes" if texts else "tokens", spec, parts, listing.left_out)
+    # Empty files are allowed, unless all files are empty.
+    if not any(len(entry.data) for entry in (*texts, *tokens)):
+        raise _no_data_error(spec, format, listing.left_out)
+    files = _concatenate_splits(texts or tokens, "bytes" if texts else "tokens", spec, parts, listing.left_out)
     skipped = {name for names in listing.left_out.names.values() for name in names}
-    used = (one.member for one in texts if one.member.name not in skipped)
+    used = (entry.member for entry in texts if entry.member.name not in skipped)
     unparsed = (
-        one for one in used if _STRUCTURED.search(one.name) and not _has_rows(one.path, format, field, listing.whole)
+        entry
+        for entry in used
+        if _STRUCTURED.search(entry.name) and not _has_rows(entry.path, format, field, listing.whole)
     )
     return files._replace(notes=files.notes + _note_unparsed(unparsed, spec, format))
 
 
 def _note_unparsed(members: Iterable[Member], spec: str, format: str) -> tuple[str, ...]:
     """Warn about JSON or CSV files that are trained on verbatim, unless the format asks for that."""
-    names = tuple(sorted(one.name for one in members if _STRUCTURED.search(one.name)))
+    names = tuple(sorted(member.name for member in members if _STRUCTURED.search(member.name)))
     if not names or format in ("text", "bytes"):
         return ()
     note = (
-        f"corpus {spec!r}: {_some(names)} read as plain text, including keys and punctuation; to train on one field, "
-        "set workload.field and use a JSON array of rows, JSON Lines or Parquet"
+        f"corpus {spec!r}: {_abbreviate(names)} read as plain text, including keys and punctuation; to train on one "
+        "field, set workload.field and use a JSON array of rows, JSON Lines or Parquet"
     )
     return (note,)
 
 
-def _alone(member: Member, spec: str, format: str, field: str) -> Files:
+def _read_single_file(member: Member, spec: str, format: str, field: str) -> Files:
     try:
-        called = format == "auto" and member.path.suffix.lower() == ".npy"
-        if format in RAW or format == "tokens" or called or (format == "auto" and is_token_file(member.path)):
+        has_npy_suffix = format == "auto" and member.path.suffix.lower() == ".npy"
+        if format in RAW or format == "tokens" or has_npy_suffix or (format == "auto" and is_token_file(member.path)):
             tokens = read_raw(member.path, format) if format in RAW else read_tokens(member.path)
-            return Files(tokens, None, "tokens", _beside(member, spec))
+            return Files(tokens, None, "tokens", _note_unused_validation(member, spec))
         rows = _has_rows(member.path, format, field, whole=False)
         notes = () if rows else _note_unparsed([member], spec, format)
-        return Files(_text(member.path, format, field, rows), None, "bytes", notes)
+        return Files(_read_text(member.path, format, field, rows), None, "bytes", notes)
     except NoText as error:
         raise InputError(
-            f"got corpus {spec!r}, which is no text ({error}); expected {_way_out(error.reason)}"
+            f"got corpus {spec!r}, which is not text ({error}); expected {_remedy(error.reason)}"
         ) from error
     except OSError as error:
-        raise InputError(f"got corpus {spec!r}, which cannot be read ({error.strerror}); expected a text") from error
+        raise InputError(
+            f"got corpus {spec!r}, which cannot be read ({error.strerror}); expected a text file"
+        ) from error
 
 
 def _has_rows(path: Path, format: str, field: str, whole: bool) -> bool:
-    """Whether the texts of a file are in its rows; ``whole``: its folder was named, not the file or a pattern."""
+    """Return whether to read a file as rows. ``whole`` is true if the user named its folder, not a file or pattern."""
     encoded = format not in _FORMATS
     if format == "rows" and not whole:
         return True
@@ -187,193 +191,195 @@ def _has_rows(path: Path, format: str, field: str, whole: bool) -> bool:
                 return begins_with_rows(file, format if encoded else "utf-8", field if whole else None)
         return format in ("auto", "rows") and is_table(path)
     except (OSError, EOFError, ValueError, zlib.error, lzma.LZMAError):
-        return False  # whoever reads it learns why
+        return False  # the error is reported when the file is read
 
 
-def _text(path: Path, format: str, field: str, rows: bool) -> Bytes:
-    """Return a text as bytes; see :func:`simdist.workloads.data.text_files.read_bytes`."""
+def _read_text(path: Path, format: str, field: str, rows: bool) -> Bytes:
+    """Return the text of a plain or tabular file as bytes; see :func:`simdist.workloads.data.text_files.read_bytes`."""
     if rows and format not in COMPRESSIONS and is_table(path):
         return np.frombuffer(texts_of_table(path, field), np.uint8)
     data = read_bytes(path, "text" if format in ("auto", "rows") else format)
     return np.frombuffer(texts_of_json(data.tobytes(), path, field), np.uint8) if rows else data
 
 
-def _way_out(reason: str) -> str:
-    """Return what to do about a file that is no text for some reason."""
+def _remedy(reason: str) -> str:
+    """Return the remedy to suggest for a file that was rejected as text for ``reason``."""
     for format, (_, kind) in COMPRESSIONS.items():
         if reason == kind:
-            return f"a text, or workload.format: {format}"
+            return f"a text file, or workload.format: {format}"
     for encoding, unmarked in UNMARKED.items():
         if reason == unmarked:
-            return f"workload.format: {encoding}-le or {encoding}-be, whichever it is in, or text if it is in UTF-8"
+            return f"workload.format: {encoding}-le or {encoding}-be to match its byte order, or text if it is in UTF-8"
     if reason == UTF8:
         return "workload.format: text"
     if reason in ("a Parquet file", "an Arrow file"):
-        return "workload.format: rows, which reads its texts"
-    as_it_is = "workload.format: bytes to train on its bytes as they are"
+        return "workload.format: rows, which reads its text column"
+    raw_bytes = "workload.format: bytes to train on its raw bytes"
     if reason == UTF16:
-        return f"a text made of bytes, such as UTF-8, or workload.format: utf-16 or utf-32, or {as_it_is}"
+        return f"text in a byte-oriented encoding such as UTF-8, or workload.format: utf-16 or utf-32, or {raw_bytes}"
     if reason == NULS:
-        tokens = "workload.format: uint16 if it holds tokens as nanoGPT's train.bin does (or uint32, int32, int64)"
-        text = "utf-16-le or another encoding if it is a text"
-        return f"{tokens}, {text}, or {as_it_is}"
-    return f"a text, or {as_it_is}"
+        tokens = "workload.format: uint16 if it holds raw tokens like nanoGPT's train.bin (or uint32, int32, int64)"
+        text = "utf-16-le or another encoding if it is text"
+        return f"{tokens}, {text}, or {raw_bytes}"
+    return f"a text file, or {raw_bytes}"
 
 
-def _beside(member: Member, spec: str) -> tuple[str, ...]:
-    """Say so where tokens to validate on lie beside tokens to train on and are not read."""
+def _note_unused_validation(member: Member, spec: str) -> tuple[str, ...]:
+    """Return a note if a training token file has a sibling validation file, which is not read."""
     if part_of(member.name) != "training":
         return ()
     others = sorted(path.name for path in member.path.parent.glob(f"*{member.path.suffix}"))
-    beside = next((name for name in others if part_of(name) == "validation"), None)
-    if beside is None:
+    sibling = next((name for name in others if part_of(name) == "validation"), None)
+    if sibling is None:
         return ()
-    return (f"corpus {spec!r}: {beside} beside it is not read: name the folder to validate on it",)
+    return (f"corpus {spec!r}: {sibling} in the same folder is not read: specify the folder to validate on it",)
 
 
-def _sorted_out(listing: Listing, spec: str, format: str, field: str) -> tuple[list[_Read], list[_Read]]:
-    """Read what there is as texts, in an order that mixes folders, or as tokens, by name; note what is left out."""
-    texts: list[_Read] = []
-    rows: list[_Read] = []
-    tokens: list[_Read] = []
-    #: files that may well be the data, though they are no texts as they are, by the reason why
-    hiding = LeftOut()
-    held = 0
+def _read_listing(listing: Listing, spec: str, format: str, field: str) -> tuple[list[_LoadedFile], list[_LoadedFile]]:
+    """Read all listed files and return (text files in hash order, token files in name order), recording skips."""
+    texts: list[_LoadedFile] = []
+    rows: list[_LoadedFile] = []
+    tokens: list[_LoadedFile] = []
+    #: Non-text files that may be the intended data, grouped by rejection reason.
+    possible_data = LeftOut()
+    total_bytes = 0
     for member in listing.members:
         try:
             if format in RAW:
                 if listing.whole and member.path.suffix.lower() not in _RAW_SUFFIXES:
-                    listing.left_out.add("not called .bin or .npy", member.name)
+                    listing.left_out.add("not named .bin or .npy", member.name)
                 else:
-                    tokens.append(_Read(member, read_raw(member.path, format)))
+                    tokens.append(_LoadedFile(member, read_raw(member.path, format)))
             elif format in ("auto", "tokens") and is_token_file(member.path):
-                tokens.append(_Read(member, read_tokens(member.path)))
+                tokens.append(_LoadedFile(member, read_tokens(member.path)))
             elif format == "tokens":
-                listing.left_out.add("without a header of tokens", member.name)
+                listing.left_out.add("without a token header", member.name)
             elif _has_rows(member.path, format, field, listing.whole):
-                if fnmatch(member.path.name, "cache-*.arrow"):  # what `map` and its like made of the data beside it
-                    listing.left_out.add("caches of Hugging Face's datasets", member.name)
+                if fnmatch(member.path.name, "cache-*.arrow"):  # derived data cached by Dataset.map and similar methods
+                    listing.left_out.add("Hugging Face datasets cache files", member.name)
                     continue
-                rows.append(_Read(member, _text(member.path, format, field, rows=True)))
-                held += len(rows[-1].data)
-                check_memory(2 * held, f"corpus {spec!r} of more than {format_size(held)}", "fewer files")
+                rows.append(_LoadedFile(member, _read_text(member.path, format, field, rows=True)))
+                total_bytes += len(rows[-1].data)
+                check_memory(2 * total_bytes, f"corpus {spec!r} of more than {format_size(total_bytes)}", "fewer files")
             elif format == "rows":
                 listing.left_out.add("without rows", member.name)
             else:
-                texts.append(_Read(member, _text(member.path, format, field, rows=False)))
-                held += len(texts[-1].data)
-                check_memory(2 * held, f"corpus {spec!r} of more than {format_size(held)}", "fewer files")
+                texts.append(_LoadedFile(member, _read_text(member.path, format, field, rows=False)))
+                total_bytes += len(texts[-1].data)
+                check_memory(2 * total_bytes, f"corpus {spec!r} of more than {format_size(total_bytes)}", "fewer files")
         except NoText as error:
             listing.left_out.add(error.reason, member.name)
             if error.reason in HIDING:
-                hiding.add(error.reason, member.name)
+                possible_data.add(error.reason, member.name)
         except OSError as error:
             listing.left_out.add(f"unreadable: {error.strerror}", member.name)
     _check_saved_once(rows, spec)
     if rows and format == "auto":
-        texts = _beside_rows(texts, rows, spec, listing.left_out)
+        texts = _skip_metadata(texts, rows, spec, listing.left_out)
     texts += rows
-    if format == "auto" and texts and hiding:
-        _check_hiding(listing, spec, hiding, sum(len(one.data) for one in texts), rows=bool(rows))
-    return sorted(texts, key=lambda one: mixing(one.member)), tokens
+    if format == "auto" and texts and possible_data:
+        _check_skipped_data(listing, spec, possible_data, sum(len(entry.data) for entry in texts), rows=bool(rows))
+    return sorted(texts, key=lambda entry: mixing(entry.member)), tokens
 
 
-def _check_saved_once(rows: list[_Read], spec: str) -> None:
-    """Refuse what was saved twice, in one number of files and in another: ``save_to_disk`` leaves the earlier ones.
+def _check_saved_once(rows: list[_LoadedFile], spec: str) -> None:
+    """Reject shard sets with different shard counts, which ``save_to_disk`` leaves behind when it overwrites data.
 
     Raises:
-        InputError: for them, as the same texts would be trained on and validate.
+        InputError: If there are two sets, since duplicated text would leak into the validation split.
     """
     saved: dict[str, tuple[str, str]] = {}
-    for one in rows:
-        if shard := _SHARD.match(one.member.name):
-            count, other = saved.setdefault(shard[1], (shard[2], one.member.name))
+    for entry in rows:
+        if shard := _SHARD.match(entry.member.name):
+            count, other = saved.setdefault(shard[1], (shard[2], entry.member.name))
             if count != shard[2]:
                 raise InputError(
-                    f"got corpus {spec!r} with {other} and {one.member.name}, of which one was saved before the other; "
-                    "expected one set of files: delete the earlier one"
+                    f"got corpus {spec!r} with {other} and {entry.member.name}, which come from different saves; "
+                    "expected one set of shards: delete the older set"
                 )
 
 
-def _beside_rows(texts: list[_Read], rows: list[_Read], spec: str, left_out: LeftOut) -> list[_Read]:
-    """Leave out texts that only tell of the rows, such as ``dataset_info.json`` and a README.
+def _skip_metadata(
+    texts: list[_LoadedFile], rows: list[_LoadedFile], spec: str, left_out: LeftOut
+) -> list[_LoadedFile]:
+    """Skip the metadata files that accompany tabular files, such as ``dataset_info.json`` and a README.
 
     Raises:
-        InputError: where there are others, which may be data as well.
+        InputError: If there are other text files, which may be data too.
     """
-    for one in texts:
-        if not (is_about(one.member.name) or one.member.path.suffix.lower() == ".json"):
+    for entry in texts:
+        if not (is_about(entry.member.name) or entry.member.path.suffix.lower() == ".json"):
             raise InputError(
-                f"got corpus {spec!r} with files of rows ({rows[0].member.name}, ...) and texts ({one.member.name}, "
-                "...); expected workload.format: rows or text, whichever you mean"
+                f"got corpus {spec!r} with both tabular files ({rows[0].member.name}, ...) and text files "
+                f"({entry.member.name}, ...); expected workload.format: rows or text to choose between them"
             )
-        left_out.add("beside rows", one.member.name)
+        left_out.add("metadata of tabular files", entry.member.name)
     return []
 
 
-def _check_hiding(listing: Listing, spec: str, hiding: LeftOut, read: int, rows: bool) -> None:
-    """Refuse to train on a README because the data beside it are tokens, or compressed.
+def _check_skipped_data(listing: Listing, spec: str, possible_data: LeftOut, read: int, rows: bool) -> None:
+    """Avoid training on a README when the real data in the folder is compressed or consists of raw tokens.
 
     Raises:
-        InputError: where that has as many bytes as the texts (``read``), or is called as a part of raw tokens is.
+        InputError: If the skipped files have at least ``read`` bytes, or one is named like a split (``train.bin``).
     """
-    sizes = {one.name: one.path.stat().st_size for one in listing.members}
-    names = [name for names in hiding.names.values() for name in names]
-    called = [name for name in names if name.lower().endswith(_RAW_SUFFIXES) and part_of(name)]
-    if called or sum(sizes[name] for name in names) >= read:
-        reason = max(hiding.names, key=lambda reason: sum(sizes[name] for name in hiding.names[reason]))
-        there = "rows" if rows else "text"
+    sizes = {member.name: member.path.stat().st_size for member in listing.members}
+    names = [name for names in possible_data.names.values() for name in names]
+    split_files = [name for name in names if name.lower().endswith(_RAW_SUFFIXES) and part_of(name)]
+    if split_files or sum(sizes[name] for name in names) >= read:
+        reason = max(possible_data.names, key=lambda reason: sum(sizes[name] for name in possible_data.names[reason]))
+        text_format = "rows" if rows else "text"
         raise InputError(
-            f"got corpus {spec!r} with texts of {read:,} bytes beside files that may be the data, but are no texts "
-            f"({hiding}); expected {_way_out(reason)}; or workload.format: {there} for the texts there"
+            f"got corpus {spec!r} with {read:,} bytes of text next to non-text files that may be the data "
+            f"({possible_data}); expected {_remedy(reason)}; or workload.format: {text_format} to use only the text"
         )
 
 
-def _joined(found: list[_Read], unit: str, spec: str, parts: Parts, left_out: LeftOut) -> Files:
-    read = {one.member.name: one for one in found}
+def _concatenate_splits(found: list[_LoadedFile], unit: str, spec: str, parts: Parts, left_out: LeftOut) -> Files:
+    read = {entry.member.name: entry for entry in found}
     named = None if parts == "joined" else by_name(list(read))
     if named is None and parts == "named":
         raise InputError(
-            f"got workload.parts: named with corpus {spec!r}, whose files' names do not say what is to train on and "
-            "what is not; expected names such as train.txt and valid.txt, or parts: auto"
+            f"got workload.parts: named with corpus {spec!r}, whose file names do not define training and held-out "
+            "splits; expected names such as train.txt and valid.txt, or parts: auto"
         )
     if named is not None:
         if named.unclear and parts == "auto":
             raise InputError(
-                f"got corpus {spec!r} with files to train on ({_some(named.training)}), files that are held out "
-                f"({_some(named.validation or named.test)}), and files whose names say neither "
-                f"({_some(named.unclear)}); expected workload.parts: named, which leaves the latter out, or parts: "
-                "joined, which joins all and validates on the last tenth"
+                f"got corpus {spec!r} with training files ({_abbreviate(named.training)}), held-out files "
+                f"({_abbreviate(named.validation or named.test)}), and files whose names indicate no split "
+                f"({_abbreviate(named.unclear)}); expected workload.parts: named, which skips the last group, or "
+                "parts: joined, which concatenates all files and validates on the last tenth"
             )
-        for reason, names in (("called test", named.test), ("beside the parts", named.beside + named.unclear)):
+        for reason, names in (("test split", named.test), ("not in any split", named.beside + named.unclear)):
             for name in names:
                 left_out.add(reason, name)
-        meant = {*named.training, *named.validation}
-        found = [one for one in found if one.member.name in meant]
-    kinds = {one.data.dtype.name: one.member.name for one in found}
-    if len(kinds) > 1:
-        each = " and ".join(f"{kind} in {name}" for kind, name in list(kinds.items())[:2])
-        raise InputError(f"got corpus {spec!r} with {each}; expected files of one kind of numbers")
+        selected = {*named.training, *named.validation}
+        found = [entry for entry in found if entry.member.name in selected]
+    dtypes = {entry.data.dtype.name: entry.member.name for entry in found}
+    if len(dtypes) > 1:
+        each = " and ".join(f"{kind} in {name}" for kind, name in list(dtypes.items())[:2])
+        raise InputError(f"got corpus {spec!r} with {each}; expected token files of a single dtype")
     held_out = frozenset(() if named is None else named.validation)
-    training = joined([one.data for one in found if one.member.name not in held_out])
-    validation = joined([one.data for one in found if one.member.name in held_out]) if held_out else None
-    many = "" if len(found) == 1 else "s"
-    note = f"corpus {spec!r}: {len(found):,} file{many} read, {sum(len(one.data) for one in found):,} {unit}"
+    training = joined([entry.data for entry in found if entry.member.name not in held_out])
+    validation = joined([entry.data for entry in found if entry.member.name in held_out]) if held_out else None
+    plural = "" if len(found) == 1 else "s"
+    note = f"corpus {spec!r}: {len(found):,} file{plural} read, {sum(len(entry.data) for entry in found):,} {unit}"
     if validation is not None:
-        note += f", {len(training):,} to train on and {len(validation):,} to validate on, as their names say"
+        note += f", {len(training):,} for training and {len(validation):,} for validation, split by file name"
     if left_out:
         note += f"; left out: {left_out}"
     return Files(training, validation, unit, (note,))
 
 
-def _some(names: tuple[str, ...]) -> str:
+def _abbreviate(names: tuple[str, ...]) -> str:
     return ", ".join(names[:2]) + (", ..." if len(names) > 2 else "")
 
 
-def _nothing_left(spec: str, format: str, left_out: LeftOut) -> InputError:
+def _no_data_error(spec: str, format: str, left_out: LeftOut) -> InputError:
     if not left_out:
         return InputError(f"got corpus {spec!r}, which is empty; expected a file or folder with text in it")
     return InputError(
-        f"got corpus {spec!r} with workload.format {format}, of which nothing is left to read; left out: {left_out}; "
-        f"expected {_way_out(next(iter(left_out.names)))}"
+        f"got corpus {spec!r} with workload.format {format}, which leaves no files to read; left out: {left_out}; "
+        f"expected {_remedy(next(iter(left_out.names)))}"
     )

@@ -1,4 +1,4 @@
-"""What users return as their dataset, as something with a length and items; what is none, and what to write instead."""
+"""Validation of a user's dataset and its conversion to an indexable sequence."""
 
 from __future__ import annotations
 
@@ -15,60 +15,60 @@ from torch.utils.data import DataLoader, IterableDataset
 from simdist.errors import InputError
 from simdist.workloads.rng import keyed
 
-#: examples that an iterable dataset may have without being asked; endless ones must say how many to take
+#: Maximum number of examples read from an iterable dataset unless ``workload.examples`` is set.
 MOST = 1_000_000
 
 
 def items_of(dataset: Any, path: str, take: int | None) -> Sequence[Any]:
-    """Return something with a length and items.
+    """Return a map-style dataset unchanged, or read an iterable dataset into a list.
 
     Args:
-        dataset: what the user's function returned.
-        path: its name, for messages.
-        take: how many examples of an iterable dataset are taken; None: all, at most :data:`MOST`.
+        dataset: The object returned by the user's function.
+        path: The function's import path, for messages.
+        take: Number of examples to read from an iterable dataset. None reads all, up to :data:`MOST`.
 
     Raises:
-        InputError: when it is no dataset, or is empty.
+        InputError: If the object is not a dataset or is empty.
     """
     _check_kind(dataset, f"dataset {path!r} returned")
     map_style = hasattr(dataset, "__getitem__") and hasattr(dataset, "__len__")
     if map_style and not isinstance(dataset, IterableDataset):
         if take is not None:
             raise InputError(
-                f"workload.examples: got {take} with dataset {path!r}, which has a length of its own; expected null, "
-                "or an iterable dataset"
+                f"workload.examples: got {take} with dataset {path!r}, which already has a length; expected null, or "
+                "an iterable dataset"
             )
-        found: Sequence[Any] = dataset
+        items: Sequence[Any] = dataset
     elif hasattr(dataset, "__iter__"):
         with keyed("dataset"):
-            # some fill one buffer anew for each example
-            found = [_copied(item) for item in itertools.islice(dataset, take if take is not None else MOST + 1)]
-        if take is None and len(found) > MOST:
+            # Copy each example, because some datasets reuse one buffer.
+            items = [_copy_example(item) for item in itertools.islice(dataset, take if take is not None else MOST + 1)]
+        if take is None and len(items) > MOST:
             raise InputError(
-                f"dataset {path!r} is iterable and does not end within {MOST:,} examples; expected "
-                "workload.examples: how many are to be taken"
+                f"dataset {path!r} is iterable and does not end within {MOST:,} examples; expected workload.examples: "
+                "the number of examples to read"
             )
-        if take is not None and len(found) < take:
-            raise InputError(f"workload.examples: got {take}, but dataset {path!r} ends after {len(found)} examples")
+        if take is not None and len(items) < take:
+            raise InputError(f"workload.examples: got {take}, but dataset {path!r} ends after {len(items)} examples")
     else:
         raise InputError(
             f"dataset {path!r} returned {type(dataset).__name__}; expected a dataset: with __len__ and __getitem__, "
             "such as torch.utils.data.TensorDataset(inputs, targets), or with __iter__"
         )
-    if len(found) == 0:
+    if len(items) == 0:
         raise InputError(f"dataset {path!r} returned an empty dataset; expected examples")
-    return found
+    return items
 
 
 def beginning(dataset: Any, count: int) -> Any:
-    """Return a dataset of which no more than that many examples are wanted; an iterable one may never end."""
+    """Limit an iterable dataset, which may be infinite, to ``count`` examples. Map-style datasets are unchanged."""
     if hasattr(dataset, "__iter__") and (isinstance(dataset, IterableDataset) or not hasattr(dataset, "__len__")):
         return itertools.islice(dataset, count)
     return dataset
 
 
 def plain(nest: Any) -> Any:
-    """Return a nest whose mappings are dicts, which torch looks into: Hugging Face's ``BatchEncoding`` is none."""
+    """Convert nested mappings, such as Hugging Face's ``BatchEncoding``, to dicts that torch's pytree can traverse."""
     if isinstance(nest, Mapping) and type(nest) is not OrderedDict:
         return {key: plain(value) for key, value in nest.items()}
     if type(nest) in (list, tuple):
@@ -77,15 +77,15 @@ def plain(nest: Any) -> Any:
 
 
 def _check_kind(dataset: Any, returned: str) -> None:
-    """Refuse what has a length and items, but not those that are meant.
+    """Reject objects commonly mistaken for a dataset: a DataLoader, a dict of splits, or a tuple of arrays.
 
     Raises:
-        InputError: with what to return instead.
+        InputError: If ``dataset`` is such an object. The message explains what to return instead.
     """
     if isinstance(dataset, DataLoader):
         raise InputError(
-            f"{returned} a DataLoader, each of whose batches would be taken for one example; expected its dataset "
-            "(return loader.dataset), with workload.batch and workload.collate for what the loader does"
+            f"{returned} a DataLoader, whose batches would each be treated as one example; expected its dataset "
+            "(return loader.dataset), with workload.batch and workload.collate replacing the loader's options"
         )
     keys = list(dataset) if isinstance(dataset, Mapping) or hasattr(dataset, "columns") else []
     if keys and keys != list(range(len(keys))):
@@ -107,7 +107,7 @@ def _has_rows(value: Any) -> bool:
     return isinstance(value, (Tensor, np.ndarray)) and value.ndim > 0
 
 
-def _copied(item: Any) -> Any:
+def _copy_example(item: Any) -> Any:
     def copied(leaf: Any) -> Any:
         if isinstance(leaf, Tensor):
             return leaf.clone()

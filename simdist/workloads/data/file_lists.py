@@ -1,4 +1,4 @@
-"""Which files a path means: one file, a folder with all that is in it, or a pattern."""
+"""Expansion of a file path, folder or glob pattern into a list of files."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
 
-#: examples of what was left out for a reason
+#: Number of file names shown for each skip reason.
 _EXAMPLES = 2
 
 
 class Member(NamedTuple):
-    """A file, and its path relative to the folder that was asked for."""
+    """A file's path, and its name relative to the requested folder."""
 
     path: Path
     name: str
@@ -23,7 +23,7 @@ class Member(NamedTuple):
 
 @dataclass
 class LeftOut:
-    """What is not read, by the reason why."""
+    """Names of skipped files, grouped by reason."""
 
     names: dict[str, list[str]] = field(default_factory=dict)
 
@@ -44,13 +44,13 @@ class LeftOut:
 
 @dataclass(frozen=True)
 class Listing:
-    """The files that a path means.
+    """The files matched by a path.
 
     Attributes:
-        members: regular files, not hidden, by name.
-        alone: the path is that of one file.
-        whole: the path is that of a folder, all of whose files are meant.
-        left_out: what else is there.
+        members: The regular, non-hidden files, sorted by name.
+        alone: Whether the path names a single file.
+        whole: Whether the path names a folder.
+        left_out: The entries that were skipped.
     """
 
     members: tuple[Member, ...]
@@ -60,10 +60,10 @@ class Listing:
 
 
 def files_at(path: Path) -> Listing | None:
-    """Return the files at a path; None where there is nothing.
+    """List the files at a file path, folder or glob pattern, or return None if nothing matches.
 
-    Hidden files and folders are left out, and links to folders, which may lead in circles. Nothing is opened: pipes,
-    sockets and devices are told by what they are.
+    Hidden entries are skipped, as are symlinks to folders, which could form cycles. No file is opened, so pipes,
+    sockets and devices are skipped safely.
     """
     if path.is_dir():
         return _folder(path)
@@ -71,17 +71,17 @@ def files_at(path: Path) -> Listing | None:
         return _regular([Member(path, path.name)], LeftOut(), alone=True)
     if not glob.has_magic(str(path)):
         return None
-    # what comes before the first folder with a wildcard
+    # The leading path components without wildcards.
     fixed = Path(*(path.parts[: next(i for i, part in enumerate(path.parts) if glob.has_magic(part))]))
-    found = [Path(name) for name in glob.glob(str(path), recursive=True)]
-    members = [Member(file, file.relative_to(fixed).as_posix()) for file in found if not file.is_dir()]
+    matches = [Path(name) for name in glob.glob(str(path), recursive=True)]
+    members = [Member(file, file.relative_to(fixed).as_posix()) for file in matches if not file.is_dir()]
     return _regular(members, LeftOut()) if members else None
 
 
 def mixing(member: Member) -> bytes:
-    """Return what to sort by for an order that mixes folders: the hash of a file's name.
+    """Return the hash of a file's name, as a sort key that shuffles files deterministically.
 
-    In alphabetical order the last tenth would be a few folders unlike the rest.
+    In alphabetical order, the held-out last tenth would consist of a few unrepresentative folders.
     """
     return hashlib.blake2b(os.fsencode(member.name), digest_size=16).digest()
 
@@ -102,22 +102,22 @@ def _folder(root: Path) -> Listing:
             elif name not in inner:
                 members.append(Member(path, relative))
             elif path.is_symlink():
-                left_out.add("links to folders", relative)
+                left_out.add("symlinks to folders", relative)
         inner[:] = [name for name in inner if not name.startswith(".")]
     return _regular(members, left_out, whole=True)
 
 
 def _regular(members: list[Member], left_out: LeftOut, alone: bool = False, whole: bool = False) -> Listing:
-    """Keep what is a regular file, or leads to one."""
+    """Build a listing of the members that are regular files or symlinks to regular files."""
     kept = []
-    for one in sorted(members, key=lambda one: os.fsencode(one.name)):
+    for member in sorted(members, key=lambda member: os.fsencode(member.name)):
         try:
-            mode = one.path.stat().st_mode
+            mode = member.path.stat().st_mode
         except OSError as error:
-            left_out.add(f"unreadable: {error.strerror}", one.name)
+            left_out.add(f"unreadable: {error.strerror}", member.name)
             continue
         if stat.S_ISREG(mode):
-            kept.append(one)
+            kept.append(member)
         else:
-            left_out.add("no regular files", one.name)
+            left_out.add("not regular files", member.name)
     return Listing(tuple(kept), alone, whole, left_out)

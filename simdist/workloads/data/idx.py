@@ -1,4 +1,4 @@
-"""Images in MNIST's format IDX, as Debian's ``dataset-fashion-mnist`` and torchvision's downloads have them."""
+"""Reader for images in MNIST's IDX format, as provided by torchvision and Debian's ``dataset-fashion-mnist``."""
 
 from __future__ import annotations
 
@@ -13,21 +13,21 @@ from torch import Tensor
 
 from simdist.errors import InputError
 
-#: pixels of each side of an image
+#: Image width and height in pixels.
 SIDE = 28
 
 
 def read_images(folder: Path) -> tuple[Tensor, Tensor]:
-    """Return the training images of a folder, float32 [count, 784] from 0 to 1, and their labels, int64 [count].
+    """Return a folder's training images, float32 [count, 784] in 0..1, and their labels, int64 [count].
 
     Raises:
-        InputError: for files that are missing, damaged, or not of 28 x 28 pixels in ten classes.
+        InputError: If the files are missing or corrupt, or do not hold 28 x 28 images in ten classes.
     """
     images, labels = _read(folder / "train-images-idx3-ubyte", 3), _read(folder / "train-labels-idx1-ubyte", 1)
     if images.shape != (len(labels), SIDE, SIDE) or (labels > 9).any():
         raise InputError(
-            f"got images of shape {tuple(images.shape)} and {len(labels)} labels in {folder}; expected {SIDE} x {SIDE} "
-            "pixels and a label from 0 to 9 for each (others train as workload.name: module)"
+            f"got images of shape {tuple(images.shape)} and {len(labels)} labels in {folder}; expected {SIDE} x "
+            f"{SIDE} pixels and a label from 0 to 9 for each image (use workload.name: module for other data)"
         )
     return images.flatten(1) / 255, labels.long()
 
@@ -37,11 +37,11 @@ def _read(file: Path, dimensions: int) -> Tensor:
         data = file.read_bytes() if file.exists() else gzip.decompress(file.with_suffix(".gz").read_bytes())
     except (OSError, EOFError, zlib.error) as error:
         raise InputError(
-            f"got {str(file)!r}, which cannot be read, with .gz or without ({error}); expected a folder as MNIST's, "
-            "such as /usr/share/datasets/fashion-mnist after `apt-get install dataset-fashion-mnist`"
+            f"got {str(file)!r}, which cannot be read with or without .gz ({error}); expected a folder in MNIST's "
+            "layout, such as /usr/share/datasets/fashion-mnist after `apt-get install dataset-fashion-mnist`"
         ) from error
     head = 4 + 4 * dimensions
     shape = [int.from_bytes(data[at : at + 4], "big") for at in range(4, head, 4)]
     if data[:4] != bytes([0, 0, 8, dimensions]) or len(data) != head + math.prod(shape):
-        raise InputError(f"got {str(file)!r}, which is cut off or something else; expected bytes in the format IDX")
+        raise InputError(f"got {str(file)!r}, which is truncated or in another format; expected an IDX file of bytes")
     return torch.from_numpy(np.frombuffer(data, np.uint8, offset=head).reshape(shape).copy())

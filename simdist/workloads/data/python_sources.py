@@ -1,4 +1,4 @@
-"""Texts that are there wherever simdist runs: the sources of Python's standard library, and those of torch."""
+"""Corpora that need no download: the source code of Python's standard library and of PyTorch."""
 
 from __future__ import annotations
 
@@ -11,54 +11,54 @@ import torch
 
 from simdist.workloads.data.file_lists import Member, mixing
 
-#: bytes of ``stdlib`` that are used (Python 3.11 has about 10.5 MB of them)
+#: Size of the ``stdlib`` corpus in bytes. Python 3.11 has about 10.5 MB of sources.
 STDLIB_BYTES = 8_000_000
 
 _NOT_STDLIB = frozenset(
     {
         *("site-packages", "dist-packages", "__pycache__"),  # not the standard library
-        *("test", "tests", "idle_test", "lib2to3"),  # many broken or generated sources; lib2to3 left in 3.13
-        "encodings",  # tables of character codes, generated
+        *("test", "tests", "idle_test", "lib2to3"),  # many invalid or generated sources; lib2to3 was removed in 3.13
+        "encodings",  # generated character tables
     }
 )
-#: many generated tests
+#: ``testing`` contains many generated tests.
 _NOT_TORCH = frozenset({"testing", "__pycache__"})
 
 
 def stdlib() -> bytes:
-    """Return the running Python's own library, as much as every version has."""
-    # _sysconfigdata tells where this Python was built: it would differ between machines of one version
+    """Return the first :data:`STDLIB_BYTES` bytes of the running interpreter's standard library sources."""
+    # _sysconfigdata contains build paths, which differ between installations of the same version.
     return _sources(Path(sysconfig.get_path("stdlib")), _NOT_STDLIB, "_sysconfigdata", STDLIB_BYTES)
 
 
 def torch_sources() -> bytes:
-    """Return the Python sources of the installed torch: the same for all builds of one version."""
-    # version.py names the build
+    """Return the Python sources of the installed PyTorch, which are identical for all builds of one version."""
+    # version.py differs between builds.
     return _sources(Path(torch.__file__).parent, _NOT_TORCH, "version.py")
 
 
-def _sources(root: Path, without: Collection[str], but: str, most: int | None = None) -> bytes:
-    """Return the sources under a folder, one after the other, in an order that mixes packages.
+def _sources(root: Path, skip_folders: Collection[str], skip_prefix: str, max_bytes: int | None = None) -> bytes:
+    """Concatenate the Python files under ``root`` in a deterministic shuffled order.
 
-    In alphabetical order the validation part would be a few packages (xml, zoneinfo) unlike the rest.
+    In alphabetical order, the validation split would consist of a few unrepresentative packages (xml, zoneinfo).
 
     Args:
-        without: names of folders that are left out.
-        but: how the names of files begin that are, too.
-        most: bytes; what comes later is not read.
+        skip_folders: Names of folders to skip.
+        skip_prefix: Prefix of the file names to skip.
+        max_bytes: Maximum number of bytes to return.
     """
     files: list[Member] = []
     for folder, inner, names in os.walk(root):
-        inner[:] = [name for name in inner if name not in without]
+        inner[:] = [name for name in inner if name not in skip_folders]
         for name in names:
-            if name.endswith(".py") and not name.startswith(but):
+            if name.endswith(".py") and not name.startswith(skip_prefix):
                 path = Path(folder, name)
                 files.append(Member(path, path.relative_to(root).as_posix()))
     parts: list[bytes] = []
     total = 0
     for path, _ in sorted(files, key=mixing):
-        if most is not None and total >= most:
+        if max_bytes is not None and total >= max_bytes:
             break
         parts.append(path.read_bytes())
         total += len(parts[-1])
-    return b"".join(parts)[:most]
+    return b"".join(parts)[:max_bytes]

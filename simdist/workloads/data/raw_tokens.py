@@ -1,8 +1,8 @@
-"""Raw token files: numbers without a header, read as the format says, unless the bytes show that they are others.
+"""Reader for token files without a header, with a plausibility check of the declared dtype.
 
-nanoGPT's ``train.bin`` is nothing but little-endian uint16 (karpathy/nanoGPT, ``data/*/prepare.py``), OLMo's and
-Dolma's ``.npy`` are uint16 or uint32. ``np.array(ids).tofile`` writes int64, which read by a smaller width is mostly
-zeros that any vocabulary has: so the width is never taken on trust alone.
+nanoGPT's ``train.bin`` is plain little-endian uint16 (karpathy/nanoGPT, ``data/*/prepare.py``), and the ``.npy`` files
+of OLMo and Dolma are uint16 or uint32. ``np.array(ids).tofile`` writes int64. Read with a narrower dtype, such a file
+yields mostly zeros, which are valid token IDs, so the declared dtype is checked against the file's contents.
 """
 
 from __future__ import annotations
@@ -17,92 +17,92 @@ from simdist.errors import InputError
 from simdist.workloads.data.text_files import is_text
 from simdist.workloads.data.token_files import Tokens, is_shard, mapped
 
-#: names of raw formats, and their numbers: all little-endian
+#: Raw format name -> little-endian NumPy dtype.
 RAW = {"uint16": "<u2", "uint32": "<u4", "int32": "<i4", "int64": "<i8"}
 
-#: dtypes that tokens are met in, the widest first: what is right by chance is right by all narrower ones, too
-_WIDTHS = ("<i8", ">i8", "<f8", "<u4", ">u4", "<f4")
-#: no vocabulary is larger (Gemma's has 262,144 tokens), so numbers of the wrong width go beyond it
-_VOCABULARIES = 1 << 20
-#: bytes that are looked at, of the start
-_LOOKED_AT = 1 << 17
-#: so many numbers on the same side of a coin are no chance
-_ENOUGH = 16
-#: so few bytes tell nothing about a text
-_SHORT = 256
+#: Candidate dtypes, widest first, because data that is plausible in a wide dtype is plausible in narrower ones too.
+_CANDIDATE_DTYPES = ("<i8", ">i8", "<f8", "<u4", ">u4", "<f4")
+#: Upper bound on vocabulary sizes (Gemma has 262,144 tokens). Data read with too wide a dtype exceeds it.
+_MAX_VOCABULARY = 1 << 20
+#: Number of leading bytes inspected.
+_HEAD_BYTES = 1 << 17
+#: Minimum number of values that must show a pattern before it is considered more than chance.
+_MIN_EVIDENCE = 16
+#: Minimum number of bytes needed to recognize a text file.
+_MIN_TEXT_BYTES = 256
 
 
 def read_raw(path: Path, format: str) -> Tokens:
-    """Return the tokens of a file without header, mapped: a one-dimensional array, not to be written.
+    """Memory-map a token file without a header as a 1-D array. The caller must not modify the array.
 
     Args:
-        path: the file.
-        format: one of :data:`RAW`.
+        path: The token file.
+        format: A key of :data:`RAW`.
 
     Raises:
-        InputError: for a file that says itself what it holds, is torn, or by its bytes holds other numbers.
-        OSError: for one that cannot be read.
+        InputError: If the file has a header, is truncated, or appears to contain text or another dtype.
+        OSError: If the file cannot be read.
     """
     with path.open("rb") as file:
-        head = file.read(_LOOKED_AT)
+        head = file.read(_HEAD_BYTES)
     got = f"got workload.format {format!r} with token file {str(path)!r}"
     if head.startswith(b"\x93NUMPY") or is_shard(head):
         kind = "a NumPy array file" if head.startswith(b"\x93NUMPY") else "a shard with llm.c's header"
         raise InputError(
-            f"{got}, which is {kind} and would be read with its header; expected format: tokens, which reads what the "
-            "header says"
+            f"{got}, which is {kind}, so the header would be read as tokens; expected format: tokens, which parses "
+            "the header"
         )
-    if len(head) >= _SHORT and is_text(head):
-        raise InputError(f"{got}, which is a text; expected format: text")
+    if len(head) >= _MIN_TEXT_BYTES and is_text(head):
+        raise InputError(f"{got}, which contains text; expected format: text")
     tokens = mapped(path, RAW[format], 0)
     dtype = numbers_in(head)
     if dtype is None or dtype in (RAW[format], RAW[format].replace("i4", "u4")):
         return tokens
     kind = np.dtype(dtype).name
-    instead = next((f"format: {name}" for name, known in RAW.items() if known == dtype), None)
+    remedy = next((f"format: {name}" for name, known in RAW.items() if known == dtype), None)
     if dtype == "u1":
-        instead = "format: bytes, which reads one from each byte"
-    if instead is None:
+        remedy = "format: bytes, which reads one token per byte"
+    if remedy is None:
         kind += " in big-endian order" if dtype[0] == ">" else ""
-        instead = (
-            f"integers in little-endian order: np.fromfile(path, {dtype!r}).astype('<u4').tofile(path) writes them"
+        remedy = (
+            f"little-endian integers: convert the file with np.fromfile(path, {dtype!r}).astype('<u4').tofile(path)"
         )
-    raise InputError(f"{got}, whose bytes are numbers of {kind}; expected {instead}")
+    raise InputError(f"{got}, which appears to contain {kind}; expected {remedy}")
 
 
 def numbers_in(head: bytes) -> str | None:
-    """Return the dtype of tokens that a file begins with, where its bytes can be nothing else; None: they do not tell.
+    """Infer the token dtype from the first bytes of a file, or return None if the bytes are inconclusive.
 
-    Little-endian uint16 is what is left where nothing tells, as any two bytes are one.
+    Little-endian uint16 always gives None, because any two bytes form a valid uint16.
 
     >>> numbers_in(np.arange(100, 200).tobytes()), numbers_in(np.arange(100, 200, dtype="<u2").tobytes())
     ('<i8', None)
     """
-    for dtype in _WIDTHS:
+    for dtype in _CANDIDATE_DTYPES:
         numbers = np.frombuffer(head[: len(head) // 8 * 8], dtype)
         with np.errstate(invalid="ignore"):
-            fit = (numbers >= 0) & (numbers < _VOCABULARIES)
-            if fit.all() and (numbers == np.floor(numbers)).all() and _lean(numbers.astype(np.int64)):
+            fit = (numbers >= 0) & (numbers < _MAX_VOCABULARY)
+            if fit.all() and (numbers == np.floor(numbers)).all() and _has_small_high_bits(numbers.astype(np.int64)):
                 return dtype
     pairs = np.frombuffer(head[: len(head) // 2 * 2], np.uint8).reshape(-1, 2)
     first, second = pairs[:, 0], pairs[:, 1]
-    if np.count_nonzero(second) >= _ENOUGH:
-        if not first.any() or _larger_first(pairs):
+    if np.count_nonzero(second) >= _MIN_EVIDENCE:
+        if not first.any() or _looks_big_endian(pairs):
             return ">u2"
-        # the lower byte of a real number goes to 255
+        # The low bytes of real uint16 tokens would range up to 255.
         if first.max() < 128:
             return "u1"
     return None
 
 
-def _lean(numbers: npt.NDArray[np.int64]) -> bool:
-    """Whether the upper halves of numbers are small beside the lower ones, as those of two tokens in one are not."""
+def _has_small_high_bits(numbers: npt.NDArray[np.int64]) -> bool:
+    """Return whether the high 16 bits are small relative to the low 16, unlike for two uint16 tokens read as one."""
     upper, lower = numbers >> 16, numbers & 0xFFFF
-    return bool(len(numbers) and np.count_nonzero(lower > upper.max()) >= _ENOUGH)
+    return bool(len(numbers) and np.count_nonzero(lower > upper.max()) >= _MIN_EVIDENCE)
 
 
-def _larger_first(pairs: npt.NDArray[Any]) -> bool:
-    """Whether the first byte of each pair is the more significant one: it stays below a vocabulary's 256th part."""
+def _looks_big_endian(pairs: npt.NDArray[Any]) -> bool:
+    """Return whether byte pairs look big-endian: the first byte is smaller, being limited to vocabulary size / 256."""
     different = np.unique(pairs, axis=0)
     first, second = different.mean(axis=0)
     return len(different) >= 256 and 1.15 * first < second

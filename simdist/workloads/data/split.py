@@ -1,4 +1,4 @@
-"""Examples in memory: a fixed training and validation split, and batches drawn by place."""
+"""Deterministic training/validation splits, and batch sampling from in-memory tensors."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ from simdist.workloads.rng import places
 def split(
     count: int, validation_fraction: float, validation_batches: int, most: int = VALIDATION_BATCH
 ) -> tuple[Tensor, list[Tensor]]:
-    """Return the numbers of the examples to train on, and those of each validation batch.
+    """Return the indices of the training examples and of each validation batch.
 
-    Which examples are held out depends on their number alone, so that validation losses of runs with other seeds,
-    batches or workers compare. Validation batches are equally large. With ``validation_fraction`` 0 all examples are
-    for training and none for validation; with 1 all are for both, which is a dataset for validation only.
+    The split does not depend on the run's seed, batch size or worker count, so validation losses are comparable across
+    runs. All validation batches have the same size, at most ``most``. A ``validation_fraction`` of 0 gives no
+    validation batches. A fraction of 1, meant for validation-only datasets, puts every example in both splits.
 
     Raises:
-        InputError: when nothing would be held out.
+        InputError: If a nonzero ``validation_fraction`` holds out no example.
     """
     order = torch.randperm(count, generator=stream(0, "split"))
     if validation_fraction == 0:
@@ -42,14 +42,14 @@ def split(
 
 
 class Examples:
-    """Tensors whose dimension 0 counts examples, split once and for all.
+    """In-memory dataset of tensors indexed along dimension 0, with a fixed training/validation split.
 
-    Floating-point tensors are cast to the task's dtype.
+    Floating-point tensors are cast to ``dtype``.
 
     Attributes:
-        sha256: of all examples, before the cast.
-        examples: how many there are to train on.
-        validation: fixed batches, see :func:`split`.
+        sha256: Hash of all examples before the cast.
+        examples: Number of training examples.
+        validation: Fixed validation batches; see :func:`split`.
     """
 
     def __init__(
@@ -71,13 +71,13 @@ class Examples:
         self.validation = [tuple(tensor[index].to(device) for tensor in ready) for index in validation]
 
     def batch(self, slot: int, step: int) -> tuple[Tensor, ...]:
-        """Return the examples of a slot of a step, drawn with replacement by their place among all of the step."""
+        """Return the batch for ``slot`` in ``step``, sampled with replacement by position in the global batch."""
         index = places(self._seed, "batch", step, slot * self._batch, self._batch, self.examples)
         return tuple(tensor[index.to(self._device)] for tensor in self._training)
 
 
 def hash_tensors(tensors: tuple[Tensor, ...]) -> str:
-    """Return the sha256 of the tensors' dtypes, shapes and bytes."""
+    """Return the SHA-256 of the tensors' dtypes, shapes and bytes."""
     digest = hashlib.sha256()
     for tensor in tensors:
         digest.update(f"{tensor.dtype}{tuple(tensor.shape)}".encode())

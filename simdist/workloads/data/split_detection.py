@@ -1,8 +1,8 @@
-"""Which files of a folder are to train on, to validate on and to test with, as their names say.
+"""Detection of training, validation and test splits from file names.
 
-Data sets say it by a word in the file's name (``ptb.valid.txt``, ``wikiTrain.txt``, ``val.bin``) or in a folder's
-(``train/0.txt``). Beside them lie files that say nothing, such as a README or a vocabulary. A single word proves
-nothing (``night_train.txt`` is a book), so either all data say their part, or names are alike but for the word.
+Datasets mark a split with a keyword in a file name (``ptb.valid.txt``, ``wikiTrain.txt``, ``val.bin``) or folder name
+(``train/0.txt``), often next to unmarked files such as a README or a vocabulary. One keyword alone is not enough, since
+``night_train.txt`` may be a novel. Either all data files must be marked, or names must differ only in the keyword.
 """
 
 from __future__ import annotations
@@ -26,31 +26,31 @@ _WORDS: dict[str, frozenset[Part]] = {
     **dict.fromkeys(("test", "testing", "tst"), frozenset[Part]({"test"})),
     "trainval": frozenset[Part]({"training", "validation"}),
 }
-#: ``wikiTrain``, ``TinyStoriesV2-GPT4-train``, ``WIKI_TRAIN``
+#: Matches the words in names such as ``wikiTrain``, ``TinyStoriesV2-GPT4-train`` and ``WIKI_TRAIN``.
 _WORD = re.compile(r"[A-Z]+(?![a-z])|[A-Z]?[a-z]+")
 
-#: words in the names of what lies beside data, whatever it ends in
-_BESIDE = re.compile(
+#: Words that mark a metadata file, regardless of its extension.
+_METADATA_WORD = re.compile(
     r"readme|licen[sc]e|copying|notice|changelog|citation|authors|vocab(ulary)?|merges|tokenizer|config|meta(data)?|"
     r"labels|classes|requirements",
     re.IGNORECASE,
 )
-#: programs, settings and documents: ``train.py`` is no data to train on, nor does ``usage.md`` lack a part
-_ABOUT = re.compile(
+#: Extensions of code, configuration and documentation. Files such as ``train.py`` and ``usage.md`` are not data.
+_METADATA_EXTENSION = re.compile(
     r"\.(md|rst|html|py|ipynb|sh|bat|[jt]s|[ch]|cc|cpp|hpp|cu|java|go|rs|rb|lua|jl|r|m|pl|ya?ml|toml|cfg|ini|lock|log)",
     re.IGNORECASE,
 )
 
 
 class ByName(NamedTuple):
-    """The names of files, by what they say; all that says nothing is in one of the last two.
+    """File names grouped by split.
 
     Attributes:
-        training: to train on.
-        validation: to validate on; there may be none.
-        test: neither.
-        beside: of another kind, such as documents and vocabularies.
-        unclear: of the same kind as the parts, so that they may well be data.
+        training: Training files.
+        validation: Validation files, possibly none.
+        test: Test files, which are used for neither training nor validation.
+        beside: Unmarked files of another type, such as documentation and vocabularies.
+        unclear: Unmarked files with the same extension as the splits, which may be data.
     """
 
     training: tuple[str, ...]
@@ -60,87 +60,95 @@ class ByName(NamedTuple):
     unclear: tuple[str, ...]
 
 
-class _Said(NamedTuple):
+class _SplitMarker(NamedTuple):
     parts: frozenset[Part]
-    #: the name without the word and numbers: alike for the parts of one data set
+    #: The name without split keywords and digits, which is the same for all splits of one dataset.
     rest: str
 
 
 def by_name(names: Sequence[str]) -> ByName | None:
-    """Sort files by the parts that their names say; None where they do not say what is to train on and what is not.
+    """Group file names by split, or return None if the names do not define a training split and a held-out split.
 
     >>> by_name(["ptb.train.txt", "ptb.valid.txt", "ptb.test.txt", "README"])[:4]
     (('ptb.train.txt',), ('ptb.valid.txt',), ('ptb.test.txt',), ('README',))
     >>> by_name(["night_train.txt", "valid_reasons.txt", "emma.txt"])
     """
-    said = {name: _spoken(name) for name in names}
-    data = [name for name in names if any(said[name]) or not is_about(name)]
-    deepest = max((len(one) for one in said.values()), default=0)
-    # the outermost folders that tell parts apart do: ``train/test_case.txt`` is to train on
+    markers = {name: _path_markers(name) for name in names}
+    data = [name for name in names if any(markers[name]) or not is_about(name)]
+    deepest = max((len(marker) for marker in markers.values()), default=0)
+    # The outermost path level that distinguishes splits wins: ``train/test_case.txt`` is training data.
     for depth in range(deepest):
-        here = {name: said[name][depth] if depth < len(said[name]) else None for name in data}
-        parts = {one.parts for one in here.values() if one is not None}
-        found = {
-            name: one or next((inner for inner in reversed(said[name]) if inner), None) for name, one in here.items()
+        at_depth = {name: markers[name][depth] if depth < len(markers[name]) else None for name in data}
+        parts = {marker.parts for marker in at_depth.values() if marker is not None}
+        assigned = {
+            name: marker or next((inner for inner in reversed(markers[name]) if inner), None)
+            for name, marker in at_depth.items()
         }
-        if None in found.values():
-            alike: defaultdict[str, set[frozenset[Part]]] = defaultdict(set)
-            for one in here.values():
-                if one is not None:
-                    alike[one.rest].add(one.parts)
-            found = {name: one if one and len(alike[one.rest]) > 1 else None for name, one in here.items()}
-        if len(parts) > 1 and any(found.values()):
-            return _sorted(names, {name: one.parts for name, one in found.items() if one is not None})
-    # ``val.txt`` beside ``input.txt``
-    alone = [name for name in data if splitext(basename(name))[0].lower() in ("val", "valid", "validation")]
-    return _sorted(names, dict.fromkeys(alone, _WORDS["val"])) if alone else None
+        if None in assigned.values():
+            splits_by_stem: defaultdict[str, set[frozenset[Part]]] = defaultdict(set)
+            for marker in at_depth.values():
+                if marker is not None:
+                    splits_by_stem[marker.rest].add(marker.parts)
+            assigned = {
+                name: marker if marker and len(splits_by_stem[marker.rest]) > 1 else None
+                for name, marker in at_depth.items()
+            }
+        if len(parts) > 1 and any(assigned.values()):
+            return _group_by_split(
+                names, {name: marker.parts for name, marker in assigned.items() if marker is not None}
+            )
+    # Handle ``val.txt`` next to an unmarked ``input.txt``.
+    validation_files = [name for name in data if splitext(basename(name))[0].lower() in ("val", "valid", "validation")]
+    return _group_by_split(names, dict.fromkeys(validation_files, _WORDS["val"])) if validation_files else None
 
 
 def part_of(name: str) -> Part | None:
-    """Return the one part that a name says, by itself."""
-    parts = frozenset[Part]().union(*(one.parts for one in _spoken(name) if one))
+    """Return the split that a single path indicates, or None if it indicates none or several."""
+    parts = frozenset[Part]().union(*(marker.parts for marker in _path_markers(name) if marker))
     return next(iter(parts)) if len(parts) == 1 else None
 
 
-def _spoken(name: str) -> list[_Said | None]:
-    """Return what each folder on the way says, and the file's own name, unless it is that of a program or document."""
-    *folders, own = name.split("/")
-    return [*map(_said, folders), None if is_about(own) else _said(own)]
+def _path_markers(name: str) -> list[_SplitMarker | None]:
+    """Return the split marker of each path component. The file name of a metadata file has no marker."""
+    *folders, filename = name.split("/")
+    return [*map(_parse_marker, folders), None if is_about(filename) else _parse_marker(filename)]
 
 
-@lru_cache(maxsize=1000)  # files of one folder share its name
-def _said(name: str) -> _Said | None:
+@lru_cache(maxsize=1000)  # all files in a folder repeat the folder's name
+def _parse_marker(name: str) -> _SplitMarker | None:
     words = [word for word in _WORD.findall(name) if word.lower() in _WORDS]
     parts = frozenset[Part]().union(*(_WORDS[word.lower()] for word in words))
     if not parts or ("test" in parts and len(parts) > 1):
         return None
-    rest = re.sub(r"[\W_\d]+", " ", _WORD.sub(lambda found: "" if found[0] in words else found[0], name))
-    return _Said(parts, rest.strip())
+    rest = re.sub(r"[\W_\d]+", " ", _WORD.sub(lambda match: "" if match[0] in words else match[0], name))
+    return _SplitMarker(parts, rest.strip())
 
 
 def is_about(name: str) -> bool:
-    """Whether a file is a program, a document or settings by its name, so that it tells of data at most."""
-    return bool(_ABOUT.fullmatch(splitext(name)[1]) or _is_beside(name))
+    """Return whether a file name indicates code, documentation or configuration instead of data."""
+    return bool(_METADATA_EXTENSION.fullmatch(splitext(name)[1]) or _has_metadata_word(name))
 
 
-def _is_beside(name: str) -> bool:
-    return any(map(_BESIDE.fullmatch, _WORD.findall(splitext(basename(name))[0])))
+def _has_metadata_word(name: str) -> bool:
+    return any(map(_METADATA_WORD.fullmatch, _WORD.findall(splitext(basename(name))[0])))
 
 
-def _sorted(names: Sequence[str], parts: dict[str, frozenset[Part]]) -> ByName | None:
-    training, kinds = frozenset[Part]({"training"}), {splitext(name)[1].lower() for name in parts}
+def _group_by_split(names: Sequence[str], parts: dict[str, frozenset[Part]]) -> ByName | None:
+    training, extensions = frozenset[Part]({"training"}), {splitext(name)[1].lower() for name in parts}
     if training not in parts.values():
-        # ``trainval`` is both, where the two are not there by themselves
-        parts = {name: training if "training" in one else one for name, one in parts.items()}
-    silent = tuple(
-        name for name in names if name not in parts and splitext(name)[1].lower() in kinds and not _is_beside(name)
+        # Use ``trainval`` for training if there is no separate training split.
+        parts = {name: training if "training" in splits else splits for name, splits in parts.items()}
+    unmarked = tuple(
+        name
+        for name in names
+        if name not in parts and splitext(name)[1].lower() in extensions and not _has_metadata_word(name)
     )
     if training not in parts.values():
-        # ``wiki.txt`` beside ``wiki.valid.txt`` and ``wiki.test.txt``
-        parts, silent = parts | dict.fromkeys(silent, training), ()
+        # Use the unmarked files for training, as with ``wiki.txt`` next to ``wiki.valid.txt`` and ``wiki.test.txt``.
+        parts, unmarked = parts | dict.fromkeys(unmarked, training), ()
     if training not in parts.values():
         return None
-    one, other, third = (tuple(name for name in names if parts.get(name) == frozenset({part})) for part in _PARTS)
-    told = {*one, *other, *third, *silent}
-    beside = tuple(name for name in names if name not in told)
-    return ByName(one, other, third, beside, silent)
+    train, validation, test = (tuple(name for name in names if parts.get(name) == frozenset({part})) for part in _PARTS)
+    assigned = {*train, *validation, *test, *unmarked}
+    beside = tuple(name for name in names if name not in assigned)
+    return ByName(train, validation, test, beside, unmarked)

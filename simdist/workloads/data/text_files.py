@@ -1,7 +1,7 @@
-"""Files of text, as bytes: what is text, and how to come from other files to it.
+"""Reading of text files as bytes, with decompression, transcoding and detection of binary files.
 
-Text is what has no NUL bytes and few other control characters, in UTF-8 or in any encoding that is made of bytes: the
-models work on bytes. Everything else is refused by its real reason, unless the format says what it is.
+A file counts as text if it has no NUL bytes and few other control characters. Any byte-oriented encoding is accepted,
+since the models operate on bytes. Other files are rejected with a specific reason, unless the format covers them.
 """
 
 from __future__ import annotations
@@ -26,26 +26,26 @@ from simdist.workloads.data.token_files import is_shard
 Bytes: TypeAlias = "npt.NDArray[np.uint8]"
 
 _CHUNK = 1 << 20
-#: control characters that are rare in texts: zlib's list (``doc/txtvsbin.txt``), and the one for deletions
+#: Control characters that are rare in text: zlib's list (``doc/txtvsbin.txt``) plus DEL.
 _CONTROLS = np.array([*range(1, 7), *range(14, 26), *range(28, 32), 127])
-#: the share of them from which on a file is no text
-_MOST_CONTROLS = 0.01
+#: Maximum fraction of these control characters in a text file.
+_MAX_CONTROL_FRACTION = 0.01
 
-#: name of a compression -> what opens it, and what it is called by :func:`simdist.files.format_detection.kind_of`
+#: Format name -> (open function, description returned by :func:`simdist.files.format_detection.kind_of`).
 COMPRESSIONS: dict[str, tuple[Callable[..., Any], str]] = {
     "gzip": (gzip.open, "compressed by gzip"),
     "bz2": (bz2.open, "compressed by bzip2"),
     "xz": (lzma.open, "compressed by xz"),
 }
-#: how many times as large as its file a text may be: no text is so dull, but a few megabytes can unfold to terabytes
-_MOST_UNFOLDED = 200
+#: Maximum compression ratio. Real text stays below it, while a decompression bomb can expand megabytes to terabytes.
+_MAX_COMPRESSION_RATIO = 200
 
-#: reasons that more than one place knows
+#: Rejection reasons that callers compare against.
 UTF16 = "in UTF-16 or UTF-32"
 NULS = "with NUL bytes"
 UTF8 = "in UTF-8"
-UNMARKED = {name: f"without a byte order mark of {name.upper()}" for name in ("utf-16", "utf-32")}
-#: kinds of files in which texts or tokens travel, so that one beside a few texts may well be what is meant
+UNMARKED = {name: f"without a {name.upper()} byte order mark" for name in ("utf-16", "utf-32")}
+#: Rejection reasons that suggest a file holds text or tokens in another format, and may be the intended data.
 HIDING = frozenset(
     {
         *(NULS, UTF16),
@@ -53,14 +53,14 @@ HIDING = frozenset(
     }
 )
 
-#: what every text has somewhere; with its bytes swapped each is a character that is in no text
+#: Whitespace found in any real text. Its absence from decoded UTF-16 suggests the wrong byte order.
 _BLANKS = frozenset(" \n\r")
-#: characters that have one among them
-_LONG = 64
+#: Minimum number of characters for which whitespace is expected.
+_MIN_CHARS_FOR_BLANKS = 64
 
 
 class NoText(ValueError):
-    """A file is no text; ``reason`` says what it is, the message perhaps more."""
+    """Error for a file that is not text. ``reason`` is a short category, and the message may add detail."""
 
     def __init__(self, reason: str, detail: object = None) -> None:
         super().__init__(reason if detail is None else f"{reason}: {detail}")
@@ -68,60 +68,60 @@ class NoText(ValueError):
 
 
 def read_bytes(path: Path, format: str) -> Bytes:
-    """Return a file's text as bytes, uint8 [length], that may be written.
+    """Return a file's text as a writable 1-D uint8 array.
 
     Args:
-        path: the file.
-        format: ``text``: bytes as they are, without UTF-8's byte order mark; ``bytes``: whatever there is; one of
-            :data:`COMPRESSIONS`; or an encoding, out of which the text is brought to UTF-8.
+        path: The file to read.
+        format: ``text`` (unchanged, minus a UTF-8 byte order mark), ``bytes`` (any content), a key of
+            :data:`COMPRESSIONS`, or an encoding to convert to UTF-8.
 
     Raises:
-        NoText: when it is no text, or is not in this format.
-        OSError: when it cannot be read.
+        NoText: If the file is not text or does not match the format.
+        OSError: If the file cannot be read.
     """
     size = path.stat().st_size
-    # as it is, and as text
-    check_memory(2 * size, f"the text {str(path)!r} of {format_size(size)}", "a smaller one, or a file of tokens")
+    # The raw and the decoded data are in memory at the same time.
+    check_memory(2 * size, f"the text file {str(path)!r} of {format_size(size)}", "a smaller file, or a token file")
     if format == "bytes":
         return np.fromfile(path, np.uint8)
     if format == "text":
-        return _text(np.fromfile(path, np.uint8))
+        return _check_text(np.fromfile(path, np.uint8))
     if format in COMPRESSIONS:
-        unfolding, kind = COMPRESSIONS[format]
+        open_compressed, kind = COMPRESSIONS[format]
         with path.open("rb") as file:
             if kind_of(file.read(HEAD)) != kind:
                 raise NoText(f"not {kind}")
         try:
-            with unfolding(path) as file:
-                data = file.read(_MOST_UNFOLDED * size + 1)
+            with open_compressed(path) as file:
+                data = file.read(_MAX_COMPRESSION_RATIO * size + 1)
         except (OSError, EOFError, ValueError, zlib.error, lzma.LZMAError) as error:
-            raise NoText(f"{kind}, but torn", error) from error
-        if len(data) > _MOST_UNFOLDED * size:
-            raise NoText(f"{kind}, and unfolds to more than {_MOST_UNFOLDED} times its size")
-        return _text(_owned(data))
+            raise NoText(f"{kind}, but truncated or corrupt", error) from error
+        if len(data) > _MAX_COMPRESSION_RATIO * size:
+            raise NoText(f"{kind}, and expands to more than {_MAX_COMPRESSION_RATIO} times its size")
+        return _check_text(_writable_array(data))
     data = path.read_bytes()
     if (other := kind_of(data[:HEAD])) is not None:
         raise NoText(other)
     try:
-        return _text(_owned(_decoded(data, format).removeprefix("\ufeff").encode()))
-    except UnicodeError as error:  # halves of characters, which UTF-7 and others let pass
+        return _check_text(_writable_array(_decode(data, format).removeprefix("\ufeff").encode()))
+    except UnicodeError as error:  # lone surrogates, which UTF-7 and some other decoders allow
         raise NoText(f"not in {format}", error) from error
 
 
 def is_text(head: bytes) -> bool:
-    """Whether a file that begins so is a text, as far as that tells."""
+    """Return whether the first bytes of a file look like text."""
     try:
-        _text(_owned(head))
+        _check_text(_writable_array(head))
     except NoText:
         return False
     return True
 
 
-def _decoded(data: bytes, format: str) -> str:
-    """Return a text in an encoding; many take all bytes there are, and make other characters of them.
+def _decode(data: bytes, format: str) -> str:
+    """Decode ``data``, with extra checks because many codecs accept any bytes and silently produce wrong characters.
 
     Raises:
-        NoText: for bytes in another encoding, by which one it is where that is known.
+        NoText: If the data is in another encoding. The reason names that encoding if it is known.
     """
     encoding = codecs.lookup(format).name
     mark = byte_order_mark(data[:HEAD])
@@ -133,7 +133,7 @@ def _decoded(data: bytes, format: str) -> str:
         raise NoText(f"not in {format}", error) from error
     if not encoding.startswith("utf") and not data.isascii() and _decodes(data, "utf-8"):
         raise NoText(UTF8)
-    if encoding.startswith("utf-16") and len(text) >= _LONG and _BLANKS.isdisjoint(text):
+    if encoding.startswith("utf-16") and len(text) >= _MIN_CHARS_FOR_BLANKS and _BLANKS.isdisjoint(text):
         for other in ("utf-16-be", "utf-16-le") if b"\0" in data else ("utf-8",):
             if _decodes(data, other) and not _BLANKS.isdisjoint(data.decode(other)):
                 raise NoText(UTF8 if other == "utf-8" else f"not in {encoding} but in {other}")
@@ -148,15 +148,15 @@ def _decodes(data: bytes, encoding: str) -> bool:
     return True
 
 
-def _owned(data: bytes) -> Bytes:
-    # a copy, as torch tensors may not share read-only memory
+def _writable_array(data: bytes) -> Bytes:
+    # Copy, because torch tensors cannot share read-only memory.
     return np.frombuffer(bytearray(data), np.uint8)
 
 
-def _text(data: Bytes) -> Bytes:
+def _check_text(data: Bytes) -> Bytes:
     head = data[:HEAD].tobytes()
     if is_shard(head):
-        raise NoText("a file of tokens")
+        raise NoText("a token file")
     if (kind := kind_of(head)) is not None:
         raise NoText(kind)
     mark = byte_order_mark(head)
@@ -167,6 +167,6 @@ def _text(data: Bytes) -> Bytes:
         counts += np.bincount(data[start : start + _CHUNK], minlength=256)
     if counts[0]:
         raise NoText(NULS)
-    if counts[_CONTROLS].sum() > _MOST_CONTROLS * len(data):
+    if counts[_CONTROLS].sum() > _MAX_CONTROL_FRACTION * len(data):
         raise NoText("with many control characters")
     return data if mark is None else data[mark.length :]

@@ -1,4 +1,4 @@
-"""Windows of a text: training batches drawn by place, and fixed ones of the held-out part."""
+"""Batches of fixed-length windows from a corpus: random for training, evenly spaced for validation."""
 
 from __future__ import annotations
 
@@ -9,17 +9,17 @@ from simdist.errors import InputError
 from simdist.workloads.data.corpus import Corpus
 from simdist.workloads.rng import places
 
-#: windows in each validation batch, whatever the training batch: what is judged must not depend on how one trains
+#: Validation batch size. It is fixed so that the validation loss does not depend on the training batch size.
 VALIDATION_BATCH = 8
 
 
 class Windows:
-    """Sequences of ``context + 1`` tokens of a corpus, in batches of ``batch``: int64 [batch, context + 1].
+    """Sampler of token windows from a corpus, in int64 batches of shape [batch, context + 1].
 
     Attributes:
-        sha256: of the text.
-        examples: how many different windows there are to train on.
-        notes: of the corpus.
+        sha256: Hash of the corpus.
+        examples: Number of distinct training windows.
+        notes: The corpus's messages for the user.
     """
 
     def __init__(self, corpus: Corpus, context: int, batch: int, seed: int, device: torch.device) -> None:
@@ -32,24 +32,24 @@ class Windows:
         self._batch, self._seed, self._device = batch, seed, device
 
     def batch(self, slot: int, step: int) -> Tensor:
-        """Return the windows of a slot of a step, drawn with replacement by their place among all of the step."""
+        """Return the windows for ``slot`` in ``step``, sampled with replacement by position in the global batch."""
         starts = places(self._seed, "batch", step, slot * self._batch, self._batch, self.examples)
         return self._training[starts.to(self._device)[:, None] + self._window].long()
 
     def validation(self, batches: int) -> list[tuple[Tensor]]:
-        """Return evenly spaced windows of the held-out part; the first few batches alone also span the whole of it.
+        """Return batches of evenly spaced validation windows, interleaved so that each batch spans the whole split.
 
         Raises:
-            InputError: where there are not as many different windows.
+            InputError: If the validation split has too few distinct windows.
         """
-        context, wanted = len(self._window) - 1, batches * VALIDATION_BATCH
-        there = len(self._held_out) - context
-        if there < wanted:
+        context, required = len(self._window) - 1, batches * VALIDATION_BATCH
+        available = len(self._held_out) - context
+        if available < required:
             raise InputError(
-                f"got corpus {self._corpus.name!r}, whose validation part of {len(self._held_out)} tokens has "
-                f"{max(0, there)} different windows of {context + 1}, with validation_batches {batches} of "
-                f"{VALIDATION_BATCH} windows each; expected as many windows: use a larger text, a smaller context, or "
-                f"validation_batches {max(1, there // VALIDATION_BATCH)}"
+                f"got corpus {self._corpus.name!r}, whose validation split of {len(self._held_out)} tokens has "
+                f"{max(0, available)} distinct windows of {context + 1} tokens, with validation_batches {batches} of "
+                f"{VALIDATION_BATCH} windows each; expected at least {required} windows: use a larger corpus, a "
+                f"smaller context, or validation_batches {max(1, available // VALIDATION_BATCH)}"
             )
-        starts = torch.linspace(0, there - 1, wanted, dtype=torch.float64).long().to(self._device)
+        starts = torch.linspace(0, available - 1, required, dtype=torch.float64).long().to(self._device)
         return [(self._held_out[starts[i::batches, None] + self._window].long(),) for i in range(batches)]

@@ -1,8 +1,8 @@
-"""FLOPs of anybody's module, forward and backward, from one counter.
+"""Forward and backward FLOP counting for arbitrary modules.
 
-``counter.py`` watches what runs; ``products.py``, ``convolutions.py``, ``attention.py``, ``recurrent.py`` and
-``linear_algebra.py`` hold formulas, ``without.py`` what has no matrix work, ``outside.py`` what torch's operations do
-not show.
+``counter`` intercepts the operations. ``matmul``, ``convolutions``, ``attention``, ``recurrent`` and ``linear_algebra``
+hold the formulas. ``zero_flop_ops`` lists the operations counted as free, and ``untraced_ops`` handles work that
+bypasses the dispatcher.
 """
 
 from simdist.workloads.flops.cost import PassCost, again, cost_of, count_flops

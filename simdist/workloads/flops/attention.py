@@ -1,13 +1,13 @@
-"""FLOPs of fused attention: what its products of queries, keys and values are, whatever kernel makes them.
+"""FLOP formulas for fused attention kernels.
 
-For each pair of a query and a key, in every head, the score takes ``d`` multiply-adds and the value ``d_v``. The half
-of the pairs that a causal mask leaves out is counted, as is usual; so is what a mask of blocks leaves out. Backward
-there are the gradients of values (``d_v``), of scores (``d_v``), of queries and of keys (``d`` each), as far as they
-are wanted: twice the forward pass. That a fused kernel computes the scores once more, as it has not kept them, is no
-work of the model: written out, the same attention costs the same (model FLOPs, as in the MFU of PaLM, arXiv 2204.02311,
-appendix B). ``AGAIN`` holds what that fifth product costs, for those who count what the device does.
+For each query-key pair in each head, the score takes ``d`` multiply-adds and the weighted value ``d_v``. By convention,
+pairs excluded by a causal or block mask are counted too. With grouped-query attention, each query head costs as much as
+with its own key head.
 
-Queries that share a head of keys (GQA) each cost as one with a head of its own.
+The backward pass computes the required gradients of the values (``d_v``), scores (``d_v``), queries (``d``) and keys
+(``d``), up to twice the forward cost. Fused kernels also recompute the scores. That matmul is excluded from model FLOPs
+(as in PaLM's MFU, arXiv 2204.02311, appendix B), so fused and unfused attention cost the same. ``AGAIN`` holds its
+formulas for counting hardware FLOPs.
 """
 
 from __future__ import annotations
@@ -20,43 +20,43 @@ from torch import Tensor
 
 from simdist.workloads.flops.operation import Formula, Operation, multiply_adds, size
 
-#: pairs of a query and a key, over all heads and sequences
+#: Returns the number of query-key pairs over all heads and sequences.
 _Pairs = Callable[[Operation], int]
 
 
-def _both(op: Operation) -> tuple[Tensor, Tensor]:
+def _query_and_key(op: Operation) -> tuple[Tensor, Tensor]:
     return op.given["query"], op.given["key"]
 
 
 def _heads_first(op: Operation) -> int:
-    """[..., heads, length, size]."""
-    q, k = _both(op)
+    """Count query-key pairs for the layout [..., heads, length, size]."""
+    q, k = _query_and_key(op)
     return size(q.shape[:-1]) * k.shape[-2]
 
 
 def _heads_last(op: Operation) -> int:
-    """[batch, length, heads, size]; or sequences one after the other, whose ends are told, [1, tokens, heads, size].
+    """Count query-key pairs for [batch, length, heads, size], or for packed sequences [1, tokens, heads, size].
 
-    On the meta device, where the ends cannot be read, all sequences of keys are taken to be as long as the longest.
+    On the meta device the sequence boundaries are unreadable, so all key sequences are assumed to have maximum length.
     """
-    q, k = _both(op)
-    ends_q = _told(op, "cum_seq_q", "cu_seqlens_q", "cu_seq_q")
-    ends_k = _told(op, "cum_seq_k", "cu_seqlens_k", "cu_seq_k")
+    q, k = _query_and_key(op)
+    ends_q = _first_argument(op, "cum_seq_q", "cu_seqlens_q", "cu_seq_q")
+    ends_k = _first_argument(op, "cum_seq_k", "cu_seqlens_k", "cu_seq_k")
     if ends_q is None:
         return size(q.shape[:-1]) * k.shape[-3]
     if ends_q.is_meta:
-        return size(q.shape[:-1]) * int(_told(op, "max_k", "max_seqlen_k"))
+        return size(q.shape[:-1]) * int(_first_argument(op, "max_k", "max_seqlen_k"))
     lengths = ends_q.diff(), (ends_q if ends_k is None else ends_k).diff()
     return q.shape[-2] * int((lengths[0] * lengths[1]).sum())
 
 
-def _either(op: Operation) -> int:
-    """Heads first, or sequences one after the other: cuDNN's."""
-    return _heads_first(op) if _told(op, "cum_seq_q") is None else _heads_last(op)
+def _cudnn_pairs(op: Operation) -> int:
+    """Count query-key pairs for cuDNN, which takes either the heads-first or the packed layout."""
+    return _heads_first(op) if _first_argument(op, "cum_seq_q") is None else _heads_last(op)
 
 
-def _told(op: Operation, *names: str) -> Any:
-    """Return the argument that goes by one of these names, or None."""
+def _first_argument(op: Operation, *names: str) -> Any:
+    """Return the first of the named arguments that is not None, or None."""
     return next((op.given[name] for name in names if op.given.get(name) is not None), None)
 
 
@@ -67,11 +67,11 @@ def _forward(op: Operation, pairs: _Pairs) -> float:
 
 def _backward(op: Operation, pairs: _Pairs) -> float:
     q, v = op.given["query"], op.given["value"]
-    # memory-efficient kernels are told, of others the node knows; the fourth is a bias on the scores
-    told = op.given.get("grad_input_mask") or (True, True, True, False)
-    wants_q, wants_k, wants_v = (told[place] and op.wanted(place) for place in range(3))
-    scores = wants_q or wants_k or bool(told[3]) or bool(op.given.get("bias_requires_grad"))
-    return multiply_adds(pairs(op) * (v.shape[-1] * (wants_v + scores) + q.shape[-1] * (wants_q + wants_k)), q)
+    # Memory-efficient kernels take a mask (q, k, v, bias); for the others, only the autograd node has this information.
+    mask = op.given.get("grad_input_mask") or (True, True, True, False)
+    needs_q, needs_k, needs_v = (mask[index] and op.wanted(index) for index in range(3))
+    scores = needs_q or needs_k or bool(mask[3]) or bool(op.given.get("bias_requires_grad"))
+    return multiply_adds(pairs(op) * (v.shape[-1] * (needs_v + scores) + q.shape[-1] * (needs_q + needs_k)), q)
 
 
 def _scores(op: Operation, pairs: _Pairs) -> float:
@@ -79,18 +79,18 @@ def _scores(op: Operation, pairs: _Pairs) -> float:
 
 
 def attended(query: Tensor, key: Tensor, value: Tensor) -> float:
-    """Return the FLOPs of attention with heads first; its backward pass takes twice as many."""
+    """Return the forward FLOPs of attention in the heads-first layout. The backward pass takes twice as many."""
     return _forward(Operation({"query": query, "key": key, "value": value}, None), _heads_first)
 
 
 def _fast_path(op: Operation) -> float:
-    """torch's encoder layer, or its attention, in one operation, as in evaluation mode without gradients."""
+    """Count the fused inference fast path of ``nn.TransformerEncoderLayer`` or ``nn.MultiheadAttention``."""
     given: dict[str, Any] = dict(op.given)
     q = given["query"] if "query" in given else given["src"]
     k = given.get("key", q)
     batch, length, width = q.shape
-    held = ("qkv_weight", "proj_weight", "ffn_weight_1", "ffn_weight_2")
-    weights = sum(given[name].numel() for name in held if name in given)
+    weight_names = ("qkv_weight", "proj_weight", "ffn_weight_1", "ffn_weight_2")
+    weights = sum(given[name].numel() for name in weight_names if name in given)
     return multiply_adds(batch * length * (weights + 2 * k.shape[1] * width), q)
 
 
@@ -120,17 +120,17 @@ ATTENTION: dict[str, Formula] = {
         ("_flash_attention_backward", "_efficient_attention_backward", "torch_attn::_varlen_attn_backward"),
         partial(_backward, pairs=_heads_last),
     ),
-    "_cudnn_attention_forward": partial(_forward, pairs=_either),
-    "_cudnn_attention_backward": partial(_backward, pairs=_either),
+    "_cudnn_attention_forward": partial(_forward, pairs=_cudnn_pairs),
+    "_cudnn_attention_backward": partial(_backward, pairs=_cudnn_pairs),
     **dict.fromkeys(("_native_multi_head_attention", "_transformer_encoder_layer_fwd"), _fast_path),
 }
 
-#: scores that a fused kernel computes again in its backward pass
+#: FLOPs of recomputing the scores in the backward pass of a fused kernel.
 AGAIN: dict[str, Formula] = {
     **{f"{name}_backward": partial(_scores, pairs=_heads_first) for name in _DENSE},
     **dict.fromkeys(
         ("_flash_attention_backward", "_efficient_attention_backward", "torch_attn::_varlen_attn_backward"),
         partial(_scores, pairs=_heads_last),
     ),
-    "_cudnn_attention_backward": partial(_scores, pairs=_either),
+    "_cudnn_attention_backward": partial(_scores, pairs=_cudnn_pairs),
 }

@@ -1,9 +1,8 @@
-"""FLOPs of convolutions of one to three dimensions: grouped, depthwise, dilated and transposed ones.
+"""FLOP formulas for 1-D to 3-D convolutions, including grouped, depthwise, dilated and transposed ones.
 
-Every tap of the kernel is a multiply-add at every place where the kernel is laid, those on padding included: an output
-number takes ``(channels in / groups) x taps`` of them. A transposed convolution lays its kernel at every place of its
-input. Both gradients take as many: each product of a weight and an input has one part in either. Formulas of
-``torch.utils.flop_counter`` forget the groups in the gradient of the weight.
+Each output element takes ``(in_channels / groups) x kernel_elements`` multiply-adds, padding included. A transposed
+convolution applies its kernel at every input position instead. The input gradient and the weight gradient each cost as
+much as the forward pass. ``torch.utils.flop_counter`` is not used because it ignores groups in the weight gradient.
 """
 
 from __future__ import annotations
@@ -16,38 +15,38 @@ from simdist.workloads.flops.operation import Formula, Operation, first, multipl
 
 
 def _forward(op: Operation, x: str, transposed: bool | None = None) -> float:
-    """A convolution; ``transposed`` None: the operation says whether it is."""
-    turned = op.given["transposed"] if transposed is None else transposed
-    return _laid(op.given[x] if turned else first(op.out), op.given["weight"])
+    """Count a convolution whose input is the argument ``x``. If ``transposed`` is None, read it from the arguments."""
+    is_transposed = op.given["transposed"] if transposed is None else transposed
+    return _kernel_flops(op.given[x] if is_transposed else first(op.out), op.given["weight"])
 
 
-def _laid(places: Tensor, weight: Tensor) -> float:
-    """A kernel laid at places [batch, channels, ...]; the weight is [channels, ...] in the channels of those places."""
-    return multiply_adds(places.numel() * (weight.numel() // weight.shape[0]), places)
+def _kernel_flops(positions: Tensor, weight: Tensor) -> float:
+    """Count a kernel [channels, ...] applied at every element of ``positions`` [batch, channels, ...]."""
+    return multiply_adds(positions.numel() * (weight.numel() // weight.shape[0]), positions)
 
 
 def _backward(op: Operation) -> float:
-    """The gradients of the input and of the weight, as far as they are asked for; that of the bias is a sum."""
+    """Count the requested input and weight gradients. The bias gradient is a sum and counts as zero."""
     given = op.given
-    places = given["input"] if given["transposed"] else given["grad_output"]
-    wanted: int = sum(given["output_mask"][:2])
-    return wanted * _laid(places, given["weight"])
+    positions = given["input"] if given["transposed"] else given["grad_output"]
+    num_grads: int = sum(given["output_mask"][:2])
+    return num_grads * _kernel_flops(positions, given["weight"])
 
 
 def _time_batch_channel(op: Operation) -> float:
-    """[time, batch, in] with weights [taps, in, out]."""
+    """Count ``conv_tbc``, with input [time, batch, in] and weight [kernel, in, out]."""
     taps, channels, _ = op.given["weight"].shape
     return multiply_adds(first(op.out).numel() * taps * channels, op.given["weight"])
 
 
 _DIRECT = partial(_forward, x="self", transposed=False)
-_TURNED = partial(_forward, x="self", transposed=True)
-_EITHER = partial(_forward, x="input")
+_TRANSPOSED = partial(_forward, x="self", transposed=True)
+_GENERIC = partial(_forward, x="input")
 
 CONVOLUTIONS: dict[str, Formula] = {
-    **dict.fromkeys(("convolution", "_convolution", "convolution_overrideable"), _EITHER),
+    **dict.fromkeys(("convolution", "_convolution", "convolution_overrideable"), _GENERIC),
     **dict.fromkeys(("convolution_backward", "convolution_backward_overrideable"), _backward),
-    # what a backend calls them, where they are called by name
+    # Backend-specific operators, in case they are called directly.
     **dict.fromkeys(
         (
             "cudnn_convolution",
@@ -76,7 +75,7 @@ CONVOLUTIONS: dict[str, Formula] = {
             "slow_conv_transpose2d",
             "slow_conv_transpose3d",
         ),
-        _TURNED,
+        _TRANSPOSED,
     ),
     "conv_tbc": _time_batch_channel,
 }

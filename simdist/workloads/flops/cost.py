@@ -1,4 +1,4 @@
-"""FLOPs of a function of parameters, forward and backward, counted on the code itself."""
+"""Forward and backward FLOPs of a function of parameters, measured by running it."""
 
 from __future__ import annotations
 
@@ -17,10 +17,11 @@ from simdist.workloads.workload import InOrder, ParamSpec, Unit
 
 
 class PassCost(NamedTuple):
-    """FLOPs of the forward and of the backward pass, and the gradients as they come.
+    """FLOPs of a forward and a backward pass.
 
     Attributes:
-        again: what activation checkpointing computes once more.
+        again: Fractions of the forward FLOPs that activation checkpointing recomputes.
+        gradients: The parameter gradients, in the order in which they become ready.
     """
 
     forward: float
@@ -29,11 +30,11 @@ class PassCost(NamedTuple):
     gradients: InOrder = ()
 
     def times(self, count: float) -> PassCost:
-        """Return what so many times the batch costs."""
+        """Return the cost for a batch that is ``count`` times as large."""
         return PassCost(self.forward * count, self.backward * count, self.again, self.gradients)
 
     def unit(self, name: str, specs: tuple[ParamSpec, ...]) -> Unit:
-        """Return the unit of these parameters; the one named ``root`` is the root."""
+        """Return an FSDP unit with this cost and the given parameters. The name ``root`` marks the root unit."""
         return Unit(
             name, specs, self.forward, self.backward, name == "root", again=self.again, gradients=self.gradients
         )
@@ -45,18 +46,20 @@ def cost_of(
     x: Tensor,
     before: Collection[str] = (),
 ) -> PassCost:
-    """Return what ``function(params, x)`` costs, run with zeros on the device of ``x``.
+    """Measure the cost of ``function(params, x)`` with zero-valued parameters on the device of ``x``.
 
-    The backward count is that of a real backward pass, to the parameters and, where ``x`` requires grad, to ``x``.
-    Where attention is written as a fused kernel, it includes the scores that the kernel computes again.
-    A small ``x`` on the CPU is counted in milliseconds; on the meta device nothing is computed, but torch's meta
-    kernels import the compiler, more than a second per process, so meta is for models too large to run here.
+    The backward count comes from a real backward pass to the parameters and, if it requires grad, to ``x``. It includes
+    the scores that fused attention kernels recompute.
+
+    Prefer a small CPU input, which is counted in milliseconds. Use the meta device only for models too large to run,
+    because torch's meta kernels import the compiler, which takes over a second per process.
 
     Args:
-        before: parameters that are used before all other units, too, or only there: their gradients come last.
+        before: Names of parameters that are used before all other units, such as embeddings. Their gradients become
+            ready last.
     """
     params = {name: torch.zeros(shape, device=x.device, requires_grad=True) for name, shape in shapes.items()}
-    wanted = [*params.values(), *([x] if x.requires_grad else [])]
+    leaves = [*params.values(), *([x] if x.requires_grad else [])]
     done = 0.0, 0.0
 
     def note(x: Tensor) -> Tensor:
@@ -69,23 +72,23 @@ def cost_of(
     backward = FlopCounter(again=True)
     completed = Completions(params, backward)
     with backward, completed.watching():
-        torch.autograd.grad(y.sum(), wanted, allow_unused=True)
-    # the embedding's own pass comes last of all
-    early = {name: one for name, one in completed.alone().items() if name not in before}
-    seen = {name: replace(one, passes_left=int(bool(before))) for name, one in early.items()}
+        torch.autograd.grad(y.sum(), leaves, allow_unused=True)
+    # The embedding's backward pass runs after all others.
+    early = {name: gradient for name, gradient in completed.alone().items() if name not in before}
+    seen = {name: replace(gradient, passes_left=int(bool(before))) for name, gradient in early.items()}
     seen |= {name: Gradient(params[name].numel()) for name in before}
-    places = {name: place for place, name in enumerate(params)}
-    gradients = tuple(((places[name],), one) for name, one in seen.items())
+    indices = {name: index for index, name in enumerate(params)}
+    gradients = tuple(((indices[name],), gradient) for name, gradient in seen.items())
     return PassCost(forward.flops, backward.flops, again(forward.flops, *done), gradients)
 
 
 def again(flops: float, needed: float, spared: float) -> Again:
-    """Return what activation checkpointing computes once more.
+    """Return the fractions of the forward FLOPs that each activation checkpointing mode recomputes.
 
     Args:
-        flops: of the forward pass.
-        needed: of it, up to the last tensor that is kept for the backward pass.
-        spared: of these, what selective checkpointing keeps the results of.
+        flops: Total forward FLOPs.
+        needed: Forward FLOPs up to the last tensor saved for backward.
+        spared: The share of ``needed`` whose outputs selective checkpointing saves, in FLOPs.
     """
     return Again(0.0, (needed - spared) / flops, needed / flops) if flops else Again()
 
@@ -95,5 +98,5 @@ def count_flops(
     shapes: Mapping[str, tuple[int, ...]],
     x: Tensor,
 ) -> tuple[float, float]:
-    """Return (forward, backward) FLOPs of ``function(params, x)``: see :func:`cost_of`."""
+    """Return the (forward, backward) FLOPs of ``function(params, x)``; see :func:`cost_of`."""
     return cost_of(function, shapes, x)[:2]

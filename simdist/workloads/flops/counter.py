@@ -1,10 +1,12 @@
-"""The counter: adds up the FLOPs of what is run, and notes what it cannot count.
+"""Dispatch mode that counts FLOPs and records the operations it cannot count.
 
 One multiply-add is 2 FLOPs. Elementwise operations (norms, activations, rotary embeddings, residual sums, gathers,
-softmax) have none and are booked as zero: in a transformer they are a few percent of the arithmetic, and on real
-devices they cost memory bandwidth, which ``compute.mfu`` stands for. What is counted is the work of the model: what a
-module does twice counts twice (``torch.utils.checkpoint``), what a kernel does once more within itself does not (see
-:mod:`simdist.workloads.flops.attention`). So a module has the same FLOPs on any device, whatever kernels run it there.
+softmax) count as zero: they are a few percent of a transformer's arithmetic, and their memory-bandwidth cost is covered
+by ``compute.mfu``.
+
+The counter measures model FLOPs, so the result does not depend on the device or its kernels. Recomputation by the
+module (``torch.utils.checkpoint``) counts, but recomputation inside a kernel does not (see
+:mod:`simdist.workloads.flops.attention`).
 """
 
 from __future__ import annotations
@@ -28,70 +30,70 @@ from simdist.workloads.flops.recurrent import RECURRENT
 from simdist.workloads.flops.untraced_ops import Outside, as_written
 from simdist.workloads.flops.zero_flop_ops import is_view, without_matrix_work
 
-#: by name in torch.ops.aten, or with its namespace
+#: Formulas by operator name. Operators outside ``torch.ops.aten`` include their namespace.
 FORMULAS: dict[str, Formula] = {**PRODUCTS, **CONVOLUTIONS, **ATTENTION, **RECURRENT, **LINEAR_ALGEBRA}
 
-#: returns memory that has not been written
-_BLANK = {"empty", "empty_like", "empty_strided", "empty_permuted", "new_empty", "new_empty_strided"}
+#: Operators that return uninitialized memory.
+_EMPTY_OPS = {"empty", "empty_like", "empty_strided", "empty_permuted", "new_empty", "new_empty_strided"}
 
 
-def _nothing(op: Any) -> float:
+def _zero_flops(op: Any) -> float:
     return 0.0
 
 
 class FlopCounter(TorchDispatchMode):
-    """Adds up formulas over the operations that are run.
+    """Dispatch mode that sums the FLOPs of all operations run inside it.
 
-    Operations without a formula here have that of ``torch.utils.flop_counter``, where a user may have registered one
-    for an operation of his own. torch's ``FlopCounterMode`` imports torch's compiler on first use, more than a second
-    in every process that builds a workload.
+    Operations without a built-in formula fall back to the registry of ``torch.utils.flop_counter``, where users can
+    register formulas for custom operators. ``FlopCounterMode`` itself is avoided because it imports the compiler, which
+    takes over a second in every process that builds a workload.
 
     Args:
-        owner: says for whom something runs, as a number; see ``by_owner``.
-        again: count what fused attention computes once more backwards, because it has not kept it.
+        owner: Function that returns an integer ID to which the current operation is attributed.
+        again: Whether to count the scores that fused attention recomputes in the backward pass.
 
     Attributes:
-        flops: the sum.
-        by_owner: the same, by owner.
-        spared: of that, what selective activation checkpointing keeps the results of: attention, and every other matrix
-            product of an owner (torchtitan's choice of operations).
-        moved: bytes that the operations read and write, by owner: their arguments and results; views move none. Fused
-            and written-out kernels differ here.
-        unknown: what may do matrix work and has no formula: name to (calls, bytes).
+        flops: Total FLOPs.
+        by_owner: FLOPs per owner ID.
+        spared: Per owner, the FLOPs whose outputs selective activation checkpointing saves: attention and every second
+            matmul, as in torchtitan.
+        moved: Per owner, the bytes of all operation inputs and outputs, excluding views. Unlike FLOPs, this differs
+            between fused and unfused kernels.
+        unknown: Maps the name of each operation that may do matmuls but has no formula to (calls, bytes).
     """
 
     def __init__(self, owner: Callable[[], int] = lambda: 0, again: bool = False) -> None:
         super().__init__()  # type: ignore[no-untyped-call]  # torch leaves it without types
         self.by_owner: dict[int, float] = defaultdict(float)
         self.spared: dict[int, float] = defaultdict(float)
-        self._products: dict[int, int] = defaultdict(int)
+        self._matmul_counts: dict[int, int] = defaultdict(int)
         self.moved: dict[int, float] = defaultdict(float)
         self.unknown: dict[str, tuple[int, float]] = {}
         self._owner = owner
-        self._again = again
-        self._kinds: dict[Any, tuple[Formula | None, bool]] = {}
-        #: by storage; held, so that no later storage is taken for one of them
-        self._blank: dict[int, Tensor] = {}
-        self._outside = Outside(self.note)
-        self._around = ExitStack()
+        self._count_recompute = again
+        self._op_cache: dict[Any, tuple[Formula | None, bool]] = {}
+        #: Uninitialized tensors by storage ID. Keeping them alive prevents the IDs from being reused.
+        self._uninitialized: dict[int, Tensor] = {}
+        self._untraced = Outside(self.note)
+        self._contexts = ExitStack()
         self._depth = 0
 
     @property
     def flops(self) -> float:
-        """The sum over all owners."""
+        """Total FLOPs over all owners."""
         return sum(self.by_owner.values())
 
     @classmethod
     def _should_skip_dynamo(cls) -> bool:
-        # with True torch wraps the method below in torch._dynamo.disable; versions without this hook ignore it
+        # If True, torch wraps __torch_dispatch__ in torch._dynamo.disable, which imports the compiler.
         return False
 
     def __enter__(self) -> FlopCounter:
-        # entered once more for what an operation consists of
+        # The mode is re-entered while an operation is decomposed.
         if self._depth == 0:
-            self._around = ExitStack()
-            self._around.enter_context(self._outside)
-            self._around.enter_context(as_written())
+            self._contexts = ExitStack()
+            self._contexts.enter_context(self._untraced)
+            self._contexts.enter_context(as_written())
         self._depth += 1
         super().__enter__()  # type: ignore[no-untyped-call]  # torch leaves it without types
         return self
@@ -100,114 +102,114 @@ class FlopCounter(TorchDispatchMode):
         super().__exit__(*error)  # type: ignore[no-untyped-call]  # torch leaves it without types
         self._depth -= 1
         if self._depth == 0:
-            self._around.close()
-            self._blank.clear()
+            self._contexts.close()
+            self._uninitialized.clear()
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
         if any(kind.__torch_dispatch__ is not Tensor.__torch_dispatch__ for kind in types):
-            # tensors of another class: it says itself what they consist of, and we are asked again about that
+            # Let the tensor subclass handle the call. The operations that it runs come back to this mode.
             return NotImplemented
         if not hasattr(func, "_schema"):
-            # a loop or a branch within what has been let through
-            return self._noted(f"higher_order::{func.name()}", func(*args, **kwargs), args, kwargs)
-        if func not in self._kinds:
-            self._kinds[func] = _formula_of(func), is_view(func)
-        formula, view = self._kinds[func]
+            # A higher-order operator (loop or branch) that was not unrolled.
+            return self._record_unknown_call(f"higher_order::{func.name()}", func(*args, **kwargs), args, kwargs)
+        if func not in self._op_cache:
+            self._op_cache[func] = _formula_of(func), is_view(func)
+        formula, view = self._op_cache[func]
         if formula is None and all(_is_plain(x) for x in tensors_in((args, kwargs))):
             with self:
                 out = func.decompose(*args, **kwargs)
             if out is not NotImplemented:
                 return out
-        if self._blank and not view:
-            self._look_for_unseen(func, args, kwargs)
+        if self._uninitialized and not view:
+            self._detect_external_kernel(func, args, kwargs)
         out = func(*args, **kwargs)
         if formula is None:
-            return self._noted(func._schema.name, out, args, kwargs)
+            return self._record_unknown_call(func._schema.name, out, args, kwargs)
         owner = self._owner()
         if not view:
-            self.moved[owner] += _size((args, kwargs, out))
-        if formula is not _nothing:
+            self.moved[owner] += _total_bytes((args, kwargs, out))
+        if formula is not _zero_flops:
             try:
                 flops = self._flops(func, formula, args, kwargs, out)
                 self.by_owner[owner] += flops
-                if self._is_kept(_name(func), owner):
+                if self._is_saved(_name(func), owner):
                     self.spared[owner] += flops
-            except Exception:  # arguments of a kind that the formula was not made for, such as nested tensors
-                self._unknown(func._schema.name, _size((args, kwargs, out)))
-        elif _name(func) in _BLANK and out.numel():
-            self._blank[storage_of(out)] = out
+            except Exception:  # the formula does not support these arguments, such as nested tensors
+                self._add_unknown(func._schema.name, _total_bytes((args, kwargs, out)))
+        elif _name(func) in _EMPTY_OPS and out.numel():
+            self._uninitialized[storage_of(out)] = out
         return out
 
-    def _is_kept(self, name: str, owner: int) -> bool:
+    def _is_saved(self, name: str, owner: int) -> bool:
         if name in ("mm", "addmm"):
-            self._products[owner] += 1
-            return self._products[owner] % 2 == 1
+            self._matmul_counts[owner] += 1
+            return self._matmul_counts[owner] % 2 == 1
         return name.startswith("_scaled_dot_product")
 
     def _flops(self, func: Any, formula: Formula, args: Any, kwargs: Any, out: Any) -> float:
         op = operation(func, args, kwargs, out)
-        again = AGAIN.get(_name(func)) if self._again else None
+        again = AGAIN.get(_name(func)) if self._count_recompute else None
         return formula(op) + (again(op) if again is not None else 0.0)
 
     def note(self, name: str, size: float, flops: float | None = None) -> None:
-        """Note what no operation of torch shows: so many bytes, and FLOPs or, with None, unknown ones."""
+        """Record work that the dispatcher does not see: ``size`` bytes moved, and ``flops`` (None if unknown)."""
         owner = self._owner()
         self.moved[owner] += size
         if flops is None:
-            self._unknown(name, size)
+            self._add_unknown(name, size)
         else:
             self.by_owner[owner] += flops
 
-    def _noted(self, name: str, out: Any, args: Any, kwargs: Any) -> Any:
-        self.note(name, _size((args, kwargs, out)))
+    def _record_unknown_call(self, name: str, out: Any, args: Any, kwargs: Any) -> Any:
+        self.note(name, _total_bytes((args, kwargs, out)))
         return out
 
-    def _unknown(self, name: str, size: float) -> None:
+    def _add_unknown(self, name: str, size: float) -> None:
         calls, before = self.unknown.get(name, (0, 0.0))
         self.unknown[name] = calls + 1, before + size
 
-    def _look_for_unseen(self, func: Any, args: Any, kwargs: Any) -> None:
-        """Note memory that is read and that no operation has written: a kernel must have, past torch."""
-        for place, argument in enumerate(func._schema.arguments):
-            value = args[place] if place < len(args) else kwargs.get(argument.name)
+    def _detect_external_kernel(self, func: Any, args: Any, kwargs: Any) -> None:
+        """Record reads of uninitialized tensors, which indicate that a kernel outside PyTorch wrote them."""
+        for index, argument in enumerate(func._schema.arguments):
+            value = args[index] if index < len(args) else kwargs.get(argument.name)
             for x in tensors_in(value):
-                if self._blank.pop(storage_of(x), None) is None:
+                if self._uninitialized.pop(storage_of(x), None) is None:
                     continue
                 if argument.alias_info is None or not argument.alias_info.is_write:
-                    self.note("a kernel that torch does not see", _size(x))
+                    self.note("a kernel outside PyTorch", _total_bytes(x))
 
 
 def _formula_of(func: Any) -> Formula | None:
-    """Return an operation's formula; None: not known."""
+    """Return the FLOP formula of an operator, or None if it is unknown."""
     name = _name(func)
     if name in FORMULAS:
         return FORMULAS[name]
-    given = flop_registry.get(func._overloadpacket)
-    if given is not None:
-        return lambda op: float(given(**op.given, out_val=op.out))
-    return _nothing if without_matrix_work(func) else None
+    registered = flop_registry.get(func._overloadpacket)
+    if registered is not None:
+        return lambda op: float(registered(**op.given, out_val=op.out))
+    return _zero_flops if without_matrix_work(func) else None
 
 
 def _is_plain(x: Tensor) -> bool:
-    """Whether operations on it consist of what torch says; sparse and nested tensors have their own ways."""
+    """Return whether ``x`` is dense and not nested, so that the standard decompositions apply."""
     return x.layout is torch.strided and not x.is_nested
 
 
 def _name(func: Any) -> str:
-    """Return the name that the tables have: that of ``x_`` is ``x``."""
+    """Return the operator's key in the formula tables. In-place variants map to the out-of-place name."""
     space, _, name = func._schema.name.partition("::")
     return str(name.rstrip("_") if space == "aten" else func._schema.name)
 
 
 def storage_of(x: Tensor) -> int:
-    """Return what identifies the memory that a tensor views, on the meta device too (there all pointers are 0)."""
+    """Return an ID of the storage behind ``x``. Unlike ``data_ptr()``, the ID also works on the meta device."""
     identity: int = dense_parts(x)[0].untyped_storage()._cdata
     return identity
 
 
 def dense_parts(x: Tensor) -> tuple[Tensor, ...]:
-    """Return the tensors that a sparse one consists of, the numbers first; a dense one is its own only part."""
+    """Return the values and index tensors of a sparse tensor, or ``(x,)`` for a dense one."""
     if x.layout == torch.strided or x.is_mkldnn:
         return (x,)
     if x.layout == torch.sparse_coo:
@@ -218,7 +220,7 @@ def dense_parts(x: Tensor) -> tuple[Tensor, ...]:
 
 
 def tensors_in(value: Any) -> Iterator[Tensor]:
-    """Return the tensors among an operation's arguments or results."""
+    """Yield the tensors in a nested structure of tuples, lists and dicts."""
     if isinstance(value, Tensor):
         yield value
     elif isinstance(value, tuple | list):
@@ -228,31 +230,31 @@ def tensors_in(value: Any) -> Iterator[Tensor]:
         yield from tensors_in(list(value.values()))
 
 
-def _size(value: Any) -> float:
-    """Return the bytes of all tensors in it."""
+def _total_bytes(value: Any) -> float:
+    """Return the total bytes of the tensors in ``value``."""
     return float(sum(part.numel() * part.element_size() for x in tensors_in(value) for part in dense_parts(x)))
 
 
 def unknown_work(counters: Iterable[FlopCounter]) -> str | None:
-    """Return one line that names what could not be counted, and its share of the bytes moved; None: all was counted."""
-    found: dict[str, tuple[int, float]] = {}
+    """Return a note listing the uncounted operations and their share of the bytes moved, or None if there are none."""
+    unknown: dict[str, tuple[int, float]] = {}
     total = 0.0
     for counter in counters:
         total += sum(counter.moved.values())
         for name, (calls, size) in counter.unknown.items():
-            before = found.get(name, (0, 0.0))
-            found[name] = before[0] + calls, before[1] + size
-    if not found:
+            before = unknown.get(name, (0, 0.0))
+            unknown[name] = before[0] + calls, before[1] + size
+    if not unknown:
         return None
-    of_what = " of the bytes that the passes read and write"
+    suffix = " of the bytes that the passes read and write"
     parts = []
-    for name, (calls, size) in sorted(found.items(), key=lambda item: -item[1][1]):
-        parts.append(f"{name} ({calls} call{'s' * (calls > 1)}, {_percent(size / total if total else 0.0)}{of_what})")
-        of_what = ""
-    whose = "its" if len(found) == 1 else "their"
+    for name, (calls, size) in sorted(unknown.items(), key=lambda item: -item[1][1]):
+        parts.append(f"{name} ({calls} call{'s' * (calls > 1)}, {_percent(size / total if total else 0.0)}{suffix})")
+        suffix = ""
+    pronoun = "its" if len(unknown) == 1 else "their"
     return (
-        f"not counted: {', '.join(parts)}; {whose} FLOPs are taken as 0: give compute.profile measured seconds, or an "
-        "operation its formula by torch.utils.flop_counter.register_flop_formula"
+        f"not counted: {', '.join(parts)}; {pronoun} FLOPs are taken as 0: provide measured times in compute.profile, "
+        "or register a formula with torch.utils.flop_counter.register_flop_formula"
     )
 
 

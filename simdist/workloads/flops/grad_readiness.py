@@ -1,4 +1,4 @@
-"""When gradients are complete: what a backward pass has done by then, watched on a real one."""
+"""Measurement of how far a backward pass has progressed when each gradient becomes ready."""
 
 from __future__ import annotations
 
@@ -14,22 +14,22 @@ from simdist.workloads.flops.counter import FlopCounter
 
 
 class Sight(NamedTuple):
-    """A backward pass when a gradient was complete: FLOPs so far by owner, and the owner that ran last."""
+    """State of a backward pass when a gradient became ready: FLOPs so far per owner ID, and the last active owner."""
 
     flops: Mapping[int, float]
     owner: int
 
 
 class Completions:
-    """Watches the gradients of leaves during a backward pass.
+    """Recorder of the point in a backward pass at which each parameter's gradient becomes ready.
 
     Args:
-        leaves: by name.
-        counter: of the FLOPs of that pass.
-        running: returns the owner that runs.
+        leaves: The parameters by name.
+        counter: The FLOP counter of the backward pass.
+        running: Function that returns the current owner ID.
 
     Attributes:
-        seen: of each gradient that there was, in order.
+        seen: A snapshot for each gradient produced, in order of readiness.
     """
 
     def __init__(
@@ -40,24 +40,24 @@ class Completions:
 
     @contextmanager
     def watching(self) -> Iterator[None]:
-        """Watch meanwhile."""
-        # a leaf's hook runs once, with the sum of all that flows back to it
-        hooks = [x.register_hook(partial(self._note, name)) for name, x in self._leaves.items() if x.requires_grad]
+        """Install the gradient hooks for the duration of the context."""
+        # A leaf's hook fires once per backward call, after all contributions have been summed.
+        hooks = [x.register_hook(partial(self._record, name)) for name, x in self._leaves.items() if x.requires_grad]
         try:
             yield
         finally:
             for hook in hooks:
                 hook.remove()
 
-    def _note(self, name: str, _: Tensor) -> None:
-        # where a checkpoint differentiates its segments by itself, a shared parameter comes by more than once
+    def _record(self, name: str, _: Tensor) -> None:
+        # Reentrant checkpointing calls backward per segment, so a shared parameter can fire again. Keep the last.
         self.seen.pop(name, None)
         self.seen[name] = Sight(dict(self._counter.by_owner), self._running())
 
     def alone(self) -> dict[str, Gradient]:
-        """Return the gradients of what is one stretch of one unit."""
-        whole = self._counter.flops
+        """Return the readiness of each gradient, treating the whole pass as a single segment of one unit."""
+        total = self._counter.flops
         return {
-            name: Gradient(self._leaves[name].numel(), sum(sight.flops.values()) / whole if whole else 1.0)
-            for name, sight in self.seen.items()
+            name: Gradient(self._leaves[name].numel(), sum(snapshot.flops.values()) / total if total else 1.0)
+            for name, snapshot in self.seen.items()
         }

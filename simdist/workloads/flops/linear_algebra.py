@@ -1,9 +1,9 @@
-"""FLOPs of decompositions, of solving with them, and of Fourier transforms: the leading terms of the usual counts.
+"""Leading-order FLOP formulas for matrix decompositions, linear solves and Fourier transforms.
 
 Sources: LAPACK Working Note 41, appendix C (LU, Cholesky, QR, inverses, solves); Golub & Van Loan, *Matrix
-Computations*, 4th ed. (symmetric eigenvalues 8.3, others 7.5.6, singular values table 8.6.1). Each is what an ``m x n``
-real matrix takes, ``l`` and ``k`` the longer and the shorter of its sides; a complex one takes four times as much. A
-transform of N complex numbers takes 5 N log2 N, of real ones half of that (Frigo & Johnson, fftw.org/speed).
+Computations*, 4th ed. (symmetric eigenvalues 8.3, general eigenvalues 7.5.6, singular values table 8.6.1). The formulas
+are for a real ``m x n`` matrix; a complex one costs four times as much. An FFT of length N takes 5 N log2 N FLOPs for
+complex data and half of that for real data (Frigo & Johnson, fftw.org/speed).
 """
 
 from __future__ import annotations
@@ -28,13 +28,13 @@ from simdist.linalg.flops import (
 from simdist.workloads.flops.operation import Formula, Operation, first, multiply_adds, size
 
 
-def _real(flops: float, x: Tensor) -> float:
-    """Return FLOPs told for real numbers as those of numbers like ``x``."""
+def _scale_for_dtype(flops: float, x: Tensor) -> float:
+    """Scale a FLOP count for real matrices by four if ``x`` is complex."""
     return multiply_adds(flops / 2, x)
 
 
 def _matrix(op: Operation, name: str) -> tuple[Tensor, int, int, int]:
-    """Return a stack of matrices, how many they are, and their two sizes."""
+    """Return the argument ``name`` with its number of matrices, rows and columns."""
     x = op.given[name]
     m, n = x.shape[-2:]
     return x, size(x.shape[:-2]), m, n
@@ -42,67 +42,69 @@ def _matrix(op: Operation, name: str) -> tuple[Tensor, int, int, int]:
 
 def _qr(op: Operation) -> float:
     x, count, m, n = _matrix(op, "A")
-    return _real(count * count_qr(m, n, op.given.get("mode", "reduced")), x)
+    return _scale_for_dtype(count * count_qr(m, n, op.given.get("mode", "reduced")), x)
 
 
 def _householder_product(op: Operation) -> float:
     x, count, m, n = _matrix(op, "input")
-    return _real(count * count_orgqr(m, n, op.given["tau"].shape[-1]), x)
+    return _scale_for_dtype(count * count_orgqr(m, n, op.given["tau"].shape[-1]), x)
 
 
-def _applied_q(op: Operation) -> float:
-    """ORMQR: Q times a matrix; here ``n`` is the size of the side that Q is not on."""
+def _ormqr(op: Operation) -> float:
+    """Count ORMQR, the product of Q with a matrix. ``n`` is the matrix dimension that is not contracted."""
     _, count, rows, k = _matrix(op, "self")
     c = op.given["input3"]
     n = c.shape[-1 if op.given.get("left", True) else -2]
-    return _real(count * (4.0 * rows * n * k - 2.0 * n * k**2), c)
+    return _scale_for_dtype(count * (4.0 * rows * n * k - 2.0 * n * k**2), c)
 
 
 def _svd(op: Operation) -> float:
     x, count, m, n = _matrix(op, "A")
     given = op.given
-    return _real(count * count_svd(m, n, given.get("full_matrices", False), given.get("compute_uv", True)), x)
+    return _scale_for_dtype(
+        count * count_svd(m, n, given.get("full_matrices", False), given.get("compute_uv", True)), x
+    )
 
 
 def _pseudoinverse(op: Operation) -> float:
-    """By singular values, and a product of their vectors."""
+    """Count an SVD followed by a matmul of the singular vectors."""
     x, count, m, n = _matrix(op, "self")
-    return _real(count * (count_svd(m, n, False, True) + 2.0 * m * n * min(m, n)), x)
+    return _scale_for_dtype(count * (count_svd(m, n, False, True) + 2.0 * m * n * min(m, n)), x)
 
 
 def _eigh(op: Operation) -> float:
     x, count, _, n = _matrix(op, "A")
-    return _real(count * count_eigh(n, op.given.get("compute_v", True)), x)
+    return _scale_for_dtype(count * count_eigh(n, op.given.get("compute_v", True)), x)
 
 
 def _least_squares(op: Operation) -> float:
-    """By QR: Q^T b and a triangular solve for each right-hand side."""
+    """Count a QR factorization, plus Q^T b and a triangular solve for each right-hand side."""
     x, count, m, n = _matrix(op, "self")
     long, short = max(m, n), min(m, n)
     sides = first(op.out).numel() // n
-    return _real(count * count_geqrf(m, n) + sides * (4.0 * long * short - 2.0 * short**2 + short**2), x)
+    return _scale_for_dtype(count * count_geqrf(m, n) + sides * (4.0 * long * short - 2.0 * short**2 + short**2), x)
 
 
 def _square(op: Operation, name: str, cubes: float) -> float:
-    """So many times n^3."""
+    """Count ``cubes * n^3`` FLOPs for each ``n x n`` matrix."""
     x, count, _, n = _matrix(op, name)
-    return _real(count * cubes * n**3, x)
+    return _scale_for_dtype(count * cubes * n**3, x)
 
 
-def _factored(op: Operation, name: str, factor: Callable[[int, int], float]) -> float:
+def _factorization(op: Operation, name: str, factor: Callable[[int, int], float]) -> float:
     x, count, m, n = _matrix(op, name)
-    return _real(count * factor(m, n), x)
+    return _scale_for_dtype(count * factor(m, n), x)
 
 
-def _solved(op: Operation, name: str, triangles: int, lu: bool = False) -> float:
-    """Triangular solves for each right-hand side, after an LU factorization if ``lu``."""
+def _solve(op: Operation, name: str, triangles: int, lu: bool = False) -> float:
+    """Count ``triangles`` triangular solves per right-hand side, plus an LU factorization if ``lu`` is true."""
     x, count, _, n = _matrix(op, name)
     sides = first(op.out).numel() // n if n else 0
-    return _real(lu * count * count_lu(n, n) + triangles * count_triangular_solve(n, sides), x)
+    return _scale_for_dtype(lu * count * count_lu(n, n) + triangles * count_triangular_solve(n, sides), x)
 
 
 def _transform(op: Operation, real: bool, outwards: bool) -> float:
-    """A transform over ``dim``; the real side is what is given, or what comes out."""
+    """Count an FFT. The transform length is read from the output if ``outwards`` is true, otherwise from the input."""
     x = first(op.out) if outwards else op.given["self"]
     length = size(x.shape[dim] for dim in op.given["dim"])
     return (2.5 if real else 5.0) * x.numel() * math.log2(max(length, 1))
@@ -110,25 +112,25 @@ def _transform(op: Operation, real: bool, outwards: bool) -> float:
 
 LINEAR_ALGEBRA: dict[str, Formula] = {
     "linalg_qr": _qr,
-    "geqrf": partial(_factored, name="self", factor=count_geqrf),
+    "geqrf": partial(_factorization, name="self", factor=count_geqrf),
     "linalg_householder_product": _householder_product,
-    "ormqr": _applied_q,
-    "linalg_lu": partial(_factored, name="A", factor=count_lu),
-    "linalg_lu_factor_ex": partial(_factored, name="A", factor=count_lu),
-    "_lu_with_info": partial(_factored, name="self", factor=count_lu),
-    "_linalg_det": partial(_factored, name="A", factor=count_lu),
-    "_linalg_slogdet": partial(_factored, name="A", factor=count_lu),
-    "linalg_inv_ex": partial(_factored, name="A", factor=lambda m, n: count_inverse(n)),
-    "_linalg_solve_ex": partial(_solved, name="A", triangles=2, lu=True),
-    "linalg_lu_solve": partial(_solved, name="LU", triangles=2),
-    "cholesky": partial(_factored, name="self", factor=lambda m, n: count_cholesky(n)),
-    "linalg_cholesky_ex": partial(_factored, name="self", factor=lambda m, n: count_cholesky(n)),
+    "ormqr": _ormqr,
+    "linalg_lu": partial(_factorization, name="A", factor=count_lu),
+    "linalg_lu_factor_ex": partial(_factorization, name="A", factor=count_lu),
+    "_lu_with_info": partial(_factorization, name="self", factor=count_lu),
+    "_linalg_det": partial(_factorization, name="A", factor=count_lu),
+    "_linalg_slogdet": partial(_factorization, name="A", factor=count_lu),
+    "linalg_inv_ex": partial(_factorization, name="A", factor=lambda m, n: count_inverse(n)),
+    "_linalg_solve_ex": partial(_solve, name="A", triangles=2, lu=True),
+    "linalg_lu_solve": partial(_solve, name="LU", triangles=2),
+    "cholesky": partial(_factorization, name="self", factor=lambda m, n: count_cholesky(n)),
+    "linalg_cholesky_ex": partial(_factorization, name="self", factor=lambda m, n: count_cholesky(n)),
     "cholesky_inverse": partial(_square, name="self", cubes=2 / 3),
-    "cholesky_solve": partial(_solved, name="input2", triangles=2),
-    "linalg_ldl_factor_ex": partial(_factored, name="self", factor=lambda m, n: count_cholesky(n)),
-    "linalg_ldl_solve": partial(_solved, name="LD", triangles=2),
-    "triangular_solve": partial(_solved, name="A", triangles=1),
-    "linalg_solve_triangular": partial(_solved, name="self", triangles=1),
+    "cholesky_solve": partial(_solve, name="input2", triangles=2),
+    "linalg_ldl_factor_ex": partial(_factorization, name="self", factor=lambda m, n: count_cholesky(n)),
+    "linalg_ldl_solve": partial(_solve, name="LD", triangles=2),
+    "triangular_solve": partial(_solve, name="A", triangles=1),
+    "linalg_solve_triangular": partial(_solve, name="self", triangles=1),
     "linalg_lstsq": _least_squares,
     "_linalg_svd": _svd,
     "linalg_pinv": _pseudoinverse,
@@ -136,8 +138,8 @@ LINEAR_ALGEBRA: dict[str, Formula] = {
     "linalg_eig": partial(_square, name="self", cubes=25.0),
     "_linalg_eigvals": partial(_square, name="self", cubes=10.0),
     "linalg_eigvals": partial(_square, name="self", cubes=10.0),
-    # five products make the polynomial of degree 18 (Bader, Blanes & Casas, Mathematics 7(12), 2019); how often it is
-    # then squared depends on the values
+    # The degree-18 polynomial takes five matmuls (Bader, Blanes & Casas, Mathematics 7(12), 2019). The squarings that
+    # follow depend on the values and are not counted.
     "linalg_matrix_exp": partial(_square, name="self", cubes=10.0),
     "_fft_c2c": partial(_transform, real=False, outwards=False),
     "_fft_r2c": partial(_transform, real=True, outwards=False),

@@ -1,7 +1,7 @@
-"""FLOPs of products of matrices and vectors, sparse ones and those hidden in other operations.
+"""FLOP formulas for dense and sparse matmuls, and for operators that contain one.
 
-A product of an ``m x k`` with a ``k x n`` matrix is ``m n k`` multiply-adds; what is added to it or done to its numbers
-one by one is not counted. Of a sparse matrix only the stored numbers count.
+Multiplying an ``m x k`` matrix by a ``k x n`` matrix takes ``m n k`` multiply-adds. Bias additions and other
+elementwise work are not counted. For a sparse matrix, only the stored elements count.
 """
 
 from __future__ import annotations
@@ -14,8 +14,8 @@ from torch import Tensor
 from simdist.workloads.flops.operation import Formula, Operation, first, multiply_adds, size
 
 
-def _stored(x: Tensor) -> int:
-    """Return how many numbers of a tensor take part in a product."""
+def _stored_elements(x: Tensor) -> int:
+    """Return the number of stored elements of a dense or sparse tensor."""
     if x.layout is torch.strided:
         return x.numel()
     if x.layout in (torch.sparse_bsr, torch.sparse_bsc):
@@ -24,31 +24,31 @@ def _stored(x: Tensor) -> int:
 
 
 def _product(op: Operation, left: str, right: str) -> float:
-    """``a @ b``, where ``a`` may be a stack, and either may be a vector."""
+    """Count ``left @ right``, where the operands may be batched or vectors."""
     a, b = op.given[left], op.given[right]
     if b.layout is not torch.strided:
-        # every stored number of the right-hand side meets a row of the left
-        return multiply_adds(_stored(b) * a.shape[-2], a)
+        # Each stored element of b is multiplied once per row of a.
+        return multiply_adds(_stored_elements(b) * a.shape[-2], a)
     columns = b.shape[-1] if b.ndim > 1 else 1
-    return multiply_adds(_stored(a) * columns, a)
+    return multiply_adds(_stored_elements(a) * columns, a)
 
 
 def _matmul(op: Operation) -> float:
-    """``torch.matmul`` where it is one operation: of nested tensors, piece by piece, and in inference mode."""
+    """Count a ``torch.matmul`` that is not decomposed, as happens for nested tensors and in inference mode."""
     a, b = op.given["self"], op.given["other"]
     pieces = zip(a.unbind(), b.unbind(), strict=True) if a.is_nested and b.is_nested else [(a, b)]
     return sum(multiply_adds(x.numel() * (y.shape[-1] if y.ndim > 1 else 1), x) for x, y in pieces)
 
 
 def _matmul_backward(op: Operation) -> float:
-    wanted: int = sum(op.given["mask"])
-    return wanted * _matmul(op)
+    num_grads: int = sum(op.given["mask"])
+    return num_grads * _matmul(op)
 
 
 def _outer_backward(op: Operation) -> float:
-    """``x * y``, which is no matrix work unless it is what the backward pass of a product with a vector makes of it.
+    """Count ``mul`` as zero, except in the backward pass of a dot or matrix-vector product.
 
-    There it is the outer product that, for matrices, is a product as well.
+    There, ``mul`` computes the outer product that would be a matmul if both operands were matrices.
     """
     node = torch._C._current_autograd_node()
     kind = "" if node is None else node.name().partition("Backward")[0]
@@ -57,20 +57,20 @@ def _outer_backward(op: Operation) -> float:
     return 0.0
 
 
-def _summed_stack(op: Operation) -> float:
-    """``sum_i a_i b_i``: addbmm."""
+def _addbmm_flops(op: Operation) -> float:
+    """Count ``addbmm``, the sum of a batch of matmuls."""
     return multiply_adds(op.given["batch1"].numel() * op.given["batch2"].shape[-1], op.given["batch1"])
 
 
 def _outer(op: Operation) -> float:
-    """``x + a b^T``: a multiply-add for each number of the matrix."""
+    """Count ``x + a b^T`` as one multiply-add per matrix element."""
     return multiply_adds(op.given["vec1"].numel() * op.given["vec2"].numel(), op.given["vec1"])
 
 
 def _grouped(op: Operation) -> float:
-    """Products of groups of rows, of columns, or of parts of the contracted dimension, as experts have them.
+    """Count a grouped matmul, as used by mixture-of-experts layers.
 
-    Every row belongs to one group, so that experts cost as one matrix does for all rows.
+    The groups partition the rows, the columns or the contracted dimension, so the total equals one ungrouped matmul.
     """
     a, b, out = op.given["self"], op.given["mat2"], first(op.out)
     both_flat = a.ndim == b.ndim == 2
@@ -78,25 +78,25 @@ def _grouped(op: Operation) -> float:
 
 
 def _linear(op: Operation) -> float:
-    """``x W^T``, W of shape (out, in)."""
+    """Count ``x W^T`` for a weight of shape (out, in)."""
     return multiply_adds(op.given["input"].numel() * op.given["weight"].shape[0], op.given["input"])
 
 
 def _linear_backward(op: Operation) -> float:
-    wanted: int = sum(op.given["output_mask"][:2])
-    return wanted * multiply_adds(op.given["grad_output"].numel() * op.given["weight"].shape[1], op.given["weight"])
+    num_grads: int = sum(op.given["output_mask"][:2])
+    return num_grads * multiply_adds(op.given["grad_output"].numel() * op.given["weight"].shape[1], op.given["weight"])
 
 
 def _linear_cross_entropy(op: Operation) -> float:
-    """Logits, and the gradients that torch's fused head makes in the same pass (torch 2.13)."""
-    products = 1 + bool(op.given.get("compute_input_grad")) + bool(op.given.get("compute_linear_weight_grad"))
-    return products * multiply_adds(op.given["input"].numel() * op.given["linear_weight"].shape[0], op.given["input"])
+    """Count the logits and the gradients that the fused linear cross entropy of torch 2.13 computes in one call."""
+    matmuls = 1 + bool(op.given.get("compute_input_grad")) + bool(op.given.get("compute_linear_weight_grad"))
+    return matmuls * multiply_adds(op.given["input"].numel() * op.given["linear_weight"].shape[0], op.given["input"])
 
 
 def _trilinear(op: Operation) -> float:
-    """``sum i1 i2 i3`` over some dimensions, as torch does it: the first two are multiplied and summed, then the third.
+    """Count a trilinear contraction in PyTorch's order: the first two operands, then the third.
 
-    ``F.bilinear`` of N examples, in1 and in2 inputs: ``N out in1 in2`` multiply-adds and ``N out in2``.
+    ``F.bilinear`` on N examples takes ``N out in1 in2 + N out in2`` multiply-adds.
     """
     given = op.given
     tensors = [given[f"i{i}"] for i in (1, 2, 3)]
@@ -106,14 +106,14 @@ def _trilinear(op: Operation) -> float:
         tensors[i] = x
     one, two, three = (x.shape for x in tensors)
     both = [max(pair) for pair in zip(one, two, strict=True)]
-    # a dimension that the third does not have is summed at once
+    # Dimensions that the third operand lacks are summed in the first contraction.
     left = [1 if dim in given["sumdim"] and dim in given["expand3"] else n for dim, n in enumerate(both)]
     rest = [max(pair) for pair in zip(left, three, strict=True)]
     return multiply_adds(size(both) + size(rest), tensors[0])
 
 
 def _distances(op: Operation) -> float:
-    """Distances of P from R points in D dimensions: ``P R D`` multiply-adds, as of the product that gives the same."""
+    """Count the distances between P and R points in D dimensions as the equivalent matmul: ``P R D`` multiply-adds."""
     a, b = op.given["x1"], op.given["x2"]
     return multiply_adds(_pairs(a, b) * a.shape[-1], a)
 
@@ -123,29 +123,29 @@ def _pairs(a: Tensor, b: Tensor) -> int:
     return stacks * a.shape[-2] * b.shape[-2]
 
 
-def _own_distances(op: Operation) -> float:
-    """Distances of N points from each other, every pair once; backward every number belongs to both ends."""
+def _pairwise_distances(op: Operation) -> float:
+    """Count ``pdist``: each pair of points once in the forward pass and twice in the backward pass."""
     n, dims = op.given["self"].shape
     return multiply_adds(n * (n - 1) // 2 * dims * (2 if "grad" in op.given else 1), op.given["self"])
 
 
 def _sampled(op: Operation) -> float:
-    """The entries of a product where a sparse matrix has some."""
-    return multiply_adds(_stored(op.given["self"]) * op.given["mat1"].shape[-1], op.given["mat1"])
+    """Count a matmul that is evaluated only at the stored positions of a sparse matrix."""
+    return multiply_adds(_stored_elements(op.given["self"]) * op.given["mat1"].shape[-1], op.given["mat1"])
 
 
 def _sparse_reduced(op: Operation) -> float:
-    return multiply_adds(_stored(op.given["self"]) * op.given["other"].shape[-1], op.given["other"])
+    return multiply_adds(_stored_elements(op.given["self"]) * op.given["other"].shape[-1], op.given["other"])
 
 
 def _sparse_reduced_backward(op: Operation) -> float:
-    wanted: int = sum(op.given["output_mask"])
+    num_grads: int = sum(op.given["output_mask"])
     columns = op.given["grad_out"].shape[-1]
-    return wanted * multiply_adds(_stored(op.given["self"]) * columns, op.given["weight"])
+    return num_grads * multiply_adds(_stored_elements(op.given["self"]) * columns, op.given["weight"])
 
 
 def _weighted_bags(op: Operation) -> float:
-    """Sums of rows: with weights a multiply-add per number, without them no product."""
+    """Count an embedding bag: one multiply-add per element with per-sample weights, otherwise zero."""
     if op.given.get("per_sample_weights") is None:
         return 0.0
     rows = op.given["weight"] if "weight" in op.given else op.given["grad"]
@@ -153,26 +153,26 @@ def _weighted_bags(op: Operation) -> float:
 
 
 def _bag_weights_backward(op: Operation) -> float:
-    """An inner product of a row and a gradient for each weight."""
+    """Count one inner product of an embedding row and a gradient for each per-sample weight."""
     return multiply_adds(op.given["indices"].numel() * op.given["weight"].shape[-1], op.given["weight"])
 
 
-def _of(left: str, right: str) -> Formula:
+def _product_formula(left: str, right: str) -> Formula:
     return partial(_product, left=left, right=right)
 
 
 PRODUCTS: dict[str, Formula] = {
-    **dict.fromkeys(("mm", "bmm", "_int_mm", "_scaled_mm", "_scaled_mm_v2"), _of("self", "mat2")),
-    **dict.fromkeys(("addmm", "_addmm_activation", "_sparse_addmm"), _of("mat1", "mat2")),
-    "baddbmm": _of("batch1", "batch2"),
-    "addbmm": _summed_stack,
+    **dict.fromkeys(("mm", "bmm", "_int_mm", "_scaled_mm", "_scaled_mm_v2"), _product_formula("self", "mat2")),
+    **dict.fromkeys(("addmm", "_addmm_activation", "_sparse_addmm"), _product_formula("mat1", "mat2")),
+    "baddbmm": _product_formula("batch1", "batch2"),
+    "addbmm": _addbmm_flops,
     "matmul": _matmul,
     "matmul_backward": _matmul_backward,
     "mul": _outer_backward,
-    "mv": _of("self", "vec"),
-    "addmv": _of("mat", "vec"),
-    "dot": _of("self", "tensor"),
-    "vdot": _of("self", "other"),
+    "mv": _product_formula("self", "vec"),
+    "addmv": _product_formula("mat", "vec"),
+    "dot": _product_formula("self", "tensor"),
+    "vdot": _product_formula("self", "other"),
     "addr": _outer,
     "linear": _linear,
     "linear_backward": _linear_backward,
@@ -184,8 +184,8 @@ PRODUCTS: dict[str, Formula] = {
     "_euclidean_dist": _distances,
     "_cdist_forward": _distances,
     "_cdist_backward": _distances,
-    "_pdist_forward": _own_distances,
-    "_pdist_backward": _own_distances,
+    "_pdist_forward": _pairwise_distances,
+    "_pdist_backward": _pairwise_distances,
     "sparse_sampled_addmm": _sampled,
     "_sparse_mm_reduce_impl": _sparse_reduced,
     "_sparse_mm_reduce_impl_backward": _sparse_reduced_backward,

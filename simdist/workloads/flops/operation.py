@@ -1,4 +1,4 @@
-"""One operation of torch as a formula sees it."""
+"""The record of an executed operator that FLOP formulas receive, and helpers for writing formulas."""
 
 from __future__ import annotations
 
@@ -11,39 +11,40 @@ from torch import Tensor
 
 
 class Operation(NamedTuple):
-    """An operation that has run.
+    """One executed PyTorch operator call.
 
     Attributes:
-        given: its arguments by the names of its schema, which keep their meaning between versions of torch while places
-            change; what was left to its default is not there.
-        out: what it returned. wants: in a backward pass, which of the inputs that can have a gradient autograd wants
-        one for; empty: not known.
+        given: The arguments by schema name, which is more stable across PyTorch versions than the position. Arguments
+            left at their defaults are absent.
+        out: The return value.
+        wants: For a backward operator, whether autograd needs the gradient of each differentiable input. Empty if
+            unknown.
     """
 
     given: Mapping[str, Any]
     out: Any
     wants: tuple[bool, ...] = ()
 
-    def wanted(self, place: int) -> bool:
-        """Whether the gradient of the input at ``place`` is wanted; true where that is not known."""
-        return self.wants[place] if place < len(self.wants) else True
+    def wanted(self, index: int) -> bool:
+        """Return whether the gradient of input ``index`` is needed, assuming True if unknown."""
+        return self.wants[index] if index < len(self.wants) else True
 
 
-#: FLOPs of an operation
+#: A function that returns the FLOPs of an operator call.
 Formula = Callable[[Operation], float]
 
 
 def operation(func: Any, args: tuple[Any, ...], kwargs: Mapping[str, Any], out: Any) -> Operation:
-    """Return the operation ``out = func(*args, **kwargs)``."""
+    """Build the :class:`Operation` for the call ``out = func(*args, **kwargs)``."""
     names = (argument.name for argument in func._schema.arguments)
-    return Operation({**dict(zip(names, args, strict=False)), **kwargs}, out, _wants(func))
+    return Operation({**dict(zip(names, args, strict=False)), **kwargs}, out, _needed_grads(func))
 
 
-def _wants(func: Any) -> tuple[bool, ...]:
-    """Return what autograd wants of ``x_backward``, read off the edges of the node that calls it.
+def _needed_grads(func: Any) -> tuple[bool, ...]:
+    """Return which input gradients autograd needs from a backward operator, based on the running node's edges.
 
-    Fused kernels compute all gradients whether they are wanted or not; what they stand for does not, and neither does
-    the same layer on another device.
+    Fused kernels compute all gradients regardless. Counting only the needed ones keeps a layer's FLOPs the same on
+    every device.
     """
     name = func._schema.name.partition("::")[2]
     forward = name.removesuffix("_backward")
@@ -56,16 +57,16 @@ def _wants(func: Any) -> tuple[bool, ...]:
 
 
 def first(out: Any) -> Tensor:
-    """Return the first tensor of what an operation returned."""
+    """Return the first output tensor of an operator."""
     tensor: Tensor = out[0] if isinstance(out, tuple | list) else out
     return tensor
 
 
 def multiply_adds(count: float, x: Tensor) -> float:
-    """Return the FLOPs of so many multiply-adds of numbers like those of ``x``: 2 each, of complex numbers 8."""
+    """Return the FLOPs of ``count`` multiply-adds: 2 each, or 8 each if ``x`` is complex."""
     return (8.0 if x.is_complex() else 2.0) * count
 
 
 def size(shape: Any) -> int:
-    """Return how many numbers a shape holds."""
+    """Return the number of elements in a tensor of the given shape."""
     return math.prod(shape)

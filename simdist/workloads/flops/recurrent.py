@@ -1,10 +1,10 @@
-"""FLOPs of fused recurrent layers: LSTM, GRU and RNN by oneDNN on CPUs, cuDNN and MIOpen on GPUs.
+"""FLOP formulas for fused LSTM, GRU and RNN kernels (oneDNN, cuDNN and MIOpen).
 
-Every step multiplies its input by ``w_ih`` and the hidden state before it by ``w_hh``, so that a weight matrix takes a
-multiply-add for each of its numbers and each token (a token is a step of a sequence; packed sequences have no others).
-The gradient of a weight takes as many again, and so does the gradient of what it is multiplied by, but at the first
-step of a sequence, where nobody wants that of an initial state of zeros. That is what the same layer costs step by
-step, as torch runs it on the meta device; gates are elementwise.
+Each time step multiplies the input by ``w_ih`` and the previous hidden state by ``w_hh``, so each weight element takes
+one multiply-add per token. A token is one time step of one sequence; packed sequences contain no padding. The weight
+gradient and the input gradient each cost the same again, except that the gradient of a constant initial state is
+skipped. Gates are elementwise and count as zero. The totals match the unfused layer that PyTorch runs on the meta
+device.
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ from simdist.workloads.flops.operation import Formula, Operation, multiply_adds
 
 
 class _Direction(NamedTuple):
-    """One direction of one layer: its weights and, of each, whether its gradient is wanted.
+    """The weights of one direction of one recurrent layer.
 
     Attributes:
-        first: tokens at the first step.
-        projection: of the hidden state (LSTM with ``proj_size``).
-        wants: for w_ih, w_hh, the projection, and for any tensor of this direction.
+        first: Number of tokens in the first time step.
+        projection: The hidden-state projection of an LSTM with ``proj_size``.
+        wants: Whether a gradient is needed for ``w_ih``, ``w_hh``, the projection, and any of the direction's tensors.
     """
 
     first: int
@@ -32,12 +32,12 @@ class _Direction(NamedTuple):
     wants: tuple[bool, ...] = (True, True, True, True)
 
     def forward(self, tokens: int) -> int:
-        """Return the multiply-adds."""
-        held = [self.w_ih, self.w_hh, *([] if self.projection is None else [self.projection])]
-        return tokens * sum(weight.numel() for weight in held)
+        """Return the number of multiply-adds in the forward pass."""
+        weights = [self.w_ih, self.w_hh, *([] if self.projection is None else [self.projection])]
+        return tokens * sum(weight.numel() for weight in weights)
 
     def backward(self, tokens: int, wants_input: bool, wants_state: bool) -> int:
-        """Return the multiply-adds."""
+        """Return the number of multiply-adds in the backward pass."""
         steps = tokens if wants_state else tokens - self.first
         total = tokens * self.w_ih.numel() * (wants_input + self.wants[0])
         total += self.w_hh.numel() * (tokens * self.wants[1] + steps)
@@ -47,10 +47,10 @@ class _Direction(NamedTuple):
 
 
 def _layer(op: Operation, w_ih: str, w_hh: str) -> tuple[int, _Direction]:
-    """Return tokens and weights of oneDNN's operation, which is one direction of one layer."""
+    """Return the token count and weights of a oneDNN call, which covers one direction of one layer."""
     given = op.given
     x, state = given["input"], given["hx_"]
-    # autograd's order: input, four weights, state, cell
+    # Autograd's input order: input, four weights, hidden state, cell state.
     wants = (op.wanted(1), op.wanted(2), False)
     sequences = state.numel() // given["hidden_size"]
     return x.numel() // x.shape[-1], _Direction(sequences, given[w_ih], given[w_hh], wants=wants)
@@ -62,34 +62,34 @@ def _layer_forward(op: Operation) -> float:
 
 
 def _layer_backward(op: Operation) -> float:
-    # the schema counts the weights from 1 here
+    # The backward schema numbers the weights from 1.
     tokens, direction = _layer(op, "weight1", "weight2")
     return multiply_adds(direction.backward(tokens, op.wanted(0), op.wanted(5)), op.given["input"])
 
 
 def _layers(op: Operation) -> tuple[int, list[list[_Direction]]]:
-    """Return tokens and, layer by layer, the directions of an operation that holds the whole network."""
+    """Return the token count and each layer's directions for a cuDNN or MIOpen call, which covers all layers."""
     given = op.given
     x, weights = given["input"], list(given["weight"])
     directions = 2 if given["bidirectional"] else 1
-    each = len(weights) // (given["num_layers"] * directions)
+    per_direction = len(weights) // (given["num_layers"] * directions)
     sizes: Any = given.get("batch_sizes") or [given["hx"].shape[1]]
     wants_weights = op.given["output_mask"][3] if "output_mask" in given else True
     layers: list[list[_Direction]] = []
-    for at in range(0, len(weights), each):
-        held = weights[at : at + each]
-        # w_ih, w_hh, two biases where there are any, and the projection where there is one
-        projection = held[-1] if each in (3, 5) else None
-        wants = [wants_weights and op.wanted(1 + at + place) for place in range(each)]
-        backwards = directions == 2 and len(layers) > 0 and len(layers[-1]) == 1
+    for start in range(0, len(weights), per_direction):
+        tensors = weights[start : start + per_direction]
+        # Order: w_ih, w_hh, two optional biases, optional projection.
+        projection = tensors[-1] if per_direction in (3, 5) else None
+        wants = [wants_weights and op.wanted(1 + start + index) for index in range(per_direction)]
+        is_reverse = directions == 2 and len(layers) > 0 and len(layers[-1]) == 1
         direction = _Direction(
-            sizes[-1] if backwards else sizes[0],
-            held[0],
-            held[1],
+            sizes[-1] if is_reverse else sizes[0],
+            tensors[0],
+            tensors[1],
             projection,
             (wants[0], wants[1], wants[-1], any(wants)),
         )
-        if backwards:
+        if is_reverse:
             layers[-1].append(direction)
         else:
             layers.append([direction])
@@ -98,7 +98,7 @@ def _layers(op: Operation) -> tuple[int, list[list[_Direction]]]:
 
 def _network_forward(op: Operation) -> float:
     tokens, layers = _layers(op)
-    return multiply_adds(sum(one.forward(tokens) for layer in layers for one in layer), op.given["input"])
+    return multiply_adds(sum(direction.forward(tokens) for layer in layers for direction in layer), op.given["input"])
 
 
 def _network_backward(op: Operation) -> float:
@@ -108,9 +108,9 @@ def _network_backward(op: Operation) -> float:
     reached = wants_input and op.wanted(0)
     total = 0
     for layer in layers:
-        inner = reached or wants_state or any(one.wants[3] for one in layer)
+        inner = reached or wants_state or any(direction.wants[3] for direction in layer)
         if inner:
-            total += sum(one.backward(tokens, reached, wants_state) for one in layer)
+            total += sum(direction.backward(tokens, reached, wants_state) for direction in layer)
         reached = inner
     return multiply_adds(total, op.given["input"])
 

@@ -1,8 +1,8 @@
-"""What the operations of torch do not show: loops and branches as values, kernels compiled from them, work in numpy.
+"""FLOP counting for work that bypasses the dispatcher: control-flow operators, compiled kernels and NumPy.
 
-``torch.cond``, ``scan`` and their like hand functions to torch, which traces or compiles them where nobody sees the
-operations; while we count, they run as the loops and branches that they stand for. Attention by ``flex_attention`` is
-counted by its formula. Tensors that leave for another library are noted: what is done to them there cannot be counted.
+``torch.cond``, ``scan`` and similar operators trace or compile their function arguments, which hides the operations
+inside. While counting, they run as plain Python branches and loops instead. ``flex_attention`` is counted by formula.
+Tensors exported to another library are recorded as uncounted work.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ from torch.utils._pytree import tree_leaves
 
 from simdist.workloads.flops.attention import attended
 
-#: ways out of torch: numpy, and what others take tensors by
-_EXITS = {
+#: Methods that export a tensor to another library, with the name to report.
+_EXPORT_METHODS = {
     torch.Tensor.numpy: "Tensor.numpy",
     torch.Tensor.__array__: "Tensor.numpy",
     torch.Tensor.__dlpack__: "Tensor.__dlpack__",
@@ -30,7 +30,7 @@ _EXITS = {
 
 @contextmanager
 def as_written() -> Iterator[None]:
-    """Run compiled modules as they are written; where there are none, the compiler is not loaded for that."""
+    """Run ``torch.compile``-d code eagerly inside the context, without importing the compiler if it is not loaded."""
     if "torch._dynamo" in sys.modules:
         with torch.compiler.set_stance("force_eager"):
             yield
@@ -39,13 +39,13 @@ def as_written() -> Iterator[None]:
 
 
 class Note(Protocol):
-    """Takes a name, bytes, and FLOPs where they are known."""
+    """Callback that records an operation's name, bytes moved and FLOPs (None if unknown)."""
 
     def __call__(self, name: str, size: float, flops: float | None = None) -> None: ...
 
 
 class Outside(TorchFunctionMode):
-    """Calls ``note`` for work that no operation of torch shows."""
+    """Function mode that reports work bypassing the dispatcher to the ``note`` callback."""
 
     def __init__(self, note: Note) -> None:
         super().__init__()
@@ -55,19 +55,19 @@ class Outside(TorchFunctionMode):
         kwargs = kwargs or {}
         if isinstance(func, torch._ops.HigherOrderOperator):
             return self._higher_order(func, args, kwargs)
-        if func in _EXITS and args[0].is_floating_point():
-            # indices and masks leave for bookkeeping
-            self._note(_EXITS[func], float(args[0].numel() * args[0].element_size()))
+        if func in _EXPORT_METHODS and args[0].is_floating_point():
+            # Integer and boolean tensors are usually exported for bookkeeping, not for computation.
+            self._note(_EXPORT_METHODS[func], float(args[0].numel() * args[0].element_size()))
         return func(*args, **kwargs)
 
     def _higher_order(self, func: Any, args: Any, kwargs: Any) -> Any:
         name = func.name()
-        plain = _WRITTEN_OUT.get(name)
-        # the compiler, which would have compiled what is run here, must not compile the counter with it
+        plain = _EAGER_IMPLS.get(name)
+        # Disable the compiler, which would otherwise trace the FLOP counter along with the user's function.
         if plain is not None:
             with self:
                 return torch.compiler.disable(plain)(*args)
-        # its kernel is compiled, or made of operations that do more than it stands for
+        # Hide the operator's internals: they are compiled, or decompose into more work than the real kernel does.
         with _disable_current_modes():
             out = torch.compiler.disable(func)(*args, **kwargs)
         size = sum(x.numel() * x.element_size() for x in tree_leaves((args, out)) if isinstance(x, Tensor))
@@ -76,41 +76,41 @@ class Outside(TorchFunctionMode):
 
 
 def _flex(name: str, args: Any) -> float | None:
-    """Return the FLOPs of ``flex_attention``, all scores counted, or None for all else."""
+    """Return the FLOPs of ``flex_attention`` including masked scores, or None for any other operator."""
     if name == "flex_attention":
         return attended(*args[:3])
     return 2 * attended(*args[:3]) if name == "flex_attention_backward" else None
 
 
-def _cond(which: Any, true: Callable[..., Any], false: Callable[..., Any], given: Any) -> Any:
-    return (true if which else false)(*given)
+def _cond(predicate: Any, true: Callable[..., Any], false: Callable[..., Any], operands: Any) -> Any:
+    return (true if predicate else false)(*operands)
 
 
-def _while(goes_on: Callable[..., Any], body: Callable[..., Any], carried: Any, given: Any) -> Any:
-    while goes_on(*carried, *given):
-        carried = body(*carried, *given)
+def _while(condition: Callable[..., Any], body: Callable[..., Any], carried: Any, operands: Any) -> Any:
+    while condition(*carried, *operands):
+        carried = body(*carried, *operands)
     return carried
 
 
-def _map(function: Callable[..., Any], stacks: Any, given: Any) -> Any:
-    results = [tree_leaves(function(*one, *given)) for one in zip(*stacks, strict=True)]
+def _map(function: Callable[..., Any], stacks: Any, operands: Any) -> Any:
+    results = [tree_leaves(function(*slices, *operands)) for slices in zip(*stacks, strict=True)]
     return tuple(torch.stack(parts) for parts in zip(*results, strict=True))
 
 
 def _scan(function: Callable[..., Any], carried: Any, stacks: Any, *rest: Any) -> Any:
-    """Carry along dimension 0; torch 2.6 hands over which, and whether backwards, before the other arguments."""
-    *how, given = rest
-    dim, backwards = how or (0, False)
+    """Run ``scan`` as a Python loop. Torch 2.6 passes ``dim`` and ``reverse`` before the additional inputs."""
+    *options, operands = rest
+    dim, reverse = options or (0, False)
     results = []
     steps = range(stacks[0].shape[dim])
-    for step in reversed(steps) if backwards else steps:
-        out = tree_leaves(function(*carried, *(x.select(dim, step) for x in stacks), *given))
-        carried, made = out[: len(carried)], out[len(carried) :]
-        results.append(made)
-    if backwards:
+    for step in reversed(steps) if reverse else steps:
+        out = tree_leaves(function(*carried, *(x.select(dim, step) for x in stacks), *operands))
+        carried, outputs = out[: len(carried)], out[len(carried) :]
+        results.append(outputs)
+    if reverse:
         results.reverse()
     return [*carried, *(torch.stack(parts) for parts in zip(*results, strict=True))]
 
 
-#: by torch's names
-_WRITTEN_OUT: dict[str, Callable[..., Any]] = {"cond": _cond, "while_loop": _while, "map_impl": _map, "scan": _scan}
+#: Eager implementations by higher-order operator name.
+_EAGER_IMPLS: dict[str, Callable[..., Any]] = {"cond": _cond, "while_loop": _while, "map_impl": _map, "scan": _scan}

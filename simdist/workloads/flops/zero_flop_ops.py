@@ -1,8 +1,8 @@
-"""Operations that do no matrix work: what is done number by number, moved, summed up, looked up or drawn.
+"""Operators that count as zero FLOPs: elementwise operations, copies, reductions, lookups and random sampling.
 
-They are told by torch's own tags and schemas as far as those go, and by name. The names are those of ``torch.ops.aten``
-without what marks a variant: underscores around them, ``_backward``, ``_forward``, ``_copy`` and the like. What is
-neither here nor in the tables of formulas is not known, and is said to be so.
+Operators are classified by PyTorch's tags and schemas where possible, and otherwise by name. Names are those of
+``torch.ops.aten`` without surrounding underscores and variant suffixes such as ``_backward`` or ``_copy``. An operator
+that is neither listed here nor has a formula is reported as uncounted.
 """
 
 from __future__ import annotations
@@ -12,23 +12,23 @@ from typing import Any
 
 import torch
 
-#: marks of a variant of an operation
-_MARKS = re.compile(
+#: Suffixes that mark a variant of an operator.
+_VARIANT_SUFFIX = re.compile(
     r"_(backward_data|backward|forward|copy|impl|legit|functional|no_training|no_stats|no_update|with_update|for_size|aa|jvp)$"
 )
 
-#: tags of operations that act number by number or sum up, or only change how numbers are seen; torch 2.6 lacks one
+#: Tags of elementwise, reduction and view operators. Torch 2.6 lacks one of them.
 _TAGS = {
     tag for name in ("pointwise", "reduction", "view_copy", "inplace_view") if (tag := getattr(torch.Tag, name, None))
 }
 
-#: the interpreter's own, marks of the profiler, collectives
+#: Namespaces of interpreter primitives, profiler markers and collectives.
 _NAMESPACES = {"prim", "profiler", "c10d", "_c10d_functional", "_c10d_functional_autograd", "_dtensor"}
 
-#: of torchvision
-_ELSEWHERE = {f"torchvision::{name}" for name in ("nms", "roi_align", "roi_pool", "ps_roi_align", "ps_roi_pool")}
+#: Zero-FLOP operators outside ``aten``.
+_NON_ATEN = {f"torchvision::{name}" for name in ("nms", "roi_align", "roi_pool", "ps_roi_align", "ps_roi_pool")}
 
-_NUMBER_BY_NUMBER = """
+_ELEMENTWISE = """
     add add_relu amp_foreach_non_finite_check_and_unscale amp_update_scale celu clamp complex conj conj_physical
     dequantize div elu fake_quantize_learnable_per_channel_affine fake_quantize_learnable_per_tensor_affine
     fake_quantize_per_channel_affine_cachemask fake_quantize_per_tensor_affine_cachemask
@@ -39,7 +39,7 @@ _NUMBER_BY_NUMBER = """
     thnn_fused_gru_cell thnn_fused_lstm_cell threshold transform_bias_rescale_qkv view_as_complex view_as_real
     weight_norm_interface where
 """
-_SUMS_COUNTS_ORDERS = """
+_REDUCTIONS_AND_SORTS = """
     all allclose amax amin aminmax any argmax argmin argsort bincount bucketize count_nonzero cummax cummax_helper
     cummin cummin_helper cumprod cumsum dirichlet_grad dist equal hash_tensor histc histogram histogramdd_bin_edges
     histogramdd_from_bin_cts histogramdd_from_bin_tensors is_all_true is_any_true isin kthvalue linalg_vector_norm
@@ -56,7 +56,7 @@ _SOFTMAX_NORMS_LOSSES = """
     rms_norm safe_softmax smooth_l1_loss soft_margin_loss softmax sparse_log_softmax sparse_softmax
     use_cudnn_ctc_loss
 """
-_COPIES_JOINS_SHAPES = """
+_DATA_MOVEMENT = """
     alias as_strided as_strided_scatter assert_async assert_scalar block_diag cat channel_shuffle chunk_cat clone
     coalesce coalesced col2im combinations constant_pad_nd contiguous convert_indices_from_coo_to_csr
     convert_indices_from_csr_to_coo copy copy_from copy_from_and_resize copy_sparse_to_sparse
@@ -78,8 +78,8 @@ _COPIES_JOINS_SHAPES = """
     sym_constrain_range t to to_dense to_mkldnn to_padded_tensor to_sparse to_sparse_bsc to_sparse_bsr to_sparse_csc
     to_sparse_csr transpose tril triu unfold unsafe_split unsafe_split_with_sizes unsafe_view unsqueeze values view
 """
-#: the last lines are tables of indices, and pooling and resampling, which are sums with fixed weights
-_LOOK_UPS = """
+#: Also includes index tables, and pooling and resampling, which are sums with fixed weights.
+_LOOKUPS = """
     embedding embedding_dense embedding_renorm embedding_sparse gather index index_add index_fill index_put
     index_reduce index_select masked_scatter masked_select nonzero nonzero_static put scatter scatter_add
     scatter_reduce segment_reduce take unsafe_index unsafe_index_put unsafe_masked_index
@@ -93,7 +93,7 @@ _LOOK_UPS = """
     upsample_nearest2d upsample_nearest3d upsample_nearest_exact1d upsample_nearest_exact2d upsample_nearest_exact3d
     upsample_trilinear3d
 """
-_MADE_OR_DRAWN = """
+_FACTORIES_AND_RANDOM = """
     arange bartlett_window bernoulli binomial blackman_window cauchy cudnn_init_dropout_state empty empty_like
     empty_permuted empty_strided exponential eye fft_fftfreq fft_rfftfreq fill_mem_eff_dropout_mask from_file full
     full_like fused_dropout geometric hamming_window hann_window kaiser_window linspace log_normal logspace
@@ -106,50 +106,50 @@ _MADE_OR_DRAWN = """
 NAMES = frozenset(
     "".join(
         (
-            _NUMBER_BY_NUMBER,
-            _SUMS_COUNTS_ORDERS,
+            _ELEMENTWISE,
+            _REDUCTIONS_AND_SORTS,
             _SOFTMAX_NORMS_LOSSES,
-            _COPIES_JOINS_SHAPES,
-            _LOOK_UPS,
-            _MADE_OR_DRAWN,
+            _DATA_MOVEMENT,
+            _LOOKUPS,
+            _FACTORIES_AND_RANDOM,
         )
     ).split()
 )
 
 
 def without_matrix_work(func: Any) -> bool:
-    """Whether an operation (an overload of ``torch.ops``) is known to do no products of matrices or vectors."""
+    """Return whether a ``torch.ops`` overload is known to perform no matrix or vector products."""
     schema = func._schema
     space, _, name = schema.name.partition("::")
     if space in _NAMESPACES or is_view(func) or _tagged(func):
         return True
     if space != "aten":
-        return f"{space}::{bare(name)}" in _ELSEWHERE
+        return f"{space}::{bare(name)}" in _NON_ATEN
     if name.startswith(("_foreach_", "_fused_ada", "_fused_sgd")):
         return True
     if not schema.is_mutable and not any("Tensor" in str(result.type) for result in schema.returns):
-        # it answers a question about a tensor
+        # A query that returns no tensor.
         return True
     return bare(name) in NAMES
 
 
 def is_view(func: Any) -> bool:
-    """Whether an operation returns its argument's own memory, untouched."""
+    """Return whether an operator returns a view of an argument without writing to it."""
     returned = [result.alias_info for result in func._schema.returns]
     return bool(returned) and all(alias is not None and not alias.is_write for alias in returned)
 
 
 def bare(name: str) -> str:
-    """Return the name of an operation without what marks a variant of it."""
+    """Return an operator name without surrounding underscores and variant suffixes."""
     name = name.strip("_")
-    while (shorter := _MARKS.sub("", name)) != name:
+    while (shorter := _VARIANT_SUFFIX.sub("", name)) != name:
         name = shorter
     return name
 
 
 def _tagged(func: Any) -> bool:
-    """Whether torch says so; of some that work in place it says so only of their namesakes that do not."""
+    """Return whether the operator or its out-of-place variant has a zero-FLOP tag. Some in-place ones are untagged."""
     space, _, name = func._schema.name.partition("::")
     plain = getattr(getattr(torch.ops, space), name.rstrip("_"), None) if name.endswith("_") else None
-    twins = [getattr(plain, overload) for overload in plain.overloads()] if plain is not None else []
-    return any(tag in _TAGS for one in (func, *twins) for tag in one.tags)
+    variants = [getattr(plain, overload) for overload in plain.overloads()] if plain is not None else []
+    return any(tag in _TAGS for op in (func, *variants) for tag in op.tags)

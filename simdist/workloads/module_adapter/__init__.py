@@ -1,1 +1,1 @@
-"""A user's ``nn.Module``: looked at, cut into units, called, and counted."""
+"""Adapter for user-defined ``nn.Module`` objects: validation, FSDP unit layout, execution and cost measurement."""

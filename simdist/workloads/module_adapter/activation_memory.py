@@ -1,4 +1,4 @@
-"""The memory of a module's stretches, from one forward and backward pass on shapes alone."""
+"""Activation memory of a module's forward segments, measured in one forward and backward pass on the meta device."""
 
 from __future__ import annotations
 
@@ -28,38 +28,41 @@ def module_footprints(
     dtype: torch.dtype,
     checkpointing: Checkpointing,
 ) -> tuple[Footprint, ...] | None:
-    """Return the footprint of each stretch; None where the module does not run on shapes alone.
+    """Return the memory footprint of each forward segment, or None if the module cannot run on the meta device.
 
     Args:
-        batch: one worker's, as it is given.
-        run: returns the loss of one worker's batch on the meta device.
-        dtype: of its parameters.
+        stretches: The forward segments.
+        batch: One worker's batch, in its original dtypes.
+        run: Function that computes the loss of one worker's batch on the meta device.
+        dtype: The parameter dtype to measure with.
     """
     device = next(module.parameters()).device
     if device.type != "meta":
         return None
-    units = sorted({one.unit for one in stretches} - {ROOT})
+    units = sorted({segment.unit for segment in stretches} - {ROOT})
     try:
         with (
-            _in_format(module, dtype),
+            _cast_parameters(module, dtype),
             _checkpointed(module, units, checkpointing),
             as_written(),
             grouped_mm_in_any_dtype(device),
         ):
-            first, *others = _followed(module, units, stretches, on_gpu(run))
-    except Exception:  # whatever a user's module raises where it looks at values
+            first, *others = _measure_footprints(module, units, stretches, on_gpu(run))
+    except Exception:  # a module that reads tensor values may raise anything
         return None
-    # it stays until the next one comes
-    there = sum(x.numel() * x.element_size() for x in tensors_in(batch))
-    first = first._replace(forward=first.forward + there, kept=first.kept + there, held=first.held + there)
+    # The batch stays in memory until the next one is loaded.
+    batch_bytes = sum(x.numel() * x.element_size() for x in tensors_in(batch))
+    first = first._replace(
+        forward=first.forward + batch_bytes, kept=first.kept + batch_bytes, held=first.held + batch_bytes
+    )
     return (first, *others)
 
 
 @contextmanager
-def _in_format(module: nn.Module, dtype: torch.dtype) -> Iterator[None]:
-    """Let the module have parameters of another format meanwhile, and no gradients afterwards.
+def _cast_parameters(module: nn.Module, dtype: torch.dtype) -> Iterator[None]:
+    """Temporarily cast the module's parameters to ``dtype``, and restore their data and gradients on exit.
 
-    The module itself, not a copy: functions that were put into it may hold the original.
+    The module is modified in place because closures attached to it may refer to the original instead of a copy.
     """
     before = [(x, x.data, x.grad) for x in module.parameters()]
     for x, _, _ in before:
@@ -74,7 +77,7 @@ def _in_format(module: nn.Module, dtype: torch.dtype) -> Iterator[None]:
 
 @contextmanager
 def _checkpointed(module: nn.Module, units: Sequence[str], checkpointing: Checkpointing) -> Iterator[None]:
-    """Let units keep no more for their backward pass than is said meanwhile."""
+    """Temporarily apply activation checkpointing to the ``forward`` method of each unit."""
     changed: list[tuple[nn.Module, Any]] = []
     try:
         for name in units:
@@ -83,78 +86,78 @@ def _checkpointed(module: nn.Module, units: Sequence[str], checkpointing: Checkp
             unit.forward = checkpointed(on_gpu(unit.forward), checkpointing)
         yield
     finally:
-        for unit, own in changed[::-1]:
-            if own is None:
+        for unit, original in changed[::-1]:
+            if original is None:
                 del unit.forward
             else:
-                unit.forward = own
+                unit.forward = original
 
 
-class _PartsLive(Live):
-    """Follows what is there while each part runs."""
+class _PartMemoryTracker(Live):
+    """Live-memory tracker that records statistics separately for each :class:`CallPart`."""
 
     def __init__(self, module: nn.Module, owners: Owners) -> None:
         super().__init__([*module.parameters(), *module.buffers()])
         self.running = 0
-        #: by part: what was there when it began, the most since, and what is there now
+        #: Part index -> live bytes [at the start, at the peak, at the end].
         self.seen: dict[int, list[float]] = {}
-        self._owners = owners
+        self._tracker = owners
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        self.enter(self._owners.part())
+        self.enter(self._tracker.part())
         out = super().__torch_dispatch__(func, types, args, kwargs)
-        one = self.seen[self.running]
-        one[1] = max(one[1], self.peak)
+        stats = self.seen[self.running]
+        stats[1] = max(stats[1], self.peak)
         return out
 
     def enter(self, part: int) -> None:
-        """Let a part run, or go on."""
-        # what the last operation has left to nobody is gone by now
+        """Start or resume recording for the given part."""
+        # The previous operation's temporaries have been freed by now.
         self.end()
         self.running = part
         self.seen.setdefault(part, [self.now] * 3)
         self.restart()
 
     def end(self) -> None:
-        """Note what is there after all that has run."""
+        """Record the live bytes at the end of the running part."""
         if self.running in self.seen:
             self.seen[self.running][2] = self.now
 
 
-def _followed(
+def _measure_footprints(
     module: nn.Module, units: Sequence[str], stretches: Sequence[Stretch], run: Callable[[nn.Module], Tensor]
 ) -> tuple[Footprint, ...]:
-    owners, gradients = Owners(module, units), defaultdict[int, float](float)
-    live, outputs = _PartsLive(module, owners), list[Any]()
+    tracker, gradients = Owners(module, units), defaultdict[int, float](float)
+    live, outputs = _PartMemoryTracker(module, tracker), list[Any]()
     with ExitStack() as hooks:
-        # as most training loops hold it until the next step
+        # Most training loops keep the model's output alive until the next step.
         held = module.register_forward_hook(lambda _, args, output: outputs.append(output))
         hooks.callback(held.remove)
-        hooks.enter_context(owners.watching())
+        hooks.enter_context(tracker.watching())
         with live:
             loss = run(module)
             live.end()
-        count = len(owners.parts)
-        ahead, live.seen = live.seen, {}
+        count = len(tracker.parts)
+        forward_stats, live.seen = live.seen, {}
         for x in module.parameters():
             if x.requires_grad:
-                added = x.register_post_accumulate_grad_hook(lambda x: _add(gradients, live.running, x))
+                added = x.register_post_accumulate_grad_hook(lambda x: _add_gradient_bytes(gradients, live.running, x))
                 hooks.callback(added.remove)
         with live, torch.autograd.set_multithreading_enabled(False):
             loss.backward()
-    at, found = places(owners.parts, count, stretches), [[0.0] * 5 for _ in stretches]
-    for number, (begun, peak, end) in sorted(ahead.items()):
-        one = found[at[number]]
-        one[0] = max(one[0], one[1] + peak - begun)
-        one[1] += end - begun
-    for number, (begun, peak, _) in live.seen.items():
-        one = found[at[number]]
-        one[3] = max(one[3], peak - begun)
-        one[4] += gradients[number]
-    # the root returns last
-    found[-1][2] = float(sum({storage_of(x): x.untyped_storage().nbytes() for x in tensors_in(outputs)}.values()))
-    return tuple(Footprint(*one) for one in found)
+    segment_of, rows = places(tracker.parts, count, stretches), [[0.0] * 5 for _ in stretches]
+    for part, (start, peak, end) in sorted(forward_stats.items()):
+        row = rows[segment_of[part]]
+        row[0] = max(row[0], row[1] + peak - start)
+        row[1] += end - start
+    for part, (start, peak, _) in live.seen.items():
+        row = rows[segment_of[part]]
+        row[3] = max(row[3], peak - start)
+        row[4] += gradients[part]
+    # The model's output belongs to the last segment, since the root returns last.
+    rows[-1][2] = float(sum({storage_of(x): x.untyped_storage().nbytes() for x in tensors_in(outputs)}.values()))
+    return tuple(Footprint(*row) for row in rows)
 
 
-def _add(gradients: dict[int, float], part: int, x: Tensor) -> None:
+def _add_gradient_bytes(gradients: dict[int, float], part: int, x: Tensor) -> None:
     gradients[part] += x.numel() * x.element_size()

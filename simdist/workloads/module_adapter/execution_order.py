@@ -1,4 +1,4 @@
-"""The route of forward passes through a module's units, with the FLOPs of each stretch."""
+"""Execution order of a module's FSDP units, expressed as forward segments with their FLOPs."""
 
 from __future__ import annotations
 
@@ -14,31 +14,31 @@ T = TypeVar("T", bound=Hashable)
 
 
 def by_unit(sizes: Mapping[int, float], parts: Sequence[CallPart]) -> dict[str, float]:
-    """Add up what belongs to the parts of each unit."""
-    found: dict[str, float] = defaultdict(float)
-    for number, size in sizes.items():
-        found[parts[number].unit] += size
-    return found
+    """Sum per-part values, keyed by index into ``parts``, for each unit."""
+    totals: dict[str, float] = defaultdict(float)
+    for index, size in sizes.items():
+        totals[parts[index].unit] += size
+    return totals
 
 
 def part_flops(
     forward: Mapping[int, float], backward: Mapping[int, float], parts: Sequence[CallPart], count: int
 ) -> dict[CallPart, tuple[float, float]]:
-    """Return the FLOPs of each part of a forward pass, and of its way back.
+    """Return the (forward, backward) FLOPs of each part of a forward pass.
 
     Args:
-        count: how many of ``parts`` the forward pass has. What checkpoints ran again is shared among the parts of its
-            unit, as their own work is.
+        count: Number of leading ``parts`` that belong to the forward pass. The rest are checkpoint recomputation, whose
+            FLOPs are added to the backward FLOPs of the same unit's parts in proportion to their forward FLOPs.
     """
-    ahead = [forward.get(number, 0.0) for number in range(count)]
-    back = [backward.get(number, 0.0) for number in range(count)]
-    again = {number: flops for number, flops in backward.items() if number >= count}
-    for unit, flops in by_unit(again, parts).items():
-        own = [number for number in range(count) if parts[number].unit == unit]
-        done = sum(ahead[number] for number in own)
-        for number in own:
-            back[number] += flops * (ahead[number] / done if done else 1 / len(own))
-    return dict(zip(parts[:count], zip(ahead, back, strict=True), strict=True))
+    forward_flops = [forward.get(index, 0.0) for index in range(count)]
+    backward_flops = [backward.get(index, 0.0) for index in range(count)]
+    recomputed = {index: flops for index, flops in backward.items() if index >= count}
+    for unit, flops in by_unit(recomputed, parts).items():
+        indices = [index for index in range(count) if parts[index].unit == unit]
+        total = sum(forward_flops[index] for index in indices)
+        for index in indices:
+            backward_flops[index] += flops * (forward_flops[index] / total if total else 1 / len(indices))
+    return dict(zip(parts[:count], zip(forward_flops, backward_flops, strict=True), strict=True))
 
 
 def route(
@@ -46,80 +46,82 @@ def route(
     home: Mapping[str, str],
     differentiated: Collection[tuple[str, int]],
 ) -> tuple[Stretch, ...]:
-    """Return the stretches of the mean of some passes, with all parts that one of them had.
+    """Build the forward segments from several passes, averaging FLOPs and including every part that any pass ran.
 
     Args:
-        passes: the FLOPs of each part, forward and backward, in the order of forward.
-        home: unit to the one that stands for it, where it holds no parameters: what it runs is the other's.
-        differentiated: (unit, call) that backward passes go through.
+        passes: For each pass, the (forward, backward) FLOPs of each part, in forward order.
+        home: Maps each unit to the unit that is charged for its work. The two differ for units without parameters.
+        differentiated: The (unit, call index) pairs that the backward pass runs through.
     """
-    parts = merged([tuple(one) for one in passes])
-    flops = {part: _mean([one.get(part, (0.0, 0.0)) for one in passes]) for part in parts}
-    own = [part for part in parts if home[part.unit] == part.unit]
-    places: dict[str, list[int]] = defaultdict(list)
-    for number, part in enumerate(parts):
+    parts = merged([tuple(item) for item in passes])
+    flops = {part: _mean([item.get(part, (0.0, 0.0)) for item in passes]) for part in parts}
+    kept_parts = [part for part in parts if home[part.unit] == part.unit]
+    indices: dict[str, list[int]] = defaultdict(list)
+    for index, part in enumerate(parts):
         if home[part.unit] == part.unit:
-            places[part.unit].append(number)
-    for number, part in enumerate(parts):
-        of_home = places[home[part.unit]]
-        if home[part.unit] != part.unit and of_home:
-            nearest = parts[of_home[max(0, bisect_left(of_home, number) - 1)]]
+            indices[part.unit].append(index)
+    for index, part in enumerate(parts):
+        home_indices = indices[home[part.unit]]
+        if home[part.unit] != part.unit and home_indices:
+            nearest = parts[home_indices[max(0, bisect_left(home_indices, index) - 1)]]
             flops[nearest] = flops[nearest][0] + flops[part][0], flops[nearest][1] + flops[part][1]
-    last = {part[:2]: part for part in own}
-    found = [
+    last = {part[:2]: part for part in kept_parts}
+    segments = [
         Stretch(part.unit, *flops[part], part.after is None, part is last[part[:2]], part[:2] in differentiated)
-        for part in own
+        for part in kept_parts
     ]
-    return _joined([one for one in found if one.begins or one.ends or one.forward_flops or one.backward_flops])
+    return _merge_adjacent(
+        [item for item in segments if item.begins or item.ends or item.forward_flops or item.backward_flops]
+    )
 
 
 def _mean(flops: Sequence[tuple[float, float]]) -> tuple[float, float]:
-    return sum(ahead for ahead, _ in flops) / len(flops), sum(back for _, back in flops) / len(flops)
+    return sum(forward for forward, _ in flops) / len(flops), sum(backward for _, backward in flops) / len(flops)
 
 
-def _joined(stretches: Sequence[Stretch]) -> tuple[Stretch, ...]:
-    """Join neighbours of one call."""
-    found: list[Stretch] = []
-    for one in stretches:
-        before = found[-1] if found else None
-        if before is not None and before.unit == one.unit and not (before.ends or one.begins):
-            flops = before.forward_flops + one.forward_flops, before.backward_flops + one.backward_flops
-            found[-1] = Stretch(one.unit, *flops, before.begins, one.ends, one.differentiated)
+def _merge_adjacent(stretches: Sequence[Stretch]) -> tuple[Stretch, ...]:
+    """Merge adjacent segments that belong to the same unit call."""
+    result: list[Stretch] = []
+    for segment in stretches:
+        previous = result[-1] if result else None
+        if previous is not None and previous.unit == segment.unit and not (previous.ends or segment.begins):
+            flops = previous.forward_flops + segment.forward_flops, previous.backward_flops + segment.backward_flops
+            result[-1] = Stretch(segment.unit, *flops, previous.begins, segment.ends, segment.differentiated)
         else:
-            found.append(one)
-    return tuple(found)
+            result.append(segment)
+    return tuple(result)
 
 
 def places(parts: Sequence[CallPart], count: int, stretches: Sequence[Stretch]) -> list[int]:
-    """Return the number of the stretch that each part belongs to.
+    """Return the index of the forward segment that each part belongs to.
 
     Args:
-        count: how many of ``parts`` the forward pass has; the others are what checkpoints ran again.
+        count: Number of leading ``parts`` that belong to the forward pass. The rest are checkpoint recomputation.
     """
     begins: dict[str, list[int]] = defaultdict(list)
-    for i, one in enumerate(stretches):
-        if one.begins:
-            begins[one.unit].append(i)
-    at, found = -1, list[int]()
+    for i, segment in enumerate(stretches):
+        if segment.begins:
+            begins[segment.unit].append(i)
+    current, indices = -1, list[int]()
     for part in parts[:count]:
         if part.after is None:
             later = begins[part.unit]
-            place = bisect_right(later, at)
-            at = later[place] if place < len(later) else at
-        elif at + 1 < len(stretches) and stretches[at + 1].unit == part.unit:
-            at += 1
-        found.append(max(at, 0))
-    last = {one.unit: i for i, one in enumerate(stretches)}
-    return found + [last.get(part.unit, len(stretches) - 1) for part in parts[count:]]
+            position = bisect_right(later, current)
+            current = later[position] if position < len(later) else current
+        elif current + 1 < len(stretches) and stretches[current + 1].unit == part.unit:
+            current += 1
+        indices.append(max(current, 0))
+    last = {segment.unit: i for i, segment in enumerate(stretches)}
+    return indices + [last.get(part.unit, len(stretches) - 1) for part in parts[count:]]
 
 
 def merged(routes: Sequence[tuple[T, ...]]) -> tuple[T, ...]:
-    """Return the longest of some routes, with what only others have where they have it."""
-    found = list(sorted(routes, key=len)[-1])
-    known = set(found)
-    for one in routes:
-        for before, part in zip((None, *one), one, strict=False):
+    """Merge sequences into the longest one, inserting each missing item after its original predecessor."""
+    result = list(sorted(routes, key=len)[-1])
+    known = set(result)
+    for sequence in routes:
+        for previous, part in zip((None, *sequence), sequence, strict=False):
             if part not in known:
-                found.insert(0 if before is None else found.index(before) + 1, part)
+                result.insert(0 if previous is None else result.index(previous) + 1, part)
                 known.add(part)
-    return tuple(found)
+    return tuple(result)

@@ -1,4 +1,4 @@
-"""How a user's module and loss are called on a batch."""
+"""Calling convention for applying a user's module and loss function to a batch."""
 
 from __future__ import annotations
 
@@ -10,98 +10,99 @@ from torch import Tensor, nn
 from simdist.errors import InputError
 from simdist.workloads.callables import resolve
 
-#: keys that are taken for the target of a dict, where one of them is there
+#: Default target keys of a dict batch. Exactly one must be present.
 TARGETS = ("labels", "label", "targets", "target", "y")
 
 
 class Calling:
-    """Turns a batch into a loss.
+    """Helper that computes the loss of a batch from a module and an optional loss function.
 
-    A tuple ``(input, ..., target)`` is ``loss(module(input, ...), target)``; a dict ``loss(module(**rest),
-    batch[target])``. Without a loss the module gets the whole batch, by place or by key, and returns the loss itself.
+    A tuple batch ``(input, ..., target)`` is evaluated as ``loss(module(input, ...), target)``, and a dict batch as
+    ``loss(module(**rest), batch[target])``. Without a loss function, the module receives the whole batch as positional
+    or keyword arguments and must return the loss.
     """
 
     def __init__(self, module: nn.Module, model: str, loss: str | None, target: str | None) -> None:
         self._module, self._model, self._path, self._target = module, model, loss, target
-        self._loss = None if loss is None else _function(loss)
+        self._loss = None if loss is None else _resolve_loss(loss)
 
     @property
     def function(self) -> Callable[..., Any] | None:
-        """The user's loss, where the module does not return it."""
+        """The user's loss function, or None if the module returns the loss."""
         return self._loss
 
     def loss(self, called: Callable[..., Any], batch: Any) -> Tensor:
         """Return the loss of a batch.
 
         Args:
-            called: the module, perhaps with other parameters.
+            called: The module, or a wrapper around it.
 
         Raises:
-            InputError: for a batch without a target, or what is no scalar.
+            InputError: If the batch has no target or the loss is not a scalar.
         """
         if self._loss is None:
             if isinstance(batch, Mapping):
-                return self._own(called(**batch))
-            return self._own(called(*batch) if isinstance(batch, tuple) else called(batch))
+                return self._extract_loss(called(**batch))
+            return self._extract_loss(called(*batch) if isinstance(batch, tuple) else called(batch))
         if isinstance(batch, Mapping):
-            key = self._key(batch)
+            key = self._target_key(batch)
             rest = {name: x for name, x in batch.items() if name != key}
-            return self._scalar(self._loss(called(**rest), batch[key]))
+            return self._check_scalar(self._loss(called(**rest), batch[key]))
         if not isinstance(batch, tuple) or len(batch) < 2:
             got = f"{len(batch)} tensor(s)" if isinstance(batch, tuple) else f"a {type(batch).__name__}"
             raise InputError(
-                f"the dataset gave batches of {got}; expected (input, ..., target), a dict with a target, or "
+                f"the dataset returned batches of {got}; expected (input, ..., target), a dict with a target, or "
                 "workload.loss null for a module that returns its loss"
             )
         *inputs, target = batch
-        return self._scalar(self._loss(called(*inputs), target))
+        return self._check_scalar(self._loss(called(*inputs), target))
 
-    def _key(self, batch: Mapping[str, Any]) -> str:
+    def _target_key(self, batch: Mapping[str, Any]) -> str:
         if self._target is not None:
             if self._target not in batch:
                 raise InputError(
                     f"workload.target: got {self._target!r}; expected a key of the batch: {', '.join(map(str, batch))}"
                 )
             return self._target
-        there = [key for key in TARGETS if key in batch]
-        if len(there) != 1:
+        present = [key for key in TARGETS if key in batch]
+        if len(present) != 1:
             raise InputError(
-                f"the dataset gave batches with the keys {', '.join(map(str, batch))}, of which {len(there)} may be "
-                f"the target ({', '.join(TARGETS)}); expected workload.target: the key of the target"
+                f"the dataset returned batches with the keys {', '.join(map(str, batch))}, of which {len(present)} "
+                f"match a default target key ({', '.join(TARGETS)}); expected workload.target: the key of the target"
             )
-        return there[0]
+        return present[0]
 
-    def _own(self, output: Any) -> Tensor:
-        """Return the loss that a module returned, alone or beside other things."""
-        found = getattr(output, "loss", None)
+    def _extract_loss(self, output: Any) -> Tensor:
+        """Extract the loss from the output of a module that computes its own loss."""
+        loss = getattr(output, "loss", None)
         if isinstance(output, Mapping):
-            found = output.get("loss")
+            loss = output.get("loss")
         elif isinstance(output, Tensor):
-            found = output
-        elif found is None and isinstance(output, tuple | list):
+            loss = output
+        elif loss is None and isinstance(output, tuple | list):
             scalars = [x for x in output if isinstance(x, Tensor) and x.ndim == 0 and x.is_floating_point()]
-            found = scalars[0] if len(scalars) == 1 else None
-        if found is None:
+            loss = scalars[0] if len(scalars) == 1 else None
+        if loss is None:
             raise InputError(
-                f"workload.loss is null, but the module of {self._model!r} returned {_words(output)}; expected its "
-                "loss: a scalar, a tuple with one scalar, or something with .loss"
+                f"workload.loss is null, but the module from {self._model!r} returned {_describe(output)}; expected "
+                "its loss: a scalar, a tuple with one scalar, or an object with a .loss attribute"
             )
-        return self._scalar(found)
+        return self._check_scalar(loss)
 
-    def _scalar(self, value: Any) -> Tensor:
+    def _check_scalar(self, value: Any) -> Tensor:
         if not isinstance(value, Tensor) or value.shape != () or not value.is_floating_point():
             raise InputError(
-                f"loss {self._path or self._model!r} returned {_words(value)}; expected a scalar tensor, such as the "
-                "mean over the batch"
+                f"loss {self._path or self._model!r} returned {_describe(value)}; expected a scalar tensor, such as "
+                "the mean over the batch"
             )
         return value
 
 
-def _function(path: str) -> Callable[..., Any]:
-    """Return a loss that is a function, or an object without anything to train.
+def _resolve_loss(path: str) -> Callable[..., Any]:
+    """Import the loss function at ``path``.
 
     Raises:
-        InputError: for a class, and for a criterion with parameters of its own, which nothing would train.
+        InputError: If the object is a class, or a criterion with parameters, which no optimizer would update.
     """
     loss = resolve(path, "loss")
     if isinstance(loss, type):
@@ -111,16 +112,16 @@ def _function(path: str) -> Callable[..., Any]:
         )
     if isinstance(loss, nn.Module) and (names := [name for name, _ in loss.named_parameters()]):
         raise InputError(
-            f"got loss {path!r} with parameters of its own ({', '.join(names)}), which are no part of the model, so "
-            "that nothing would train them; expected a module that holds the criterion and returns its loss, with "
+            f"got loss {path!r} with its own parameters ({', '.join(names)}), which are not part of the model and "
+            "would not be trained; expected a module that contains the criterion and returns its loss, with "
             "workload.loss: null"
         )
     return loss
 
 
-def _words(value: Any) -> str:
+def _describe(value: Any) -> str:
     if isinstance(value, Tensor):
         return f"shape {tuple(value.shape)}, {str(value.dtype).removeprefix('torch.')}"
     if isinstance(value, tuple | list):
-        return f"a {type(value).__name__} of {', '.join(_words(x) for x in value)}"
+        return f"a {type(value).__name__} of {', '.join(_describe(x) for x in value)}"
     return type(value).__name__

@@ -1,4 +1,4 @@
-"""FSDP units of an ``nn.Module``, with the FLOPs of each, from passes forward and backward."""
+"""Partitioning of an ``nn.Module`` into FSDP units, with FLOPs measured from forward and backward passes."""
 
 from __future__ import annotations
 
@@ -30,14 +30,13 @@ from simdist.workloads.workload import ParamSpec, Unit
 
 
 class Measured(NamedTuple):
-    """A module cut into units, as forward and backward passes showed them.
+    """The FSDP units of a module and their measured costs.
 
     Attributes:
-        units: the root first, if it holds parameters; then in the order in which the forward pass first calls them; at
-            the end those that it never calls and whose parameters it does not use otherwise.
-        stretches: what a forward pass runs of them, in order.
-        notes: what the user should know: work that could not be counted, batches that differ.
-        moved: of each unit, the bytes that forward and backward operations read and write. Kernels that fuse move less.
+        units: The root unit if it has parameters, then the other units in order of first call, then unused units.
+        stretches: The forward segments, in execution order.
+        notes: Messages for the user about uncounted operations and about batches that differ in cost.
+        moved: Bytes read and written by each unit's (forward, backward) operations. Fused kernels would move less.
     """
 
     units: tuple[Unit, ...]
@@ -47,8 +46,8 @@ class Measured(NamedTuple):
 
     @property
     def calls(self) -> tuple[str, ...]:
-        """Names of the units in the order of all calls, the root left out."""
-        return tuple(one.unit for one in self.stretches if one.begins and one.unit != ROOT)
+        """Unit names in call order, with one entry per call and without the root."""
+        return tuple(segment.unit for segment in self.stretches if segment.begins and segment.unit != ROOT)
 
 
 def measured_units(
@@ -58,30 +57,34 @@ def measured_units(
     specs: Sequence[ParamSpec],
     names: Sequence[str],
 ) -> Measured:
-    """Cut a module into units and count each, forward and backward.
+    """Partition a module into FSDP units and count the forward and backward FLOPs of each.
 
-    What no unit's own call does (a read-out that uses the model's parameters directly) is the root's. A unit that is
-    never called, while something else uses its parameters, is no unit of its own: FSDP2 would not have gathered them.
-    They are then the innermost called unit's around it, or the root's.
+    Work outside any unit's call, such as a readout that uses the model's parameters directly, is charged to the root. A
+    submodule whose parameters are used although it is never called cannot be a unit, because FSDP2 would not gather
+    them. Its parameters go to the innermost enclosing unit that is called, or to the root.
 
-    Where batches differ in what they run (experts that get nothing, layers that are dropped, sequences of any length),
-    the mean of all is taken, and every unit that one of them calls.
+    If batches differ in the work they cause (idle experts, dropped layers, variable sequence lengths), the FLOPs are
+    averaged and every unit called by any batch is included.
 
     Args:
-        losses: of one worker's batch each: run the module on it.
-        params: leaves; those that require grad are differentiated.
-        specs: of the parameters.
-        names: submodules that are units.
+        losses: Functions that each run the module on one batch and return the loss.
+        params: The module's parameters. Those that require grad are differentiated.
+        specs: The parameter specs.
+        names: Names of the submodules to treat as units.
     """
-    passes = [_counted(module, losses[0], params, names)]
-    seen = [(passes[0].calls, passes[0].forward.flops)]
-    seen += [_forward_work(module, loss, names) for loss in losses[1:]]
-    varies = len(set(seen)) > 1
+    passes = [_measure_pass(module, losses[0], params, names)]
+    samples = [(passes[0].calls, passes[0].forward.flops)]
+    samples += [_forward_work(module, loss, names) for loss in losses[1:]]
+    varies = len(set(samples)) > 1
     if varies:
-        passes += [_counted(module, loss, params, names) for loss in losses[1:]]
-    calls = merged([one.calls for one in passes])
+        passes += [_measure_pass(module, loss, params, names) for loss in losses[1:]]
+    calls = merged([item.calls for item in passes])
     uncalled = [name for name in names if name not in calls]
-    used = set[str]().union(*(_used(module, uncalled, loss) for loss in losses[: len(passes)])) if uncalled else set()
+    used = (
+        set[str]().union(*(_find_used_submodules(module, uncalled, loss) for loss in losses[: len(passes)]))
+        if uncalled
+        else set()
+    )
 
     units = [name for name in names if name in calls or name not in used]
     members: dict[str, list[ParamSpec]] = {name: [] for name in (ROOT, *units)}
@@ -89,30 +92,32 @@ def measured_units(
         members[unit_of(spec.name, units)].append(spec)
     order = dict.fromkeys([ROOT, *calls, *units])
     present = [name for name in order if members[name]]
-    home = {name: _home(name, present) for name in (ROOT, *names)}
+    home = {name: _charged_unit(name, present) for name in (ROOT, *names)}
 
-    def mean(of: Callable[[_Pass], Mapping[str, float]]) -> dict[str, float]:
-        found: dict[str, float] = defaultdict(float)
-        for one in passes:
-            for name, size in of(one).items():
-                found[home[name]] += size / len(passes)
-        return found
+    def mean(of: Callable[[_PassStats], Mapping[str, float]]) -> dict[str, float]:
+        means: dict[str, float] = defaultdict(float)
+        for item in passes:
+            for name, size in of(item).items():
+                means[home[name]] += size / len(passes)
+        return means
 
-    differentiated = set[tuple[str, int]]().union(*(one.differentiated for one in passes))
-    stretches = route([one.flops for one in passes], home, {(ROOT, 0), *differentiated})
-    read, written = mean(lambda one: one.read), mean(lambda one: one.written)
-    needed, spared = mean(lambda one: one.needed), mean(lambda one: one.spared)
-    work = {name: sum(one.forward_flops for one in stretches if one.unit == name) for name in present}
+    differentiated = set[tuple[str, int]]().union(*(item.differentiated for item in passes))
+    stretches = route([item.flops for item in passes], home, {(ROOT, 0), *differentiated})
+    read, written = mean(lambda item: item.read), mean(lambda item: item.written)
+    needed, spared = mean(lambda item: item.needed), mean(lambda item: item.spared)
+    work = {name: sum(item.forward_flops for item in stretches if item.unit == name) for name in present}
     numbered = {name: number for number, name in enumerate(params, 1)}
-    notes = [unknown_work([counter for one in passes for counter in (one.forward, one.backward)])]
+    notes = [unknown_work([counter for item in passes for counter in (item.forward, item.backward)])]
     if varies:
-        flops = [work for _, work in seen]
-        sets = len({frozenset(route) for route, _ in seen})
+        flops = [work for _, work in samples]
+        sets = len({frozenset(route) for route, _ in samples})
         notes.append(
-            f"batches differ in what they run: forward passes of {len(seen)} of them took {min(flops):,.0f} to "
-            f"{max(flops):,.0f} FLOPs"
+            (
+                f"batches differ in cost: the forward passes of {len(samples)} sample batches took {min(flops):,.0f} "
+                f"to {max(flops):,.0f} FLOPs"
+            )
             + (f" and called {sets} different sets of units" if sets > 1 else "")
-            + "; every step is priced as their mean, with all units that one of them called"
+            + "; every step is simulated with their mean FLOPs and with all units that any of them called"
         )
     return Measured(
         tuple(
@@ -120,12 +125,12 @@ def measured_units(
                 name,
                 tuple(members[name]),
                 work[name],
-                sum(one.backward_flops for one in stretches if one.unit == name),
+                sum(item.backward_flops for item in stretches if item.unit == name),
                 name == ROOT,
-                sum(one.begins for one in stretches if one.unit == name),
-                any(one.differentiated for one in stretches if one.unit == name),
+                sum(item.begins for item in stretches if item.unit == name),
+                any(item.differentiated for item in stretches if item.unit == name),
                 again(work[name], needed[name], spared[name]),
-                gradients_in_order(name, members[name], numbered, [one.seen(stretches) for one in passes], stretches),
+                gradients_in_order(name, members[name], numbered, [item.seen(stretches) for item in passes], stretches),
             )
             for name in present
         ),
@@ -135,18 +140,20 @@ def measured_units(
     )
 
 
-class _Pass(NamedTuple):
-    """A forward and a backward pass.
+class _PassStats(NamedTuple):
+    """Measurements of one forward and backward pass.
 
     Attributes:
-        calls: units in the order of the forward pass; what a checkpoint runs again is not among them.
-        differentiated: (unit, call) that the backward pass went through.
-        parts: what units ran; ``ahead``: how many of them in the forward pass.
-        flops: of each of these, forward and backward.
-        needed: forward FLOPs of each unit up to the last tensor that is kept for its backward pass.
-        spared: of these, what selective activation checkpointing keeps the results of.
-        read: bytes that forward operations read and write, by unit; ``written`` those of backward ones.
-        completions: when gradients were complete.
+        calls: Unit names in forward call order, excluding checkpoint recomputation.
+        differentiated: The (unit, call index) pairs that the backward pass ran through.
+        parts: The parts that ran, including checkpoint recomputation.
+        ahead: Number of leading ``parts`` that belong to the forward pass.
+        flops: The (forward, backward) FLOPs of each forward part.
+        needed: Forward FLOPs of each unit up to the last tensor saved for backward.
+        spared: The share of ``needed`` whose outputs selective activation checkpointing saves, in FLOPs.
+        read: Bytes read and written by forward operations, per unit.
+        written: Bytes read and written by backward operations, per unit.
+        completions: The points at which gradients became ready.
     """
 
     calls: tuple[str, ...]
@@ -163,81 +170,83 @@ class _Pass(NamedTuple):
     completions: Completions
 
     def seen(self, stretches: Sequence[Stretch]) -> WatchedPass:
-        """Return when gradients were complete, on a route."""
+        """Return the gradient readiness of this pass, mapped onto the given forward segments."""
         return WatchedPass(self.completions.seen, places(self.parts, self.ahead, stretches), self.backward.by_owner)
 
 
-def _counted(
+def _measure_pass(
     module: nn.Module,
     loss: Callable[[], Tensor],
     params: Mapping[str, Tensor],
     names: Sequence[str],
     saves: bool = True,
-) -> _Pass:
-    owners = Owners(module, names)
-    forward, backward = FlopCounter(owners.part), FlopCounter(owners.part)
-    completions = Completions(params, backward, owners.latest)
-    #: of each unit, the part in which something was kept last, and what had been done of it by then
-    kept: dict[str, tuple[int, float, float]] = {}
+) -> _PassStats:
+    tracker = Owners(module, names)
+    forward, backward = FlopCounter(tracker.part), FlopCounter(tracker.part)
+    completions = Completions(params, backward, tracker.latest)
+    #: Unit -> (part that last saved a tensor for backward, that part's FLOPs and spared FLOPs at that time).
+    last_saved: dict[str, tuple[int, float, float]] = {}
 
     def note(x: Tensor) -> Tensor:
-        part = owners.part()
-        kept[owners.parts[part].unit] = part, forward.by_owner[part], forward.spared[part]
+        part = tracker.part()
+        last_saved[tracker.parts[part].unit] = part, forward.by_owner[part], forward.spared[part]
         return x
 
-    with owners.watching():
+    with tracker.watching():
         try:
             with forward, saved_tensors_hooks(note, lambda x: x) if saves else nullcontext():
                 value = loss()
         except RuntimeError as error:
             if not saves or "saved tensor hooks" not in str(error):
                 raise
-            # derivatives by torch.func inside of the module: nobody may look at what they keep
-            return _counted(module, loss, params, names, saves=False)
-        calls, ahead = tuple(owners.calls), len(owners.parts)
+            # The module uses torch.func transforms, which do not support saved tensor hooks.
+            return _measure_pass(module, loss, params, names, saves=False)
+        calls, forward_parts = tuple(tracker.calls), len(tracker.parts)
         if value.requires_grad:
             with backward, completions.watching():
-                _differentiate(value, params, module)
+                _run_backward(value, params, module)
     needed, spared = dict[str, float](), dict[str, float]()
-    for unit, (last, done, without) in kept.items():
-        before = [part for part, owner in enumerate(owners.parts[:last]) if owner.unit == unit]
+    for unit, (last, done, spared_flops) in last_saved.items():
+        before = [part for part, owner in enumerate(tracker.parts[:last]) if owner.unit == unit]
         needed[unit] = done + sum(forward.by_owner.get(part, 0.0) for part in before)
-        spared[unit] = without + sum(forward.spared.get(part, 0.0) for part in before)
-    # a reentrant checkpoint runs forward without gradients, and each call once more, the last one first
-    times = Counter(calls)
+        spared[unit] = spared_flops + sum(forward.spared.get(part, 0.0) for part in before)
+    # Reentrant checkpointing runs the forward pass without gradients, then repeats the calls in reverse order.
+    call_counts = Counter(calls)
     differentiated = {
-        (unit, call if call < times[unit] else 2 * times[unit] - 1 - call) for unit, call in owners.differentiated
+        (unit, call if call < call_counts[unit] else 2 * call_counts[unit] - 1 - call)
+        for unit, call in tracker.differentiated
     }
-    return _Pass(
+    return _PassStats(
         calls,
         differentiated,
         forward,
         backward,
-        owners.parts,
-        ahead,
-        part_flops(forward.by_owner, backward.by_owner, owners.parts, ahead),
-        needed if saves else by_unit(forward.by_owner, owners.parts),
+        tracker.parts,
+        forward_parts,
+        part_flops(forward.by_owner, backward.by_owner, tracker.parts, forward_parts),
+        needed if saves else by_unit(forward.by_owner, tracker.parts),
         spared,
-        by_unit(forward.moved, owners.parts),
-        by_unit(backward.moved, owners.parts),
+        by_unit(forward.moved, tracker.parts),
+        by_unit(backward.moved, tracker.parts),
         completions,
     )
 
 
 def _forward_work(module: nn.Module, loss: Callable[[], Tensor], names: Sequence[str]) -> tuple[tuple[str, ...], float]:
-    """Return the units that a forward pass calls, and its FLOPs."""
-    owners, counter = Owners(module, names), FlopCounter()
-    with owners.watching(), counter:
+    """Run one forward pass and return the units called and the total FLOPs."""
+    tracker, counter = Owners(module, names), FlopCounter()
+    with tracker.watching(), counter:
         loss()
-    return tuple(owners.calls), counter.flops
+    return tuple(tracker.calls), counter.flops
 
 
-def _differentiate(value: Tensor, params: Mapping[str, Tensor], module: nn.Module) -> None:
-    """Run the backward pass, and take away what it leaves.
+def _run_backward(value: Tensor, params: Mapping[str, Tensor], module: nn.Module) -> None:
+    """Run the backward pass, then restore the previous ``grad`` attributes.
 
-    As ``backward`` does, not ``grad``, which reentrant checkpoints (``torch.utils.checkpoint``) refuse; and by
-    autograd's engine itself, as both switch off what notes work outside of torch. On one thread: CUDA has its own for
-    backward passes, and numbers of autograd's nodes are counted by thread.
+    This calls the autograd engine directly, because ``backward()`` and ``grad()`` disable the function mode that
+    records untraced operations. Gradients are accumulated as in ``backward()``, since reentrant checkpointing does not
+    support ``grad()``. Multithreading is off because autograd sequence numbers are per thread, and CUDA would use its
+    own backward thread.
     """
     leaves = [*params.values(), *module.parameters()]
     before = [x.grad for x in leaves]
@@ -249,18 +258,18 @@ def _differentiate(value: Tensor, params: Mapping[str, Tensor], module: nn.Modul
         x.grad = grad
 
 
-def _home(name: str, present: Sequence[str]) -> str:
-    """Return the unit that stands for one without parameters of its own: the innermost around it, else the first."""
-    around = [other for other in present if name == other or name.startswith(f"{other}.")]
-    return max(around, key=len, default=present[0])
+def _charged_unit(name: str, present: Sequence[str]) -> str:
+    """Return the innermost unit in ``present`` that is or contains ``name``, or the first one if there is none."""
+    enclosing = [other for other in present if name == other or name.startswith(f"{other}.")]
+    return max(enclosing, key=len, default=present[0])
 
 
-def _used(module: nn.Module, names: Collection[str], run: Callable[[], Any]) -> set[str]:
-    """Return those of some submodules whose parameters a forward pass uses without calling them."""
-    reads = _Reads()
+def _find_used_submodules(module: nn.Module, names: Collection[str], run: Callable[[], Any]) -> set[str]:
+    """Return the submodules among ``names`` whose parameters the forward pass reads."""
+    reads = _StorageReadTracker()
 
     def watch(*_: Any) -> None:
-        # the module holds the parameters that it is run with only while it runs
+        # Look up storages inside the call, after the parameter values have been loaded into the module.
         for name in names:
             reads.watched.update((storage_of(x), name) for x in module.get_submodule(name).parameters())
 
@@ -273,8 +282,8 @@ def _used(module: nn.Module, names: Collection[str], run: Callable[[], Any]) -> 
     return reads.found
 
 
-class _Reads(TorchDispatchMode):
-    """Notes whose memory operations read, views of it aside."""
+class _StorageReadTracker(TorchDispatchMode):
+    """Dispatch mode that records which watched storages are read. View operations do not count as reads."""
 
     def __init__(self) -> None:
         super().__init__()  # type: ignore[no-untyped-call]  # torch leaves it without types

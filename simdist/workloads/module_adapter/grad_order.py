@@ -1,4 +1,4 @@
-"""In which order, and after which part of its backward passes, the gradients of a module's unit are complete."""
+"""Order and timing of gradient readiness within the backward pass of an FSDP unit."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from simdist.workloads.workload import InOrder, ParamSpec
 
 
 class WatchedPass(NamedTuple):
-    """A backward pass that was watched.
+    """Gradient readiness recorded during one backward pass.
 
     Attributes:
-        gradients: by parameter, in the order in which they were complete.
-        places: the stretch that each part of the pass belongs to.
-        flops: of each part, when all was over.
+        gradients: A snapshot for each parameter, in the order in which the gradients became ready.
+        places: The forward segment index of each part of the pass.
+        flops: The total backward FLOPs of each part.
     """
 
     gradients: Mapping[str, Sight]
@@ -27,13 +27,13 @@ class WatchedPass(NamedTuple):
     flops: Mapping[int, float]
 
     def share(self, flops: Mapping[int, float], stretch: int) -> float:
-        """Return which share of a stretch's way back is over."""
+        """Return the fraction of a segment's backward FLOPs that is complete, given the per-part ``flops`` so far."""
 
         def own(flops: Mapping[int, float]) -> float:
             return sum(size for part, size in flops.items() if self.places[part] == stretch)
 
-        whole = own(self.flops)
-        return own(flops) / whole if whole else 1.0
+        total = own(self.flops)
+        return own(flops) / total if total else 1.0
 
 
 def gradients_in_order(
@@ -43,38 +43,41 @@ def gradients_in_order(
     passes: Sequence[WatchedPass],
     stretches: Sequence[Stretch],
 ) -> InOrder:
-    """Return the gradients of one unit.
+    """Return the gradients of one unit in the order in which they become ready.
 
     Args:
-        specs: of the unit's parameters.
-        numbered: all of the module's own parameters, from 1; ``name.0``, ``name.1``, ... are parts of ``name``.
-        passes: of each gradient the first that had one counts.
-        stretches: of the forward pass.
+        specs: The unit's parameter specs.
+        numbered: The 1-based registration index of each module parameter. Specs called ``name.0``, ``name.1``, ... are
+            parts of the parameter ``name``.
+        passes: Recorded backward passes. Each gradient's timing comes from the first pass that produced it.
+        stretches: The forward segments.
     """
-    places: dict[str, list[int]] = {}
-    for place, spec in enumerate(specs):
+    indices: dict[str, list[int]] = {}
+    for index, spec in enumerate(specs):
         if spec.trained:
-            places.setdefault(spec.name if spec.name in numbered else spec.name.rpartition(".")[0], []).append(place)
-    own = [number for number, one in enumerate(stretches) if one.unit == unit]
+            indices.setdefault(spec.name if spec.name in numbered else spec.name.rpartition(".")[0], []).append(index)
+    segments = [number for number, item in enumerate(stretches) if item.unit == unit]
     seen: dict[str, Gradient] = {}
-    for one in passes:
-        for name, sight in one.gradients.items():
-            if name in places and name not in seen:
-                seen[name] = _complete(one, sight, own)
-    # what nothing reaches has zeros from the start
-    found = {name: Gradient(0, 0.0, max(0, len(own) - 1)) for name in places if name not in seen} | seen
-    order = sorted(found, key=lambda name: (-found[name].passes_left, found[name].done))
-    numbers = {name: sum(prod(specs[place].shape) for place in among) for name, among in places.items()}
+    for item in passes:
+        for name, snapshot in item.gradients.items():
+            if name in indices and name not in seen:
+                seen[name] = _readiness(item, snapshot, segments)
+    # An unused parameter has a zero gradient, which is ready from the start.
+    gradients = {name: Gradient(0, 0.0, max(0, len(segments) - 1)) for name in indices if name not in seen} | seen
+    order = sorted(gradients, key=lambda name: (-gradients[name].passes_left, gradients[name].done))
+    numels = {name: sum(prod(specs[index].shape) for index in group) for name, group in indices.items()}
     return tuple(
-        (tuple(places[name]), replace(found[name], numbers=numbers[name], registered=numbered[name])) for name in order
+        (tuple(indices[name]), replace(gradients[name], numbers=numels[name], registered=numbered[name]))
+        for name in order
     )
 
 
-def _complete(one: WatchedPass, sight: Sight, own: Sequence[int]) -> Gradient:
-    """Return when a gradient is complete in the backward passes of its unit, which has ``own`` stretches."""
-    now = one.places[sight.owner]
-    later = sum(number < now for number in own)
-    if now in own:
-        return Gradient(0, one.share(sight.flops, now), later)
-    # something else used the parameter: with the unit's next pass it is there, or there is none any more
+def _readiness(recorded: WatchedPass, snapshot: Sight, segments: Sequence[int]) -> Gradient:
+    """Return the point at which a gradient becomes ready, relative to its unit's ``segments``."""
+    current = recorded.places[snapshot.owner]
+    later = sum(index < current for index in segments)
+    if current in segments:
+        return Gradient(0, recorded.share(snapshot.flops, current), later)
+    # The parameter was used outside its unit. Its gradient is ready at the start of the unit's next backward segment
+    # or, if none remains, at the end.
     return Gradient(0, 0.0, later - 1) if later else Gradient(0)

@@ -1,8 +1,8 @@
-"""What a user's module and loss remember from pass to pass besides parameters and buffers, found by looking everywhere.
+"""Detection of state that a user's module or loss keeps outside parameters and buffers.
 
-A counter, a list that grows, a hidden state, a random generator: workers are emulated by one module, so that such state
-would be everybody's, and other on every engine. What is looked at is all that the code can reach: attributes of modules
-and of other objects of the user's, what functions enclose, their defaults, and the globals that they name.
+All workers share one module instance, so a counter, growing list, recurrent state or random generator would be shared
+between workers and would evolve differently on each engine. The search covers everything the code can reach: attributes
+of modules and other user objects, closures, default arguments and referenced globals.
 """
 
 from __future__ import annotations
@@ -22,60 +22,61 @@ from torch import Tensor, nn
 
 from simdist.workloads.rng import GENERATORS, checksum, generator_state, global_generators
 
-#: packages whose objects keep nothing that a loss depends on, or too much to look at
+#: Packages that are not searched: their objects hold no state that affects the loss, or are too large.
 _OPAQUE = sys.stdlib_module_names | {"torch", "numpy", "simdist", "transformers"}
 _PLAIN = (type(None), bool, int, float, complex, str, bytes, np.generic)
-#: of longer containers only the length is looked at
-_LONG = 10_000
+#: For containers longer than this, only the length is recorded.
+_MAX_LENGTH = 10_000
 
 
 class State:
-    """Looks at everything that some objects reach.
+    """Snapshot of all state reachable from the given root objects.
 
     Attributes:
-        values: what was found, by where it is: numbers and texts themselves, of arrays and generators a checksum.
-        generators: random generators of the user's own, by where they are.
-        modules: modules, the first ones and those within them among them.
+        values: Recorded values by attribute path: the ``repr`` of scalars and strings, and checksums of arrays and
+            generators.
+        generators: User-owned random generators by attribute path.
+        modules: All modules found, including the roots and their submodules.
     """
 
     def __init__(self, *roots: Any) -> None:
         self.values: dict[str, list[object]] = defaultdict(list)
         self.generators: dict[str, Any] = {}
         self.modules: list[nn.Module] = []
-        #: held, so that no later object is taken for one of them
+        #: Keeps visited objects alive, so that their ids are not reused.
         self._seen: dict[int, Any] = {id(x): x for x in global_generators()}
-        waiting: deque[tuple[str, Any]] = deque(("", root) for root in roots)
-        while waiting:
-            where, x = waiting.popleft()
+        queue: deque[tuple[str, Any]] = deque(("", root) for root in roots)
+        while queue:
+            where, x = queue.popleft()
             if isinstance(x, _PLAIN):
                 self.values[where].append(repr(x))
             elif id(x) not in self._seen:
                 self._seen[id(x)] = x
-                waiting.extend(self._within(where, x))
+                queue.extend(self._visit(where, x))
 
     def bring_others(self, module: nn.Module, dtype: torch.dtype, device: torch.device) -> None:
-        """Bring what is no part of a module (a criterion with weights, a teacher in a list) to a run's format, too.
+        """Move and cast reachable modules that are not submodules of ``module``, such as a criterion or a teacher.
 
-        Only where all of it is float32 or float64: what is held in another format is called in it.
+        Only modules that are entirely float32 or entirely float64 are converted. Other dtypes are assumed deliberate.
         """
-        mine = set(module.modules())
-        for other in (x for x in self.modules if x not in mine):
-            numbers = [x for x in (*other.parameters(), *other.buffers()) if x.is_floating_point()]
-            if {x.dtype for x in numbers} in ({torch.float32}, {torch.float64}):
+        submodules = set(module.modules())
+        for other in (x for x in self.modules if x not in submodules):
+            tensors = [x for x in (*other.parameters(), *other.buffers()) if x.is_floating_point()]
+            if {x.dtype for x in tensors} in ({torch.float32}, {torch.float64}):
                 other.to(device, dtype)
 
     def differs(self, other: State) -> str | None:
-        """Return where something has another value than in ``other``, or is there only once."""
+        """Return the first attribute path whose value differs between the two snapshots, or None."""
         for where in (*self.values, *other.values):
             if self.values.get(where) != other.values.get(where):
                 return where
         return None
 
-    def _within(self, where: str, x: Any) -> Iterator[tuple[str, Any]]:
+    def _visit(self, where: str, x: Any) -> Iterator[tuple[str, Any]]:
         if isinstance(x, nn.Module):
             self.modules.append(x)
-            # parameters and buffers are handed in and out
-            yield from _named(where, {k: v for k, v in vars(x).items() if k not in ("_parameters", "_buffers")})
+            # Parameters and buffers are loaded per worker, so they are not hidden state.
+            yield from _with_paths(where, {k: v for k, v in vars(x).items() if k not in ("_parameters", "_buffers")})
             yield where, type(x)
         elif isinstance(x, nn.Parameter):
             self.values[where].append(x.requires_grad)
@@ -85,7 +86,7 @@ class State:
             self.values[where].append(generator_state(x))
             self.generators[where] = x
         elif isinstance(x, Mapping | list | tuple | set | frozenset | deque):
-            yield from self._contents(where, x)
+            yield from self._visit_container(where, x)
         elif isinstance(x, types.ModuleType):
             return
         elif isinstance(x, partial):
@@ -95,22 +96,22 @@ class State:
         elif isinstance(x, property):
             yield where, x.fget
         elif isinstance(x, types.FunctionType):
-            yield from _of_function(where, x)
+            yield from _function_state(where, x)
         elif isinstance(x, type):
-            if not _opaque(x):
+            if not _is_opaque(x):
                 kept = {k: v for k, v in vars(x).items() if not k.startswith("__") or callable(v)}
-                yield from _named(x.__qualname__, kept)
+                yield from _with_paths(x.__qualname__, kept)
                 yield from ((where, base) for base in x.__bases__)
         elif isinstance(x, Iterator):
-            self.values[where].append(_place(x))
-        elif not _opaque(type(x)):
-            yield from _named(where, getattr(x, "__dict__", {}))
-            yield from _named(where, {k: getattr(x, k) for k in _slots(type(x)) if hasattr(x, k)})
+            self.values[where].append(_iterator_position(x))
+        elif not _is_opaque(type(x)):
+            yield from _with_paths(where, getattr(x, "__dict__", {}))
+            yield from _with_paths(where, {k: getattr(x, k) for k in _slots(type(x)) if hasattr(x, k)})
             yield where, type(x)
 
-    def _contents(self, where: str, x: Any) -> Iterator[tuple[str, Any]]:
+    def _visit_container(self, where: str, x: Any) -> Iterator[tuple[str, Any]]:
         self.values[f"{where} (length)"].append(len(x))
-        if len(x) > _LONG:
+        if len(x) > _MAX_LENGTH:
             return
         if isinstance(x, Mapping):
             yield from ((f"{where}[{key!r}]" if isinstance(key, str | int) else where, v) for key, v in x.items())
@@ -121,25 +122,25 @@ class State:
             yield from ((f"{where}[{i}]", v) for i, v in enumerate(x))
 
 
-def _named(where: str, found: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
-    for key, value in found.items():
-        # a module's children are known by their own names
+def _with_paths(where: str, attributes: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
+    for key, value in attributes.items():
+        # Omit "_modules" from the paths of submodules.
         if key == "_modules":
             yield from ((f"{where}.{name}".lstrip("."), child) for name, child in value.items())
         else:
             yield f"{where}.{key}".lstrip("."), value
 
 
-def _of_function(where: str, x: types.FunctionType) -> Iterator[tuple[str, Any]]:
-    """Yield what a function keeps or names, unless it is of a library that is not looked into."""
-    if _opaque(x):
+def _function_state(where: str, x: types.FunctionType) -> Iterator[tuple[str, Any]]:
+    """Yield a function's attributes, defaults, closure values and referenced globals, except for library functions."""
+    if _is_opaque(x):
         return
-    yield from _named(where, x.__dict__)
+    yield from _with_paths(where, x.__dict__)
     yield from ((where, value) for value in (x.__defaults__, x.__kwdefaults__) if value)
     for name, cell in zip(x.__code__.co_freevars, x.__closure__ or (), strict=False):
         try:
             yield name, cell.cell_contents
-        except ValueError:  # not filled yet
+        except ValueError:  # empty cell
             continue
     names = set(_names(x.__code__))
     for name in names & x.__globals__.keys():
@@ -158,20 +159,20 @@ def _names(code: types.CodeType) -> Iterator[str]:
             yield from _names(constant)
 
 
-def _opaque(x: Callable[..., Any] | type) -> bool:
+def _is_opaque(x: Callable[..., Any] | type) -> bool:
     return str(getattr(x, "__module__", None) or "builtins").partition(".")[0] in _OPAQUE
 
 
 def _slots(kind: type) -> set[str]:
-    found: set[str] = set()
+    names: set[str] = set()
     for base in kind.__mro__:
         slots = vars(base).get("__slots__", ())
-        found.update((slots,) if isinstance(slots, str) else slots)
-    return found - {"__dict__", "__weakref__"}
+        names.update((slots,) if isinstance(slots, str) else slots)
+    return names - {"__dict__", "__weakref__"}
 
 
-def _place(x: Iterator[Any]) -> object:
-    """Return how far an iterator has gone, as far as it tells."""
+def _iterator_position(x: Iterator[Any]) -> object:
+    """Return a value that changes as the iterator advances, where the iterator exposes one."""
     if isinstance(x, types.GeneratorType):
         frame = x.gi_frame
         return frame and (frame.f_lasti, [repr(v) for v in frame.f_locals.values() if isinstance(v, _PLAIN)])

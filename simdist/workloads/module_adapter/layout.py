@@ -1,4 +1,4 @@
-"""How a user's ``nn.Module`` is cut into FSDP units, and which role each parameter gets."""
+"""Parameter layout of a user's ``nn.Module``: FSDP units, parameter splitting and optimizer roles."""
 
 from __future__ import annotations
 
@@ -14,16 +14,16 @@ from simdist.errors import InputError, suggest
 from simdist.workloads.module_adapter.param_roles import Use
 from simdist.workloads.workload import ParamSpec, Role
 
-#: what a user may say of a parameter: its role, or that it holds several matrices
+#: Roles that a user can assign. ``stacked`` marks a parameter as a stack of matrices.
 RoleSetting = Literal["matrix", "stacked", "embedding", "head", "vector"]
 
 
 def held_shape(shape: tuple[int, ...], *, stacked: bool = False) -> tuple[int, ...]:
-    """Return the shape in which simdist holds a parameter: at least one dimension, at most two.
+    """Return the shape in which simdist stores a parameter: 1-D or 2-D, unless ``stacked`` is true.
 
-    Convolution kernels (out, in, height, width) become (out, in * height * width), as the reference implementations of
-    Muon and Dion flatten them; ``stacked`` matrices of one parameter (experts, rows, columns) stay as they are. Either
-    way dimension 0, along which FSDP2 cuts, is the parameter's own.
+    Convolution kernels (out, in, height, width) are flattened to (out, in * height * width), as in the reference
+    implementations of Muon and Dion. Stacked matrices (experts, rows, columns) keep their shape. Dimension 0, along
+    which FSDP2 shards, is preserved in both cases.
     """
     if len(shape) <= 2 or stacked:
         return shape or (1,)
@@ -31,17 +31,19 @@ def held_shape(shape: tuple[int, ...], *, stacked: bool = False) -> tuple[int, .
 
 
 class Held:
-    """Which parameters simdist holds for a module's own: tied ones once, joined ones apart where that is asked for.
+    """Mapping between a module's parameters and the tensors that simdist stores for them.
+
+    Tied parameters are stored once. Fused parameters can be split into several stored tensors.
 
     Args:
-        split: name pattern to the number of equal parts along dimension 0 that become parameters of their own.
+        split: Maps name patterns to the number of equal parts into which to split dimension 0.
 
     Attributes:
-        own: the module's parameters by name, tied ones once, under their first name.
-        parts: name of each of them to the names that are held for it.
+        own: The module's parameters by name. Tied parameters appear once, under their first name.
+        parts: Maps each module parameter name to the names of its stored tensors.
 
     Raises:
-        InputError: for a pattern that matches nothing, or a parameter that does not divide.
+        InputError: If a pattern matches nothing or a parameter cannot be split evenly.
     """
 
     def __init__(self, module: nn.Module, split: Mapping[str, int] | None = None) -> None:
@@ -53,7 +55,7 @@ class Held:
                 if self.own[name].ndim < 2 or rows % count:
                     raise InputError(
                         f"workload.split: got {count} for {name!r} of shape {tuple(self.own[name].shape)}; expected a "
-                        "divisor of its first dimension, and two dimensions or more"
+                        "divisor of its first dimension, and a parameter with at least two dimensions"
                     )
                 counts[name] = count
         self.parts = {
@@ -61,7 +63,7 @@ class Held:
         }
 
     def values(self) -> dict[str, Tensor]:
-        """Return the module's parameters as they are held, in their own number of dimensions."""
+        """Return detached views of the module's parameters by stored name, split but not flattened."""
         return {
             part: piece.detach()
             for name, parts in self.parts.items()
@@ -71,50 +73,50 @@ class Held:
         }
 
     def trained(self, part: str) -> bool:
-        """Whether what is held is of a parameter that is trained."""
+        """Return whether the stored tensor ``part`` belongs to a parameter that requires grad."""
         return self.own[self.owner(part)].requires_grad
 
     def owner(self, part: str) -> str:
-        """Return the name of the module's parameter that ``part`` is held for."""
+        """Return the name of the module parameter that the stored tensor ``part`` belongs to."""
         return part if part in self.own else part.rpartition(".")[0]
 
     def given(self, held: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        """Return held values under the module's names and in its shapes, as far as they are there."""
-        found = {}
+        """Reassemble stored tensors into the module's names and shapes, skipping parameters with missing parts."""
+        params = {}
         for name, parts in self.parts.items():
             if all(part in held for part in parts):
                 x = held[name] if len(parts) == 1 else torch.cat([held[part] for part in parts])
-                found[name] = x.reshape(self.own[name].shape)
-        return found
+                params[name] = x.reshape(self.own[name].shape)
+        return params
 
 
 def matched(pattern: str, names: Collection[str], what: str, kind: str = "parameter") -> list[str]:
-    """Return the names that a pattern (``fnmatch``) matches.
+    """Return the names that match an ``fnmatch`` pattern from the setting ``workload.{what}``.
 
     Raises:
-        InputError: when there is none.
+        InputError: If no name matches.
     """
-    found = [name for name in names if fnmatchcase(name, pattern)]
-    if not found:
+    matches = [name for name in names if fnmatchcase(name, pattern)]
+    if not matches:
         raise InputError(
             f"workload.{what}: got {pattern!r}, which matches no {kind}; "
             f"expected names such as {', '.join(list(names)[:8]) or '(the model has none)'}.{suggest(pattern, names)}"
         )
-    return found
+    return matches
 
 
 def unit_names(module: nn.Module, patterns: tuple[str, ...] | None) -> list[str]:
-    """Return the submodules that are units, in registration order; what they do not hold is the root unit's.
+    """Return the names of the submodules that become FSDP units, in registration order.
 
-    By default the elements of every ModuleList and Sequential at the outermost level where there is one. A pattern
-    is a submodule's name in which ``*`` stands for one part: ``encoder.*``.
+    The default is the children of the outermost ModuleList and Sequential containers. In a pattern such as
+    ``encoder.*``, ``*`` matches one component of a dotted name. Parameters outside all units belong to the root unit.
 
     Raises:
-        InputError: for a pattern that matches no submodule with parameters.
+        InputError: If a pattern matches no submodule with parameters.
     """
     names = [name for name, child in module.named_modules() if name and next(child.parameters(), None) is not None]
     if patterns is None:
-        chosen = set(_elements(module))
+        chosen = set(_default_units(module))
         return [name for name in names if name in chosen]
     for pattern in patterns:
         if not any(_matches(name, pattern) for name in names):
@@ -126,11 +128,11 @@ def unit_names(module: nn.Module, patterns: tuple[str, ...] | None) -> list[str]
 
 
 def _matches(name: str, pattern: str) -> bool:
-    parts, wanted = name.split("."), pattern.split(".")
-    return len(parts) == len(wanted) and all(map(fnmatchcase, parts, wanted))
+    parts, pattern_parts = name.split("."), pattern.split(".")
+    return len(parts) == len(pattern_parts) and all(map(fnmatchcase, parts, pattern_parts))
 
 
-def _elements(module: nn.Module) -> Iterator[str]:
+def _default_units(module: nn.Module) -> Iterator[str]:
     level = [("", module)]
     while level:
         lists = [(name, child) for name, child in level if isinstance(child, nn.ModuleList | nn.Sequential)]
@@ -154,16 +156,16 @@ def param_specs(
     unreached: Collection[str],
     sometimes: Collection[str] = (),
 ) -> list[ParamSpec]:
-    """Return a spec for each parameter that is held.
+    """Return a :class:`ParamSpec` for each stored tensor.
 
     Args:
-        uses: what each of the module's own is used as (:func:`simdist.workloads.module_adapter.param_roles.used_as`).
-        overrides: name pattern (``fnmatch``) to role; later ones win.
-        unreached: names of those that no loss reaches.
-        sometimes: names of those that some losses do not reach.
+        uses: The inferred role of each module parameter (:func:`simdist.workloads.module_adapter.param_roles.used_as`).
+        overrides: Maps ``fnmatch`` patterns to roles. Later entries take precedence.
+        unreached: Names of the tensors that never receive a gradient.
+        sometimes: Names of the tensors that receive no gradient from some batches.
 
     Raises:
-        InputError: for an override that matches nothing, or makes a matrix of a one-dimensional parameter.
+        InputError: If an override matches nothing, or gives a 1-D parameter a role other than ``vector``.
     """
     values = held.values()
     roles: dict[str, Role] = {name: uses[held.owner(name)].role for name in values}

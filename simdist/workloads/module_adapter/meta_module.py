@@ -1,4 +1,4 @@
-"""A user's ``nn.Module`` for plans: made on the meta device, so that it may be larger than any machine."""
+"""Workload that builds a user's ``nn.Module`` on the meta device, so that ``simdist plan`` handles any size."""
 
 from __future__ import annotations
 
@@ -26,21 +26,21 @@ from simdist.workloads.module_adapter.param_roles import all_differentiated, use
 from simdist.workloads.module_adapter.throughput_unit import counted
 from simdist.workloads.workload import Footprint, Task, Workload
 
-_RUN = "to train it give simdist.workloads.ModuleWorkload its loss and its dataset"
+_TRAIN_HINT = "to train it, use simdist.workloads.ModuleWorkload with a loss and a dataset"
 
 
 class ModuleShapes(Workload):
-    """Your own nn.Module by its factory; it can be planned, not run.
+    """Your own nn.Module without data, given by a factory function; for `simdist plan` only.
 
-    The backward pass that is counted starts from the sum of all that the module returns.
+    Backward FLOPs are counted for the sum of all module outputs.
 
     Attributes:
-        model: returns the module. It is called under ``torch.device("meta")``: nothing is allocated.
-        inputs: returns the inputs of one worker's batch, a tensor or a tuple of them; null: the module's own method
-            ``example_inputs()``.
-        units: submodules that are FSDP units of their own, as in :class:`simdist.workloads.ModuleWorkload`.
-        roles: parameter name pattern to role, likewise.
-        split: parameter name pattern to the number of matrices that are joined in it, likewise.
+        model: Function that returns the module. It is called under ``torch.device("meta")``, so nothing is allocated.
+        inputs: Function that returns one worker's inputs, as a tensor or a tuple of tensors. If null, the module's
+            ``example_inputs()`` method is used.
+        units: Patterns of the submodules that become FSDP units, as in :class:`simdist.workloads.ModuleWorkload`.
+        roles: Mapping from parameter name patterns to roles, overriding the inferred ones.
+        split: Mapping from parameter name patterns to the number of matrices fused along dimension 0.
     """
 
     name: str = "module_shapes"
@@ -52,85 +52,88 @@ class ModuleShapes(Workload):
 
     def build(self, seed: int, dtype: torch.dtype, device: torch.device) -> ModuleShapesTask:
         if device.type != "meta":
-            raise InputError(f"got the module of {self.model!r} without data, which can be planned, not run; {_RUN}")
+            raise InputError(f"got model {self.model!r} without data, which can be planned but not run; {_TRAIN_HINT}")
         with device:
             module = call(self.model, "model")
             check_built(module, self.model, dtype)
-            given = self._example(module)
-        inputs = tuple(_on_meta(x, dtype) for x in (given if isinstance(given, tuple | list) else (given,)))
+            example = self._example(module)
+        inputs = tuple(_on_meta(x, dtype) for x in (example if isinstance(example, tuple | list) else (example,)))
         with grouped_mm_in_any_dtype(device):
             return ModuleShapesTask(self, brought(module, dtype, device), inputs)
 
     def _example(self, module: nn.Module) -> Any:
         if self.inputs is not None:
             return call(self.inputs, "inputs")
-        own = getattr(module, "example_inputs", None)
-        if not callable(own):
+        example_inputs = getattr(module, "example_inputs", None)
+        if not callable(example_inputs):
             raise InputError(
-                f"model {self.model!r} returned a module without a method example_inputs(); expected one that returns "
-                "the inputs of one worker's batch, or --set workload.inputs=FILE.py:FUNCTION with a function that does"
+                f"model {self.model!r} returned a module without an example_inputs() method; expected such a method "
+                "that returns the inputs of one worker's batch, or --set workload.inputs=FILE.py:FUNCTION with a "
+                "function that returns them"
             )
         try:
-            return own()
-        except Exception as error:  # whatever a user's method raises
+            return example_inputs()
+        except Exception as error:  # user code may raise anything
             raise InputError(f"example_inputs() of {self.model!r} raised {type(error).__name__}: {error}") from error
 
 
 class ModuleShapesTask(Task):
-    """Units and parameters of the module; no data."""
+    """Task with a module's units and parameter shapes, but no data or loss."""
 
     def __init__(self, settings: ModuleShapes, module: nn.Module, inputs: tuple[Any, ...]) -> None:
         self.data_hash = "none (plan)"
         sizes = [x.shape[0] for x in inputs if isinstance(x, Tensor) and x.ndim]
         self.samples_per_step = sizes[0] if sizes else 1
         self.validation: Sequence[tuple[Tensor, ...]] = []
-        held, own = Held(module, settings.split), dict(module.named_parameters())
+        layout, params = Held(module, settings.split), dict(module.named_parameters())
         self._constants = {name: x.detach() for name, x in module.named_buffers()}
 
         def run() -> Tensor:
-            found = tree_leaves(module(*inputs))
-            self._scores = max((x.shape for x in found if isinstance(x, Tensor) and not _is_loss(x)), default=None)
-            sums = [x.sum() for x in found if isinstance(x, Tensor) and x.requires_grad]
+            outputs = tree_leaves(module(*inputs))
+            self._logits_shape = max(
+                (x.shape for x in outputs if isinstance(x, Tensor) and not _is_loss(x)), default=None
+            )
+            sums = [x.sum() for x in outputs if isinstance(x, Tensor) and x.requires_grad]
             if not sums:
                 raise InputError(f"model {settings.model!r} returned nothing that depends on its parameters")
             return torch.stack(sums).sum()
 
         self._module, self._inputs = module, inputs
         try:
-            values = held.values()
+            values = layout.values()
             with all_differentiated(module), as_written():
                 value = run()
-                uses = used_as(value, own, module)
-            wanted = [name for name in values if held.trained(name)]
-            grads = torch.autograd.grad(value, [own[held.owner(name)] for name in wanted], allow_unused=True)
-            unreached = {name for name, grad in zip(wanted, grads, strict=True) if grad is None}
-            specs = param_specs(held, uses, settings.roles, unreached)
+                uses = used_as(value, params, module)
+            trainable = [name for name in values if layout.trained(name)]
+            grads = torch.autograd.grad(value, [params[layout.owner(name)] for name in trainable], allow_unused=True)
+            unreached = {name for name, grad in zip(trainable, grads, strict=True) if grad is None}
+            specs = param_specs(layout, uses, settings.roles, unreached)
             self._initial = {spec.name: values[spec.name].reshape(spec.shape) for spec in specs}
-            measured = measured_units(module, [run], own, specs, unit_names(module, settings.units))
+            measured = measured_units(module, [run], params, specs, unit_names(module, settings.units))
         except InputError:
             raise
-        except Exception as error:  # whatever a user's module raises on shapes alone
+        except Exception as error:  # user code may raise anything on meta tensors
             raise InputError(
-                f"the module of {settings.model!r} raised {type(error).__name__} on meta tensors of shapes "
+                f"the module from {settings.model!r} raised {type(error).__name__} on meta tensors of shapes "
                 f"{[tuple(x.shape) for x in inputs if isinstance(x, Tensor)]}: {error}; expected a forward pass that "
-                "does not look at values"
+                "does not read tensor values"
             ) from error
         self.units, self.stretches, self.notes = measured.units, measured.stretches, measured.notes
-        if self._scores is not None:
-            shape = tuple(self._scores)
-            note = f"memory is planned with a cross entropy over the last dimension of the module's output {shape}"
-            self.notes += (f"{note}; a module that returns its own loss is planned with that",)
+        if self._logits_shape is not None:
+            shape = tuple(self._logits_shape)
+            note = f"the memory estimate assumes a cross entropy over the last dimension of the module's output {shape}"
+            self.notes += (f"{note}; to use another loss, return it from the module",)
 
     def footprints(self, dtype: torch.dtype, checkpointing: Checkpointing) -> Sequence[Footprint] | None:
         def run(module: nn.Module) -> Tensor:
-            found = tree_leaves(module(*(_on_meta(x, dtype) for x in self._inputs)))
-            outputs = [x for x in found if isinstance(x, Tensor) and x.requires_grad]
-            return torch.stack([ended(x) if _is_loss(x) else self._judged(x) for x in outputs]).sum()
+            leaves = tree_leaves(module(*(_on_meta(x, dtype) for x in self._inputs)))
+            outputs = [x for x in leaves if isinstance(x, Tensor) and x.requires_grad]
+            return torch.stack([ended(x) if _is_loss(x) else self._assumed_loss(x) for x in outputs]).sum()
 
         return module_footprints(self._module, self.stretches or (), self._inputs, run, dtype, checkpointing)
 
-    def _judged(self, scores: Tensor) -> Tensor:
-        """Return a cross entropy over the last dimension: what most outputs end in, and what takes most."""
+    def _assumed_loss(self, scores: Tensor) -> Tensor:
+        """Return a cross entropy over the last dimension, which is the most common and most memory-intensive loss."""
         scores = scores.to(self.output_dtype or scores.dtype).flatten(0, -2)
         return F.cross_entropy(scores, scores.new_empty(len(scores), dtype=torch.int64))
 
@@ -145,10 +148,10 @@ class ModuleShapesTask(Task):
         return dict(self._initial)
 
     def batch(self, slot: int, step: int) -> tuple[Tensor, ...]:
-        raise InputError(f"a module by its factory has no data; {_RUN}")
+        raise InputError(f"a module given only by its factory has no data; {_TRAIN_HINT}")
 
     def loss(self, params: dict[str, Tensor], batch: tuple[Tensor, ...]) -> Tensor:
-        raise InputError(f"a module by its factory has no loss; {_RUN}")
+        raise InputError(f"a module given only by its factory has no loss; {_TRAIN_HINT}")
 
 
 def _is_loss(x: Tensor) -> bool:

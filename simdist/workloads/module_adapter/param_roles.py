@@ -1,19 +1,19 @@
-"""What each parameter of a user's module is used as, read off the graph that a forward pass leaves for autograd.
+"""Inference of each parameter's optimizer role from the autograd graph of a forward pass.
 
-The reference implementations of Muon and Dion ask their users to sort parameters: hidden weights of two dimensions and
-more to the spectral rule; embeddings, the output layer, gains and biases to AdamW; of convolutions all but the first
-(KellerJordan/Muon, README; microsoft/dion, ``flatten``). Where a weight stands in a model does not follow from its name
-or its place in a list, but from what is computed with it:
+The reference implementations of Muon and Dion require users to group parameters by hand. Hidden weights with two or
+more dimensions, including all convolutions but the first, use the spectral optimizer. Embeddings, the output layer,
+gains and biases use AdamW (KellerJordan/Muon, README; microsoft/dion, ``flatten``). Names and registration order do not
+reveal these roles, so they are inferred from how each parameter is used:
 
-- it is a *matrix* where it enters a matrix product, a convolution or a recurrent layer, perhaps through views of it;
-- what is computed from it element by element counts as it does: normed, masked or rounded weights, parametrizations;
-- of these it is the *head* where nothing that follows its first use, up to the loss, is multiplied by another weight
-  (gradients with respect to the input, such as forces, use all weights once more);
-- it is an *embedding* where rows of it are looked up (also where a tied head multiplies by it, too), and where it is
-  the kernel of a convolution that reads the data, such as patches of an image;
-- all else is a *vector*.
+- A *matrix* is an operand of a matmul, convolution or recurrent layer, directly or through views. Elementwise
+  transformations of a weight (normalization, masking, rounding, parametrizations) count as the weight itself.
+- The *head* is a matrix after whose first use no other weight is multiplied on the way to the loss. Only the first use
+  counts, because gradients with respect to the input (such as forces) use all weights again.
+- An *embedding* is a table whose rows are looked up, even if a tied head also multiplies by it, or the kernel of a
+  convolution applied directly to the data, such as a patch embedding.
+- Everything else is a *vector*.
 
-A weight of more than two dimensions in a matrix product is a stack of matrices (experts); kernels are flattened.
+A matmul weight with more than two dimensions is a stack of matrices (experts). Convolution kernels are flattened.
 """
 
 from __future__ import annotations
@@ -29,8 +29,8 @@ from torch.autograd.function import BackwardCFunction
 
 from simdist.workloads.workload import Role
 
-#: autograd nodes by their names without the ending ``Backward0``
-_PRODUCTS = frozenset(
+#: Autograd node names, without the suffix ``Backward0``.
+_MATMULS = frozenset(
     {
         *("Mm", "Addmm", "Bmm", "Baddbmm", "Addbmm", "Mv", "Addmv", "Linear", "MkldnnLinear", "GroupedMm", "ScaledMm"),
         *("Trilinear", "MkldnnRnnLayer", "CudnnRnn", "MiopenRnn"),
@@ -39,11 +39,15 @@ _PRODUCTS = frozenset(
 _CONVOLUTIONS = frozenset(
     {"Convolution", "SlowConv2D", "SlowConv3D", "MkldnnConvolution", "CudnnConvolution", "ConvDepthwise2D"}
 )
-#: which input of a product is only added to it, and which is what a layer reads, where that is not the first
-_ADDED = {**dict.fromkeys(("Addmm", "Baddbmm", "Addbmm", "Addmv"), 0), **dict.fromkeys(_CONVOLUTIONS, 2), "Linear": 2}
-_READ = dict.fromkeys(("Addmm", "Baddbmm", "Addbmm", "Addmv"), 1)
-_LOOK_UPS = frozenset({"Embedding", "EmbeddingBag", "Index", "IndexSelect", "Gather"})
-#: nodes that only lay numbers out anew or cast them
+#: Input index of the additive term (bias) of each node type, and of the activation where that is not input 0.
+_BIAS_INPUT = {
+    **dict.fromkeys(("Addmm", "Baddbmm", "Addbmm", "Addmv"), 0),
+    **dict.fromkeys(_CONVOLUTIONS, 2),
+    "Linear": 2,
+}
+_ACTIVATION_INPUT = dict.fromkeys(("Addmm", "Baddbmm", "Addbmm", "Addmv"), 1)
+_LOOKUPS = frozenset({"Embedding", "EmbeddingBag", "Index", "IndexSelect", "Gather"})
+#: Nodes that only rearrange, copy or cast elements.
 _VIEWS = frozenset(
     {
         *("T", "Mt", "Transpose", "Permute", "Movedim", "View", "UnsafeView", "ReshapeAlias", "Alias", "AsStrided"),
@@ -54,14 +58,14 @@ _VIEWS = frozenset(
 
 
 class Use(NamedTuple):
-    """The role of a parameter; ``stacked``: as a matrix it is a stack of them."""
+    """The inferred role of a parameter; ``stacked`` is true for a stack of matrices."""
 
     role: Role
     stacked: bool = False
 
 
 class _Operand(NamedTuple):
-    """Where a parameter enters a node: as the how manieth input, and whether transposed, as a Linear's weight is."""
+    """One use of a parameter: the autograd node, the input index, and whether it is transposed like a Linear weight."""
 
     node: Any
     place: int
@@ -70,7 +74,7 @@ class _Operand(NamedTuple):
 
 @contextmanager
 def all_differentiated(module: nn.Module) -> Iterator[None]:
-    """Let frozen parameters have a graph for the while, so that it shows what they are used as."""
+    """Temporarily set ``requires_grad`` on frozen parameters, so that they appear in the autograd graph."""
     frozen = [x for x in module.parameters() if not x.requires_grad]
     try:
         for x in frozen:
@@ -82,31 +86,31 @@ def all_differentiated(module: nn.Module) -> Iterator[None]:
 
 
 def used_as(value: Tensor, leaves: Mapping[str, Tensor], module: nn.Module) -> dict[str, Use]:
-    """Return the use of each parameter.
+    """Infer the role of each parameter from the autograd graph of ``value``.
 
     Args:
-        value: the loss, or whatever a forward pass gave, with its graph.
-        leaves: the parameters as they went into it, all requiring grad.
-        module: says what kind of layer a parameter is of, where the graph does not show it (custom functions).
+        value: The loss or another output of a forward pass.
+        leaves: The parameters by name. All must require grad.
+        module: The module. Its layer types decide where the graph is inconclusive, as with custom autograd functions.
     """
     graph = _Graph(value)
     operands = {name: graph.operands(x) for name, x in leaves.items()}
     for name, x in leaves.items():
-        if x.ndim > 1 and not any(_multiplies(one) or _kind(one.node) in _LOOK_UPS for one in operands[name]):
+        if x.ndim > 1 and not any(_multiplies(use) or _kind(use.node) in _LOOKUPS for use in operands[name]):
             operands[name] |= graph.operands_of_derived(x)
     multiplied: dict[Any, dict[str, _Operand]] = defaultdict(dict)
-    for name, found in operands.items():
-        for operand in found:
+    for name, uses in operands.items():
+        for operand in uses:
             if leaves[name].ndim > 1 and _multiplies(operand):
                 multiplied[operand.node][name] = operand
     layers = {name: type(layer) for name, layer in module.named_modules()}
     return {
-        name: _use(name, x, operands[name], multiplied, graph, layers.get(name.rpartition(".")[0], nn.Module))
+        name: _infer_role(name, x, operands[name], multiplied, graph, layers.get(name.rpartition(".")[0], nn.Module))
         for name, x in leaves.items()
     }
 
 
-def _use(
+def _infer_role(
     name: str,
     leaf: Tensor,
     operands: Collection[_Operand],
@@ -116,16 +120,16 @@ def _use(
 ) -> Use:
     if leaf.ndim < 2:
         return Use("vector")
-    if any(_kind(operand.node) in _LOOK_UPS for operand in operands) or issubclass(
+    if any(_kind(operand.node) in _LOOKUPS for operand in operands) or issubclass(
         layer, nn.Embedding | nn.EmbeddingBag
     ):
         return Use("embedding")
     starts = [operand.node for operand in operands if name in multiplied.get(operand.node, ())]
     if not starts:
-        # nothing that is known: its layer tells; a row or a column beside its weight is a gain (weight_norm's)
-        weighs = issubclass(layer, nn.Linear | nn.modules.conv._ConvNd) and leaf.numel() > max(leaf.shape)
-        return Use("matrix" if weighs else "vector")
-    if all(_is_read(name, multiplied[node]) for node in starts):
+        # No known matmul uses the parameter, so decide by layer type. A single row or column is a gain (weight_norm).
+        is_weight = issubclass(layer, nn.Linear | nn.modules.conv._ConvNd) and leaf.numel() > max(leaf.shape)
+        return Use("matrix" if is_weight else "vector")
+    if all(_is_linear_input(name, multiplied[node]) for node in starts):
         return Use("embedding")
     kernel = all(_kind(node) in _CONVOLUTIONS for node in starts)
     stacked = leaf.ndim > 2 and not kernel
@@ -138,118 +142,120 @@ def _use(
 
 
 def _multiplies(operand: _Operand) -> bool:
-    """Whether a parameter is a factor of a product there: also of a function of the user's own, which shows nothing."""
+    """Return whether the operand is a factor of a matmul or convolution. Custom autograd functions count as such."""
     kind = _kind(operand.node)
     if isinstance(operand.node, BackwardCFunction):
         return True
-    return kind in _PRODUCTS | _CONVOLUTIONS and operand.place != _ADDED.get(kind)
+    return kind in _MATMULS | _CONVOLUTIONS and operand.place != _BIAS_INPUT.get(kind)
 
 
-def _is_read(name: str, together: Mapping[str, _Operand]) -> bool:
-    """Whether a parameter is what another one's Linear layer reads: a learned query or latent."""
-    mine = together[name]
-    return not mine.transposed and any(
-        other.transposed and other.place > mine.place for key, other in together.items() if key != name
+def _is_linear_input(name: str, together: Mapping[str, _Operand]) -> bool:
+    """Return whether the parameter is the input of a Linear layer, such as a learned query or latent."""
+    operand = together[name]
+    return not operand.transposed and any(
+        other.transposed and other.place > operand.place for key, other in together.items() if key != name
     )
 
 
 class _Graph:
-    """The nodes of a graph, and which of them come after which on the way to the loss."""
+    """An autograd graph with forward edges, from each node to its consumers."""
 
     def __init__(self, value: Tensor) -> None:
         self._users: dict[Any, list[tuple[Any, int]]] = defaultdict(list)
         self._leaves: dict[int, Any] = {}
         seen: set[Any] = set()
-        waiting: list[Any] = [value.grad_fn] if value.grad_fn is not None else []
-        while waiting:
-            node = waiting.pop()
+        stack: list[Any] = [value.grad_fn] if value.grad_fn is not None else []
+        while stack:
+            node = stack.pop()
             if node in seen:
                 continue
             seen.add(node)
             variable = getattr(node, "variable", None)
             if variable is not None:
                 self._leaves[id(variable)] = node
-            for place, (before, _) in enumerate(node.next_functions):
-                if before is not None:
-                    self._users[before].append((node, place))
-                    waiting.append(before)
+            for index, (producer, _) in enumerate(node.next_functions):
+                if producer is not None:
+                    self._users[producer].append((node, index))
+                    stack.append(producer)
 
     def operands(self, leaf: Tensor) -> set[_Operand]:
-        """Return where a leaf itself, or views of it, are computed with."""
+        """Return the uses of a parameter, following views and concatenations of parameters."""
         start = self._leaves.get(id(leaf))
-        found: set[_Operand] = set()
-        waiting = [(start, False)] if start is not None else []
+        uses: set[_Operand] = set()
+        stack = [(start, False)] if start is not None else []
         seen: set[Any] = set()
-        while waiting:
-            before, transposed = waiting.pop()
-            for node, place in self._users[before]:
-                if _kind(node) not in _VIEWS and not (_kind(node) == "Cat" and self._of_parameters(node)):
-                    found.add(_Operand(node, place, transposed))
+        while stack:
+            producer, transposed = stack.pop()
+            for node, index in self._users[producer]:
+                if _kind(node) not in _VIEWS and not (_kind(node) == "Cat" and self._is_parameter_view(node)):
+                    uses.add(_Operand(node, index, transposed))
                 elif node not in seen:
                     seen.add(node)
-                    waiting.append((node, transposed != (_kind(node) in ("T", "Mt"))))
-        return found
+                    stack.append((node, transposed != (_kind(node) in ("T", "Mt"))))
+        return uses
 
     def operands_of_derived(self, leaf: Tensor) -> set[_Operand]:
-        """Return where weights that are computed from a leaf, as large as it is, are multiplied by as weights."""
+        """Return the matmuls and convolutions whose weight is derived from ``leaf`` and has the same size."""
         start = self._leaves.get(id(leaf))
-        found: set[_Operand] = set()
-        waiting = [(start, False)] if start is not None else []
+        uses: set[_Operand] = set()
+        stack = [(start, False)] if start is not None else []
         seen: set[Any] = set()
-        while waiting:
-            before, transposed = waiting.pop()
-            for node, place in self._users[before]:
+        while stack:
+            producer, transposed = stack.pop()
+            for node, index in self._users[producer]:
                 kind = _kind(node)
-                if kind in _PRODUCTS | _CONVOLUTIONS:
-                    # the first of two is what a layer reads: a table that was added to the data, for one
-                    if place != _ADDED.get(kind) and (transposed or place > _READ.get(kind, 0)):
-                        found.add(_Operand(node, place, transposed))
-                elif node in seen or kind in _LOOK_UPS or _numbers(node) != leaf.numel():
+                if kind in _MATMULS | _CONVOLUTIONS:
+                    # The first factor is the activation, for example the data plus a position table, so skip it.
+                    if index != _BIAS_INPUT.get(kind) and (transposed or index > _ACTIVATION_INPUT.get(kind, 0)):
+                        uses.add(_Operand(node, index, transposed))
+                elif node in seen or kind in _LOOKUPS or _output_numel(node) != leaf.numel():
                     continue
-                elif all(self._is_weight(other, leaf) for other, _ in node.next_functions if other is not before):
+                elif all(self._is_weight(other, leaf) for other, _ in node.next_functions if other is not producer):
                     seen.add(node)
-                    waiting.append((node, transposed != (kind in ("T", "Mt"))))
-        return found
+                    stack.append((node, transposed != (kind in ("T", "Mt"))))
+        return uses
 
     def _is_weight(self, node: Any, leaf: Tensor) -> bool:
-        """Whether what is put together with a leaf is no data: a constant, a number or norm, or of parameters, too."""
-        if node is None or getattr(node, "variable", None) is not None or _numbers(node) < leaf.numel():
+        """Return whether a value combined with ``leaf`` is a constant, a smaller tensor or derived from parameters."""
+        if node is None or getattr(node, "variable", None) is not None or _output_numel(node) < leaf.numel():
             return True
-        if _kind(node) in _LOOK_UPS or (_kind(node) in _PRODUCTS and None in [one for one, _ in node.next_functions]):
+        if _kind(node) in _LOOKUPS or (
+            _kind(node) in _MATMULS and None in [source for source, _ in node.next_functions]
+        ):
             return False
-        return all(self._is_weight(before, leaf) for before, _ in node.next_functions)
+        return all(self._is_weight(producer, leaf) for producer, _ in node.next_functions)
 
     def after(self, start: Any) -> Iterator[Any]:
-        """Yield the nodes on the way from a node to the loss."""
-        waiting, seen = [start], {start}
-        while waiting:
-            for node, _ in self._users[waiting.pop()]:
+        """Yield the nodes downstream of ``start``, on the way to the loss."""
+        stack, seen = [start], {start}
+        while stack:
+            for node, _ in self._users[stack.pop()]:
                 if node not in seen:
                     seen.add(node)
                     yield node
-                    waiting.append(node)
+                    stack.append(node)
 
-    def _of_parameters(self, node: Any) -> bool:
-        """Whether a node puts together nothing but parameters, or views of them: weights that are joined."""
+    def _is_parameter_view(self, node: Any) -> bool:
+        """Return whether a node is only a view or concatenation of parameters."""
         if node is None:
             return False
         if getattr(node, "variable", None) is not None:
             return True
         if _kind(node) not in _VIEWS | {"Cat"}:
             return False
-        return all(self._of_parameters(before) for before, _ in node.next_functions)
+        return all(self._is_parameter_view(before) for before, _ in node.next_functions)
 
     def reads_parameters(self, node: Any) -> bool:
-        """Whether what a layer reads depends on parameters: its first input does."""
+        """Return whether a node's first input depends on any parameter."""
         return bool(node.next_functions) and node.next_functions[0][0] is not None
 
 
-def _numbers(node: Any) -> int:
-    """Return the numbers of a node's first output."""
+def _output_numel(node: Any) -> int:
+    """Return the number of elements in a node's first output."""
     return math.prod(node._input_metadata[0].shape)
 
 
 def _kind(node: Any) -> str:
-    """Return a node's name without its ending: ``MmBackward0`` is ``Mm``."""
+    """Return a node's name without its suffix: ``MmBackward0`` becomes ``Mm``."""
     name: str = node.name()
     return name.rstrip("0123456789").removesuffix("Backward")

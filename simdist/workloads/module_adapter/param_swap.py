@@ -1,9 +1,8 @@
-"""Puts a worker's parameters and buffers into a user's module for a pass, and takes out what the pass left.
+"""Copying of a worker's parameters and buffers into a user's module, and of the results back out.
 
-The module keeps its own ``nn.Parameter`` objects all the time, through forward, loss and backward; only the numbers in
-them change, in place, as an optimizer changes them. So whatever else holds them sees what it sees in any training loop:
-checkpoints that run a part again in the backward pass, penalties on the weights in the loss, hooks on parameters, lists
-of tied weights, functions of the user's own.
+The module keeps the same ``nn.Parameter`` objects throughout, and their values are updated in place as by an optimizer.
+Code that holds references to them therefore behaves as in an ordinary training loop: activation checkpointing, weight
+penalties in the loss, parameter hooks, lists of tied weights and custom functions.
 """
 
 from __future__ import annotations
@@ -16,92 +15,100 @@ from torch import Tensor, nn
 
 from simdist.workloads.module_adapter.layout import Held
 
-#: integers as wide as a number
-_WORDS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
+#: Element size in bytes -> integer dtype of that size.
+_INT_DTYPES = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
 class ModuleValues:
-    """The numbers in a module.
+    """Accessor that loads parameter and buffer values into a module and reads back gradients and changes.
 
     Args:
-        held: which of the module's parameters simdist holds, and under which names.
+        held: The mapping between the module's parameters and the tensors that simdist stores.
     """
 
     def __init__(self, module: nn.Module, held: Held) -> None:
         self._module, self.held = module, held
-        self._written: dict[str, int] = {}
+        self._versions: dict[str, int] = {}
 
     def put(self, params: Mapping[str, Tensor], buffers: Mapping[str, Tensor]) -> None:
-        """Write values into the module; nothing that is given is kept. Other buffers stay as they are.
+        """Copy values into the module, without keeping references to them. Buffers not listed are left unchanged.
 
-        Among ``buffers`` may be parameters that passes change, under the names that are held.
+        ``buffers`` may also contain parameters that the forward pass modifies, under their stored names.
         """
         with torch.no_grad():
-            for name, value in self.held.given(_together(params, buffers)).items():
-                own = self.held.own[name]
-                if own.dtype != value.dtype:  # mixed precision
-                    own.data = own.data.to(value.dtype)
-                own.copy_(value)
-                own.grad = None
-                self._written[name] = own._version
+            for name, value in self.held.given(_with_overrides(params, buffers)).items():
+                param = self.held.own[name]
+                if param.dtype != value.dtype:  # mixed precision
+                    param.data = param.data.to(value.dtype)
+                param.copy_(value)
+                param.grad = None
+                self._versions[name] = param._version
             for name in buffers.keys() - params.keys():
                 self._put_buffer(name, buffers[name])
 
     def _put_buffer(self, name: str, value: Tensor) -> None:
         layer, _, key = name.rpartition(".")
         holder = self._module.get_submodule(layer)
-        own = holder._buffers.get(key)
-        if own is None or own.requires_grad or own.shape != value.shape or own.layout != value.layout or own.is_sparse:
-            # what a forward pass has put in its place, or cut off with a graph of its own
-            holder._buffers[key] = own = value.detach().clone()
+        buffer = holder._buffers.get(key)
+        if (
+            buffer is None
+            or buffer.requires_grad
+            or buffer.shape != value.shape
+            or buffer.layout != value.layout
+            or buffer.is_sparse
+        ):
+            # The forward pass replaced the buffer or attached a graph to it, so an in-place copy is not possible.
+            holder._buffers[key] = buffer = value.detach().clone()
         else:
-            own.copy_(value)
-        self._written[name] = own._version
+            buffer.copy_(value)
+        self._versions[name] = buffer._version
 
     def gradients(self, params: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        """Take the gradients that a backward pass has left, in the shapes of ``params``, as far as there are any."""
-        found = {}
+        """Return the gradients that exist, in the shapes of ``params``, and clear them from the module."""
+        grads = {}
         for name, parts in self.held.parts.items():
-            own = self.held.own[name]
-            if own.grad is not None:
-                pieces = own.grad.chunk(len(parts)) if len(parts) > 1 else [own.grad]
+            param = self.held.own[name]
+            if param.grad is not None:
+                pieces = param.grad.chunk(len(parts)) if len(parts) > 1 else [param.grad]
                 for part, grad in zip(parts, pieces, strict=True):
-                    found[part] = grad.reshape(params[part].shape) if grad.layout == torch.strided else grad
-                own.grad = None
-        return found
+                    grads[part] = grad.reshape(params[part].shape) if grad.layout == torch.strided else grad
+                param.grad = None
+        return grads
 
     def after(self, params: Mapping[str, Tensor], buffers: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        """Return copies of what a pass has made of ``buffers``, as they were handed to :meth:`put`."""
-        own = self.held.values() if buffers.keys() & params.keys() else {}
+        """Return copies of the current values of the ``buffers`` that were passed to :meth:`put`."""
+        stored = self.held.values() if buffers.keys() & params.keys() else {}
         return {
-            name: own[name].reshape(x.shape).clone() if name in own else self._module.get_buffer(name).detach().clone()
+            name: stored[name].reshape(x.shape).clone()
+            if name in stored
+            else self._module.get_buffer(name).detach().clone()
             for name, x in buffers.items()
         }
 
     def changed(self, params: Mapping[str, Tensor], buffers: Mapping[str, Tensor]) -> Iterator[str]:
-        """Yield the names of the module's parameters that do not hold what was put into them, ``buffers`` aside."""
+        """Yield the names of the parameters modified since :meth:`put`, ignoring those listed in ``buffers``."""
         for name, value in self.held.given({k: x for k, x in params.items() if k not in buffers}).items():
-            own = self.held.own[name]
-            if own._version != self._written[name] if own.is_meta else not same(own, value):
+            param = self.held.own[name]
+            if param._version != self._versions[name] if param.is_meta else not same(param, value):
                 yield name
 
     def rewritten(self, name: str, value: Tensor) -> bool:
-        """Whether a buffer holds something else than ``value``, which was put into it."""
+        """Return whether the buffer ``name`` no longer holds the loaded ``value``."""
         now = self._module.get_buffer(name)
         if now.is_meta:
-            return now._version != self._written.get(name, now._version) or now.shape != value.shape
+            return now._version != self._versions.get(name, now._version) or now.shape != value.shape
         return not same(now, value)
 
 
-def _together(params: Mapping[str, Tensor], buffers: Mapping[str, Tensor]) -> Mapping[str, Tensor]:
-    moving = buffers.keys() & params.keys()
-    return {**params, **{name: buffers[name] for name in moving}} if moving else params
+def _with_overrides(params: Mapping[str, Tensor], buffers: Mapping[str, Tensor]) -> Mapping[str, Tensor]:
+    overridden = buffers.keys() & params.keys()
+    return {**params, **{name: buffers[name] for name in overridden}} if overridden else params
 
 
 def same(one: Tensor, other: Tensor) -> bool:
-    """Whether two tensors have the same bits; ``nan`` is like itself.
+    """Return whether two tensors are bitwise equal, so that identical NaNs compare equal.
 
-    ``Tensor._version`` does not tell, as changes through ``.data`` leave it as it is.
+    ``Tensor._version`` cannot replace this check, because writes through ``.data`` do not increment it.
     """
     if (one.shape, one.dtype, one.layout) != (other.shape, other.dtype, other.layout):
         return False
@@ -114,19 +121,19 @@ def same(one: Tensor, other: Tensor) -> bool:
 
 
 def extends(longer: Tensor, shorter: Tensor) -> bool:
-    """Whether a tensor is another one gone on: a table (rotary angles, a mask) that was made for longer sequences."""
+    """Return whether ``longer`` is larger than ``shorter`` and starts with it, like a regrown rotary table or mask."""
     if longer.ndim != shorter.ndim or math.prod(longer.shape) <= shorter.numel():
         return False
     if longer.layout != torch.strided or any(a < b for a, b in zip(longer.shape, shorter.shape, strict=True)):
         return False
     kept = longer[tuple(slice(size) for size in shorter.shape)]
-    # made anew in torch's default format, perhaps
+    # The table may have been rebuilt in torch's default dtype, so compare with a tolerance.
     return kept.is_meta or torch.allclose(kept.to(shorter.dtype), shorter, rtol=1e-5, equal_nan=True)
 
 
 def _bits(x: Tensor) -> Tensor:
-    """Return numbers as integers that compare bit by bit."""
+    """Reinterpret floating-point elements as integers, for bitwise comparison."""
     x = x.detach()
     if x.is_complex():
         x = torch.view_as_real(x.resolve_conj())
-    return x.view(_WORDS[x.element_size()]) if x.is_floating_point() else x
+    return x.view(_INT_DTYPES[x.element_size()]) if x.is_floating_point() else x

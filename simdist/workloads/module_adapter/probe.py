@@ -1,7 +1,7 @@
-"""What a user's module does when it runs, found by a few passes before anything is trained.
+"""Trial passes that inspect the runtime behavior of a user's module before training.
 
-A worker's loss must be a function of its parameters, its own buffers, its batch and the random numbers that are keyed
-for it; otherwise engines would disagree, and sharded training would not be the training it stands for.
+A worker's loss must depend only on its parameters, buffers, batch and seeded random numbers. Otherwise engines would
+disagree with each other, and the emulation would not match real distributed training.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ from simdist.workloads.module_adapter.param_swap import ModuleValues, extends, s
 from simdist.workloads.module_adapter.settings import ModuleSettings
 from simdist.workloads.rng import Drawing, generator_state
 
-#: places in lists of layers
-_NUMBERED = re.compile(r"\.\d+(?=\.)")
-#: batches that are looked at to find what is never reached, or changes
+#: Matches a layer index in a parameter name, such as ``.3`` in ``blocks.3.weight``.
+_LAYER_INDEX = re.compile(r"\.\d+(?=\.)")
+#: Number of batches used to detect unused parameters and changing buffers.
 PROBES = 4
 
 
@@ -49,15 +49,14 @@ class ProbedTask(Protocol):
 
 @dataclass(frozen=True)
 class Trial:
-    """What a few passes showed.
+    """Results of probing a module.
 
     Attributes:
-        buffers: all of them as training starts with them.
-        changing: names of those that passes change, and of parameters that they do (averages of weights, bounds).
-        unreached: held parameters that no loss reached.
-        sometimes: those that some losses did not reach.
-        generators: random generators that the module or the loss holds and has not drawn from, by where they are, with
-            their states.
+        buffers: The initial values of all buffers.
+        changing: Names of the buffers and parameters that the forward pass modifies (weight averages, clamping).
+        unreached: Stored parameters that received no gradient from any batch.
+        sometimes: Stored parameters that received no gradient from at least one batch.
+        generators: Unused random generators owned by the module or the loss, with state checksums, by attribute path.
     """
 
     buffers: dict[str, Tensor]
@@ -68,132 +67,137 @@ class Trial:
 
 
 def tried(task: ProbedTask, values: ModuleValues, start: dict[str, Tensor], settings: ModuleSettings) -> Trial:
-    """Run the loss on a few batches, forward and backward, and one in eval mode.
+    """Probe a module with a few forward and backward passes and one evaluation pass.
 
     Args:
-        values: of the module.
-        start: the parameters as they are held.
+        values: The accessor for the module's parameters and buffers.
+        start: The initial parameters, by stored name.
 
     Raises:
-        InputError: when the module or the loss raises, remembers something besides buffers, draws where nobody can
-            follow, or changes parameters; when gradients are sparse; and when batches that are said to be joined change
-            buffers or draw.
+        InputError: If the module or the loss raises, keeps state outside buffers, uses its own random generator,
+            modifies trainable parameters depending on the batch, or produces sparse gradients. Also if ``joins`` is set
+            for a module that updates buffers or draws random numbers.
     """
-    module, held = task.module, values.held
-    own = dict(module.named_parameters())
-    blamed = _Blamed(settings)
+    module, layout = task.module, values.held
+    original_params = dict(module.named_parameters())
+    error_context = _UserErrorContext(settings)
     buffers = {key: x.detach().clone() for key, x in module.named_buffers()}
     carried = dict(buffers)
-    trained = {part for part in start if held.trained(part)}
+    trained = {part for part in start if layout.trained(part)}
     missed, sometimes = set(trained), set[str]()
     changing: set[str] = set()
-    losses, moving = [], list[dict[str, Tensor]]()
+    losses, modified = [], list[dict[str, Tensor]]()
     micros = [MicroBatch(task.batch(slot, 1), Draw(slot, 1)) for slot in range(PROBES)]
-    on_meta, statistics = any(x.is_meta for x in start.values()), _Statistics()
+    on_meta, statistics = any(x.is_meta for x in start.values()), _BatchNormWrites()
     for micro in micros:
-        with blamed.on(micro.data), task.around(micro.draw), statistics if on_meta else nullcontext():
+        with error_context.on(micro.data), task.around(micro.draw), statistics if on_meta else nullcontext():
             loss = task.run(start, carried, micro)
             loss.backward()
         losses.append(loss.detach())
-        found = values.gradients(start)
-        for part, grad in found.items():
+        grads = values.gradients(start)
+        for part, grad in grads.items():
             if grad.layout != torch.strided:
-                raise InputError(f"got a sparse gradient of {part!r}; expected dense ones: sparse=False in its layer")
-        missed -= found.keys()
-        sometimes |= trained - found.keys()
-        moving.append(_moved(values, start))
+                raise InputError(
+                    f"got a sparse gradient for {part!r}; expected dense gradients: set sparse=False in its layer"
+                )
+        missed -= grads.keys()
+        sometimes |= trained - grads.keys()
+        modified.append(_modified_params(values, start))
         after = {key: x.detach().clone() for key, x in module.named_buffers()}
         for key, x in after.items():
             if key not in carried or extends(x, carried[key]):
-                buffers[key] = x  # a table, made as long as the data ask for, and kept
+                buffers[key] = x  # a cached table that grows with the input
             elif values.rewritten(key, carried[key]):
                 changing.add(key)
         changing |= {key for key, x in module.named_buffers() if x in statistics.written}
         carried = after
-    if any(own.get(key) is not x for key, x in module.named_parameters()):
+    if any(original_params.get(key) is not x for key, x in module.named_parameters()):
         raise InputError(
-            f"got a module of {settings.model!r} that makes parameters in its forward pass, which no optimizer would "
-            "know; expected all of them from the start"
+            f"got a module from {settings.model!r} that creates parameters in its forward pass, which no optimizer "
+            "would update; expected all parameters to exist after construction"
         )
-    changing |= _by_weights(values, moving)
-    # averages of weights show only where the weights have moved, and bounds where they have moved far; shapes do not
+    changing |= _check_modified_params(values, modified)
+    # Weight averaging shows only after the weights change, and clamping only after they change a lot. Meta tensors have
+    # no values to scale.
     for factor in () if on_meta else (1.01, 10.0):
-        moved = {part: x * factor if held.trained(part) else x for part, x in start.items()}
-        moving = []
+        scaled = {part: x * factor if layout.trained(part) else x for part, x in start.items()}
+        modified = []
         for micro in micros[:2]:
             with suppress(Exception), torch.no_grad(), task.around(micro.draw):
-                task.run(moved, buffers, micro)
-            moving.append(_moved(values, moved))
-        changing |= _by_weights(values, moving)
-    generators = _check_repeats(task, start, buffers, micros[0], losses[0])
-    _try_eval(task, start, buffers, blamed)
+                task.run(scaled, buffers, micro)
+            modified.append(_modified_params(values, scaled))
+        changing |= _check_modified_params(values, modified)
+    generators = _check_repeatable(task, start, buffers, micros[0], losses[0])
+    _try_eval(task, start, buffers, error_context)
     if task.joins and changing:
         raise InputError(
-            f"workload.joins: got true for a module that changes its buffer {min(changing)!r} in every forward pass, "
-            "which joined batches would change otherwise; expected false"
+            f"workload.joins: got true for a module that updates its buffer {min(changing)!r} in every forward pass, "
+            "so concatenated batches would give different values; expected false"
         )
     changing |= {key for pattern in settings.changing for key in matched(pattern, buffers, "changing", "buffer")}
-    missed -= _alike(missed, sometimes - missed)
-    unreached = _unreached(missed, start, held, settings)
+    missed -= _siblings_of_used(missed, sometimes - missed)
+    unreached = _resolve_unreached(missed, start, layout, settings)
     return Trial(buffers, tuple(sorted(changing)), unreached, frozenset(sometimes), generators)
 
 
-def _moved(values: ModuleValues, params: dict[str, Tensor]) -> dict[str, Tensor]:
-    """Return the module's parameters that a pass has changed, as it left them."""
+def _modified_params(values: ModuleValues, params: dict[str, Tensor]) -> dict[str, Tensor]:
+    """Return copies of the module parameters that the last pass modified."""
     return {name: values.held.own[name].detach().clone() for name in values.changed(params, {})}
 
 
-def _by_weights(values: ModuleValues, passes: list[dict[str, Tensor]]) -> set[str]:
-    """Return the parameters, as they are held, that passes over several batches have changed.
+def _check_modified_params(values: ModuleValues, passes: list[dict[str, Tensor]]) -> set[str]:
+    """Return the stored names of the parameters that any of the passes modified.
 
     Raises:
-        InputError: for a trained one that the batches changed each in its own way, so that replicas would drift apart.
+        InputError: If a trainable parameter's new value depends on the batch, which would make replicas diverge.
     """
-    names = {name for one in passes for name in one}
+    names = {name for modified in passes for name in modified}
     for name in names:
         if values.held.own[name].requires_grad and not values.held.own[name].is_meta:
             first = passes[0].get(name)
-            if first is None or any(name not in one or not same(one[name], first) for one in passes):
+            if first is None or any(name not in modified or not same(modified[name], first) for modified in passes):
                 raise InputError(changed_parameter(name))
     return {part for name in names for part in values.held.parts[name]}
 
 
-def _alike(missed: set[str], sometimes: set[str]) -> set[str]:
-    """Return those that no loss has reached yet, but some of whose like: the experts of a layer, blocks of a list."""
-    kinds = {_NUMBERED.sub(".*", name) for name in sometimes}
-    return {name for name in missed if _NUMBERED.sub(".*", name) in kinds}
+def _siblings_of_used(missed: set[str], sometimes: set[str]) -> set[str]:
+    """Return the names in ``missed`` that match a name in ``sometimes`` up to layer indices, such as idle experts."""
+    kinds = {_LAYER_INDEX.sub(".*", name) for name in sometimes}
+    return {name for name in missed if _LAYER_INDEX.sub(".*", name) in kinds}
 
 
-def _unreached(missed: set[str], start: dict[str, Tensor], held: Held, settings: ModuleSettings) -> frozenset[str]:
+def _resolve_unreached(
+    missed: set[str], start: dict[str, Tensor], held: Held, settings: ModuleSettings
+) -> frozenset[str]:
     if settings.unreached is None:
         return frozenset(missed)
-    said = {part for pattern in settings.unreached for part in matched(pattern, start, "unreached")}
-    trained = {part for part in said if held.trained(part)}
+    declared = {part for pattern in settings.unreached for part in matched(pattern, start, "unreached")}
+    trained = {part for part in declared if held.trained(part)}
     if wrong := sorted(trained - missed):
         raise InputError(
-            f"workload.unreached: got {wrong[0]!r}, which the loss reaches; expected patterns of parameters without a "
-            "gradient, or null"
+            f"workload.unreached: got {wrong[0]!r}, which receives a gradient; expected patterns of parameters "
+            "without a gradient, or null"
         )
     return frozenset(trained)
 
 
-def _check_repeats(
+def _check_repeatable(
     task: ProbedTask, params: dict[str, Tensor], buffers: dict[str, Tensor], micro: MicroBatch, before: Tensor
 ) -> dict[str, tuple[Any, int]]:
-    """Look at the first batch again, twice: nothing but what is handed in may have changed.
+    """Run the first batch twice more and check that the module keeps no hidden state.
 
-    What a pass notes of itself (features that a hook keeps, tables made once) is the same after two equal passes; what
-    it remembers of earlier ones is not. Gradients are wanted as in the first pass, as torch has other kernels where
-    none are.
+    Values that a pass merely caches (features stored by a hook, tables built once) are equal after two identical
+    passes, while accumulated state is not. Gradients stay enabled as in the first pass, because PyTorch selects
+    different kernels without them.
 
     Returns:
-        the generators that nobody has drawn from.
+        The user-owned generators, none of which was used, with their state checksums.
     """
     if before.is_meta:
         return {}
     states = []
     for _ in range(2):
-        with task.around(micro.draw, watched=True) as drawing:
+        with task.around(micro.draw, watched=True) as rng_usage:
             loss = task.run(params, buffers, micro)
             loss.backward()
         states.append(State(*task.remembering))
@@ -202,37 +206,39 @@ def _check_repeats(
         if where in second.generators:
             raise InputError(own_generator(where))
         raise InputError(
-            f"got a module or a loss that remembers something from pass to pass, in {where!r}; all workers would share "
-            "it, in another order on every engine; expected no state outside of registered buffers: "
-            "self.register_buffer('name', torch.zeros(())) makes one for a counter, an average or a hidden state"
+            f"got a module or loss that keeps state between passes in {where!r}; all workers would share it, in a "
+            "different order on each engine; expected no state outside of registered buffers: use "
+            "self.register_buffer('name', torch.zeros(())) for a counter, an average or a hidden state"
         )
-    again = loss.detach()
-    # atomic additions of a GPU come in any order
-    same = torch.equal(before, again) if before.device.type == "cpu" else torch.allclose(before, again, rtol=1e-4)
+    repeated = loss.detach()
+    # Atomic additions on a GPU are nondeterministic.
+    same = torch.equal(before, repeated) if before.device.type == "cpu" else torch.allclose(before, repeated, rtol=1e-4)
     if not same and torch.isfinite(before):
         raise InputError(
-            f"got a module whose loss on one batch was {before.item():.9g} and later {again.item():.9g}, with the same "
-            "parameters, buffers and random numbers; expected no state outside of registered buffers (a counter, a "
-            "hidden state that is kept), and random numbers from torch's, NumPy's or random's global functions, which "
-            "are keyed, not from a generator of its own"
+            f"got a module whose loss on one batch was {before.item():.9g} and later {repeated.item():.9g}, with the "
+            "same parameters, buffers and random numbers; expected no state (such as a counter or a hidden state) "
+            "outside of registered buffers, and random numbers only from the global generators of torch, NumPy or "
+            "random, which simdist seeds"
         )
-    if drawing.used and task.joins:
+    if rng_usage.used and task.joins:
         raise InputError(
-            "workload.joins: got true for a module that draws random numbers (dropout, stochastic depth), which joined "
-            "batches would draw otherwise than workers by themselves; expected false"
+            "workload.joins: got true for a module that draws random numbers (dropout, stochastic depth), which "
+            "would differ between concatenated and separate batches; expected false"
         )
     return {where: (x, generator_state(x)) for where, x in second.generators.items()}
 
 
-def _try_eval(task: ProbedTask, params: dict[str, Tensor], buffers: dict[str, Tensor], blamed: _Blamed) -> None:
-    """Judge one batch, as the first validation may come days later."""
+def _try_eval(
+    task: ProbedTask, params: dict[str, Tensor], buffers: dict[str, Tensor], error_context: _UserErrorContext
+) -> None:
+    """Evaluate one validation batch now, so that an error does not surface only at the first validation."""
     for batch in task.validation[:1]:
         if not any(x.is_meta for x in params.values()):
             with (
-                blamed.on(
+                error_context.on(
                     batch[1],
-                    "; it did so in eval mode on validation data, as the model is judged: expected a loss that takes "
-                    "what the module returns there, too",
+                    "; this happened in eval mode on validation data: expected a loss that also accepts the module's "
+                    "output in eval mode",
                 ),
                 torch.no_grad(),
             ):
@@ -240,9 +246,10 @@ def _try_eval(task: ProbedTask, params: dict[str, Tensor], buffers: dict[str, Te
 
 
 def trained_in(module: nn.Module) -> dict[nn.Module, bool]:
-    """Return the mode in which each layer trains: that in which the factory returned it.
+    """Return the ``training`` flag to use for each layer during training.
 
-    A ``train()`` of a module's own, which training loops call, may keep layers in eval mode (frozen batch norm).
+    A layer keeps the mode in which the factory returned it, except that a custom ``train()`` method may hold layers in
+    eval mode (frozen batch norm), as it would in a training loop.
     """
     returned = {layer: layer.training for layer in module.modules()}
     for layer in returned:
@@ -255,25 +262,27 @@ def trained_in(module: nn.Module) -> dict[nn.Module, bool]:
 
 
 def changed_parameter(name: str) -> str:
-    """Return what to say of a module that changes one of its trained parameters by itself."""
+    """Return the error message for a module that modifies the trainable parameter ``name``."""
     return (
-        f"got a module that changes its parameter {name!r} in its own passes, by the batch that it sees: replicas "
-        "would drift apart under DDP, and FSDP2 would lose it; expected a function of the weights alone, such as a "
-        "bound, or one call of the module on data in the function that makes it, for weights that the first batch sets"
+        f"got a module that changes its parameter {name!r} depending on the batch: replicas would drift apart under "
+        "DDP, and FSDP2 would discard the change; expected changes that depend only on the weights, such as "
+        "clamping; for data-dependent initialization, call the module once in the function that creates it"
     )
 
 
 def own_generator(where: str) -> str:
-    """Return what to say of a random generator that is not keyed."""
+    """Return the error message for a user-owned random generator at the attribute path ``where``."""
     return (
-        f"got a module or a loss with a random generator of its own, {where!r}, whose state all workers would share; "
-        "expected random numbers from torch's, NumPy's or random's global functions, which are keyed, not from a "
-        "generator of its own"
+        f"got a module or loss with its own random generator, {where!r}, whose state all workers would share; "
+        "expected random numbers only from the global generators of torch, NumPy or random, which simdist seeds"
     )
 
 
-class _Statistics(TorchDispatchMode):
-    """Notes the running statistics that batch norm writes: on meta neither a value nor the operator's schema tells."""
+class _BatchNormWrites(TorchDispatchMode):
+    """Dispatch mode that records the running statistics updated by batch norm.
+
+    The update is otherwise undetectable on meta: there are no values, and the operator's schema declares no mutation.
+    """
 
     def __init__(self) -> None:
         super().__init__()  # type: ignore[no-untyped-call]  # torch leaves it without types
@@ -290,17 +299,17 @@ class _Statistics(TorchDispatchMode):
         return func(*args, **(kwargs or {}))
 
 
-class _Blamed:
-    """Turns what a user's code raises into a message that names it, and the batch."""
+class _UserErrorContext:
+    """Context manager that re-raises exceptions from user code as InputError, naming the code and the batch shapes."""
 
     def __init__(self, settings: ModuleSettings) -> None:
         self._name = settings.loss or settings.model
-        whole = "; workload.loss is null, so that the module gets the whole batch and returns its loss"
-        self._hint = whole if settings.loss is None else ""
+        no_loss_hint = "; workload.loss is null, so the module receives the whole batch and must return its loss"
+        self._hint = no_loss_hint if settings.loss is None else ""
 
-    def on(self, data: Any, hint: str | None = None) -> _Blamed:
-        """Return this for a batch."""
-        self._data, self._more = data, hint
+    def on(self, data: Any, hint: str | None = None) -> _UserErrorContext:
+        """Set the batch and an optional hint for the error message, and return ``self``."""
+        self._data, self._hint_override = data, hint
         return self
 
     def __enter__(self) -> None:
@@ -311,8 +320,8 @@ class _Blamed:
             return
         shapes = [tuple(x.shape) for x in tree_leaves(self._data) if isinstance(x, Tensor)]
         if any(isinstance(x, Tensor) and x.is_meta for x in tree_leaves(self._data)):
-            return  # a plan says by itself what a method cannot do on shapes
+            return  # the caller reports failures on meta tensors
         raise InputError(
             f"the module or the loss {self._name!r} raised {type(error).__name__} on a batch of shapes {shapes}: "
-            f"{error}{self._hint if self._more is None else self._more}"
+            f"{error}{self._hint if self._hint_override is None else self._hint_override}"
         ) from error

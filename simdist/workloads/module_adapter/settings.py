@@ -1,6 +1,6 @@
-"""What :class:`simdist.workloads.module.ModuleTask` asks of a workload: how to treat its module, and batches for it.
+"""Protocols for the settings and the data source that :class:`simdist.workloads.module.ModuleTask` requires.
 
-The settings are described in :class:`simdist.workloads.ModuleWorkload`, which has them all.
+The settings are documented in :class:`simdist.workloads.ModuleWorkload`.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from simdist.workloads.module_adapter.layout import RoleSetting
 
 
 class ModuleSettings(Protocol):
-    """How a module is called, cut and judged; ``model`` and ``loss`` are named in messages, too."""
+    """Settings that control how a module is called, partitioned into units and evaluated."""
 
     @property
     def model(self) -> str: ...
@@ -39,12 +39,12 @@ class ModuleSettings(Protocol):
 
 
 class Batches(Protocol):
-    """Batches to train on and to judge with; :class:`simdist.workloads.data.datasets.Data` are those of a dataset.
+    """Source of training and validation batches, such as :class:`simdist.workloads.data.datasets.Data`.
 
     Attributes:
-        examples: how many there are to train on.
-        validation: fixed batches.
-        notes: lines for the user.
+        examples: Number of training examples.
+        validation: Fixed validation batches.
+        notes: Messages for the user.
     """
 
     @property
@@ -55,7 +55,7 @@ class Batches(Protocol):
     def notes(self) -> tuple[str, ...]: ...
 
     def batch(self, slot: int, step: int) -> Any:
-        """Return the batch of a slot of a step."""
+        """Return the training batch for ``slot`` in ``step``."""
 
     def sha256(self) -> str:
-        """Return the hash of all data."""
+        """Return the SHA-256 of all data."""

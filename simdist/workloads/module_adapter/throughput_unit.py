@@ -1,4 +1,4 @@
-"""In which unit people give the throughput of a model: tokens, images, or examples."""
+"""Inference of a model's conventional throughput unit: tokens, images or examples."""
 
 from __future__ import annotations
 
@@ -7,14 +7,15 @@ from typing import Any
 from torch import Tensor
 from torch.utils._pytree import tree_leaves
 
-#: colours, with or without transparency
+#: Channel counts of grayscale, RGB and RGBA images.
 _CHANNELS = (1, 3, 4)
 
 
 def counted(batch: Any) -> tuple[int, str]:
-    """Return how much a batch holds, and of what.
+    """Return the size of a batch and its unit.
 
-    Whole numbers [examples, length] are tokens, unless something else is given for each example: then a text is one.
+    An integer input of shape [examples, length] counts as tokens, unless the batch also has per-example tensors such as
+    class labels. In that case each sequence is one example.
 
     >>> import torch
     >>> ids, label = torch.zeros(8, 128, dtype=torch.int64), torch.zeros(8, dtype=torch.int64)

@@ -1,8 +1,8 @@
-"""Which unit of a module runs at any moment, forward and backward.
+"""Attribution of each forward and backward operation to an FSDP unit.
 
-Forward it is the innermost unit whose call is under way. Backward it is the unit that made the autograd node that is
-running: nodes are numbered as they are made, so that every call has an interval of numbers. Nodes that are made in the
-backward pass itself (checkpoints run a segment again) are those of the unit that makes them.
+A forward operation belongs to the innermost unit being called. A backward operation belongs to the unit that created
+the running autograd node. Autograd numbers nodes sequentially, so each call owns an interval of sequence numbers. Nodes
+created during the backward pass (checkpoint recomputation) belong to the unit being recomputed.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ ROOT = "root"
 
 
 class CallPart(NamedTuple):
-    """What a unit runs itself of one of its calls, up to the next call of another or the end.
+    """An uninterrupted part of one unit call, which lasts until a nested unit is called or the call returns.
 
     Attributes:
-        call: number of its call, from 0.
-        after: the (unit, call) within it that has ended before; None: it begins here.
+        call: Zero-based index among the calls of this unit.
+        after: The nested (unit, call index) that returned just before this part, or None for the call's first part.
     """
 
     unit: str
@@ -36,25 +36,25 @@ class CallPart(NamedTuple):
 
 
 class Owners:
-    """Follows a module through its passes.
+    """Tracker that uses module hooks to identify the running unit during forward and backward passes.
 
     Args:
-        names: submodules that are units.
+        names: Names of the submodules that are units.
 
     Attributes:
-        parts: of the forward pass, in order, and then what the backward pass calls again.
-        calls: units in the order in which they were called.
-        differentiated: (unit, call) to whose outputs a gradient has come.
+        parts: The parts of the forward pass in order, followed by those recomputed during the backward pass.
+        calls: Unit names in call order.
+        differentiated: The (unit, call index) pairs whose outputs received a gradient.
     """
 
     def __init__(self, module: nn.Module, names: Sequence[str]) -> None:
         self.parts = [CallPart(ROOT, 0, None)]
         self.calls: list[str] = []
-        self._calls: dict[str, int] = defaultdict(int)
+        self._call_counts: dict[str, int] = defaultdict(int)
         self.differentiated: set[tuple[str, int]] = set()
         self._module, self._names = module, names
-        self._under_way: list[tuple[str, int]] = []
-        # numbers of autograd nodes from which on they are of a part, ascending, and of which
+        self._call_stack: list[tuple[str, int]] = []
+        # Autograd nodes numbered from _starts[i] up to _starts[i + 1] belong to part _owners[i].
         self._starts: list[int] = []
         self._owners: list[int] = []
         self._seen = 0
@@ -62,13 +62,13 @@ class Owners:
 
     @contextmanager
     def watching(self) -> Iterator[None]:
-        """Follow the module meanwhile."""
+        """Install the tracking hooks for the duration of the context."""
         self._seen = _get_sequence_nr()
         hooks = []
         for name in self._names:
             unit = self._module.get_submodule(name)
             hooks.append(unit.register_forward_pre_hook(partial(self._enter, name), with_kwargs=True))
-            # also where the call ends early, as that of a checkpoint that has found what it needs
+            # always_call: checkpoint recomputation stops early by raising an exception.
             hooks.append(unit.register_forward_hook(partial(self._leave, name), always_call=True))
         try:
             yield
@@ -77,21 +77,21 @@ class Owners:
                 hook.remove()
 
     def latest(self) -> int:
-        """Return the number of the part that ran last."""
+        """Return the index of the part that ran most recently."""
         return self._latest
 
     def part(self) -> int:
-        """Return the number of the part that runs, or whose way back does."""
+        """Return the index of the part whose forward or backward computation is running."""
         running = len(self.parts) - 1
-        if not self._under_way:
+        if not self._call_stack:
             node = torch._C._current_autograd_node()
-            running = running if node is None else self._of(node._sequence_nr())
+            running = running if node is None else self._part_of_node(node._sequence_nr())
         self._claim(running)
         self._latest = running
         return running
 
     def _claim(self, part: int) -> None:
-        """Give the nodes that have been made since the last look to a part."""
+        """Assign the autograd nodes created since the previous call to ``part``."""
         now = _get_sequence_nr()
         if now > self._seen:
             if not self._owners or self._owners[-1] != part:
@@ -99,23 +99,23 @@ class Owners:
                 self._owners.append(part)
             self._seen = now
 
-    def _of(self, number: int) -> int:
-        place = bisect_right(self._starts, number)
-        # what adds a gradient to a parameter's has no number: it belongs to what ran before
-        return self._owners[place - 1] if place and number < self._seen else self._latest
+    def _part_of_node(self, sequence_nr: int) -> int:
+        index = bisect_right(self._starts, sequence_nr)
+        # AccumulateGrad nodes have no regular sequence number; attribute them to the part that ran last.
+        return self._owners[index - 1] if index and sequence_nr < self._seen else self._latest
 
     def _enter(self, name: str, _: nn.Module, args: Any, kwargs: Any) -> None:
         self.part()
-        call = name, self._calls[name]
-        self._calls[name] += 1
-        self._under_way.append(call)
+        call = name, self._call_counts[name]
+        self._call_counts[name] += 1
+        self._call_stack.append(call)
         self.parts.append(CallPart(*call, None))
         self.calls.append(name)
 
     def _leave(self, name: str, _: nn.Module, args: Any, output: Any) -> None:
         self.part()
-        ended = self._under_way.pop()
-        self.parts.append(CallPart(*(self._under_way[-1] if self._under_way else (ROOT, 0)), ended))
+        ended = self._call_stack.pop()
+        self.parts.append(CallPart(*(self._call_stack[-1] if self._call_stack else (ROOT, 0)), ended))
         for x in tree_leaves(output):
             if isinstance(x, Tensor) and x.requires_grad:
                 x.register_hook(lambda grad: self.differentiated.add(ended))

@@ -1,4 +1,4 @@
-"""Models by name for ``simdist plan``: published sizes as settings of a workload, one file per family."""
+"""Named presets of published model sizes for ``simdist plan``, with one module per model family."""
 
 from simdist.workloads.presets import gpt2, llama3
 from simdist.workloads.presets.preset import Preset, presets

@@ -1,7 +1,8 @@
-"""GPT-2 (Radford et al. 2019, table 2): learned positions, LayerNorm, GELU, biases, tied head, 1,024 tokens.
+"""GPT-2 presets (Radford et al. 2019, table 2).
 
-Sizes are those of the released weights (openai/gpt-2, ``hparams.json``; Hugging Face ``gpt2``, ``gpt2-medium``,
-``gpt2-large``, ``gpt2-xl``), which have more parameters than the paper's table says: 124 M, not 117 M, and so on.
+The models use learned positions, LayerNorm, GELU, biases, a tied head and a context of 1,024 tokens. Sizes follow the
+released weights (openai/gpt-2, ``hparams.json``; Hugging Face ``gpt2``, ``gpt2-medium``, ``gpt2-large``, ``gpt2-xl``),
+which have more parameters than the paper reports: 124M instead of 117M, and so on.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What a preset is."""
+"""The :class:`Preset` type and the registry of presets."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from simdist.workloads.decoder import Decoder
 
 @dataclass(frozen=True)
 class Preset:
-    """A published model.
+    """The configuration of a published model.
 
     Attributes:
-        model: its settings.
-        parameters: how many it has.
-        source: of the sizes; says what is assumed.
+        model: The workload settings.
+        parameters: The parameter count.
+        source: Where the sizes come from, including any assumptions.
     """
 
     model: Decoder
@@ -24,7 +24,7 @@ class Preset:
 
     @property
     def summary(self) -> str:
-        """One line for ``simdist list``."""
+        """One-line description for ``simdist list``."""
         return f"{self.parameters:,} parameters: {self.source}"
 
 
