@@ -94,7 +94,7 @@ DOORS: dict[str, tuple[str, ...]] = {
 JUDGES = ("analysis/fidelity/*.py", "analysis/benchmarks/*.py", "analysis/findings/*.py", "analysis/gallery.py")
 
 #: names who calls it: a trial its task, and the package, for type checkers, all that it offers
-NAME_THEIR_CALLER = ("simdist.workloads.module_adapter.probe", "simdist")
+NAME_THEIR_CALLER = ("simdist",)
 
 #: bytes, seconds and what is read of a run need no tensors: nothing that these import, however far away, loads torch
 NO_TORCH = ("communication", "network", "timing", "results", "tracking", "machine", "files")

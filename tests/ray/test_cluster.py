@@ -146,7 +146,7 @@ def test_nodes_need_no_simdist_of_their_own(project: Path, address: str) -> None
     (project / "results").symlink_to(project.parent)
     connect(address, 1)
     try:
-        found = ray.get(ray.remote(lambda: __import__("simdist.results.io.atomic").results.disk.__file__).remote())
+        found = ray.get(ray.remote(lambda: __import__("simdist.results.io.atomic").results.io.atomic.__file__).remote())
         assert "/runtime_resources/py_modules_files/" in found
     finally:
         disconnect()
