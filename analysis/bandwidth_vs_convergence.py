@@ -15,10 +15,10 @@ from pathlib import Path
 
 from simdist.results.compare.comparison import Comparison, compare
 from simdist.results.compare.time_to_target import write_time_to_target
-from simdist.results.figures.comparison import draw_all, save
+from simdist.results.figures.comparison import draw_all, save_figure
 from simdist.results.formats.markdown import escape_markdown
 from simdist.results.reporting.headline import format_headline_table, state_conclusion
-from simdist.results.reporting.html_report import data, tables
+from simdist.results.reporting.html_report import build_report_data, build_tables
 from simdist.results.summary_tables.base import Cell, Table
 
 
@@ -35,10 +35,10 @@ def main(arguments: list[str] | None = None) -> None:
     given.out.mkdir(parents=True, exist_ok=True)
     for drawn in draw_all(comparison):
         if drawn.figure is not None:
-            save(drawn.figure, given.out / drawn.name)
-    (given.out / "tables.json").write_text(json.dumps(data(comparison), indent=2) + "\n", encoding="utf-8")
+            save_figure(drawn.figure, given.out / drawn.name)
+    (given.out / "tables.json").write_text(json.dumps(build_report_data(comparison), indent=2) + "\n", encoding="utf-8")
     write_time_to_target(comparison, given.out)
-    all_tables = [*tables(comparison), sent(comparison)]
+    all_tables = [*build_tables(comparison), sent(comparison)]
     for table in all_tables:
         (given.out / f"{table.name}.csv").write_text(table.csv(), encoding="utf-8")
     print(f"{textwrap.fill(state_conclusion(comparison), 100)}\n\n{format_headline_table(comparison)}\n", flush=True)
@@ -53,7 +53,7 @@ def print_details(comparison: Comparison, all_tables: list[Table]) -> None:
     """Print the tables as Markdown, the range of the geometric mismatch nu, and the target loss."""
     for table in all_tables:
         print(f"{escape_markdown(table.title)}:\n\n{table.markdown()}\n")
-    for label, run in comparison.first_seeds.items():
+    for label, run in comparison.first_runs.items():
         if "nu" in run.diagnostics:
             means = [run.diagnostics["nu"][run.diagnostics["step"] == s].mean() for s in set(run.diagnostics["step"])]
             print(f"{label}: nu, mean over matrices, from {min(means):.2f} to {max(means):.2f} over the steps")
@@ -67,7 +67,7 @@ def sent(comparison: Comparison) -> Table:
     """Return the bytes sent per worker and step, by purpose and axis."""
     rows: list[list[Cell | str]] = [
         [label, purpose, axis or "point to point", Cell(f"{size / 1e3:.1f}", size / 1e3)]
-        for label, run in comparison.first_seeds.items()
+        for label, run in comparison.first_runs.items()
         for (purpose, axis), size in run.bytes_by_purpose.items()
     ]
     return Table("sent", "Bytes per worker per step", ["method", "purpose", "axis", "kB"], rows)

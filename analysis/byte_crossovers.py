@@ -27,16 +27,16 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from simdist.results.figures.style import (
-    legend_above,
+    add_line_legend,
     line_styles,
-    log_ticks,
     new_figure,
     plain_number,
-    save,
+    save_figure,
+    set_log_ticks,
     with_style,
 )
 from simdist.results.formats.csv_writer import write_csv
-from simdist.results.formats.markdown import markdown
+from simdist.results.formats.markdown import format_markdown_table
 from simdist.results.io.run_reader import find_runs
 
 HERE = Path(__file__).resolve().parent
@@ -166,7 +166,7 @@ def draw(cases: Sequence[Case], ranks: Sequence[int]) -> Figure:
                 axes.plot(ranks, sent, markevery=(0, max(1, len(ranks) // 4)), **styles[name].keywords())
         _panel(axes, case, ranks, low, high)
     panels[0].set_ylabel("MB sent per worker and step,\nfor one matrix (log)")
-    legend_above(figure, styles)
+    add_line_legend(figure, styles)
     return figure
 
 
@@ -181,7 +181,7 @@ def _panel(axes: Axes, case: Case, ranks: Sequence[int], low: float, high: float
     ticks = [ranks[-1] / 4**power for power in range(8) if ranks[-1] / 4**power >= ranks[0]]
     axes.set_xticks(ticks, [f"{tick:g}" for tick in ticks])
     axes.minorticks_off()
-    log_ticks(axes.yaxis, low, high, plain_number)
+    set_log_ticks(axes.yaxis, low, high, plain_number)
     at: dict[float, list[str]] = {}
     for short, _, rank in marks(case):
         if short:
@@ -288,7 +288,7 @@ def main(arguments: list[str] | None = None) -> None:
     ranks = sorted({round(2 ** (low + (high - low) * i / steps)) for i in range(steps + 1)})
 
     given.out.mkdir(parents=True, exist_ok=True)
-    save(draw(cases, ranks), given.out / "byte_crossovers")
+    save_figure(draw(cases, ranks), given.out / "byte_crossovers")
     write_csv(
         given.out / "byte_crossovers.csv",
         ["mesh", "m", "n", "method", "rank", "sent_bytes_per_worker_and_step"],
@@ -298,7 +298,9 @@ def main(arguments: list[str] | None = None) -> None:
         ),
     )
     crossovers = [(case.mesh, title, f"{rank:g}") for case in cases for _, title, rank in marks(case)]
-    print(markdown([f"{m} x {n}, bf16 factors and gradients", "crossover", "rank"], crossovers, align="ll"))
+    print(
+        format_markdown_table([f"{m} x {n}, bf16 factors and gradients", "crossover", "rank"], crossovers, align="ll")
+    )
     if given.check:
         rows = check()
         header = ["replicas_x_shards", "method", "rank", "closed_form_bytes", "ledger_bytes"]

@@ -14,20 +14,20 @@ from pathlib import Path
 
 from matplotlib.figure import Figure
 
-from simdist.results.compare.grouping import places
+from simdist.results.compare.grouping import identify_runs
 from simdist.results.compare.labels import rate_label
-from simdist.results.figures.comparison import save
+from simdist.results.figures.comparison import save_figure
 from simdist.results.figures.style import (
-    bandwidth_axis,
-    legend_above,
+    add_line_legend,
     line_styles,
-    log_ticks,
     new_figure,
     plain_number,
+    set_bandwidth_axis,
+    set_log_ticks,
     with_style,
 )
 from simdist.results.formats.csv_writer import write_csv
-from simdist.results.formats.markdown import markdown
+from simdist.results.formats.markdown import format_markdown_table
 from simdist.results.io.run_reader import Run, find_runs
 
 #: method -> workers -> bandwidth in bit/s -> seconds of a step
@@ -43,7 +43,7 @@ def workers(run: Run) -> int:
 def curves(runs: Sequence[Run]) -> dict[str, dict[int, dict[float, float]]]:
     """Return the step times of every plan and its retimings, grouped by method and worker count."""
     found: dict[str, dict[int, dict[float, float]]] = {}
-    for run, place in zip(runs, places([{**run.scenario, "mesh": {}} for run in runs]), strict=True):
+    for run, place in zip(runs, identify_runs([{**run.scenario, "mesh": {}} for run in runs]), strict=True):
         times = found.setdefault(place.method, {}).setdefault(workers(run), {})
         for one in run.retimed:
             times[one.bandwidth] = float(one.steps["simulated_seconds"][-1]) / len(one.steps["step"])
@@ -64,15 +64,15 @@ def figure_of(found: Curves) -> Figure:
             axes.plot([rate for rate, _ in times], [seconds for _, seconds in times], **styles[name].keywords())
         axes.set_yscale("log")
         axes.set_title(f"{size:,} workers", fontsize=10)
-        bandwidth_axis(axes, rates)
+        set_bandwidth_axis(axes, rates)
         axes.set_xlabel("")
         axes.tick_params(axis="x", labelsize=8, rotation=35)
     low, high = min(every) / 1.15, max(every) * 1.15
     panels[0].set_ylim(low, high)
-    log_ticks(panels[0].yaxis, low, high, plain_number)
+    set_log_ticks(panels[0].yaxis, low, high, plain_number)
     panels[0].set_ylabel("Simulated time of a step (s, log)")
     figure.supxlabel("Bandwidth of a GPU's network card (log)", fontsize=10)
-    legend_above(figure, styles)
+    add_line_legend(figure, styles)
     return figure
 
 
@@ -87,7 +87,7 @@ def main(arguments: list[str] | None = None) -> None:
     if not any(times for by_size in found.values() for times in by_size.values()):
         parser.error("these plans have no retimings: simdist retime PLAN --over network.bandwidth=...")
     stem = given.out / "step_time_vs_bandwidth"
-    save(figure_of(found), stem)
+    save_figure(figure_of(found), stem)
     rows = [
         (name, size, rate, seconds)
         for name, by_size in found.items()
@@ -101,7 +101,7 @@ def main(arguments: list[str] | None = None) -> None:
         for name, by_size in found.items()
         for size, times in sorted(by_size.items())
     ]
-    print(markdown(["method", "workers", *map(rate_label, rates)], cells))
+    print(format_markdown_table(["method", "workers", *map(rate_label, rates)], cells))
 
 
 if __name__ == "__main__":

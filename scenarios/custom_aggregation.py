@@ -7,12 +7,12 @@ import torch
 
 import simdist
 from simdist import CompressionSettings, MeshSettings, Scenario, Sweep
-from simdist.aggregation import Comparing, Members, SignFlip, Tensors
+from simdist.aggregation import FullGradientAggregator, Members, SignFlip, Tensors
 from simdist.optimizers import AdamW
 from simdist.workloads import ByteGPT
 
 
-class MedianClipping(Comparing):
+class MedianClipping(FullGradientAggregator):
     """Average the workers' gradients after clipping each to the median norm."""
 
     name: str = "median_clipping"

@@ -14,7 +14,7 @@ from simdist import ComputeSettings, MeshSettings, Scenario
 from simdist.network import Star
 from simdist.optimizers import SGD, AdamW
 from simdist.program import MeshShape, Worker
-from simdist.schedules import Anchored, Job, Outer, Program, Replica, Report, Schedule
+from simdist.schedules import Job, Outer, OuterLoopState, Program, Replica, Report, Schedule
 from simdist.workloads import ByteGPT
 
 
@@ -45,10 +45,10 @@ class PostLocalProgram(Program):
         self.replica = Replica(settings.averages("shards", job))
         self.outer = Outer(settings.averages("replicas", job), self.replica)
 
-    async def start(self, worker: Worker) -> Anchored:
+    async def start(self, worker: Worker) -> OuterLoopState:
         return await self.outer.start(worker)
 
-    async def step(self, worker: Worker, state: Anchored, step: int) -> tuple[Anchored, Report]:
+    async def step(self, worker: Worker, state: OuterLoopState, step: int) -> tuple[OuterLoopState, Report]:
         trained, report = await self.replica.train(worker.within("shards"), state.trained, step)
         state = state._replace(trained=trained)
         if step <= self.settings.together or step % self.settings.every == 0:
@@ -58,7 +58,7 @@ class PostLocalProgram(Program):
             report |= await self.replica.losses(worker, await self.parameters(worker, state), state.trained)
         return state, report
 
-    async def parameters(self, worker: Worker, state: Anchored) -> dict[str, Tensor]:
+    async def parameters(self, worker: Worker, state: OuterLoopState) -> dict[str, Tensor]:
         return await self.outer.parameters(worker, state)
 
 

@@ -4,18 +4,18 @@ from __future__ import annotations
 
 import sys
 
-from simdist.machine.signals import hear, hear_no_more, leave
+from simdist.machine.signals import exit_immediately, ignore_signals, install_signal_handlers
 
 
 def main() -> None:
     """Entry point of the ``simdist`` command."""
-    hear()
+    install_signal_handlers()
     try:
         from simdist.commands.cli import main as command
     except KeyboardInterrupt:
-        hear_no_more()
+        ignore_signals()
         print("Interrupted", file=sys.stderr)
-        leave(130)
+        exit_immediately(130)
     command()
 
 

@@ -8,23 +8,23 @@ from typing import Literal, NamedTuple, TypeAlias, get_args
 #: Operation class. ``training``: matmuls of the forward and backward passes; ``products``: other large matmuls;
 #: ``solves``: triangular solves with many right-hand sides; ``factorisation``: QR, Cholesky and SVD; ``elementwise``:
 #: pointwise operations.
-Work: TypeAlias = Literal["training", "products", "solves", "factorisation", "elementwise"]
+OpClass: TypeAlias = Literal["training", "products", "solves", "factorisation", "elementwise"]
 
 #: Dtype of a matmul's operands. "" selects the device's fastest dtype of at least 16 bits.
-NumberFormat: TypeAlias = Literal["", "float8", "float16", "bfloat16", "tf32", "float32", "float64"]
+MatmulDtype: TypeAlias = Literal["", "float8", "float16", "bfloat16", "tf32", "float32", "float64"]
 
-WORKS: tuple[Work, ...] = get_args(Work)
-FORMATS: tuple[NumberFormat, ...] = get_args(NumberFormat)
+OP_CLASSES: tuple[OpClass, ...] = get_args(OpClass)
+MATMUL_DTYPES: tuple[MatmulDtype, ...] = get_args(MatmulDtype)
 
 
-def format_of(dtype: object) -> NumberFormat:
+def to_matmul_dtype(dtype: object) -> MatmulDtype:
     """Return the matmul dtype name for a torch dtype or its name, or "" if devices have no matmul rate for it.
 
-    >>> format_of("torch.bfloat16"), format_of("float8_e4m3fn"), format_of("int8")
+    >>> to_matmul_dtype("torch.bfloat16"), to_matmul_dtype("float8_e4m3fn"), to_matmul_dtype("int8")
     ('bfloat16', 'float8', '')
     """
     name = str(dtype).removeprefix("torch.").partition("_")[0]
-    return next((known for known in FORMATS if known == name), "")
+    return next((known for known in MATMUL_DTYPES if known == name), "")
 
 
 @dataclass(frozen=True)
@@ -54,7 +54,7 @@ class CodingCost:
 
 
 @dataclass(frozen=True)
-class Gradient:
+class GradientReadiness:
     """Size of one parameter's gradient and the point in the backward pass at which it is ready.
 
     Attributes:
@@ -77,7 +77,7 @@ class Gradient:
 Checkpointing: TypeAlias = Literal["none", "selective", "full"]
 
 
-class Again(NamedTuple):
+class RecomputeFractions(NamedTuple):
     """Fraction of a unit's forward FLOPs that the backward pass recomputes, for each :data:`Checkpointing` mode.
 
     The fraction for ``full`` can be below 1, because torch stops recomputing once it has all saved tensors, usually
@@ -90,4 +90,4 @@ class Again(NamedTuple):
 
 
 #: Default for a unit of which only the FLOP count is known: checkpointing recomputes the whole forward pass.
-NOTHING_SPARED = Again()
+FULL_RECOMPUTE = RecomputeFractions()

@@ -72,7 +72,7 @@ def is_redacted(url: str) -> bool:
     return MASK in url and MASK in _find_secrets(url)
 
 
-def remember(url: str) -> None:
+def remember_url(url: str) -> None:
     """Store a full URL in memory, so that this process can resume runs that saved only its redacted form."""
     if (redacted := redact(url)) != url:
         _remembered[redacted] = url

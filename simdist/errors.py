@@ -14,10 +14,10 @@ from simdist.credentials import redact, redact_data
 DISTRIBUTION = "simdist-testbed"
 
 
-def installing(extra: str) -> str:
+def format_install_command(extra: str) -> str:
     """Return the pip command that installs an extra, for use in error messages.
 
-    >>> installing("kjv")
+    >>> format_install_command("kjv")
     "pip install 'simdist-testbed[kjv]'"
     """
     return f"pip install '{DISTRIBUTION}[{extra}]'"
@@ -64,7 +64,7 @@ class DeadlockError(ProgramError):
 
 
 @contextmanager
-def contained(kind: type[SimdistError]) -> Iterator[None]:
+def trap_exit(kind: type[SimdistError]) -> Iterator[None]:
     """Convert attempts by user code to exit the process into simdist errors.
 
     Otherwise ``sys.exit(0)`` in a scenario or an optimizer would look like success. ``Exception``,
@@ -95,10 +95,10 @@ def suggest(got: str, known: Iterable[str]) -> str:
     return f" Did you mean {near[0]!r}?" if near else ""
 
 
-def command(*words: str | Path) -> str:
+def format_command(*words: str | Path) -> str:
     """Return a shell-quoted ``simdist`` command that users can copy from a message.
 
-    >>> command("resume", Path("runs/my run")), command("report", Path("-x"))
+    >>> format_command("resume", Path("runs/my run")), format_command("report", Path("-x"))
     ("simdist resume 'runs/my run'", 'simdist report ./-x')
     """
     # A path that starts with "-" would be parsed as an option.

@@ -18,21 +18,21 @@ from pydantic import BaseModel, ValidationError
 from pydantic_core import PydanticCustomError, to_jsonable_python
 
 from simdist.errors import InputError, suggest
-from simdist.registry import Registry, name_of
-from simdist.settings import Settings, whole_path
+from simdist.registry import Registry, get_import_path
+from simdist.settings import Settings, resolve_absolute_path
 from simdist.units import Rate, Seconds, format_rate, format_time, parse_rate, parse_time
 
 #: Pydantic error type for errors whose message is shown to the user unchanged.
-PROBLEM = "simdist_problem"
+CUSTOM_ERROR_TYPE = "simdist_problem"
 
 
-def problem(title: str, key: str, got: Any, message: str) -> ValidationError:
+def make_validation_error(title: str, key: str, got: Any, message: str) -> ValidationError:
     """Build a pydantic error for ``key``. When raised inside a validator, pydantic prepends the enclosing keys."""
-    error = PydanticCustomError(PROBLEM, "{message}", {"message": message})
+    error = PydanticCustomError(CUSTOM_ERROR_TYPE, "{message}", {"message": message})
     return ValidationError.from_exception_data(title, [{"type": error, "loc": (key,), "input": got}])
 
 
-def unknown_key(key: str, settings: type[BaseModel] | None) -> str:
+def describe_unknown_key(key: str, settings: type[BaseModel] | None) -> str:
     """Return the error message for a key that is unknown to a settings class or was removed from it."""
     if settings is not None and issubclass(settings, Settings) and key in settings.former:
         return settings.former[key]
@@ -42,7 +42,7 @@ def unknown_key(key: str, settings: type[BaseModel] | None) -> str:
 
 
 @dataclass(frozen=True)
-class Kind:
+class ComponentKind:
     """A family of components that a scenario selects by name, such as optimizers or topologies.
 
     Attributes:
@@ -68,19 +68,19 @@ class Kind:
     def title(self) -> str:
         return self.registry.kind
 
-    def filled(self) -> Registry[Any]:
+    def load_registry(self) -> Registry[Any]:
         """Return the registry after importing all built-in components."""
         importlib.import_module(self.package)
         return self.registry
 
-    def class_of(self, name: Any) -> type[Settings]:
+    def resolve_class(self, name: Any) -> type[Settings]:
         """Return the class for a registered name or an import path.
 
         Raises:
             InputError: if the name is unknown, or does not refer to a concrete class of this family.
         """
         try:
-            resolved = self.filled().get(name)
+            resolved = self.load_registry().get(name)
         except InputError as error:
             if isinstance(error.__cause__, ImportError):
                 raise InputError(f"{error}; expected package.module:Name or file.py:Name") from error
@@ -96,7 +96,7 @@ class Kind:
             raise InputError(f"got {name!r} as {self.title}, which is abstract; expected it to define {missing}")
         return resolved
 
-    def choose(self, value: Any) -> Any:
+    def instantiate(self, value: Any) -> Any:
         """Validate a field value (an instance, a name or a mapping) and return the component instance."""
         if isinstance(value, self.base):
             return value
@@ -107,16 +107,18 @@ class Kind:
         fields = dict(value)
         name = fields.pop(self.key, self.default)
         if name is None:
-            known = ", ".join(self.filled().names())
-            raise problem(self.title, self.key, value, f"got no value; expected the {self.title}'s name: {known}")
+            known = ", ".join(self.load_registry().names())
+            raise make_validation_error(
+                self.title, self.key, value, f"got no value; expected the {self.title}'s name: {known}"
+            )
         try:
-            selected = self.class_of(name)
+            selected = self.resolve_class(name)
         except InputError as error:
-            raise problem(self.title, self.key, name, str(error)) from error
+            raise make_validation_error(self.title, self.key, name, str(error)) from error
         fields = {key: item for key, item in fields.items() if item is not None or key not in selected.former}
         for key in fields:
             if key not in selected.model_fields and key not in selected.deprecated_keys:
-                raise problem(self.title, str(key), fields[key], unknown_key(str(key), selected))
+                raise make_validation_error(self.title, str(key), fields[key], describe_unknown_key(str(key), selected))
         if selected.model_fields[self.key].is_required():
             fields[self.key] = name
         return selected.model_validate(fields)
@@ -124,10 +126,10 @@ class Kind:
     def name(self, instance: Settings) -> str:
         """Return the registered name or the import path of an instance's class."""
         cls = type(instance)
-        for name, registered in self.filled().items():
+        for name, registered in self.load_registry().items():
             if registered is cls:
                 return name
-        path = name_of(cls)
+        path = get_import_path(cls)
         if "<locals>" in path:
             raise InputError(
                 f"the {self.title} class {cls.__qualname__} is defined inside a function, so a saved scenario could "
@@ -136,7 +138,7 @@ class Kind:
         return path
 
 
-def plain(value: Any, kinds: Iterable[Kind]) -> Any:
+def to_plain_data(value: Any, kinds: Iterable[ComponentKind]) -> Any:
     """Serialize settings to plain data (dicts, lists, strings, numbers) that validates back to equal settings.
 
     Rates and times become strings with units if those parse back to exactly the same value.
@@ -146,17 +148,17 @@ def plain(value: Any, kinds: Iterable[Kind]) -> Any:
     if isinstance(value, BaseModel):
         data = {}
         for key, field in type(value).model_fields.items():
-            data[key] = _format_with_unit(field.metadata, plain(getattr(value, key), kinds))
+            data[key] = _format_with_unit(field.metadata, to_plain_data(getattr(value, key), kinds))
         for kind in kinds:
             if isinstance(value, kind.base):
                 data[kind.key] = kind.name(value)
         return data
     if isinstance(value, Mapping):
-        return {key: plain(item, kinds) for key, item in value.items()}
+        return {key: to_plain_data(item, kinds) for key, item in value.items()}
     if isinstance(value, (list, tuple)):
-        return [plain(item, kinds) for item in value]
+        return [to_plain_data(item, kinds) for item in value]
     if isinstance(value, Path):
-        return whole_path(str(value))
+        return resolve_absolute_path(str(value))
     return to_jsonable_python(value)
 
 

@@ -19,13 +19,13 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, Generic, TypeVar, cast
 
-from simdist.errors import InputError, contained, installing, suggest
-from simdist.files.import_trust import admit
-from simdist.files.sibling_imports import PREFIX, module_name, with_neighbours
-from simdist.settings import whole_path
+from simdist.errors import InputError, format_install_command, suggest, trap_exit
+from simdist.files.import_trust import check_import_allowed
+from simdist.files.sibling_imports import USER_MODULE_PREFIX, enable_sibling_imports, resolve_module_name
+from simdist.settings import resolve_absolute_path
 
 T = TypeVar("T")
-Own = TypeVar("Own")
+EntryT = TypeVar("EntryT")
 
 #: Optional packages whose classes are selected by import path, and the extra that installs each.
 EXTRAS = {"pytorch_optimizer": "torch-optimizers", "transformers": "transformers"}
@@ -59,7 +59,7 @@ def _find_script_siblings() -> dict[str, Path]:
             if name.partition(".")[0] in local and (file := getattr(module, "__file__", None)):
                 stem = folder.joinpath(*name.split("."))
                 if Path(file) in (stem.with_suffix(".py"), stem / "__init__.py"):
-                    found[name] = Path(whole_path(file))
+                    found[name] = Path(resolve_absolute_path(file))
     return found
 
 
@@ -69,15 +69,15 @@ def load_file(path: Path) -> ModuleType:
     Raises:
         InputError: if the file is missing, raises on import, or is untrusted (:mod:`simdist.files.import_trust`).
     """
-    path = Path(whole_path(str(path)))
-    admit(str(path), str(path))
+    path = Path(resolve_absolute_path(str(path)))
+    check_import_allowed(str(path), str(path))
     if not path.is_file():
         reason = "is not a regular file" if path.exists() else "does not exist"
         raise InputError(f"got the file {str(path)!r}, which {reason}; expected a Python file")
     for sibling, file in _find_script_siblings().items():
         if file == path:
             return sys.modules[sibling]
-    name = module_name(path)
+    name = resolve_module_name(path)
     if name in sys.modules:
         return sys.modules[name]
     if path == _main_file():  # Importing the running script again would repeat its side effects.
@@ -87,11 +87,11 @@ def load_file(path: Path) -> ModuleType:
     if spec is None or spec.loader is None:
         raise InputError(f"got the file {str(path)!r}; expected a Python file (.py)")
     module = importlib.util.module_from_spec(spec)
-    with_neighbours(module)
+    enable_sibling_imports(module)
     sys.modules[name] = module
     _importing.append(str(path))
     try:
-        with contained(InputError):
+        with trap_exit(InputError):
             spec.loader.exec_module(module)
     except Exception as error:  # User code can raise anything.
         del sys.modules[name]
@@ -103,7 +103,7 @@ def load_file(path: Path) -> ModuleType:
     return module
 
 
-def refuse_in_imports(what: str) -> None:
+def reject_during_import(what: str) -> None:
     """Reject an API call made while simdist imports a user file, because every import would repeat the call.
 
     Raises:
@@ -119,23 +119,23 @@ def refuse_in_imports(what: str) -> None:
 def _main_file() -> Path | None:
     """Return the script that Python was started with, or None in a notebook or console."""
     file = getattr(sys.modules[MAIN], "__file__", None)
-    return Path(whole_path(file)) if file else None
+    return Path(resolve_absolute_path(file)) if file else None
 
 
-def loaded_files() -> dict[str, str]:
+def hash_loaded_files() -> dict[str, str]:
     """Return the current SHA-256 of each user file that this process imported by path.
 
     Classes and functions defined in a notebook are included, each with the hash of its cell.
     """
-    loaded = [module for name, module in list(sys.modules.items()) if name.startswith(PREFIX)]
+    loaded = [module for name, module in list(sys.modules.items()) if name.startswith(USER_MODULE_PREFIX)]
     paths = {str(getattr(module, "__file__", None)) for module in loaded}
     paths |= {str(file) for file in _find_script_siblings().values()}
     files = {path: Path(path).read_bytes() for path in sorted(paths) if Path(path).is_file()}
-    cells = {f"{MAIN}:{name}": cell_of(name) for name in sorted(_looked_up)}
+    cells = {f"{MAIN}:{name}": get_cell_source(name) for name in sorted(_looked_up)}
     return {name: hashlib.sha256(text).hexdigest() for name, text in {**files, **cells}.items() if text}
 
 
-def cell_of(name: str) -> bytes:
+def get_cell_source(name: str) -> bytes:
     """Return the source of the notebook cell that defined a class or function, or ``b""`` if it is unavailable."""
     definition = getattr(sys.modules[MAIN], name, None)
     members = vars(definition).values() if inspect.isclass(definition) else [definition]
@@ -146,13 +146,13 @@ def cell_of(name: str) -> bytes:
 _CALL = re.compile(r"(?P<name>[^()]+?)\s*\((?P<args>.*)\)")
 
 
-def called(kind: str, text: str) -> tuple[str, dict[str, str]]:
+def parse_call(kind: str, text: str) -> tuple[str, dict[str, str]]:
     """Parse ``name(key=value, ...)`` into the name and its arguments, leaving the values as strings.
 
     Raises:
         InputError: if an argument is not of the form ``key=value``.
 
-    >>> called("codec", "int8(bucket=256)"), called("codec", "fp32")
+    >>> parse_call("codec", "int8(bucket=256)"), parse_call("codec", "fp32")
     (('int8', {'bucket': '256'}), ('fp32', {}))
     """
     call = _CALL.fullmatch(text) if isinstance(text, str) else None
@@ -167,14 +167,14 @@ def called(kind: str, text: str) -> tuple[str, dict[str, str]]:
     return call["name"], settings
 
 
-def absolute(name: str) -> str:
+def to_absolute_import_path(name: str) -> str:
     """Make the file in a ``file.py:Name`` import path absolute. Other names are returned unchanged.
 
-    >>> absolute("fp32"), absolute("package.module:Name")
+    >>> to_absolute_import_path("fp32"), to_absolute_import_path("package.module:Name")
     ('fp32', 'package.module:Name')
     """
     file, colon, attribute = name.partition(".py:")
-    return f"{whole_path(f'{file}.py')}:{attribute}" if colon else name
+    return f"{resolve_absolute_path(f'{file}.py')}:{attribute}" if colon else name
 
 
 class Registry(Generic[T]):
@@ -184,11 +184,11 @@ class Registry(Generic[T]):
         self.kind = kind
         self._entries: dict[str, T] = {}
 
-    def register(self, name: str) -> Callable[[Own], Own]:
+    def register(self, name: str) -> Callable[[EntryT], EntryT]:
         """Return a decorator that registers an object under ``name``."""
 
         # A separate type variable preserves the decorated class's own type, and so its fields, for type checkers.
-        def add(entry: Own) -> Own:
+        def add(entry: EntryT) -> EntryT:
             if name in self._entries:
                 raise AssertionError(f"two {self.kind}s are registered as {name!r}")
             self._entries[name] = cast(T, entry)
@@ -223,13 +223,13 @@ class Registry(Generic[T]):
             definition: T = _get_notebook_definition(self.kind, attribute)
             return definition
         if source.partition(".")[0] != "simdist":
-            admit(source, path)
+            check_import_allowed(source, path)
         try:
-            with contained(InputError):
+            with trap_exit(InputError):
                 module = load_file(Path(source)) if source.endswith(".py") else importlib.import_module(source)
         except ImportError as error:
             extra = EXTRAS.get(source.partition(".")[0])
-            remedy = f"; install it with: {installing(extra)}" if extra else _torch_install_hint(error)
+            remedy = f"; install it with: {format_install_command(extra)}" if extra else _torch_install_hint(error)
             raise InputError(
                 f"got {self.kind} {path!r}, but {source!r} cannot be imported: {error}"
                 f"{remedy or '; expected module:Name or path/to/file.py:Name'}"
@@ -263,7 +263,7 @@ def _torch_install_hint(error: Exception) -> str:
     )
 
 
-def typed_in(data: Any) -> dict[str, Any]:
+def collect_notebook_definitions(data: Any) -> dict[str, Any]:
     """Return the notebook definitions that plain data refers to, by name, for sending to other processes.
 
     Raises:
@@ -273,10 +273,10 @@ def typed_in(data: Any) -> dict[str, Any]:
         name = data.partition("(")[0].removeprefix(f"{MAIN}:")
         return {name: _get_notebook_definition("object", name)} if data.startswith(f"{MAIN}:") else {}
     children = data.values() if isinstance(data, Mapping) else data if isinstance(data, list | tuple) else ()
-    return {name: definition for child in children for name, definition in typed_in(child).items()}
+    return {name: definition for child in children for name, definition in collect_notebook_definitions(child).items()}
 
 
-def arrive(definitions: Mapping[str, Any]) -> None:
+def register_notebook_definitions(definitions: Mapping[str, Any]) -> None:
     """Register notebook definitions received from another process, so that ``__main__:Name`` resolves here."""
     _arrived.update(definitions)
 
@@ -294,16 +294,16 @@ def _get_notebook_definition(kind: str, name: str) -> Any:
     )
 
 
-def name_of(obj: Any) -> str:
+def get_import_path(obj: Any) -> str:
     """Return the import path under which a scenario file stores a user-defined class or function."""
     module, name = obj.__module__, obj.__qualname__
     file = _main_file() if module == MAIN and name not in _arrived else _find_script_siblings().get(module)
-    if module.startswith(PREFIX):
+    if module.startswith(USER_MODULE_PREFIX):
         file = Path(str(sys.modules[module].__file__))
     return f"{file or module}:{name}"
 
 
-def summary_of(obj: Any) -> str:
+def get_doc_summary(obj: Any) -> str:
     """Return the first line of an object's docstring for ``simdist list``, or a placeholder under ``python -OO``."""
     if sys.flags.optimize > 1:
         return "(no description: PYTHONOPTIMIZE is 2)"

@@ -20,10 +20,10 @@ T = TypeVar("T")
 if TYPE_CHECKING:
     #: A field that stores a T but accepts other inputs, such as a string with a unit. Pydantic cannot expose a
     #: validator's input type to type checkers, so they accept any input and see a T when the field is read.
-    Taking: TypeAlias = T | Any
+    Coerced: TypeAlias = T | Any
 else:
 
-    class Taking:
+    class Coerced:
         """Run-time form of the type alias: subscripting it with ``T`` returns ``T`` for pydantic to validate."""
 
         def __class_getitem__(cls, item: Any) -> Any:
@@ -48,7 +48,7 @@ class Settings(BaseModel):
         return None
 
 
-def first_problem(error: ValidationError, settings: type[Settings]) -> str:
+def describe_first_error(error: ValidationError, settings: type[Settings]) -> str:
     """Describe the first validation error of a named component's settings in one sentence."""
     problem = error.errors()[0]
     key = ".".join(map(str, problem["loc"]))
@@ -69,7 +69,7 @@ def _reject_bool(value: Any) -> Any:
 
 
 #: File formats and libraries store counts, sizes and seeds in 64 bits.
-LARGEST = 2**64 - 1
+MAX_UINT64 = 2**64 - 1
 #: Iterative methods converge within tens of iterations.
 _MAX_REPEATS = 1000
 #: Range of normal float32 magnitudes.
@@ -77,8 +77,8 @@ _FLOAT32_RANGE = (2.0**-126, 2.0**127)
 
 
 def _in_64_bits(value: int) -> int:
-    if value > LARGEST:
-        raise ValueError(f"got a number of {len(str(value))} digits; expected at most {LARGEST}")
+    if value > MAX_UINT64:
+        raise ValueError(f"got a number of {len(str(value))} digits; expected at most {MAX_UINT64}")
     return value
 
 
@@ -121,10 +121,10 @@ def _not_zero(value: float) -> float:
     return value
 
 
-def whole_path(value: str) -> str:
+def resolve_absolute_path(value: str) -> str:
     """Return the absolute form of a path, with ``~`` and symbolic links resolved.
 
-    >>> whole_path("/a/../b")
+    >>> resolve_absolute_path("/a/../b")
     '/b'
     """
     if not value.strip():
@@ -138,17 +138,19 @@ def whole_path(value: str) -> str:
 
 
 PositiveInt = Annotated[int, BeforeValidator(_reject_bool), AfterValidator(_above_zero), AfterValidator(_in_64_bits)]
-NaturalInt = Annotated[int, BeforeValidator(_reject_bool), AfterValidator(_zero_or_more), AfterValidator(_in_64_bits)]
+NonNegativeInt = Annotated[
+    int, BeforeValidator(_reject_bool), AfterValidator(_zero_or_more), AfterValidator(_in_64_bits)
+]
 PositiveFloat = Annotated[
     float, BeforeValidator(_reject_bool), AfterValidator(_above_zero), AfterValidator(_in_float32_range)
 ]
-NaturalFloat = Annotated[
+NonNegativeFloat = Annotated[
     float, BeforeValidator(_reject_bool), AfterValidator(_zero_or_more), AfterValidator(_in_float32_range)
 ]
 Fraction = Annotated[float, BeforeValidator(_reject_bool), AfterValidator(_at_most_one)]
 #: Number of sequential iterations of a computation within one step.
-Repeats = Annotated[PositiveInt, AfterValidator(_within_max_repeats)]
+IterationCount = Annotated[PositiveInt, AfterValidator(_within_max_repeats)]
 #: A fraction in (0, 1].
-Share = Annotated[Fraction, AfterValidator(_not_zero), AfterValidator(_in_float32_range)]
+PositiveFraction = Annotated[Fraction, AfterValidator(_not_zero), AfterValidator(_in_float32_range)]
 #: A file path, stored as an absolute path so that a saved scenario works from any directory.
-AbsolutePath = Annotated[str, AfterValidator(whole_path)]
+AbsolutePath = Annotated[str, AfterValidator(resolve_absolute_path)]

@@ -12,7 +12,7 @@ from typing import Annotated, Any
 
 from pydantic import BeforeValidator, PlainSerializer
 
-from simdist.settings import Taking
+from simdist.settings import Coerced
 
 _PREFIXES = {
     "": 1.0,
@@ -220,6 +220,6 @@ def _not_negative(value: float) -> float:
 
 
 # Field types that accept strings with units and store plain numbers in the resolved scenario.
-Rate = Annotated[Taking[float], BeforeValidator(lambda v: _positive(parse_rate(v)))]
-Seconds = Annotated[Taking[float], BeforeValidator(lambda v: _not_negative(parse_time(v)))]
-Bytes = Annotated[Taking[int], BeforeValidator(lambda v: int(_positive(parse_size(v)))), PlainSerializer(int)]
+Rate = Annotated[Coerced[float], BeforeValidator(lambda v: _positive(parse_rate(v)))]
+Seconds = Annotated[Coerced[float], BeforeValidator(lambda v: _not_negative(parse_time(v)))]
+Bytes = Annotated[Coerced[int], BeforeValidator(lambda v: int(_positive(parse_size(v)))), PlainSerializer(int)]

@@ -16,7 +16,7 @@ import pytest
 
 from simdist import __version__
 from simdist.errors import DISTRIBUTION
-from simdist.files.yaml_io import parse
+from simdist.files.yaml_io import parse_yaml
 
 ROOT = Path(__file__).parents[1]
 
@@ -29,7 +29,7 @@ def test_extras_are_those_of_this_project_wherever_they_are_named() -> None:
 
 
 def test_it_is_cited_by_its_version() -> None:
-    cited = parse((ROOT / "CITATION.cff").read_text(encoding="utf-8"), "CITATION.cff")
+    cited = parse_yaml((ROOT / "CITATION.cff").read_text(encoding="utf-8"), "CITATION.cff")
     assert cited["version"] == __version__
 
 

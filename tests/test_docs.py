@@ -11,12 +11,12 @@ import pytest
 import yaml
 
 from simdist.codecs import codecs
-from simdist.commands.catalogue import named
-from simdist.commands.list_command import WRITTEN, written_anew
-from simdist.commands.reference import CHOSEN, IDLE, reference
+from simdist.commands.catalogue import list_components
+from simdist.commands.list_command import CATALOG_FILE, render_catalog
+from simdist.commands.reference import COMPONENT_CHAPTERS, NO_EFFECT_CONDITIONS, render_reference
 from simdist.commands.shell_completion import scenario_keys
 from simdist.scenario import COMPRESSION, OPTIMIZER, Scenario
-from simdist.scenario.schema_docs import keys_of
+from simdist.scenario.schema_docs import describe_settings
 from tests.pages.blocks import PAGES
 
 ROOT = Path(__file__).parents[1]
@@ -77,14 +77,14 @@ def read_catalog_rows() -> list[list[str]]:
 
 def test_catalog_lists_every_optimizer_and_compression() -> None:
     named = {name for method, *_ in read_catalog_rows() for name in re.findall("`([a-z0-9_]+)`", method)}
-    assert {name for kind in (OPTIMIZER, COMPRESSION) for name, _ in kind.filled().items()} <= named
-    assert {rule.model_fields["weight_decay"].default for _, rule in OPTIMIZER.filled().items()} == {0.0}
+    assert {name for kind in (OPTIMIZER, COMPRESSION) for name, _ in kind.load_registry().items()} <= named
+    assert {rule.model_fields["weight_decay"].default for _, rule in OPTIMIZER.load_registry().items()} == {0.0}
 
 
 def test_catalog_defaults_match_code() -> None:
     kinds: dict[str, dict[str, Any]] = {
-        "": dict(OPTIMIZER.filled().items()),
-        "compression ": dict(COMPRESSION.filled().items()),
+        "": dict(OPTIMIZER.load_registry().items()),
+        "compression ": dict(COMPRESSION.load_registry().items()),
         "codec ": dict(codecs.items()),
     }
     compared = 0
@@ -100,14 +100,14 @@ def test_catalog_defaults_match_code() -> None:
 
 def test_generated_reference_is_current() -> None:
     """Run ``make reference`` if this fails."""
-    assert (ROOT / "docs" / "reference.md").read_text(encoding="utf-8") == reference()
-    assert json.loads(WRITTEN.read_text(encoding="utf-8")) == json.loads(written_anew())
+    assert (ROOT / "docs" / "reference.md").read_text(encoding="utf-8") == render_reference()
+    assert json.loads(CATALOG_FILE.read_text(encoding="utf-8")) == json.loads(render_catalog())
 
 
 def test_every_setting_is_documented() -> None:
-    things = [Scenario, *(thing for _, _, kind in CHOSEN for _, thing in kind.filled().items())]
+    things = [Scenario, *(thing for _, _, kind in COMPONENT_CHAPTERS for _, thing in kind.load_registry().items())]
     things += [thing for _, thing in codecs.items()]
-    assert [(thing.__name__, key.name) for thing in things for key in keys_of(thing) if not key.meaning] == []
+    assert [(thing.__name__, key.name) for thing in things for key in describe_settings(thing) if not key.meaning] == []
 
 
 def test_readme_is_short() -> None:
@@ -115,10 +115,14 @@ def test_readme_is_short() -> None:
 
 
 def test_symbols_and_idle_keys_name_existing_settings() -> None:
-    common = {key.name for key in keys_of(Scenario)}
-    assert IDLE.keys() <= {*common, *(key.partition("=")[0] for key in scenario_keys()), "schedule.outer"}
+    common = {key.name for key in describe_settings(Scenario)}
+    assert NO_EFFECT_CONDITIONS.keys() <= {
+        *common,
+        *(key.partition("=")[0] for key in scenario_keys()),
+        "schedule.outer",
+    }
     rows = re.findall(r"(?m)^\| `(\w+)` .*\|([^|]*)\|$", (ROOT / "docs" / "symbols.md").read_text(encoding="utf-8"))
     assert len(rows) > 15
     for method, keys in rows:
-        own = {key for name, thing in named() if name == method for key in thing.model_fields}
+        own = {key for name, thing in list_components() if name == method for key in thing.model_fields}
         assert {key.rpartition(".")[2] for key in {*re.findall("`(.*?)`", keys)} - common} <= own, method

@@ -15,12 +15,12 @@ from typing import Any
 import pytest
 
 from simdist.commands.cli import app
-from simdist.files.yaml_io import parse
-from simdist.runs.sweep.runner import points
+from simdist.files.yaml_io import parse_yaml
+from simdist.runs.sweep.runner import expand_sweep
 from simdist.scenario import Scenario, Sweep
 from simdist.scenario.loading import load, load_scenario
 from simdist.studies.loading import load_study
-from simdist.studies.tuning import candidates
+from simdist.studies.tuning import build_candidates
 
 HERE = Path(__file__).resolve().parent.parent / "scenarios"
 FILES = sorted(HERE.glob("*.py"))
@@ -52,7 +52,8 @@ SMALLER: dict[str, list[str]] = {
 SLOW = ("fine_tuning",)
 
 each = pytest.mark.parametrize(
-    "file", [pytest.param(file, marks=[pytest.mark.slow] if file.stem in SLOW else [], id=file.stem) for file in FILES]
+    "file",
+    [pytest.param(file, marks=[pytest.mark.slow] if file.stem in SLOW else [], id=file.stem) for file in FILES],
 )
 each_custom = pytest.mark.parametrize("file", CUSTOM, ids=lambda file: file.stem)
 
@@ -92,13 +93,13 @@ def test_it_says_how_to_run_it_and_is_short(file: Path) -> None:
 @each
 def test_it_checks_and_its_yaml_reads_back(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
     found = load_scenario(str(file))
-    assert Scenario.from_dict(parse(found.to_yaml(), "a test")) == found
+    assert Scenario.from_dict(parse_yaml(found.to_yaml(), "a test")) == found
     simdist("check", file, *[f"--set={change}" for change in small(file)])
-    assert Scenario.from_dict(parse(capsys.readouterr().out, "a test")) == load_scenario(str(file), small(file))
+    assert Scenario.from_dict(parse_yaml(capsys.readouterr().out, "a test")) == load_scenario(str(file), small(file))
     both = load(str(file), prefer="sweep")
     if isinstance(both, Sweep):
-        again = Sweep.model_validate(parse(both.to_yaml(), "a test"))
-        assert [point.scenario for point in points(again)] == [point.scenario for point in points(both)]
+        again = Sweep.model_validate(parse_yaml(both.to_yaml(), "a test"))
+        assert [point.scenario for point in expand_sweep(again)] == [point.scenario for point in expand_sweep(both)]
 
 
 @each
@@ -139,7 +140,7 @@ def test_its_study_and_the_quick_form_of_it_can_begin(file: Path) -> None:
     for quick in (False, True):
         study = load_study(str(file), quick=quick)
         assert study.tuning is not None
-        assert len(candidates(study.base, study.methods, study.tuning)) == len(study.methods)
+        assert len(build_candidates(study.base, study.methods, study.tuning)) == len(study.methods)
 
 
 def test_what_is_saved_repeats_the_run_elsewhere(tmp_path: Path) -> None:

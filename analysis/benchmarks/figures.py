@@ -12,12 +12,12 @@ from matplotlib.axes import Axes
 from analysis.benchmarks.case import step_seconds
 from simdist.results.figures.style import (
     LineStyle,
-    legend_above,
+    add_line_legend,
     line_styles,
-    log_ticks,
     new_figure,
     plain_number,
-    save,
+    save_figure,
+    set_log_ticks,
     with_style,
 )
 
@@ -74,8 +74,8 @@ def draw_overhead(time: Curves, memory: Curves, stem: Path) -> Path:
     _curves(right, {label: {n: size / 1e9 for n, size in curve.items()} for label, curve in memory.items()}, styles)
     right.set_title("Peak memory of all processes", fontsize=10, loc="left")
     right.set_ylabel("GB (log)")
-    legend_above(figure, styles)
-    return save(figure, stem)[0]
+    add_line_legend(figure, styles)
+    return save_figure(figure, stem)[0]
 
 
 @with_style
@@ -93,8 +93,8 @@ def draw_scaling(rounds: list[Mapping[str, Any]], stem: Path) -> Path:
     styles = line_styles(list(curves))
     _curves(axes, curves, styles)
     axes.set_ylabel("Wall µs per worker (log)")
-    legend_above(figure, styles)
-    return save(figure, stem)[0]
+    add_line_legend(figure, styles)
+    return save_figure(figure, stem)[0]
 
 
 def _curves(axes: Axes, curves: Curves, styles: Mapping[str, LineStyle]) -> None:
@@ -111,4 +111,4 @@ def _curves(axes: Axes, curves: Curves, styles: Mapping[str, LineStyle]) -> None
     values = [value for curve in curves.values() for value in curve.values()]
     low, high = min(values) / 1.25, max(values) * 1.25
     axes.set_ylim(low, high)
-    log_ticks(axes.yaxis, low, high, plain_number)
+    set_log_ticks(axes.yaxis, low, high, plain_number)

@@ -23,8 +23,8 @@ import numpy as np
 import pandas as pd
 
 from simdist.errors import InputError
-from simdist.network.traces.config import Trace
-from simdist.network.traces.reader import read_recording
+from simdist.network.traces.config import BandwidthTrace
+from simdist.network.traces.reader import read_trace_file
 from simdist.scenario.loading import read_data
 
 TARGET_SECONDS = 1.0
@@ -46,7 +46,7 @@ def time_reading(path: Path, dialect: str, rows: int, rounds: int) -> dict[str, 
         lines = "".join(f"{start + row / 10:.1f}{separator}{rate:.4f}{unit}\n" for row, rate in enumerate(rates))
         path.write_text(f"seconds{separator}Mbit/s\n{lines.replace('.', decimal)}", encoding="utf-8")
         began = time.process_time()
-        (series,) = read_recording(Trace(path=str(path))).series
+        (series,) = read_trace_file(BandwidthTrace(path=str(path))).series
         between = time.process_time()
         frame = pd.read_csv(path, sep=separator, decimal=decimal)
         values = frame["Mbit/s"].str.removesuffix(unit).astype(float) if unit else frame["Mbit/s"]
@@ -85,7 +85,9 @@ def main(arguments: list[str] | None = None) -> int:
         cases = {name: time_reading(trace, name, given.rows, given.rounds) for name in DIALECTS}
         cases["reject_50MB_yaml"] = time_rejection(Path(scratch, "large.yaml"), "- 1234567\n" * 5_000_000, read_data)
         cases["reject_5M_rows"] = time_rejection(
-            trace, "seconds,Mbit/s\n" + "1234567,20.5\n" * 5_000_000, lambda path: read_recording(Trace(path=path))
+            trace,
+            "seconds,Mbit/s\n" + "1234567,20.5\n" * 5_000_000,
+            lambda path: read_trace_file(BandwidthTrace(path=path)),
         )
     machine = {"cpus": os.cpu_count(), "load_average": os.getloadavg(), "python": platform.python_version()}
     result = {"rows": given.rows, "rounds": given.rounds, "cases": cases, "pandas": pd.__version__, "machine": machine}

@@ -22,7 +22,7 @@ import torch
 from analysis.fidelity.published.pricing import codec_seconds
 from simdist.codecs import Codec, codec_named
 from simdist.errors import SimdistError
-from simdist.files.yaml_io import dump
+from simdist.files.yaml_io import dump_yaml
 from simdist.timing.compute.settings import ComputeSettings
 
 
@@ -75,7 +75,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except SimdistError as error:
         print(f"error: {error}", file=sys.stderr)
         return error.exit_status
-    options.out.write_text(dump(found), "utf-8")
+    options.out.write_text(dump_yaml(found), "utf-8")
     return 0
 
 

@@ -17,7 +17,7 @@ from pathlib import Path
 
 import torch
 
-from simdist.files.yaml_io import dump
+from simdist.files.yaml_io import dump_yaml
 from simdist.runs.builders import build_task
 from simdist.scenario.loading import load_scenario
 from simdist.workloads.workload import Task
@@ -56,7 +56,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     found = measure(build_task(load_scenario(options.scenario, options.set)), options.repeats)
     for name, seconds in found.items():
         print(f"{name}: median {statistics.median(seconds):.6f} s, from {min(seconds):.6f} to {max(seconds):.6f} s")
-    options.out.write_text(dump({name: statistics.median(seconds) for name, seconds in found.items()}), "utf-8")
+    options.out.write_text(dump_yaml({name: statistics.median(seconds) for name, seconds in found.items()}), "utf-8")
 
 
 if __name__ == "__main__":

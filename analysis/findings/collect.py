@@ -22,7 +22,7 @@ import pandas as pd
 import torch
 
 from simdist.api import results as api
-from simdist.results.compare.timings import all_but_bandwidth
+from simdist.results.compare.timings import key_without_bandwidth
 from simdist.results.io.run_reader import Run, find_runs
 from simdist.studies.loading import load_study
 
@@ -76,7 +76,7 @@ def seconds(run: Run) -> pd.DataFrame:
         )
         for one in sorted(run.retimed, key=lambda one: one.bandwidth)
         # skip retimings under other conditions, such as overlap
-        if all_but_bandwidth(one.conditions) == all_but_bandwidth(run.conditions)
+        if key_without_bandwidth(one.conditions) == key_without_bandwidth(run.conditions)
     ]
     return pd.concat(tables)
 

@@ -8,10 +8,10 @@ from pathlib import Path
 import numpy as np
 
 from analysis.findings.recompute import HERE, LOW_RANK, read
-from simdist.results.compare.comparison import compared
-from simdist.results.figures.comparison import DRAWN
+from simdist.results.compare.comparison import compare_runs
+from simdist.results.figures.comparison import FIGURE_BUILDERS
 from simdist.results.figures.style import DPI
-from simdist.results.io.run_reader import Retiming, Run, conditions_of
+from simdist.results.io.run_reader import Retiming, Run, get_conditions
 
 IMAGES = HERE.parents[1] / "docs" / "images"
 #: the methods of scenarios/bandwidth_vs_convergence.py, which `make demo` draws
@@ -30,7 +30,7 @@ def runs() -> Iterator[Run]:
                 passed = np.interp(steps, [0, *clock.step], [0, *clock.seconds])
                 columns = {"step": steps, "val_loss": measured, "simulated_seconds": passed}
                 scenario = {"label": method, "seed": seed, "network": {"bandwidth": float(rate)}}
-                retimed.append(Retiming(HERE, float(rate), conditions_of(scenario), columns))
+                retimed.append(Retiming(HERE, float(rate), get_conditions(scenario), columns))
             summary = {"status": "done", "loss_unit": "nats per byte"}
             name = f"{method}, seed {seed}"
             yield Run(HERE / name, scenario, summary, columns, tuple(retimed), label=name)
@@ -38,9 +38,9 @@ def runs() -> Iterator[Run]:
 
 def main(folder: Path = IMAGES) -> None:
     """Write the figures to a folder."""
-    comparison = compared([*runs()])
+    comparison = compare_runs([*runs()])
     for name in ("time_vs_bandwidth", "best_method"):
-        figure = DRAWN[name](comparison).figure
+        figure = FIGURE_BUILDERS[name](comparison).figure
         assert figure is not None
         figure.savefig(folder / f"{name}.png", dpi=DPI, metadata={"Software": None})
 

@@ -14,7 +14,7 @@ import pandas as pd
 
 import simdist
 from analysis.findings import studies
-from simdist.results.io.run_reader import bandwidth_of
+from simdist.results.io.run_reader import get_bandwidth
 from simdist.scenario.loading import override
 
 SHORT = {"steps": 2, "evaluation.every": 0, "lr_schedule.warmup": 1}
@@ -31,7 +31,7 @@ def simulate_steps(*policies: str) -> pd.DataFrame:
                 {
                     "policy": policy,
                     "method": method,
-                    "bandwidth": f"{bandwidth_of(one.record.conditions):.0f}",
+                    "bandwidth": f"{get_bandwidth(one.record.conditions):.0f}",
                     "step": 2,
                     "seconds": one.steps["simulated_seconds"].iloc[-1],
                 }

@@ -29,7 +29,7 @@ import numpy as np
 import pandas as pd
 from scipy import stats
 
-from simdist.results.formats.markdown import markdown
+from simdist.results.formats.markdown import format_markdown_table
 
 HERE = Path(__file__).parent
 #: key columns of the tables that must have the same rows for every method
@@ -56,7 +56,7 @@ EQUAL_AT = [10_000_000, 300_000_000]
 
 def table(titles: Sequence[str], rows: Iterable[Sequence[Any]]) -> str:
     """Return a Markdown table."""
-    return markdown(titles, rows, literal=False)
+    return format_markdown_table(titles, rows, literal=False)
 
 
 @cache

@@ -4,12 +4,12 @@ from simdist.aggregation.aggregation import Aggregation, Tensors, compressions
 from simdist.aggregation.attacks import SignFlip
 from simdist.aggregation.centred_clipping import CentredClipping
 from simdist.aggregation.compression import Compression
-from simdist.aggregation.context import Link
+from simdist.aggregation.context import ReductionContext
 from simdist.aggregation.coordinatewise import MeanAroundMedian, Median, TrimmedMean
 from simdist.aggregation.demo import DeMo
 from simdist.aggregation.ef21 import EF21
 from simdist.aggregation.error_feedback import ErrorFeedback
-from simdist.aggregation.gathered_gradients import Comparing, Members
+from simdist.aggregation.gathered_gradients import FullGradientAggregator, Members
 from simdist.aggregation.geometric_median import GeometricMedian
 from simdist.aggregation.krum import Krum
 from simdist.aggregation.majority_vote import MajorityVote
@@ -20,18 +20,18 @@ __all__ = [
     "EF21",
     "Aggregation",
     "CentredClipping",
-    "Comparing",
     "Compression",
     "DeMo",
     "ErrorFeedback",
+    "FullGradientAggregator",
     "GeometricMedian",
     "Krum",
-    "Link",
     "MajorityVote",
     "MeanAroundMedian",
     "Median",
     "Members",
     "PowerSGD",
+    "ReductionContext",
     "SignFlip",
     "SparseLoCo",
     "Tensors",

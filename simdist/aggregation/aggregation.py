@@ -14,15 +14,15 @@ from typing import Any, ClassVar, Literal, TypeAlias
 
 from torch import Tensor
 
-from simdist.aggregation.context import Link
+from simdist.aggregation.context import ReductionContext
 from simdist.errors import InputError
 from simdist.registry import Registry
 from simdist.settings import Settings
 
 Tensors: TypeAlias = Mapping[str, Tensor]
-Links: TypeAlias = Mapping[str, Link]
+ReductionContexts: TypeAlias = Mapping[str, ReductionContext]
 #: Return type of :meth:`Aggregation.combine`: gradients and states, keyed by parameter name.
-Combined: TypeAlias = tuple[dict[str, Tensor], dict[str, Any]]
+AggregationResult: TypeAlias = tuple[dict[str, Tensor], dict[str, Any]]
 
 
 class Aggregation(Settings, ABC):
@@ -63,11 +63,13 @@ class Aggregation(Settings, ABC):
         return ()
 
     @abstractmethod
-    def init(self, link: Link, x: Tensor) -> Any:
+    def init(self, link: ReductionContext, x: Tensor) -> Any:
         """Return the initial state, a NamedTuple of tensors; ``x`` is an all-zero gradient."""
 
     @abstractmethod
-    async def combine(self, gradients: Tensors, states: Mapping[str, Any], links: Links) -> Combined:
+    async def combine(
+        self, gradients: Tensors, states: Mapping[str, Any], links: ReductionContexts
+    ) -> AggregationResult:
         """Aggregate the gradients and return the results and new states, keyed by parameter name.
 
         Args:
@@ -80,10 +82,10 @@ class Aggregation(Settings, ABC):
         Returns:
             The aggregated gradients, each ``[..., *shape]``, and the new states. Gradients must be bitwise identical on
             all ranks, or be this rank's slice when scattering. Their padding rows are discarded, but padding in a state
-            must stay zero (:meth:`Link.clean`).
+            must stay zero (:meth:`ReductionContext.clean`).
         """
 
-    def memory(self, state: Any, link: Link) -> dict[str, Tensor]:
+    def memory(self, state: Any, link: ReductionContext) -> dict[str, Tensor]:
         """Return the per-worker state (e.g. residuals) for drift diagnostics, by name, each ``[..., numel]``."""
         return {}
 

@@ -21,7 +21,7 @@ from simdist.settings import PositiveFloat, PositiveInt, Settings
 
 
 @dataclass(frozen=True)
-class Scene:
+class AttackContext:
     """Context in which an attack corrupts a gradient.
 
     Attributes:
@@ -38,7 +38,7 @@ class Scene:
     key: str
     step: int
 
-    async def right_mean(self, x: Tensor) -> Tensor:
+    async def honest_mean(self, x: Tensor) -> Tensor:
         """Return the mean of ``x`` over the honest workers."""
         workers = self.worker.mesh.measuring().workers
         honest_sum: Tensor = await workers.sum(torch.where(self.wrong, 0, x))
@@ -69,11 +69,11 @@ class Attack(Settings, ABC):
             key: RNG key, unique to this part of the gradient.
         """
         is_attacker = worker.ops.each(lambda index: torch.tensor([index < self.workers], device=x.device))
-        corrupted = await self.instead(x, Scene(worker, is_attacker, self.workers, key, step))
+        corrupted = await self.instead(x, AttackContext(worker, is_attacker, self.workers, key, step))
         return torch.where(is_attacker, corrupted, x)
 
     @abstractmethod
-    async def instead(self, x: Tensor, scene: Scene) -> Tensor:
+    async def instead(self, x: Tensor, scene: AttackContext) -> Tensor:
         """Return the corrupted version of ``x``. Every worker calls this, so it may use collectives."""
 
 
@@ -91,12 +91,12 @@ class SignFlip(Attack):
     name: str = "sign_flip"
     scale: PositiveFloat = 1.0
 
-    async def instead(self, x: Tensor, scene: Scene) -> Tensor:
+    async def instead(self, x: Tensor, scene: AttackContext) -> Tensor:
         return -self.scale * x
 
 
 @attacks.register("noise")
-class Noise(Attack):
+class NoiseAttack(Attack):
     """Noise: attackers submit Gaussian noise instead of their gradient.
 
     Attributes:
@@ -106,14 +106,14 @@ class Noise(Attack):
     name: str = "noise"
     scale: PositiveFloat = 1.0
 
-    async def instead(self, x: Tensor, scene: Scene) -> Tensor:
+    async def instead(self, x: Tensor, scene: AttackContext) -> Tensor:
         draw = partial(normal, (x.shape[-1],), scene.worker.seed, f"attack/{scene.key}", step=scene.step)
         noise = scene.worker.ops.each(lambda index: draw(worker=index)).to(x)
         return self.scale * x.square().mean(-1, keepdim=True).sqrt() * noise
 
 
 @attacks.register("inner_product")
-class InnerProduct(Attack):
+class InnerProductAttack(Attack):
     """Inner product manipulation: attackers submit ``-scale`` times the honest mean gradient (arXiv 1903.03936).
 
     Attributes:
@@ -123,12 +123,12 @@ class InnerProduct(Attack):
     name: str = "inner_product"
     scale: PositiveFloat = 0.1
 
-    async def instead(self, x: Tensor, scene: Scene) -> Tensor:
-        return -self.scale * await scene.right_mean(x)
+    async def instead(self, x: Tensor, scene: AttackContext) -> Tensor:
+        return -self.scale * await scene.honest_mean(x)
 
 
 @attacks.register("a_little")
-class ALittle(Attack):
+class ALittleIsEnough(Attack):
     """A Little Is Enough (ALIE): attackers submit the honest mean minus z standard deviations (arXiv 1902.06156).
 
     The mean and standard deviation are computed elementwise over the honest workers.
@@ -143,20 +143,20 @@ class ALittle(Attack):
 
     def check_workers(self, workers: int) -> None:
         super().check_workers(workers)
-        if self.z is None and self._hidden(workers) <= 0:
+        if self.z is None and self._default_z(workers) <= 0:
             raise InputError(
                 f"z: got null with {self.workers} of {workers} workers, for which the paper's formula gives no "
                 "positive shift; expected a number such as 1, or more workers"
             )
 
-    def _hidden(self, workers: int) -> float:
+    def _default_z(self, workers: int) -> float:
         """Return the paper's z: enough honest workers lie beyond it to form a majority with the attackers."""
         honest = workers - self.workers
         needed = workers // 2 + 1 - self.workers
         return NormalDist().inv_cdf((honest - needed) / honest) if 0 < needed < honest else 0.0
 
-    async def instead(self, x: Tensor, scene: Scene) -> Tensor:
-        mean = await scene.right_mean(x)
-        deviation = (await scene.right_mean((x - mean).square())).sqrt()
-        z = self._hidden(scene.worker.mesh.workers.size) if self.z is None else self.z
+    async def instead(self, x: Tensor, scene: AttackContext) -> Tensor:
+        mean = await scene.honest_mean(x)
+        deviation = (await scene.honest_mean((x - mean).square())).sqrt()
+        z = self._default_z(scene.worker.mesh.workers.size) if self.z is None else self.z
         return mean - z * deviation

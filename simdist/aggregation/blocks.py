@@ -9,7 +9,7 @@ from torch import Tensor
 
 
 @dataclass(frozen=True)
-class Blocks:
+class BlockPartition:
     """A partition of a worker's shard into equal a x b blocks.
 
     a and b are the largest divisors of the shard's sides that are at most ``limit``. Vectors are split into 1-D runs.
@@ -34,7 +34,7 @@ class Blocks:
         """Number of elements in one block."""
         return torch.Size(self.sides).numel()
 
-    def cut(self, x: Tensor) -> Tensor:
+    def split(self, x: Tensor) -> Tensor:
         """Split ``[..., *shape]`` into blocks ``[..., num_blocks, a, b]`` (``[..., num_blocks, a]`` for vectors)."""
         if len(self.shape) == 1:
             vector: Tensor = x.unflatten(-1, (-1, *self.sides))
@@ -44,8 +44,8 @@ class Blocks:
         blocks: Tensor = matrix.unflatten(-1, (-1, b)).unflatten(-3, (-1, a)).transpose(-3, -2).flatten(-4, -3)
         return blocks
 
-    def joined(self, blocks: Tensor) -> Tensor:
-        """Reassemble blocks into ``[..., *shape]``; the inverse of :meth:`cut`."""
+    def merge(self, blocks: Tensor) -> Tensor:
+        """Reassemble blocks into ``[..., *shape]``; the inverse of :meth:`split`."""
         if len(self.shape) == 1:
             return blocks.flatten(-2)
         rows = self.shape[0] // self.sides[0]

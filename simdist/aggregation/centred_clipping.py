@@ -5,13 +5,13 @@ from __future__ import annotations
 from typing import ClassVar
 
 from simdist.aggregation.aggregation import Tensors, compressions
-from simdist.aggregation.gathered_gradients import Comparing, Members
-from simdist.aggregation.robust import only_finite
+from simdist.aggregation.gathered_gradients import FullGradientAggregator, Members
+from simdist.aggregation.robust import zero_non_finite
 from simdist.settings import PositiveFloat, PositiveInt
 
 
 @compressions.register("centred_clipping")
-class CentredClipping(Comparing):
+class CentredClipping(FullGradientAggregator):
     """Centered clipping: averages gradients after clipping their distance to the last aggregate (arXiv 2012.10333).
 
     ``v <- v + mean (x_i - v) min(1, radius / |x_i - v|)``, starting from the previous step's v (initially zero).
@@ -33,7 +33,7 @@ class CentredClipping(Comparing):
     async def chosen(self, members: Members, last: Tensors) -> Tensors:
         center = last
         for _ in range(self.iterations):
-            weights = only_finite((self.radius / await members.distances(center)).clamp(max=1)) / members.count
+            weights = zero_non_finite((self.radius / await members.distances(center)).clamp(max=1)) / members.count
             weighted, center_weight = await members.mixed(weights), (1 - weights.sum(-1, keepdim=True))
             center = {name: center_weight.to(x.dtype) * center[name] + x for name, x in weighted.items()}
         return center

@@ -12,25 +12,27 @@ from typing import Any
 
 from torch import Tensor
 
-from simdist.aggregation.aggregation import Aggregation, Combined, Links, Tensors, compressions
-from simdist.aggregation.context import Link
+from simdist.aggregation.aggregation import Aggregation, AggregationResult, ReductionContexts, Tensors, compressions
+from simdist.aggregation.context import ReductionContext
 from simdist.program import together
 
 #: Momentum-free optimizer settings, for :meth:`Aggregation.completed_by`.
 PLAIN_SGD: Mapping[str, Any] = {"name": "sgd", "momentum": 0.0}
-PLAIN_SIGNS: Mapping[str, Any] = {"name": "signum", "momentum": 0.0}
+PLAIN_SIGN_SGD: Mapping[str, Any] = {"name": "signum", "momentum": 0.0}
 
-__all__ = ["PLAIN_SGD", "PLAIN_SIGNS", "Compression", "Link", "compressions"]
+__all__ = ["PLAIN_SGD", "PLAIN_SIGN_SGD", "Compression", "ReductionContext", "compressions"]
 
 
 class Compression(Aggregation):
     """Base class for compressors that average each gradient tensor independently over one mesh axis."""
 
     @abstractmethod
-    async def mean(self, x: Tensor, state: Any, link: Link) -> tuple[Tensor, Any]:
+    async def mean(self, x: Tensor, state: Any, link: ReductionContext) -> tuple[Tensor, Any]:
         """Return the approximate mean of one gradient and its new state: :meth:`combine` for a single tensor."""
 
-    async def combine(self, gradients: Tensors, states: Mapping[str, Any], links: Links) -> Combined:
+    async def combine(
+        self, gradients: Tensors, states: Mapping[str, Any], links: ReductionContexts
+    ) -> AggregationResult:
         results = await together(*(self.mean(x, states[name], links[name]) for name, x in gradients.items()))
         means = {name: mean for name, (mean, _) in zip(gradients, results, strict=True)}
         return means, {name: state for name, (_, state) in zip(gradients, results, strict=True)}

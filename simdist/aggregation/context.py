@@ -8,12 +8,12 @@ from math import prod
 import torch
 from torch import Tensor
 
-from simdist.compute_types import NumberFormat, Work
+from simdist.compute_types import MatmulDtype, OpClass
 from simdist.program import Axis, Worker
 
 
 @dataclass(frozen=True)
-class Link:
+class ReductionContext:
     """Context for reducing one parameter's gradient over one mesh axis.
 
     It belongs to one worker or to a cohort (all workers simulated together in batched tensors).
@@ -60,8 +60,8 @@ class Link:
         flops: float,
         memory_bytes: float,
         kernels: int,
-        work: Work = "elementwise",
-        format: NumberFormat = "",
+        work: OpClass = "elementwise",
+        format: MatmulDtype = "",
     ) -> None:
         """Record compression compute other than the encoding and decoding costs attached to messages.
 

@@ -7,21 +7,21 @@ from abc import abstractmethod
 import torch
 from torch import Tensor
 
-from simdist.aggregation.aggregation import Links, Tensors, compressions
-from simdist.aggregation.context import Link
-from simdist.aggregation.robust import Outvoting, Robust
+from simdist.aggregation.aggregation import ReductionContexts, Tensors, compressions
+from simdist.aggregation.context import ReductionContext
+from simdist.aggregation.robust import BoundedFaultAggregator, RobustAggregator
 from simdist.exchange import average, cut, uncut
 from simdist.program import together
 
 
-class Coordinatewise(Robust):
+class CoordinatewiseAggregator(RobustAggregator):
     """Base class for coordinate-wise aggregation: each rank reduces one slice, at the cost of an all-reduce."""
 
-    async def agreed(self, gradients: Tensors, last: Tensors, links: Links) -> dict[str, Tensor]:
+    async def agreed(self, gradients: Tensors, last: Tensors, links: ReductionContexts) -> dict[str, Tensor]:
         results = await together(*(self._aggregate_tensor(x, links[name]) for name, x in gradients.items()))
         return dict(zip(gradients, results, strict=True))
 
-    async def _aggregate_tensor(self, x: Tensor, link: Link) -> Tensor:
+    async def _aggregate_tensor(self, x: Tensor, link: ReductionContext) -> Tensor:
         flat, members = link.flat(x), link.axis.size
         slices = flat if link.scatter else cut(flat, members)
         arrived = await link.axis.all_to_all(slices, split_dim=-2, concat_dim=-2)
@@ -40,13 +40,13 @@ class Coordinatewise(Robust):
         """Reduce ``[..., members, length]``, sorted in ascending order over the ranks, to ``[..., length]``."""
 
 
-def trimmed(ordered: Tensor, wrong: int) -> Tensor:
+def compute_trimmed_mean(ordered: Tensor, wrong: int) -> Tensor:
     """Average sorted values ``[..., members, length]`` over the ranks, dropping ``wrong`` values at each end."""
     return average(ordered.narrow(-2, wrong, ordered.shape[-2] - 2 * wrong))
 
 
 @compressions.register("median")
-class Median(Coordinatewise):
+class Median(CoordinatewiseAggregator):
     """Coordinate-wise median: tolerates corrupted gradients from fewer than half of the ranks (arXiv 1803.01498).
 
     With n ranks and d elements of b bytes, each worker sends ``2 (n-1)/n d b`` bytes over replicas, like an all-reduce,
@@ -56,11 +56,11 @@ class Median(Coordinatewise):
     name: str = "median"
 
     def middle(self, ordered: Tensor) -> Tensor:
-        return trimmed(ordered, (ordered.shape[-2] - 1) // 2)
+        return compute_trimmed_mean(ordered, (ordered.shape[-2] - 1) // 2)
 
 
 @compressions.register("trimmed_mean")
-class TrimmedMean(Outvoting, Coordinatewise):
+class TrimmedMean(BoundedFaultAggregator, CoordinatewiseAggregator):
     """Coordinate-wise trimmed mean: drops the f smallest and f largest values of each element (arXiv 1803.01498).
 
     Tolerates ``f < n/2`` faulty ranks; at the maximum f it equals the median. Sends the same bytes as ``median``.
@@ -73,11 +73,11 @@ class TrimmedMean(Outvoting, Coordinatewise):
         return (members - 1) // 2
 
     def middle(self, ordered: Tensor) -> Tensor:
-        return trimmed(ordered, self.wrong(ordered.shape[-2]))
+        return compute_trimmed_mean(ordered, self.wrong(ordered.shape[-2]))
 
 
 @compressions.register("mean_around_median")
-class MeanAroundMedian(Outvoting, Coordinatewise):
+class MeanAroundMedian(BoundedFaultAggregator, CoordinatewiseAggregator):
     """Mean around the median (Meamed): averages the n - f values nearest to the median (arXiv 1802.10116).
 
     Applied per element. Tolerates ``f < n/2`` faulty ranks. Sends the same bytes as ``median``.
@@ -91,7 +91,7 @@ class MeanAroundMedian(Outvoting, Coordinatewise):
 
     def middle(self, ordered: Tensor) -> Tensor:
         members = ordered.shape[-2]
-        median = trimmed(ordered, (members - 1) // 2).unsqueeze(-2)
+        median = compute_trimmed_mean(ordered, (members - 1) // 2).unsqueeze(-2)
         distances = (ordered - median).abs().nan_to_num(nan=torch.inf)
         nearest = distances.sort(dim=-2, stable=True).indices.narrow(-2, 0, members - self.wrong(members))
         return average(ordered.gather(-2, nearest))

@@ -7,16 +7,16 @@ from typing import Any, ClassVar, Literal, NamedTuple
 
 from torch import Tensor
 
-from simdist.aggregation.blocks import Blocks
-from simdist.aggregation.compression import PLAIN_SIGNS, Compression, Link, compressions
-from simdist.codecs.config import known_codec
-from simdist.compute_types import format_of
+from simdist.aggregation.blocks import BlockPartition
+from simdist.aggregation.compression import PLAIN_SIGN_SGD, Compression, ReductionContext, compressions
+from simdist.codecs.config import get_cached_codec
+from simdist.compute_types import to_matmul_dtype
 from simdist.exchange import average, gathered, senders_mean
 from simdist.linalg.dct import dct, idct
 from simdist.settings import Fraction, PositiveInt
 
 
-class Momentum(NamedTuple):
+class DeMoState(NamedTuple):
     """DeMo state: the momentum not yet sent (``delta``), for this worker's rows."""
 
     delta: Tensor
@@ -31,8 +31,8 @@ class DeMo(Compression):
     units of ``w G``. The reference implementation steps along its sign; use optimizer ``signum`` with momentum 0 for
     that.
 
-    Chunks are a x b, with a and b the largest divisors of the two sides up to ``chunk`` (see :class:`Blocks`). With n
-    ranks, each worker sends ``(n - 1) chunks k (b_index + b_value)`` bytes.
+    Chunks are a x b, with a and b the largest divisors of the two sides up to ``chunk`` (see :class:`BlockPartition`).
+    With n ranks, each worker sends ``(n - 1) chunks k (b_index + b_value)`` bytes.
 
     Attributes:
         decay: decay rate of the momentum.
@@ -56,21 +56,21 @@ class DeMo(Compression):
 
     axes: ClassVar[tuple[Literal["replicas", "shards"], ...]] = ("replicas",)
 
-    def init(self, link: Link, x: Tensor) -> Momentum:
-        return Momentum(x.clone())
+    def init(self, link: ReductionContext, x: Tensor) -> DeMoState:
+        return DeMoState(x.clone())
 
-    async def mean(self, x: Tensor, state: Any, link: Link) -> tuple[Tensor, Momentum]:
+    async def mean(self, x: Tensor, state: Any, link: ReductionContext) -> tuple[Tensor, DeMoState]:
         delta = self.decay * state.delta + (link.lr if self.weight == "lr" else 1.0) * x
-        blocks = Blocks(link.shape, self.chunk)
-        chunks, dims, size = blocks.cut(delta), len(blocks.sides), blocks.size
-        codec = known_codec(f"topk(k={min(self.k, size)}, chunk={size}, index={self.index}, values={self.values})")
+        blocks = BlockPartition(link.shape, self.chunk)
+        chunks, dims, size = blocks.split(delta), len(blocks.sides), blocks.size
+        codec = get_cached_codec(f"topk(k={min(self.k, size)}, chunk={size}, index={self.index}, values={self.values})")
         # Five passes: read gradient and momentum, write their sum, read it again, write the remainder.
         await link.passes(self.name, x, 5.0, 2)
         # Three transforms: a DCT of the momentum, and inverse DCTs of the sent and the merged coefficients. Each takes
         # one small matmul per dimension, which reads and writes every element.
         moved = 3 * dims * 2 * link.numel * x.dtype.itemsize
         flops = 3 * 2.0 * link.numel * sum(blocks.sides)
-        await link.compute(self.name, flops, moved, 3 * dims, "products", format_of(x.dtype))
+        await link.compute(self.name, flops, moved, 3 * dims, "products", to_matmul_dtype(x.dtype))
         coefficients = dct(chunks, dims).flatten(-dims)
         messages, own = await gathered(codec, coefficients.flatten(-2), link)
         merged = senders_mean(messages) if self.merge == "senders" else average(messages)
@@ -78,13 +78,13 @@ class DeMo(Compression):
         sent = own.unflatten(-1, coefficients.shape[-2:])
 
         def back(flat: Tensor) -> Tensor:
-            return blocks.joined(idct(flat.unflatten(-1, blocks.sides), dims))
+            return blocks.merge(idct(flat.unflatten(-1, blocks.sides), dims))
 
         remainder = link.clean(link.flat(delta - back(sent)))
-        return back(merged), Momentum(link.shaped(remainder))
+        return back(merged), DeMoState(link.shaped(remainder))
 
     def completed_by(self) -> tuple[Mapping[str, Any], ...]:
-        return (PLAIN_SIGNS,)
+        return (PLAIN_SIGN_SGD,)
 
-    def memory(self, state: Any, link: Link) -> dict[str, Tensor]:
+    def memory(self, state: Any, link: ReductionContext) -> dict[str, Tensor]:
         return {"delta": state.delta.flatten(-link.dims)}

@@ -8,13 +8,13 @@ from typing import Any, Literal, NamedTuple
 import torch
 from torch import Tensor
 
-from simdist.aggregation.compression import PLAIN_SGD, Compression, Link, compressions
-from simdist.codecs.config import RememberedCodec, known_codec
+from simdist.aggregation.compression import PLAIN_SGD, Compression, ReductionContext, compressions
+from simdist.codecs.config import ErrorFeedbackCodec, get_cached_codec
 from simdist.exchange import as_it_is, exact_mean
-from simdist.settings import Share
+from simdist.settings import PositiveFraction
 
 
-class Estimates(NamedTuple):
+class EF21State(NamedTuple):
     """EF21 state, as flattened tensors.
 
     Attributes:
@@ -48,18 +48,18 @@ class EF21(Compression):
     """
 
     name: str = "ef21"
-    codec: RememberedCodec = "topk"
-    eta: Share = 1.0
+    codec: ErrorFeedbackCodec = "topk"
+    eta: PositiveFraction = 1.0
     start: Literal["zero", "dense"] = "zero"
 
-    def init(self, link: Link, x: Tensor) -> Estimates:
+    def init(self, link: ReductionContext, x: Tensor) -> EF21State:
         flat = link.flat(x)
         # The mean is identical on all replicas, so a cohort stores only one copy.
         mean = link.worker.ops.alike(flat.new_zeros(flat.shape[-1]))
         momentum = (flat if self.eta < 1 else flat.narrow(-1, 0, 0)).clone()
-        return Estimates(flat.clone(), mean, momentum, torch.zeros((), dtype=x.dtype))
+        return EF21State(flat.clone(), mean, momentum, torch.zeros((), dtype=x.dtype))
 
-    async def mean(self, x: Tensor, state: Any, link: Link) -> tuple[Tensor, Estimates]:
+    async def mean(self, x: Tensor, state: Any, link: ReductionContext) -> tuple[Tensor, EF21State]:
         flat, first = link.flat(x), not bool(state.started)
         momentum = state.momentum
         if self.eta < 1:
@@ -71,11 +71,11 @@ class EF21(Compression):
         if first and self.start == "dense":
             own, mean = target, await self._dense_mean(target, link)
         else:
-            change, sent = await exact_mean(known_codec(self.codec), target - state.own, link)
+            change, sent = await exact_mean(get_cached_codec(self.codec), target - state.own, link)
             own, mean = state.own + link.clean(sent), state.mean + link.clean_mean(change)
-        return link.shaped(mean), Estimates(own, mean, momentum, torch.ones_like(state.started))
+        return link.shaped(mean), EF21State(own, mean, momentum, torch.ones_like(state.started))
 
-    async def _dense_mean(self, target: Tensor, link: Link) -> Tensor:
+    async def _dense_mean(self, target: Tensor, link: ReductionContext) -> Tensor:
         axis = as_it_is(link.axis, target.dtype)
         if link.scatter:
             local: Tensor = await axis.reduce_scatter(target, -2, mean=True, wire="packed")
@@ -86,5 +86,5 @@ class EF21(Compression):
     def completed_by(self) -> tuple[Mapping[str, Any], ...]:
         return (PLAIN_SGD,) if self.eta < 1 else ()
 
-    def memory(self, state: Any, link: Link) -> dict[str, Tensor]:
+    def memory(self, state: Any, link: ReductionContext) -> dict[str, Tensor]:
         return {"estimate": state.own.flatten(-1 - link.scatter)}

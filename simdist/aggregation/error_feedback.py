@@ -7,14 +7,14 @@ from typing import Any, Literal, NamedTuple
 
 from torch import Tensor
 
-from simdist.aggregation.compression import PLAIN_SGD, Compression, Link, compressions
+from simdist.aggregation.compression import PLAIN_SGD, Compression, ReductionContext, compressions
 from simdist.codecs import Codec
-from simdist.codecs.config import RememberedCodec, known_codec
+from simdist.codecs.config import ErrorFeedbackCodec, get_cached_codec
 from simdist.exchange import average, cut, dealt, exact_mean, gathered, summed, two_shot
 from simdist.settings import Fraction
 
 
-class Memory(NamedTuple):
+class ErrorFeedbackState(NamedTuple):
     """Error-feedback state; unused tensors are empty.
 
     Attributes:
@@ -53,24 +53,24 @@ class ErrorFeedback(Compression):
     """
 
     name: str = "error_feedback"
-    codec: RememberedCodec = "topk"
+    codec: ErrorFeedbackCodec = "topk"
     decay: Fraction = 1.0
     momentum: Fraction = 0.0
     way_back: Literal["compressed", "exact"] = "compressed"
 
-    def init(self, link: Link, x: Tensor) -> Memory:
-        flat, codec = link.flat(x), known_codec(self.codec)
+    def init(self, link: ReductionContext, x: Tensor) -> ErrorFeedbackState:
+        flat, codec = link.flat(x), get_cached_codec(self.codec)
         # Clone, because a view would keep the whole zero gradient alive.
         empty = flat.narrow(-1, 0, 0).clone()
         has_sum_error = not link.scatter and codec.reduction == "two_shot" and self.way_back == "compressed"
-        return Memory(
+        return ErrorFeedbackState(
             flat.clone(),
             cut(flat, link.axis.size).select(-2, 0).clone() if has_sum_error else empty,
             flat.clone() if self.momentum else empty,
         )
 
-    async def mean(self, x: Tensor, state: Any, link: Link) -> tuple[Tensor, Memory]:
-        codec, memory = known_codec(self.codec), state
+    async def mean(self, x: Tensor, state: Any, link: ReductionContext) -> tuple[Tensor, ErrorFeedbackState]:
+        codec, memory = get_cached_codec(self.codec), state
         new = link.flat(x)
         momentum = self.momentum * memory.momentum + new if self.momentum else memory.momentum
         p = (momentum if self.momentum else new) + self.decay * memory.error
@@ -81,9 +81,11 @@ class ErrorFeedback(Compression):
             self.name, x, 5.0 + (2.0 if self.momentum else 0.0) + owner_passes, 2 + 2 * bool(owner_passes)
         )
         mean, own, sum_error = await self._exchange(codec, p, memory.sum_error, link)
-        return link.shaped(mean), Memory(link.clean(p - own), sum_error, momentum)
+        return link.shaped(mean), ErrorFeedbackState(link.clean(p - own), sum_error, momentum)
 
-    async def _exchange(self, codec: Codec, p: Tensor, sum_error: Tensor, link: Link) -> tuple[Tensor, Tensor, Tensor]:
+    async def _exchange(
+        self, codec: Codec, p: Tensor, sum_error: Tensor, link: ReductionContext
+    ) -> tuple[Tensor, Tensor, Tensor]:
         """Return the mean, this worker's own decoded message, and the new residual of the slice that it owns."""
         if codec.reduction == "sum":
             mean, own = await summed(codec, p, link)
@@ -102,5 +104,5 @@ class ErrorFeedback(Compression):
     def completed_by(self) -> tuple[Mapping[str, Any], ...]:
         return (PLAIN_SGD,) if self.momentum else ()
 
-    def memory(self, state: Any, link: Link) -> dict[str, Tensor]:
+    def memory(self, state: Any, link: ReductionContext) -> dict[str, Tensor]:
         return {"error": state.error.flatten(-1 - link.scatter)}

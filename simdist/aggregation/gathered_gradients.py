@@ -10,12 +10,12 @@ from typing import ClassVar, Literal
 import torch
 from torch import Tensor
 
-from simdist.aggregation.aggregation import Links, Tensors
-from simdist.aggregation.robust import Robust
-from simdist.compute_types import Work
+from simdist.aggregation.aggregation import ReductionContexts, Tensors
+from simdist.aggregation.robust import RobustAggregator
+from simdist.compute_types import OpClass
 from simdist.exchange import total
 from simdist.program import Worker, together
-from simdist.program.purity_checks import pure
+from simdist.program.purity_checks import check_purity
 
 
 @dataclass(frozen=True)
@@ -38,7 +38,7 @@ class Members:
     method: str
 
     @classmethod
-    async def gathered(cls, gradients: Tensors, links: Links, method: str) -> Members:
+    async def gathered(cls, gradients: Tensors, links: ReductionContexts, method: str) -> Members:
         """All-gather the gradients of all n ranks; each sends ``n - 1`` times the size of its own."""
         sent = [links[name].axis.all_gather(links[name].flat(x).unsqueeze(-2), -2) for name, x in gradients.items()]
         all_gradients = dict(zip(gradients, await together(*sent), strict=True))
@@ -85,7 +85,7 @@ class Members:
         each = weights.unsqueeze(-1)
         return {name: total(torch.where(each == 0, 0, x * each.to(x.dtype))) for name, x in self.gradients.items()}
 
-    async def _compute(self, operations: float, kernels: int, work: Work = "elementwise") -> None:
+    async def _compute(self, operations: float, kernels: int, work: OpClass = "elementwise") -> None:
         """Record one pass over all gathered gradients, at ``operations`` FLOPs per element."""
         numbers = self.count * self.numbers
         size = next(iter(self.gradients.values())).dtype.itemsize
@@ -99,16 +99,16 @@ class Members:
         )
 
 
-class Comparing(Robust):
+class FullGradientAggregator(RobustAggregator):
     """Base class for robust methods in which every worker gathers and compares all ranks' full-model gradients."""
 
     axes: ClassVar[tuple[Literal["replicas", "shards"], ...]] = ("replicas",)
     whole: ClassVar[bool] = True
 
-    async def agreed(self, gradients: Tensors, last: Tensors, links: Links) -> dict[str, Tensor]:
+    async def agreed(self, gradients: Tensors, last: Tensors, links: ReductionContexts) -> dict[str, Tensor]:
         members = await Members.gathered(gradients, links, self.name)
         last = {name: links[name].flat(x) for name, x in last.items()} if self.follows else {}
-        with pure(f"compression {self.name!r}", members.gradients, "the members' gradients"):
+        with check_purity(f"compression {self.name!r}", members.gradients, "the members' gradients"):
             aggregate = await self.chosen(members, last)
         return {name: links[name].shaped(x) for name, x in aggregate.items()}
 

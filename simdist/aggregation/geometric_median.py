@@ -5,13 +5,13 @@ from __future__ import annotations
 import torch
 
 from simdist.aggregation.aggregation import Tensors, compressions
-from simdist.aggregation.gathered_gradients import Comparing, Members
-from simdist.aggregation.robust import only_finite
+from simdist.aggregation.gathered_gradients import FullGradientAggregator, Members
+from simdist.aggregation.robust import zero_non_finite
 from simdist.settings import PositiveFloat, PositiveInt
 
 
 @compressions.register("geometric_median")
-class GeometricMedian(Comparing):
+class GeometricMedian(FullGradientAggregator):
     """Geometric median (RFA): the point that minimizes the sum of distances to all gradients (arXiv 1912.13445).
 
     Runs smoothed Weiszfeld iterations from zero: ``z <- sum b_i x_i / sum b_i`` with ``b_i = 1 / max(smoothing, |z -
@@ -32,6 +32,6 @@ class GeometricMedian(Comparing):
     async def chosen(self, members: Members, last: Tensors) -> Tensors:
         point: Tensors = {name: torch.zeros_like(x.select(-2, 0)) for name, x in members.gradients.items()}
         for _ in range(self.iterations):
-            weights = only_finite(1 / (await members.distances(point)).clamp(min=self.smoothing))
+            weights = zero_non_finite(1 / (await members.distances(point)).clamp(min=self.smoothing))
             point = await members.mixed(weights / weights.sum(-1, keepdim=True))
         return point

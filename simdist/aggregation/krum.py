@@ -5,14 +5,14 @@ from __future__ import annotations
 import torch
 
 from simdist.aggregation.aggregation import Tensors, compressions
-from simdist.aggregation.gathered_gradients import Comparing, Members
-from simdist.aggregation.robust import Outvoting
+from simdist.aggregation.gathered_gradients import FullGradientAggregator, Members
+from simdist.aggregation.robust import BoundedFaultAggregator
 from simdist.errors import InputError
 from simdist.settings import PositiveInt
 
 
 @compressions.register("krum")
-class Krum(Outvoting, Comparing):
+class Krum(BoundedFaultAggregator, FullGradientAggregator):
     """Krum: selects the gradient closest to its n - f - 2 nearest neighbors in squared distance (arXiv 1703.02757).
 
     Requires ``n >= 2f + 3`` for n ranks, f of them faulty. With d elements of b bytes, each worker sends ``(n - 1) d

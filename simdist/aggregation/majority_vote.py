@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from simdist.aggregation.compression import PLAIN_SGD, PLAIN_SIGNS, Compression, Link, compressions
+from simdist.aggregation.compression import PLAIN_SGD, PLAIN_SIGN_SGD, Compression, ReductionContext, compressions
 from simdist.codecs import Messages
 from simdist.codecs.bit_packing import pack, unpack
 from simdist.compute_types import CodingCost
@@ -16,18 +16,18 @@ from simdist.exchange import cut, encoded, total, uncut
 from simdist.settings import Fraction
 
 
-class Momentum(NamedTuple):
+class MajorityVoteState(NamedTuple):
     """Majority vote state: the moving average of this worker's gradients."""
 
     momentum: Tensor
 
 
-def packing(sent: Messages) -> CodingCost:
+def sign_packing_cost(sent: Messages) -> CodingCost:
     """Return the cost of reading the elements and writing their signs as bits."""
     return CodingCost(sent.numbers, sent.plain_bytes + sent.payload_bytes, 1, sent.numbers)
 
 
-def unpacking(sent: Messages, written: int) -> CodingCost:
+def sign_unpacking_cost(sent: Messages, written: int) -> CodingCost:
     """Return the cost of reading sign bits and writing ``written`` bytes per element."""
     return CodingCost(sent.numbers, sent.payload_bytes + written * sent.numbers, 1, sent.numbers)
 
@@ -52,10 +52,10 @@ class MajorityVote(Compression):
     name: str = "majority_vote"
     beta: Fraction = 0.9
 
-    def init(self, link: Link, x: Tensor) -> Momentum:
-        return Momentum(x.clone())
+    def init(self, link: ReductionContext, x: Tensor) -> MajorityVoteState:
+        return MajorityVoteState(x.clone())
 
-    async def mean(self, x: Tensor, state: Any, link: Link) -> tuple[Tensor, Momentum]:
+    async def mean(self, x: Tensor, state: Any, link: ReductionContext) -> tuple[Tensor, MajorityVoteState]:
         momentum = self.beta * state.momentum + (1 - self.beta) * x
         flat, members = link.flat(momentum), link.axis.size
         # Three passes: read the gradient and momentum, write the momentum.
@@ -64,20 +64,20 @@ class MajorityVote(Compression):
         length, signs = slices.shape[-1], pack(slices < 0, 1)
         sent = Messages(length, x.dtype, signs.shape[-1], count=members)
         # Counting is fused with unpacking, so the unpacked signs are never written.
-        axis = encoded(link.axis, "1 bit", packing(sent), unpacking(sent, written=0))
+        axis = encoded(link.axis, "1 bit", sign_packing_cost(sent), sign_unpacking_cost(sent, written=0))
         arrived = await axis.all_to_all(signs, split_dim=-2, concat_dim=-2, wire="packed")
         negative_votes = total(unpack(arrived, 1, length).long())
         negative = 2 * negative_votes > members
         if not link.scatter:
-            return_axis = encoded(link.axis, "1 bit", decode=unpacking(sent, written=x.dtype.itemsize))
+            return_axis = encoded(link.axis, "1 bit", decode=sign_unpacking_cost(sent, written=x.dtype.itemsize))
             votes = await return_axis.all_gather(pack(negative, 1).unsqueeze(-2), -2, part="votes", wire="packed")
             negative = uncut(unpack(votes, 1, length), flat.shape[-1]) > 0
         vote = torch.where(negative, -1.0, 1.0).to(x.dtype)
-        return link.shaped(vote), Momentum(momentum)
+        return link.shaped(vote), MajorityVoteState(momentum)
 
     def completed_by(self) -> tuple[Mapping[str, Any], ...]:
         # Votes are already signs, so both optimizers take the same step.
-        return (PLAIN_SGD, PLAIN_SIGNS)
+        return (PLAIN_SGD, PLAIN_SIGN_SGD)
 
-    def memory(self, state: Any, link: Link) -> dict[str, Tensor]:
+    def memory(self, state: Any, link: ReductionContext) -> dict[str, Tensor]:
         return {"momentum": state.momentum.flatten(-link.dims)}

@@ -8,16 +8,16 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from simdist.aggregation.compression import Compression, Link, compressions
-from simdist.compute_types import format_of
-from simdist.linalg.costs import householder_qr
+from simdist.aggregation.compression import Compression, ReductionContext, compressions
+from simdist.compute_types import to_matmul_dtype
+from simdist.linalg.costs import householder_qr_cost
 from simdist.linalg.orthonormalize import orthonormalize
 from simdist.program.random import normal
 from simdist.program.rank_collapse import report_rank_loss
-from simdist.settings import NaturalInt, PositiveFloat, PositiveInt
+from simdist.settings import NonNegativeInt, PositiveFloat, PositiveInt
 
 
-class Factors(NamedTuple):
+class PowerSGDState(NamedTuple):
     """PowerSGD state: the error-feedback residual and the previous factors.
 
     Attributes:
@@ -62,7 +62,7 @@ class PowerSGD(Compression):
 
     name: str = "powersgd"
     rank: PositiveInt = 1
-    start: NaturalInt = 0
+    start: NonNegativeInt = 0
     min_rate: PositiveFloat = 2.0
     alternate: bool = False
     error_feedback: bool = True
@@ -75,16 +75,16 @@ class PowerSGD(Compression):
         sent = (m + n) * self.rank / (2 if self.alternate else 1)
         return self.rank <= min(m, n) and m * n > self.min_rate * sent
 
-    def init(self, link: Link, x: Tensor) -> Factors:
+    def init(self, link: ReductionContext, x: Tensor) -> PowerSGDState:
         matrix = _as_matrix(x, link)
         alike = link.worker.ops.alike
         if self.alternate:
             left, right = self._sample_factor(link, matrix, -2), alike(matrix.new_zeros(matrix.shape[-1], self.rank))
         else:
             left, right = alike(matrix.new_zeros(0, self.rank)), self._sample_factor(link, matrix, -1)
-        return Factors(matrix.clone(), left, right, torch.zeros((), dtype=torch.int64))
+        return PowerSGDState(matrix.clone(), left, right, torch.zeros((), dtype=torch.int64))
 
-    def _sample_factor(self, link: Link, matrix: Tensor, side: int, step: int | None = None) -> Tensor:
+    def _sample_factor(self, link: ReductionContext, matrix: Tensor, side: int, step: int | None = None) -> Tensor:
         """Sample a Gaussian factor for dimension ``side``, identical on all ranks and zero in padding rows."""
         drawn = normal((matrix.shape[side], self.rank), link.worker.seed, f"powersgd/{link.name}", step=step)
         factor: Tensor = link.worker.ops.alike(drawn.to(matrix))
@@ -92,7 +92,7 @@ class PowerSGD(Compression):
             factor = torch.where(_as_matrix(link.shaped(link.real), link).any(-1, keepdim=True), factor, 0)
         return factor
 
-    async def mean(self, x: Tensor, state: Any, link: Link) -> tuple[Tensor, Factors]:
+    async def mean(self, x: Tensor, state: Any, link: ReductionContext) -> tuple[Tensor, PowerSGDState]:
         matrix, step = _as_matrix(x, link), state.step + 1
         if int(step) <= self.start:
             return await _plain_mean(x, link), state._replace(step=step)
@@ -111,13 +111,13 @@ class PowerSGD(Compression):
         if link.scatter:
             result = link.axis.share(approximation.unflatten(-2, (link.axis.size, -1)), -3).squeeze(-3)
         kept = _replace_zero_columns(left, state.left) if self.alternate else state.left
-        state = Factors(error, kept, _replace_zero_columns(right, state.right), step)
+        state = PowerSGDState(error, kept, _replace_zero_columns(right, state.right), step)
         return result.reshape(*result.shape[:-2], *link.shape), state
 
-    async def _record_cost(self, target: Tensor, step: int, link: Link) -> None:
+    async def _record_cost(self, target: Tensor, step: int, link: ReductionContext) -> None:
         """Record the compute cost of one compression step."""
         (m, n), rank, width = target.shape[-2:], self.rank, target.dtype.itemsize
-        format = format_of(target.dtype)
+        format = to_matmul_dtype(target.dtype)
         if self.error_feedback:
             # Six passes: read gradient and residual, write their sum, read it and its approximation, write the
             # residual.
@@ -126,10 +126,12 @@ class PowerSGD(Compression):
         products = 2 if self.alternate else 3
         moved = products * (m * n + (m + n) * rank) * width
         await link.compute(self.name, products * 2.0 * m * n * rank, moved, products, "products", format)
-        qr = householder_qr(n if self.alternate and step % 2 == 0 else m, rank)
+        qr = householder_qr_cost(n if self.alternate and step % 2 == 0 else m, rank)
         await link.compute(self.name, qr.flops, qr.numbers * width, qr.kernels, "factorisation", format)
 
-    async def _factors(self, target: Tensor, state: Factors, step: int, link: Link) -> tuple[Tensor, Tensor]:
+    async def _factors(
+        self, target: Tensor, state: PowerSGDState, step: int, link: ReductionContext
+    ) -> tuple[Tensor, Tensor]:
         axis = link.axis
         by_left = self.alternate and step % 2 == 1
         previous = state.left if by_left else state.right
@@ -144,7 +146,7 @@ class PowerSGD(Compression):
             left = orthonormalize(await axis.mean(target @ _rescale(previous), part="P", wire="factors"))
         return left, await axis.mean(target.mT @ left, part="Q", wire="factors")
 
-    def memory(self, state: Any, link: Link) -> dict[str, Tensor]:
+    def memory(self, state: Any, link: ReductionContext) -> dict[str, Tensor]:
         return {"error": state.error.flatten(-2)} if self.error_feedback else {}
 
 
@@ -167,13 +169,13 @@ def _replace_zero_columns(new: Tensor, old: Tensor) -> Tensor:
     return torch.where((new != 0).any(-2, keepdim=True), new, old)
 
 
-def _as_matrix(x: Tensor, link: Link) -> Tensor:
+def _as_matrix(x: Tensor, link: ReductionContext) -> Tensor:
     """View a gradient as one matrix; when scattering, the slices are concatenated along the rows."""
     rows = x.flatten(-len(link.shape) + 1) if len(link.shape) > 2 else x
     return rows.flatten(-3, -2) if link.scatter else rows
 
 
-async def _plain_mean(x: Tensor, link: Link) -> Tensor:
+async def _plain_mean(x: Tensor, link: ReductionContext) -> Tensor:
     if not link.scatter:
         mean: Tensor = await link.axis.mean(x)
         return mean

@@ -9,15 +9,15 @@ from typing import Any, ClassVar, NamedTuple
 import torch
 from torch import Tensor
 
-from simdist.aggregation.aggregation import Aggregation, Combined, Links, Tensors
+from simdist.aggregation.aggregation import Aggregation, AggregationResult, ReductionContexts, Tensors
 from simdist.aggregation.compression import PLAIN_SGD
-from simdist.aggregation.context import Link
+from simdist.aggregation.context import ReductionContext
 from simdist.errors import InputError
 from simdist.program import together
-from simdist.settings import Fraction, NaturalInt
+from simdist.settings import Fraction, NonNegativeInt
 
 
-class Followed(NamedTuple):
+class RobustState(NamedTuple):
     """Robust aggregation state for one gradient; unused tensors are empty.
 
     Attributes:
@@ -29,7 +29,7 @@ class Followed(NamedTuple):
     last: Tensor
 
 
-class Robust(Aggregation):
+class RobustAggregator(Aggregation):
     """Base class for aggregation methods that tolerate corrupted gradients from a few ranks.
 
     Faulty ranks submit corrupted gradients but run the aggregation itself correctly.
@@ -45,13 +45,15 @@ class Robust(Aggregation):
     #: Whether the method starts from the previous step's aggregate.
     follows: ClassVar[bool] = False
 
-    def init(self, link: Link, x: Tensor) -> Followed:
+    def init(self, link: ReductionContext, x: Tensor) -> RobustState:
         empty = x.flatten(-link.dims).narrow(-1, 0, 0)
         # The aggregate is identical on all ranks, so a cohort stores only one copy.
         last = link.worker.ops.alike(x.new_zeros(link.shape)) if self.follows else empty
-        return Followed(x.clone() if self.beta else empty, last)
+        return RobustState(x.clone() if self.beta else empty, last)
 
-    async def combine(self, gradients: Tensors, states: Mapping[str, Any], links: Links) -> Combined:
+    async def combine(
+        self, gradients: Tensors, states: Mapping[str, Any], links: ReductionContexts
+    ) -> AggregationResult:
         momenta = {name: state.momentum for name, state in states.items()}
         if self.beta:
             momenta = {name: self.beta * momenta[name] + (1 - self.beta) * x for name, x in gradients.items()}
@@ -60,10 +62,10 @@ class Robust(Aggregation):
         last = {name: state.last for name, state in states.items()}
         means = await self.agreed(momenta if self.beta else gradients, last, links)
         new_last = means if self.follows else last
-        return means, {name: Followed(momenta[name], new_last[name]) for name in gradients}
+        return means, {name: RobustState(momenta[name], new_last[name]) for name in gradients}
 
     @abstractmethod
-    async def agreed(self, gradients: Tensors, last: Tensors, links: Links) -> dict[str, Tensor]:
+    async def agreed(self, gradients: Tensors, last: Tensors, links: ReductionContexts) -> dict[str, Tensor]:
         """Return the robust aggregate of the ranks' gradients, with shapes as in :meth:`Aggregation.combine`.
 
         Args:
@@ -73,18 +75,18 @@ class Robust(Aggregation):
     def completed_by(self) -> tuple[Mapping[str, Any], ...]:
         return (PLAIN_SGD,) if self.beta else ()
 
-    def memory(self, state: Any, link: Link) -> dict[str, Tensor]:
+    def memory(self, state: Any, link: ReductionContext) -> dict[str, Tensor]:
         return {"momentum": state.momentum.flatten(-link.dims)} if self.beta else {}
 
 
-class Outvoting(Robust):
+class BoundedFaultAggregator(RobustAggregator):
     """Base class for robust methods that take the number of faulty ranks as a setting.
 
     Attributes:
         faulty: f, the number of ranks whose gradients may be arbitrary; null uses the most that the method tolerates.
     """
 
-    faulty: NaturalInt | None = None
+    faulty: NonNegativeInt | None = None
 
     @staticmethod
     @abstractmethod
@@ -103,6 +105,6 @@ class Outvoting(Robust):
             )
 
 
-def only_finite(weights: Tensor) -> Tensor:
+def zero_non_finite(weights: Tensor) -> Tensor:
     """Replace non-finite weights, which come from non-finite gradients, with zeros."""
     return torch.where(weights.isfinite(), weights, 0)

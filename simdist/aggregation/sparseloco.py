@@ -8,14 +8,14 @@ from typing import Annotated, Any, ClassVar, Literal, NamedTuple
 from pydantic import Field
 from torch import Tensor
 
-from simdist.aggregation.blocks import Blocks
-from simdist.aggregation.compression import PLAIN_SGD, Compression, Link, compressions
-from simdist.codecs.config import known_codec
+from simdist.aggregation.blocks import BlockPartition
+from simdist.aggregation.compression import PLAIN_SGD, Compression, ReductionContext, compressions
+from simdist.codecs.config import get_cached_codec
 from simdist.exchange import average, gathered, senders_mean
 from simdist.settings import Fraction, PositiveInt
 
 
-class Unsent(NamedTuple):
+class SparseLoCoState(NamedTuple):
     """SparseLoCo state: the error-feedback residual of this worker's rows."""
 
     error: Tensor
@@ -54,27 +54,27 @@ class SparseLoCo(Compression):
 
     axes: ClassVar[tuple[Literal["replicas", "shards"], ...]] = ("replicas",)
 
-    def init(self, link: Link, x: Tensor) -> Unsent:
-        return Unsent(x.clone())
+    def init(self, link: ReductionContext, x: Tensor) -> SparseLoCoState:
+        return SparseLoCoState(x.clone())
 
-    async def mean(self, x: Tensor, state: Any, link: Link) -> tuple[Tensor, Unsent]:
-        blocks = Blocks(link.shape, self.block)
-        codec = known_codec(f"sparseloco(k={min(self.k, blocks.size)}, chunk={blocks.size})")
+    async def mean(self, x: Tensor, state: Any, link: ReductionContext) -> tuple[Tensor, SparseLoCoState]:
+        blocks = BlockPartition(link.shape, self.block)
+        codec = get_cached_codec(f"sparseloco(k={min(self.k, blocks.size)}, chunk={blocks.size})")
         error = self.decay * state.error + x
         # Five passes: read gradient and residual, write their sum, read it again, write the new residual.
         await link.passes(self.name, x, 5.0, 2)
-        cut = blocks.cut(error)
+        cut = blocks.split(error)
         messages, own = await gathered(codec, cut.flatten(-1 - len(blocks.sides)), link)
         merged = senders_mean(messages) if self.merge == "senders" else average(messages)
 
         def back(flat: Tensor) -> Tensor:
-            return blocks.joined(flat.unflatten(-1, cut.shape[-1 - len(blocks.sides) :]))
+            return blocks.merge(flat.unflatten(-1, cut.shape[-1 - len(blocks.sides) :]))
 
         remainder = link.clean(link.flat(error - back(own)))
-        return back(merged), Unsent(link.shaped(remainder))
+        return back(merged), SparseLoCoState(link.shaped(remainder))
 
     def completed_by(self) -> tuple[Mapping[str, Any], ...]:
         return (PLAIN_SGD,)
 
-    def memory(self, state: Any, link: Link) -> dict[str, Tensor]:
+    def memory(self, state: Any, link: ReductionContext) -> dict[str, Tensor]:
         return {"error": state.error.flatten(-link.dims)}

@@ -22,14 +22,14 @@ def read_frame(path: Path) -> DataFrame:
     return frame
 
 
-def frame_of(rows: Sequence[Mapping[str, Any]]) -> DataFrame:
+def frame_from_rows(rows: Sequence[Mapping[str, Any]]) -> DataFrame:
     """Return a DataFrame with one row per mapping."""
     import pandas
 
     return pandas.DataFrame([dict(row) for row in rows])
 
 
-def stacked(parts: Iterable[tuple[Mapping[str, Any], DataFrame]]) -> DataFrame:
+def concat_frames(parts: Iterable[tuple[Mapping[str, Any], DataFrame]]) -> DataFrame:
     """Concatenate DataFrames vertically, prepending to each the constant columns that identify it."""
     import pandas
 

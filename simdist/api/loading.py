@@ -10,7 +10,7 @@ from simdist.api.results import Run, Study
 from simdist.errors import InputError
 from simdist.results.compare.comparison import compare
 from simdist.results.io.run_reader import find_runs
-from simdist.results.reporting.html_report import folder_for, write_report
+from simdist.results.reporting.html_report import choose_report_folder, write_report
 
 
 def load(*places: str | Path) -> Run | Study:
@@ -65,12 +65,12 @@ def report(
     Raises:
         InputError: if a folder contains no runs, or the report would overwrite a file that simdist did not write.
     """
-    from simdist.runs.retime.utilization import utilisations_of
+    from simdist.runs.retime.utilization import tabulate_method_utilization
 
     folders = _run_folders(runs)
     comparison = compare(folders, target, by)
-    folder = folder_for(folders, None if out is None else Path(out))
-    return write_report(comparison, folder, utilisations_of(comparison, settings))
+    folder = choose_report_folder(folders, None if out is None else Path(out))
+    return write_report(comparison, folder, tabulate_method_utilization(comparison, settings))
 
 
 def _run_folders(runs: Run | Study | str | Path | Sequence[str | Path]) -> list[Path]:

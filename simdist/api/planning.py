@@ -6,13 +6,13 @@ from collections.abc import Mapping
 from typing import Any
 
 from simdist.errors import InputError
-from simdist.runs.estimate.core import Planned
+from simdist.runs.estimate.core import RunEstimate
 from simdist.runs.estimate.core import plan as planned
-from simdist.runs.estimate.model_scenarios import combinations
+from simdist.runs.estimate.model_scenarios import build_plan_scenarios
 from simdist.scenario import Scenario
 
 
-def plan(model: str | Scenario, settings: Mapping[str, Any] | None = None) -> Planned:
+def plan(model: str | Scenario, settings: Mapping[str, Any] | None = None) -> RunEstimate:
     """Estimate bytes sent, step time and memory from tensor shapes alone, without allocating the model.
 
     ``simdist.plan("llama3-8b", {"mesh.shards": 64}).memory``
@@ -25,7 +25,7 @@ def plan(model: str | Scenario, settings: Mapping[str, Any] | None = None) -> Pl
     Raises:
         InputError: if the model is unknown, a setting is invalid, or the method depends on tensor values.
     """
-    scenario, *others = combinations(model, settings or {}, {}).values()
+    scenario, *others = build_plan_scenarios(model, settings or {}, {}).values()
     if others:
         raise InputError(f"got {str(model)!r}, a sweep of {len(others) + 1} scenarios; expected one scenario")
     return planned(scenario)

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from simdist.errors import InputError
-from simdist.results.compare.comparison import Comparison, compare, compared
+from simdist.results.compare.comparison import Comparison, compare, compare_runs
 from simdist.results.io.run_reader import Run, align_runs
 
 if TYPE_CHECKING:
@@ -34,7 +34,7 @@ class Plots:
     @cached_property
     def comparison(self) -> Comparison:
         """The runs grouped by method, each timed under its own network."""
-        return compared([replace(run, retimed=()) for run in align_runs(self._runs)])
+        return compare_runs([replace(run, retimed=()) for run in align_runs(self._runs)])
 
     def loss_vs_steps(self, ax: Axes | None = None) -> Axes:
         """Plot loss against steps."""
@@ -90,11 +90,11 @@ class Plots:
 
     def _draw(self, name: str, ax: Axes | None, comparison: Comparison | None = None) -> Axes:
         # matplotlib is slow to import
-        from simdist.results.figures.comparison import DRAWN
-        from simdist.results.figures.style import drawing_on
+        from simdist.results.figures.comparison import FIGURE_BUILDERS
+        from simdist.results.figures.style import use_axes
 
-        with drawing_on(ax):
-            drawn = DRAWN[name](comparison or self.comparison)
+        with use_axes(ax):
+            drawn = FIGURE_BUILDERS[name](comparison or self.comparison)
         if drawn.figure is None:
             raise InputError(f"cannot draw {name}: {drawn.reason}")
         return ax if ax is not None else drawn.figure.axes[0]

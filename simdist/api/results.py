@@ -9,20 +9,20 @@ from html import escape
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, overload
 
-from simdist.api.dataframes import frame_of, read_frame, stacked
+from simdist.api.dataframes import concat_frames, frame_from_rows, read_frame
 from simdist.api.plots import Plots
 from simdist.compat.deprecation import warn_caller
 from simdist.compat.numerics import NumericsWarning
 from simdist.errors import InputError
-from simdist.files.import_trust import reading, running_from
-from simdist.named_config import plain
-from simdist.results.compare.grouping import labels, places
-from simdist.results.compare.labels import settings_that_differ
+from simdist.files.import_trust import block_bundled_imports, block_scenario_imports
+from simdist.named_config import to_plain_data
+from simdist.results.compare.grouping import identify_runs, label_runs
+from simdist.results.compare.labels import find_differing_settings
 from simdist.results.compare.warnings import describe_revisions
 from simdist.results.io.run_reader import Run as Record
 from simdist.results.io.run_reader import align_runs, find_runs, read_retimed_run
 from simdist.results.summary_tables.comparison import method_table
-from simdist.runs.resume_validation import SECONDS
+from simdist.runs.resume_validation import TIMING_SECTIONS
 from simdist.scenario import KINDS, Scenario
 from simdist.units import format_size, format_time, parse_rate, parse_time
 
@@ -85,7 +85,7 @@ class Run:
         Raises:
             InputError: if the scenario refers to untrusted code stored with the folder (SECURITY.md).
         """
-        with running_from(self._training_folder, trusted=self._trusted):
+        with block_bundled_imports(self._training_folder, trusted=self._trusted):
             return Scenario.from_dict(self.record.saved)
 
     @property
@@ -96,9 +96,9 @@ class Run:
             InputError: if another process ran the training and the folder has no final parameters.
         """
         if self._parameters is None:
-            from simdist.runs.final_parameters import kept_parameters
+            from simdist.runs.final_parameters import load_final_parameters
 
-            self._parameters = kept_parameters(self._training_folder, self.scenario)
+            self._parameters = load_final_parameters(self._training_folder, self.scenario)
         return self._parameters
 
     @property
@@ -152,16 +152,18 @@ class Study(Sequence[Run]):
             raise InputError("got no runs; expected at least one")
         records = align_runs([run.record for run in runs])
         scenarios = [record.scenario for record in records]
-        names = labels(scenarios, [run.folder.resolve().name for run in runs])
+        names = label_runs(scenarios, [run.folder.resolve().name for run in runs])
         for notice in describe_revisions(
             [replace(entry, label=name) for entry, name in zip(records, names, strict=True)]
         ):
             warn_caller(notice, NumericsWarning)
         self._runs = tuple(runs)
         # Timing settings do not define the method; they get their own columns.
-        groups = places([{key: entry[key] for key in entry if key not in SECONDS} for entry in scenarios])
+        groups = identify_runs(
+            [{key: entry[key] for key in entry if key not in TIMING_SECTIONS} for entry in scenarios]
+        )
         # A setting that only some runs have is specific to a component, which the method name already identifies.
-        varying = {key: row for key, row in settings_that_differ(scenarios).items() if None not in row}
+        varying = {key: row for key, row in find_differing_settings(scenarios).items() if None not in row}
         self._identifiers: list[dict[str, Any]] = [
             {"run": name, "method": place.method, "seed": place.seed}
             | {key: _parse_timing_value(key, row[index]) for key, row in varying.items()}
@@ -187,7 +189,7 @@ class Study(Sequence[Run]):
     def summary(self) -> DataFrame:
         """One row per run, with the scalar entries of its ``summary.json``."""
         scalar_types = (str, int, float, type(None))
-        return frame_of(
+        return frame_from_rows(
             [
                 identifiers | {key: value for key, value in run.summary.items() if isinstance(value, scalar_types)}
                 for identifiers, run in zip(self._identifiers, self._runs, strict=True)
@@ -200,7 +202,7 @@ class Study(Sequence[Run]):
 
         If there is only one method, each of its settings gets a row.
         """
-        return frame_of(method_table(self.plot.comparison).records())
+        return frame_from_rows(method_table(self.plot.comparison).records())
 
     @property
     def folders(self) -> list[Path]:
@@ -242,7 +244,9 @@ class Study(Sequence[Run]):
         )
 
     def _concat_tables(self, table: str) -> DataFrame:
-        return stacked((marks, getattr(run, table)) for marks, run in zip(self._identifiers, self._runs, strict=True))
+        return concat_frames(
+            (marks, getattr(run, table)) for marks, run in zip(self._identifiers, self._runs, strict=True)
+        )
 
 
 def retime(runs: Run | Study | str | Path, settings: Mapping[str, Any] | None = None, **network: Any) -> Study:
@@ -263,7 +267,7 @@ def retime(runs: Run | Study | str | Path, settings: Mapping[str, Any] | None = 
     Raises:
         InputError: if a setting affects more than timing, or a run has no recording to retime.
     """
-    from simdist.runs.retime.runner import finished_runs, reprice
+    from simdist.runs.retime.runner import find_finished_runs, retime_run
 
     given = {**(settings or {}), **{f"network.{key}": value for key, value in network.items()}}
     if not given:
@@ -273,9 +277,9 @@ def retime(runs: Run | Study | str | Path, settings: Mapping[str, Any] | None = 
         runs = Study([Run(record) for record in find_runs([Path(runs)])])
     retimed = []
     for run in [runs] if isinstance(runs, Run) else runs:
-        [folder] = finished_runs(run._training_folder)
-        with reading([plain(over, KINDS), run.record.scenario if run._trusted else None]):
-            retimed += [_load_retimed(run, place) for place in reprice(folder, over).folders]
+        [folder] = find_finished_runs(run._training_folder)
+        with block_scenario_imports([to_plain_data(over, KINDS), run.record.scenario if run._trusted else None]):
+            retimed += [_load_retimed(run, place) for place in retime_run(folder, over).folders]
     return Study(retimed)
 
 
@@ -286,7 +290,7 @@ def _load_retimed(run: Run, folder: Path) -> Run:
 
 def _parse_timing_value(key: str, value: Any) -> Any:
     """Convert a timing setting with a unit to bit/s or seconds. Other values are returned unchanged."""
-    if isinstance(value, str) and key.partition(".")[0] in SECONDS:
+    if isinstance(value, str) and key.partition(".")[0] in TIMING_SECTIONS:
         for parse in (parse_rate, parse_time):
             try:
                 return parse(value)

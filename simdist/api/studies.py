@@ -7,16 +7,16 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from simdist.api.dataframes import frame_of
+from simdist.api.dataframes import frame_from_rows
 from simdist.api.results import Run, Study
-from simdist.api.training import Place, folder_of, shown, values_of, working
-from simdist.results.io.output_folder import new_folder
+from simdist.api.training import StrPath, api_call_context, normalize_grid, open_progress_board, to_output_folder
+from simdist.results.io.output_folder import create_unique_folder
 from simdist.results.io.run_reader import read_run
-from simdist.results.io.tuning_file import tunings
+from simdist.results.io.tuning_file import read_tunings
 from simdist.scenario import Scenario, Sweep
 from simdist.scenario.loading import load_scenario
-from simdist.scenario.validation_errors import checked
-from simdist.studies.loading import home_of, in_small, load_study
+from simdist.scenario.validation_errors import validate_settings
+from simdist.studies.loading import apply_quick_overrides, find_study_folder, load_study
 from simdist.studies.settings import StudySettings, TuningSettings
 
 if TYPE_CHECKING:
@@ -42,9 +42,9 @@ class Tuned:
 
 
 def tune(
-    scenario: Scenario | Place,
+    scenario: Scenario | StrPath,
     over: Mapping[str, Iterable[Any]],
-    out: Place | None = None,
+    out: StrPath | None = None,
     *,
     methods: Mapping[str, Any] | None = None,  # See simdist.sweep for why the values are Any.
     seeds: Iterable[int] = (100, 101),
@@ -73,19 +73,21 @@ def tune(
         InputError: if a value is invalid. Nothing has run in that case.
         RunError: if a run fails for a reason other than divergence, or all configurations of a method diverge.
     """
-    from simdist.studies.study import carry_out_tuning
+    from simdist.studies.study import run_tuning
     from simdist.tracking.exporter import Exporter
 
-    values = values_of(over)
-    with working("tune", scenario, [values, methods], trust):
+    values = normalize_grid(over)
+    with api_call_context("tune", scenario, [values, methods], trust):
         base = scenario if isinstance(scenario, Scenario) else load_scenario(str(scenario))
         fields = {"over": values, "seeds": tuple(seeds), "trials": trials, "metric": metric}
-        settings = checked(TuningSettings, fields)
-        method_overrides = checked(Sweep, {"base": base, "methods": methods or {base.label or base.name: {}}}).methods
-        folder = folder_of(out) or new_folder(Path("runs") / f"{base.name}-tuning")
-        with shown(progress) as board:
-            publish = Exporter(track, board.news)
-            carry_out_tuning(
+        settings = validate_settings(TuningSettings, fields)
+        method_overrides = validate_settings(
+            Sweep, {"base": base, "methods": methods or {base.label or base.name: {}}}
+        ).methods
+        folder = to_output_folder(out) or create_unique_folder(Path("runs") / f"{base.name}-tuning")
+        with open_progress_board(progress) as board:
+            publish = Exporter(track, board.warn_once)
+            run_tuning(
                 base,
                 method_overrides,
                 settings,
@@ -95,18 +97,18 @@ def tune(
                 board=board,
                 publish=publish,
             )
-    [result] = tunings([folder])
+    [result] = read_tunings([folder])
     rows = [
         {"method": label, **trial.changes, "loss": loss, "seeds": len(trial.seeds), "chosen": chosen}
         for label, trial, chosen, loss in result.rows()
     ]
-    chosen = {label: {**keys, **result.found.methods[label].chosen} for label, keys in method_overrides.items()}
-    return Tuned(chosen, frame_of(rows), result.open_ends, folder)
+    chosen = {label: {**keys, **result.data.methods[label].chosen} for label, keys in method_overrides.items()}
+    return Tuned(chosen, frame_from_rows(rows), result.grid_edges, folder)
 
 
 def study(
-    settings: StudySettings | Place,
-    out: Place | None = None,
+    settings: StudySettings | StrPath,
+    out: StrPath | None = None,
     *,
     quick: bool = False,
     parallel: int | None = None,
@@ -131,18 +133,19 @@ def study(
         InputError: if the study is invalid. Nothing has been trained in that case.
         RunError: if a run fails for a reason other than divergence. Repeat the call to resume.
     """
-    from simdist.studies.study import carry_out_study
+    from simdist.studies.study import run_study
     from simdist.tracking.exporter import Exporter
 
-    with working("study", settings, None, trust), shown(progress) as board:
+    with api_call_context("study", settings, None, trust), open_progress_board(progress) as board:
         existing_folder = None
         if isinstance(settings, StudySettings):
-            resolved = in_small(settings) if quick else settings
+            resolved = apply_quick_overrides(settings) if quick else settings
         else:
-            resolved, existing_folder = load_study(str(settings), quick=quick), home_of(str(settings), quick=quick)
-        folder = folder_of(out) or existing_folder or new_folder(Path("runs") / resolved.name)
-        publish = Exporter(track, board.news)
-        outcomes = carry_out_study(
-            resolved, folder, parallel=parallel, ray_address=ray_address, board=board, publish=publish
-        )
+            resolved, existing_folder = (
+                load_study(str(settings), quick=quick),
+                find_study_folder(str(settings), quick=quick),
+            )
+        folder = to_output_folder(out) or existing_folder or create_unique_folder(Path("runs") / resolved.name)
+        publish = Exporter(track, board.warn_once)
+        outcomes = run_study(resolved, folder, parallel=parallel, ray_address=ray_address, board=board, publish=publish)
     return Study([Run(read_run(folder / "runs" / outcome.point.name), asked=True) for outcome in outcomes])

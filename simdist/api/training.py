@@ -10,32 +10,32 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 from simdist.api.results import Run, Study
 from simdist.compat.reruns import warn_of_rerun
 from simdist.errors import InputError, RunError
-from simdist.files.import_trust import running_from
+from simdist.files.import_trust import block_bundled_imports
 from simdist.files.remote import is_url
-from simdist.machine.signals import begin_anew
-from simdist.registry import refuse_in_imports
-from simdist.results.io.output_folder import new_folder
+from simdist.machine.signals import reset_interrupt_state
+from simdist.registry import reject_during_import
+from simdist.results.io.output_folder import create_unique_folder
 from simdist.results.io.run_reader import read_run
 from simdist.results.io.schemas import read_yaml
 from simdist.results.progress import Progress
-from simdist.runs.callbacks import Hooks, OnStep
-from simdist.runs.observers import Board
-from simdist.runs.sweep.progress import LiveBoard
+from simdist.runs.callbacks import OnStep, RunCallbacks
+from simdist.runs.observers import SweepObserver
+from simdist.runs.sweep.progress import SweepProgress
 from simdist.scenario import Scenario, Sweep
-from simdist.scenario.loading import load, load_scenario, override, varied
-from simdist.scenario.validation_errors import checked
+from simdist.scenario.loading import extend_sweep, load, load_scenario, override
+from simdist.scenario.validation_errors import validate_settings
 from simdist.settings import Settings
 
 if TYPE_CHECKING:
     from torch import Tensor
 
 #: The path of a folder or file.
-Place: TypeAlias = str | Path
+StrPath: TypeAlias = str | Path
 
 
 def run(
-    scenario: Scenario | Place,
-    out: Place | None = None,
+    scenario: Scenario | StrPath,
+    out: StrPath | None = None,
     *,
     steps: int | None = None,
     settings: Mapping[str, Any] | None = None,
@@ -68,7 +68,7 @@ def run(
         RunError: if the run fails. The results recorded so far remain in its folder.
     """
     changes = {**(settings or {}), **({} if steps is None else {"steps": steps})}
-    with working("run", scenario, changes, trust):
+    with api_call_context("run", scenario, changes, trust):
         base = scenario if isinstance(scenario, Scenario) else load_scenario(str(scenario))
         resolved = override(base, changes)
         from simdist.runs import runner
@@ -77,16 +77,16 @@ def run(
         with Progress(resolved.name, resolved.steps, progress) as bar:
             folder = runner.run(
                 resolved,
-                folder_of(out),
+                to_output_folder(out),
                 bar,
                 ray_address=ray_address,
-                hooks=Hooks(on_step, final_parameters.update, track),
+                hooks=RunCallbacks(on_step, final_parameters.update, track),
             )
     return Run(read_run(folder), final_parameters or None, asked=True)
 
 
 def resume(
-    run: Run | Place,
+    run: Run | StrPath,
     *,
     steps: int | None = None,
     settings: Mapping[str, Any] | None = None,
@@ -113,14 +113,14 @@ def resume(
     """
     folder = run.folder if isinstance(run, Run) else Path(run)
     changes = {**(settings or {}), **({} if steps is None else {"steps": steps})}
-    with working("resume", folder, changes, trust):
+    with api_call_context("resume", folder, changes, trust):
         from simdist.runs.resume import resume as resume_run
 
         final_parameters: dict[str, Tensor] = {}
         total_steps = steps or read_yaml(folder / "scenario.yaml").get("steps", 1)
         with Progress(folder.name, total_steps, progress) as bar:
             resumed = resume_run(
-                folder, changes, bar, ray_address, hooks=Hooks(on_step, final_parameters.update, track)
+                folder, changes, bar, ray_address, hooks=RunCallbacks(on_step, final_parameters.update, track)
             )
     if isinstance(run, Run) and not resumed:
         return run
@@ -128,9 +128,9 @@ def resume(
 
 
 def sweep(
-    scenario: Scenario | Sweep | Place,
+    scenario: Scenario | Sweep | StrPath,
     over: Mapping[str, Iterable[Any]] | None = None,
-    out: Place | None = None,
+    out: StrPath | None = None,
     *,
     # The values are mappings, but mypy infers dict[str, object] for a typical argument.
     methods: Mapping[str, Any] | None = None,
@@ -165,27 +165,27 @@ def sweep(
         InputError: if a combination is invalid or the folder contains other results. Nothing has run in that case.
         RunError: if any run fails before it records a step. The other runs remain in the folder.
     """
-    changes, values = dict(settings or {}), values_of(over or {})
-    with working("sweep", scenario, [changes, values, methods or {}], trust):
+    changes, values = dict(settings or {}), normalize_grid(over or {})
+    with api_call_context("sweep", scenario, [changes, values, methods or {}], trust):
         base = scenario if isinstance(scenario, Scenario | Sweep) else load(str(scenario), prefer="sweep")
         if isinstance(base, Scenario):
             base = Sweep(base=base, name=f"{base.name}-sweep")
         if methods:
-            base = checked(Sweep, {**dict(base), "methods": methods})
-        resolved = varied(base, changes, values)
+            base = validate_settings(Sweep, {**dict(base), "methods": methods})
+        resolved = extend_sweep(base, changes, values)
         if not resolved.over and not resolved.methods:
             raise InputError("got nothing to vary; expected over={KEY: [VALUE, ...]}, or methods={NAME: {KEY: VALUE}}")
-        from simdist.runs.sweep.launcher import carrying_out
-        from simdist.runs.sweep.runner import points, run_sweep
+        from simdist.runs.sweep.launcher import open_launcher
+        from simdist.runs.sweep.runner import expand_sweep, run_sweep
         from simdist.tracking.exporter import Exporter
 
-        folder = folder_of(out) or new_folder(Path("runs") / resolved.name)
-        scenarios = [point.scenario for point in points(resolved)]
+        folder = to_output_folder(out) or create_unique_folder(Path("runs") / resolved.name)
+        scenarios = [point.scenario for point in expand_sweep(resolved)]
         with (
-            carrying_out(scenarios, parallel=parallel, ray_address=ray_address) as carry_out,
-            shown(progress) as board,
+            open_launcher(scenarios, parallel=parallel, ray_address=ray_address) as carry_out,
+            open_progress_board(progress) as board,
         ):
-            outcomes = run_sweep(resolved, folder, carry_out, board=board, publish=Exporter(track, board.news))
+            outcomes = run_sweep(resolved, folder, carry_out, board=board, publish=Exporter(track, board.warn_once))
     if failed := [outcome for outcome in outcomes if not outcome.summary.get("steps")]:
         details = "\n".join(f"  {outcome.point.name}: {outcome.message}" for outcome in failed)
         raise RunError(
@@ -195,7 +195,7 @@ def sweep(
     return Study([Run(read_run(folder / outcome.point.name), asked=True) for outcome in outcomes])
 
 
-def values_of(over: Mapping[str, Iterable[Any]]) -> dict[str, list[Any]]:
+def normalize_grid(over: Mapping[str, Iterable[Any]]) -> dict[str, list[Any]]:
     """Convert the values of each swept key to a list.
 
     Raises:
@@ -208,23 +208,23 @@ def values_of(over: Mapping[str, Iterable[Any]]) -> dict[str, list[Any]]:
 
 
 @contextmanager
-def working(what: str, source: object, asked: Any, trust: bool) -> Iterator[None]:
+def api_call_context(what: str, source: object, asked: Any, trust: bool) -> Iterator[None]:
     """Set up an API call: apply the command line's rules for trusting user code, and reset the Ctrl-C state."""
-    refuse_in_imports(f"simdist.{what}()")
-    begin_anew()
-    with running_from(source, asked, trust) if isinstance(source, str | Path) else nullcontext():
+    reject_during_import(f"simdist.{what}()")
+    reset_interrupt_state()
+    with block_bundled_imports(source, asked, trust) if isinstance(source, str | Path) else nullcontext():
         # A resumed run reports a changed numerics revision itself.
         if isinstance(source, str | Path) and what != "resume":
             warn_of_rerun(source)
         yield
 
 
-def shown(progress: bool) -> AbstractContextManager[Board]:
+def open_progress_board(progress: bool) -> AbstractContextManager[SweepObserver]:
     """Return a context manager for a multi-run progress display, which is silent if ``progress`` is False."""
-    return LiveBoard() if progress else nullcontext(Board())
+    return SweepProgress() if progress else nullcontext(SweepObserver())
 
 
-def folder_of(out: Place | None) -> Path | None:
+def to_output_folder(out: StrPath | None) -> Path | None:
     """Convert the ``out`` argument to a local path.
 
     Raises:

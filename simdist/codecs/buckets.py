@@ -17,10 +17,10 @@ Rounding = Literal["stochastic", "nearest"]
 _DTYPES = {"fp32": torch.float32, "bf16": torch.bfloat16}
 
 #: Elements that one GPU thread block can keep on chip while finding their maximum (64 KiB in float32).
-HELD = 2**14
+THREAD_BLOCK_ELEMENTS = 2**14
 
 
-def cut(x: Tensor, bucket: int) -> Tensor:
+def split_buckets(x: Tensor, bucket: int) -> Tensor:
     """Split messages ``[..., length]`` into ``[..., buckets, bucket]``, padding the last bucket with zeros.
 
     A message shorter than ``bucket`` becomes a single unpadded bucket.
@@ -31,12 +31,12 @@ def cut(x: Tensor, bucket: int) -> Tensor:
     return rows
 
 
-def joined(rows: Tensor, length: int) -> Tensor:
-    """Merge buckets into messages ``[..., length]``, dropping the padding added by :func:`cut`."""
+def merge_buckets(rows: Tensor, length: int) -> Tensor:
+    """Merge buckets into messages ``[..., length]``, dropping the padding added by :func:`split_buckets`."""
     return rows.flatten(-2)[..., :length]
 
 
-def scale_for(peak: Tensor, top: float, scale_format: ScaleFormat) -> Tensor:
+def compute_scale(peak: Tensor, top: float, scale_format: ScaleFormat) -> Tensor:
     """Return the smallest scale ``s`` representable in ``scale_format`` such that ``s * top >= peak``.
 
     Rounding to nearest could give a smaller scale, which would clip the peak. The scale is zero for a zero peak. It is
@@ -55,18 +55,18 @@ def peak_cost(sent: Messages, bucket: int | None) -> CodingCost:
     """
     return (
         CodingCost()
-        if min(bucket or sent.length, sent.length) <= HELD
+        if min(bucket or sent.length, sent.length) <= THREAD_BLOCK_ELEMENTS
         else CodingCost(sent.numbers, sent.plain_bytes, 1)
     )
 
 
-def quotient(rows: Tensor, scale: Tensor) -> Tensor:
+def divide_by_scale(rows: Tensor, scale: Tensor) -> Tensor:
     """Divide ``rows`` ``[..., buckets, bucket]`` by their per-bucket scales, giving zero instead of NaN."""
     divisor = scale.to(rows.dtype).unsqueeze(-1)
     return (rows / torch.where(divisor == 0, 1, divisor)).nan_to_num(0.0)
 
 
-def rounded(z: Tensor, rounding: Rounding, noise: Noise) -> Tensor:
+def round_to_integers(z: Tensor, rounding: Rounding, noise: Noise) -> Tensor:
     """Round to integers, either to nearest (ties to even) or up with probability equal to the fractional part.
 
     The noise is compared with the fractional part rather than added to the value, so integers never change.

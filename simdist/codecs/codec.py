@@ -20,8 +20,8 @@ from torch import Tensor
 
 from simdist.compute_types import CodingCost
 from simdist.errors import InputError
-from simdist.registry import Registry, called, name_of
-from simdist.settings import Settings, first_problem
+from simdist.registry import Registry, get_import_path, parse_call
+from simdist.settings import Settings, describe_first_error
 
 Payload: TypeAlias = "tuple[Tensor, ...]"
 
@@ -215,7 +215,7 @@ class Codec(Settings, ABC):
     def as_text(self) -> str:
         """Return :attr:`label`, with the import path in place of the name for a user-defined class."""
         cls = type(self)
-        name = self.name if cls in dict(codecs.items()).values() else name_of(cls)
+        name = self.name if cls in dict(codecs.items()).values() else get_import_path(cls)
         return f"{name}{self.label.removeprefix(self.name)}"
 
     def round_trip(self, x: Tensor, noise: Callable[[], Noise] | None = None) -> Tensor:
@@ -312,7 +312,7 @@ def codec_named(text: str) -> Codec:
     >>> codec_named("bf16") == codec_named("bf16(accumulate=run)")
     True
     """
-    name, settings = called("codec", text)
+    name, settings = parse_call("codec", text)
     entry: Any = codecs.get(name)
     if isinstance(entry, Codec) and not settings:
         return _check_signature(entry, text)
@@ -324,7 +324,7 @@ def codec_named(text: str) -> Codec:
     try:
         return _check_signature(entry(**settings), text)
     except ValidationError as error:
-        raise InputError(f"got codec {text!r}: {first_problem(error, entry)}") from None
+        raise InputError(f"got codec {text!r}: {describe_first_error(error, entry)}") from None
 
 
 def _check_signature(codec: Codec, text: str) -> Codec:

@@ -10,14 +10,14 @@ from pydantic import AfterValidator, BeforeValidator
 
 from simdist.codecs.codec import Codec, codec_named, codecs
 from simdist.compat.deprecation import warn_caller
-from simdist.registry import MAIN, absolute, called
-from simdist.settings import Taking
+from simdist.registry import MAIN, parse_call, to_absolute_import_path
+from simdist.settings import Coerced
 
 
-def known_codec(text: str) -> Codec:
+def get_cached_codec(text: str) -> Codec:
     """Return a cached :func:`simdist.codecs.codec_named`, for lookups on the hot path."""
     # Key the cache by class too, because rerunning a notebook cell redefines the class under the same name.
-    return _cached_codec(text, codecs.get(called("codec", text)[0]) if text.startswith(MAIN) else None)
+    return _cached_codec(text, codecs.get(parse_call("codec", text)[0]) if text.startswith(MAIN) else None)
 
 
 @cache
@@ -34,11 +34,11 @@ def _as_text(value: Any) -> Any:
 
 def _absolute(name: str) -> str:
     codec_named(name)
-    return absolute(name)
+    return to_absolute_import_path(name)
 
 
 #: A codec setting: ``topk(fraction=0.1)``, ``path/to/file.py:MyCodec`` or an instance. Unknown codecs are rejected.
-CodecName = Annotated[Taking[str], BeforeValidator(_as_text), AfterValidator(_absolute)]
+CodecName = Annotated[Coerced[str], BeforeValidator(_as_text), AfterValidator(_absolute)]
 
 
 def _warn_if_residual_diverges(name: str) -> str:
@@ -52,4 +52,4 @@ def _warn_if_residual_diverges(name: str) -> str:
 
 
 #: A codec setting for a method with error feedback. Warns if the codec makes the residual diverge.
-RememberedCodec = Annotated[CodecName, AfterValidator(_warn_if_residual_diverges)]
+ErrorFeedbackCodec = Annotated[CodecName, AfterValidator(_warn_if_residual_diverges)]

@@ -8,7 +8,15 @@ from typing import ClassVar, Literal
 import torch
 from torch import Tensor
 
-from simdist.codecs.buckets import Rounding, cut, joined, peak_cost, quotient, rounded, scale_for
+from simdist.codecs.buckets import (
+    Rounding,
+    compute_scale,
+    divide_by_scale,
+    merge_buckets,
+    peak_cost,
+    round_to_integers,
+    split_buckets,
+)
 from simdist.codecs.codec import Codec, Messages, Noise, Payload, codecs
 from simdist.compute_types import CodingCost
 from simdist.settings import PositiveInt
@@ -34,20 +42,20 @@ class Float8(Codec, ABC):
     dtype: ClassVar[torch.dtype]
 
     def encode(self, x: Tensor, noise: Noise) -> Payload:
-        rows = cut(x, self.block or x.shape[-1])
+        rows = split_buckets(x, self.block or x.shape[-1])
         limit = torch.finfo(self.dtype).max
-        scales = scale_for(rows.abs().amax(-1), limit, "fp32")
-        z = joined(quotient(rows, scales), x.shape[-1])
+        scales = compute_scale(rows.abs().amax(-1), limit, "fp32")
+        z = merge_buckets(divide_by_scale(rows, scales), x.shape[-1])
         if self.rounding == "stochastic":
             quantum = self._quantum(z)
-            z = rounded(z / quantum, "stochastic", noise) * quantum
+            z = round_to_integers(z / quantum, "stochastic", noise) * quantum
         # e4m3 has no infinity, and torch casts out-of-range values to NaN.
         return z.clamp(-limit, limit).to(self.dtype), scales
 
     def decode(self, payload: Payload, length: int, dtype: torch.dtype, noise: Noise) -> Tensor:
         stored, scales = payload
-        rows = cut(stored.to(dtype), self.block or length)
-        return joined(rows * scales.to(dtype).unsqueeze(-1), length)
+        rows = split_buckets(stored.to(dtype), self.block or length)
+        return merge_buckets(rows * scales.to(dtype).unsqueeze(-1), length)
 
     def encode_cost(self, sent: Messages) -> CodingCost:
         return super().encode_cost(sent) + peak_cost(sent, self.block)

@@ -9,14 +9,23 @@ import torch
 from torch import Tensor
 
 from simdist.codecs.bit_packing import pack, unpack
-from simdist.codecs.buckets import Rounding, ScaleFormat, cut, joined, peak_cost, quotient, rounded, scale_for
+from simdist.codecs.buckets import (
+    Rounding,
+    ScaleFormat,
+    compute_scale,
+    divide_by_scale,
+    merge_buckets,
+    peak_cost,
+    round_to_integers,
+    split_buckets,
+)
 from simdist.codecs.codec import Codec, Messages, Noise, Payload, codecs
 from simdist.codecs.deterministic_sum import tree_sum
 from simdist.compute_types import CodingCost
 from simdist.settings import PositiveInt
 
 
-class Integers(Codec, ABC):
+class IntegerCodec(Codec, ABC):
     """Base class for integer codecs: ``code = round(x / s)`` and ``xhat = s * code``, with one scale s per bucket.
 
     A message of ``length`` elements takes ``ceil(length bits / 8) + ceil(length / bucket) b_scale`` bytes, where
@@ -41,17 +50,17 @@ class Integers(Codec, ABC):
 
     def encode(self, x: Tensor, noise: Noise) -> Payload:
         top = 2 ** (self.bits - 1) - 1
-        rows = cut(x, self.bucket)
+        rows = split_buckets(x, self.bucket)
         peak = rows.abs().amax(-1) if self.scale == "max" else tree_sum(rows.square()).sqrt()
-        scales = scale_for(peak, top, self.scale_format)
-        z = joined(quotient(rows, scales), x.shape[-1])
-        codes = rounded(z, self.rounding, noise).clamp(-top, top)
+        scales = compute_scale(peak, top, self.scale_format)
+        z = merge_buckets(divide_by_scale(rows, scales), x.shape[-1])
+        codes = round_to_integers(z, self.rounding, noise).clamp(-top, top)
         return self._stored(codes), scales
 
     def decode(self, payload: Payload, length: int, dtype: torch.dtype, noise: Noise) -> Tensor:
         stored, scales = payload
-        rows = cut(self._codes(stored, length).to(dtype), self.bucket)
-        return joined(rows * scales.to(dtype).unsqueeze(-1), length)
+        rows = split_buckets(self._codes(stored, length).to(dtype), self.bucket)
+        return merge_buckets(rows * scales.to(dtype).unsqueeze(-1), length)
 
     def encode_cost(self, sent: Messages) -> CodingCost:
         return super().encode_cost(sent) + peak_cost(sent, self.bucket)
@@ -70,7 +79,7 @@ class Integers(Codec, ABC):
 
 
 @codecs.register("int8")
-class Int8(Integers):
+class Int8(IntegerCodec):
     """8-bit integers with unbiased stochastic rounding and a scale per 1024 elements (QSGD style, arXiv 1610.02132)."""
 
     name: ClassVar[str] = "int8"
@@ -78,7 +87,7 @@ class Int8(Integers):
 
 
 @codecs.register("int4")
-class Int4(Integers):
+class Int4(IntegerCodec):
     """4-bit integers with unbiased stochastic rounding and a scale per 1024 elements (QSGD style, arXiv 1610.02132)."""
 
     name: ClassVar[str] = "int4"
@@ -86,7 +95,7 @@ class Int4(Integers):
 
 
 @codecs.register("int16")
-class Int16(Integers):
+class Int16(IntegerCodec):
     """16-bit integers with a scale per 1024 elements: a nearly lossless variant of int8 (arXiv 1610.02132)."""
 
     name: ClassVar[str] = "int16"

@@ -10,7 +10,7 @@ from pydantic import AfterValidator
 from torch import Tensor
 
 from simdist.codecs.bit_packing import pack, unpack
-from simdist.codecs.buckets import ScaleFormat, cut, joined, peak_cost, quotient, scale_for
+from simdist.codecs.buckets import ScaleFormat, compute_scale, divide_by_scale, merge_buckets, peak_cost, split_buckets
 from simdist.codecs.codec import Codec, Messages, Noise, Payload, codecs
 from simdist.compute_types import CodingCost
 from simdist.settings import PositiveInt
@@ -51,17 +51,17 @@ class ShiftedLattice(Codec):
 
     def encode(self, x: Tensor, noise: Noise) -> Payload:
         top = 2 ** (self.bits - 1) - 1
-        rows = cut(x, self.bucket)
-        scales = scale_for(rows.abs().amax(-1), top, self.scale_format)
-        codes = (quotient(rows, scales) - _shift(scales.shape, noise, x)).round().clamp(-top, top)
-        return pack(joined(codes, x.shape[-1]).int() + top, self.bits), scales
+        rows = split_buckets(x, self.bucket)
+        scales = compute_scale(rows.abs().amax(-1), top, self.scale_format)
+        codes = (divide_by_scale(rows, scales) - _shift(scales.shape, noise, x)).round().clamp(-top, top)
+        return pack(merge_buckets(codes, x.shape[-1]).int() + top, self.bits), scales
 
     def decode(self, payload: Payload, length: int, dtype: torch.dtype, noise: Noise) -> Tensor:
         stored, scales = payload
         top = 2 ** (self.bits - 1) - 1
-        rows = cut(unpack(stored, self.bits, length).to(dtype) - top, self.bucket)
+        rows = split_buckets(unpack(stored, self.bits, length).to(dtype) - top, self.bucket)
         scales = scales.to(dtype)
-        return joined((rows + _shift(scales.shape, noise, scales)) * scales.unsqueeze(-1), length)
+        return merge_buckets((rows + _shift(scales.shape, noise, scales)) * scales.unsqueeze(-1), length)
 
     def encode_cost(self, sent: Messages) -> CodingCost:
         return super().encode_cost(sent) + peak_cost(sent, self.bucket)

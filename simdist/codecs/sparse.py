@@ -13,16 +13,16 @@ from typing_extensions import Self
 
 from simdist.codecs.bit_packing import pack, unpack
 from simdist.codecs.codec import Codec, Messages, Noise, Payload, codecs
-from simdist.codecs.topk_selection import SECTOR, Chunks, largest, placing_cost, selection_cost
+from simdist.codecs.topk_selection import SECTOR_BYTES, TopKChunks, scatter_cost, selection_cost, topk_indices
 from simdist.compute_types import CodingCost
-from simdist.settings import PositiveInt, Share
+from simdist.settings import PositiveFraction, PositiveInt
 
 ValueFormat = Literal["fp32", "bf16", "fp16", "fp64"]
 
 _DTYPES = {"fp32": torch.float32, "bf16": torch.bfloat16, "fp16": torch.float16, "fp64": torch.float64}
 
 
-class Sparse(Codec, ABC):
+class SparseCodec(Codec, ABC):
     """Base class for codecs that send a subset of the elements and drop the rest.
 
     Attributes:
@@ -31,7 +31,7 @@ class Sparse(Codec, ABC):
         values: The dtype in which the kept values are sent.
     """
 
-    fraction: Share = 0.01
+    fraction: PositiveFraction = 0.01
     k: PositiveInt | None = None
     values: ValueFormat = "fp32"
 
@@ -45,7 +45,7 @@ class Sparse(Codec, ABC):
     def memory(self) -> Literal["optional", "needed", "harmful"]:
         return "optional" if self.k is None and self.fraction == 1 else "needed"
 
-    def formatted(self, values: Tensor) -> Tensor:
+    def cast_values(self, values: Tensor) -> Tensor:
         """Cast kept values to the wire dtype. In fp16, finite values saturate and infinities are preserved."""
         dtype = _DTYPES[self.values]
         if dtype == torch.float16:
@@ -55,7 +55,7 @@ class Sparse(Codec, ABC):
 
 
 @codecs.register("topk")
-class TopK(Sparse):
+class TopK(SparseCodec):
     """Top-k by magnitude (1% by default), sent with indices; use with error feedback (arXiv 1809.07599, 1901.09847).
 
     A message takes ``kept (b_value + b_index)`` bytes, where ``b_index`` is 4 (int32) or 8 (int64). Packed indices take
@@ -84,28 +84,28 @@ class TopK(Sparse):
         chunks = self._chunks(x.shape[-1])
         values, positions = chunks.largest(x)
         if self.index == "packed":
-            return self.formatted(values), pack(positions, chunks.position_bits)
-        return self.formatted(values), positions.to(torch.int32 if self.index == "int32" else torch.int64)
+            return self.cast_values(values), pack(positions, chunks.position_bits)
+        return self.cast_values(values), positions.to(torch.int32 if self.index == "int32" else torch.int64)
 
     def decode(self, payload: Payload, length: int, dtype: torch.dtype, noise: Noise) -> Tensor:
         chunks = self._chunks(length)
         values, positions = payload
         if self.index == "packed":
             positions = unpack(positions, chunks.position_bits, chunks.total)
-        return chunks.placed(values.to(dtype), positions)
+        return chunks.scatter(values.to(dtype), positions)
 
     def encode_cost(self, sent: Messages) -> CodingCost:
         return selection_cost(sent, self.chunk)
 
     def decode_cost(self, received: Messages) -> CodingCost:
-        return placing_cost(received, self._chunks(received.length).total)
+        return scatter_cost(received, self._chunks(received.length).total)
 
-    def _chunks(self, length: int) -> Chunks:
-        return Chunks.of(length, self.chunk, self.fraction, self.k)
+    def _chunks(self, length: int) -> TopKChunks:
+        return TopKChunks.of(length, self.chunk, self.fraction, self.k)
 
 
 @codecs.register("randk")
-class RandomK(Sparse):
+class RandomK(SparseCodec):
     """Random-k (1% by default): all workers draw the same indices, so only values are sent (arXiv 1809.07599).
 
     A message takes ``kept b_value`` bytes. The codec is linear, so all-reduce and reduce-scatter treat the payload as a
@@ -130,7 +130,7 @@ class RandomK(Sparse):
         if self.rescale:
             values = values * (length / positions.shape[-1])
         finite = x.isfinite().all(-1, keepdim=True)
-        return (self.formatted(torch.where(finite, values, torch.nan)),)
+        return (self.cast_values(torch.where(finite, values, torch.nan)),)
 
     def decode(self, payload: Payload, length: int, dtype: torch.dtype, noise: Noise) -> Tensor:
         values = payload[0].to(dtype)
@@ -144,19 +144,19 @@ class RandomK(Sparse):
 
     def returned(self, total: Tensor, noise: Callable[[], Noise] | None = None) -> Tensor:
         # The sum is already sparse and rescaled, so only the cast remains.
-        return self.formatted(total).to(total.dtype)
+        return self.cast_values(total).to(total.dtype)
 
     def encode_cost(self, sent: Messages) -> CodingCost:
         # Draw the indices and read only the selected elements.
-        return CodingCost(sent.numbers, sent.payload_bytes + SECTOR * sent.count * self._kept(sent.length), 2)
+        return CodingCost(sent.numbers, sent.payload_bytes + SECTOR_BYTES * sent.count * self._kept(sent.length), 2)
 
     def decode_cost(self, received: Messages) -> CodingCost:
-        return placing_cost(received, self._kept(received.length))
+        return scatter_cost(received, self._kept(received.length))
 
     def _kept(self, length: int) -> int:
-        return Chunks.of(length, None, self.fraction, self.k).total
+        return TopKChunks.of(length, None, self.fraction, self.k).total
 
     def _positions(self, shape: Sequence[int], noise: Noise, device: torch.device) -> Tensor:
         kept = self._kept(shape[-1])
         # The top-k indices of i.i.d. uniform samples are a uniformly random subset.
-        return largest(noise(shape).to(device), kept).expand(*shape[:-1], kept)
+        return topk_indices(noise(shape).to(device), kept).expand(*shape[:-1], kept)

@@ -12,7 +12,7 @@ from typing_extensions import Self
 from simdist.codecs.bit_packing import pack, unpack
 from simdist.codecs.codec import Codec, Messages, Noise, Payload, codecs
 from simdist.codecs.deterministic_sum import tree_sum
-from simdist.codecs.topk_selection import Chunks, placing_cost, selection_cost
+from simdist.codecs.topk_selection import TopKChunks, scatter_cost, selection_cost
 from simdist.compute_types import CodingCost
 from simdist.settings import PositiveInt
 
@@ -87,7 +87,7 @@ class SparseLoCo(Codec):
         positions, codes, statistics = payload
         mean, bins = statistics[..., :1].to(dtype), statistics[..., 2:].to(dtype)
         values = mean + bins.gather(-1, unpack(codes, 2, chunks.total).long())
-        return chunks.placed(values, unpack(positions, 12, chunks.total))
+        return chunks.scatter(values, unpack(positions, 12, chunks.total))
 
     def encode_cost(self, sent: Messages) -> CodingCost:
         # One pass over the kept values (4 bytes each) for the mean, the deviation, the codes and each bin mean.
@@ -96,7 +96,7 @@ class SparseLoCo(Codec):
         return selection_cost(sent, self.chunk) + CodingCost(passes * kept, passes * 4 * kept, passes)
 
     def decode_cost(self, received: Messages) -> CodingCost:
-        return placing_cost(received, self._chunks(received.length).total)
+        return scatter_cost(received, self._chunks(received.length).total)
 
-    def _chunks(self, length: int) -> Chunks:
-        return Chunks.of(length, self.chunk, 1.0, self.k)
+    def _chunks(self, length: int) -> TopKChunks:
+        return TopKChunks.of(length, self.chunk, 1.0, self.k)

@@ -9,22 +9,22 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from simdist.codecs.buckets import HELD
+from simdist.codecs.buckets import THREAD_BLOCK_ELEMENTS
 from simdist.codecs.codec import Messages
 from simdist.compute_types import CodingCost
 
 #: Bytes moved by a random access to one element, since GPU memory is accessed in sectors.
-SECTOR = 32
+SECTOR_BYTES = 32
 #: Kernel launches of torch.topk: three for each of four radix digits, a count, two scans of two, a fill and a gather.
 _RADIX_KERNELS = 19
 #: Effective operations per element for one radix counting or gather pass, where thread blocks share their counters.
 #: Fitted to top-k of 1e9 float32 in 25.6 ms on an H20 (pytorch/pytorch#164459) and of 1e9 float16 in 11.3 ms on an L20
 #: (pytorch/pytorch#167462).
-COUNTING = 110
+RADIX_OPS_PER_ELEMENT = 110
 
 
 @dataclass(frozen=True)
-class Chunks:
+class TopKChunks:
     """The division of a message into chunks for top-k selection. The last chunk may be shorter.
 
     Attributes:
@@ -38,10 +38,10 @@ class Chunks:
     kept: int
 
     @classmethod
-    def of(cls, length: int, chunk: int | None, fraction: float, k: int | None) -> Chunks:
+    def of(cls, length: int, chunk: int | None, fraction: float, k: int | None) -> TopKChunks:
         """Create the chunking that keeps ``k`` elements per chunk, or ``fraction`` of them (rounded up), at most all.
 
-        >>> Chunks.of(30, None, 0.1, None).kept, Chunks.of(30, 10, 0.01, 3).total
+        >>> TopKChunks.of(30, None, 0.1, None).kept, TopKChunks.of(30, 10, 0.01, 3).total
         (3, 9)
         """
         size = min(chunk or length, length)
@@ -52,7 +52,7 @@ class Chunks:
         return cls(length, size, max(1, min(count, size)))
 
     @property
-    def whole(self) -> int:
+    def full_chunks(self) -> int:
         """Number of full chunks."""
         return self.length // self.chunk
 
@@ -69,7 +69,7 @@ class Chunks:
     @property
     def total(self) -> int:
         """Number of elements kept from the whole message."""
-        return self.whole * self.kept + self.kept_of_tail
+        return self.full_chunks * self.kept + self.kept_of_tail
 
     @property
     def position_bits(self) -> int:
@@ -78,19 +78,19 @@ class Chunks:
 
     def largest(self, x: Tensor) -> tuple[Tensor, Tensor]:
         """Return the top-k values of ``x`` ``[..., length]`` and their within-chunk indices, both ``[..., total]``."""
-        edge = self.whole * self.chunk
-        rows = x[..., :edge].unflatten(-1, (self.whole, self.chunk))
-        positions = largest(rows, self.kept)
+        edge = self.full_chunks * self.chunk
+        rows = x[..., :edge].unflatten(-1, (self.full_chunks, self.chunk))
+        positions = topk_indices(rows, self.kept)
         values = rows.gather(-1, positions)
         if not self.tail:
             return values.flatten(-2), positions.flatten(-2)
         rest = x[..., edge:]
-        last = largest(rest, self.kept_of_tail)
+        last = topk_indices(rest, self.kept_of_tail)
         return torch.cat([values.flatten(-2), rest.gather(-1, last)], -1), torch.cat([positions.flatten(-2), last], -1)
 
-    def placed(self, values: Tensor, positions: Tensor) -> Tensor:
+    def scatter(self, values: Tensor, positions: Tensor) -> Tensor:
         """Scatter kept values to their positions in a zero-filled message ``[..., length]``."""
-        starts = torch.arange(self.whole + 1, device=values.device).repeat_interleave(self.kept) * self.chunk
+        starts = torch.arange(self.full_chunks + 1, device=values.device).repeat_interleave(self.kept) * self.chunk
         x = values.new_zeros(*values.shape[:-1], self.length)
         return x.scatter_(-1, positions.long() + starts[: self.total], values)
 
@@ -103,24 +103,24 @@ def selection_cost(sent: Messages, chunk: int | None) -> CodingCost:
     only once.
     """
     width = sent.dtype.itemsize
-    operations = sent.numbers * (width + 1) * COUNTING
-    if min(chunk or sent.length, sent.length) <= HELD:
+    operations = sent.numbers * (width + 1) * RADIX_OPS_PER_ELEMENT
+    if min(chunk or sent.length, sent.length) <= THREAD_BLOCK_ELEMENTS:
         return CodingCost(operations, sent.plain_bytes + sent.payload_bytes, 1)
     moved = sent.plain_bytes + sent.numbers * width * (2 + width)
     return CodingCost(operations, moved + sent.payload_bytes, 1 + _RADIX_KERNELS + 1)
 
 
-def placing_cost(received: Messages, kept: int) -> CodingCost:
+def scatter_cost(received: Messages, kept: int) -> CodingCost:
     """Return the cost of scattering ``kept`` elements per message into a zero-filled output.
 
     If the messages are summed, they share one output that is zeroed once.
     """
     zeros = received.plain_bytes // (received.count if received.summed else 1)
     scattered = received.count * kept
-    return CodingCost(scattered, zeros + received.payload_bytes + 2 * SECTOR * scattered, 2)
+    return CodingCost(scattered, zeros + received.payload_bytes + 2 * SECTOR_BYTES * scattered, 2)
 
 
-def largest(x: Tensor, k: int) -> Tensor:
+def topk_indices(x: Tensor, k: int) -> Tensor:
     """Return the sorted indices ``[..., k]`` of the k largest magnitudes, breaking ties by lowest index.
 
     The tie-breaking of ``torch.topk`` can differ between devices and shapes. NaN is treated as infinite.

@@ -7,10 +7,10 @@ from typing import Any
 
 from simdist.codecs import codecs
 from simdist.communication.algorithms import collectives
-from simdist.named_config import Kind
-from simdist.registry import summary_of
+from simdist.named_config import ComponentKind
+from simdist.registry import get_doc_summary
 from simdist.scenario import ATTACK, COMPRESSION, NETWORK, OPTIMIZER, OVERLAP, SCHEDULE, WORKLOAD, Scenario
-from simdist.scenario.schema_docs import keys_of
+from simdist.scenario.schema_docs import describe_settings
 from simdist.settings import Settings
 from simdist.timing.compute.device_specs import CUSTOM, devices
 from simdist.timing.compute.settings import STRAGGLERS
@@ -19,14 +19,16 @@ from simdist.tracking import trackers
 Rows = list[tuple[str, str]]
 
 
-def _rows_for(kind: Kind) -> Callable[[], Rows]:
-    return lambda: [(name, summary_of(cls)) for name, cls in kind.filled().items()]
+def _rows_for(kind: ComponentKind) -> Callable[[], Rows]:
+    return lambda: [(name, get_doc_summary(cls)) for name, cls in kind.load_registry().items()]
 
 
 def _codecs() -> Rows:
-    stateless = [(name, summary_of(cls)) for name, cls in codecs.items()]
+    stateless = [(name, get_doc_summary(cls)) for name, cls in codecs.items()]
     # Also list stateful compressors and robust aggregators, which are set under compression.<axis>.
-    return stateless + [(f"compression: {name}", summary_of(cls)) for name, cls in COMPRESSION.filled().items()]
+    return stateless + [
+        (f"compression: {name}", get_doc_summary(cls)) for name, cls in COMPRESSION.load_registry().items()
+    ]
 
 
 def _devices() -> Rows:
@@ -44,10 +46,10 @@ def _models() -> Rows:
 
 
 def _collectives() -> Rows:
-    return [(name, summary_of(cls)) for name, cls in collectives.items()]
+    return [(name, get_doc_summary(cls)) for name, cls in collectives.items()]
 
 
-LISTS: dict[str, Callable[[], Rows]] = {
+CATEGORIES: dict[str, Callable[[], Rows]] = {
     "optimizers": _rows_for(OPTIMIZER),
     "codecs": _codecs,
     "compressions": _rows_for(COMPRESSION),
@@ -59,26 +61,26 @@ LISTS: dict[str, Callable[[], Rows]] = {
     "schedules": _rows_for(SCHEDULE),
     "devices": _devices,
     "stragglers": _rows_for(STRAGGLERS),
-    "trackers": lambda: [(name, summary_of(tracker)) for name, tracker in trackers.items()],
+    "trackers": lambda: [(name, get_doc_summary(tracker)) for name, tracker in trackers.items()],
     "attacks": _rows_for(ATTACK),
 }
 
 
-def named() -> list[tuple[str, Any]]:
+def list_components() -> list[tuple[str, Any]]:
     """Return the (name, class) pairs that ``simdist list NAME`` accepts. A codec and a compressor can share a name."""
     kinds = (OPTIMIZER, COMPRESSION, ATTACK, SCHEDULE, WORKLOAD, OVERLAP, NETWORK)
-    return [*(pair for kind in kinds for pair in kind.filled().items()), *codecs.items()]
+    return [*(pair for kind in kinds for pair in kind.load_registry().items()), *codecs.items()]
 
 
-def catalogue() -> dict[str, Any]:
+def build_catalog() -> dict[str, Any]:
     """Return the data behind ``simdist list``: summaries by category, settings by component, and scenario keys."""
     title = "Scenario keys. For the keys of a component, use `simdist list NAME`, such as `simdist list muon`."
     settings: dict[str, list[Any]] = {}
-    for name, cls in named():
-        settings.setdefault(name, []).append([f"{name}: {summary_of(cls)}", _keys(cls)])
-    lists = {kind: dict(rows()) for kind, rows in LISTS.items()}
+    for name, cls in list_components():
+        settings.setdefault(name, []).append([f"{name}: {get_doc_summary(cls)}", _keys(cls)])
+    lists = {kind: dict(rows()) for kind, rows in CATEGORIES.items()}
     return {"lists": lists, "settings": settings, "keys": [title, _keys(Scenario)]}
 
 
 def _keys(settings: type[Settings]) -> list[dict[str, str]]:
-    return [key._asdict() for key in keys_of(settings)]
+    return [key._asdict() for key in describe_settings(settings)]

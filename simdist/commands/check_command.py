@@ -8,14 +8,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from simdist.errors import InputError
-from simdist.files.import_trust import reading
-from simdist.files.yaml_io import dump
+from simdist.files.import_trust import block_scenario_imports
+from simdist.files.yaml_io import dump_yaml
 from simdist.runs.builders import build_job, build_task
 from simdist.runs.sweep.naming import value_label
-from simdist.runs.sweep.runner import points
+from simdist.runs.sweep.runner import expand_sweep
 from simdist.scenario import Scenario, Sweep
 from simdist.scenario.loading import load, parse_set, read_data
-from simdist.studies.loading import described, in_small
+from simdist.studies.loading import apply_quick_overrides, load_definitions
 from simdist.studies.settings import StudySettings, TuningSettings
 from simdist.studies.validation import check_study
 
@@ -35,14 +35,17 @@ def check_command(path: str, overrides: Sequence[str], trusted: bool = False) ->
     """
     if trusted or Path(path).suffix.lower() == ".py":
         return _check_file(path, overrides)
-    with reading(parse_set(overrides)) as gate:
+    with block_scenario_imports(parse_set(overrides)) as gate:
         try:
             return _check_file(path, overrides)
         except InputError:
-            if not gate.held or overrides:
+            if not gate.blocked or overrides:
                 raise
-    names = "\n".join(f"#   {name}" for name in gate.held)
-    return f"{dump(read_data(path))}# referenced code that was not loaded or checked (use --trust to load it):\n{names}"
+    names = "\n".join(f"#   {name}" for name in gate.blocked)
+    return (
+        f"{dump_yaml(read_data(path))}# referenced code that was not loaded or checked (use --trust to load "
+        f"it):\n{names}"
+    )
 
 
 def _check_file(path: str, overrides: Sequence[str]) -> str:
@@ -55,8 +58,8 @@ def _check_file(path: str, overrides: Sequence[str]) -> str:
         if isinstance(definition, Scenario)
         else check_sweep(definition)
         if isinstance(definition, Sweep)
-        else check_whole_study(definition)
-        for definition in described(path).values()
+        else check_and_format_study(definition)
+        for definition in load_definitions(path).values()
     ]
     # Print the first definition in full and only the summary comments of the others.
     return "\n".join([text, *(line for other in others for line in other.splitlines() if line.startswith("# "))])
@@ -109,7 +112,7 @@ def _extract_notes(checked: str) -> list[str]:
 
 def check_sweep(sweep: Sweep) -> str:
     """Check every point of a sweep, and return the sweep as YAML with the points as comments."""
-    sweep_points = points(sweep)
+    sweep_points = expand_sweep(sweep)
     lines = []
     for point in sweep_points:
         try:
@@ -120,7 +123,7 @@ def check_sweep(sweep: Sweep) -> str:
     return f"{sweep.to_yaml()}# sweep {sweep.name}, points: {len(sweep_points)}\n{comments}"
 
 
-def check_whole_study(study: StudySettings) -> str:
+def check_and_format_study(study: StudySettings) -> str:
     """Validate a study, and return it as YAML with its methods, networks and target as comments."""
     lines = [f"# study {study.name}, methods: {len(study.methods)}, each on seeds {', '.join(map(str, study.seeds))}"]
     for method in check_study(study):
@@ -132,6 +135,6 @@ def check_whole_study(study: StudySettings) -> str:
     lines.append(f"#   retimed over: {' x '.join(networks) or 'nothing (base network only)'}")
     lines.append(f"#   target: {'chosen by the report' if study.target is None else f'loss {study.target:g}'}")
     if study.quick:
-        check_study(in_small(study))
+        check_study(apply_quick_overrides(study))
         lines.append("#   the --quick version is valid too")
     return study.to_yaml() + "\n".join(lines)

@@ -15,10 +15,10 @@ import typer
 
 from simdist.commands.declarations import analysis, setup, training
 from simdist.commands.options import COMPLETION, VERSION, example
-from simdist.commands.output import answers, options, report_error
+from simdist.commands.output import handle_output, options, report_error
 from simdist.errors import InputError
-from simdist.machine.safe_stdio import print_patiently
-from simdist.machine.signals import hear, hear_no_more, leave
+from simdist.machine.safe_stdio import install_safe_streams
+from simdist.machine.signals import exit_immediately, ignore_signals, install_signal_handlers
 from simdist.machine.tempdirs import remove_abandoned
 
 app = typer.Typer(
@@ -58,7 +58,7 @@ def _check_names() -> None:
 
 
 @app.callback()
-@answers
+@handle_output
 def common(
     version: VERSION = False,
     completion: COMPLETION = None,
@@ -86,9 +86,9 @@ def _format_warning(
 
 def run_and_exit(command: Callable[[], object]) -> NoReturn:
     """Run a command with signal handlers installed, then exit with its status."""
-    print_patiently()
+    install_safe_streams()
     warnings.formatwarning = _format_warning
-    hear()
+    install_signal_handlers()
     try:
         command()
         status: Any = 0
@@ -98,9 +98,9 @@ def run_and_exit(command: Callable[[], object]) -> NoReturn:
         status = end.code
         if isinstance(interrupted := getattr(end.__context__, "__cause__", None), KeyboardInterrupt):
             report_error(interrupted)  # typer exits silently if interrupted before the command starts
-    hear_no_more()
+    ignore_signals()
     if "ray" in sys.modules or status == 130:
-        leave(status if isinstance(status, int) else int(status is not None))
+        exit_immediately(status if isinstance(status, int) else int(status is not None))
     sys.exit(status)
 
 

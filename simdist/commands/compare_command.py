@@ -14,13 +14,13 @@ from rich.console import Console
 from simdist.compat.numerics import infer_revision
 from simdist.errors import InputError
 from simdist.results.compare.warnings import describe_revisions
-from simdist.results.config_diff import differing
+from simdist.results.config_diff import diff_configs
 from simdist.results.io.run_reader import Run, align_runs, read_retimed_run, read_run
-from simdist.results.summary_tables.sweep import varied_tables
+from simdist.results.summary_tables.sweep import build_sweep_tables
 from simdist.units import format_size, format_time
 
 #: Rows of the results table: ``summary.json`` key, title and formatter.
-NUMBERS: Sequence[tuple[str, str, Callable[[float], str]]] = (
+METRIC_ROWS: Sequence[tuple[str, str, Callable[[float], str]]] = (
     ("final_val_loss", "validation loss", "{:.4f}".format),
     ("final_train_loss", "train loss", "{:.4f}".format),
     ("steps", "steps", "{:,}".format),
@@ -37,7 +37,7 @@ NUMBERS: Sequence[tuple[str, str, Callable[[float], str]]] = (
 #: Hashes that identify a run's results and inputs: title and key in ``summary.json`` or ``environment.json``.
 HASHES = (("parameters", "params_sha256"), ("ledger", "ledger_sha256"), ("data", "data_sha256"))
 #: Sections of ``environment.json`` that can affect floating-point rounding.
-MACHINE = ("versions", "arithmetic")
+ENVIRONMENT_SECTIONS = ("versions", "arithmetic")
 
 
 def compare_command(one: Path, other: Path, names: tuple[str, str]) -> dict[str, Any]:
@@ -52,13 +52,15 @@ def compare_command(one: Path, other: Path, names: tuple[str, str]) -> dict[str,
     """
     first, second = align_runs([replace(_read(one), label="A"), replace(_read(other), label="B")])
     notices = describe_revisions([first, second])
-    settings = differing(first.scenario, second.scenario)
-    numbers = {key: (first.summary.get(key), second.summary.get(key)) for key, _, _ in NUMBERS}
+    settings = diff_configs(first.scenario, second.scenario)
+    numbers = {key: (first.summary.get(key), second.summary.get(key)) for key, _, _ in METRIC_ROWS}
     numbers["bottleneck_bytes_per_step"] = first.bottleneck_bytes_per_step, second.bottleneck_bytes_per_step
     purposes = dict.fromkeys([*first.bytes_by_purpose, *second.bytes_by_purpose])
     sent = {key: (first.bytes_by_purpose.get(key, 0.0), second.bytes_by_purpose.get(key, 0.0)) for key in purposes}
     hashes = {title: (_hash(first, key), _hash(second, key)) for title, key in HASHES}
-    machines = {key: pair for part in MACHINE for key, pair in _environment_diff(part, first, second).items()}
+    machines = {
+        key: pair for part in ENVIRONMENT_SECTIONS for key, pair in _environment_diff(part, first, second).items()
+    }
     first_difference = _first_loss_difference(first, second)
 
     console = Console()
@@ -71,15 +73,15 @@ def compare_command(one: Path, other: Path, names: tuple[str, str]) -> dict[str,
         texts: list[tuple[dict[str, str], dict[str, str]]] = [
             ({"key": key, "A": _format_setting(a), "B": _format_setting(b)}, {}) for key, (a, b) in settings.items()
         ]
-        for table in varied_tables(texts, console.width):
+        for table in build_sweep_tables(texts, console.width):
             console.print(table)
     else:
         print("\nThe settings are the same.")
     print("\nResults")
-    rows = [_row(title, numbers[key], write) for key, title, write in NUMBERS if numbers[key] != (None, None)]
+    rows = [_row(title, numbers[key], write) for key, title, write in METRIC_ROWS if numbers[key] != (None, None)]
     for (purpose, axis), pair in sent.items():
         rows.append(_row(f"  {purpose}{f' over {axis}' if axis else ''}", pair, format_size))
-    for table in varied_tables(rows, console.width):
+    for table in build_sweep_tables(rows, console.width):
         console.print(table)
     print()
     for title, (a, b) in hashes.items():
@@ -125,7 +127,7 @@ def _hash(run: Run, key: str) -> str | None:
 def _environment_diff(part: str, first: Run, second: Run) -> dict[str, tuple[Any, Any]]:
     """Return the entries of one ``environment.json`` section that both runs recorded with different values."""
     a, b = first.environment.get(part) or {}, second.environment.get(part) or {}
-    return {key: pair for key, pair in differing(a, b).items() if None not in pair}
+    return {key: pair for key, pair in diff_configs(a, b).items() if None not in pair}
 
 
 def _first_loss_difference(first: Run, second: Run) -> int | None:

@@ -14,7 +14,7 @@ from typing import Any
 
 from simdist.errors import DISTRIBUTION, InputError, SimdistError
 from simdist.machine.limits import machine_memory
-from simdist.machine.tempdirs import own_folder
+from simdist.machine.tempdirs import locked_tempdir
 from simdist.results.io.run_reader import read_run
 from simdist.results.io.schemas import Summary, read_json
 from simdist.runs import runner
@@ -23,9 +23,9 @@ from simdist.scenario import Scenario
 from simdist.units import format_size
 
 #: The source checkout or site-packages folder that contains simdist.
-HOME = Path(__file__).parents[2]
+INSTALL_ROOT = Path(__file__).parents[2]
 #: The self-test scenario. Every dimension is divisible by the number of shards, so nothing is padded.
-TRIAL: dict[str, Any] = {
+SELF_TEST_SCENARIO: dict[str, Any] = {
     "name": "doctor",
     "steps": 20,
     "workload": {"name": "byte_gpt", "width": 32, "depth": 2, "heads": 2, "context": 32, "batch": 4},
@@ -59,8 +59,9 @@ def _checks() -> Iterator[tuple[str, str, str]]:
         package = metadata.metadata(DISTRIBUTION)
     except metadata.PackageNotFoundError:
         raise InputError(
-            f"simdist was imported from {HOME} but is not installed, so its requirements are unknown; install it "
-            f"with: pip install {shlex.quote(str(HOME))}"
+            f"simdist was imported from {INSTALL_ROOT} but is not installed, so its requirements are unknown; install "
+            "it "
+            f"with: pip install {shlex.quote(str(INSTALL_ROOT))}"
         ) from None
     python_range = str(package["Requires-Python"])
     problem = f"Python: expected {python_range}: make install PYTHON=python3.12"
@@ -69,7 +70,7 @@ def _checks() -> Iterator[tuple[str, str, str]]:
         f"{platform.python_version()} in {sys.prefix}",
         "" if _satisfies(platform.python_version(), python_range) else problem,
     )
-    yield "simdist", f"{package['Version']} in {HOME / 'simdist'}", ""
+    yield "simdist", f"{package['Version']} in {INSTALL_ROOT / 'simdist'}", ""
     needed, extras = _requirements()
     for name, range_ in needed.items():
         version = _version(name)
@@ -126,9 +127,9 @@ def _gpu() -> str:
 
 def _self_test() -> tuple[str, str, str]:
     """Train on four emulated workers and compare the bytes sent with FSDP's closed form."""
-    scenario = Scenario.from_dict(TRIAL)
+    scenario = Scenario.from_dict(SELF_TEST_SCENARIO)
     try:
-        with own_folder() as scratch:
+        with locked_tempdir() as scratch:
             run = read_run(runner.run(scenario, out=scratch / "run", progress=False))
             summary = read_json(run.path / "summary.json", Summary)
     except SimdistError as error:

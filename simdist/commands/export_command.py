@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import ExitStack
 from typing import Any
 
-from simdist.results.io.staging import fetched
+from simdist.results.io.staging import open_results
 from simdist.tracking.exporter import export
 
 
@@ -17,9 +17,9 @@ def export_command(paths: list[str], to: list[str]) -> dict[str, Any]:
         RunError: if a tracker fails.
     """
     with ExitStack() as stack:
-        places = [stack.enter_context(fetched(path)) for path in paths]
-        runs = [str(run) for run in export([place.here for place in places], to)]
+        places = [stack.enter_context(open_results(path)) for path in paths]
+        runs = [str(run) for run in export([place.local_folder for place in places], to)]
         for place in places:
-            runs = [place.shown(run) for run in runs]
+            runs = [place.display(run) for run in runs]
     print(f"Exported {len(runs)} run{'s' if len(runs) > 1 else ''} to {', '.join(to)}")
     return {"to": to, "runs": runs}

@@ -24,13 +24,13 @@ MESHES = {
 }
 
 #: Template parts for each workload: its import, top-level definitions and the ``workload`` argument.
-BUILT_IN = (
+BUILTIN_WORKLOAD = (
     "from simdist.workloads import ByteGPT",
     "",
     """# a small decoder trained on Python's standard library; corpus="file:my.txt" uses your own text
         workload=ByteGPT(width=64, depth=2, heads=4, context=64, batch=8),""",
 )
-OWN = (
+CUSTOM_WORKLOAD = (
     "from simdist.workloads import ModuleWorkload",
     '''
 def make_model() -> nn.Module:
@@ -51,7 +51,7 @@ def loss(output: Tensor, target: Tensor) -> Tensor:
     """# any nn.Module, loss and dataset (docs/models.md)
         workload=ModuleWorkload(model=make_model, loss=loss, dataset=make_data, batch=16),""",
 )
-TORCH = """import torch
+TORCH_IMPORTS = """import torch
 from torch import Tensor, nn
 from torch.utils.data import Dataset, TensorDataset
 
@@ -65,7 +65,7 @@ NETWORKS = {
     "": ("Star", 'Star(bandwidth="100Mbit/s", latency="50us")'),
 }
 
-TEXT = Template('''"""A scenario: the model, the workers and the network between them.
+SCENARIO_TEMPLATE = Template('''"""A scenario: the model, the workers and the network between them.
 
 python scenario.py --out runs/first      # train; --set optimizer.lr=0.003 overrides a key
 python scenario.py check                 # print all settings with their defaults
@@ -149,10 +149,10 @@ def init_command(kind: str) -> None:
         known = [*MESHES, EXAMPLES, DOCS]
         raise InputError(f"got {kind!r}; expected one of {', '.join(known)}.{suggest(kind, known)}")
     replicas, shards, mesh_comment = MESHES[kind]
-    imported, definitions, workload = OWN if kind == "model" else BUILT_IN
+    imported, definitions, workload = CUSTOM_WORKLOAD if kind == "model" else BUILTIN_WORKLOAD
     topology, network = NETWORKS.get(kind, NETWORKS[""])
-    text = TEXT.substitute(
-        torch=TORCH if kind == "model" else "",
+    text = SCENARIO_TEMPLATE.substitute(
+        torch=TORCH_IMPORTS if kind == "model" else "",
         topology=topology,
         workload_import=imported,
         above=definitions,

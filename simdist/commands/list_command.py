@@ -15,7 +15,7 @@ from typing import Any
 
 from simdist.errors import InputError, suggest
 
-WRITTEN = Path(__file__).with_name("catalogue.json")
+CATALOG_FILE = Path(__file__).with_name("catalogue.json")
 #: The argument that lists all scenario keys.
 KEYS = "keys"
 #: Maximum width of wrapped text, for readability.
@@ -28,9 +28,9 @@ def list_command(what: str | None) -> dict[str, Any]:
     Raises:
         InputError: if ``what`` is neither a category nor a component.
     """
-    known = json.loads(WRITTEN.read_text(encoding="utf-8"))
+    known = json.loads(CATALOG_FILE.read_text(encoding="utf-8"))
     if known["rooms"] != _hash_package_inits():
-        known = json.loads(written_anew())
+        known = json.loads(render_catalog())
     lists, settings = known["lists"], known["settings"]
     if what == KEYS:
         return {KEYS: _print_settings(*known[KEYS])}
@@ -44,11 +44,11 @@ def list_command(what: str | None) -> dict[str, Any]:
     return {what: [_print_settings(*entry) for entry in settings[what]]}
 
 
-def written_anew() -> str:
+def render_catalog() -> str:
     """Build the contents of ``catalogue.json`` from the current classes."""
-    from simdist.commands.catalogue import catalogue
+    from simdist.commands.catalogue import build_catalog
 
-    return json.dumps({"rooms": _hash_package_inits(), **catalogue()}, indent=0) + "\n"
+    return json.dumps({"rooms": _hash_package_inits(), **build_catalog()}, indent=0) + "\n"
 
 
 def _hash_package_inits() -> str:

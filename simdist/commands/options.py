@@ -68,10 +68,10 @@ def _print_version(requested: bool) -> None:
 
 def _print_completion(context: typer.Context, shell: str | None) -> None:
     if shell is not None:
-        from simdist.commands.shell_completion import completion
+        from simdist.commands.shell_completion import build_completion_script
 
         try:
-            typer.echo(completion(shell, context.command))
+            typer.echo(build_completion_script(shell, context.command))
         except InputError as error:
             raise typer.Exit(report_error(error)) from None
         raise typer.Exit

@@ -12,8 +12,8 @@ from typing import Any, TypeVar, cast
 import typer
 
 from simdist.credentials import redact, redact_data
-from simdist.errors import InputError, RunError, SimdistError, contained
-from simdist.machine.safe_stdio import check_answer
+from simdist.errors import InputError, RunError, SimdistError, trap_exit
+from simdist.machine.safe_stdio import check_stdout_complete
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -23,7 +23,7 @@ _KEPT_CHARACTERS = 1000
 options = {"debug": False}
 
 
-def answers(command: F) -> F:
+def handle_output(command: F) -> F:
     """Wrap a command with ``--json`` output and the conversion of exceptions to a message and an exit status.
 
     A command prints human-readable text and returns the same information as plain data. If its ``as_json`` argument is
@@ -33,14 +33,14 @@ def answers(command: F) -> F:
     @functools.wraps(command)
     def wrapped(*args: Any, **kwargs: Any) -> None:
         try:
-            with contained(InputError):
+            with trap_exit(InputError):
                 if not kwargs.get("as_json"):
                     command(*args, **kwargs)
                     return
                 with redirect_stdout(io.StringIO()):
                     result = command(*args, **kwargs)
             typer.echo(as_json(result))
-            check_answer()
+            check_stdout_complete()
         except (KeyboardInterrupt, Exception) as error:
             if isinstance(error, (typer.Exit, typer.Abort, typer.BadParameter)):
                 raise
@@ -79,15 +79,16 @@ def report_error(error: BaseException) -> int:
     from pydantic import ValidationError
 
     if isinstance(error, ValidationError):
-        from simdist.scenario.validation_errors import explain
+        from simdist.scenario.validation_errors import format_validation_error
 
-        typer.echo(f"Error: {_shorten(explain(error))}", err=True)
+        typer.echo(f"Error: {_shorten(format_validation_error(error))}", err=True)
         return InputError.exit_status
-    from simdist.machine.out_of_memory import is_out_of_memory, wanted
+    from simdist.machine.out_of_memory import format_failed_allocation, is_out_of_memory
 
     if is_out_of_memory(error):  # A run that has already started reports this itself.
         typer.echo(
-            f"Error: this machine does not have enough memory for the scenario{wanted(error)}; use a smaller "
+            f"Error: this machine does not have enough memory for the scenario{format_failed_allocation(error)}; use "
+            "a smaller "
             "workload, fewer workers, or `simdist plan`, which needs only shapes",
             err=True,
         )

@@ -6,21 +6,21 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from simdist.commands.plan_reduce_dtype import planner, step_seconds, summed_in
-from simdist.commands.plan_tables import tables
+from simdist.commands.plan_reduce_dtype import describe_reduce_dtype, estimate_step_seconds, planner
+from simdist.commands.plan_tables import build_plan_tables
 from simdist.errors import InputError
-from simdist.results.io.atomic import aside, folder_aside
-from simdist.results.io.output_folder import claimed, kind_of, unusable, vacant
+from simdist.results.io.atomic import atomic_file, atomic_folder
+from simdist.results.io.output_folder import claim_folder, detect_folder_kind, is_vacant, unwritable_error
 from simdist.results.io.program_file import write_program
 from simdist.results.io.recorder import Recorder, mean_times, write_json
-from simdist.results.io.step_columns import TIMES
-from simdist.runs.estimate.core import Planned
-from simdist.runs.estimate.model_scenarios import combinations
+from simdist.results.io.step_columns import TIME_COLUMNS
+from simdist.runs.estimate.core import RunEstimate
+from simdist.runs.estimate.model_scenarios import build_plan_scenarios
 from simdist.runs.sweep.naming import value_label
 from simdist.scenario import Scenario, Sweep
-from simdist.scenario.link_rates import other_rates, unmoved
+from simdist.scenario.link_rates import explain_bandwidth_plateaus, get_other_rate_settings
 from simdist.scenario.loading import parse_over, parse_set
-from simdist.studies.loading import described
+from simdist.studies.loading import load_definitions
 from simdist.studies.settings import StudySettings
 from simdist.units import format_rate, format_time
 
@@ -35,25 +35,27 @@ def plan_command(model: str, changes: Sequence[str], over: Sequence[str], out: P
     """
     from rich.console import Console
 
-    points = combinations(_resolve_model(model, bool(over)), parse_set(changes), parse_over(over))
+    points = build_plan_scenarios(_resolve_model(model, bool(over)), parse_set(changes), parse_over(over))
     plan = _make_estimator(points)
     if out is None:
         plans = {name: plan(name) for name in points}
     elif len(points) == 1:
-        with claimed(out, "plan") as claim, claim.beginning():
+        with claim_folder(out, "plan") as claim, claim.initializing():
             plans = {name: plan(name) for name in points}
-            write(next(iter(plans.values())), out)
+            write_plan(next(iter(plans.values())), out)
     else:
         plans = _estimate_and_save(points, out)
     console = Console()
-    console.print(headline(list(plans.values())), highlight=False, markup=False, emoji=False)
+    console.print(format_plan_header(list(plans.values())), highlight=False, markup=False, emoji=False)
     for note in dict.fromkeys(note for estimate in plans.values() for note in estimate.notes):
         console.print(f"note: {note}", highlight=False, markup=False)
     labels = [estimate.scenario.label for estimate in plans.values()]
     titles = labels if all(labels) and len(set(labels)) == len(labels) else list(plans)
-    for table in tables(list(zip(map(str, titles), plans.values(), strict=True)), console.width):
+    for table in build_plan_tables(list(zip(map(str, titles), plans.values(), strict=True)), console.width):
         console.print(table)
-    for line in unmoved([(estimate.scenario, estimate.step_seconds) for estimate in plans.values()], step_seconds):
+    for line in explain_bandwidth_plateaus(
+        [(estimate.scenario, estimate.step_seconds) for estimate in plans.values()], estimate_step_seconds
+    ):
         print(line)
     if out is not None:
         print(f"Plan folder: {out}")
@@ -67,18 +69,18 @@ def _resolve_model(model: str, varied: bool) -> str | Scenario | Sweep:
     """Resolve ``MODEL`` to the sweep or study that it defines, unless ``--over`` varies a scenario that it defines."""
     if not Path(model).exists():
         return model
-    definitions = described(model)
+    definitions = load_definitions(model)
     comparison = definitions.get("study") or definitions.get("sweep")
     if comparison is None or (varied and "scenario" in definitions):
         return model
     return comparison.untuned if isinstance(comparison, StudySettings) else comparison
 
 
-def _make_estimator(points: Mapping[str, Scenario]) -> Callable[[str], Planned]:
+def _make_estimator(points: Mapping[str, Scenario]) -> Callable[[str], RunEstimate]:
     """Return a function that estimates a point by name and adds that name to any error."""
     plan = planner(points.values())
 
-    def planned(name: str) -> Planned:
+    def planned(name: str) -> RunEstimate:
         try:
             return plan(points[name])
         except InputError as error:
@@ -89,22 +91,22 @@ def _make_estimator(points: Mapping[str, Scenario]) -> Callable[[str], Planned]:
     return planned
 
 
-def _estimate_and_save(points: Mapping[str, Scenario], out: Path) -> dict[str, Planned]:
+def _estimate_and_save(points: Mapping[str, Scenario], out: Path) -> dict[str, RunEstimate]:
     """Estimate several points and save each in its own subfolder, leaving existing subfolders unchanged.
 
     Raises:
         InputError: if ``out`` or a point's subfolder contains other results.
     """
-    plans: dict[str, Planned] = {}
+    plans: dict[str, RunEstimate] = {}
     plan = _make_estimator(points)
 
     def write_index() -> None:
         write_json(out / "plan.json", {"plans": {name: estimate.to_dict() for name, estimate in plans.items()}})
 
-    with claimed(out, "plan", several=True) as claim:
+    with claim_folder(out, "plan", several=True) as claim:
         for name, scenario in points.items():
             _check_folder(out / name, scenario)
-        with claim.beginning(), aside(out / "sweep.yaml") as draft:
+        with claim.initializing(), atomic_file(out / "sweep.yaml") as draft:
             write_index()
             # sweep.yaml only identifies this folder; the estimates are in the subfolders.
             first = next(iter(points.values()))
@@ -112,28 +114,28 @@ def _estimate_and_save(points: Mapping[str, Scenario], out: Path) -> dict[str, P
         for name in points:
             plans[name] = plan(name)
             try:
-                if vacant(out / name):
-                    with folder_aside(out / name) as folder:
-                        write(plans[name], folder)
+                if is_vacant(out / name):
+                    with atomic_folder(out / name) as folder:
+                        write_plan(plans[name], folder)
                 write_index()
             except OSError as error:
-                raise unusable(out / name, error) from error
+                raise unwritable_error(out / name, error) from error
     return plans
 
 
 def _check_folder(folder: Path, scenario: Scenario) -> None:
     """Raise InputError unless a folder is vacant or contains the estimate for this scenario."""
-    if vacant(folder):
+    if is_vacant(folder):
         return
     file = folder / "scenario.yaml"
-    if kind_of(folder) != "plan" or file.read_text(encoding="utf-8") != scenario.to_yaml():
+    if detect_folder_kind(folder) != "plan" or file.read_text(encoding="utf-8") != scenario.to_yaml():
         raise InputError(
             f"--out: got {str(folder)!r}, which contains something other than this point's plan; choose another "
             "--out, or delete the folder"
         )
 
 
-def write(planned: Planned, folder: Path) -> None:
+def write_plan(planned: RunEstimate, folder: Path) -> None:
     """Save an estimate as a run folder without training results, so that ``simdist retime`` can read it.
 
     ``plan.json`` contains the data of the printed tables. In ``summary.json``, the losses and the parameter hash are
@@ -146,13 +148,13 @@ def write(planned: Planned, folder: Path) -> None:
     for step, times in enumerate(planned.times, 1):
         sent += times.sent
         sizes = {"sent_bytes_total": sent, "sent_bytes_per_worker": times.sent / workers}
-        recorder.step({"step": step, **{name: getattr(times, name) for name in TIMES}, **sizes})
+        recorder.step({"step": step, **{name: getattr(times, name) for name in TIME_COLUMNS}, **sizes})
     write_program(folder / "program.json", planned.recording)
     write_json(folder / "plan.json", planned.to_dict())
     from simdist.commands.plan_figure import memory_figure
-    from simdist.results.figures.style import save
+    from simdist.results.figures.style import save_figure
 
-    save(memory_figure(planned), folder / "memory")
+    save_figure(memory_figure(planned), folder / "memory")
     columns = {name: [row[name] for row in recorder.steps] for name in planned.split}
     recorder.write(
         planned.ledger,
@@ -178,7 +180,7 @@ def write(planned: Planned, folder: Path) -> None:
     )
 
 
-def headline(plans: Sequence[Planned]) -> str:
+def format_plan_header(plans: Sequence[RunEstimate]) -> str:
     """Format the settings that the plans share, for display above the tables."""
     facts = [
         ("model", {f"{p.scenario.name} ({p.scenario.workload.name}), {p.parameters:,} parameters" for p in plans}),
@@ -186,7 +188,7 @@ def headline(plans: Sequence[Planned]) -> str:
         ("mesh", {f"{p.scenario.mesh.replicas} replicas x {p.scenario.mesh.shards} shards" for p in plans}),
         ("optimizer", {_describe_optimizer(p.scenario) for p in plans}),
         ("wire", {_describe_wire(p.scenario) for p in plans}),
-        ("gradients", {summed_in(p.scenario) for p in plans}),
+        ("gradients", {describe_reduce_dtype(p.scenario) for p in plans}),
         ("network", {_describe_network(p.scenario) for p in plans}),
         ("device", {f"{p.scenario.compute.device}, mfu {p.scenario.compute.mfu:g}" for p in plans}),
         ("overlap", {_describe_overlap(p.scenario) for p in plans}),
@@ -216,6 +218,6 @@ def _describe_overlap(scenario: Scenario) -> str:
 def _describe_network(scenario: Scenario) -> str:
     network = scenario.network
     rate, delay = format_rate(network.bandwidth), format_time(network.latency)
-    inner = {key: value for key, value in other_rates(network).items() if isinstance(value, float)}
+    inner = {key: value for key, value in get_other_rate_settings(network).items() if isinstance(value, float)}
     rate = ", ".join([rate, *(f"{key} {format_rate(value)}" for key, value in inner.items())])
     return ", ".join(filter(None, [network.topology, rate, delay, network.collectives, network.sharing]))

@@ -4,22 +4,22 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from simdist.results.figures.memory import Fullness, memory_over_step
-from simdist.runs.estimate.core import Planned
-from simdist.runs.estimate.memory import AT_PEAK
+from simdist.results.figures.memory import MemoryInterval, plot_memory_over_step
+from simdist.runs.estimate.core import RunEstimate
+from simdist.runs.estimate.memory import PEAK_COMPONENT_LABELS
 from simdist.timing.compute.model import OPTIMIZER, PASSES
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 
-def memory_figure(planned: Planned) -> Figure:
+def memory_figure(planned: RunEstimate) -> Figure:
     """Plot one worker's memory use over the first step."""
     memory, seconds = planned.memory, planned.times[0].simulated_seconds
     held = {"held parameters": 0.0, "optimizer state": 0.0}
     for kind, size in memory.held.items():
         held["held parameters" if kind in ("parameters", "buffers") else "optimizer state"] += size
-    timeline: list[Fullness] = []
+    timeline: list[MemoryInterval] = []
     passes, end = iter(planned.passes), 0.0
     for moment in memory.moments[memory.chosen]:
         begin = end
@@ -27,5 +27,9 @@ def memory_figure(planned: Planned) -> Figure:
             begin, end = next(passes)
         elif moment.what == OPTIMIZER:
             end = seconds
-        timeline.append(Fullness(begin, end, {**held, **{AT_PEAK[kind]: size for kind, size in moment.parts.items()}}))
-    return memory_over_step(timeline, memory.reserved(), memory.device, planned.scenario.compute.device)
+        timeline.append(
+            MemoryInterval(
+                begin, end, {**held, **{PEAK_COMPONENT_LABELS[kind]: size for kind, size in moment.parts.items()}}
+            )
+        )
+    return plot_memory_over_step(timeline, memory.reserved(), memory.device, planned.scenario.compute.device)

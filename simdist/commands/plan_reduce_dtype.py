@@ -11,22 +11,22 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 
-from simdist.runs.estimate.core import Planned, plan
+from simdist.runs.estimate.core import RunEstimate, plan
 from simdist.scenario import Scenario
 from simdist.scenario.loading import override
 
 #: The standard gradient codec and its half-size alternative.
-USUAL, HALF = "fp32", "bf16"
+STANDARD_CODEC, HALF_SIZE_CODEC = "fp32", "bf16"
 #: The alternative is estimated only if it could change the step time by at least this fraction.
-DECIDES = 0.05
+MIN_STEP_FRACTION = 0.05
 
 
-def planner(scenarios: Iterable[Scenario]) -> Callable[[Scenario], Planned]:
+def planner(scenarios: Iterable[Scenario]) -> Callable[[Scenario], RunEstimate]:
     """Return an estimator that also tries the other gradient dtype, unless the scenarios already differ in it."""
-    return plan if len({scenario.codecs["grads"] for scenario in scenarios}) > 1 else plan_both_ways
+    return plan if len({scenario.codecs["grads"] for scenario in scenarios}) > 1 else plan_with_both_dtypes
 
 
-def plan_both_ways(scenario: Scenario) -> Planned:
+def plan_with_both_dtypes(scenario: Scenario) -> RunEstimate:
     """Estimate a scenario and, if communication is significant, its step time with the other gradient dtype.
 
     Raises:
@@ -35,21 +35,27 @@ def plan_both_ways(scenario: Scenario) -> Planned:
     planned, codec = plan(scenario), scenario.codecs["grads"]
     reduces = any(purpose == "grad_reduce" for purpose, _ in planned.sent)
     # Halving the bytes saves at most the exposed time, and doubling them adds at most the total communication time.
-    max_change = planned.split["exposed_comm_seconds"] + (planned.split["hidden_comm_seconds"] if codec == HALF else 0)
-    if codec not in (USUAL, HALF) or not reduces or max_change < DECIDES * planned.step_seconds:
+    max_change = planned.split["exposed_comm_seconds"] + (
+        planned.split["hidden_comm_seconds"] if codec == HALF_SIZE_CODEC else 0
+    )
+    if (
+        codec not in (STANDARD_CODEC, HALF_SIZE_CODEC)
+        or not reduces
+        or max_change < MIN_STEP_FRACTION * planned.step_seconds
+    ):
         return planned
-    other = HALF if codec == USUAL else USUAL
-    return replace(planned, otherwise=(other, step_seconds(override(scenario, {"wire.grads": other}))))
+    other = HALF_SIZE_CODEC if codec == STANDARD_CODEC else STANDARD_CODEC
+    return replace(planned, otherwise=(other, estimate_step_seconds(override(scenario, {"wire.grads": other}))))
 
 
-def step_seconds(scenario: Scenario) -> float:
+def estimate_step_seconds(scenario: Scenario) -> float:
     """Return a scenario's estimated step time in seconds."""
     return plan(scenario).step_seconds
 
 
-def summed_in(scenario: Scenario) -> str:
+def describe_reduce_dtype(scenario: Scenario) -> str:
     """Describe the dtype of gradient reductions and how it compares with common practice."""
     codec = scenario.codecs["grads"]
-    if codec == USUAL:
-        return f"reduced in {codec}, as in torchtitan, FSDP2 and DDP; wire.grads={HALF} halves the bytes"
-    return f"sent in {codec}; torchtitan, FSDP2 and DDP normally use {USUAL}"
+    if codec == STANDARD_CODEC:
+        return f"reduced in {codec}, as in torchtitan, FSDP2 and DDP; wire.grads={HALF_SIZE_CODEC} halves the bytes"
+    return f"sent in {codec}; torchtitan, FSDP2 and DDP normally use {STANDARD_CODEC}"

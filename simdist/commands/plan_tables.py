@@ -6,21 +6,21 @@ import math
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, TypeAlias
 
-from simdist.runs.estimate.memory import AT_PEAK
+from simdist.runs.estimate.memory import PEAK_COMPONENT_LABELS
 from simdist.units import format_size, format_time
 
 if TYPE_CHECKING:
     from rich.table import Table
 
-    from simdist.runs.estimate.core import Planned
+    from simdist.runs.estimate.core import RunEstimate
 
-Named: TypeAlias = "Sequence[tuple[str, Planned]]"
+NamedPlans: TypeAlias = "Sequence[tuple[str, RunEstimate]]"
 
 #: Widths of the title column and of each plan's column. Plans that do not fit go into further tables.
 _TITLE_WIDTH, _COLUMN_WIDTH = 34, 13
 
 
-def tables(plans: Named, width: int = 120) -> list[Table]:
+def build_plan_tables(plans: NamedPlans, width: int = 120) -> list[Table]:
     """Build the tables for (name, plan) pairs, split to fit a terminal that is ``width`` characters wide."""
     from rich.table import Column, Table
     from rich.text import Text
@@ -45,7 +45,7 @@ def tables(plans: Named, width: int = 120) -> list[Table]:
     return result
 
 
-def _cells(plan: Planned, plans: Named) -> Iterator[tuple[str, str, str]]:
+def _cells(plan: RunEstimate, plans: NamedPlans) -> Iterator[tuple[str, str, str]]:
     """Yield (section, quantity, text) cells for one plan, covering every row that any of ``plans`` needs."""
     all_plans = [entry for _, entry in plans]
     time, memory = "simulated time", plan.memory
@@ -89,7 +89,7 @@ def _cells(plan: Planned, plans: Named) -> Iterator[tuple[str, str, str]]:
     yield "memory", "peak occurs at", f"{peak.what} {peak.unit}".strip()
     for kind in dict.fromkeys(kind for entry in all_plans for kind, size in entry.memory.peak().parts.items() if size):
         known = memory.known or kind != "activations"
-        yield "memory", f"  {AT_PEAK[kind]}", _size(peak.parts[kind]) if known else "unknown"
+        yield "memory", f"  {PEAK_COMPONENT_LABELS[kind]}", _size(peak.parts[kind]) if known else "unknown"
     yield "memory", "in use at peak", _size(memory.in_use())
     for mode in dict.fromkeys(mode for entry in all_plans for mode in entry.memory.moments):
         available = mode in memory.moments
@@ -98,7 +98,7 @@ def _cells(plan: Planned, plans: Named) -> Iterator[tuple[str, str, str]]:
     yield "memory", "verdict", memory.verdict
 
 
-def _format_compression_time(plan: Planned) -> str:
+def _format_compression_time(plan: RunEstimate) -> str:
     return (
         "assumed free"
         if plan.scenario.compute.compresses_free

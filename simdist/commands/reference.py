@@ -7,16 +7,16 @@ from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 
 from simdist.codecs import codecs
-from simdist.commands.list_command import WRITTEN, written_anew
-from simdist.named_config import Kind
-from simdist.registry import summary_of
-from simdist.results.formats.markdown import markdown
+from simdist.commands.list_command import CATALOG_FILE, render_catalog
+from simdist.named_config import ComponentKind
+from simdist.registry import get_doc_summary
+from simdist.results.formats.markdown import format_markdown_table
 from simdist.scenario import ATTACK, COMPRESSION, NETWORK, OPTIMIZER, OVERLAP, SCHEDULE, WORKLOAD, Scenario
-from simdist.scenario.schema_docs import Key, keys_of
+from simdist.scenario.schema_docs import SettingDoc, describe_settings
 from simdist.timing.compute.settings import STRAGGLERS
 
 #: Component families: chapter title, scenario key and kind.
-CHOSEN: tuple[tuple[str, str, Kind], ...] = (
+COMPONENT_CHAPTERS: tuple[tuple[str, str, ComponentKind], ...] = (
     ("Workloads", "workload", WORKLOAD),
     ("Optimizers", "optimizer", OPTIMIZER),
     ("Schedules", "schedule", SCHEDULE),
@@ -35,7 +35,7 @@ Rates (`100Mbit/s`), sizes (`4MiB`) and times (`5ms`) accept units; plain number
 `simdist list keys` and `simdist list NAME` show the same information in a terminal.
 """
 #: Maps a key to the condition under which it has no effect.
-IDLE = {
+NO_EFFECT_CONDITIONS = {
     "optimizer.weight_decay": "no parameter has the role `matrix`, or `weight_decay_groups` covers all that do",
     "optimizer.auxiliary.weight_decay": "always; use `weight_decay_groups` to decay these parameters",
     "wire.factors": "the optimizer, compressor and schedule send no tensors of their own, as with plain AdamW",
@@ -51,23 +51,23 @@ IDLE = {
 }
 
 
-def reference() -> str:
+def render_reference() -> str:
     """Return the Markdown source of the settings reference."""
-    idle = _markdown(("key", "has no effect when"), [(f"`{key}`", when) for key, when in IDLE.items()])
-    common = [_table(keys_of(Scenario)), "\n## Keys that can have no effect\n", idle]
+    idle = _markdown(("key", "has no effect when"), [(f"`{key}`", when) for key, when in NO_EFFECT_CONDITIONS.items()])
+    common = [_table(describe_settings(Scenario)), "\n## Keys that can have no effect\n", idle]
     return "\n".join([HEAD, *common, *_kinds(), "## Codecs\n", *_codecs()])
 
 
 def _kinds() -> Iterator[str]:
     """Yield a chapter per component family: the shared keys, then the keys of each component."""
-    for title, where, kind in CHOSEN:
+    for title, where, kind in COMPONENT_CHAPTERS:
         yield f"\n## {title}\n\nSet under `{where}` and selected by the key `{kind.key}`.\n"
-        common = keys_of(kind.base)
+        common = describe_settings(kind.base)
         if common:
             yield _table(common)
-        for name, cls in kind.filled().items():
-            yield f"\n### `{name}`\n\n{summary_of(cls)}\n"
-            specific = [key for key in keys_of(cls) if key not in common]
+        for name, cls in kind.load_registry().items():
+            yield f"\n### `{name}`\n\n{get_doc_summary(cls)}\n"
+            specific = [key for key in describe_settings(cls) if key not in common]
             if specific:
                 yield _table(specific)
 
@@ -76,21 +76,23 @@ def _codecs() -> Iterator[str]:
     yield "Select a codec by name, with its settings in parentheses: `wire.grads: int8(bucket=256)`.\n"
     rows = []
     for name, cls in codecs.items():
-        settings = "; ".join(f"`{key.name}={key.default}` ({key.kind}): {key.meaning}" for key in keys_of(cls))
-        rows.append((f"`{name}`", summary_of(cls), settings))
+        settings = "; ".join(
+            f"`{key.name}={key.default}` ({key.kind}): {key.meaning}" for key in describe_settings(cls)
+        )
+        rows.append((f"`{name}`", get_doc_summary(cls), settings))
     yield _markdown(("codec", "description", "settings"), rows) + "\n"
 
 
-def _table(keys: Iterable[Key]) -> str:
+def _table(keys: Iterable[SettingDoc]) -> str:
     rows = [(f"`{key.name}`", key.kind, key.default, key.meaning) for key in keys]
     return _markdown(("key", "type", "default", "description"), rows)
 
 
 def _markdown(header: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
     """Format a left-aligned Markdown table."""
-    return markdown(header, rows, align="l" * len(header), literal=False)
+    return format_markdown_table(header, rows, align="l" * len(header), literal=False)
 
 
 if __name__ == "__main__":
-    Path(sys.argv[1]).write_text(reference(), encoding="utf-8")
-    WRITTEN.write_text(written_anew(), encoding="utf-8")
+    Path(sys.argv[1]).write_text(render_reference(), encoding="utf-8")
+    CATALOG_FILE.write_text(render_catalog(), encoding="utf-8")

@@ -16,16 +16,22 @@ from simdist.machine.terminal import get_width, wrap
 from simdist.results.compare.comparison import Comparison, compare
 from simdist.results.reporting.experiment_summary import define_labels, describe_experiment
 from simdist.results.reporting.headline import format_headline_table, state_conclusion
-from simdist.results.reporting.html_report import data, folder_for, shortened, tables, write_report
+from simdist.results.reporting.html_report import (
+    build_report_data,
+    build_tables,
+    choose_report_folder,
+    shorten_table,
+    write_report,
+)
 from simdist.results.summary_tables.base import Table
 from simdist.results.summary_tables.paper import paper_table
-from simdist.results.summary_tables.sweep import varied_tables
-from simdist.results.summary_tables.utilization import UtilisationTable
-from simdist.runs.retime.utilization import utilisations_of
+from simdist.results.summary_tables.sweep import build_sweep_tables
+from simdist.results.summary_tables.utilization import UtilizationTable
+from simdist.runs.retime.utilization import tabulate_method_utilization
 from simdist.scenario.overrides import parse_set
 
 #: Tables printed by ``--verbose``.
-PRINTED = ("winners", "baseline", "methods", "bandwidth_needed")
+VERBOSE_TABLES = ("winners", "baseline", "methods", "bandwidth_needed")
 #: The value of ``--table`` that selects every table.
 ALL = "all"
 
@@ -60,9 +66,9 @@ def report_command(
     """
     by = None if group_by is None else [key.strip() for key in group_by.split(",") if key.strip()]
     comparison = compare(paths, target, by)
-    folder = folder_for(paths, out)
-    utilization = utilisations_of(comparison, parse_set(changes))
-    all_tables = tables(comparison, utilization)
+    folder = choose_report_folder(paths, out)
+    utilization = tabulate_method_utilization(comparison, parse_set(changes))
+    all_tables = build_tables(comparison, utilization)
     selected = None if chosen is None else _select_tables(all_tables, chosen)
     page = write_report(comparison, folder, utilization)
     if csv is not None:
@@ -76,7 +82,7 @@ def report_command(
     else:
         _print_summary(comparison)
         if verbose or changes:  # --set affects only the table of required bandwidths
-            names = PRINTED if verbose else ("bandwidth_needed",)
+            names = VERBOSE_TABLES if verbose else ("bandwidth_needed",)
             _print_details([table for table in all_tables if table.name in names], utilization, comparison)
         print()
     sys.stdout.flush()  # keeps the caveats below the answer when both streams go to one pipe
@@ -85,7 +91,7 @@ def report_command(
     if not latex and selected is None:
         print(f"Figures: {shown(folder / 'figures')}")
         print(f"Report: {shown(page)}")
-    return {**data(comparison, utilization), "report": shown(page)}
+    return {**build_report_data(comparison, utilization), "report": shown(page)}
 
 
 def _select_tables(found: Sequence[Table], names: str) -> Sequence[Table]:
@@ -116,15 +122,15 @@ def _print_summary(comparison: Comparison) -> None:
         print(wrap(definition))
 
 
-def _print_details(found: Sequence[Table], used: UtilisationTable, comparison: Comparison) -> None:
-    short_tables = [shortened(table, comparison) for table in found]
+def _print_details(found: Sequence[Table], used: UtilizationTable, comparison: Comparison) -> None:
+    short_tables = [shorten_table(table, comparison) for table in found]
     if any(table.name == "baseline" for table in short_tables):  # it already gives these times as ratios
-        redundant = {f"time to {comparison.target.text}, {place}" for place in comparison.places}
-        short_tables = [table.only({*table.header} - redundant) for table in short_tables]
-    _show(short_tables, comparison.why_these_losses, show_significance=comparison.seeds > 1)
+        redundant = {f"time to {comparison.target.text}, {place}" for place in comparison.panel_networks}
+        short_tables = [table.select_columns({*table.header} - redundant) for table in short_tables]
+    _show(short_tables, comparison.target_description, show_significance=comparison.seeds > 1)
     for label, reason in used.left_out.items():
         print(f"{label} is not in the table of bandwidths: {reason}")
-    for label in used.earlier:
+    for label in used.without_compression_time:
         print(f"{label}: {MISSING_COSTS_NOTE}")
 
 
@@ -139,7 +145,7 @@ def _show(found: Sequence[Table], below_the_first: str = "", show_significance: 
         else:
             first, *others = table.headings
             rows = [({first: row[0]}, dict(zip(others, row[1:], strict=True))) for row in table.texts]
-            for part in varied_tables(rows, console.width):
+            for part in build_sweep_tables(rows, console.width):
                 console.print(part)
         if table.note:
             print(wrap(table.note))

@@ -9,14 +9,14 @@ from typing import Any
 from rich.console import Console
 
 from simdist.errors import InputError
-from simdist.files.import_trust import reading
-from simdist.results.config_diff import flat
-from simdist.results.io.step_columns import SPLIT
-from simdist.results.summary_tables.sweep import Texts, varied_tables
-from simdist.runs.resume_validation import check_keys
-from simdist.runs.retime.runner import Repriced, finished_runs, reprice
-from simdist.runs.sweep.naming import short_keys, value_label
-from simdist.scenario.dotted_keys import check_apart
+from simdist.files.import_trust import block_scenario_imports
+from simdist.results.config_diff import flatten_config
+from simdist.results.io.step_columns import STEP_TIME_COLUMNS
+from simdist.results.summary_tables.sweep import RowTexts, build_sweep_tables
+from simdist.runs.resume_validation import check_timing_keys
+from simdist.runs.retime.runner import RetimingResults, find_finished_runs, retime_run
+from simdist.runs.sweep.naming import shorten_keys, value_label
+from simdist.scenario.dotted_keys import check_disjoint_keys
 from simdist.scenario.overrides import parse_over, parse_set
 from simdist.units import format_size, format_time
 
@@ -33,27 +33,27 @@ def retime_command(
     Raises:
         InputError: if a key affects more than timing, or the folder contains no run.
     """
-    runs = finished_runs(path)
+    runs = find_finished_runs(path)
     if out is not None and len(runs) > 1:
         raise InputError(
             f"--out: got {str(out)!r} with a sweep of {len(runs)} runs; --out is supported only for a single run"
         )
     fixed, varied = parse_set(changes), parse_over(over)
-    check_keys([*fixed, *varied])
-    check_apart(fixed, varied)
+    check_timing_keys([*fixed, *varied])
+    check_disjoint_keys(fixed, varied)
     if not fixed and not varied:
         raise InputError(
             "got no settings to change; expected --set network.KEY=VALUE or --over network.bandwidth=10Mbit/s,1Gbit/s"
         )
     # Include the fixed keys in the folder names, so that different retimings never share a folder.
     grid = {**{key: [value] for key, value in fixed.items()}, **varied}
-    with reading([fixed, varied]):
-        retimed = [reprice(run, grid, out, explained=len(runs) == 1) for run in runs]
+    with block_scenario_imports([fixed, varied]):
+        retimed = [retime_run(run, grid, out, explained=len(runs) == 1) for run in runs]
     if fixed:
-        print("With", ", ".join(f"{key}={value_label(value)}" for key, value in flat(fixed).items()))
+        print("With", ", ".join(f"{key}={value_label(value)}" for key, value in flatten_config(fixed).items()))
     console = Console()
     rows = _rows_by_network(retimed[0], varied) if len(retimed) == 1 else _rows_by_run(retimed, varied)
-    for table in varied_tables(rows, console.width):
+    for table in build_sweep_tables(rows, console.width):
         console.print(table)
     if len(retimed) == 1:
         print("Columns after 'simulated' are per step; bytes are summed over all workers.")
@@ -76,9 +76,9 @@ def retime_command(
     }
 
 
-def _rows_by_network(retimed: Repriced, varied: Mapping[str, Any]) -> Sequence[tuple[Texts, Texts]]:
+def _rows_by_network(retimed: RetimingResults, varied: Mapping[str, Any]) -> Sequence[tuple[RowTexts, RowTexts]]:
     """Return one table row per network, with a single run's time breakdown and bytes sent."""
-    titles, rows = short_keys(list(varied)), []
+    titles, rows = shorten_keys(list(varied)), []
     links = {
         key: f"{key.removeprefix('network.').removesuffix('_bandwidth')}-link bytes"
         for key in varied
@@ -93,7 +93,7 @@ def _rows_by_network(retimed: Repriced, varied: Mapping[str, Any]) -> Sequence[t
             "total bytes": _format_bytes(summary["sent_bytes_total"] / max(1, summary["steps"])),
             **{
                 title: "-" if (duration := summary[f"{column}_per_step"]) is None else format_time(duration)
-                for title, column in zip(("compute", "exposed", "hidden"), SPLIT, strict=True)
+                for title, column in zip(("compute", "exposed", "hidden"), STEP_TIME_COLUMNS, strict=True)
             },
         }
         rows.append(({title: value_label(changes[key]) for key, title in titles.items()}, numbers))
@@ -104,7 +104,7 @@ def _format_bytes(size: float | None) -> str:
     return "-" if size is None else format_size(size)
 
 
-def _rows_by_run(retimed: Sequence[Repriced], varied: Mapping[str, Any]) -> Sequence[tuple[Texts, Texts]]:
+def _rows_by_run(retimed: Sequence[RetimingResults], varied: Mapping[str, Any]) -> Sequence[tuple[RowTexts, RowTexts]]:
     """Return one table row per run, with its simulated time under each network."""
     rows = []
     for result in retimed:

@@ -12,11 +12,11 @@ from typing import Any, Literal, NoReturn
 
 from simdist.commands.cli import app, run_and_exit
 from simdist.errors import InputError, suggest
-from simdist.named_config import plain
-from simdist.registry import refuse_in_imports, register_script
+from simdist.named_config import to_plain_data
+from simdist.registry import register_script, reject_during_import
 from simdist.scenario import KINDS
-from simdist.scenario.dotted_keys import check_apart
-from simdist.scenario.loading import defined_in, parse_over, parse_set
+from simdist.scenario.dotted_keys import check_disjoint_keys
+from simdist.scenario.loading import find_file_functions, parse_over, parse_set
 
 #: Commands that take a scenario file.
 COMMANDS = ("run", "sweep", "study", "plan", "tune", "check")
@@ -53,7 +53,7 @@ def main(
     Raises:
         InputError: if called from a notebook, or while simdist is importing the script.
     """
-    refuse_in_imports("simdist.main()")
+    reject_during_import("simdist.main()")
     caller = sys._getframe(1).f_globals
     file = Path(caller.get("__file__", ""))
     if not file.is_file():
@@ -90,7 +90,7 @@ def main(
 
 
 def _infer_command(file: Path) -> str:
-    defined = defined_in(file, list(_IMPLIED))
+    defined = find_file_functions(file, list(_IMPLIED))
     if not defined:
         raise InputError(f"{file}: expected a function scenario(), sweep() or study() above simdist.main()")
     return _IMPLIED[defined[0]]
@@ -108,8 +108,10 @@ def _format_grid(option: str, grid: Grid, words: Sequence[str], fixed: Mapping[s
     given = {**fixed, **{key: values[0] for key, values in varied.items()}}
     for key, values in grid.items():
         try:
-            check_apart(given, {key: values})
+            check_disjoint_keys(given, {key: values})
         except InputError:
             continue
         items = [values] if isinstance(values, str) else values
-        yield f"{option}={key}=" + ",".join(json.dumps(plain(item, KINDS), ensure_ascii=False) for item in items)
+        yield f"{option}={key}=" + ",".join(
+            json.dumps(to_plain_data(item, KINDS), ensure_ascii=False) for item in items
+        )

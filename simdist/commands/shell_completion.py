@@ -9,13 +9,13 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 from simdist.codecs import codecs
-from simdist.commands.catalogue import LISTS, named
+from simdist.commands.catalogue import CATEGORIES, list_components
 from simdist.commands.init_command import DOCS, EXAMPLES, MESHES
 from simdist.commands.list_command import KEYS
-from simdist.commands.reference import CHOSEN
+from simdist.commands.reference import COMPONENT_CHAPTERS
 from simdist.errors import InputError
 from simdist.scenario import OPTIMIZER, Scenario
-from simdist.scenario.schema_docs import Key, keys_of
+from simdist.scenario.schema_docs import SettingDoc, describe_settings
 from simdist.workloads.presets import presets
 
 #: Maps each command to its options, and each option to whether it takes a value.
@@ -64,7 +64,7 @@ compdef _simdist simdist
 """
 
 
-def completion(shell: str, group: Any) -> str:
+def build_completion_script(shell: str, group: Any) -> str:
     """Return the completion script for a shell.
 
     Args:
@@ -117,7 +117,7 @@ def _fish(commands: Commands, values: Mapping[str, Iterable[str]]) -> Iterator[s
 def _arguments() -> dict[str, list[str]]:
     """Return the candidates for each command's positional argument, other than files."""
     return {
-        "list": [KEYS, *LISTS, *dict(named())],
+        "list": [KEYS, *CATEGORIES, *dict(list_components())],
         "init": [*MESHES, DOCS, EXAMPLES],
         "plan": [name for name, _ in presets.items()],
     }
@@ -126,17 +126,17 @@ def _arguments() -> dict[str, list[str]]:
 def scenario_keys() -> list[str]:
     """Return all scenario keys as ``KEY=``, or as ``KEY=NAME`` for keys that select a component."""
     keys = [
-        *_format_keys("", keys_of(Scenario)),
-        *_format_keys("optimizer.auxiliary.", keys_of(OPTIMIZER.class_of("adamw"))),
+        *_format_keys("", describe_settings(Scenario)),
+        *_format_keys("optimizer.auxiliary.", describe_settings(OPTIMIZER.resolve_class("adamw"))),
     ]
-    for _, sections, kind in CHOSEN:
+    for _, sections, kind in COMPONENT_CHAPTERS:
         for section in sections.split("` or `"):
-            for name, cls in kind.filled().items():
-                keys += [f"{section}.{kind.key}={name}", *_format_keys(f"{section}.", keys_of(cls))]
+            for name, cls in kind.load_registry().items():
+                keys += [f"{section}.{kind.key}={name}", *_format_keys(f"{section}.", describe_settings(cls))]
     return sorted(set(keys))
 
 
-def _format_keys(prefix: str, keys: Iterable[Key]) -> Iterator[str]:
+def _format_keys(prefix: str, keys: Iterable[SettingDoc]) -> Iterator[str]:
     for key in keys:
         names = [name for name, _ in codecs.items()] if key.kind.startswith("codec") else [""]
         if not key.kind.startswith("section"):

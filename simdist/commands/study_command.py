@@ -7,10 +7,10 @@ from pathlib import Path
 from typing import Any
 
 from simdist.commands.report_command import report_command
-from simdist.runs.sweep.progress import LiveBoard, time_left
-from simdist.studies.preflight import Outlook
+from simdist.runs.sweep.progress import SweepProgress, format_time_left
+from simdist.studies.preflight import StudyEstimate
 from simdist.studies.settings import StudySettings
-from simdist.studies.study import carry_out_study
+from simdist.studies.study import run_study
 from simdist.tracking.exporter import Exporter
 
 
@@ -37,21 +37,23 @@ def study_command(
         RunError: when runs failed.
     """
     folder = out or Path("runs") / study.name
-    with LiveBoard(progress, apart=apart, brief=not verbose) as board:
+    with SweepProgress(progress, apart=apart, brief=not verbose) as board:
 
-        def begins(outlook: Outlook) -> None:
+        def begins(outlook: StudyEstimate) -> None:
             runs = " to ".join(dict.fromkeys(map(str, outlook.runs)))
-            duration = " to ".join(dict.fromkeys(time_left(seconds / (parallel or 1)) for seconds in outlook.seconds))
+            duration = " to ".join(
+                dict.fromkeys(format_time_left(seconds / (parallel or 1)) for seconds in outlook.seconds)
+            )
             several = f", {parallel} at a time" if parallel else ""
-            board.say(f"{len(study.methods)} methods, {runs} runs{several}: about {duration}")
+            board.print_line(f"{len(study.methods)} methods, {runs} runs{several}: about {duration}")
 
-        carry_out_study(
+        run_study(
             study,
             folder,
             parallel=parallel,
             ray_address=ray_address,
             board=board,
-            publish=Exporter(track or (), board.news),
+            publish=Exporter(track or (), board.warn_once),
             begins=begins,
         )
     print(f"Study folder: {folder}\n")

@@ -9,14 +9,14 @@ from typing import Any
 from simdist.commands.sweep_table import print_sweep_table
 from simdist.errors import InputError, RunError
 from simdist.machine.terminal import print_notice, wrap
-from simdist.results.io.staging import fetched, landing
-from simdist.runs.observers import Board
-from simdist.runs.resume_validation import check_keys
-from simdist.runs.retime.runner import reprice
+from simdist.results.io.staging import open_output, open_results
+from simdist.runs.observers import SweepObserver
+from simdist.runs.resume_validation import check_timing_keys
+from simdist.runs.retime.runner import retime_run
 from simdist.runs.sweep import runner
-from simdist.runs.sweep.grid import combined
-from simdist.runs.sweep.launcher import carrying_out
-from simdist.runs.sweep.progress import LiveBoard
+from simdist.runs.sweep.grid import expand_grid
+from simdist.runs.sweep.launcher import open_launcher
+from simdist.runs.sweep.progress import SweepProgress
 from simdist.scenario import Scenario, Sweep
 from simdist.tracking.exporter import Exporter
 
@@ -51,16 +51,16 @@ def sweep_command(
         InputError: if a setting is invalid, the folder holds other results, or a cluster or tracker is unavailable.
         RunError: if any point failed.
     """
-    points = runner.points(sweep)
+    points = runner.expand_sweep(sweep)
     scenarios = [point.scenario for point in points]
     networks = _count_networks(scenarios, retime) if retime else 0
     out = out if out is not None else str(Path("runs") / sweep.name)
-    with landing(out, "sweep", print_notice) as place:
+    with open_output(out, "sweep", print_notice) as place:
         with (
-            carrying_out(scenarios, parallel=parallel, ray_address=ray_address, publish=place.publish) as carry_out,
-            LiveBoard(progress, apart=apart) as board,
+            open_launcher(scenarios, parallel=parallel, ray_address=ray_address, publish=place.publish) as carry_out,
+            SweepProgress(progress, apart=apart) as board,
         ):
-            export = Exporter(track, board.news)
+            export = Exporter(track, board.warn_once)
 
             def publish(path: Path) -> None:
                 export(path)
@@ -68,54 +68,54 @@ def sweep_command(
 
             if report:
                 engines = ", ".join(dict.fromkeys(scenario.engine.name for scenario in scenarios))
-                board.say(f"Training {sweep.name} (runs: {len(points)}, engine: {engines})")
-            outcomes = runner.run_sweep(sweep, place.here, carry_out, board=board, publish=publish)
+                board.print_line(f"Training {sweep.name} (runs: {len(points)}, engine: {engines})")
+            outcomes = runner.run_sweep(sweep, place.local_folder, carry_out, board=board, publish=publish)
         failed = [outcome for outcome in outcomes if outcome.status == "failed"]
         if failed or verbose or not report:
-            print_sweep_table(outcomes, place.here, verbose=verbose)
-            print(f"Sweep folder: {place.shown(place.here)}")
+            print_sweep_table(outcomes, place.local_folder, verbose=verbose)
+            print(f"Sweep folder: {place.display(place.local_folder)}")
         if failed:
             named = "\n".join(f"  {outcome.point.name}: {outcome.message}" for outcome in failed)
             raise RunError(f"{len(failed)} of {len(outcomes)} points failed; rerun the command to retry them:\n{named}")
         result = {
-            "folder": place.shown(place.here),
+            "folder": place.display(place.local_folder),
             "points": [{"name": one.point.name, "status": one.status, "summary": one.summary} for one in outcomes],
         }
     if not (retime or report):
         return result
     # For a URL, the copy above held only the metadata of runs that had already finished.
-    with fetched(out, print_notice) as place:
-        for point in runner.match_renamed(points, sweep, place.here).values():
-            runner.relabel(place.here / point.name, point.scenario.label)
+    with open_results(out, print_notice) as place:
+        for point in runner.match_renamed(points, sweep, place.local_folder).values():
+            runner.relabel(place.local_folder / point.name, point.scenario.label)
         if retime:
-            board.say(f"Retiming each run under {networks} network{'s' if networks > 1 else ''}")
-            _retime_points([outcome.point for outcome in outcomes], place.here, retime, board)
+            board.print_line(f"Retiming each run under {networks} network{'s' if networks > 1 else ''}")
+            _retime_points([outcome.point for outcome in outcomes], place.local_folder, retime, board)
         if report:
             from simdist.commands.report_command import report_command  # imports matplotlib
 
-            board.say("Writing the report\n")
-            return {**report_command([place.here], None, shown=place.shown, verbose=verbose), **result}
+            board.print_line("Writing the report\n")
+            return {**report_command([place.local_folder], None, shown=place.display, verbose=verbose), **result}
     return result
 
 
 def _count_networks(scenarios: Sequence[Scenario], retime: Mapping[str, list[Any]]) -> int:
     """Return the number of ``--retime`` combinations, validating them before any time is spent on training."""
     try:
-        check_keys(retime)
-        return max(len(combined(scenario, retime)) for scenario in scenarios)
+        check_timing_keys(retime)
+        return max(len(expand_grid(scenario, retime)) for scenario in scenarios)
     except InputError as error:
         raise InputError(f"--retime: {error}") from error
 
 
 def _retime_points(
-    points: Sequence[runner.Point], folder: Path, networks: Mapping[str, list[Any]], board: Board
+    points: Sequence[runner.Point], folder: Path, networks: Mapping[str, list[Any]], board: SweepObserver
 ) -> None:
     notes: list[str] = []
     for point in points:
         schedule = point.scenario.schedule
         if schedule.timeless:
-            notes += reprice(folder / point.name, networks).notes
+            notes += retime_run(folder / point.name, networks).notes
         else:
             notes.append(f"Runs with schedule {schedule.name} are not retimed: their losses depend on network timing.")
     for note in dict.fromkeys(notes):
-        board.say(wrap(note))
+        board.print_line(wrap(note))

@@ -10,17 +10,17 @@ from rich.console import Console
 from simdist.errors import InputError
 from simdist.machine.terminal import get_width, wrap
 from simdist.results.io.run_reader import read_run
-from simdist.results.summary_tables.sweep import varied_tables
-from simdist.runs.sweep.naming import LABEL, short_keys, told_apart
-from simdist.runs.sweep.runner import Outcome
+from simdist.results.summary_tables.sweep import build_sweep_tables
+from simdist.runs.sweep.naming import LABEL, label_differences, shorten_keys
+from simdist.runs.sweep.runner import PointOutcome
 from simdist.units import format_size, format_time
 
 
-def print_sweep_table(outcomes: Sequence[Outcome], folder: Path, *, verbose: bool = False) -> None:
+def print_sweep_table(outcomes: Sequence[PointOutcome], folder: Path, *, verbose: bool = False) -> None:
     """Print one row per point of the sweep in ``folder``; ``verbose`` adds wall time and the bytes of the whole run."""
     keys = list(outcomes[0].point.changes)
-    titles = {**short_keys(keys), LABEL: "method"}
-    columns = {titles[key]: told_apart([outcome.point.changes[key] for outcome in outcomes]) for key in keys}
+    titles = {**shorten_keys(keys), LABEL: "method"}
+    columns = {titles[key]: label_differences([outcome.point.changes[key] for outcome in outcomes]) for key in keys}
     show_status = verbose or any(outcome.status == "failed" for outcome in outcomes)
     rows = []
     for index, outcome in enumerate(outcomes):
@@ -40,12 +40,12 @@ def print_sweep_table(outcomes: Sequence[Outcome], folder: Path, *, verbose: boo
             results["status"] = outcome.status
         rows.append(({title: texts[index] for title, texts in columns.items()}, results))
     console = Console(width=get_width())
-    for table in varied_tables(rows, console.width):
+    for table in build_sweep_tables(rows, console.width):
         console.print(table)
     print(wrap("Bytes are per step, summed over all workers."))
 
 
-def _read_slow_link_bytes(outcome: Outcome, folder: Path) -> float | None:
+def _read_slow_link_bytes(outcome: PointOutcome, folder: Path) -> float | None:
     recorded: float | None = outcome.summary.get("bottleneck_bytes_per_step")
     if recorded is not None or outcome.status == "failed":
         return recorded

@@ -9,17 +9,17 @@ from typing import Any
 
 from rich.console import Console
 
-from simdist.errors import InputError, command
+from simdist.errors import InputError, format_command
 from simdist.results.io.schemas import read_json
 from simdist.results.io.tuning_file import TuningFile
-from simdist.results.summary_tables.sweep import varied_tables
+from simdist.results.summary_tables.sweep import build_sweep_tables
 from simdist.runs.sweep.naming import value_label
-from simdist.runs.sweep.progress import LiveBoard
+from simdist.runs.sweep.progress import SweepProgress
 from simdist.scenario import Scenario, Sweep
-from simdist.scenario.validation_errors import checked
+from simdist.scenario.validation_errors import validate_settings
 from simdist.studies.settings import TuningSettings
-from simdist.studies.study import carry_out_tuning
-from simdist.studies.tuning import FILE
+from simdist.studies.study import run_tuning
+from simdist.studies.tuning import TUNING_RESULT_FILE
 from simdist.tracking.exporter import Exporter
 
 
@@ -46,7 +46,7 @@ def tune_command(
         InputError: if the settings are invalid. Nothing has run in that case.
         RunError: if a trial fails, or all trials of a method diverge.
     """
-    tuning = checked(TuningSettings, settings)
+    tuning = validate_settings(TuningSettings, settings)
     if not tuning.over:
         raise InputError("got no keys to tune; expected --over KEY=V1,V2,..., such as optimizer.lr=0.003,0.01,0.03")
     if isinstance(found, Sweep) and (found.over or found.fixed or not found.methods):
@@ -55,28 +55,28 @@ def tune_command(
         (found.base, found.methods) if isinstance(found, Sweep) else (found, {found.label or found.name: {}})
     )
     folder = out or Path("runs") / f"{found.name}-tuning"
-    with LiveBoard(progress, apart=apart) as board:
-        publish = Exporter(track or (), board.news)
-        tuned = carry_out_tuning(
+    with SweepProgress(progress, apart=apart) as board:
+        publish = Exporter(track or (), board.warn_once)
+        tuned = run_tuning(
             base, methods, tuning, folder, parallel=parallel, ray_address=ray_address, board=board, publish=publish
         )
     searches = {candidate.label: candidate.search for candidate in tuned if candidate.search is not None}
-    chosen = {label: search.found.chosen for label, search in searches.items() if search.found is not None}
+    chosen = {label: search.result.chosen for label, search in searches.items() if search.result is not None}
     rows = []
     for label, search in searches.items():
         for trial in sorted(search.trials, key=lambda trial: trial.loss):
             result = {
-                "seeds": str(len(trial.ended)),
+                "seeds": str(len(trial.results)),
                 tuning.metric.replace("_", " "): f"{trial.loss:.4f}" if math.isfinite(trial.loss) else "diverged",
                 "": "chosen" if trial is chosen[label] else "",
             }
             setting = " ".join(f"{key}={value_label(value)}" for key, value in trial.changes.items())
             rows.append(({**({"method": label} if len(tuned) > 1 else {}), "setting": setting}, result))
     console = Console()
-    for table in varied_tables(rows, console.width):
+    for table in build_sweep_tables(rows, console.width):
         console.print(table)
     if len(tuned) == 1:
         sets = [f"--set={key}={value_label(value)}" for key, value in chosen[tuned[0].label].changes.items()]
-        print(f"To run it on other seeds: {command('sweep', 'SCENARIO', *sets, '--over=seed=0,1,2')}")
+        print(f"To run it on other seeds: {format_command('sweep', 'SCENARIO', *sets, '--over=seed=0,1,2')}")
     print(f"Tuning folder: {folder}")
-    return read_json(folder / FILE, TuningFile)
+    return read_json(folder / TUNING_RESULT_FILE, TuningFile)

@@ -16,14 +16,14 @@ from rich.table import Table
 from rich.text import Text
 
 from simdist.errors import InputError
-from simdist.results.live_status import Look, expected, look
-from simdist.runs.sweep.progress import time_left
+from simdist.results.live_status import RunStatus, count_expected_runs, read_run_statuses
+from simdist.runs.sweep.progress import format_time_left
 from simdist.units import format_size, format_time
 
 #: Seconds between polls.
-PAUSE = 1.0
+POLL_SECONDS = 1.0
 #: Seconds without an update after which a run is shown as stalled.
-SILENT = 30.0
+STALL_SECONDS = 30.0
 _BARS = "▁▂▃▄▅▆▇█"
 
 
@@ -45,7 +45,7 @@ def watch_command(path: Path, *, once: bool = False) -> list[dict[str, Any]]:
         raise InputError(f"{path} is a file; expected the folder of a run, a sweep or a study")
     console = Console()
     if once or not console.is_terminal:
-        runs = look(path)
+        runs = read_run_statuses(path)
         if not runs:
             raise InputError(f"{path} contains no runs yet; expected the folder of a run, a sweep or a study")
         console.print(_view(path, runs, console, len(runs)))
@@ -53,19 +53,19 @@ def watch_command(path: Path, *, once: bool = False) -> list[dict[str, Any]]:
     runs = []
     with suppress(KeyboardInterrupt), Live(console=console, auto_refresh=False) as live:
         while True:
-            runs = look(path)
+            runs = read_run_statuses(path)
             live.update(_view(path, runs, console, max(3, console.height - 8)), refresh=True)
-            if runs and len(runs) >= expected(path, runs) and all(run.ended for run in runs):
+            if runs and len(runs) >= count_expected_runs(path, runs) and all(run.ended for run in runs):
                 break
-            time.sleep(PAUSE)
+            time.sleep(POLL_SECONDS)
     return [asdict(run) for run in runs]
 
 
-def _view(path: Path, runs: Sequence[Look], console: Console, most: int) -> Group | Text:
+def _view(path: Path, runs: Sequence[RunStatus], console: Console, most: int) -> Group | Text:
     """Render a table of at most ``most`` runs, active ones first, followed by the overall progress."""
     if not runs:
         return Text(f"Waiting for a run in {path} (Ctrl-C to quit)")
-    now, expected_runs = time.time(), expected(path, runs)
+    now, expected_runs = time.time(), count_expected_runs(path, runs)
     order = sorted(runs, key=lambda run: run.ended)
     curve_width = min(24, console.width - 86)
     table = Table(box=None, pad_edge=False)
@@ -74,7 +74,7 @@ def _view(path: Path, runs: Sequence[Look], console: Console, most: int) -> Grou
         table.add_column(title, justify="left" if title in ("loss curve", "") else "right", no_wrap=True)
     for run in order[:most]:
         loss = f"{run.losses[-1]:.4f}" if run.losses else "–"
-        line = [bars(run.losses, curve_width)] if curve_width > 4 else []
+        line = [render_sparkline(run.losses, curve_width)] if curve_width > 4 else []
         spent = [format_time(run.simulated_seconds), format_size(run.sent_bytes)] if run.step else ["–", "–"]
         table.add_row(Text(run.name), f"{run.step}/{run.steps}", loss, *line, *spent, _status(run, now))
     ended, left = sum(run.ended for run in runs), _estimate_time_left(runs, expected_runs, now)
@@ -82,21 +82,21 @@ def _view(path: Path, runs: Sequence[Look], console: Console, most: int) -> Grou
     if math.isfinite(expected_runs):
         total = f"{ended} of {max(len(runs), expected_runs):.0f} runs have ended"
     hidden = f"; {len(runs) - most} are not shown" if len(runs) > most else ""
-    return Group(table, Text(total + (f", about {time_left(left)} left" if left > 0 else "") + hidden))
+    return Group(table, Text(total + (f", about {format_time_left(left)} left" if left > 0 else "") + hidden))
 
 
-def _status(run: Look, now: float) -> str:
+def _status(run: RunStatus, now: float) -> str:
     if run.ended:
         return run.status
     if run.status == "begins":
         return "starting"
     silent = now - run.heard
-    if silent > max(SILENT, 3 * run.step_seconds):
-        return f"no update for {time_left(silent)}"
-    return f"{time_left(run.seconds_left(now))} left"
+    if silent > max(STALL_SECONDS, 3 * run.step_seconds):
+        return f"no update for {format_time_left(silent)}"
+    return f"{format_time_left(run.seconds_left(now))} left"
 
 
-def _estimate_time_left(runs: Sequence[Look], expected_runs: float, now: float) -> float:
+def _estimate_time_left(runs: Sequence[RunStatus], expected_runs: float, now: float) -> float:
     """Estimate the remaining wall time of all runs from the pace of the active ones, or return 0 if unknown."""
     active = [run for run in runs if run.status == "runs"]
     if not active or not math.isfinite(expected_runs):
@@ -106,10 +106,10 @@ def _estimate_time_left(runs: Sequence[Look], expected_runs: float, now: float) 
     return (sum(run.seconds_left(now) for run in active) + pending * run_seconds) / len(active)
 
 
-def bars(values: Sequence[float], width: int) -> str:
+def render_sparkline(values: Sequence[float], width: int) -> str:
     """Render values as a sparkline of at most ``width`` characters that always includes the last value.
 
-    >>> bars([4.0, 3.0, 2.5, 2.0], 8)
+    >>> render_sparkline([4.0, 3.0, 2.5, 2.0], 8)
     '█▅▃▁'
     """
     shown = values[:: -(-len(values) // width)] if values else []

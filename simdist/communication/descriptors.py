@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TypeAlias
 
-from simdist.compute_types import Gradient
+from simdist.compute_types import GradientReadiness
 
 
 @dataclass(frozen=True)
@@ -73,7 +73,7 @@ class CollectiveOp:
     root: int = 0
     encode: ComputeOp | None = None
     decode: ComputeOp | None = None
-    gradients: tuple[Gradient, ...] = ()
+    gradients: tuple[GradientReadiness, ...] = ()
     number_bytes: int = 0
     then: CollectiveOp | None = None
 
@@ -110,7 +110,7 @@ class ReceiveOp:
     source: int | None
     tag: str | None
 
-    def takes(self, source: int, tag: str) -> bool:
+    def matches(self, source: int, tag: str) -> bool:
         """Return whether a message with the given sender and tag matches this receive."""
         return self.source in (None, source) and self.tag in (None, tag)
 
@@ -119,7 +119,7 @@ WaveOps: TypeAlias = "tuple[CollectiveOp | ComputeOp | SleepOp | SendOp | Receiv
 StepOps: TypeAlias = "tuple[WaveOps, ...]"
 
 
-def phases_of(wave: WaveOps) -> StepOps:
+def split_wave_stages(wave: WaveOps) -> StepOps:
     """Return a wave of requests, followed by a wave of its second-stage collectives (``then``) if it has any."""
     second = tuple(op.then for op in wave if isinstance(op, CollectiveOp) and op.then is not None)
     return (wave, second) if second else (wave,)

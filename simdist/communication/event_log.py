@@ -9,10 +9,10 @@ from typing import Any, NamedTuple, TypeAlias
 from simdist.communication.descriptors import WaveOps
 
 #: A completed step and its metrics.
-Reported: TypeAlias = "tuple[int, dict[str, Any]]"
+StepMetrics: TypeAlias = "tuple[int, dict[str, Any]]"
 
 
-class Turn(NamedTuple):
+class WorkerTurn(NamedTuple):
     """The output of a worker between being resumed and blocking again.
 
     Attributes:
@@ -20,18 +20,18 @@ class Turn(NamedTuple):
         ops: the wave of requests that it issued, or None if its program finished.
     """
 
-    reports: Sequence[Reported]
+    reports: Sequence[StepMetrics]
     ops: WaveOps | None
 
 
-class Transcript:
+class EventLog:
     """An ordered log of each worker's requests and completed steps in an asynchronous run.
 
     Requests issued together form a wave, and identical waves are stored once.
 
     Attributes:
         waves: the distinct waves.
-        asked: for each worker, the indices of the waves that it issued.
+        wave_indices: for each worker, the indices of the waves that it issued.
         reports: for each worker, the completed steps keyed by turn index.
         ended: the workers whose programs have finished.
     """
@@ -39,30 +39,30 @@ class Transcript:
     def __init__(self, workers: int) -> None:
         self.waves: list[WaveOps] = []
         self._indices: dict[WaveOps, int] = {}
-        self.asked = [array("q") for _ in range(workers)]
-        self.reports: list[dict[int, list[Reported]]] = [{} for _ in range(workers)]
+        self.wave_indices = [array("q") for _ in range(workers)]
+        self.reports: list[dict[int, list[StepMetrics]]] = [{} for _ in range(workers)]
         self.ended: set[int] = set()
 
-    def add(self, worker: int, turn: Turn) -> None:
+    def add(self, worker: int, turn: WorkerTurn) -> None:
         """Append a turn to a worker's log."""
         if turn.reports:
-            self.reports[worker][len(self.asked[worker])] = list(turn.reports)
+            self.reports[worker][len(self.wave_indices[worker])] = list(turn.reports)
         if turn.ops is None:
             self.ended.add(worker)
             return
-        self.asked[worker].append(self.number(turn.ops))
+        self.wave_indices[worker].append(self.intern_wave(turn.ops))
 
-    def number(self, ops: WaveOps) -> int:
+    def intern_wave(self, ops: WaveOps) -> int:
         """Return the index of a wave in ``waves``, appending the wave if it is new."""
         index = self._indices.setdefault(ops, len(self.waves))
         if index == len(self.waves):
             self.waves.append(ops)
         return index
 
-    def turn(self, worker: int, number: int) -> Turn | None:
+    def get_turn(self, worker: int, number: int) -> WorkerTurn | None:
         """Return a worker's turn at a zero-based index, or None if it has not been recorded yet."""
-        issued = self.asked[worker]
+        issued = self.wave_indices[worker]
         if number == len(issued) and worker not in self.ended:
             return None
         ops = self.waves[issued[number]] if number < len(issued) else None
-        return Turn(self.reports[worker].get(number, ()), ops)
+        return WorkerTurn(self.reports[worker].get(number, ()), ops)

@@ -32,7 +32,7 @@ COLUMNS = (
 
 
 @dataclass(frozen=True)
-class Entry:
+class LedgerEntry:
     """A ledger row without its step and timestamps.
 
     Attributes:
@@ -80,18 +80,20 @@ class Ledger:
     def __init__(self, mesh: MeshShape, plans: Callable[[StepOps], Sequence[Sequence[Plan]]]) -> None:
         self.mesh = mesh
         self._plans = plans
-        self._rows: list[tuple[int, Entry, float, float]] = []
+        self._rows: list[tuple[int, LedgerEntry, float, float]] = []
         self._entries = lru_cache(maxsize=None)(self._step_entries)
         # Cached because a model has many tensors but few distinct sizes.
         self._sent = lru_cache(maxsize=4096)(lambda plan, *args: int(plan.total_sent(*args)))
         self._totals = lru_cache(maxsize=None)(lambda ops: sum(e.sent_bytes_total for e in self._entries(ops)))
 
-    def entry(self, op: CollectiveOp, plans: Sequence[Plan], workers: tuple[int, ...] = ()) -> Entry:
+    def make_collective_entry(
+        self, op: CollectiveOp, plans: Sequence[Plan], workers: tuple[int, ...] = ()
+    ) -> LedgerEntry:
         """Build the entry of a collective on all groups of its axis, or on the single group ``workers``."""
         size = self.mesh.size(op.axis)
         counts = Counter(plans)
         total = sum(n * self._sent(plan, op.op, op.payload_bytes, size, op.root) for plan, n in counts.items())
-        return Entry(
+        return LedgerEntry(
             op.op,
             op.purpose,
             op.tensor,
@@ -109,16 +111,18 @@ class Ledger:
         )
 
     @staticmethod
-    def message(op: SendOp, sender: int = 0) -> Entry:
+    def make_send_entry(op: SendOp, sender: int = 0) -> LedgerEntry:
         """Return the entry of a point-to-point message."""
         sent, ends = op.payload_bytes, (sender, op.to)
-        return Entry("send", op.purpose, op.tensor, "", 2, 1, sent, float(sent), sent, op.codec, "direct", ends)
+        return LedgerEntry("send", op.purpose, op.tensor, "", 2, 1, sent, float(sent), sent, op.codec, "direct", ends)
 
-    def _step_entries(self, ops: StepOps) -> tuple[Entry, ...]:
+    def _step_entries(self, ops: StepOps) -> tuple[LedgerEntry, ...]:
         collectives = [op for wave in ops for op in wave if isinstance(op, CollectiveOp)]
-        return tuple(self.entry(op, plans) for op, plans in zip(collectives, self._plans(ops), strict=True))
+        return tuple(
+            self.make_collective_entry(op, plans) for op, plans in zip(collectives, self._plans(ops), strict=True)
+        )
 
-    def list_entries(self, ops: StepOps) -> tuple[Entry, ...]:
+    def list_entries(self, ops: StepOps) -> tuple[LedgerEntry, ...]:
         """Return the entries of a lockstep step without recording them."""
         return self._entries(ops)
 
@@ -127,7 +131,7 @@ class Ledger:
         for entry, (start, end) in zip(self._entries(ops), times, strict=True):
             self._rows.append((step, entry, start, end))
 
-    def add(self, step: int, entry: Entry, start: float, end: float) -> None:
+    def add(self, step: int, entry: LedgerEntry, start: float, end: float) -> None:
         """Record one collective or message of an asynchronous run."""
         self._rows.append((step, entry, start, end))
 
@@ -142,10 +146,10 @@ class Ledger:
     def total_bytes(self) -> int:
         return sum(entry.sent_bytes_total for _, entry, _, _ in self._rows)
 
-    def count_transfers(self) -> list[tuple[Entry, int]]:
+    def count_transfers(self) -> list[tuple[LedgerEntry, int]]:
         """Group the rows that send the same messages; return one entry of each group and its number of rows."""
         rows = Counter(id(entry) for _, entry, _, _ in self._rows)
-        groups: dict[tuple[object, ...], tuple[Entry, int]] = {}
+        groups: dict[tuple[object, ...], tuple[LedgerEntry, int]] = {}
         for entry in {id(entry): entry for _, entry, _, _ in self._rows}.values():
             key = entry.routing_key
             groups[key] = entry, rows[id(entry)] + (groups[key][1] if key in groups else 0)
@@ -163,7 +167,7 @@ class Ledger:
     def sha256(self) -> str:
         """Return the SHA-256 hex digest of all rows, excluding their timestamps."""
         digest = hashlib.sha256()
-        text: dict[Entry, bytes] = {}
+        text: dict[LedgerEntry, bytes] = {}
         for step, entry, _, _ in self._rows:
             if entry not in text:
                 text[entry] = "\x1f".join(str(getattr(entry, name)) for name in COLUMNS[1:-2]).encode()

@@ -32,14 +32,14 @@ class Activations:
 
 def derive_footprints(units: Sequence[Unit], itemsize: int, checkpointed: bool) -> list[Footprint] | None:
     """Return the footprint of each forward segment, or None unless all units declare their activations."""
-    from simdist.parallelism.pass_order import one_after_the_other
+    from simdist.parallelism.pass_order import sequential_segments
     from simdist.workloads.workload import Footprint
 
     if any(unit.activations is None for unit in units):
         return None
     by_name = {unit.name: unit for unit in units}
     footprints = []
-    for segment in one_after_the_other(units):
+    for segment in sequential_segments(units):
         unit = by_name[segment.unit]
         inputs = unit.activations.inputs * itemsize
         total = inputs + unit.activations.numbers * itemsize + unit.activations.bytes_besides

@@ -12,7 +12,7 @@ from torch import nn
 
 from simdist.optimizers.param_groups import Assignment, _assignment
 from simdist.workloads.module import ModuleTask
-from simdist.workloads.module_adapter.layout import held_shape, unit_names, unit_of
+from simdist.workloads.module_adapter.layout import stored_shape, unit_names, unit_of
 from simdist.workloads.workload import ParamSpec, Role
 
 if TYPE_CHECKING:
@@ -48,7 +48,7 @@ def _list_module_parameters(module: nn.Module, workload: dict[str, Any]) -> list
         roles |= {name: role for name in params if fnmatchcase(name, pattern)}
     units = unit_names(module, workload["units"])
     names = sorted(params, key=lambda name: ["root", *units].index(unit_of(name, units)))
-    return [ParamSpec(name, held_shape(tuple(params[name].shape)), roles[name]) for name in names]
+    return [ParamSpec(name, stored_shape(tuple(params[name].shape)), roles[name]) for name in names]
 
 
 def _infer_role(module: nn.Module, name: str) -> Role:

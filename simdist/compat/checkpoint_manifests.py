@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from simdist.compat.scenarios import infer_release, upgrade_stored_scenario
 from simdist.errors import InputError
-from simdist.results.io.atomic import aside, sync
+from simdist.results.io.atomic import atomic_file, sync
 from simdist.results.io.schemas import read_yaml
 
 if TYPE_CHECKING:
@@ -68,7 +68,7 @@ def record_migration(checkpoint: Checkpoint, notes: list[str]) -> list[str]:
     path = checkpoint.folder.with_name(_RECORD)
     reported = _read_object(path).get("notes", [])
     record = {"format": checkpoint.format, "step": checkpoint.step, "notes": notes, "scenario": checkpoint.scenario}
-    with aside(path) as draft:
+    with atomic_file(path) as draft:
         draft.write_text(json.dumps(record, indent=1) + "\n", encoding="utf-8")
         sync(draft)
     return [note for note in notes if note not in reported]

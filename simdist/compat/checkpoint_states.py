@@ -11,7 +11,7 @@ from torch import Tensor
 from simdist.aggregation.powersgd import PowerSGD
 from simdist.compat.checkpoint_layouts import list_saved_stacks
 from simdist.compat.checkpoint_manifests import OLD_FORMATS
-from simdist.engines.checkpoint_state import SavedBlock, SavedPart, dealt_out
+from simdist.engines.checkpoint_state import SavedBlock, SerializedBlock, select_saved_states
 from simdist.errors import InputError
 from simdist.parallelism.replica import WorkerState
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from simdist.results.io.checkpoints import Checkpoint
 
 
-def upgrade_states(checkpoint: Checkpoint, engine: Engine, job: Job) -> tuple[list[SavedPart], list[str]]:
+def upgrade_states(checkpoint: Checkpoint, engine: Engine, job: Job) -> tuple[list[SerializedBlock], list[str]]:
     """Return a checkpoint's blocks in the current format, and notes on state that had to be reinitialized.
 
     Args:
@@ -32,15 +32,15 @@ def upgrade_states(checkpoint: Checkpoint, engine: Engine, job: Job) -> tuple[li
         InputError: if the saved parameters do not fit the model.
     """
     if checkpoint.format not in OLD_FORMATS:
-        return [SavedPart(*block) for block in checkpoint.blocks], []
+        return [SerializedBlock(*block) for block in checkpoint.blocks], []
     migration = _StateMigration(checkpoint, job)
     parts = []
     for workers, data in engine.save():
         initial = SavedBlock.from_bytes(data)
         overlapping = [block for held, block in checkpoint.blocks if set(held) & set(workers)]
-        saved = dealt_out(overlapping, workers, initial.form)
+        saved = select_saved_states(overlapping, workers, initial.form)
         states = [migration.upgrade(old, new) for old, new in zip(saved, initial.states, strict=True)]
-        parts.append(SavedPart(workers, replace(initial, states=states).to_bytes()))
+        parts.append(SerializedBlock(workers, replace(initial, states=states).to_bytes()))
     if not migration.reset:
         return parts, []
     note = (

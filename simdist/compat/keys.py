@@ -9,7 +9,7 @@ from pydantic import model_validator
 
 from simdist.compat.deprecation import warn_deprecated
 from simdist.errors import InputError
-from simdist.registry import called
+from simdist.registry import parse_call
 from simdist.settings import Settings
 
 S = TypeVar("S", bound="KeyAliases")
@@ -42,7 +42,7 @@ def rename_keys(data: Mapping[str, Any], renamed: Mapping[str, str], warn: bool 
 
 
 def format_call(name: str, arguments: Mapping[str, str]) -> str:
-    """Return ``name(key=value, ...)``, the inverse of :func:`simdist.registry.called`."""
+    """Return ``name(key=value, ...)``, the inverse of :func:`simdist.registry.parse_call`."""
     listed = ", ".join(f"{key}={value}" for key, value in arguments.items())
     return f"{name}({listed})" if listed else name
 
@@ -51,7 +51,7 @@ def translate_collectives(text: str, *, warn: bool = True) -> str:
     """Return a ``network.collectives`` value without deprecated arguments."""
     if "bandwidth" not in text:
         return text
-    name, arguments = called("collectives", text)
+    name, arguments = parse_call("collectives", text)
     if name != "nccl" or arguments.pop("bandwidth", None) is None:
         return text
     if warn:

@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from simdist.compute_types import Checkpointing
-    from simdist.parallelism.memory_model import Moment
+    from simdist.parallelism.memory_model import MemorySnapshot
 
 
 def summarize_memory(
-    held: float, moments: Mapping[Checkpointing, Sequence[Moment]], known: bool
+    held: float, moments: Mapping[Checkpointing, Sequence[MemorySnapshot]], known: bool
 ) -> dict[str, float | None]:
     """Return one worker's peak bytes, in total and by part. The parts peak at different moments of a step.
 
@@ -33,5 +33,5 @@ def summarize_memory(
     }
 
 
-def _measure_activations(moments: Sequence[Moment]) -> float:
+def _measure_activations(moments: Sequence[MemorySnapshot]) -> float:
     return max((moment.activations + moment.working for moment in moments if moment.what != "optimizer"), default=0.0)

@@ -13,10 +13,10 @@ from typing import Any, cast
 from torch import Tensor
 
 from simdist.errors import ProgramError
-from simdist.program.objective import Draw, MicroBatch, Objective
+from simdist.program.objective import MicroBatch, Objective, RngKey
 from simdist.program.program import Program, Report
 from simdist.program.requests import Wave
-from simdist.program.suspend import ask_wave
+from simdist.program.suspend import issue_wave
 from simdist.program.worker import Gradients, Worker, WorkerOps
 
 Loss = Callable[[dict[str, Tensor], Any], Tensor]
@@ -45,7 +45,7 @@ class LegacyOps:
             return self._ops.gradients(loss, params, batch)
         objective = Objective(
             run=lambda values, buffers, micro: (loss(values, micro.data), buffers),
-            batches=lambda worker: [MicroBatch(batch(worker), Draw(worker, 1))],
+            batches=lambda worker: [MicroBatch(batch(worker), RngKey(worker, 1))],
         )
         return self._ops.gradients(objective, params, {})
 
@@ -125,7 +125,7 @@ class MainLoopProgram(Program):
         if (loop := self._loops.get(worker.index)) is None:
             raise ProgramError("an IrregularProgram cannot resume from a checkpoint; run the scenario again")
         while not loop.rows and loop.wave is not None:
-            loop.advance(worker, await ask_wave(loop.wave))
+            loop.advance(worker, await issue_wave(loop.wave))
         # Empty reports skip the steps for which this worker recorded no row.
         if not loop.rows or int(loop.rows[0]["step"]) > step:
             return None, {}

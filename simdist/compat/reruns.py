@@ -10,8 +10,8 @@ from simdist.compat.folder_format import check_folder, find_run_folders
 from simdist.compat.numerics import NUMERICS_REVISION, NumericsWarning, infer_initial_revision, list_corrections
 from simdist.compat.scenarios import infer_release
 from simdist.errors import InputError
-from simdist.results.io.output_folder import kind_of
-from simdist.results.io.schemas import Environment, Saved, read_json, read_yaml
+from simdist.results.io.output_folder import detect_folder_kind
+from simdist.results.io.schemas import Environment, FileSchema, read_json, read_yaml
 
 
 def warn_of_rerun(source: str | Path) -> None:
@@ -49,7 +49,7 @@ def _find_affected(runs: Iterable[Path]) -> dict[Path, tuple[int, list[str]]]:
     for run in runs:
         try:
             revision = infer_initial_revision(read_json(run / "environment.json", Environment))
-            if revision == NUMERICS_REVISION or kind_of(run) != "run":
+            if revision == NUMERICS_REVISION or detect_folder_kind(run) != "run":
                 continue
             if corrections := list_corrections(read_yaml(run / "scenario.yaml"), revision):
                 affected[run] = revision, corrections
@@ -61,7 +61,7 @@ def _find_affected(runs: Iterable[Path]) -> dict[Path, tuple[int, list[str]]]:
 def _inspect_copy(file: Path) -> list[tuple[int, list[str]]]:
     """Inspect a YAML file outside its folder, where only the first release can be recognized, by its keys."""
     try:
-        data = read_yaml(file, Saved) if file.suffix.lower() in (".yaml", ".yml") else {}
+        data = read_yaml(file, FileSchema) if file.suffix.lower() in (".yaml", ".yml") else {}
     except InputError:  # the scenario loader reports it
         return []
     scenario = data.get("base", data)

@@ -12,7 +12,7 @@ from typing import Any
 from simdist.compat.checkpoint_manifests import read_original_scenario
 from simdist.compat.scenarios import upgrade_stored_scenario
 from simdist.compat.stored_scenarios import _adopt, align_scenario
-from simdist.results.config_diff import flat
+from simdist.results.config_diff import flatten_config
 
 CORPUS_NOTE = (
     "warning: the corpus files are unchanged, but this version orders or decodes them differently. The validation "
@@ -29,10 +29,10 @@ def find_former_defaults(run: Path, wanted: Mapping[str, Any]) -> dict[str, Any]
     original = read_original_scenario(run)
     if original is None:
         return {}
-    aligned, now = flat(align_scenario(original, wanted, defaults=True)), flat(wanted)
+    aligned, now = flatten_config(align_scenario(original, wanted, defaults=True)), flatten_config(wanted)
     return {
         key: value
-        for key, value in flat(upgrade_stored_scenario(original)).items()
+        for key, value in flatten_config(upgrade_stored_scenario(original)).items()
         if key.partition(".")[0] in _TRAINING_SECTIONS and key in now and value != now[key] == aligned.get(key)
     }
 

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from simdist.compat.keys import NETWORK_KEYS, format_call, rename_keys, translate_collectives
-from simdist.registry import called
+from simdist.registry import parse_call
 
 #: keys that b096ffa always saved and that hand-written scenarios do not list together
 _SAVED_KEYS = {
@@ -101,7 +101,7 @@ def _pin_section(key: str, saved: Mapping[str, Any]) -> dict[str, Any]:
         section["min_rate"] *= 2
     elif key == "network" and "window" not in section:
         section["window"] = _UNLIMITED_WINDOW
-        plan, arguments = called("collectives", str(section.get("collectives")))
+        plan, arguments = parse_call("collectives", str(section.get("collectives")))
         if plan in _COLLECTIVE_ARGUMENTS:
             section["collectives"] = format_call(plan, _COLLECTIVE_ARGUMENTS[plan] | arguments)
     return section

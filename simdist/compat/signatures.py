@@ -68,10 +68,10 @@ def init_job(init: Any, self: Any, *args: Any, **kwargs: Any) -> None:
 def init_unit_layout(init: Any, self: Any, *args: Any, **kwargs: Any) -> None:
     """Accept ``UnitLayout(name, pieces, groups, buffers, forward_flops, backward_flops, regather)``."""
     if len(args) + len(kwargs) == 7:
-        from simdist.compute_types import NOTHING_SPARED
+        from simdist.compute_types import FULL_RECOMPUTE
 
         kwargs = _name_arguments("name pieces groups buffers forward_flops backward_flops regather", args, kwargs)
-        args, kwargs = (), {"differentiated": True, "root": False, "again": NOTHING_SPARED, **kwargs}
+        args, kwargs = (), {"differentiated": True, "root": False, "again": FULL_RECOMPUTE, **kwargs}
     init(self, *args, **kwargs)
 
 

@@ -21,82 +21,84 @@ from torch import Tensor
 
 from simdist.codecs import Payload, payload_bytes
 from simdist.communication.descriptors import CollectiveOp
-from simdist.engines.codec_costs import Sent
-from simdist.engines.codec_selection import words
-from simdist.engines.collective_ops import Node, chunk, cover, join, pairwise_sum
-from simdist.engines.ipc.base import Like
-from simdist.engines.payload_encoding import Coder, Members
+from simdist.engines.codec_costs import PayloadSize
+from simdist.engines.codec_selection import format_request
+from simdist.engines.collective_ops import Subtree, combine_subtree_sums, covering_subtrees, pairwise_sum, select_chunk
+from simdist.engines.ipc.base import TensorSpec
+from simdist.engines.payload_encoding import GroupRanks, RequestCodec
 from simdist.errors import ProgramError
 from simdist.program import MeshShape
 from simdist.program.requests import AllGather, AllToAll, Broadcast, Collective, Reduce, ReduceScatter
 
 
-class Group:
+class BlockGroup:
     """One block's view of a process group: its local ranks and the ranks hosted by other blocks."""
 
     def __init__(self, members: range, local: range, blocks: Sequence[range], me: int) -> None:
         self.size = len(members)
-        self.local = places(members, local)
+        self.local = ranks_in_block(members, local)
         #: Group ranks hosted by each other block that has any, in block order.
-        self.others = {b: ranks for b, block in enumerate(blocks) if b != me and len(ranks := places(members, block))}
+        self.others = {
+            b: ranks for b, block in enumerate(blocks) if b != me and len(ranks := ranks_in_block(members, block))
+        }
 
 
-def places(members: range, block: range) -> range:
+def ranks_in_block(members: range, block: range) -> range:
     """Return the ranks of the group ``members`` that lie in a contiguous block of workers.
 
-    >>> places(range(1, 8, 4), range(4, 8))
+    >>> ranks_in_block(range(1, 8, 4), range(4, 8))
     range(1, 2)
     """
     inside = [i for i, worker in enumerate(members) if worker in block]
     return range(inside[0], inside[-1] + 1) if inside else range(0)
 
 
-class JointRequest(ABC):
+class BlockCollective(ABC):
     """One collective, issued by every worker of a block."""
 
     def __init__(
         self,
         requests: Sequence[Any],
         local: range,
-        groups: Sequence[Group],
+        groups: Sequence[BlockGroup],
         by: Callable[[int, int], int],
-        coder: Coder,
+        coder: RequestCodec,
     ) -> None:
         self.requests = requests
         #: Maps (group index, group rank) to the worker's position in the block.
-        self.by = by
+        self.local_position = by
         self.first: Any = requests[0]
         self.groups = groups
         self.coder = coder
         self.dtype: torch.dtype = self.first.tensor.dtype
         self.outgoing: dict[int, list[Tensor]] = defaultdict(list)
-        self.incoming: dict[int, list[Like]] = defaultdict(list)
+        self.incoming: dict[int, list[TensorSpec]] = defaultdict(list)
         self.ops: tuple[CollectiveOp, ...] = ()
         shape = self.first.tensor.shape
         for position, request in enumerate(requests):
             if request.tensor.shape != shape or request.tensor.dtype != self.dtype:
                 raise ProgramError(
-                    f"worker {local[0]} requested {words(self.first)} but worker {local[position]} requested "
-                    f"{words(request)}; expected equal shapes and dtypes: pad uneven shards"
+                    f"worker {local[0]} requested {format_request(self.first)} but worker {local[position]} requested "
+                    f"{format_request(request)}; expected equal shapes and dtypes: pad uneven shards"
                 )
         self.prepare()
 
-    def book(self, sent: Sent) -> None:
+    def record_descriptors(self, sent: PayloadSize) -> None:
         """Record the collective's descriptors, given the size of each rank's input."""
         self.ops = self.coder.ops(sent)
 
     def tensor(self, number: int, place: int) -> Tensor:
         """Return the input tensor of local rank ``place`` in group ``number``."""
-        x: Tensor = self.requests[self.by(number, place)].tensor
+        x: Tensor = self.requests[self.local_position(number, place)].tensor
         return x.contiguous()
 
-    def encoded(self, number: int, place: int) -> Payload:
+    def encode_input(self, number: int, place: int) -> Payload:
         """Return the encoded payload of local rank ``place`` in group ``number``."""
-        return self.coder.encode(self.tensor(number, place), Members([place]))
+        return self.coder.encode(self.tensor(number, place), GroupRanks([place]))
 
-    def decoded(self, payload: Payload, place: int) -> Tensor:
+    def decode_payload(self, payload: Payload, place: int) -> Tensor:
         """Decode the payload sent by rank ``place``."""
-        return self.coder.decode(payload, self.first.tensor.shape, self.dtype, Members([place]))
+        return self.coder.decode(payload, self.first.tensor.shape, self.dtype, GroupRanks([place]))
 
     @abstractmethod
     def prepare(self) -> None:
@@ -107,33 +109,35 @@ class JointRequest(ABC):
         """Return each local worker's output. ``arrived`` yields the tensors from each other block, in order."""
 
 
-class ReducePart(JointRequest):
+class BlockAllReduce(BlockCollective):
     """An all-reduce: inputs are encoded and summed, and the sum is encoded again for distribution."""
 
     def prepare(self) -> None:
-        self.partial: list[dict[Node, Tensor]] = []
+        self.partial: list[dict[Subtree, Tensor]] = []
         for group_index, group in enumerate(self.groups):
             values = []
             for rank in group.local:
-                value, sent = self.coder.contribution(self.tensor(group_index, rank), Members([rank]))
-                self.book(sent)
+                value, sent = self.coder.contribution(self.tensor(group_index, rank), GroupRanks([rank]))
+                self.record_descriptors(sent)
                 values.append(value)
             start = group.local[0]
-            nodes = cover(0, group.size, start, group.local[-1] + 1)
+            nodes = covering_subtrees(0, group.size, start, group.local[-1] + 1)
             partial = {(a, b): pairwise_sum(values[a - start : b - start]) for a, b in nodes}
             self.partial.append(partial)
             for block, remote_ranks in group.others.items():
                 self.outgoing[block] += [self.portion(partial[node], remote_ranks, group.size) for node in nodes]
-                spec = Like.of(self.portion(values[0], group.local, group.size))
-                self.incoming[block] += [spec] * len(cover(0, group.size, remote_ranks[0], remote_ranks[-1] + 1))
+                spec = TensorSpec.of(self.portion(values[0], group.local, group.size))
+                self.incoming[block] += [spec] * len(
+                    covering_subtrees(0, group.size, remote_ranks[0], remote_ranks[-1] + 1)
+                )
 
     def portion(self, x: Tensor, wanted: range, size: int) -> Tensor:
         """Return the part of a partial sum that the ranks ``wanted`` need. An all-reduce needs all of it."""
         return x
 
-    def deliver(self, total: Tensor, group: Group) -> list[Tensor]:
+    def deliver(self, total: Tensor, group: BlockGroup) -> list[Tensor]:
         """Return each local rank's output, given the reduced tensor."""
-        return [self.coder.total(total, lead=0)] * len(group.local)
+        return [self.coder.finalize_sum(total, lead=0)] * len(group.local)
 
     def answers(self, arrived: dict[int, Iterator[Tensor]]) -> list[Tensor]:
         result: list[Any] = [None] * len(self.requests)
@@ -142,43 +146,43 @@ class ReducePart(JointRequest):
             if group.others:
                 partial = {node: self.portion(x, group.local, group.size) for node, x in partial.items()}
                 for block, remote_ranks in group.others.items():
-                    for node in cover(0, group.size, remote_ranks[0], remote_ranks[-1] + 1):
+                    for node in covering_subtrees(0, group.size, remote_ranks[0], remote_ranks[-1] + 1):
                         partial[node] = next(arrived[block])
             # Leave the accumulation dtype here; the remaining arithmetic uses the run's dtype.
-            total = join(0, group.size, partial).to(self.dtype)
+            total = combine_subtree_sums(0, group.size, partial).to(self.dtype)
             if self.first.mean:
                 total = total / group.size
             for rank, x in zip(group.local, self.deliver(total, group), strict=True):
-                result[self.by(group_index, rank)] = x
+                result[self.local_position(group_index, rank)] = x
         return result
 
 
-class ReduceScatterPart(ReducePart):
+class BlockReduceScatter(BlockAllReduce):
     """A reduce-scatter: each rank receives only its chunk of the sum, which is not encoded again."""
 
     def portion(self, x: Tensor, wanted: range, size: int) -> Tensor:
         dim = self.first.dim
-        length = chunk(x, dim, 0, size).shape[dim]
+        length = select_chunk(x, dim, 0, size).shape[dim]
         return x.narrow(dim, wanted[0] * length, len(wanted) * length)
 
-    def deliver(self, total: Tensor, group: Group) -> list[Tensor]:
+    def deliver(self, total: Tensor, group: BlockGroup) -> list[Tensor]:
         # The total has exactly one chunk per local rank.
-        return [_dense(chunk(total, self.first.dim, i, len(group.local))) for i in range(len(group.local))]
+        return [_dense(select_chunk(total, self.first.dim, i, len(group.local))) for i in range(len(group.local))]
 
 
-class AllGatherPart(JointRequest):
+class BlockAllGather(BlockCollective):
     """An all-gather: every rank's encoded shard is sent to all ranks, and local ranks share one output tensor."""
 
     def prepare(self) -> None:
         self.payloads: list[dict[int, Payload]] = []
         for group_index, group in enumerate(self.groups):
-            payloads = {rank: self.encoded(group_index, rank) for rank in group.local}
+            payloads = {rank: self.encode_input(group_index, rank) for rank in group.local}
             self.payloads.append(payloads)
             sample = payloads[group.local[0]]
-            self.book(Sent.of(self.first.tensor, 0, payload_bytes(sample)))
+            self.record_descriptors(PayloadSize.of(self.first.tensor, 0, payload_bytes(sample)))
             for block, remote_ranks in group.others.items():
                 self.outgoing[block] += [part for payload in payloads.values() for part in payload]
-                self.incoming[block] += [Like.of(part) for part in sample] * len(remote_ranks)
+                self.incoming[block] += [TensorSpec.of(part) for part in sample] * len(remote_ranks)
 
     def answers(self, arrived: dict[int, Iterator[Tensor]]) -> list[Tensor]:
         result: list[Any] = [None] * len(self.requests)
@@ -188,14 +192,14 @@ class AllGatherPart(JointRequest):
             for block, remote_ranks in group.others.items():
                 for rank in remote_ranks:
                     payloads[rank] = tuple(next(arrived[block]) for _ in range(parts))
-            values = [self.decoded(payloads[rank], rank) for rank in range(group.size)]
+            values = [self.decode_payload(payloads[rank], rank) for rank in range(group.size)]
             gathered = torch.cat(values, self.first.dim)
             for rank in group.local:
-                result[self.by(group_index, rank)] = gathered
+                result[self.local_position(group_index, rank)] = gathered
         return result
 
 
-class AllToAllPart(JointRequest):
+class BlockAllToAll(BlockCollective):
     """An all-to-all: chunk j of every rank's input is encoded separately and sent to rank j."""
 
     def prepare(self) -> None:
@@ -204,19 +208,23 @@ class AllToAllPart(JointRequest):
         for group_index, group in enumerate(self.groups):
             payloads: dict[tuple[int, int], Payload] = {}
             for source in group.local:
-                slices = self.coder.slices(self.requests[self.by(group_index, source)].tensor, 0).contiguous()
+                slices = self.coder.slices(
+                    self.requests[self.local_position(group_index, source)].tensor, 0
+                ).contiguous()
                 self.slice = slices.shape[1:]
-                encoded = self.coder.encode(slices, Members([source]), slices=1)
+                encoded = self.coder.encode(slices, GroupRanks([source]), slices=1)
                 for target in range(group.size):
                     payloads[source, target] = tuple(part[target].clone() for part in encoded)
             self.payloads.append(payloads)
             sample = payloads[group.local[0], 0]
-            self.book(Sent.of(self.first.tensor, 0, payload_bytes(sample) * group.size))
+            self.record_descriptors(PayloadSize.of(self.first.tensor, 0, payload_bytes(sample) * group.size))
             for block, remote_ranks in group.others.items():
                 for source in group.local:
                     for target in remote_ranks:
                         self.outgoing[block] += list(payloads[source, target])
-                self.incoming[block] += [Like.of(part) for part in sample] * (len(remote_ranks) * len(group.local))
+                self.incoming[block] += [TensorSpec.of(part) for part in sample] * (
+                    len(remote_ranks) * len(group.local)
+                )
 
     def answers(self, arrived: dict[int, Iterator[Tensor]]) -> list[Tensor]:
         result: list[Any] = [None] * len(self.requests)
@@ -228,16 +236,16 @@ class AllToAllPart(JointRequest):
                     for target in group.local:
                         payloads[source, target] = tuple(next(arrived[block]) for _ in range(parts))
             for target in group.local:
-                values = [self.unsliced(payloads[source, target], source, target) for source in range(group.size)]
-                result[self.by(group_index, target)] = torch.cat(values, self.first.concat_dim)
+                values = [self.decode_slice(payloads[source, target], source, target) for source in range(group.size)]
+                result[self.local_position(group_index, target)] = torch.cat(values, self.first.concat_dim)
         return result
 
-    def unsliced(self, payload: Payload, source: int, target: int) -> Tensor:
+    def decode_slice(self, payload: Payload, source: int, target: int) -> Tensor:
         """Decode the slice that rank ``source`` encoded for rank ``target``."""
-        return self.coder.decode(payload, self.slice, self.dtype, Members([source]), slice_of=target)
+        return self.coder.decode(payload, self.slice, self.dtype, GroupRanks([source]), slice_of=target)
 
 
-class BroadcastPart(JointRequest):
+class BlockBroadcast(BlockCollective):
     """A broadcast: every rank, including the root, receives the root's tensor after encoding and decoding."""
 
     def prepare(self) -> None:
@@ -245,14 +253,14 @@ class BroadcastPart(JointRequest):
         self.payloads: list[Payload] = []
         for group_index, group in enumerate(self.groups):
             rank = root if root in group.local else group.local[0]
-            payload = self.encoded(group_index, rank)
+            payload = self.encode_input(group_index, rank)
             self.payloads.append(payload)
-            self.book(Sent.of(self.first.tensor, 0, payload_bytes(payload)))
+            self.record_descriptors(PayloadSize.of(self.first.tensor, 0, payload_bytes(payload)))
             for block, remote_ranks in group.others.items():
                 if root in group.local:
                     self.outgoing[block] += list(payload)
                 elif root in remote_ranks:
-                    self.incoming[block] += [Like.of(part) for part in payload]
+                    self.incoming[block] += [TensorSpec.of(part) for part in payload]
 
     def answers(self, arrived: dict[int, Iterator[Tensor]]) -> list[Tensor]:
         result: list[Any] = [None] * len(self.requests)
@@ -261,9 +269,9 @@ class BroadcastPart(JointRequest):
             for block, remote_ranks in group.others.items():
                 if self.first.root in remote_ranks:
                     payload = tuple(next(arrived[block]) for _ in payload)
-            x = _dense(self.decoded(payload, self.first.root))
+            x = _dense(self.decode_payload(payload, self.first.root))
             for rank in group.local:
-                result[self.by(group_index, rank)] = x
+                result[self.local_position(group_index, rank)] = x
         return result
 
 
@@ -272,12 +280,12 @@ def _dense(x: Tensor) -> Tensor:
     return x.clone(memory_format=torch.contiguous_format)
 
 
-PARTS: dict[type, Any] = {
-    Reduce: ReducePart,
-    ReduceScatter: ReduceScatterPart,
-    AllGather: AllGatherPart,
-    AllToAll: AllToAllPart,
-    Broadcast: BroadcastPart,
+BLOCK_COLLECTIVES: dict[type, Any] = {
+    Reduce: BlockAllReduce,
+    ReduceScatter: BlockReduceScatter,
+    AllGather: BlockAllGather,
+    AllToAll: BlockAllToAll,
+    Broadcast: BlockBroadcast,
 }
 
 
@@ -287,22 +295,22 @@ class LocalGroups:
     def __init__(self, mesh: MeshShape, local: range, blocks: Sequence[range], me: int) -> None:
         self.mesh = mesh
         self.local = local
-        self._groups: dict[str, list[Group]] = {}
+        self._groups: dict[str, list[BlockGroup]] = {}
         self._by: dict[str, list[dict[int, int]]] = {}
         for axis in ("replicas", "shards", "workers"):
             # All blocks must use the same group order, because exchanged tensors are identified only by position.
             members = sorted({mesh.group(axis, worker) for worker in local}, key=lambda group: group.start)
-            self._groups[axis] = [Group(group, local, blocks, me) for group in members]
+            self._groups[axis] = [BlockGroup(group, local, blocks, me) for group in members]
             self._by[axis] = [
                 {mesh.place(axis, worker): worker - local[0] for worker in group if worker in local}
                 for group in members
             ]
 
-    def part(self, requests: Sequence[Collective], coder: Coder) -> JointRequest:
+    def start_collective(self, requests: Sequence[Collective], coder: RequestCodec) -> BlockCollective:
         """Start one collective, given each local worker's request in worker order."""
         axis = requests[0].axis.name
         by = self._by[axis]
-        part: JointRequest = PARTS[type(requests[0])](
+        part: BlockCollective = BLOCK_COLLECTIVES[type(requests[0])](
             requests, self.local, self._groups[axis], lambda number, place: by[number][place], coder
         )
         return part

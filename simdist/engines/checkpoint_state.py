@@ -16,13 +16,13 @@ from typing import Any, Literal, NamedTuple, cast
 import torch
 
 from simdist.errors import InputError
-from simdist.program.state_serialization import Plain
+from simdist.program.state_serialization import PlainData
 
 #: Whether a block saves one state per worker, or one state with leading worker axes for a stacked cohort.
-Form = Literal["workers", "cohort"]
+StateForm = Literal["workers", "cohort"]
 
 
-class SavedPart(NamedTuple):
+class SerializedBlock(NamedTuple):
     """The serialized state of one block (a :class:`SavedBlock`) and the range of workers that it covers."""
 
     workers: range
@@ -40,8 +40,8 @@ class SavedBlock:
     """
 
     workers: range
-    form: Form
-    states: list[Plain]
+    form: StateForm
+    states: list[PlainData]
 
     def to_bytes(self) -> bytes:
         """Serialize the block with ``torch.save``."""
@@ -57,17 +57,17 @@ class SavedBlock:
         Raises:
             InputError: If ``data`` was not written by :meth:`to_bytes`.
         """
-        saved = plain_data(data)
+        saved = load_plain_data(data)
         try:
             first, end = saved["workers"]
-            return cls(range(first, end), cast(Form, saved["form"]), list(saved["states"]))
+            return cls(range(first, end), cast(StateForm, saved["form"]), list(saved["states"]))
         except (ValueError, KeyError, TypeError) as error:
             raise InputError(
                 f"got a saved block of workers with missing or invalid fields ({type(error).__name__})"
             ) from error
 
 
-def plain_data(data: bytes) -> Any:
+def load_plain_data(data: bytes) -> Any:
     """Load ``torch.save`` output onto the CPU with ``weights_only=True``.
 
     Raises:
@@ -82,7 +82,7 @@ def plain_data(data: bytes) -> Any:
         ) from error
 
 
-def dealt_out(blocks: Sequence[bytes], workers: range, form: Form) -> list[Plain]:
+def select_saved_states(blocks: Sequence[bytes], workers: range, form: StateForm) -> list[PlainData]:
     """Return the saved states for one block's workers.
 
     Per-worker states can be resumed with a different partition into blocks. Cohort states cannot.
@@ -115,5 +115,5 @@ def dealt_out(blocks: Sequence[bytes], workers: range, form: Form) -> list[Plain
     return [states[worker] for worker in workers]
 
 
-def _describe_form(form: Form) -> str:
+def _describe_form(form: StateForm) -> str:
     return "stacked cohorts (engine.name or engine.block 'stacked')" if form == "cohort" else "unstacked workers"

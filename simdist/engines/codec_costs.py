@@ -15,7 +15,7 @@ from simdist.program.requests import AllGather, AllToAll, Broadcast, Collective,
 
 
 @dataclass(frozen=True)
-class Sent:
+class PayloadSize:
     """The size of one worker's input to a transfer: encoded bytes, element count and original dtype."""
 
     payload: int
@@ -23,13 +23,13 @@ class Sent:
     dtype: torch.dtype
 
     @classmethod
-    def of(cls, x: Tensor, lead: int, payload: int) -> Sent:
+    def of(cls, x: Tensor, lead: int, payload: int) -> PayloadSize:
         """Return the per-worker size of a tensor whose first ``lead`` dimensions index workers."""
         return cls(payload, x.shape[lead:].numel(), x.dtype)
 
 
 def phase_costs(
-    codec: Codec, request: Collective, sent: Sent, passes: torch.dtype | None = None
+    codec: Codec, request: Collective, sent: PayloadSize, passes: torch.dtype | None = None
 ) -> Sequence[tuple[CodingCost | None, CodingCost | None]]:
     """Return each rank's (encode, decode) cost for every collective that implements ``request``.
 
@@ -37,7 +37,7 @@ def phase_costs(
     natively in the wire dtype are not charged here.
 
     Args:
-        passes: Compute dtype of forward and backward; see :class:`simdist.engines.payload_encoding.Coder`.
+        passes: Compute dtype of forward and backward; see :class:`simdist.engines.payload_encoding.RequestCodec`.
     """
     count = request.axis.size
     if request.label.wire == "packed":

@@ -11,7 +11,7 @@ import torch
 
 from simdist.codecs import Codec, Packed, codec_named
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, SleepOp, WaveOps
-from simdist.engines.payload_encoding import OPS, Coder
+from simdist.engines.payload_encoding import COLLECTIVE_NAMES, RequestCodec
 from simdist.errors import ProgramError
 from simdist.program.requests import (
     AllGather,
@@ -29,13 +29,13 @@ from simdist.program.transfer_labels import Label
 COLLECTIVES = (Reduce, AllGather, ReduceScatter, AllToAll, Broadcast)
 
 #: Purposes of the transfers that feed forward and backward (parameters) or come out of them (gradients).
-OF_PASSES = ("param_gather", "grad_reduce")
+PASS_PURPOSES = ("param_gather", "grad_reduce")
 
 _PACKED = Packed()
 
 
 @dataclass(frozen=True)
-class Wiring:
+class WireCodecs:
     """The codecs of a run, by payload kind (``params``, ``grads``, ``factors``, ``statistics``).
 
     Attributes:
@@ -49,7 +49,7 @@ class Wiring:
     computes: torch.dtype | None = None
 
     @classmethod
-    def from_names(cls, names: Mapping[str, str], seed: int = 0, computes: torch.dtype | None = None) -> Wiring:
+    def from_names(cls, names: Mapping[str, str], seed: int = 0, computes: torch.dtype | None = None) -> WireCodecs:
         """Build from the ``wire.*`` settings, which map payload kinds to codec names or import paths."""
         return cls(dict(names), seed, computes)
 
@@ -67,17 +67,19 @@ class Wiring:
             return None
         return _PACKED if label.wire == "packed" else self.codecs[label.wire]
 
-    def coder(self, request: Collective, step: int) -> Coder:
-        """Return the :class:`Coder` that encodes and decodes the tensors of ``request`` in ``step``."""
-        passes = self.computes if request.label.purpose in OF_PASSES else None
-        return Coder(self.codec(request.label), request, self.seed, step, passes)
+    def coder(self, request: Collective, step: int) -> RequestCodec:
+        """Return the :class:`RequestCodec` that encodes and decodes the tensors of ``request`` in ``step``."""
+        passes = self.computes if request.label.purpose in PASS_PURPOSES else None
+        return RequestCodec(self.codec(request.label), request, self.seed, step, passes)
 
 
-def describe_free(request: Collective) -> CollectiveOp:
+def describe_diagnostic(request: Collective) -> CollectiveOp:
     """Return the descriptor of a diagnostic collective, which synchronizes workers but costs no bytes or time."""
     root = request.root if isinstance(request, Broadcast) else 0
     label = request.label
-    return CollectiveOp(OPS[type(request)], request.axis.name, label.purpose, label.tensor, "none", 0, root)
+    return CollectiveOp(
+        COLLECTIVE_NAMES[type(request)], request.axis.name, label.purpose, label.tensor, "none", 0, root
+    )
 
 
 def describe_local(request: Request) -> ComputeOp | SleepOp:
@@ -104,13 +106,16 @@ def describe_local(request: Request) -> ComputeOp | SleepOp:
     )
 
 
-def words(request: Request) -> str:
+def format_request(request: Request) -> str:
     """Return a short description of a request for error messages."""
     if isinstance(request, COLLECTIVES):
         shape = tuple(getattr(request.tensor, "shape", ()))
         name = request.label.tensor or "unnamed"
-        return f"{OPS[type(request)]} of {name!r} {shape} on axis {request.axis.name!r} ({request.label.purpose})"
+        return (
+            f"{COLLECTIVE_NAMES[type(request)]} of {name!r} {shape} on axis {request.axis.name!r} "
+            f"({request.label.purpose})"
+        )
     return type(request).__name__.lower()
 
 
-__all__ = ["COLLECTIVES", "WaveOps", "Wiring", "describe_free", "describe_local", "words"]
+__all__ = ["COLLECTIVES", "WaveOps", "WireCodecs", "describe_diagnostic", "describe_local", "format_request"]

@@ -2,7 +2,8 @@
 
 Sums use a pairwise tree over group ranks: adjacent pairs are added first, and an unpaired last value moves up a level.
 The tree depends only on the group size. Any partition of the ranks into contiguous blocks can therefore sum whole
-subtrees locally and still reproduce the full sum bitwise (see :func:`cover` and :func:`join`).
+subtrees locally and still reproduce the full sum bitwise (see :func:`covering_subtrees` and
+:func:`combine_subtree_sums`).
 """
 
 from __future__ import annotations
@@ -14,16 +15,16 @@ from torch import Tensor
 
 from simdist.errors import ProgramError
 
-Node = tuple[int, int]
+Subtree = tuple[int, int]
 """A subtree of the summation tree, as the half-open range of ranks ``[low, high)``."""
 
 
-def split(low: int, high: int) -> int:
+def split_subtree(low: int, high: int) -> int:
     """Return the rank at which the summation tree splits ``[low, high)``.
 
     The size of the left subtree is the largest power of two below ``high - low``.
 
-    >>> split(0, 6), split(4, 7)
+    >>> split_subtree(0, 6), split_subtree(4, 7)
     (4, 6)
     """
     count = high - low
@@ -49,26 +50,26 @@ def stacked_sum(x: Tensor, axis: int) -> Tensor:
     return x
 
 
-def cover(low: int, high: int, first: int, last: int) -> list[Node]:
+def covering_subtrees(low: int, high: int, first: int, last: int) -> list[Subtree]:
     """Return the maximal subtrees of the summation tree over ``[low, high)`` that lie within ``[first, last)``.
 
-    >>> cover(0, 8, 2, 5)
+    >>> covering_subtrees(0, 8, 2, 5)
     [(2, 4), (4, 5)]
     """
     if last <= low or high <= first:
         return []
     if first <= low and high <= last:
         return [(low, high)]
-    middle = split(low, high)
-    return cover(low, middle, first, last) + cover(middle, high, first, last)
+    middle = split_subtree(low, high)
+    return covering_subtrees(low, middle, first, last) + covering_subtrees(middle, high, first, last)
 
 
-def join(low: int, high: int, partial: dict[Node, Tensor]) -> Tensor:
+def combine_subtree_sums(low: int, high: int, partial: dict[Subtree, Tensor]) -> Tensor:
     """Complete the tree sum over ``[low, high)`` from subtree sums that together cover all of its ranks."""
     if (low, high) in partial:
         return partial[low, high]
-    middle = split(low, high)
-    return join(low, middle, partial) + join(middle, high, partial)
+    middle = split_subtree(low, high)
+    return combine_subtree_sums(low, middle, partial) + combine_subtree_sums(middle, high, partial)
 
 
 class TreeSum:
@@ -87,7 +88,7 @@ class TreeSum:
     def add(self, values: Tensor) -> None:
         """Add the values of the next ranks, ``[chunk_size, ...]``."""
         first = self.waiting[-1][1] if self.waiting else 0
-        for low, high in cover(0, self.members, first, first + len(values)):
+        for low, high in covering_subtrees(0, self.members, first, first + len(values)):
             rows = values[low - first : high - first]
             # Copy a single row, since a view would keep the whole chunk in memory.
             self.waiting.append((low, high, rows[0].clone() if high - low == 1 else stacked_sum(rows, 0)[0]))
@@ -109,7 +110,7 @@ class TreeSum:
         return total
 
 
-def chunk(x: Tensor, dim: int, index: int, size: int) -> Tensor:
+def select_chunk(x: Tensor, dim: int, index: int, size: int) -> Tensor:
     """Return a view of chunk ``index`` of ``size`` equal chunks along ``dim``.
 
     Raises:

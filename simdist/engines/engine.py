@@ -12,21 +12,21 @@ import torch
 from torch import Tensor
 from typing_extensions import Self
 
-from simdist.engines.checkpoint_state import SavedPart
-from simdist.engines.codec_selection import Wiring
-from simdist.engines.cohort.stacked import StackedResolver, cohort
+from simdist.engines.checkpoint_state import SerializedBlock
+from simdist.engines.codec_selection import WireCodecs
+from simdist.engines.cohort.stacked import StackedResolver, make_cohort_worker
 from simdist.engines.inline import inline_worker
-from simdist.engines.ipc.base import Alone
-from simdist.engines.lockstep import BlockResolver, Hold, LockstepBlock, Resolver, StepOutcome
-from simdist.machine.numerics_fingerprint import Node, arithmetic, versions
+from simdist.engines.ipc.base import SingleBlockExchange
+from simdist.engines.lockstep import BlockResolver, LockstepBlock, PacingCallback, Resolver, StepOutcome
+from simdist.machine.numerics_fingerprint import NodeInfo, get_fingerprint, get_versions
 from simdist.program import MeshShape, Worker
 from simdist.program.program import Program
 
 #: Callback that returns whether the given step may start.
-MayBegin = Callable[[int], bool]
+StepGate = Callable[[int], bool]
 
 
-class Holder(ABC):
+class BaseEngine(ABC):
     """Base class for engines, which host workers in this process or in others.
 
     Use it as a context manager. Exiting the context releases all resources.
@@ -40,9 +40,9 @@ class Holder(ABC):
             InputError: If the worker processes cannot be started, for example without a reachable Ray cluster or a GPU.
         """
 
-    def nodes(self) -> list[Node]:
+    def nodes(self) -> list[NodeInfo]:
         """Return machine information for each compute process. The default describes only the current process."""
-        return [Node(platform.node(), versions(), arithmetic())]
+        return [NodeInfo(platform.node(), get_versions(), get_fingerprint())]
 
     @abstractmethod
     def peak_rss_bytes(self) -> int:
@@ -64,11 +64,11 @@ class Holder(ABC):
         self.close()
 
 
-class Engine(Holder):
+class Engine(BaseEngine):
     """An engine that runs the workers of a lockstep program step by step."""
 
     @abstractmethod
-    def steps(self, first: int, last: int, may_begin: MayBegin = lambda step: True) -> Iterator[StepOutcome]:
+    def steps(self, first: int, last: int, may_begin: StepGate = lambda step: True) -> Iterator[StepOutcome]:
         """Run steps ``first`` to ``last`` inclusive and yield the outcome of each.
 
         Args:
@@ -79,7 +79,7 @@ class Engine(Holder):
         """
 
     @abstractmethod
-    def save(self) -> Iterator[SavedPart]:
+    def save(self) -> Iterator[SerializedBlock]:
         """Yield the serialized worker states after the last completed step, one block at a time.
 
         Raises:
@@ -87,7 +87,7 @@ class Engine(Holder):
         """
 
     @abstractmethod
-    def restore(self, parts: Sequence[SavedPart], step: int) -> None:
+    def restore(self, parts: Sequence[SerializedBlock], step: int) -> None:
         """Restore the states that :meth:`save` produced after ``step``.
 
         Call this after :meth:`start` and before the first step.
@@ -109,44 +109,46 @@ class Engine(Holder):
 class LocalEngine(Engine):
     """A lockstep engine that runs all workers in the current process."""
 
-    def __init__(self, program: Program, workers: list[Worker], resolver: Resolver, hold: Hold | None) -> None:
+    def __init__(
+        self, program: Program, workers: list[Worker], resolver: Resolver, hold: PacingCallback | None
+    ) -> None:
         self._block = LockstepBlock(program, workers, resolver, hold)
         self._all = range(workers[0].count)
 
     @classmethod
     def inline(
-        cls, program: Program, mesh: MeshShape, wiring: Wiring, seed: int, hold: Hold | None = None
+        cls, program: Program, mesh: MeshShape, wiring: WireCodecs, seed: int, hold: PacingCallback | None = None
     ) -> LocalEngine:
         """Create the reference engine, which runs one coroutine per worker."""
         workers = [inline_worker(mesh, index, seed) for index in range(mesh.workers)]
-        return cls(program, workers, BlockResolver(mesh, wiring, Alone(mesh.workers)), hold)
+        return cls(program, workers, BlockResolver(mesh, wiring, SingleBlockExchange(mesh.workers)), hold)
 
     @classmethod
     def stacked(
         cls,
         program: Program,
         mesh: MeshShape,
-        wiring: Wiring,
+        wiring: WireCodecs,
         seed: int,
-        hold: Hold | None = None,
+        hold: PacingCallback | None = None,
         chunk: int | None = None,
     ) -> LocalEngine:
         """Create an engine that runs all workers as one coroutine, computing ``chunk`` workers' gradients at a time."""
-        return cls(program, [cohort(mesh, seed, chunk)], StackedResolver(mesh, wiring), hold)
+        return cls(program, [make_cohort_worker(mesh, seed, chunk)], StackedResolver(mesh, wiring), hold)
 
     def start(self) -> None:
         self._block.start()
 
-    def steps(self, first: int, last: int, may_begin: MayBegin = lambda step: True) -> Iterator[StepOutcome]:
+    def steps(self, first: int, last: int, may_begin: StepGate = lambda step: True) -> Iterator[StepOutcome]:
         for step in range(first, last + 1):
             if not may_begin(step):
                 return
             yield self._block.step(step)
 
-    def save(self) -> Iterator[SavedPart]:
-        yield SavedPart(self._all, self._block.save(self._all))
+    def save(self) -> Iterator[SerializedBlock]:
+        yield SerializedBlock(self._all, self._block.save(self._all))
 
-    def restore(self, parts: Sequence[SavedPart], step: int) -> None:
+    def restore(self, parts: Sequence[SerializedBlock], step: int) -> None:
         self._block.restore([part.data for part in parts], self._all, step)
 
     @property
@@ -175,7 +177,7 @@ def peak_rss_bytes() -> int:
 
 
 #: Torch's default thread count, read before simdist changes it: ``OMP_NUM_THREADS`` or the available cores.
-OWN_THREADS = torch.get_num_threads()
+DEFAULT_THREADS = torch.get_num_threads()
 
 
 def set_threads(threads: int) -> None:

@@ -9,15 +9,15 @@ import torch
 from torch import Tensor
 
 from simdist.errors import RunError
-from simdist.program.objective import Judge, MicroBatch, Objective, Params, Passed
+from simdist.program.objective import MicroBatch, MicroBatchResult, Objective, Params, ValidationFn
 
 
-class Found(NamedTuple):
+class BackwardResult(NamedTuple):
     """The result of forward and backward over all of a worker's micro-batches.
 
     Attributes:
         gradients: Gradients of all trainable parameters, with zeros for unused ones.
-        loss: The loss, followed by the usage flags for :attr:`Objective.tells` if there are any.
+        loss: The loss, followed by the usage flags for :attr:`Objective.tracked_params` if there are any.
         buffers: Model buffers after the last micro-batch.
     """
 
@@ -26,7 +26,7 @@ class Found(NamedTuple):
     buffers: Params
 
 
-def backward(objective: Objective, params: Params, buffers: Params, worker: int) -> Found:
+def compute_gradients(objective: Objective, params: Params, buffers: Params, worker: int) -> BackwardResult:
     """Run forward and backward on all micro-batches of a worker and accumulate the gradients.
 
     Args:
@@ -36,14 +36,20 @@ def backward(objective: Objective, params: Params, buffers: Params, worker: int)
     total: Params = {}
     losses = []
     for micro in objective.batches(worker):
-        loss, gradients, buffers = passed(objective, params, buffers, micro)
-        losses.append(wide(loss))
+        loss, gradients, buffers = run_micro_batch(objective, params, buffers, micro)
+        losses.append(upcast_loss(loss))
         for name, grad in gradients.items():
-            add(total, name, grad, objective)
-    return Found(complete(total, objective, params), told(summed(losses), total, objective), buffers)
+            accumulate_gradient(total, name, grad, objective)
+    return BackwardResult(
+        fill_missing_gradients(total, objective, params),
+        append_usage_flags(sum_losses(losses), total, objective),
+        buffers,
+    )
 
 
-def passed(objective: Objective, params: Params, buffers: Params, micro: MicroBatch, workers: int = 1) -> Passed:
+def run_micro_batch(
+    objective: Objective, params: Params, buffers: Params, micro: MicroBatch, workers: int = 1
+) -> MicroBatchResult:
     """Run forward and backward on one micro-batch.
 
     Args:
@@ -55,42 +61,42 @@ def passed(objective: Objective, params: Params, buffers: Params, micro: MicroBa
     """
 
     def part(loss: Tensor) -> Tensor:
-        scaled = divided(loss, objective)
+        scaled = scale_for_accumulation(loss, objective)
         return scaled * workers if workers > 1 else scaled
 
     with objective.around(micro.draw):
         if objective.differentiate is not None:
             result = objective.differentiate(params, buffers, micro, part)
         else:
-            leaves = leaves_of(objective, params)
+            leaves = make_autograd_leaves(objective, params)
             trainable = {name: x for name, x in leaves.items() if x.requires_grad}
             value, after = objective.run(leaves, buffers, micro)
             value = part(value)
             grads = torch.autograd.grad(value, list(trainable.values()), allow_unused=True)
             reached = {name: grad for name, grad in zip(trainable, grads, strict=True) if grad is not None}
-            result = Passed(value.detach(), reached, after)
+            result = MicroBatchResult(value.detach(), reached, after)
     for name in result.gradients:
-        check_reached(name, micro, objective)
+        reject_unexpected_gradient(name, micro, objective)
     return result
 
 
-def complete(total: Params, objective: Objective, params: Params) -> Params:
+def fill_missing_gradients(total: Params, objective: Objective, params: Params) -> Params:
     """Return gradients for all trainable parameters, filling in zeros for those missing from ``total``."""
     return {
-        name: total[name] if name in total else torch.zeros_like(x, dtype=objective.accumulates)
+        name: total[name] if name in total else torch.zeros_like(x, dtype=objective.accumulation_dtype)
         for name, x in params.items()
-        if objective.differentiates(name)
+        if objective.requires_grad(name)
     }
 
 
-def told(loss: Tensor, reached: Params, objective: Objective) -> Tensor:
-    """Append a usage flag to ``loss`` for each parameter in :attr:`Objective.tells`."""
-    if not objective.tells:
+def append_usage_flags(loss: Tensor, reached: Params, objective: Objective) -> Tensor:
+    """Append a usage flag to ``loss`` for each parameter in :attr:`Objective.tracked_params`."""
+    if not objective.tracked_params:
         return loss
-    return torch.cat([loss.reshape(1), loss.new_tensor([float(name in reached) for name in objective.tells])])
+    return torch.cat([loss.reshape(1), loss.new_tensor([float(name in reached) for name in objective.tracked_params])])
 
 
-def check_reached(name: str, micro: MicroBatch, objective: Objective) -> None:
+def reject_unexpected_gradient(name: str, micro: MicroBatch, objective: Objective) -> None:
     """Reject a gradient for a parameter that was excluded from the optimizer and the reduction as unused.
 
     Raises:
@@ -104,29 +110,29 @@ def check_reached(name: str, micro: MicroBatch, objective: Objective) -> None:
         )
 
 
-def leaves_of(objective: Objective, params: Params) -> Params:
+def make_autograd_leaves(objective: Objective, params: Params) -> Params:
     """Detach the parameters into autograd leaves, with ``requires_grad`` set only for trainable ones."""
-    return {name: x.detach().requires_grad_(objective.differentiates(name)) for name, x in params.items()}
+    return {name: x.detach().requires_grad_(objective.requires_grad(name)) for name, x in params.items()}
 
 
-def divided(loss: Tensor, objective: Objective) -> Tensor:
+def scale_for_accumulation(loss: Tensor, objective: Objective) -> Tensor:
     """Divide a micro-batch loss by the number of micro-batches per step, for gradient accumulation."""
     return loss / objective.count if objective.count > 1 else loss
 
 
-def add(total: Params, name: str, grad: Tensor, objective: Objective) -> None:
+def accumulate_gradient(total: Params, name: str, grad: Tensor, objective: Objective) -> None:
     """Accumulate a micro-batch gradient into ``total[name]``."""
-    if objective.accumulates is not None:
-        grad = grad.to(objective.accumulates)
+    if objective.accumulation_dtype is not None:
+        grad = grad.to(objective.accumulation_dtype)
     total[name] = total[name] + grad if name in total else grad
 
 
-def wide(loss: Tensor) -> Tensor:
+def upcast_loss(loss: Tensor) -> Tensor:
     """Detach a loss and upcast it to at least float32, since a bfloat16 mean has only three significant digits."""
     return loss.detach().to(torch.promote_types(loss.dtype, torch.float32))
 
 
-def summed(losses: Sequence[Tensor]) -> Tensor:
+def sum_losses(losses: Sequence[Tensor]) -> Tensor:
     """Sum losses from left to right."""
     total = losses[0]
     for loss in losses[1:]:
@@ -134,7 +140,9 @@ def summed(losses: Sequence[Tensor]) -> Tensor:
     return total
 
 
-def judged(judge: Judge, params: Params, buffers: Params, batches: Sequence[Any], mine: Iterable[int]) -> Tensor:
+def evaluate_batches(
+    judge: ValidationFn, params: Params, buffers: Params, batches: Sequence[Any], mine: Iterable[int]
+) -> Tensor:
     """Evaluate the batches at the indices ``mine`` and return one float64 loss per batch, zero for the others.
 
     Each batch is evaluated by one worker, so summing the results over all workers gives every loss exactly.

@@ -7,20 +7,20 @@ from typing import Any
 
 from torch import Tensor
 
-from simdist.engines.collective_ops import chunk
-from simdist.engines.forward_backward import Found, backward, judged
+from simdist.engines.collective_ops import select_chunk
+from simdist.engines.forward_backward import BackwardResult, compute_gradients, evaluate_batches
 from simdist.program import Axis, Mesh, MeshShape, Worker
-from simdist.program.objective import Judge, Objective, Params
-from simdist.program.worker import Pack, Use, WorkerOps
+from simdist.program.objective import Objective, Params, ValidationFn
+from simdist.program.worker import PackFn, UsageHint, WorkerOps
 
 
 class EagerGradients:
     """Gradients that have already been computed, as opposed to a cohort's deferred gradients."""
 
-    def __init__(self, found: Found) -> None:
+    def __init__(self, found: BackwardResult) -> None:
         self._found = found
 
-    def packed(self, pack: Pack, use: Use = None) -> Tensor:
+    def packed(self, pack: PackFn, use: UsageHint = None) -> Tensor:
         return pack(self._found.gradients)
 
     def loss(self) -> Tensor:
@@ -30,7 +30,7 @@ class EagerGradients:
         return self._found.buffers
 
 
-class SingleOps(WorkerOps):
+class SingleWorkerOps(WorkerOps):
     """Base class for local operations on a single worker's tensors, which have no leading worker axes."""
 
     def alike(self, x: Tensor) -> Tensor:
@@ -47,7 +47,7 @@ class SingleOps(WorkerOps):
         return x
 
 
-class InlineOps(SingleOps):
+class InlineOps(SingleWorkerOps):
     """Local operations for one worker of the inline engine."""
 
     def __init__(self, index: int, count: int) -> None:
@@ -58,10 +58,10 @@ class InlineOps(SingleOps):
         return make(self.index)
 
     def gradients(self, objective: Objective, params: Params, buffers: Params) -> EagerGradients:
-        return EagerGradients(backward(objective, params, buffers, self.index))
+        return EagerGradients(compute_gradients(objective, params, buffers, self.index))
 
-    def evaluate(self, judge: Judge, params: Params, buffers: Params, batches: Sequence[Any]) -> Tensor:
-        return judged(judge, params, buffers, batches, range(self.index, len(batches), self.count))
+    def evaluate(self, judge: ValidationFn, params: Params, buffers: Params, batches: Sequence[Any]) -> Tensor:
+        return evaluate_batches(judge, params, buffers, batches, range(self.index, len(batches), self.count))
 
     def alone(self) -> InlineOps:
         return InlineOps(0, 1)
@@ -72,7 +72,7 @@ def inline_worker(mesh: MeshShape, index: int, seed: int) -> Worker:
 
     def axis(name: str) -> Axis:
         size, rank = mesh.size(name), mesh.place(name, index)
-        return Axis(name, size, rank, lambda x, dim: chunk(x, dim, rank, size))
+        return Axis(name, size, rank, lambda x, dim: select_chunk(x, dim, rank, size))
 
     axes = Mesh(axis("replicas"), axis("shards"), axis("workers"))
     return Worker(index, mesh.workers, axes, seed, InlineOps(index, mesh.workers))

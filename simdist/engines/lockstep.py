@@ -16,21 +16,21 @@ from typing import Any, get_args
 from torch import Tensor
 
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, SleepOp, StepOps, WaveOps
-from simdist.engines.block_collectives import JointRequest, LocalGroups
-from simdist.engines.checkpoint_state import Form, SavedBlock, dealt_out
-from simdist.engines.codec_selection import COLLECTIVES, Wiring, describe_local, words
+from simdist.engines.block_collectives import BlockCollective, LocalGroups
+from simdist.engines.checkpoint_state import SavedBlock, StateForm, select_saved_states
+from simdist.engines.codec_selection import COLLECTIVES, WireCodecs, describe_local, format_request
 from simdist.engines.ipc.base import Exchange
-from simdist.engines.ipc.desync_check import END, Topic
-from simdist.engines.payload_encoding import OPS
-from simdist.errors import InputError, ProgramError, contained
-from simdist.machine.gc_control import only_young
+from simdist.engines.ipc.desync_check import END_OF_STEP, WaveHeader
+from simdist.engines.payload_encoding import COLLECTIVE_NAMES
+from simdist.errors import InputError, ProgramError, trap_exit
+from simdist.machine.gc_control import disable_full_gc
 from simdist.program import MeshShape, Worker
 from simdist.program.program import Program
 from simdist.program.requests import Request, Wave
 from simdist.program.state_serialization import from_plain, to_plain
 
 #: Called after every wave with the step's descriptors so far. A paced run sleeps here to delay transfers.
-Hold = Callable[[StepOps], None]
+PacingCallback = Callable[[StepOps], None]
 
 
 class Resolver(ABC):
@@ -58,12 +58,12 @@ class Resolver(ABC):
             ProgramError: If another block has not reached the end of the step.
         """
 
-    def topic(self, wave: Wave) -> Topic:
+    def wave_header(self, wave: Wave) -> WaveHeader:
         """Return the header that identifies ``wave``, which must be the same on all blocks."""
-        return Topic(self.step, self.wave, [_kind(request) for request in wave])
+        return WaveHeader(self.step, self.wave, [_kind(request) for request in wave])
 
 
-def in_phases(items: Sequence[Sequence[CollectiveOp | ComputeOp | SleepOp]]) -> StepOps:
+def group_by_phase(items: Sequence[Sequence[CollectiveOp | ComputeOp | SleepOp]]) -> StepOps:
     """Regroup each request's sequence of phase descriptors into waves: all first phases, then all second phases."""
     phases = zip_longest(*items)
     return tuple(wave for phase in phases if (wave := tuple(op for op in phase if op is not None)))
@@ -72,30 +72,30 @@ def in_phases(items: Sequence[Sequence[CollectiveOp | ComputeOp | SleepOp]]) -> 
 class BlockResolver(Resolver):
     """A resolver for one coroutine per worker, where each request carries that worker's own tensor."""
 
-    def __init__(self, mesh: MeshShape, wiring: Wiring, exchange: Exchange) -> None:
+    def __init__(self, mesh: MeshShape, wiring: WireCodecs, exchange: Exchange) -> None:
         self.exchange = exchange
         self.wiring = wiring
         self.local = exchange.blocks[exchange.me]
         self.groups = LocalGroups(mesh, self.local, exchange.blocks, exchange.me)
 
     def resolve(self, waves: Sequence[Wave]) -> tuple[list[tuple[Any, ...]], StepOps]:
-        items: list[JointRequest | None] = []
+        items: list[BlockCollective | None] = []
         ops: list[Sequence[CollectiveOp | ComputeOp | SleepOp]] = []
         for requests in self._align_requests(waves):
             first = requests[0]
             if isinstance(first, COLLECTIVES):
-                part = self.groups.part(requests, self.wiring.coder(first, self.step))
+                part = self.groups.start_collective(requests, self.wiring.coder(first, self.step))
                 items.append(part)
                 ops.append(part.ops)
             else:
                 items.append(None)
                 ops.append((describe_local(first),))
-        arrived = swap_parts(self.exchange, [part for part in items if part], self.topic(waves[0]))
+        arrived = exchange_collectives(self.exchange, [part for part in items if part], self.wave_header(waves[0]))
         columns = [part.answers(arrived) if part else [None] * len(waves) for part in items]
-        return [tuple(column[i] for column in columns) for i in range(len(waves))], in_phases(ops)
+        return [tuple(column[i] for column in columns) for i in range(len(waves))], group_by_phase(ops)
 
     def finish(self) -> None:
-        self.exchange.meet(Topic(self.step, END))
+        self.exchange.barrier(WaveHeader(self.step, END_OF_STEP))
 
     def _align_requests(self, waves: Sequence[Wave]) -> list[Any]:
         """Check that all workers issued the same requests, and group them by position in the wave."""
@@ -105,14 +105,17 @@ class BlockResolver(Resolver):
             if signatures != [_signature(request) for request in first]:
                 raise ProgramError(
                     f"workers of a lockstep program must issue the same requests: worker {self.local[0]} requested "
-                    f"[{'; '.join(map(words, first))}], worker {self.local[position]} requested "
-                    f"[{'; '.join(map(words, wave))}]. Expected one sequence of collectives for all workers; workers "
+                    f"[{'; '.join(map(format_request, first))}], worker {self.local[position]} requested "
+                    f"[{'; '.join(map(format_request, wave))}]. Expected one sequence of collectives for all workers; "
+                    "workers "
                     "that differ need a schedule with uniform = False"
                 )
         return list(zip(*waves, strict=True))
 
 
-def swap_parts(exchange: Exchange, parts: Sequence[JointRequest], topic: Topic) -> dict[int, Iterator[Tensor]]:
+def exchange_collectives(
+    exchange: Exchange, parts: Sequence[BlockCollective], topic: WaveHeader
+) -> dict[int, Iterator[Tensor]]:
     """Exchange the tensors for all collectives of a wave, in one message per pair of blocks."""
     blocks = range(len(exchange.blocks))
     outgoing = {b: [x for part in parts for x in part.outgoing.get(b, [])] for b in blocks}
@@ -129,7 +132,7 @@ def _kind(request: Request) -> str:
     """Describe a request without its shape, which for a cohort depends on the block's leading axes."""
     if isinstance(request, COLLECTIVES):
         label = request.label
-        return f"{OPS[type(request)]} of {label.tensor!r} on axis {request.axis.name!r} ({label.purpose})"
+        return f"{COLLECTIVE_NAMES[type(request)]} of {label.tensor!r} on axis {request.axis.name!r} ({label.purpose})"
     return type(request).__name__
 
 
@@ -164,7 +167,7 @@ class LockstepBlock:
     """A block of workers with their states, and the loop that runs them through a step in lockstep."""
 
     def __init__(
-        self, program: Program, workers: Sequence[Worker], resolver: Resolver, hold: Hold | None = None
+        self, program: Program, workers: Sequence[Worker], resolver: Resolver, hold: PacingCallback | None = None
     ) -> None:
         self.program = program
         self.workers = workers
@@ -174,7 +177,7 @@ class LockstepBlock:
         #: The last step that all workers completed. ``states`` are the states after that step.
         self.completed = 0
 
-    @contained(ProgramError)
+    @trap_exit(ProgramError)
     def start(self) -> None:
         """Create the workers' initial states."""
         self.states, ops = self._drive([self.program.start(worker) for worker in self.workers])
@@ -188,7 +191,7 @@ class LockstepBlock:
         self.resolver.step = step
         for worker in self.workers:
             worker.observations.clear()
-        with only_young():
+        with disable_full_gc():
             results, ops = self._drive(
                 [self.program.step(worker, old, step) for worker, old in zip(self.workers, self.states, strict=True)],
                 self.hold,
@@ -196,8 +199,8 @@ class LockstepBlock:
         self.resolver.finish()
         self.states = [state for state, _ in results]
         self.completed = step
-        report = {key: scalar(value) for key, value in results[0][1].items()}
-        observations = [{k: scalar(v) for k, v in row.items()} for row in self.workers[0].observations]
+        report = {key: to_python_scalar(value) for key, value in results[0][1].items()}
+        observations = [{k: to_python_scalar(v) for k, v in row.items()} for row in self.workers[0].observations]
         return StepOutcome(step, ops, report, observations)
 
     def save(self, workers: range) -> bytes:
@@ -222,7 +225,7 @@ class LockstepBlock:
         Raises:
             InputError: If the checkpoint belongs to different workers or a different program.
         """
-        saved = dealt_out(blocks, workers, self._form)
+        saved = select_saved_states(blocks, workers, self._form)
         try:
             self.states = [from_plain(like, plain) for like, plain in zip(self.states, saved, strict=True)]
         except ProgramError as error:
@@ -230,7 +233,7 @@ class LockstepBlock:
         self.completed = step
 
     @property
-    def _form(self) -> Form:
+    def _form(self) -> StateForm:
         return "cohort" if self.workers[0].index is None else "workers"
 
     def parameters(self) -> dict[str, Tensor]:
@@ -241,9 +244,9 @@ class LockstepBlock:
         params: dict[str, Tensor] = results[0]
         return self.workers[0].ops.plain(params)
 
-    @contained(ProgramError)
+    @trap_exit(ProgramError)
     def _drive(
-        self, programs: Sequence[Coroutine[Any, Any, Any]], hold: Hold | None = None
+        self, programs: Sequence[Coroutine[Any, Any, Any]], hold: PacingCallback | None = None
     ) -> tuple[list[Any], StepOps]:
         """Run one coroutine per worker to completion, one wave at a time."""
         answers: list[Any] = [None] * len(programs)
@@ -260,7 +263,8 @@ class LockstepBlock:
                 if results and waves:
                     raise ProgramError(
                         f"{len(results)} of {len(programs)} workers ended their step while the others still request "
-                        f"[{'; '.join(map(words, waves[0]))}]; expected the same sequence of requests on all workers"
+                        f"[{'; '.join(map(format_request, waves[0]))}]; expected the same sequence of requests on all "
+                        "workers"
                     )
                 if results:
                     return results, tuple(record)
@@ -275,7 +279,7 @@ class LockstepBlock:
                 program.close()
 
 
-def scalar(value: Any) -> Any:
+def to_python_scalar(value: Any) -> Any:
     """Convert a reported tensor to a float by averaging over a cohort's workers.
 
     Meta tensors, as in a dry run, become None. Values that are not tensors are returned unchanged.

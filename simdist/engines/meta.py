@@ -21,30 +21,30 @@ from torch.overrides import TorchFunctionMode
 from simdist.codecs import payload_bytes
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, SleepOp, StepOps
 from simdist.engines.block_collectives import LocalGroups
-from simdist.engines.codec_costs import Sent
-from simdist.engines.codec_selection import COLLECTIVES, Wiring, describe_local
+from simdist.engines.codec_costs import PayloadSize
+from simdist.engines.codec_selection import COLLECTIVES, WireCodecs, describe_local
 from simdist.engines.collective_ops import chunk_length
 from simdist.engines.engine import LocalEngine
-from simdist.engines.inline import SingleOps, inline_worker
-from simdist.engines.lockstep import Resolver, in_phases
-from simdist.engines.payload_encoding import Members
+from simdist.engines.inline import SingleWorkerOps, inline_worker
+from simdist.engines.lockstep import Resolver, group_by_phase
+from simdist.engines.payload_encoding import GroupRanks
 from simdist.program import MeshShape, Worker
-from simdist.program.objective import Judge, Objective, Params
+from simdist.program.objective import Objective, Params, ValidationFn
 from simdist.program.program import Program
 from simdist.program.requests import AllGather, AllToAll, Collective, ReduceScatter, Wave
-from simdist.program.worker import Pack, Use
+from simdist.program.worker import PackFn, UsageHint
 
 META = torch.device("meta")
 
 
-class ShapeGradients:
+class MetaGradients:
     """Placeholder gradients with the shapes of the parameters, created without running backward."""
 
     def __init__(self, gradients: Params, buffers: Params, tells: int) -> None:
         self._gradients, self._tells = gradients, tells
         self._buffers = buffers
 
-    def packed(self, pack: Pack, use: Use = None) -> Tensor:
+    def packed(self, pack: PackFn, use: UsageHint = None) -> Tensor:
         return pack(self._gradients)
 
     def loss(self) -> Tensor:
@@ -54,7 +54,7 @@ class ShapeGradients:
         return self._buffers
 
 
-class ShapeOps(SingleOps):
+class MetaOps(SingleWorkerOps):
     """Local operations on meta tensors for the worker ``index``."""
 
     def __init__(self, index: int = 0) -> None:
@@ -63,25 +63,25 @@ class ShapeOps(SingleOps):
     def each(self, make: Callable[[int], Tensor]) -> Tensor:
         return make(self._index)
 
-    def gradients(self, objective: Objective, params: Params, buffers: Params) -> ShapeGradients:
+    def gradients(self, objective: Objective, params: Params, buffers: Params) -> MetaGradients:
         gradients = {
-            name: torch.empty_like(x, dtype=objective.accumulates)
+            name: torch.empty_like(x, dtype=objective.accumulation_dtype)
             for name, x in params.items()
-            if objective.differentiates(name)
+            if objective.requires_grad(name)
         }
-        return ShapeGradients(gradients, buffers, len(objective.tells))
+        return MetaGradients(gradients, buffers, len(objective.tracked_params))
 
-    def evaluate(self, judge: Judge, params: Params, buffers: Params, batches: Sequence[Any]) -> Tensor:
+    def evaluate(self, judge: ValidationFn, params: Params, buffers: Params, batches: Sequence[Any]) -> Tensor:
         return torch.empty(max(1, len(batches)), device=META)
 
-    def alone(self) -> ShapeOps:
+    def alone(self) -> MetaOps:
         return self
 
 
-class ShapeResolver(Resolver):
+class MetaResolver(Resolver):
     """A resolver that returns correctly shaped meta tensors and the same descriptors as a real engine."""
 
-    def __init__(self, mesh: MeshShape, wiring: Wiring) -> None:
+    def __init__(self, mesh: MeshShape, wiring: WireCodecs) -> None:
         self._wiring = wiring
         # A dry run needs only the first phase of each collective, which encodes the local input.
         self._groups = LocalGroups(mesh, range(1), [range(mesh.workers)], 0)
@@ -93,22 +93,22 @@ class ShapeResolver(Resolver):
         for request in wave:
             if isinstance(request, COLLECTIVES):
                 ops.append(self._descriptors(request))
-                answers.append(request.tensor.new_empty(answer_shape(request)))
+                answers.append(request.tensor.new_empty(collective_output_shape(request)))
             else:
                 ops.append((describe_local(request),))
                 answers.append(None)
-        return [tuple(answers)], in_phases(ops)
+        return [tuple(answers)], group_by_phase(ops)
 
     def _descriptors(self, request: Collective) -> Sequence[CollectiveOp]:
         coder = self._wiring.coder(request, self.step)
         if isinstance(request, AllToAll):
             # Encode all slices at once. AllToAllPart would create a payload for each of possibly thousands of ranks.
-            payload = coder.encode(coder.slices(request.tensor, 0), Members([0]), slices=1)
-            return coder.ops(Sent.of(request.tensor, 0, payload_bytes(payload)))
-        return self._groups.part([request], coder).ops
+            payload = coder.encode(coder.slices(request.tensor, 0), GroupRanks([0]), slices=1)
+            return coder.ops(PayloadSize.of(request.tensor, 0, payload_bytes(payload)))
+        return self._groups.start_collective([request], coder).ops
 
 
-def answer_shape(request: Collective) -> tuple[int, ...]:
+def collective_output_shape(request: Collective) -> tuple[int, ...]:
     """Return the shape of each rank's output for a collective.
 
     Raises:
@@ -126,14 +126,14 @@ def answer_shape(request: Collective) -> tuple[int, ...]:
 
 
 #: Functions that read a tensor's values. All of them raise on meta tensors.
-READS = {
+VALUE_READS = {
     *(getattr(Tensor, f"__{kind}__") for kind in ("array", "bool", "float", "index", "int")),
     *(getattr(Tensor, name) for name in ("allclose", "equal", "is_nonzero", "item", "numpy", "tolist")),
     *(torch.allclose, torch.equal, torch.is_nonzero),
 }
 
 
-class NothingDrawn(TorchFunctionMode):
+class MetaRandomMode(TorchFunctionMode):
     """A torch function mode that makes keyed random streams return meta tensors, and tracks reads of values.
 
     Sampling real values for a model with 405e9 parameters would take hours.
@@ -147,7 +147,7 @@ class NothingDrawn(TorchFunctionMode):
     def __torch_function__(
         self, func: Any, types: Any, args: tuple[Any, ...] = (), kwargs: Mapping[str, Any] | None = None
     ) -> Any:
-        self.read |= func in READS
+        self.read |= func in VALUE_READS
         options = dict(kwargs or {})
         if func in (torch.rand, torch.randn) and options.pop("generator", None) is not None:
             options["device"] = META
@@ -155,21 +155,21 @@ class NothingDrawn(TorchFunctionMode):
 
 
 @contextmanager
-def nothing_drawn() -> Iterator[NothingDrawn]:
+def meta_random_mode() -> Iterator[MetaRandomMode]:
     """Make ``simdist.program.random`` and codec noise return meta tensors within the context."""
-    with NothingDrawn() as mode:
+    with MetaRandomMode() as mode:
         yield mode
 
 
-def shape_worker(mesh: MeshShape, index: int, seed: int) -> Worker:
+def make_meta_worker(mesh: MeshShape, index: int, seed: int) -> Worker:
     """Create a :class:`Worker` handle that operates on meta tensors. In lockstep, worker 0 represents all workers."""
-    return Worker(index, mesh.workers, inline_worker(mesh, index, seed).mesh, seed, ShapeOps(index))
+    return Worker(index, mesh.workers, inline_worker(mesh, index, seed).mesh, seed, MetaOps(index))
 
 
-def shape_engine(program: Program, mesh: MeshShape, wiring: Wiring, seed: int) -> LocalEngine:
-    """Create the dry-run engine, which must be run inside :func:`nothing_drawn`.
+def make_meta_engine(program: Program, mesh: MeshShape, wiring: WireCodecs, seed: int) -> LocalEngine:
+    """Create the dry-run engine, which must be run inside :func:`meta_random_mode`.
 
     It records the same descriptors as the other engines, provided that data-dependent branches go the way ``decide``
     assumes. Its state is that of a single worker, on the meta device.
     """
-    return LocalEngine(program, [shape_worker(mesh, 0, seed)], ShapeResolver(mesh, wiring), None)
+    return LocalEngine(program, [make_meta_worker(mesh, 0, seed)], MetaResolver(mesh, wiring), None)

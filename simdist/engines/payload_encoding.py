@@ -17,12 +17,12 @@ from torch.nn.functional import pad
 
 from simdist.codecs import Codec, Noise, Payload, payload_bytes, silent
 from simdist.communication.descriptors import CollectiveOp
-from simdist.engines.codec_costs import Sent, coding_op, phase_costs
+from simdist.engines.codec_costs import PayloadSize, coding_op, phase_costs
 from simdist.engines.collective_ops import chunk_length
 from simdist.program.random import stream
 from simdist.program.requests import AllGather, AllToAll, Broadcast, Collective, Reduce, ReduceScatter
 
-OPS: dict[type, str] = {
+COLLECTIVE_NAMES: dict[type, str] = {
     Reduce: "all_reduce",
     AllGather: "all_gather",
     ReduceScatter: "reduce_scatter",
@@ -32,7 +32,7 @@ OPS: dict[type, str] = {
 
 
 @dataclass(frozen=True)
-class Members:
+class GroupRanks:
     """The group ranks whose messages a tensor contains.
 
     Attributes:
@@ -48,7 +48,7 @@ class Members:
 
 
 @dataclass(frozen=True)
-class Coder:
+class RequestCodec:
     """A codec bound to one collective request. If ``codec`` is None (diagnostics), tensors pass through unchanged.
 
     Attributes:
@@ -64,7 +64,7 @@ class Coder:
 
     # -- reductions -------------------------------------------------------------------------------------------------
 
-    def contribution(self, x: Tensor, members: Members) -> tuple[Tensor, Sent]:
+    def contribution(self, x: Tensor, members: GroupRanks) -> tuple[Tensor, PayloadSize]:
         """Return each worker's input after the codec round trip, in the accumulation dtype, and its payload size."""
         if self.codec is None:
             return x, _sent(x, (x,), members)
@@ -80,27 +80,27 @@ class Coder:
         value = self.codec.from_wire(payload, rows.shape[-1], dtype, self._noise(members))
         return self._reassemble(value, x.shape, members.lead), _sent(x, payload, members)
 
-    def total(self, x: Tensor, lead: int) -> Tensor:
+    def finalize_sum(self, x: Tensor, lead: int) -> Tensor:
         """Apply the codec to the sum or mean of an all-reduce, as it is distributed to all ranks."""
         if self.codec is None or self.codec.reduction == "gather":
             return x
         if self.codec.pointwise:
             return self.codec.returned(x)
         if self.codec.reduction == "sum":
-            shared = Members([0], lead)
+            shared = GroupRanks([0], lead)
             flat = x.flatten(lead) if x.ndim > lead else x.unsqueeze(-1)
             return self.codec.returned(flat, lambda: self._noise(shared)).reshape(x.shape)
         rows = self.slices(x, lead)
-        owners = Members(range(rows.shape[lead]), lead + 1, lead)
+        owners = GroupRanks(range(rows.shape[lead]), lead + 1, lead)
         return self._reassemble(self.codec.round_trip(rows, lambda: self._noise(owners, "/sum")), x.shape, lead)
 
     @property
-    def reads_numbers_only(self) -> bool:
+    def is_elementwise_deterministic(self) -> bool:
         """Whether the codec is elementwise and deterministic, so that sums do not depend on slicing or noise."""
         return self.codec is None or (self.codec.pointwise and self.codec.random == "no")
 
     @property
-    def order_shows(self) -> bool:
+    def sums_in_low_precision(self) -> bool:
         """Whether sums are accumulated in a low-precision wire dtype, so that the order of additions matters."""
         return self.codec is not None and self.codec.sum_dtype(torch.float64) != torch.float64
 
@@ -139,18 +139,18 @@ class Coder:
         slices: Tensor = x.unflatten(dim, (size, chunk_length(x, dim, size))).movedim(dim - 1, lead)
         return slices
 
-    def encode(self, x: Tensor, members: Members, slices: int = 0) -> Payload:
+    def encode(self, x: Tensor, members: GroupRanks, slices: int = 0) -> Payload:
         """Encode every worker's tensor. The ``slices`` dimensions after the worker axes index separate messages."""
         if self.codec is None:
             return (x,)
-        return encode(self.codec, self._expand_ranks(x, members), members.lead + slices, self._noise(members))
+        return encode_messages(self.codec, self._expand_ranks(x, members), members.lead + slices, self._noise(members))
 
     def decode(
         self,
         payload: Payload,
         shape: Sequence[int],
         dtype: torch.dtype,
-        members: Members,
+        members: GroupRanks,
         slice_of: int | None = None,
     ) -> Tensor:
         """Decode a payload into messages that each have the given ``shape``.
@@ -167,11 +167,11 @@ class Coder:
             def noise(shape: Sequence[int]) -> Tensor:
                 return full_noise((slices, *shape))[slice_of]
 
-        return decode(self.codec, payload, shape, dtype, noise)
+        return decode_messages(self.codec, payload, shape, dtype, noise)
 
     # -- noise and descriptors ----------------------------------------------------------------------------------------
 
-    def _expand_ranks(self, x: Tensor, members: Members) -> Tensor:
+    def _expand_ranks(self, x: Tensor, members: GroupRanks) -> Tensor:
         """Expand a value that all ranks share, if they use per-rank noise or round after every addition."""
         assert self.codec is not None
         can_share = self.codec.random != "own" and self.codec.sum_dtype(x.dtype) == x.dtype
@@ -179,7 +179,7 @@ class Coder:
             return x
         return x.expand(*(len(members.places) if i == members.dim else n for i, n in enumerate(x.shape)))
 
-    def _noise(self, members: Members, what: str = "") -> Noise:
+    def _noise(self, members: GroupRanks, what: str = "") -> Noise:
         """Return a fresh noise stream for the messages of ``members``."""
         assert self.codec is not None
         if self.codec.random == "no":
@@ -208,9 +208,9 @@ class Coder:
             return ("all_to_all",)
         if reduction != "sum" and isinstance(self.request, Reduce):
             return ("all_to_all", "all_gather") if reduction == "two_shot" else ("all_gather",)
-        return (OPS[type(self.request)],)
+        return (COLLECTIVE_NAMES[type(self.request)],)
 
-    def ops(self, sent: Sent) -> tuple[CollectiveOp, ...]:
+    def ops(self, sent: PayloadSize) -> tuple[CollectiveOp, ...]:
         """Return a descriptor for each of :attr:`phases`, given the size of one worker's input."""
         if self.codec is None:
             return ()
@@ -238,14 +238,14 @@ class Coder:
         )
 
 
-def encode(codec: Codec, x: Tensor, lead: int, noise: Noise) -> Payload:
+def encode_messages(codec: Codec, x: Tensor, lead: int, noise: Noise) -> Payload:
     """Encode ``x``, whose first ``lead`` dimensions index messages."""
     if codec.pointwise:
         return codec.to_wire(x, noise)
     return codec.to_wire(x.flatten(lead) if x.ndim > lead else x.unsqueeze(-1), noise)
 
 
-def decode(codec: Codec, payload: Payload, shape: Sequence[int], dtype: torch.dtype, noise: Noise) -> Tensor:
+def decode_messages(codec: Codec, payload: Payload, shape: Sequence[int], dtype: torch.dtype, noise: Noise) -> Tensor:
     """Decode a payload into messages of the given ``shape``, keeping the leading dimensions that index them."""
     message_shape = torch.Size(shape)
     if codec.pointwise:
@@ -254,5 +254,5 @@ def decode(codec: Codec, payload: Payload, shape: Sequence[int], dtype: torch.dt
     return flat.reshape((*flat.shape[:-1], *message_shape))
 
 
-def _sent(x: Tensor, payload: Payload, members: Members) -> Sent:
-    return Sent.of(x, members.lead, payload_bytes(payload, payload[0].shape[: members.lead].numel()))
+def _sent(x: Tensor, payload: Payload, members: GroupRanks) -> PayloadSize:
+    return PayloadSize.of(x, members.lead, payload_bytes(payload, payload[0].shape[: members.lead].numel()))

@@ -6,9 +6,9 @@ from typing import Literal
 
 from pydantic import model_validator
 
-from simdist.engines.ipc.rendezvous import port_range
-from simdist.machine.limits import THREADS
-from simdist.settings import NaturalInt, PositiveInt, Settings
+from simdist.engines.ipc.rendezvous import parse_port_range
+from simdist.machine.limits import THREAD_LIMIT
+from simdist.settings import NonNegativeInt, PositiveInt, Settings
 
 
 class EngineSettings(Settings):
@@ -38,16 +38,16 @@ class EngineSettings(Settings):
     block: Literal["inline", "stacked"] = "inline"
     device: Literal["cpu", "cuda"] = "cpu"
     threads: PositiveInt | None = None
-    retries: NaturalInt | None = None
+    retries: NonNegativeInt | None = None
     ports: str | None = None
     other_arithmetic: Literal["warn", "refuse"] = "warn"
     chunk: PositiveInt | None = None
 
     @model_validator(mode="after")
     def _reject_inapplicable_keys(self) -> EngineSettings:
-        THREADS.check(self.threads or 1, "threads")
+        THREAD_LIMIT.check(self.threads or 1, "threads")
         if self.ports is not None:
-            port_range(self.ports)
+            parse_port_range(self.ports)
         if self.chunk is not None and not self.stacked:
             raise ValueError(
                 f"got chunk {self.chunk} with engine {self.name!r}, whose workers are not stacked; "

@@ -33,14 +33,14 @@ _TO_PATTERN = str.maketrans("23456789", "11111111")
 #: Nonblank lines searched for the header, below a title or export details.
 _MAX_PREAMBLE = 30
 
-Sign: TypeAlias = Literal[".", ","]
+DecimalSeparator: TypeAlias = Literal[".", ","]
 Row: TypeAlias = tuple[str, ...]
 #: Returns whether a row is the expected header.
 HeaderTest: TypeAlias = Callable[[Row], bool]
 
 
 @dataclass(frozen=True)
-class Sheet:
+class CsvTable:
     """A table of unparsed string cells read from a file.
 
     Attributes:
@@ -49,7 +49,7 @@ class Sheet:
         rows: the cells of each nonblank line.
         line_numbers: the one-based line number of each row.
         key: name of the setting for the decimal separator, used in error messages.
-        told: the configured decimal separator, or None to infer it.
+        configured_decimal: the configured decimal separator, or None to infer it.
         notes: messages about ignored lines and columns.
     """
 
@@ -58,15 +58,15 @@ class Sheet:
     rows: Sequence[Row]
     line_numbers: Sequence[int]
     key: str
-    told: Sign | None
+    configured_decimal: DecimalSeparator | None
     notes: tuple[str, ...] = ()
 
     @cached_property
-    def decimal(self) -> Sign | None:
+    def decimal(self) -> DecimalSeparator | None:
         """The decimal separator of the table's unambiguous numbers, or None if it cannot be inferred."""
         return _infer_file_decimal(digit_patterns(chain.from_iterable(self.rows)), self.separator)
 
-    def number(self, cell: str, where: str) -> str:
+    def normalize_cell(self, cell: str, where: str) -> str:
         """Normalize a numeric cell to use a decimal point and no thousands separators.
 
         Raises:
@@ -77,7 +77,7 @@ class Sheet:
         if match is None:
             return cell
         sign, digits, exponent, unit = match[1], match[2], match[3] or "", match[4] or ""
-        decimal = self.told or _infer_decimal(digits, exponent) or self.decimal
+        decimal = self.configured_decimal or _infer_decimal(digits, exponent) or self.decimal
         if decimal is None:
             larger, smaller = digits.replace(",", "").replace(".", ""), digits.replace(",", ".")
             raise InputError(
@@ -94,20 +94,20 @@ class Sheet:
             return cell
         return f"{sign}{whole.replace(thousands, '')}{'.' if fraction else ''}{fraction}{exponent}{unit}"
 
-    def numbers(self, column: int) -> list[str]:
-        """Apply :meth:`number` to a whole column."""
+    def normalize_column(self, column: int) -> list[str]:
+        """Apply :meth:`normalize_cell` to a whole column."""
         cells = [row[column] for row in self.rows]
         with suppress(InputError):  # The fallback below raises it again with the line number.
-            patterns = {pattern: self.number(pattern, "") for pattern in digit_patterns(cells)}
+            patterns = {pattern: self.normalize_cell(pattern, "") for pattern in digit_patterns(cells)}
             if all(old == new for old, new in patterns.items()):
                 return cells
             for rule in ({",": ""}, {",": ".", ".": ""}):
                 table = str.maketrans(rule)
                 if all(old.translate(table) == new for old, new in patterns.items()):
                     return "\n".join(cells).translate(table).split("\n")
-        return [self.number(cell, self.where(index)) for index, cell in enumerate(cells)]
+        return [self.normalize_cell(cell, self.locate_row(index)) for index, cell in enumerate(cells)]
 
-    def where(self, row: int) -> str:
+    def locate_row(self, row: int) -> str:
         """Return the file and line of a row, for messages."""
         return f"{self.path}, line {self.line_numbers[row] if self.rows else 1}"
 
@@ -116,7 +116,7 @@ class Sheet:
         """The cells of the first row."""
         return self.rows[0] if self.rows else ()
 
-    def select(self, columns: Sequence[int], expected: str, headings: Row | None = None) -> Sheet:
+    def select(self, columns: Sequence[int], expected: str, headings: Row | None = None) -> CsvTable:
         """Return the data rows of two or more columns, with a note that names the other columns.
 
         Args:
@@ -135,19 +135,22 @@ class Sheet:
             index = next(index for index, row in enumerate(rows) if len(row) in wrong)
             hint = f". Quote values that contain {self.separator!r}" if len(rows[index]) > len(names) else ""
             raise InputError(
-                f"{self.where(start + index)}: got {len(names)} columns but a row of {len(rows[index])}; {expected}"
+                f"{self.locate_row(start + index)}: got {len(names)} columns but a row of {len(rows[index])}; "
+                f"{expected}"
                 f"{'' if self.separator == ' ' else hint}"
             )
         rows = list(map(itemgetter(*columns), rows))
         if rows and any(rows[0]) and not re.search(r"\d", "".join(rows[0])):
             raise InputError(
-                f"{self.where(start)}: got {', '.join(rows[0])}, a row of units or a second header; expected one "
+                f"{self.locate_row(start)}: got {', '.join(rows[0])}, a row of units or a second header; expected one "
                 "header row, with any unit in its heading, such as 'time (ms)'"
             )
         if not all(map(all, rows)):
             index = next(index for index, row in enumerate(rows) if "" in row)
             name = names[columns[rows[index].index("")]]
-            raise InputError(f"{self.where(start + index)}: {name}: got an empty cell; expected a value in every row")
+            raise InputError(
+                f"{self.locate_row(start + index)}: {name}: got an empty cell; expected a value in every row"
+            )
         ignored = [repr(name) if name else str(index + 1) for index, name in enumerate(names) if index not in columns]
         notes = [f"{self.path}: ignored column{'s' * (len(ignored) > 1)} {', '.join(ignored)}"] if ignored else []
         return replace(self, rows=rows, line_numbers=self.line_numbers[start:], notes=(*self.notes, *notes))
@@ -169,12 +172,16 @@ def read_table_text(path: Path, section: str) -> str:
     return read_text(path, f"{section}.path", "CSV file", TABLE_LIMIT)
 
 
-def read_sheet(path: Path, section: str, decimal: Sign | None = None, is_header: HeaderTest | None = None) -> Sheet:
-    """Read a CSV or whitespace-separated file; see :func:`parse_sheet`."""
-    return parse_sheet(read_table_text(path, section), path, section, decimal, is_header)
+def read_csv_table(
+    path: Path, section: str, decimal: DecimalSeparator | None = None, is_header: HeaderTest | None = None
+) -> CsvTable:
+    """Read a CSV or whitespace-separated file; see :func:`parse_csv_table`."""
+    return parse_csv_table(read_table_text(path, section), path, section, decimal, is_header)
 
 
-def parse_sheet(text: str, path: Path, section: str, decimal: Sign | None, is_header: HeaderTest | None) -> Sheet:
+def parse_csv_table(
+    text: str, path: Path, section: str, decimal: DecimalSeparator | None, is_header: HeaderTest | None
+) -> CsvTable:
     """Parse CSV or whitespace-separated text into a table of strings.
 
     Args:
@@ -203,7 +210,7 @@ def parse_sheet(text: str, path: Path, section: str, decimal: Sign | None, is_he
     except csv.Error as error:
         raise InputError(f"got {path}, which is not valid CSV ({error}); expected one value in each column") from error
     notes = (f"{path}: ignored the lines above the header in line {first + 1}",) if titled else ()
-    return Sheet(path, separator, rows, line_numbers, f"{section}.decimal", decimal, notes)
+    return CsvTable(path, separator, rows, line_numbers, f"{section}.decimal", decimal, notes)
 
 
 def _find_header(lines: list[str], is_header: HeaderTest | None) -> tuple[int, str, bool]:
@@ -235,7 +242,7 @@ def _is_error(line: str, separator: str) -> bool:
     return len(values) > 1 and values[0].strip()[1:].isupper()
 
 
-def _infer_file_decimal(cells: Iterable[str], separator: str) -> Sign | None:
+def _infer_file_decimal(cells: Iterable[str], separator: str) -> DecimalSeparator | None:
     """Infer a file's decimal separator from its unambiguous numbers; return None if that is not possible."""
     numbers = [match for cell in cells if (match := _SEPARATED_NUMBER.fullmatch(normalize_number(cell)))]
     signs = {sign for match in numbers if (sign := _infer_decimal(match[2], match[3] or ""))}
@@ -246,14 +253,14 @@ def _infer_file_decimal(cells: Iterable[str], separator: str) -> Sign | None:
     return "." if plain else None
 
 
-def _infer_decimal(digits: str, exponent: str) -> Sign | None:
+def _infer_decimal(digits: str, exponent: str) -> DecimalSeparator | None:
     """Return the decimal separator of one number, or None if it could also be a thousands separator.
 
     >>> [_infer_decimal(digits, "") for digits in ("20,5", "1.234,5", "1,234,567", "0.125", "20,000")]
     [',', ',', '.', '.', None]
     """
-    last: Sign = "," if digits.rfind(",") > digits.rfind(".") else "."
-    other: Sign = "." if last == "," else ","
+    last: DecimalSeparator = "," if digits.rfind(",") > digits.rfind(".") else "."
+    other: DecimalSeparator = "." if last == "," else ","
     if other in digits or exponent:
         return last
     if digits.count(last) > 1:

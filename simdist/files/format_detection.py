@@ -6,10 +6,10 @@ import re
 from typing import NamedTuple
 
 #: Number of leading bytes needed for detection. The farthest signature, tar's, is at offset 257.
-HEAD = 512
+SIGNATURE_BYTES = 512
 
 
-class Mark(NamedTuple):
+class ByteOrderMark(NamedTuple):
     """A byte order mark's encoding and length in bytes."""
 
     encoding: str
@@ -64,20 +64,22 @@ _FORMATS = tuple(
 )
 
 
-def kind_of(head: bytes) -> str | None:
-    """Describe a file's binary format from its first :data:`HEAD` bytes; return None if no signature matches.
+def detect_binary_format(head: bytes) -> str | None:
+    """Describe a file's binary format from its leading bytes; return None if no signature matches.
 
-    >>> kind_of(b"\\x1f\\x8b\\x08")
+    >>> detect_binary_format(b"\\x1f\\x8b\\x08")
     'compressed by gzip'
-    >>> kind_of("naïve".encode("latin-1"))
+    >>> detect_binary_format("naïve".encode("latin-1"))
     """
     return next((kind for pattern, kind in _FORMATS if pattern.match(head)), None)
 
 
-def byte_order_mark(head: bytes) -> Mark | None:
+def detect_byte_order_mark(head: bytes) -> ByteOrderMark | None:
     """Return the byte order mark at the start of ``head``, or None if there is none.
 
-    >>> byte_order_mark(b"\\xef\\xbb\\xbfseconds")
+    >>> detect_byte_order_mark(b"\\xef\\xbb\\xbfseconds")
     Mark(encoding='utf-8', length=3)
     """
-    return next((Mark(encoding, len(mark)) for mark, encoding in _BYTE_ORDER_MARKS if head.startswith(mark)), None)
+    return next(
+        (ByteOrderMark(encoding, len(mark)) for mark, encoding in _BYTE_ORDER_MARKS if head.startswith(mark)), None
+    )

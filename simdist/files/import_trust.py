@@ -1,11 +1,12 @@
 """Restrictions on importing code that a saved scenario references.
 
 Scenarios refer to classes and functions by import path, and importing a module runs it. Every import by name therefore
-calls :func:`admit` first. Code referenced from Python or on the command line is trusted. A saved scenario may come from
-someone else, so commands that load one activate a policy:
+calls :func:`check_import_allowed` first. Code referenced from Python or on the command line is trusted. A saved
+scenario may come from someone else, so commands that load one activate a policy:
 
-- :func:`reading` blocks all code that only the scenario references (``report``, ``retime``, ``check``).
-- :func:`running_from` requires ``--trust`` for code in the scenario's folder (``run``, ``resume``, ``sweep``, ...).
+- :func:`block_scenario_imports` blocks all code that only the scenario references (``report``, ``retime``, ``check``).
+- :func:`block_bundled_imports` requires ``--trust`` for code in the scenario's folder (``run``, ``resume``, ``sweep``,
+  ...).
 """
 
 from __future__ import annotations
@@ -28,32 +29,32 @@ from simdist.errors import InputError
 
 
 @dataclass(frozen=True)
-class Gate:
+class ImportPolicy:
     """An import policy for code that a saved scenario references.
 
     Attributes:
-        asked: modules and files that the user specified explicitly, which are always allowed.
-        inside: folders whose code is blocked; None blocks all code.
-        held: the import paths and URLs blocked so far.
+        allowed: modules and files that the user specified explicitly, which are always allowed.
+        blocked_folders: folders whose code is blocked; None blocks all code.
+        blocked: the import paths and URLs blocked so far.
     """
 
-    asked: frozenset[str]
-    inside: tuple[Path, ...] | None = None
-    held: list[str] = field(default_factory=list)
+    allowed: frozenset[str]
+    blocked_folders: tuple[Path, ...] | None = None
+    blocked: list[str] = field(default_factory=list)
 
 
-_gate: ContextVar[Gate | None] = ContextVar("gate", default=None)
+_gate: ContextVar[ImportPolicy | None] = ContextVar("gate", default=None)
 
 
-def admit_url(url: str) -> None:
+def check_url_allowed(url: str) -> None:
     """Raise InputError if a read-only command would fetch a URL that only a saved scenario references."""
     gate = _gate.get()
-    if gate is not None and gate.inside is None:
-        gate.held.append(url)
+    if gate is not None and gate.blocked_folders is None:
+        gate.blocked.append(url)
         raise InputError(f"got {url!r}, which a read-only command does not fetch; expected --trust to allow it")
 
 
-def admit(where: str, path: str, *, called: bool = False) -> None:
+def check_import_allowed(where: str, path: str, *, called: bool = False) -> None:
     """Check that the active import policy allows a module or file to be imported.
 
     Args:
@@ -66,17 +67,17 @@ def admit(where: str, path: str, *, called: bool = False) -> None:
         InputError: if the policy blocks the import.
     """
     gate = _gate.get()
-    if gate is None or _canonicalize(where) in gate.asked:
+    if gate is None or _canonicalize(where) in gate.allowed:
         return
-    if gate.inside is not None:
+    if gate.blocked_folders is not None:
         locations = [location for file in _find_module_files(where) for location in _path_variants(file)]
-        if not any(location.is_relative_to(folder) for location in locations for folder in gate.inside) and not (
-            called and _is_installed(where)
-        ):
+        if not any(
+            location.is_relative_to(folder) for location in locations for folder in gate.blocked_folders
+        ) and not (called and _is_installed(where)):
             return
-    if path not in gate.held:
-        gate.held.append(path)
-    if gate.inside is None:
+    if path not in gate.blocked:
+        gate.blocked.append(path)
+    if gate.blocked_folders is None:
         raise InputError(
             f"got {path!r}, code that only the saved scenario references; read-only commands do not run such code. If "
             f"you trust it, specify it explicitly: --set {shlex.quote(f'KEY={path}')}"
@@ -85,14 +86,14 @@ def admit(where: str, path: str, *, called: bool = False) -> None:
 
 
 @contextmanager
-def reading(asked: Any = ()) -> Iterator[Gate]:
+def block_scenario_imports(asked: Any = ()) -> Iterator[ImportPolicy]:
     """Block imports by name within the context, except those in ``asked``, the user's command-line values."""
-    with _activate(Gate(_collect_modules(asked))) as gate:
+    with _activate(ImportPolicy(_collect_modules(asked))) as gate:
         yield gate
 
 
 @contextmanager
-def running_from(source: str | Path, asked: Any = (), trusted: bool = False) -> Iterator[None]:
+def block_bundled_imports(source: str | Path, asked: Any = (), trusted: bool = False) -> Iterator[None]:
     """Block imports of code from a saved scenario's folder, or its enclosing sweep or study, within the context.
 
     Args:
@@ -107,14 +108,14 @@ def running_from(source: str | Path, asked: Any = (), trusted: bool = False) -> 
     if trusted or not (file.is_dir() or file.suffix.lower() in (".yaml", ".yml")):
         yield
         return
-    gate = Gate(_collect_modules(asked), tuple(map(_find_enclosing_folder, _path_variants(file))))
+    gate = ImportPolicy(_collect_modules(asked), tuple(map(_find_enclosing_folder, _path_variants(file))))
     try:
         with _activate(gate):
             yield
     except InputError as error:
-        if not gate.held:
+        if not gate.blocked:
             raise
-        blocked = "\n".join(f"  {path}" for path in gate.held)
+        blocked = "\n".join(f"  {path}" for path in gate.blocked)
         raise InputError(
             f"got {str(source)!r}, which references code in its own folder or functions of installed packages. This "
             f"code would run:\n{blocked}\nexpected --trust: review the code, and add the flag if you trust it"
@@ -122,7 +123,7 @@ def running_from(source: str | Path, asked: Any = (), trusted: bool = False) -> 
 
 
 @contextmanager
-def _activate(gate: Gate) -> Iterator[Gate]:
+def _activate(gate: ImportPolicy) -> Iterator[ImportPolicy]:
     token = _gate.set(gate)
     try:
         yield gate

@@ -10,9 +10,9 @@ from typing import Any
 from simdist.errors import InputError
 
 #: Maximum nesting depth. Scenarios need six levels; the limit keeps recursive processing from overflowing the stack.
-DEEPEST = 50
+MAX_NESTING_DEPTH = 50
 #: Maximum number of characters in an integer, since floats end at 1.8e308.
-LONGEST_NUMBER = 308
+MAX_INTEGER_DIGITS = 308
 
 
 def parse_json(text: str, where: str) -> Any:
@@ -24,7 +24,9 @@ def parse_json(text: str, where: str) -> Any:
     >>> parse_json('{"nodes": [1, 2]}', "a test")
     {'nodes': [1, 2]}
     """
-    too_deep = InputError(f"{where}: got more than {DEEPEST} levels of nested lists and objects; expected fewer")
+    too_deep = InputError(
+        f"{where}: got more than {MAX_NESTING_DEPTH} levels of nested lists and objects; expected fewer"
+    )
     try:
         data = json.loads(text, parse_int=_parse_int, object_pairs_hook=_reject_duplicates)
     except RecursionError:
@@ -34,7 +36,7 @@ def parse_json(text: str, where: str) -> Any:
             f"{where}: got text that is not valid JSON ({explain_json_error(error)}); expected JSON"
         ) from None
     level = [data]
-    for _ in range(DEEPEST):
+    for _ in range(MAX_NESTING_DEPTH):
         level = [child for item in level if isinstance(item, (list, dict)) for child in _children(item)]
     if level:
         raise too_deep
@@ -75,6 +77,6 @@ def _reject_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 
 
 def _parse_int(digits: str) -> int:
-    if len(digits) > LONGEST_NUMBER:
-        raise ValueError(f"a number of {len(digits):,} digits exceeds the limit of {LONGEST_NUMBER}")
+    if len(digits) > MAX_INTEGER_DIGITS:
+        raise ValueError(f"a number of {len(digits):,} digits exceeds the limit of {MAX_INTEGER_DIGITS}")
     return int(digits)

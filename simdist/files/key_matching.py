@@ -10,7 +10,7 @@ from simdist.units import normalize_characters
 _REMARKS = frozenset({"comment", "comments", "description", "note", "notes", "remark", "remarks"})
 
 
-def fold(key: object) -> str:
+def normalize_key(key: object) -> str:
     """Normalize a key's Unicode characters, surrounding whitespace and case for comparison."""
     return normalize_characters(str(key)).strip().casefold()
 
@@ -23,17 +23,17 @@ def find_key(name: str, keys: Collection[Any]) -> str | None:
     """
     if name in keys:
         return name
-    folded = fold(name)
-    matches = [key for key in keys if fold(key) == folded]
+    folded = normalize_key(name)
+    matches = [key for key in keys if normalize_key(key) == folded]
     return matches[0] if len(matches) == 1 else None
 
 
-def respell_keys(data: Mapping[Any, Any], known: Iterable[str]) -> dict[Any, Any]:
+def canonicalize_keys(data: Mapping[Any, Any], known: Iterable[str]) -> dict[Any, Any]:
     """Return ``data`` with the ``known`` keys in their standard spelling. No entry overwrites another."""
     missing = {name.casefold(): name for name in known if name not in data}
-    return {missing.pop(fold(key), key) if missing else key: value for key, value in data.items()}
+    return {missing.pop(normalize_key(key), key) if missing else key: value for key, value in data.items()}
 
 
 def drop_remarks(data: Mapping[Any, Any]) -> dict[Any, Any]:
     """Return ``data`` without free-text annotations such as ``description``."""
-    return {key: value for key, value in data.items() if fold(key) not in _REMARKS}
+    return {key: value for key, value in data.items() if normalize_key(key) not in _REMARKS}

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, BinaryIO
 
 from simdist.errors import InputError, suggest
-from simdist.files.format_detection import HEAD, kind_of
+from simdist.files.format_detection import SIGNATURE_BYTES, detect_binary_format
 from simdist.files.json_reader import explain_json_error
 from simdist.files.key_matching import find_key
 from simdist.files.text_reader import strip_code_fence
@@ -31,12 +31,12 @@ _MAX_PROBE_BYTES = 1 << 24
 _PREAMBLE = re.compile(r"\ufeff?\s*(?:(?:```|//|#)[^\r\n]*\s*)*")
 
 
-def has_lines(name: str) -> bool:
+def is_json_lines_name(name: str) -> bool:
     """Return whether a file name has a JSON Lines extension."""
     return name.lower().endswith(_JSON_LINES_SUFFIXES)
 
 
-def begins_with_rows(file: BinaryIO, encoding: str, field: str | None) -> bool:
+def starts_with_json_rows(file: BinaryIO, encoding: str, field: str | None) -> bool:
     """Return whether a ``.json`` file starts with an array of objects or strings, or has one object per line.
 
     The C4 dataset is an example of the second form.
@@ -61,17 +61,20 @@ def begins_with_rows(file: BinaryIO, encoding: str, field: str | None) -> bool:
     return "\n" not in head[:end] and re.match(r"[ \t]*[\r\n]\s*\{", head[end:]) is not None
 
 
-def is_table(path: Path) -> bool:
+def is_columnar_file(path: Path) -> bool:
     """Return whether a file is Parquet or Arrow, by signature or by extension (Arrow streams have no signature).
 
     Raises:
         OSError: if the file cannot be read.
     """
     with path.open("rb") as file:
-        return kind_of(file.read(HEAD)) in ("a Parquet file", "an Arrow file") or path.suffix.lower() in _TABLE_SUFFIXES
+        return (
+            detect_binary_format(file.read(SIGNATURE_BYTES)) in ("a Parquet file", "an Arrow file")
+            or path.suffix.lower() in _TABLE_SUFFIXES
+        )
 
 
-def texts_of_json(data: bytes, path: Path, field: str) -> bytearray:
+def extract_json_text(data: bytes, path: Path, field: str) -> bytearray:
     """Concatenate the text of all rows of JSON Lines, or of a JSON array of objects or strings, as UTF-8.
 
     Raises:
@@ -121,7 +124,7 @@ def _text_of_row(row: Any, where: str, field: str) -> str | None:
     raise _non_string_error(where, key, type(text).__name__)
 
 
-def texts_of_table(path: Path, field: str) -> bytearray:
+def extract_columnar_text(path: Path, field: str) -> bytearray:
     """Concatenate the strings in one column of a Parquet or Arrow file as UTF-8.
 
     Raises:
@@ -144,7 +147,7 @@ def _read_column(path: Path, field: str) -> Iterator[str | None]:
     import pyarrow.parquet
 
     with path.open("rb") as file:
-        head = file.read(HEAD)
+        head = file.read(SIGNATURE_BYTES)
         file.seek(0)
         batches: Iterable[Any]
         if head.startswith(b"PAR1") or path.suffix.lower() == ".parquet":

@@ -17,23 +17,23 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
-from simdist.credentials import MASK, URLS_VARIABLE, is_redacted, redact, redact_secrets, remember, restore_data
+from simdist.credentials import MASK, URLS_VARIABLE, is_redacted, redact, redact_secrets, remember_url, restore_data
 from simdist.errors import InputError, RunError, SimdistError, suggest
-from simdist.files.import_trust import admit_url
-from simdist.machine.tempdirs import own_folder
+from simdist.files.import_trust import check_url_allowed
+from simdist.machine.tempdirs import locked_tempdir
 
 if TYPE_CHECKING:
     from fsspec import AbstractFileSystem
 
 #: Remote index that maps each file to its size and SHA-256.
-NOTE = ".simdist-files.json"
+INDEX_FILE = ".simdist-files.json"
 #: Remote file with the random token of the process that currently writes to the folder.
-OWNER = ".simdist-owner"
+OWNER_FILE = ".simdist-owner"
 #: Ownership tokens of this process, keyed by redacted URL.
 _owner_tokens: dict[str, str] = {}
-SUMMARY = "summary.json"
+SUMMARY_FILE = "summary.json"
 #: Completion markers that readers look for first, and that are therefore uploaded last.
-_COMPLETION_MARKERS = ("manifest.json", SUMMARY)
+_COMPLETION_MARKERS = ("manifest.json", SUMMARY_FILE)
 #: Read size in bytes for hashing.
 _READ_BYTES = 1 << 20
 #: Protocols suggested when an unknown one is given.
@@ -51,10 +51,10 @@ def is_url(text: str) -> bool:
     return _URL.match(text) is not None
 
 
-def joined(url: str, name: str) -> str:
+def join_url(url: str, name: str) -> str:
     """Append a path component to a URL, preserving its query string.
 
-    >>> joined("s3://bucket/sweep/", "seed=0")
+    >>> join_url("s3://bucket/sweep/", "seed=0")
     's3://bucket/sweep/seed=0'
     """
     path, mark, query = url.partition("?")
@@ -93,7 +93,7 @@ class UrlFolder:
     def path(self, name: str) -> str:
         return f"{self.root}/{name}"
 
-    def files(self) -> dict[str, int | None]:
+    def list_files(self) -> dict[str, int | None]:
         """Map the relative path of every file in the folder to its size, or to None if the store reports no size."""
         self.store.invalidate_cache()
         if not self.store.exists(self.root):
@@ -102,19 +102,19 @@ class UrlFolder:
         start = len(self.root) + 1
         return {path[start:]: entry.get("size") for path, entry in entries.items() if len(path) > start}
 
-    def note(self) -> dict[str, list[int | str]]:
+    def read_index(self) -> dict[str, list[int | str]]:
         """Read the remote index of file sizes and SHA-256 hashes; return ``{}`` if it is missing or corrupt."""
         try:
-            index = json.loads(self.store.cat_file(self.path(NOTE)))
+            index = json.loads(self.store.cat_file(self.path(INDEX_FILE)))
         except (FileNotFoundError, ValueError):
             return {}
         return index if isinstance(index, dict) else {}
 
-    def write_note(self, note: Mapping[str, list[int | str]]) -> None:
-        self.store.pipe_file(self.path(NOTE), (json.dumps(note, indent=1) + "\n").encode())
+    def write_index(self, note: Mapping[str, list[int | str]]) -> None:
+        self.store.pipe_file(self.path(INDEX_FILE), (json.dumps(note, indent=1) + "\n").encode())
 
 
-def place(url: str, below: str = ".") -> UrlFolder:
+def open_url_folder(url: str, below: str = ".") -> UrlFolder:
     """Open the file system for a URL and return the folder, without listing or reading any files.
 
     Args:
@@ -128,7 +128,7 @@ def place(url: str, below: str = ".") -> UrlFolder:
 
     url = restore_data(url)
     require_credentials(url)
-    remember(url)
+    remember_url(url)
     protocol = re.split("::|://", url, maxsplit=1)[0]
     # Only local file systems need parent directories to be created.
     options = {"auto_mkdir": True} if protocol in ("file", "local") else {}
@@ -154,25 +154,27 @@ def place(url: str, below: str = ".") -> UrlFolder:
     root = root.rstrip("/")
     if not root:
         raise InputError(
-            f"got the URL {url!r}, which names no folder; expected one, such as {joined(url, 'results')!r}"
+            f"got the URL {url!r}, which names no folder; expected one, such as {join_url(url, 'results')!r}"
         )
     return UrlFolder(url, store, root if below == "." else f"{root}/{below}")
 
 
 @contextmanager
-def copy_of(url: str) -> Iterator[Path]:
+def download_temporary_copy(url: str) -> Iterator[Path]:
     """Download the file or folder at a URL and yield the path of a temporary copy with the same name.
 
     Raises:
         InputError: if nothing exists at the URL or it cannot be read.
     """
-    admit_url(url)
-    remote = place(url)
-    with own_folder() as folder:
+    check_url_allowed(url)
+    remote = open_url_folder(url)
+    with locked_tempdir() as folder:
         local = folder / "copy" / Path(remote.root.partition("?")[0]).name  # The extension identifies the format.
         with _translate_errors(url, "read", InputError):
             is_file = remote.store.isfile(remote.root)
-            files = {remote.root: local} if is_file else {remote.path(name): local / name for name in remote.files()}
+            files = (
+                {remote.root: local} if is_file else {remote.path(name): local / name for name in remote.list_files()}
+            )
             # Remote names are untrusted and could point outside the temporary folder.
             if not files or any(".." in path.parts or not path.is_relative_to(local) for path in files.values()):
                 raise InputError(f"got {url!r}, which is empty or has unsafe file names; expected a file or a folder")
@@ -204,17 +206,17 @@ def push(folder: Path, url: str, *, mirror: bool = True, below: str = ".") -> li
 
     Args:
         mirror: whether to delete previously uploaded files that no longer exist locally.
-        below: see :func:`place`.
+        below: see :func:`open_url_folder`.
 
     Raises:
         InputError: if the URL is invalid.
         RunError: if a write fails. Calling this function again resumes the upload.
     """
-    remote = place(url, below)
+    remote = open_url_folder(url, below)
     with _translate_errors(url, "written", RunError):
-        previous = remote.note()
-        sizes = remote.files() if previous else {}
-        current = {name: _size_and_hash(folder / name) for name in local_files(folder)}
+        previous = remote.read_index()
+        sizes = remote.list_files() if previous else {}
+        current = {name: _size_and_hash(folder / name) for name in list_local_files(folder)}
 
         def is_there(name: str) -> bool:
             return previous.get(name) == current[name] and name in sizes and sizes[name] in (None, current[name][0])
@@ -223,18 +225,18 @@ def push(folder: Path, url: str, *, mirror: bool = True, below: str = ".") -> li
         removed = [name for name in previous if name not in current and name in sizes] if mirror else []
         if not changed and not removed:
             return []
-        if SUMMARY in sizes and SUMMARY in changed:
+        if SUMMARY_FILE in sizes and SUMMARY_FILE in changed:
             # The summary marks the folder as complete, so remove it before changing other files.
-            remote.store.rm_file(remote.path(SUMMARY))
+            remote.store.rm_file(remote.path(SUMMARY_FILE))
         for name in changed:
-            if name != SUMMARY:
+            if name != SUMMARY_FILE:
                 remote.store.put_file(str(folder / name), remote.path(name))
         # Delete after uploading, so that an interruption leaves an extra checkpoint rather than none.
         for name in removed:
             remote.store.rm_file(remote.path(name))
-        if SUMMARY in changed:
-            remote.store.put_file(str(folder / SUMMARY), remote.path(SUMMARY))
-        remote.write_note({**({} if mirror else previous), **current})
+        if SUMMARY_FILE in changed:
+            remote.store.put_file(str(folder / SUMMARY_FILE), remote.path(SUMMARY_FILE))
+        remote.write_index({**({} if mirror else previous), **current})
     return changed
 
 
@@ -245,7 +247,7 @@ def push_file(file: Path, url: str, *, below: str = ".") -> None:
         InputError: if the URL is invalid.
         RunError: if the write fails.
     """
-    remote = place(url, below)
+    remote = open_url_folder(url, below)
     with _translate_errors(url, "written", RunError):
         remote.store.put_file(str(file), remote.root)
 
@@ -256,17 +258,17 @@ def pull(url: str, folder: Path, wanted: Callable[[str], bool] = lambda name: Tr
     Args:
         folder: the local destination, created if needed. Files that are already up to date are left untouched.
         wanted: a predicate on relative paths that selects the files to download.
-        below: see :func:`place`.
+        below: see :func:`open_url_folder`.
 
     Raises:
         InputError: if the URL is invalid, unreadable or empty.
     """
-    remote = place(url, below)
+    remote = open_url_folder(url, below)
     with _translate_errors(url, "read", InputError):
-        names = [name for name in remote.files() if name.rpartition("/")[2] not in (NOTE, OWNER)]
+        names = [name for name in remote.list_files() if name.rpartition("/")[2] not in (INDEX_FILE, OWNER_FILE)]
         if not names:
             raise InputError(f"got the URL {url!r}, which is empty; expected a run or sweep folder")
-        index = remote.note()
+        index = remote.read_index()
         fetched = []
         for name in sorted(filter(wanted, names)):
             if ".." in name.split("/"):
@@ -291,11 +293,11 @@ def claim_url(url: str, kind: Literal["run", "sweep"]) -> bool:
     Raises:
         InputError: if the URL is not writable, or is not empty and not a sweep being resumed.
     """
-    remote = place(url)
+    remote = open_url_folder(url)
     with _translate_errors(url, "used", InputError):
-        existing = remote.files()
+        existing = remote.list_files()
         resumable = kind == "sweep" and "sweep.yaml" in existing
-        if not set(existing) <= {NOTE, OWNER} and not resumable:
+        if not set(existing) <= {INDEX_FILE, OWNER_FILE} and not resumable:
             contents = next(
                 (label for label, marker in _FOLDER_MARKERS.items() if marker in existing),
                 "files that simdist did not create",
@@ -304,25 +306,25 @@ def claim_url(url: str, kind: Literal["run", "sweep"]) -> bool:
                 f"--out: got {url!r}, which already holds {contents}; expected a new or empty folder: choose another "
                 "--out"
             )
-    take(url)  # Detect missing write permission now rather than after hours of training.
+    take_ownership(url)  # Detect missing write permission now rather than after hours of training.
     return resumable
 
 
-def take(url: str) -> None:
+def take_ownership(url: str) -> None:
     """Mark this process as the writer of a URL by storing a random token there.
 
-    Object stores have no locks, so a previous writer detects the takeover through :func:`check_taken`.
+    Object stores have no locks, so a previous writer detects the takeover through :func:`check_ownership`.
 
     Raises:
         InputError: if the URL is not writable.
     """
-    remote = place(url)
+    remote = open_url_folder(url)
     with _translate_errors(url, "used", InputError):
         _owner_tokens[redact(url)] = uuid.uuid4().hex
-        remote.store.pipe_file(remote.path(OWNER), _owner_tokens[redact(url)].encode())
+        remote.store.pipe_file(remote.path(OWNER_FILE), _owner_tokens[redact(url)].encode())
 
 
-def check_taken(url: str) -> None:
+def check_ownership(url: str) -> None:
     """Check that this process still owns a URL; do nothing if it never took ownership.
 
     Raises:
@@ -330,11 +332,11 @@ def check_taken(url: str) -> None:
     """
     if redact(url) not in _owner_tokens:
         return
-    remote = place(url)
+    remote = open_url_folder(url)
     with _translate_errors(url, "read", RunError):
         remote.store.invalidate_cache()
         try:
-            token = remote.store.cat_file(remote.path(OWNER))
+            token = remote.store.cat_file(remote.path(OWNER_FILE))
         except FileNotFoundError:  # The owner file was deleted externally.
             return
         if token != _owner_tokens[redact(url)].encode():
@@ -344,7 +346,7 @@ def check_taken(url: str) -> None:
 _FOLDER_MARKERS = {"a sweep": "sweep.yaml", "a run": "scenario.yaml"}
 
 
-def local_files(folder: Path) -> list[str]:
+def list_local_files(folder: Path) -> list[str]:
     """Return the sorted relative paths of all files in a folder, excluding hidden files and folders."""
     names = (path.relative_to(folder) for path in folder.rglob("*") if path.is_file())
     return sorted(name.as_posix() for name in names if not any(part.startswith(".") for part in name.parts))

@@ -24,13 +24,13 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from simdist.errors import InputError, contained
+from simdist.errors import InputError, trap_exit
 
 #: Prefix of the names of all modules loaded by path.
-PREFIX = "simdist_user_"
+USER_MODULE_PREFIX = "simdist_user_"
 
 
-def module_name(path: Path) -> str:
+def resolve_module_name(path: Path) -> str:
     """Import the parent packages of a user file and return the file's private module name.
 
     Folders with an ``__init__.py`` are regular packages, rooted at the nearest ancestor without one.
@@ -45,7 +45,7 @@ def module_name(path: Path) -> str:
     return f"{_import_package(path.parent)}.{stem}"
 
 
-def with_neighbours(module: ModuleType) -> None:
+def enable_sibling_imports(module: ModuleType) -> None:
     """Give a module an ``__import__`` that resolves its sibling modules. Call this before executing it."""
     importer = functools.partial(_import, module.__name__.partition(".")[0], str(module.__file__))
     module.__dict__["__builtins__"] = {**vars(builtins), "__import__": importer}
@@ -59,7 +59,7 @@ def _import_package(folder: Path) -> str:
     if (folder / "__init__.py").is_file():
         name = f"{_import_package(folder.parent)}.{folder.name}"
         try:
-            with contained(InputError):
+            with trap_exit(InputError):
                 importlib.import_module(name)
         except Exception as error:  # User code can raise anything.
             raise InputError(f"{folder / '__init__.py'} raised {type(error).__name__}: {error}") from None
@@ -72,7 +72,7 @@ def _register_root(folder: Path) -> str:
     # Installed on demand, so that importing simdist alone does not add this hook.
     if _FINDER not in sys.meta_path:
         sys.meta_path.insert(0, _FINDER)
-    name = PREFIX + _hash(folder)
+    name = USER_MODULE_PREFIX + _hash(folder)
     if name not in sys.modules:
         package = ModuleType(name)
         package.__path__ = [str(folder)]
@@ -129,7 +129,7 @@ def _find_spec(name: str) -> ModuleSpec | None:
 
 class _Loader(SourceFileLoader):
     def exec_module(self, module: ModuleType) -> None:
-        with_neighbours(module)
+        enable_sibling_imports(module)
         super().exec_module(module)
 
 
@@ -139,7 +139,7 @@ class _Finder(MetaPathFinder):
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        if path is None or not fullname.startswith(PREFIX):
+        if path is None or not fullname.startswith(USER_MODULE_PREFIX):
             return None
         spec = PathFinder.find_spec(fullname, path, target)
         if spec is not None and type(spec.loader) is SourceFileLoader:

@@ -6,7 +6,7 @@ import re
 from pathlib import Path
 
 from simdist.errors import InputError
-from simdist.files.format_detection import HEAD, byte_order_mark, kind_of
+from simdist.files.format_detection import SIGNATURE_BYTES, detect_binary_format, detect_byte_order_mark
 from simdist.files.size_limits import YAML_LIMIT, SizeLimit
 from simdist.machine.limits import check_memory
 from simdist.units import format_size
@@ -46,9 +46,9 @@ def read_text(path: Path, what: str, kind: str, limit: SizeLimit = YAML_LIMIT) -
         data = path.read_bytes()
     except OSError as error:
         raise InputError(f"{got} ({error.strerror}); expected a {kind}") from error
-    mark = byte_order_mark(data)
+    mark = detect_byte_order_mark(data)
     problem = None
-    if (format := kind_of(data[:HEAD])) is not None:
+    if (format := detect_binary_format(data[:SIGNATURE_BYTES])) is not None:
         problem = f"it is {format}"
     elif mark is None and b"\0" in data:
         problem = "it contains NUL bytes"

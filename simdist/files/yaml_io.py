@@ -17,11 +17,11 @@ import yaml
 
 from simdist.credentials import redact_data
 from simdist.errors import InputError
-from simdist.files.json_reader import DEEPEST, LONGEST_NUMBER
+from simdist.files.json_reader import MAX_INTEGER_DIGITS, MAX_NESTING_DEPTH
 from simdist.units import UNICODE_SPACES
 
 #: Maximum number of extra values that aliases may expand to; enough for 1,000 links that share a set of attributes.
-MOST_ALIASED = 100_000
+MAX_ALIASED_VALUES = 100_000
 
 _SCALARS = [
     ("tag:yaml.org,2002:null", re.compile(r"^(?:~|null|Null|NULL|)$"), ["~", "n", "N", ""]),
@@ -92,17 +92,17 @@ class _Loader(yaml.SafeLoader):
             )
         self._check_level(self._level + extent.levels - 1, event)
         self._aliased += extent.values - 1
-        if self._aliased > MOST_ALIASED:
+        if self._aliased > MAX_ALIASED_VALUES:
             raise _UnsupportedYamlError(
-                f"aliases that expand to more than {MOST_ALIASED:,} values",
+                f"aliases that expand to more than {MAX_ALIASED_VALUES:,} values",
                 "fewer: write the values explicitly, or reduce the data",
                 event.start_mark,
             )
 
     def _check_level(self, level: int, event: Any) -> None:
-        if level > DEEPEST:
+        if level > MAX_NESTING_DEPTH:
             raise _UnsupportedYamlError(
-                f"more than {DEEPEST} levels of nested lists and sections", "fewer", event.start_mark
+                f"more than {MAX_NESTING_DEPTH} levels of nested lists and sections", "fewer", event.start_mark
             )
 
     def construct_mapping(self, node: Any, deep: bool = False) -> dict[Hashable, Any]:
@@ -118,10 +118,10 @@ class _Loader(yaml.SafeLoader):
 
     def construct_yaml_int(self, node: Any) -> int:
         text = self.construct_scalar(node)
-        if len(text) > LONGEST_NUMBER:
+        if len(text) > MAX_INTEGER_DIGITS:
             raise _UnsupportedYamlError(
                 f"a number of {len(text):,} digits",
-                f"at most {LONGEST_NUMBER}, or quotes to make it a string",
+                f"at most {MAX_INTEGER_DIGITS}, or quotes to make it a string",
                 node.start_mark,
             )
         return int(text)
@@ -171,13 +171,13 @@ _Loader.add_constructor("tag:yaml.org,2002:int", _Loader.construct_yaml_int)
 _Loader.add_constructor("tag:yaml.org,2002:float", _Loader.construct_yaml_float)
 
 
-def parse(text: str, where: str) -> Any:
+def parse_yaml(text: str, where: str) -> Any:
     """Parse a YAML string; ``where`` identifies its source in error messages.
 
     Raises:
         InputError: for invalid YAML, a tag, a duplicate key, or data that exceeds the size limits.
 
-    >>> parse("{lr: 1e-3, name: no, at: 10:30}", "a test")
+    >>> parse_yaml("{lr: 1e-3, name: no, at: 10:30}", "a test")
     {'lr': 0.001, 'name': 'no', 'at': '10:30'}
     """
     text = text.removeprefix("\ufeff")  # byte order mark
@@ -197,12 +197,12 @@ def parse(text: str, where: str) -> Any:
         raise InputError(f"{where}: got text that is not valid YAML ({error}); expected 'key: value'") from None
 
 
-def dump(data: Any) -> str:
-    """Write plain data as YAML that :func:`parse` reads back exactly, keys in the given order.
+def dump_yaml(data: Any) -> str:
+    """Write plain data as YAML that :func:`parse_yaml` reads back exactly, keys in the given order.
 
     Credentials in URLs are masked, because the text ends up in run folders and terminal output.
 
-    >>> parse(dump({"name": "1e5", "lr": 1e-05}), "a test")
+    >>> parse_yaml(dump_yaml({"name": "1e5", "lr": 1e-05}), "a test")
     {'name': '1e5', 'lr': 1e-05}
     """
     text: str = yaml.dump(redact_data(data), Dumper=_Dumper, sort_keys=False, allow_unicode=True, width=10_000)

@@ -13,7 +13,7 @@ import math
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
-from simdist.compute_types import NumberFormat, Work
+from simdist.compute_types import MatmulDtype, OpClass
 from simdist.linalg.flops import count_cholesky, count_qr, count_svd, count_triangular_solve
 
 #: Kernel launches of a QR: per matrix and per column.
@@ -34,14 +34,14 @@ class Cost:
 
     flops: float
     numbers: float = 0.0
-    work: Work = "products"
+    work: OpClass = "products"
     kernels: int = 1
-    format: NumberFormat = ""
+    format: MatmulDtype = ""
 
 
-def summed(costs: Iterable[Cost]) -> list[Cost]:
+def merge_costs(costs: Iterable[Cost]) -> list[Cost]:
     """Merge costs into one total per kind of work and dtype."""
-    totals: dict[tuple[Work, NumberFormat], Cost] = {}
+    totals: dict[tuple[OpClass, MatmulDtype], Cost] = {}
     for cost in costs:
         previous = totals.get((cost.work, cost.format))
         if previous is not None:
@@ -51,12 +51,12 @@ def summed(costs: Iterable[Cost]) -> list[Cost]:
     return list(totals.values())
 
 
-def product(m: int, n: int, k: int, matrices: float = 1) -> Cost:
+def matmul_cost(m: int, n: int, k: int, matrices: float = 1) -> Cost:
     """Return the cost of ``[m, k] @ [k, n]``."""
     return Cost(matrices * 2.0 * m * n * k, matrices * (m * k + k * n + m * n))
 
 
-def newton_schulz(m: int, n: int, steps: int, matrices: float = 1, symmetric: bool = False) -> Cost:
+def newton_schulz_cost(m: int, n: int, steps: int, matrices: float = 1, symmetric: bool = False) -> Cost:
     """Return the cost of ``steps`` quintic Newton-Schulz iterations.
 
     With sides s <= l, each iteration takes 2 s^2 l FLOPs for ``A = Y Y^T``, 2 s^3 for ``A A`` and 2 s^2 l for the final
@@ -73,7 +73,7 @@ def newton_schulz(m: int, n: int, steps: int, matrices: float = 1, symmetric: bo
     )
 
 
-def householder_qr(rows: int, columns: int, matrices: float = 1) -> Cost:
+def householder_qr_cost(rows: int, columns: int, matrices: float = 1) -> Cost:
     """Return the cost of a Householder QR of an m x r matrix: 2 m r^2 - 2/3 r^3 FLOPs each for R and Q."""
     flops = count_qr(rows, columns)
     return Cost(
@@ -84,31 +84,31 @@ def householder_qr(rows: int, columns: int, matrices: float = 1) -> Cost:
     )
 
 
-def cholesky(n: int, matrices: float = 1) -> Cost:
+def cholesky_cost(n: int, matrices: float = 1) -> Cost:
     """Return the cost of a Cholesky factorization of an n x n matrix, n^3 / 3 FLOPs."""
     return Cost(matrices * count_cholesky(n), matrices * 2 * n**2, "factorisation", math.ceil(n / 4))
 
 
-def triangular_solve(rows: int, columns: int, matrices: float = 1) -> Cost:
+def triangular_solve_cost(rows: int, columns: int, matrices: float = 1) -> Cost:
     """Return the cost of multiplying a ``[rows, columns]`` matrix by the inverse of a triangular matrix."""
     return Cost(
         matrices * count_triangular_solve(columns, rows), matrices * (2 * rows * columns + columns**2), "solves"
     )
 
 
-def cholesky_qr(rows: int, columns: int, matrices: float = 1, passes: int = 1) -> tuple[Cost, ...]:
+def cholesky_qr_cost(rows: int, columns: int, matrices: float = 1, passes: int = 1) -> tuple[Cost, ...]:
     """Return the costs of Cholesky QR: per pass, a Gram matrix, its factorization and a triangular solve."""
     gram = Cost(matrices * 2.0 * rows * columns**2, matrices * (rows * columns + columns**2))
-    return (gram, cholesky(columns, matrices), triangular_solve(rows, columns, matrices)) * passes
+    return (gram, cholesky_cost(columns, matrices), triangular_solve_cost(rows, columns, matrices)) * passes
 
 
-def singular_vectors(m: int, n: int, matrices: float = 1) -> Cost:
+def svd_cost(m: int, n: int, matrices: float = 1) -> Cost:
     """Return the cost of a thin SVD with both factors, via QR: 6 l s^2 + 20 s^3 FLOPs for sides s <= l."""
     short, flops = min(m, n), count_svd(m, n)
     return Cost(matrices * flops, matrices * 3 * m * n, "factorisation", math.ceil(matrices) * 12 * short)
 
 
-def krylov(m: int, n: int, k: int, width: int, iterations: int, matrices: float = 1) -> tuple[Cost, ...]:
+def krylov_cost(m: int, n: int, k: int, width: int, iterations: int, matrices: float = 1) -> tuple[Cost, ...]:
     """Return the costs of randomized block Krylov with blocks of ``width`` columns.
 
     They cover the matmuls, the QRs, the projection, its small SVD, and the final sum of singular pairs.
@@ -116,13 +116,13 @@ def krylov(m: int, n: int, k: int, width: int, iterations: int, matrices: float 
     short, long = min(m, n), max(m, n)
     span = min((iterations + 1) * width, short)
     times = 2 * iterations + 1
-    blocks = householder_qr(short, width, matrices * (iterations + 1))
+    blocks = householder_qr_cost(short, width, matrices * (iterations + 1))
     return (
         Cost(matrices * times * 2.0 * m * n * width, matrices * times * m * n, kernels=times),
         blocks,
-        householder_qr(short, span, matrices),
-        product(span, long, short, matrices),
-        singular_vectors(span, long, matrices),
-        product(span, long, k, matrices),
-        product(short, long, span, matrices),
+        householder_qr_cost(short, span, matrices),
+        matmul_cost(span, long, short, matrices),
+        svd_cost(span, long, matrices),
+        matmul_cost(span, long, k, matrices),
+        matmul_cost(short, long, span, matrices),
     )

@@ -28,25 +28,25 @@ def orthonormalize(p: Tensor) -> Tensor:
     All-zero matrices stay zero. So do trailing zero columns, which pad a stack whose matrices differ in rank.
     """
     q = reduced_q(p)
-    return torch.where(leading(p), q, torch.zeros_like(q))
+    return torch.where(leading_columns_mask(p), q, torch.zeros_like(q))
 
 
-def leading(x: Tensor) -> Tensor:
+def leading_columns_mask(x: Tensor) -> Tensor:
     """Return a mask ``[..., 1, r]`` that is False for the trailing zero columns of each matrix (NaN is nonzero).
 
-    >>> leading(torch.tensor([[0.0, 1.0, 0.0, 0.0]])).squeeze().tolist()
+    >>> leading_columns_mask(torch.tensor([[0.0, 1.0, 0.0, 0.0]])).squeeze().tolist()
     [True, True, False, False]
     """
     columns = (x != 0).any(dim=-2, keepdim=True)
     return columns.flip(-1).cummax(dim=-1).values.flip(-1)
 
 
-def nonzero(x: Tensor) -> Tensor:
+def is_nonzero_matrix(x: Tensor) -> Tensor:
     """Return whether each matrix has a nonzero entry, ``[..., 1, 1]``. NaN counts as nonzero."""
     return (x != 0).any(dim=-1, keepdim=True).any(dim=-2, keepdim=True)
 
 
-class Triangle(NamedTuple):
+class GramFactor(NamedTuple):
     """Cholesky factor of a column-normalized Gram matrix ``W^T W``, with dependent columns dropped.
 
     Attributes:
@@ -56,7 +56,7 @@ class Triangle(NamedTuple):
         dependent: ``[..., 1, 1]``, whether factorizing W directly could do better. True if the Gram matrix is not
             finite, or if a column above the noise floor was dropped as dependent within the Gram matrix's rounding
             error.
-        precision: relative rounding error of the Gram matrix, ``[..., 1, 1]``; see :func:`precision_of`.
+        precision: relative rounding error of the Gram matrix, ``[..., 1, 1]``; see :func:`infer_precision`.
     """
 
     lower: Tensor
@@ -73,12 +73,12 @@ class Triangle(NamedTuple):
         columns.
         """
         norms = torch.where(self.keep, 1 / torch.where(self.keep, self.weight, 1.0), 1.0)
-        return among(self.keep, self.lower.mT * norms)
+        return mask_with_identity(self.keep, self.lower.mT * norms)
 
     @property
-    def loss(self) -> Tensor:
+    def orthogonality_error(self) -> Tensor:
         """Estimated distance of Q^T Q from the identity, ``[..., 1, 1]``: precision times the Gram conditioning."""
-        scaled = among(self.keep, self.lower.mT)
+        scaled = mask_with_identity(self.keep, self.lower.mT)
         smallest = torch.linalg.svdvals(scaled)[..., -1:, None].square()
         # With no kept columns there is no error, even though an all-zero matrix appears to have the lowest precision.
         return torch.where(self.keep.any(dim=-1, keepdim=True), self.precision / smallest, 0.0)
@@ -90,7 +90,7 @@ class Triangle(NamedTuple):
         return torch.where(self.keep, q, torch.zeros_like(q))
 
 
-def among(keep: Tensor, square: Tensor) -> Tensor:
+def mask_with_identity(keep: Tensor, square: Tensor) -> Tensor:
     """Replace the rows and columns of ``square`` (``[..., r, r]``) with the identity's where ``keep`` is False.
 
     ``keep`` has shape ``[..., 1, r]``.
@@ -99,13 +99,13 @@ def among(keep: Tensor, square: Tensor) -> Tensor:
     return torch.where(keep & keep.mT, square, identity)
 
 
-def precision_of(x: Tensor) -> Tensor:
+def infer_precision(x: Tensor) -> Tensor:
     """Return the epsilon ``[..., 1, 1]`` of the coarsest dtype that represents all entries of each matrix exactly.
 
     A communicated tensor is only as precise as its wire dtype. Optimizers have no access to that dtype, so it is
     inferred from the values.
 
-    >>> float(precision_of(torch.tensor([[1 / 3]], dtype=torch.float64).float().double())) == 2.0**-23
+    >>> float(infer_precision(torch.tensor([[1 / 3]], dtype=torch.float64).float().double())) == 2.0**-23
     True
     """
     precision = torch.full_like(x[..., :1, :1], torch.finfo(x.dtype).eps, dtype=torch.float64)
@@ -119,7 +119,9 @@ def _is_representable(x: Tensor, dtype: torch.dtype) -> Tensor:
     return (x.to(dtype).to(x.dtype) == x).all(dim=-1, keepdim=True).all(dim=-2, keepdim=True)
 
 
-def triangle(gram: Tensor, length: int, noise: float, blocks: bool = False, floor: Tensor | None = None) -> Triangle:
+def factorize_gram(
+    gram: Tensor, length: int, noise: float, blocks: bool = False, floor: Tensor | None = None
+) -> GramFactor:
     """Factorize a Gram matrix ``W^T W`` (``[..., r, r]``) so that ``W R^-1`` has orthonormal columns.
 
     Columns are first scaled to unit norm, because Cholesky's error depends on the scaled condition number. That makes
@@ -138,7 +140,7 @@ def triangle(gram: Tensor, length: int, noise: float, blocks: bool = False, floo
         floor: ``[..., r]``, minimum norm of each column's orthogonal component; overrides ``noise``.
     """
     low_rank = gram.shape[-1]
-    precision = precision_of(gram).squeeze(-1)
+    precision = infer_precision(gram).squeeze(-1)
     gram = gram.double()
     finite = torch.isfinite(gram).all(dim=-1, keepdim=True).all(dim=-2, keepdim=True)
     half = _is_representable(gram, torch.float16)
@@ -169,10 +171,10 @@ def triangle(gram: Tensor, length: int, noise: float, blocks: bool = False, floo
         lower = torch.where(ok[..., None, None], lower, fallback)
         keep = above_noise & torch.where(ok[..., None], torch.ones_like(above_noise), independent)
     dependent = (above_noise & ~keep).any(dim=-1)[..., None, None] | ~finite
-    return Triangle(lower, (weight * keep).unsqueeze(-2), keep.unsqueeze(-2), dependent, precision.unsqueeze(-1))
+    return GramFactor(lower, (weight * keep).unsqueeze(-2), keep.unsqueeze(-2), dependent, precision.unsqueeze(-1))
 
 
-def stabilize(plain: Triangle, gram: Tensor, last: bool) -> Triangle:
+def stabilize_gram_factor(plain: GramFactor, gram: Tensor, last: bool) -> GramFactor:
     """Return ``plain``, the factor of ``gram``, or a shifted factor where a 16-bit Gram matrix is too coarse.
 
     A 16-bit Gram matrix cannot distinguish nearly parallel columns from dependent ones, and float16 also loses very
@@ -187,13 +189,13 @@ def stabilize(plain: Triangle, gram: Tensor, last: bool) -> Triangle:
     inexact = torch.zeros_like(shifts)
     # All-zero padding matrices look like 16-bit ones; exclude them so that they do not trigger an SVD at every step.
     if decide((shifts & plain.keep).any(), planned=False):
-        inexact = plain.loss > 1
+        inexact = plain.orthogonality_error > 1
     shifts = shifts & (inexact | (keep != plain.keep).any(dim=-1, keepdim=True))
     gram = torch.where(shifts, gram.double(), 0.0)
     squares = gram.diagonal(dim1=-2, dim2=-1).unsqueeze(-2)
     # Scale columns whose squares underflowed up into float16's range.
     weight = torch.where(squares > 0, squares, _FP16_MIN / 64).rsqrt() * keep
-    scaled = among(keep & (squares > 0), weight.mT * gram * weight)
+    scaled = mask_with_identity(keep & (squares > 0), weight.mT * gram * weight)
     shift = plain.precision - 2 * torch.linalg.eigvalsh(scaled)[..., :1, None].clamp(max=0)
     lower = torch.linalg.cholesky(scaled + shift * torch.eye(gram.shape[-1], dtype=gram.dtype, device=gram.device))
     return plain._replace(

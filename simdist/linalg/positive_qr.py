@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from simdist.linalg.control_flow import decide
-from simdist.linalg.orthonormalize import among, precision_of
+from simdist.linalg.orthonormalize import infer_precision, mask_with_identity
 
 
 class PositiveQR(NamedTuple):
@@ -35,13 +35,13 @@ def positive_qr(w: Tensor, noise: float, blocks: bool = False) -> PositiveQR:
 
     A column is dropped if its component orthogonal to the earlier columns is below ``noise`` times the Frobenius norm,
     or within the precision of the dtype in which it may have been sent
-    (:func:`simdist.linalg.orthonormalize.precision_of`). Non-finite matrices lose all columns. With ``blocks``, the
+    (:func:`simdist.linalg.orthonormalize.infer_precision`). Non-finite matrices lose all columns. With ``blocks``, the
     matrices are column blocks of one W, ``[..., blocks, m, r]``, and ``noise`` refers to its norm.
     """
     matrix_dims = (-3, -2, -1) if blocks else (-2, -1)
     finite = torch.isfinite(w).all(dim=-1, keepdim=True).all(dim=-2, keepdim=True)
     w = torch.where(finite, w, torch.zeros_like(w))
-    tolerance = 2 * precision_of(w)
+    tolerance = 2 * infer_precision(w)
     w = w.double()
     largest = w.abs().amax(dim=matrix_dims, keepdim=True)
     scale = torch.where(largest > 0, largest, torch.ones_like(largest))  # avoid overflow and underflow of squares
@@ -59,7 +59,7 @@ def positive_qr(w: Tensor, noise: float, blocks: bool = False) -> PositiveQR:
         fallback = _gram_schmidt(columns, min_norm, above_noise)
         q, upper = torch.where(ok, q, fallback.q), torch.where(ok, upper, fallback.upper)
         keep = torch.where(ok, keep, fallback.keep)
-    return PositiveQR(torch.where(keep, q, torch.zeros_like(q)), among(keep, upper * scale), keep)
+    return PositiveQR(torch.where(keep, q, torch.zeros_like(q)), mask_with_identity(keep, upper * scale), keep)
 
 
 def _gram_schmidt(columns: Tensor, min_norm: Tensor, above_noise: Tensor) -> PositiveQR:
@@ -76,14 +76,14 @@ def _gram_schmidt(columns: Tensor, min_norm: Tensor, above_noise: Tensor) -> Pos
     return PositiveQR(q, q.mT @ columns, torch.cat(kept, dim=-1))
 
 
-def polar_of(upper: Tensor) -> Tensor:
+def polar_from_r(upper: Tensor) -> Tensor:
     """Return the orthogonal polar factor of each R: ``Q polar(R) = polar(Q R) = W (W^T W)^(-1/2)``."""
     left, _, right = torch.linalg.svd(upper)
     result: Tensor = left @ right
     return result
 
 
-def interpolated(upper: Tensor, tau: float) -> Tensor:
+def interpolate_from_r(upper: Tensor, tau: float) -> Tensor:
     """Return ``R B^(-1/2)`` for each R, where ``B = (1-tau) diag(R^T R) + tau R^T R``.
 
     Multiplying Q by the result gives ``W B^(-1/2)``. ``B^(-1/2)`` is computed from the SVD of the stacked square roots

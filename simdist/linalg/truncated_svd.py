@@ -13,9 +13,9 @@ from torch import Tensor
 
 from simdist.linalg.control_flow import decide
 from simdist.linalg.newton_schulz import frobenius_norm
-from simdist.linalg.orthonormalize import nonzero
+from simdist.linalg.orthonormalize import is_nonzero_matrix
 from simdist.linalg.tolerances import estimate_noise_floor
-from simdist.linalg.upcast import reduced_q, wide
+from simdist.linalg.upcast import reduced_q, upcast_to_float32
 
 
 def leading_pairs(x: Tensor, k: int) -> Tensor:
@@ -24,7 +24,7 @@ def leading_pairs(x: Tensor, k: int) -> Tensor:
     Pairs whose singular value is rounding noise are dropped, so a matrix of rank below k gives a partial isometry of
     that rank. Zero matrices and zero rows stay exactly zero. Non-finite matrices give NaN.
     """
-    return _leading(wide(x), k)[0].to(x.dtype)
+    return _leading(upcast_to_float32(x), k)[0].to(x.dtype)
 
 
 def polar(x: Tensor) -> Tensor:
@@ -32,7 +32,7 @@ def polar(x: Tensor) -> Tensor:
     return leading_pairs(x, min(x.shape[-2:]))
 
 
-class Krylov(NamedTuple):
+class KrylovResult(NamedTuple):
     """Result of block Krylov.
 
     Attributes:
@@ -44,7 +44,7 @@ class Krylov(NamedTuple):
     basis: Tensor
 
 
-def krylov_leading_pairs(x: Tensor, k: int, start: Tensor, iterations: int) -> Krylov:
+def krylov_leading_pairs(x: Tensor, k: int, start: Tensor, iterations: int) -> KrylovResult:
     """Approximate ``U_k V_k^T`` by randomized block Krylov (Musco & Musco, arXiv 1504.05477, Algorithm 2).
 
     Let A be M or M^T, whichever is wide. The result is the best approximation within the span of ``[A S, (A A^T) A S,
@@ -60,7 +60,7 @@ def krylov_leading_pairs(x: Tensor, k: int, start: Tensor, iterations: int) -> K
     """
     tall = x.shape[-2] > x.shape[-1]
     norm = frobenius_norm(x)
-    a = wide(x / torch.where(norm > 0, norm, torch.ones_like(norm)))
+    a = upcast_to_float32(x / torch.where(norm > 0, norm, torch.ones_like(norm)))
     a = a.mT if tall else a
     blocks = [reduced_q(a @ start.to(a))]
     for _ in range(iterations):
@@ -69,7 +69,7 @@ def krylov_leading_pairs(x: Tensor, k: int, start: Tensor, iterations: int) -> K
     pairs, right = _leading(q.mT @ a, k)
     pairs = q @ pairs
     pairs = pairs.mT if tall else pairs
-    return Krylov(_preserve_zero_rows(x, pairs).to(x.dtype), right.to(x.dtype))
+    return KrylovResult(_preserve_zero_rows(x, pairs).to(x.dtype), right.to(x.dtype))
 
 
 def _leading(x: Tensor, k: int) -> tuple[Tensor, Tensor]:
@@ -82,7 +82,7 @@ def _leading(x: Tensor, k: int) -> tuple[Tensor, Tensor]:
     pairs = (u[..., :k] * significant.unsqueeze(-2)) @ vt[..., :k, :]
     # The threshold above is the SVD's worst-case error (2e-4 at size 2,048 in float32). Smaller singular values can
     # still be real, so recheck them in float64.
-    unsure = ~significant.all(dim=-1)[..., None, None] & nonzero(matrix)
+    unsure = ~significant.all(dim=-1)[..., None, None] & is_nonzero_matrix(matrix)
     if x.dtype != torch.float64 and decide(unsure.any(), planned=False):
         left, values, right = torch.linalg.svd(matrix.double(), full_matrices=False)
         real = values[..., :k] > estimate_noise_floor(m, n, x.dtype) * values.norm(dim=-1, keepdim=True)
@@ -94,4 +94,4 @@ def _leading(x: Tensor, k: int) -> tuple[Tensor, Tensor]:
 def _preserve_zero_rows(x: Tensor, pairs: Tensor) -> Tensor:
     # The SVD preserves zero rows only up to rounding, but padding rows must stay exactly zero.
     rows = (x != 0).any(dim=-1, keepdim=True)
-    return torch.where(rows & nonzero(x), pairs, torch.zeros_like(pairs))
+    return torch.where(rows & is_nonzero_matrix(x), pairs, torch.zeros_like(pairs))

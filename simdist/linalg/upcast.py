@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 
-def wide(x: Tensor) -> Tensor:
+def upcast_to_float32(x: Tensor) -> Tensor:
     """Cast ``x`` to at least float32; a float32 or float64 tensor is returned as is."""
     return x.to(torch.promote_types(x.dtype, torch.float32))
 
@@ -21,5 +21,5 @@ def reduced_q(x: Tensor) -> Tensor:
     >>> reduced_q(torch.ones(4, 1, dtype=torch.bfloat16)).flatten().tolist()
     [-0.5, -0.5, -0.5, -0.5]
     """
-    q: Tensor = torch.linalg.qr(wide(x)).Q
+    q: Tensor = torch.linalg.qr(upcast_to_float32(x)).Q
     return q.to(x.dtype)

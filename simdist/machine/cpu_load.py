@@ -8,26 +8,26 @@ import time
 from pathlib import Path
 
 #: Linux only. The fourth field is "runnable threads/total threads".
-LOAD = Path("/proc/loadavg")
-LOOKS = 5
+LOADAVG_PATH = Path("/proc/loadavg")
+NUM_SAMPLES = 5
 
 
-def others_computing() -> int:
+def count_other_runnable_threads() -> int:
     """Return the minimum number of other runnable threads over a few samples, or 0 if it is unavailable."""
     samples = []
-    for _ in range(LOOKS):
+    for _ in range(NUM_SAMPLES):
         try:
-            samples.append(int(LOAD.read_text().split()[3].partition("/")[0]) - 1)
+            samples.append(int(LOADAVG_PATH.read_text().split()[3].partition("/")[0]) - 1)
         except OSError:
             return 0
         time.sleep(0.01)
     return min(samples)
 
 
-def warn_if_shared(threads: int) -> None:
+def warn_if_cpu_busy(threads: int) -> None:
     """Warn on stderr if torch defaulted to several threads while other processes keep half of the cores busy."""
     cores = os.cpu_count() or 1
-    others = others_computing() if threads > 1 else 0
+    others = count_other_runnable_threads() if threads > 1 else 0
     if others >= cores / 2:
         print(
             f"simdist: warning: engine.threads: torch uses {threads} threads, but other processes keep "

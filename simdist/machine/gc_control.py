@@ -10,7 +10,7 @@ _NEVER = 2**30
 
 
 @contextmanager
-def only_young() -> Iterator[None]:
+def disable_full_gc() -> Iterator[None]:
     """Disable full garbage collections within the context, while still collecting the young generations.
 
     A full collection scans all live objects, which during a step include every worker coroutine and its state. With

@@ -14,34 +14,44 @@ from simdist.errors import InputError
 from simdist.units import format_size
 
 
-class Limit(NamedTuple):
+class CountLimit(NamedTuple):
     """An upper limit on the number of objects of one kind.
 
     Attributes:
-        most: the maximum count.
-        things: plural name of the objects, for error messages.
-        why: reason for the limit, for error messages.
+        maximum: the maximum count.
+        noun: plural name of the objects, for error messages.
+        reason: reason for the limit, for error messages.
     """
 
-    most: int
-    things: str
-    why: str
+    maximum: int
+    noun: str
+    reason: str
 
     def check(self, got: int, where: str) -> None:
         """Raise InputError if ``got`` exceeds the limit; ``where`` names the responsible setting."""
-        if got > self.most:
-            raise InputError(f"{where}: got {got:,} {self.things}; expected at most {self.most:,}, because {self.why}")
+        if got > self.maximum:
+            raise InputError(
+                f"{where}: got {got:,} {self.noun}; expected at most {self.maximum:,}, because {self.reason}"
+            )
 
 
-WORKERS = Limit(65_536, "workers", "planning that many takes half a minute, and a run far longer")
-HOSTS = Limit(65_536, "hosts", "each host gets a node and routes, even if it is unused")
-LINKS = Limit(2_000_000, "links between nodes", "a full mesh of 1,000 hosts has half as many and takes seconds")
-THREADS = Limit(1024, "threads", "no machine has that many cores, and each thread uses memory")
-TENSORS = Limit(100_000, "parameter tensors", "Llama 3 405B has 1,137")
-MICRO_BATCHES = Limit(10_000, "micro-batches in a step", "they run sequentially")
-PLANNED_STEPS = Limit(1000, "passes to plan (steps x accumulate)", "each takes about 0.1 s and they are identical")
-FOLLOWED_STEPS = Limit(4096, "passes to plan (workers x steps x accumulate)", "each worker is simulated separately")
-POINTS = Limit(10_000, "combinations", "each is a separate run, and all are validated before the first one starts")
+WORKER_LIMIT = CountLimit(65_536, "workers", "planning that many takes half a minute, and a run far longer")
+HOST_LIMIT = CountLimit(65_536, "hosts", "each host gets a node and routes, even if it is unused")
+LINK_LIMIT = CountLimit(
+    2_000_000, "links between nodes", "a full mesh of 1,000 hosts has half as many and takes seconds"
+)
+THREAD_LIMIT = CountLimit(1024, "threads", "no machine has that many cores, and each thread uses memory")
+TENSOR_LIMIT = CountLimit(100_000, "parameter tensors", "Llama 3 405B has 1,137")
+MICRO_BATCH_LIMIT = CountLimit(10_000, "micro-batches in a step", "they run sequentially")
+PLANNED_PASS_LIMIT = CountLimit(
+    1000, "passes to plan (steps x accumulate)", "each takes about 0.1 s and they are identical"
+)
+PLANNED_WORKER_PASS_LIMIT = CountLimit(
+    4096, "passes to plan (workers x steps x accumulate)", "each worker is simulated separately"
+)
+SWEEP_POINT_LIMIT = CountLimit(
+    10_000, "combinations", "each is a separate run, and all are validated before the first one starts"
+)
 
 #: Container memory limit on Linux, for cgroup v2 and v1.
 _CGROUP_FILES = ("/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes")

@@ -16,11 +16,11 @@ from typing import Any, TypeAlias
 
 from simdist import __version__
 
-#: A fingerprint as returned by :func:`arithmetic` or loaded from JSON.
-Arithmetic: TypeAlias = "Mapping[str, str | int]"
+#: A fingerprint as returned by :func:`get_fingerprint` or loaded from JSON.
+NumericsFingerprint: TypeAlias = "Mapping[str, str | int]"
 
-#: Keys of an :data:`Arithmetic`, with their display names.
-TITLES = {
+#: Keys of an :data:`NumericsFingerprint`, with their display names.
+FINGERPRINT_TITLES = {
     "processor": "processor",
     "architecture": "architecture",
     "cpu_capability": "CPU capability of torch's kernels",
@@ -30,7 +30,7 @@ TITLES = {
     "device": "GPU",
 }
 #: The keys that depend only on the machine, not on a run's settings.
-OF_MACHINE = {key: title for key, title in TITLES.items() if key not in ("threads", "device")}
+MACHINE_TITLES = {key: title for key, title in FINGERPRINT_TITLES.items() if key not in ("threads", "device")}
 
 #: Packages whose versions must match on all nodes of a run, with their display names.
 VERSIONS = {"python": "Python", "simdist": "simdist", "torch": "torch", "numpy": "numpy"}
@@ -42,7 +42,7 @@ _CPUINFO = Path("/proc/cpuinfo")
 
 
 @dataclass(frozen=True)
-class Node:
+class NodeInfo:
     """Description of a machine that computes part of a run, as reported by a process on that machine.
 
     Attributes:
@@ -54,10 +54,10 @@ class Node:
 
     name: str
     versions: Mapping[str, str]
-    arithmetic: Arithmetic
+    arithmetic: NumericsFingerprint
 
 
-def versions() -> dict[str, str]:
+def get_versions() -> dict[str, str]:
     """Return the versions of Python and the imported packages, which may differ from the installed metadata."""
     import numpy
     import torch
@@ -70,10 +70,10 @@ def versions() -> dict[str, str]:
     }
 
 
-def told_apart(reports: Sequence[tuple[str, Mapping[str, Any]]], titles: Mapping[str, str]) -> str:
+def describe_mismatches(reports: Sequence[tuple[str, Mapping[str, Any]]], titles: Mapping[str, str]) -> str:
     """Describe the values that differ between named machines, or return an empty string if all agree.
 
-    >>> told_apart([("a", {"torch": "2.9"}), ("b", {"torch": "2.13"}), ("c", {"torch": "2.9"})], VERSIONS)
+    >>> describe_mismatches([("a", {"torch": "2.9"}), ("b", {"torch": "2.13"}), ("c", {"torch": "2.9"})], VERSIONS)
     'torch 2.9 on a and c; torch 2.13 on b'
     """
     differing = [key for key in titles if len({report.get(key) for _, report in reports}) > 1]
@@ -89,7 +89,7 @@ def _join_names(names: Sequence[str]) -> str:
     return f"{', '.join(first)} and {last}" if first else last
 
 
-def arithmetic() -> dict[str, str | int]:
+def get_fingerprint() -> dict[str, str | int]:
     """Return this process's numerics fingerprint, as stored in ``environment.json`` and ``summary.json``.
 
     ``torch`` is the version including its local tag (``+cpu``), and ``torch_build`` is a hash prefix of torch's build
@@ -99,7 +99,7 @@ def arithmetic() -> dict[str, str | int]:
 
     build_config = [line for line in torch.__config__.show().splitlines() if "CPU capability usage" not in line]
     fingerprint: dict[str, str | int] = {
-        "processor": processor(),
+        "processor": get_processor_name(),
         "architecture": platform.machine(),
         "cpu_capability": torch.backends.cpu.get_cpu_capability(),
         "torch": str(torch.__version__),
@@ -111,7 +111,7 @@ def arithmetic() -> dict[str, str | int]:
     return fingerprint
 
 
-def processor(cpus: Path = _CPUINFO) -> str:
+def get_processor_name(cpus: Path = _CPUINFO) -> str:
     """Return the name of this machine's processor, with its family and model numbers if available.
 
     Virtual machines shorten the name (``AMD EPYC``), so the numbers are needed to distinguish generations.
@@ -139,7 +139,7 @@ def processor(cpus: Path = _CPUINFO) -> str:
     return platform.processor() or platform.machine()
 
 
-def merged(found: Sequence[Arithmetic]) -> dict[str, str | int]:
+def merge_fingerprints(found: Sequence[NumericsFingerprint]) -> dict[str, str | int]:
     """Merge the fingerprints of several processes, joining differing values with "and"."""
     keys = dict.fromkeys(key for fingerprint in found for key in fingerprint)
     values = {key: list(dict.fromkeys(fingerprint[key] for fingerprint in found if key in fingerprint)) for key in keys}
@@ -149,12 +149,12 @@ def merged(found: Sequence[Arithmetic]) -> dict[str, str | int]:
     }
 
 
-def differences(was: Arithmetic, now: Arithmetic) -> list[str]:
+def diff_fingerprints(was: NumericsFingerprint, now: NumericsFingerprint) -> list[str]:
     """Describe each difference between two fingerprints, in the form ``processor was A, is B``."""
     missing = {"device": "none"}
     return [
         f"{title} was {was.get(key, missing.get(key, 'not recorded'))}, "
         f"is {now.get(key, missing.get(key, 'not recorded'))}"
-        for key, title in TITLES.items()
+        for key, title in FINGERPRINT_TITLES.items()
         if was.get(key) != now.get(key)
     ]

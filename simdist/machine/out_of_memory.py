@@ -23,10 +23,10 @@ def is_out_of_memory(error: BaseException | None) -> bool:
     return isinstance(error, RuntimeError) and _CPU_ALLOCATOR in str(error)
 
 
-def wanted(error: BaseException | None) -> str:
+def format_failed_allocation(error: BaseException | None) -> str:
     """Return the allocator's description of the failed allocation as `` (...)``, or an empty string.
 
-    >>> wanted(MemoryError()), wanted(MemoryError("Unable to allocate 8.0 TiB"))
+    >>> format_failed_allocation(MemoryError()), format_failed_allocation(MemoryError("Unable to allocate 8.0 TiB"))
     ('', ' (Unable to allocate 8.0 TiB)')
     """
     text = str(error or "").strip().partition("\n")[0]
@@ -35,7 +35,7 @@ def wanted(error: BaseException | None) -> str:
     return f" ({text})" if text else ""
 
 
-def what_helps(stacked: bool, chunk: int | None, processes: int) -> str:
+def format_memory_advice(stacked: bool, chunk: int | None, processes: int) -> str:
     """Return advice on settings that reduce memory use, to append to an error message.
 
     Args:
@@ -43,7 +43,7 @@ def what_helps(stacked: bool, chunk: int | None, processes: int) -> str:
         chunk: ``engine.chunk``, the number of workers whose gradients a cohort computes at a time.
         processes: number of processes that host workers.
 
-    >>> what_helps(True, 64, 1)
+    >>> format_memory_advice(True, 64, 1)
     'try engine.chunk below 64, a smaller workload.batch or model'
     """
     if not stacked:

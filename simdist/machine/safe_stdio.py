@@ -56,7 +56,7 @@ class _RedactingStream(io.TextIOWrapper):
         return len(text)
 
 
-def print_patiently() -> None:
+def install_safe_streams() -> None:
     """Replace ``sys.stdout`` and ``sys.stderr`` with streams that ignore write failures."""
     for descriptor in (0, 1, 2):
         try:
@@ -70,7 +70,7 @@ def print_patiently() -> None:
     )
 
 
-def check_answer() -> None:
+def check_stdout_complete() -> None:
     """Flush standard output and check that a full disk has not truncated it; a closed pipe is not an error.
 
     Raises:

@@ -23,7 +23,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 #: Signals within this many seconds count as one: `timeout`, `make` and others forward signals that this process has
 #: also received directly.
-ECHO_SECONDS = 0.1
+DUPLICATE_SIGNAL_SECONDS = 0.1
 
 
 class _InterruptState:
@@ -41,31 +41,31 @@ class _InterruptState:
     def is_echo(self) -> bool:
         """Record a signal and return whether it duplicates the previous one."""
         last, self._last = self._last, time.monotonic()
-        return last >= 0 and self._last < last + ECHO_SECONDS
+        return last >= 0 and self._last < last + DUPLICATE_SIGNAL_SECONDS
 
 
 _ending = _InterruptState()
 
 
-def begin_anew() -> None:
+def reset_interrupt_state() -> None:
     """Clear any earlier stop request, for long-lived processes such as notebook kernels."""
     _ending.wanted = _ending.begun = False
 
 
-def hear() -> None:
+def install_signal_handlers() -> None:
     """Install handlers that treat SIGTERM and SIGHUP like Ctrl-C, for a process that runs a single command."""
     for number in SIGNALS:
         if signal.getsignal(number) is not signal.SIG_IGN:
             signal.signal(number, _interrupt)
 
 
-def hear_no_more() -> None:
+def ignore_signals() -> None:
     """Ignore SIGINT, SIGTERM and SIGHUP from now on, because interpreter shutdown cannot handle them safely."""
     for number in SIGNALS:
         signal.signal(number, signal.SIG_IGN)
 
 
-def leave(status: int) -> NoReturn:
+def exit_immediately(status: int) -> NoReturn:
     """Flush the standard streams and exit immediately with ``status``; other files must already be closed.
 
     Normal interpreter shutdown is skipped because Ray's threads can crash it. It would also report an interrupted
@@ -107,19 +107,19 @@ def _detach_from_terminal() -> None:
             os.close(devnull)
 
 
-class Interruption:
+class DeferredInterrupt:
     """Deferred signal handler that lets a run finish its current step before stopping.
 
     Attributes:
-        wanted: name of the received signal, or None if there has been none.
+        signal_name: name of the received signal, or None if there has been none.
     """
 
     def __init__(self, tell: Callable[[str], None]) -> None:
-        self.wanted: str | None = None
+        self.signal_name: str | None = None
         self._notify = tell
 
     @contextmanager
-    def awaited(self) -> Iterator[None]:
+    def defer_signals(self) -> Iterator[None]:
         """Record the first signal within the context instead of raising KeyboardInterrupt in the middle of a step.
 
         Ignored signals stay ignored. Outside the main thread, this has no effect.
@@ -136,21 +136,21 @@ class Interruption:
         try:
             yield
         finally:
-            _ending.begun = _ending.begun or self.wanted is not None  # any further signal counts as the second
+            _ending.begun = _ending.begun or self.signal_name is not None  # any further signal counts as the second
             for number, handler in previous.items():
                 signal.signal(number, handler)
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
         if _record_signal(number):
             return
-        if self.wanted is not None:
+        if self.signal_name is not None:
             _ending.begun = True
             raise KeyboardInterrupt
-        self.wanted, _ending.wanted = signal.Signals(number).name, True
-        self._notify(f"{self.wanted}: finishing the current step, then saving; interrupt again to stop at once")
+        self.signal_name, _ending.wanted = signal.Signals(number).name, True
+        self._notify(f"{self.signal_name}: finishing the current step, then saving; interrupt again to stop at once")
 
 
-def unless_stopped(work: F) -> F:
+def abort_if_interrupted(work: F) -> F:
     """Wrap ``work`` so that it raises KeyboardInterrupt instead of starting once a stop has been requested.
 
     A run that is interrupted in its last step returns normally, so the next run must check for the request.

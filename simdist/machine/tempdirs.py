@@ -16,12 +16,12 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 PREFIX = "simdist-"
-OWNER = ".simdist-owner"
+MARKER_FILE = ".simdist-owner"
 
 
 @contextmanager
-def own_folder(within: Path | None = None) -> Iterator[Path]:
-    """Create a temporary folder that is removed on exit, unless it is passed to :func:`keep`.
+def locked_tempdir(within: Path | None = None) -> Iterator[Path]:
+    """Create a temporary folder that is removed on exit, unless it is passed to :func:`keep_tempdir`.
 
     Args:
         within: parent directory (default: the system's temporary directory).
@@ -33,24 +33,24 @@ def own_folder(within: Path | None = None) -> Iterator[Path]:
     try:
         yield folder
     finally:
-        if (folder / OWNER).exists():
+        if (folder / MARKER_FILE).exists():
             _remove(folder)
         os.close(lock)
 
 
-def keep(folder: Path) -> None:
+def keep_tempdir(folder: Path) -> None:
     """Exempt a temporary folder from cleanup, for example because it holds the only copy of some results."""
-    (folder / OWNER).unlink(missing_ok=True)
+    (folder / MARKER_FILE).unlink(missing_ok=True)
 
 
 def remove_abandoned(*within: Path) -> None:
     """Remove the current user's temporary folders whose owning process has exited.
 
     Args:
-        within: directories to search (default: the default locations of :func:`own_folder`).
+        within: directories to search (default: the default locations of :func:`locked_tempdir`).
     """
     for root in within or _default_roots():
-        for file in root.glob(f"{PREFIX}*/{OWNER}"):
+        for file in root.glob(f"{PREFIX}*/{MARKER_FILE}"):
             with suppress(OSError):  # already removed, or not readable
                 if file.stat().st_uid == os.getuid() and (lock := _lock(file.parent)) is not None:
                     _remove(file.parent)
@@ -67,15 +67,15 @@ def _default_roots() -> set[Path]:
 def _remove(folder: Path) -> None:
     """Remove a folder; if some entries cannot be removed yet, keep its marker so that a later cleanup retries."""
     for path in folder.iterdir():
-        if path.name != OWNER:
+        if path.name != MARKER_FILE:
             shutil.rmtree(path, ignore_errors=True) if path.is_dir() and not path.is_symlink() else path.unlink()
-    if [path.name for path in folder.iterdir()] == [OWNER]:
+    if [path.name for path in folder.iterdir()] == [MARKER_FILE]:
         shutil.rmtree(folder, ignore_errors=True)
 
 
 def _lock(folder: Path, flags: int = 0) -> int | None:
     """Lock a folder's marker file and return its descriptor, or None if it is already locked or missing."""
-    file = folder / OWNER
+    file = folder / MARKER_FILE
     try:
         descriptor = os.open(file, os.O_RDWR | os.O_NOFOLLOW | flags, 0o600)
     except FileNotFoundError:

@@ -15,7 +15,7 @@ from pydantic import AfterValidator
 
 from simdist.errors import InputError, suggest
 from simdist.network.lognormal import lognormal
-from simdist.settings import NaturalInt, PositiveFloat, Settings
+from simdist.settings import NonNegativeInt, PositiveFloat, Settings
 from simdist.units import Seconds
 
 if TYPE_CHECKING:
@@ -41,9 +41,9 @@ def _check_period(value: float) -> float:
 
 
 #: A duration above zero, in seconds.
-Span = Annotated[Seconds, AfterValidator(_check_nonzero)]
+PositiveSeconds = Annotated[Seconds, AfterValidator(_check_nonzero)]
 #: The interval of a recurring change, in seconds.
-Period = Annotated[Span, AfterValidator(_check_period)]
+Period = Annotated[PositiveSeconds, AfterValidator(_check_period)]
 
 
 def _check_sigma(value: float) -> float:
@@ -67,7 +67,7 @@ class Variation(ABC):
         """Return the first time after ``now`` at which a factor may change, or infinity if there is none."""
 
 
-class Together(Variation):
+class CombinedVariation(Variation):
     """The product of several bandwidth variations on the same links."""
 
     def __init__(self, parts: Sequence[Variation]) -> None:
@@ -93,10 +93,10 @@ class Jitter(Settings):
 
     sigma: Annotated[PositiveFloat, AfterValidator(_check_sigma)]
     every: Period
-    seed: NaturalInt = 0
+    seed: NonNegativeInt = 0
     common: bool = False
 
-    def on(self, links: int) -> Variation:
+    def build_variation(self, links: int) -> Variation:
         """Build the jitter process for the given number of links."""
         return _JitterVariation(self, links)
 
@@ -117,10 +117,10 @@ class _JitterVariation(Variation):
         return (self._interval(now) + 1) * self._settings.every
 
     def _interval(self, now: float) -> int:
-        return interval_of(now, self._settings.every)
+        return find_interval_index(now, self._settings.every)
 
 
-def interval_of(now: float, length: float) -> int:
+def find_interval_index(now: float, length: float) -> int:
     """Return k such that ``k * length <= now < (k + 1) * length`` holds exactly in floating point."""
     index = math.floor(now / length)
     while index * length > now:
@@ -140,11 +140,11 @@ class Outage(Settings):
     """
 
     start: Seconds
-    duration: Span
+    duration: PositiveSeconds
     link: str = "*"
 
 
-class Outages(Variation):
+class OutageVariation(Variation):
     """A bandwidth variation that scales a link by zero during its outages and by one otherwise.
 
     Raises:
@@ -153,7 +153,7 @@ class Outages(Variation):
 
     def __init__(self, outages: Sequence[Outage], links: Sequence[str]) -> None:
         self._spans = [
-            (outage.start, outage.start + outage.duration, matching(outage.link, links, "network.outages"))
+            (outage.start, outage.start + outage.duration, match_links(outage.link, links, "network.outages"))
             for outage in outages
         ]
         self._count = len(links)
@@ -171,7 +171,7 @@ class Outages(Variation):
         return self._changes[index] if index < len(self._changes) else math.inf
 
 
-def matching(pattern: str, links: Sequence[str], where: str) -> list[int]:
+def match_links(pattern: str, links: Sequence[str], where: str) -> list[int]:
     """Return the indices of the links that match a name or glob pattern.
 
     Args:

@@ -44,7 +44,7 @@ def _lower(rate: Any) -> Any:
     return None if rate is None else rate * _PROBE_FACTOR
 
 
-class Cut:
+class LinkCut:
     """A set of links, with fast queries for which worker-to-worker routes cross it.
 
     Workers that are disconnected without these links must cross them. All other pairs need a route lookup, done once

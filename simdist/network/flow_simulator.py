@@ -17,28 +17,28 @@ import numpy as np
 import numpy.typing as npt
 
 from simdist.network.array_types import Floats, Links
-from simdist.network.max_min_fairness import TIE, Crossings, Sharing
+from simdist.network.max_min_fairness import RELATIVE_TOLERANCE, FlowIncidence, Sharing
 
 
-class Window(NamedTuple):
+class WindowLimit(NamedTuple):
     """A transport window limit: sending S bytes takes at least ``pace * S - ahead`` seconds."""
 
     pace: float = 0.0
     ahead: float = 0.0
 
     @classmethod
-    def of(cls, size: float, way: float) -> Window:
+    def from_round_trip(cls, size: float, way: float) -> WindowLimit:
         """Build the limit for a window of ``size`` bytes and a round-trip time of ``way`` seconds.
 
         Delivering S bytes takes S / ``size`` round trips. Half a round trip is subtracted because the route's latency
         already covers the final one-way trip.
 
-        >>> Window.of(1000, 0.1).held(2000)
+        >>> WindowLimit.of(1000, 0.1).held(2000)
         0.15000000000000002
         """
         return cls(way / size, way / 2)
 
-    def held(self, sent: float) -> float:
+    def min_send_seconds(self, sent: float) -> float:
         """Return the minimum seconds needed to send ``sent`` bytes; negative if the window imposes no delay."""
         return self.pace * sent - self.ahead
 
@@ -56,10 +56,10 @@ class Route(NamedTuple):
     links: Links
     latency: float
     word: float = 0.0
-    window: Window = Window()
+    window: WindowLimit = WindowLimit()
 
 
-def held(windows: Sequence[Window], sizes: npt.ArrayLike) -> Floats:
+def compute_window_seconds(windows: Sequence[WindowLimit], sizes: npt.ArrayLike) -> Floats:
     """Return the minimum send time in seconds that each window imposes on the corresponding message size."""
     pace, ahead = np.array(windows, dtype=np.float64).reshape(-1, 2).T
     seconds: Floats = pace * np.asarray(sizes, dtype=np.float64) - ahead
@@ -80,14 +80,16 @@ def drain(sharing: Sharing, routes: Sequence[Route], sizes: Sequence[int], start
     """
     bits = np.array(sizes, dtype=np.float64) * 8
     latencies = np.array([route.latency for route in routes], dtype=np.float64)
-    window_seconds = held([route.window for route in routes], sizes)
+    window_seconds = compute_window_seconds([route.window for route in routes], sizes)
     paths = tuple(route.links for route in routes)
     if not sharing.varies:
         seconds = _transfer_seconds(bits, sharing.rates(paths))
         # Fast path for most collective rounds: if all flows finish together or share no link, their rates never change
         # and no event loop is needed.
         longest = seconds.max(initial=0.0)
-        if longest < math.inf and (longest <= seconds.min(initial=math.inf) * (1 + TIE) or _disjoint(paths)):
+        if longest < math.inf and (
+            longest <= seconds.min(initial=math.inf) * (1 + RELATIVE_TOLERANCE) or _disjoint(paths)
+        ):
             return latencies + np.maximum(seconds, window_seconds)
     return latencies + np.maximum(_drain_by_events(sharing, paths, bits, start), window_seconds)
 
@@ -97,7 +99,7 @@ def _drain_by_events(sharing: Sharing, routes: Sequence[Links], bits: Floats, st
     ends = np.zeros(len(routes))
     remaining = bits.copy()
     active = np.array([bool(links) for links in routes], dtype=bool) & (bits > 0)
-    crossings = Crossings.of(routes).only(active)
+    crossings = FlowIncidence.from_routes(routes).select_flows(active)
     now, clock = 0.0, start
     while active.any():
         rates = np.where(active, crossings.rates(sharing.capacities_at(clock)), 0.0)
@@ -114,10 +116,10 @@ def _drain_by_events(sharing: Sharing, routes: Sequence[Links], bits: Floats, st
             now = change - start
             clock = change
         remaining -= rates * step
-        finished = active & (remaining <= TIE * (bits + rates * now))
+        finished = active & (remaining <= RELATIVE_TOLERANCE * (bits + rates * now))
         ends[finished] = now
         active &= ~finished
-        crossings = crossings.only(active)
+        crossings = crossings.select_flows(active)
     return ends
 
 
@@ -191,7 +193,7 @@ class FlowSimulator:
         if size == 0 or not route.links:
             self._schedule_arrival(flow_id, now + route.latency)
             return
-        earliest_end = now + route.window.held(size)
+        earliest_end = now + route.window.min_send_seconds(size)
         self._flows[flow_id] = _Flow(route.links, route.latency, earliest_end, size * 8.0, size * 8.0, now)
         self._stale = True
 
@@ -224,7 +226,7 @@ class FlowSimulator:
     def _end_flows(self) -> None:
         now = self._now
         for flow_id, flow in list(self._flows.items()):
-            if (flow.end - now) * flow.rate <= TIE * (flow.bits + flow.rate * now):
+            if (flow.end - now) * flow.rate <= RELATIVE_TOLERANCE * (flow.bits + flow.rate * now):
                 del self._flows[flow_id]
                 self._schedule_arrival(flow_id, max(now, flow.least) + flow.latency)
         self._stale = True

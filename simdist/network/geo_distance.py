@@ -6,7 +6,7 @@ import math
 from typing import NamedTuple
 
 #: Mean radius in meters (Moritz, Geodetic Reference System 1980: R1 = (2a + b) / 3).
-EARTH = 6_371_008.8
+EARTH_RADIUS = 6_371_008.8
 
 
 class Coordinates(NamedTuple):
@@ -16,21 +16,21 @@ class Coordinates(NamedTuple):
     longitude: float
 
 
-def distance(one: Coordinates, other: Coordinates) -> float:
+def great_circle_distance(one: Coordinates, other: Coordinates) -> float:
     """Return the great-circle distance between two positions in meters.
 
     Uses the haversine formula with the Earth's mean radius R: d = 2 R asin(sqrt(a)), where a = sin^2((phi2 - phi1) / 2)
     + cos(phi1) cos(phi2) sin^2((lambda2 - lambda1) / 2). Treating the Earth as a sphere causes an error of up to 0.6%.
 
-    >>> round(distance(Coordinates(48.8566, 2.3522), Coordinates(41.9028, 12.4964)) / 1e3)
+    >>> round(great_circle_distance(Coordinates(48.8566, 2.3522), Coordinates(41.9028, 12.4964)) / 1e3)
     1105
     """
     (phi1, lambda1), (phi2, lambda2) = ((math.radians(x) for x in point) for point in (one, other))
     sin_lat, sin_lon = _sin((phi2 - phi1) / 2), _sin(_wrap_angle(lambda2 - lambda1) / 2)
     haversine = min(1.0, sin_lat * sin_lat + _sin(phi1 + math.pi / 2) * _sin(phi2 + math.pi / 2) * sin_lon * sin_lon)
     if haversine <= 0.5:
-        return 2 * EARTH * _arctan(math.sqrt(haversine / (1 - haversine)))
-    return EARTH * (math.pi - 2 * _arctan(math.sqrt((1 - haversine) / haversine)))
+        return 2 * EARTH_RADIUS * _arctan(math.sqrt(haversine / (1 - haversine)))
+    return EARTH_RADIUS * (math.pi - 2 * _arctan(math.sqrt((1 - haversine) / haversine)))
 
 
 def _wrap_angle(angle: float) -> float:

@@ -13,8 +13,8 @@ from decimal import Decimal
 from typing import Any, NamedTuple
 
 from simdist.errors import InputError
-from simdist.network.geo_distance import Coordinates, distance
-from simdist.network.traces.columns import rate_unit
+from simdist.network.geo_distance import Coordinates, great_circle_distance
+from simdist.network.traces.columns import parse_rate_unit
 from simdist.units import parse_rate, parse_time
 
 _UNITS = {"K": Decimal("1e3"), "M": Decimal("1e6"), "G": Decimal("1e9"), "T": Decimal("1e12")}
@@ -26,7 +26,7 @@ _MIN_PLAUSIBLE_RATE = 1e6
 _MAX_LATENCY, _MAX_LOWEST_LATENCY = 1.0, 0.5
 
 
-class Defaults(NamedTuple):
+class LinkDefaults(NamedTuple):
     """Fallback values and units for the links of a network file; a field is None if it is not configured.
 
     Attributes:
@@ -44,7 +44,7 @@ class Defaults(NamedTuple):
     time_unit: Decimal | None = None
 
 
-def check_plain(links: Iterable[tuple[str, Mapping[str, Any]]], defaults: Defaults) -> None:
+def check_unitless_values(links: Iterable[tuple[str, Mapping[str, Any]]], defaults: LinkDefaults) -> None:
     """Reject unitless link values that are implausible as bit/s or seconds.
 
     Files written with networkx often use Mbit/s and ms without stating the unit.
@@ -80,7 +80,7 @@ def check_plain(links: Iterable[tuple[str, Mapping[str, Any]]], defaults: Defaul
             )
 
 
-def bandwidth_of(link: Mapping[str, Any], where: str, defaults: Defaults) -> float | None:
+def read_link_bandwidth(link: Mapping[str, Any], where: str, defaults: LinkDefaults) -> float | None:
     """Return a link's bandwidth in bit/s, or None if neither the file nor ``defaults`` specifies it.
 
     Raises:
@@ -95,8 +95,8 @@ def bandwidth_of(link: Mapping[str, Any], where: str, defaults: Defaults) -> flo
     return bandwidth
 
 
-def latency_of(
-    link: Mapping[str, Any], one: Mapping[str, Any], other: Mapping[str, Any], where: str, defaults: Defaults
+def read_link_latency(
+    link: Mapping[str, Any], one: Mapping[str, Any], other: Mapping[str, Any], where: str, defaults: LinkDefaults
 ) -> float | None:
     """Return a link's one-way latency in seconds, or None if neither the file nor ``defaults`` determines it.
 
@@ -116,13 +116,13 @@ def latency_of(
             raise InputError(f"got latency {link['latency']!r} on {where}; expected zero or more")
         return latency
     if defaults.speed is not None:
-        positions = place_of(one, f"at an end of {where}"), place_of(other, f"at an end of {where}")
+        positions = read_coordinates(one, f"at an end of {where}"), read_coordinates(other, f"at an end of {where}")
         if positions[0] is not None and positions[1] is not None:
-            return distance(positions[0], positions[1]) / defaults.speed
+            return great_circle_distance(positions[0], positions[1]) / defaults.speed
     return defaults.latency
 
 
-def place_of(node: Mapping[str, Any], where: str) -> Coordinates | None:
+def read_coordinates(node: Mapping[str, Any], where: str) -> Coordinates | None:
     """Return a node's position from its ``Latitude`` and ``Longitude`` attributes, or None if either is missing.
 
     Raises:
@@ -151,7 +151,7 @@ def _find_bandwidth(link: Mapping[str, Any], where: str, unit: Decimal | None) -
         if not is_number(str(link["LinkSpeed"])):  # ``10Gbps`` needs no units
             return "LinkSpeed", _parse_attribute(link, "LinkSpeed", parse_rate, where)
         units = str(link.get("LinkSpeedUnits", "")).strip()
-        scale = _UNITS.get(units.upper()) or rate_unit(units)
+        scale = _UNITS.get(units.upper()) or parse_rate_unit(units)
         if scale is None:
             raise InputError(
                 f"got LinkSpeed {link['LinkSpeed']!r} with LinkSpeedUnits {link.get('LinkSpeedUnits')!r} on {where}; "

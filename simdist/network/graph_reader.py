@@ -15,12 +15,12 @@ from xml.etree import ElementTree
 import networkx as nx
 
 from simdist.errors import InputError, suggest
-from simdist.files.format_detection import HEAD, kind_of
+from simdist.files.format_detection import SIGNATURE_BYTES, detect_binary_format
 from simdist.files.json_reader import parse_json
-from simdist.files.key_matching import drop_remarks, find_key, fold, respell_keys
+from simdist.files.key_matching import canonicalize_keys, drop_remarks, find_key, normalize_key
 from simdist.files.size_limits import GRAPH_LIMIT
 from simdist.files.text_reader import read_text
-from simdist.files.yaml_io import parse
+from simdist.files.yaml_io import parse_yaml
 
 _NODE_LINK = '{"nodes": [{"id": ...}], "edges": [{"source": ..., "target": ..., "bandwidth": ..., "latency": ...}]}'
 _YAML_KEYS = ("hosts", "switches", "links", "directed", "multigraph")
@@ -50,11 +50,11 @@ def _read(path: Path, mtime_ns: int, size: int) -> nx.Graph[Any]:
     """Read a graph, cached by modification time and size because building one network reads the file repeatedly."""
     graph = _READERS[path.suffix.lower()](path)
     for _, node in graph.nodes(data=True):
-        node.update(respell_keys(node, ("worker", "cluster", "label", "Latitude", "Longitude")))
+        node.update(canonicalize_keys(node, ("worker", "cluster", "label", "Latitude", "Longitude")))
     for *_, link in graph.edges(data=True):
-        link.update(respell_keys(link, ("bandwidth", "latency", "duplex")))
+        link.update(canonicalize_keys(link, ("bandwidth", "latency", "duplex")))
         if isinstance(link.get("duplex"), str):
-            link["duplex"] = fold(link["duplex"])
+            link["duplex"] = normalize_key(link["duplex"])
     nx.freeze(graph)
     return graph
 
@@ -72,7 +72,7 @@ def _read_graphml(path: Path) -> nx.Graph[Any]:
         raise InputError(f"got {path}, which cannot be read ({error.strerror}); expected a GraphML file") from error
     except (ElementTree.ParseError, nx.NetworkXError, KeyError, ValueError) as error:
         with path.open("rb") as file:
-            reason = kind_of(file.read(HEAD)) or error
+            reason = detect_binary_format(file.read(SIGNATURE_BYTES)) or error
         raise InputError(f"got {path}, which is not GraphML: {reason}; expected a graph in it") from error
     nodes = {element.get("id") for element in tree.iter() if _tag(element) == "node"}
     for link in links:
@@ -100,15 +100,15 @@ def _read_json(path: Path) -> nx.Graph[Any]:
     """
     text = read_text(path, "network.path", "JSON file", GRAPH_LIMIT)
     try:
-        data = respell_keys(parse_json(text, str(path)), ("nodes", "edges", "links", "directed", "multigraph"))
+        data = canonicalize_keys(parse_json(text, str(path)), ("nodes", "edges", "links", "directed", "multigraph"))
         _check_flags(data, path)
         graph = _new_graph(data.get("directed", False), data.get("multigraph", False))
         for item in data["nodes"]:
-            node = respell_keys(item, ("id",))
+            node = canonicalize_keys(item, ("id",))
             attributes = {key: value for key, value in node.items() if key != "id"}
             _add_unique_node(graph, _parse_name(node["id"], f"{path}, nodes"), path, **attributes)
         for item in data["edges"] if "edges" in data else data["links"]:
-            edge = respell_keys(item, ("source", "target"))
+            edge = canonicalize_keys(item, ("source", "target"))
             # ``key`` only distinguishes parallel links, which their list position already does.
             attributes = {key: edge[key] for key in edge if key not in ("source", "target", "key")}
             _add_edge(graph, edge["source"], edge["target"], attributes, path)
@@ -127,7 +127,7 @@ def _read_yaml(path: Path) -> nx.Graph[Any]:
     ``hosts`` is either a list of names or a mapping from cluster names to such lists.
     """
     text = read_text(path, "network.path", "YAML file")
-    data = _parse_section(parse(text, str(path)), _YAML_KEYS, ("hosts", "links"), str(path))
+    data = _parse_section(parse_yaml(text, str(path)), _YAML_KEYS, ("hosts", "links"), str(path))
     _check_flags(data, path)
     graph = _new_graph(data.get("directed", False), data.get("multigraph", False))
     hosts = data["hosts"]
@@ -170,7 +170,7 @@ def _parse_section(data: Any, known: tuple[str, ...], needed: tuple[str, ...], w
     if not isinstance(data, Mapping):
         got = "nothing" if data is None else repr(data)
         raise InputError(f"{where}: got {got}; expected a section with {', '.join(known)}")
-    data = respell_keys(drop_remarks(data), known)
+    data = canonicalize_keys(drop_remarks(data), known)
     for key in data:
         if key not in known:
             hint = suggest(str(key), known)

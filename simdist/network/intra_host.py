@@ -11,7 +11,7 @@ from simdist.network.flow_simulator import Route
 from simdist.network.link_settings import LinkSettings
 
 
-class Inside:
+class IntraHostLinks:
     """The internal links of all hosts that run more than one worker.
 
     Depending on the settings, a host has per-worker links, one shared link, both or neither.

@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, Literal
 from pydantic import model_validator
 
 from simdist.compat.keys import LinkAliases
-from simdist.network.bandwidth_variation import Jitter, Outage, Outages, Together, Variation
-from simdist.network.flow_simulator import Window
-from simdist.network.traces.config import Trace
-from simdist.network.traces.replay import traced
-from simdist.settings import NaturalInt, PositiveFloat, PositiveInt
+from simdist.network.bandwidth_variation import CombinedVariation, Jitter, Outage, OutageVariation, Variation
+from simdist.network.flow_simulator import WindowLimit
+from simdist.network.traces.config import BandwidthTrace
+from simdist.network.traces.replay import build_trace_variation
+from simdist.settings import NonNegativeInt, PositiveFloat, PositiveInt
 from simdist.units import Bytes, Rate, Seconds
 
 if TYPE_CHECKING:
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 #: overhead (tcp_adv_win_scale: 1).
 _DEFAULT_WINDOW = 3 * 2**20
 #: Round-trip time in seconds at which the default window starts to apply. Closer hosts are assumed to use RDMA.
-FAR = 1e-3
+LONG_ROUND_TRIP_SECONDS = 1e-3
 #: Packet size in bytes if ``mtu`` is not set.
 _DEFAULT_MTU = 1500
 
@@ -60,8 +60,8 @@ class LinkSettings(LinkAliases):
     speed: PositiveFloat | None = None
     duplex: Literal["full", "half"] = "full"
     mtu: PositiveInt | None = None
-    header_bytes: NaturalInt = 52
-    frame_bytes: NaturalInt = 38
+    header_bytes: NonNegativeInt = 52
+    frame_bytes: NonNegativeInt = 38
     message_overhead: Seconds = 0.0
     initial_window: PositiveInt | None = None
     window: Bytes | None = None
@@ -69,7 +69,7 @@ class LinkSettings(LinkAliases):
     host_bandwidth_shared: Rate | None = None
     host_latency: Seconds = 0.0
     jitter: Jitter | None = None
-    trace: Trace | None = None
+    trace: BandwidthTrace | None = None
     outages: tuple[Outage, ...] = ()
 
     @model_validator(mode="after")
@@ -108,12 +108,12 @@ class LinkSettings(LinkAliases):
             return math.inf
         return float(self.initial_window * ((self.mtu or _DEFAULT_MTU) - self.header_bytes))
 
-    def window_over(self, latency: float) -> Window:
+    def window_over(self, latency: float) -> WindowLimit:
         """Return the transport window limit for a path with the given one-way latency in seconds."""
         round_trip = 2 * latency
-        if self.window is None and round_trip < FAR:
-            return Window()
-        return Window.of(self.window or _DEFAULT_WINDOW, round_trip)
+        if self.window is None and round_trip < LONG_ROUND_TRIP_SECONDS:
+            return WindowLimit()
+        return WindowLimit.from_round_trip(self.window or _DEFAULT_WINDOW, round_trip)
 
     def variation(self, names: Sequence[str], bandwidths: Floats) -> Variation | None:
         """Combine the trace, jitter and outages for the given links; return None if their bandwidth is constant.
@@ -127,9 +127,9 @@ class LinkSettings(LinkAliases):
         """
         parts: list[Variation] = []
         if self.trace is not None:
-            parts.append(traced(self.trace, names, bandwidths))
+            parts.append(build_trace_variation(self.trace, names, bandwidths))
         if self.jitter is not None:
-            parts.append(self.jitter.on(len(names)))
+            parts.append(self.jitter.build_variation(len(names)))
         if self.outages:
-            parts.append(Outages(self.outages, names))
-        return Together(parts) if parts else None
+            parts.append(OutageVariation(self.outages, names))
+        return CombinedVariation(parts) if parts else None

@@ -20,11 +20,11 @@ from simdist.network.bandwidth_variation import Variation
 
 #: Relative tolerance for treating shares as equal and flows as finished. It is well below the 1e-12 accuracy required
 #: of times and well above rounding error, so symmetric flows finish in one event instead of n.
-TIE = 1e-13
+RELATIVE_TOLERANCE = 1e-13
 
 
 @dataclass(frozen=True)
-class Crossings:
+class FlowIncidence:
     """A sparse flow-to-link incidence matrix, stored as one (flow, link) pair per link on each route.
 
     Attributes:
@@ -40,7 +40,7 @@ class Crossings:
     link_of: npt.NDArray[np.intp]
 
     @classmethod
-    def of(cls, routes: Sequence[Links]) -> Crossings:
+    def from_routes(cls, routes: Sequence[Links]) -> FlowIncidence:
         lengths = np.fromiter((len(links) for links in routes), dtype=np.intp, count=len(routes))
         crossed = np.array([link for links in routes for link in links], dtype=np.intp)
         # Hot path: equivalent to np.unique with return_inverse, but counts instead of sorting.
@@ -49,10 +49,10 @@ class Crossings:
         index_of[used] = np.arange(used.size)
         return cls(len(routes), used, np.repeat(np.arange(len(routes)), lengths), index_of[crossed])
 
-    def only(self, staying: npt.NDArray[np.bool_]) -> Crossings:
+    def select_flows(self, staying: npt.NDArray[np.bool_]) -> FlowIncidence:
         """Keep only the flows selected by the mask ``staying``, without renumbering them."""
         kept = staying[self.flow_of]
-        return Crossings(self.flows, self.used, self.flow_of[kept], self.link_of[kept])
+        return FlowIncidence(self.flows, self.used, self.flow_of[kept], self.link_of[kept])
 
     def rates(self, capacities: Floats) -> Floats:
         """Return the max-min fair rate of each flow, or infinity for a flow that crosses no link.
@@ -68,14 +68,14 @@ class Crossings:
             flow_counts = np.bincount(link_of, minlength=remaining.size)
             share = np.full(remaining.size, np.inf)
             np.divide(remaining, flow_counts, out=share, where=flow_counts > 0)
-            if share.max() <= share.min() * (1 + TIE):
+            if share.max() <= share.min() * (1 + RELATIVE_TOLERANCE):
                 rates[flow_of] = share.min()  # Symmetric case: all links saturate together.
                 break
             level = np.full(self.flows, np.inf)
             np.minimum.at(level, flow_of, share[link_of])
             min_level = np.full(remaining.size, np.inf)
             np.minimum.at(min_level, link_of, level[flow_of])
-            saturated = share <= min_level * (1 + TIE)
+            saturated = share <= min_level * (1 + RELATIVE_TOLERANCE)
             settled = np.zeros(self.flows, dtype=bool)
             settled[flow_of[saturated[link_of]]] = True
             rates[settled] = level[settled]
@@ -90,7 +90,7 @@ class Crossings:
 
 def max_min_rates(routes: Sequence[Links], capacities: Floats) -> Floats:
     """Return the max-min fair rate of each flow in bit/s, or infinity for a flow that crosses no link."""
-    return Crossings.of(routes).rates(capacities)
+    return FlowIncidence.from_routes(routes).rates(capacities)
 
 
 class Sharing:

@@ -15,17 +15,17 @@ import numpy.typing as npt
 from simdist.errors import InputError, suggest
 from simdist.network.array_types import Floats
 from simdist.network.flow_simulator import Route
-from simdist.network.intra_host import Inside
-from simdist.network.link_settings import FAR, LinkSettings
+from simdist.network.intra_host import IntraHostLinks
+from simdist.network.link_settings import LONG_ROUND_TRIP_SECONDS, LinkSettings
 from simdist.network.max_min_fairness import Sharing
-from simdist.network.routing import Routes, RoutingPolicy
+from simdist.network.routing import RouteFinder, RoutingPolicy
 
 _LOOPBACK = Route((), 0.0)
 
 Index: TypeAlias = "npt.NDArray[np.intp]"
 
 
-class Ends(NamedTuple):
+class AccessPoints(NamedTuple):
     """The points at which each worker attaches to the network; every array has shape [workers].
 
     Attributes:
@@ -47,11 +47,11 @@ class Network:
     """The link capacities and worker-to-worker routes of a network graph.
 
     Each capacity represents one direction of a link, both directions of a half-duplex link, or an intra-host link
-    (:class:`simdist.network.intra_host.Inside`). Intra-host transfers use no link unless a limit is configured.
+    (:class:`simdist.network.intra_host.IntraHostLinks`). Intra-host transfers use no link unless a limit is configured.
 
     Attributes:
         links: name of each capacity: the edge's ``name`` attribute, or else ``"host0->switch"`` (``"a<->b"`` if
-            half-duplex). See :class:`~simdist.network.intra_host.Inside` for intra-host names.
+            half-duplex). See :class:`~simdist.network.intra_host.IntraHostLinks` for intra-host names.
         link_of: maps each directed edge of the graph to its index in ``links``.
         capacities: nominal payload bandwidth of each link in bit/s.
         sharing: the max-min fair allocator for these capacities.
@@ -59,7 +59,8 @@ class Network:
         islands: island index of each worker; an island is a set of nearby workers.
         servers: server of each worker: its host, or the machine that contains its host.
         cards: index of the NIC that each worker uses on its server.
-        beyond: mask of the long-distance links between switches, whose speed hosts cannot infer from their own NICs.
+        long_distance_mask: mask of the long-distance links between switches, whose speed hosts cannot infer from their
+            own NICs.
         first_window: initial slow-start window in bytes; infinite if slow start is disabled.
 
     Args:
@@ -97,18 +98,20 @@ class Network:
         _check_reachable(graph, self.hosts)
         names, bandwidths, link_of = _capacities(graph, settings.duplex)
         variation = settings.variation(names, bandwidths)
-        self._inside = Inside(self.hosts, settings, len(names))
+        self._inside = IntraHostLinks(self.hosts, settings, len(names))
         self.links = (*names, *self._inside.links)
         self.link_of = link_of
         nominal = np.concatenate([bandwidths * settings.efficiency, self._inside.capacities])
         self.capacities = nominal * (settings.speed or 1.0)
         self.sharing = Sharing(self.capacities, variation, self.links)
-        self.beyond = np.zeros(len(self.links), dtype=bool)
+        self.long_distance_mask = np.zeros(len(self.links), dtype=bool)
         host_nodes = set(self.hosts)
         for one, other, data in graph.edges(data=True):
-            self.beyond[link_of[one, other]] |= 2 * data["latency"] >= FAR and not {one, other} & host_nodes
+            self.long_distance_mask[link_of[one, other]] |= (
+                2 * data["latency"] >= LONG_ROUND_TRIP_SECONDS and not {one, other} & host_nodes
+            )
         self._routing = routing
-        self._paths = Routes(graph, link_of, routing, ecmp_seed)
+        self._paths = RouteFinder(graph, link_of, routing, ecmp_seed)
         self._overhead = settings.message_overhead
         self._window_over = settings.window_over
         self.first_window = settings.first_window
@@ -137,7 +140,7 @@ class Network:
         return route
 
     @cached_property
-    def ends(self) -> Ends | None:
+    def ends(self) -> AccessPoints | None:
         """Each worker's attachment to the network, or None with ECMP or if access links differ in latency."""
         if self._routing != "shortest":
             return None
@@ -145,7 +148,7 @@ class Network:
         numbers: dict[tuple[str, bool], int] = {}
         rows, latencies = [], set()
         for host in dict.fromkeys(self.hosts):
-            access = self._paths.access(host)
+            access = self._paths.find_access_link(host)
             if access is None:
                 rows.append((numbers.setdefault((host, False), len(numbers)), -1, -1))
             else:
@@ -157,7 +160,7 @@ class Network:
         number_of = {host: number for number, host in enumerate(dict.fromkeys(self.hosts))}
         number = np.array([number_of[host] for host in self.hosts], dtype=np.intp)
         site, up, down = np.array(rows, dtype=np.intp).T[:, number]
-        return Ends(number, site, up, down, self._inside.out, self._inside.into)
+        return AccessPoints(number, site, up, down, self._inside.out, self._inside.into)
 
 
 def _capacities(graph: nx.DiGraph[str], duplex: str) -> tuple[list[str], Floats, dict[tuple[str, str], int]]:

@@ -9,8 +9,8 @@ from typing import Annotated, Any, Literal
 from pydantic import BeforeValidator
 
 from simdist.errors import InputError, suggest
-from simdist.machine.limits import HOSTS
-from simdist.settings import PositiveInt, Settings, Taking
+from simdist.machine.limits import HOST_LIMIT
+from simdist.settings import Coerced, PositiveInt, Settings
 
 _STRATEGIES = ("packed", "spread")
 
@@ -44,7 +44,7 @@ class PlacementSettings(Settings):
 
     host_count: PositiveInt | None = None
     workers_per_host: PositiveInt = 1
-    placement: Annotated[Taking[Literal["packed", "spread"] | tuple[int, ...]], BeforeValidator(_parse_placement)] = (
+    placement: Annotated[Coerced[Literal["packed", "spread"] | tuple[int, ...]], BeforeValidator(_parse_placement)] = (
         "packed"
     )
 
@@ -60,7 +60,7 @@ class PlacementSettings(Settings):
             InputError: if the workers do not fit, the placement list is invalid, or the host limit is exceeded.
         """
         count = self._hosts_needed(workers)
-        HOSTS.check(count, "network.host_count" if self.host_count else "network.placement")
+        HOST_LIMIT.check(count, "network.host_count" if self.host_count else "network.placement")
         return count
 
     def _hosts_needed(self, workers: int) -> int:

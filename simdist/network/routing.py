@@ -121,7 +121,7 @@ class _Destination:
         return self._path_counts[node]
 
 
-class Routes:
+class RouteFinder:
     """A route finder that caches its shortest-path searches by destination.
 
     Args:
@@ -183,7 +183,7 @@ class Routes:
         whole = [start] * (first != start) + middle + [goal] * (last != goal)
         return tuple(self._names[node] for node in whole)
 
-    def access(self, node: str) -> tuple[str, int, int, float, float] | None:
+    def find_access_link(self, node: str) -> tuple[str, int, int, float, float] | None:
         """Return (neighbor, uplink, downlink, up latency, down latency) for a node with one neighbor, else None.
 
         Latencies are in seconds. Under ``shortest`` routing, the rest of the path between two such nodes depends only

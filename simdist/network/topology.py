@@ -15,8 +15,8 @@ from simdist.network.link_settings import LinkSettings
 from simdist.network.network import Network
 from simdist.network.placement import PlacementSettings
 from simdist.network.routing import RoutingPolicy
-from simdist.registry import Registry, absolute
-from simdist.settings import NaturalInt
+from simdist.registry import Registry, to_absolute_import_path
+from simdist.settings import NonNegativeInt
 from simdist.units import Rate, Seconds
 
 
@@ -49,8 +49,8 @@ class Topology(PlacementSettings, LinkSettings, ABC):
     upload: Rate | None = None
     latency: Seconds = 50e-6
     routing: RoutingPolicy = "shortest"
-    ecmp_seed: NaturalInt = 0
-    collectives: Annotated[str, AfterValidator(absolute), AfterValidator(translate_collectives)] = "ring"
+    ecmp_seed: NonNegativeInt = 0
+    collectives: Annotated[str, AfterValidator(to_absolute_import_path), AfterValidator(translate_collectives)] = "ring"
     mode: Literal["simulated", "paced"] = "simulated"
 
     @model_validator(mode="after")
@@ -159,6 +159,6 @@ def add_link(graph: nx.DiGraph[str], one: str, other: str, bandwidth: float, lat
     graph.add_edge(other, one, bandwidth=bandwidth, latency=latency)
 
 
-def runs(hosts: tuple[str, ...], size: int) -> tuple[tuple[str, ...], ...]:
+def group_consecutive_hosts(hosts: tuple[str, ...], size: int) -> tuple[tuple[str, ...], ...]:
     """Split hosts into consecutive groups of ``size``; the last group may be smaller."""
     return tuple(hosts[first : first + size] for first in range(0, len(hosts), size))

@@ -9,15 +9,15 @@ from torch import Tensor
 
 from simdist.linalg.orthonormalize import orthonormalize
 from simdist.optimizers.base import optimizers
-from simdist.optimizers.low_rank.adaptive_rank import AdaptiveRank
-from simdist.optimizers.low_rank.power_iteration import Variant
+from simdist.optimizers.low_rank.adaptive_rank import AdaptiveRankOptimizer
+from simdist.optimizers.low_rank.power_iteration import LowRankVariant
 from simdist.optimizers.low_rank.right_factor import RightFactorSettings
 from simdist.optimizers.spectral import Scale
 from simdist.settings import Fraction
 
 
 @optimizers.register("ada_orth_dion")
-class AdaOrthDion(RightFactorSettings, AdaptiveRank):
+class AdaOrthDion(RightFactorSettings, AdaptiveRankOptimizer):
     """Orth-Dion with a per-matrix rank that tracks the effective rank (arXiv 2605.16341, blog post).
 
     Applies to hidden matrices. The authors publish only the ingredients: an effective rank computed from the existing
@@ -50,8 +50,8 @@ class AdaOrthDion(RightFactorSettings, AdaptiveRank):
             )
         return self
 
-    def plan(self) -> Variant:
-        return Variant(self, keep=self.beta if self.error_feedback == "paper" else 1.0, clear=self.beta)
+    def plan(self) -> LowRankVariant:
+        return LowRankVariant(self, keep=self.beta if self.error_feedback == "paper" else 1.0, clear=self.beta)
 
     def start(self, gaussian: Tensor) -> Tensor:
         return orthonormalize(gaussian)

@@ -14,17 +14,17 @@ import torch
 from torch import Tensor
 
 from simdist.optimizers.base import Decay, optimizers
-from simdist.optimizers.low_rank.adaptive_rank import AdaptiveRank
-from simdist.optimizers.low_rank.power_iteration import LeftSide, Variant
+from simdist.optimizers.low_rank.adaptive_rank import AdaptiveRankOptimizer
+from simdist.optimizers.low_rank.power_iteration import LeftSide, LowRankVariant
 from simdist.optimizers.low_rank.right_factor import RightFactorSettings
 from simdist.optimizers.spectral import Scale
-from simdist.settings import PositiveInt, Share
+from simdist.settings import PositiveFraction, PositiveInt
 
 #: Dion's right factor: column normalization.
-UNIT_COLUMNS = RightFactorSettings(right_factor="colnorm")
+COLNORM_SETTINGS = RightFactorSettings(right_factor="colnorm")
 
 
-class _AdaDion(AdaptiveRank):
+class _AdaDion(AdaptiveRankOptimizer):
     """Base class for AdaDion V1 and V2: Dion's step at the rank chosen by the controller.
 
     Attributes:
@@ -33,10 +33,10 @@ class _AdaDion(AdaptiveRank):
 
     mu: Decay = 0.95
 
-    right: ClassVar[RightFactorSettings] = UNIT_COLUMNS
+    right: ClassVar[RightFactorSettings] = COLNORM_SETTINGS
 
-    def plan(self) -> Variant:
-        return Variant(self.right, keep=1.0, clear=1.0 - self.mu)
+    def plan(self) -> LowRankVariant:
+        return LowRankVariant(self.right, keep=1.0, clear=1.0 - self.mu)
 
 
 @optimizers.register("adadion_v1")
@@ -55,9 +55,9 @@ class AdaDionV1(_AdaDion):
     scale: Scale = "dmin_dmax"
     left_side: LeftSide = "shorter"
     rank: PositiveInt | None = 64
-    rank_fraction: Share | None = None
+    rank_fraction: PositiveFraction | None = None
     rank_max: PositiveInt | None = 256
-    rank_max_fraction: Share = 1.0
+    rank_max_fraction: PositiveFraction = 1.0
     quality_control: bool = True
 
     def start(self, gaussian: Tensor) -> Tensor:

@@ -7,25 +7,31 @@ from typing import Any, ClassVar, Literal, NamedTuple
 import torch
 from torch import Tensor
 
-from simdist.linalg.costs import product
+from simdist.linalg.costs import matmul_cost
 from simdist.linalg.orthonormalize import orthonormalize
-from simdist.optimizers.adadion import UNIT_COLUMNS
+from simdist.optimizers.adadion import COLNORM_SETTINGS
 from simdist.optimizers.adamw import AdamW
 from simdist.optimizers.base import Decay, Rule, Stack, optimizers
-from simdist.optimizers.cost_accounting import book
-from simdist.optimizers.low_rank.adaptive_rank import AdaptiveRank, AdaptiveState, Change, joint_squares, norms_cost
-from simdist.optimizers.low_rank.intermediates import Seen
-from simdist.optimizers.low_rank.mode_persistence import SHORT, Modes, cleared_shares, matched
-from simdist.optimizers.low_rank.power_iteration import LeftSide, Variant
+from simdist.optimizers.cost_accounting import record_compute
+from simdist.optimizers.low_rank.adaptive_rank import (
+    AdaptiveRankOptimizer,
+    AdaptiveState,
+    RankChange,
+    norms_cost,
+    reduce_squares,
+)
+from simdist.optimizers.low_rank.intermediates import StepIntermediates
+from simdist.optimizers.low_rank.mode_persistence import COSINE_EPS, ModeHistory, compute_clear_fractions, match_modes
+from simdist.optimizers.low_rank.power_iteration import LeftSide, LowRankVariant
 from simdist.optimizers.low_rank.rank_controller import active_columns
-from simdist.optimizers.low_rank.sharded_qr import statistic
+from simdist.optimizers.low_rank.sharded_qr import to_statistic_dtype
 from simdist.optimizers.spectral import Scale
 from simdist.program import Worker
-from simdist.settings import PositiveFloat, PositiveInt, Share
+from simdist.settings import PositiveFloat, PositiveFraction, PositiveInt
 
 
-class ModeState(NamedTuple):
-    """AdaDion V3 state: the fields of :class:`AdaptiveState` followed by those of :class:`Modes`."""
+class AdaDionV3State(NamedTuple):
+    """AdaDion V3 state: the fields of :class:`AdaptiveState` followed by those of :class:`ModeHistory`."""
 
     buffer: Tensor
     basis: Tensor
@@ -40,7 +46,7 @@ class ModeState(NamedTuple):
 
 
 @optimizers.register("adadion_v3")
-class AdaDionV3(AdaptiveRank):
+class AdaDionV3(AdaptiveRankOptimizer):
     """Dion with adaptive rank and per-mode error feedback (Pro-Place/ansh-orth-dion code, V3).
 
     Applies to hidden matrices. A mode is one column of U. The residual update is ``R <- M - W diag(b) U^T``, where b
@@ -76,15 +82,15 @@ class AdaDionV3(AdaptiveRank):
     left_side: LeftSide = "rows"
     auxiliary: AdamW = AdamW(lr=1e-3, betas=(0.9, 0.999))
     rank: PositiveInt | None = 64
-    rank_fraction: Share | None = None
+    rank_fraction: PositiveFraction | None = None
     rank_min: PositiveInt = 8
-    rank_max_fraction: Share = 1.0
+    rank_max_fraction: PositiveFraction = 1.0
     rounding: Literal["nearest", "up"] = "up"
     erank_start: Literal["erank", "rank"] = "rank"
     step_up: PositiveInt | None = None
     step_down: PositiveInt | None = None
     growth: Literal["normalized", "orthonormal"] = "orthonormal"
-    beta: Share = 0.1
+    beta: PositiveFraction = 0.1
     persistence_decay: Decay = 0.95
     sharpness: PositiveFloat = 10.0
     align_modes: bool = False
@@ -96,66 +102,68 @@ class AdaDionV3(AdaptiveRank):
             return self
         return self.auxiliary.model_copy(update={"weight_decay": self.weight_decay})
 
-    def plan(self) -> Variant:
-        return Variant(UNIT_COLUMNS, keep=1.0, clear=self.beta)
+    def plan(self) -> LowRankVariant:
+        return LowRankVariant(COLNORM_SETTINGS, keep=1.0, clear=self.beta)
 
     def start(self, gaussian: Tensor) -> Tensor:
         return orthonormalize(gaussian)
 
-    def first_state(self, stack: Stack, x: Tensor, worker: Worker) -> ModeState:
+    def first_state(self, stack: Stack, x: Tensor, worker: Worker) -> AdaDionV3State:
         state: AdaptiveState = super().first_state(stack, x, worker)
         persistence = torch.zeros((*state.rank.shape, state.basis.shape[-1]), dtype=torch.float64, device=x.device)
         left = x.new_zeros((*state.rank.shape, stack.shape[1] if self.align_modes else 0, state.basis.shape[-1]))
         direction = torch.zeros_like(state.basis, dtype=x.dtype)
-        return ModeState(*state, direction, persistence, left, torch.zeros_like(state.rank) > 0)
+        return AdaDionV3State(*state, direction, persistence, left, torch.zeros_like(state.rank) > 0)
 
-    async def feed_back(self, stack: Stack, worker: Worker, seen: Seen, state: Any) -> Any:
+    async def feed_back(self, stack: Stack, worker: Worker, seen: StepIntermediates, state: Any) -> Any:
         active = active_columns(state.rank, seen.w.shape[-1])
         modes = await self._update_modes(stack, worker, seen, state, active)
         if int(state.step) == 0:
             shares = torch.full_like(modes.persistence, self.beta)
         else:
-            shares = cleared_shares(modes.persistence, active, self.beta, self.sharpness)
+            shares = compute_clear_fractions(modes.persistence, active, self.beta, self.sharpness)
         along = seen.w if self.cleared == "average" else seen.gathered @ seen.u
         buffer = seen.gathered - (along * shares.unsqueeze(-2).to(along.dtype)) @ seen.u.mT
         if self.buffer_limit is not None:
             buffer = await self._clip_buffer(self.buffer_limit, stack, worker, seen.gradient, buffer)
         return state._replace(buffer=buffer, **modes._asdict())
 
-    async def _update_modes(self, stack: Stack, worker: Worker, seen: Seen, state: Any, active: Tensor) -> Modes:
+    async def _update_modes(
+        self, stack: Stack, worker: Worker, seen: StepIntermediates, state: Any, active: Tensor
+    ) -> ModeHistory:
         """Return this step's mode directions and their updated persistence."""
-        cost = product(stack.rows, seen.u.shape[-1], stack.shape[1], stack.count)
-        await book(worker, "modes", self.multiplies_in(seen.gradient), cost)
+        cost = matmul_cost(stack.rows, seen.u.shape[-1], stack.shape[1], stack.count)
+        await record_compute(worker, "modes", self.multiplies_in(seen.gradient), cost)
         q = seen.gradient @ seen.u
         if self.syncs_replicas(stack.shape, stack.mesh):
             q = await worker.mesh.replicas.mean(q, part="modes")
         before, persistence = state.direction, state.persistence
         if self.align_modes:
-            match = matched(state.left, seen.u, active & state.known.unsqueeze(-1))
-            before, persistence = match.columns(before), persistence.gather(-1, match.source)
+            match = match_modes(state.left, seen.u, active & state.known.unsqueeze(-1))
+            before, persistence = match.align_columns(before), persistence.gather(-1, match.source)
         sums = torch.stack([(q * before).double().sum(dim=-2), q.double().square().sum(dim=-2)], dim=-2)
-        sums = await worker.mesh.shards.sum(statistic(sums, like=q), part="modes", wire="statistics")
+        sums = await worker.mesh.shards.sum(to_statistic_dtype(sums, like=q), part="modes", wire="statistics")
         products, squares = sums.double().unbind(-2)
-        lengths = squares.sqrt().clamp(min=SHORT)
+        lengths = squares.sqrt().clamp(min=COSINE_EPS)
         averaged = self.persistence_decay * persistence + (1.0 - self.persistence_decay) * products / lengths
         persistence = torch.where(state.known.unsqueeze(-1), averaged, persistence)
         left = seen.u if self.align_modes else state.left
-        return Modes(q / lengths.unsqueeze(-2).to(q.dtype), persistence, left, state.rank > 0)
+        return ModeHistory(q / lengths.unsqueeze(-2).to(q.dtype), persistence, left, state.rank > 0)
 
     async def _clip_buffer(self, limit: float, stack: Stack, worker: Worker, grad: Tensor, buffer: Tensor) -> Tensor:
-        await book(worker, "limit", buffer.dtype, norms_cost(stack))
+        await record_compute(worker, "limit", buffer.dtype, norms_cost(stack))
         parts = (buffer, grad.expand_as(buffer))
         squares = torch.stack([x.double().square().sum(dim=(-2, -1)) for x in parts], dim=-1)
-        squares = await joint_squares(self, stack, worker, statistic(squares, like=buffer), "limit")
+        squares = await reduce_squares(self, stack, worker, to_statistic_dtype(squares, like=buffer), "limit")
         buffer_norm, grad_norm = squares.double().sqrt().unbind(-1)
         over = (grad_norm > 1e-8) & (buffer_norm > limit * grad_norm)
         factor = torch.where(over, limit * grad_norm / torch.where(over, buffer_norm, 1.0), 1.0)
         return buffer * factor[..., None, None].to(buffer.dtype)
 
-    def followed(self, change: Change, state: Any) -> Any:
+    def followed(self, change: RankChange, state: Any) -> Any:
         return state._replace(
-            direction=change.kept(state.direction),
-            persistence=change.kept(state.persistence.unsqueeze(-2)).squeeze(-2),
-            left=change.kept(state.left),
+            direction=change.apply(state.direction),
+            persistence=change.apply(state.persistence.unsqueeze(-2)).squeeze(-2),
+            left=change.apply(state.left),
             known=state.known & (change.before == change.after),
         )

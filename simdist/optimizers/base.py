@@ -21,9 +21,9 @@ from torch import Tensor
 
 from simdist.compat.signatures import accept_old_arguments, init_stack
 from simdist.program import MeshShape, Worker
-from simdist.program.state_serialization import tensors_of
+from simdist.program.state_serialization import iter_tensors
 from simdist.registry import Registry
-from simdist.settings import Fraction, NaturalFloat, PositiveFloat, Settings
+from simdist.settings import Fraction, NonNegativeFloat, PositiveFloat, Settings
 
 
 def _below_one(value: float) -> float:
@@ -123,7 +123,7 @@ class Rule(Settings, ABC):
 
     name: str
     lr: PositiveFloat
-    weight_decay: NaturalFloat = 0.0
+    weight_decay: NonNegativeFloat = 0.0
 
     #: Whether the update is elementwise, so that it runs on shards without communication.
     elementwise: ClassVar[bool] = False
@@ -221,7 +221,7 @@ class Rule(Settings, ABC):
 
         The cost model assumes that each update reads and writes all of these bytes.
         """
-        return float(sum(worker.ops.own_bytes(x) for x in tensors_of(state) if x.ndim))
+        return float(sum(worker.ops.own_bytes(x) for x in iter_tensors(state) if x.ndim))
 
 
 class NoState(NamedTuple):

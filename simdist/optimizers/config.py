@@ -6,10 +6,12 @@ from typing import Annotated, TypeAlias
 
 from pydantic import BeforeValidator, SerializeAsAny
 
-from simdist.named_config import Kind
+from simdist.named_config import ComponentKind
 from simdist.optimizers.base import Rule, optimizers
-from simdist.optimizers.torch_bridge.adapter import adapted
-from simdist.settings import Taking
+from simdist.optimizers.torch_bridge.adapter import wrap_if_torch_optimizer
+from simdist.settings import Coerced
 
-OPTIMIZER = Kind(optimizers, Rule, "simdist.optimizers", adapt=adapted, adapts="torch.optim.Optimizer")
-OptimizerSetting: TypeAlias = Annotated[Taking[SerializeAsAny[Rule]], BeforeValidator(OPTIMIZER.choose)]
+OPTIMIZER = ComponentKind(
+    optimizers, Rule, "simdist.optimizers", adapt=wrap_if_torch_optimizer, adapts="torch.optim.Optimizer"
+)
+OptimizerSetting: TypeAlias = Annotated[Coerced[SerializeAsAny[Rule]], BeforeValidator(OPTIMIZER.instantiate)]

@@ -7,14 +7,14 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from simdist.compute_types import format_of
+from simdist.compute_types import to_matmul_dtype
 from simdist.linalg.costs import Cost
 from simdist.optimizers.param_groups import Assignment
 from simdist.program import Worker
-from simdist.program.purity_checks import isolate_inputs, pure
+from simdist.program.purity_checks import check_purity, isolate_inputs
 
 
-async def book(worker: Worker, what: str, dtype: torch.dtype, *costs: Cost, compressed: int = 0) -> None:
+async def record_compute(worker: Worker, what: str, dtype: torch.dtype, *costs: Cost, compressed: int = 0) -> None:
     """Record each of ``costs`` as simulated compute on ``worker``.
 
     Args:
@@ -29,13 +29,15 @@ async def book(worker: Worker, what: str, dtype: torch.dtype, *costs: Cost, comp
             what,
             memory_bytes=cost.numbers * dtype.itemsize,
             work=cost.work,
-            format=cost.format or format_of(dtype),
+            format=cost.format or to_matmul_dtype(dtype),
             kernels=cost.kernels,
             numbers=compressed,
         )
 
 
-async def updated(a: Assignment, x: Tensor, grad: Tensor, state: Any, lr: float, worker: Worker) -> tuple[Tensor, Any]:
+async def apply_update(
+    a: Assignment, x: Tensor, grad: Tensor, state: Any, lr: float, worker: Worker
+) -> tuple[Tensor, Any]:
     """Call :meth:`Rule.update` and record its elementwise cost as one fused kernel.
 
     The memory traffic is the minimum for any update: gradients are read, and parameters and state are read and written.
@@ -43,10 +45,10 @@ async def updated(a: Assignment, x: Tensor, grad: Tensor, state: Any, lr: float,
 
     Raises:
         ProgramError: if the update modifies its inputs or uses torch's global RNG (see
-            :func:`simdist.program.purity_checks.pure`).
+            :func:`simdist.program.purity_checks.check_purity`).
     """
     (x, grad, state), shared = isolate_inputs(a.rule, (x, grad, state))
-    with pure(f"optimizer {a.rule.name!r}", shared, "parameters, a gradient or its state"):
+    with check_purity(f"optimizer {a.rule.name!r}", shared, "parameters, a gradient or its state"):
         new, new_state = await a.rule.update(a.stack, x, grad, state, lr, worker)
     memory_bytes = (1 - a.stack.padding) * (3 * worker.ops.own_bytes(new) + 2 * a.rule.state_bytes(new_state, worker))
     flops = a.rule.operations * (1 - a.stack.padding) * a.stack.local_numel

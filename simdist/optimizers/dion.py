@@ -7,13 +7,13 @@ from typing import ClassVar, Literal
 from torch import Tensor
 
 from simdist.optimizers.base import Decay, optimizers
-from simdist.optimizers.low_rank.power_iteration import LeftSide, LowRank, Variant
+from simdist.optimizers.low_rank.power_iteration import LeftSide, LowRankOptimizer, LowRankVariant
 from simdist.optimizers.low_rank.right_factor import RightFactorSettings
 from simdist.optimizers.spectral import Scale
 
 
 @optimizers.register("dion")
-class Dion(LowRank):
+class Dion(LowRankOptimizer):
     """Dion: low-rank updates from one warm-started power iteration, with decoupled momentum (arXiv 2504.05295).
 
     Applies to hidden matrices. With ``B = M + G`` and its low-rank approximation ``W U^T`` (see
@@ -40,8 +40,8 @@ class Dion(LowRank):
     scale: Scale = "spectral"
     left_side: LeftSide = "longer"
 
-    def plan(self) -> Variant:
-        return Variant(self.right, keep=1.0, clear=1.0 - self.mu)
+    def plan(self) -> LowRankVariant:
+        return LowRankVariant(self.right, keep=1.0, clear=1.0 - self.mu)
 
     def start(self, gaussian: Tensor) -> Tensor:
         return gaussian

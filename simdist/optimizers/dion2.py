@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 from simdist.optimizers.base import Decay, Stack, optimizers
-from simdist.optimizers.submatrix import Submatrix
+from simdist.optimizers.submatrix import SubmatrixOptimizer
 from simdist.program import Worker
 
 
@@ -19,7 +19,7 @@ class Dion2State(NamedTuple):
 
 
 @optimizers.register("dion2")
-class Dion2(Submatrix):
+class Dion2(SubmatrixOptimizer):
     """Dion2: Muon-style orthogonalization of only the largest momentum rows or columns (arXiv 2512.16928).
 
     ``M <- M + G``; I is the ``fraction`` of M's slices (rows or columns) with the largest L1 norms;

@@ -19,8 +19,8 @@ import torch
 from torch import Tensor
 
 from simdist.optimizers.base import Decay, Stack, optimizers
-from simdist.optimizers.row_norms import EPS, frobenius_norms, normalised_rows
-from simdist.optimizers.submatrix import Submatrix
+from simdist.optimizers.row_norms import EPS, frobenius_norms, normalize_rows
+from simdist.optimizers.submatrix import SubmatrixOptimizer
 from simdist.program import Worker
 
 
@@ -32,7 +32,7 @@ class Dion3State(NamedTuple):
 
 
 @optimizers.register("dion3")
-class Dion3(Submatrix):
+class Dion3(SubmatrixOptimizer):
     """Dion3 (NorDion2): Dion2's row selection with NorMuon's row normalization (microsoft/dion nordion2.py).
 
     This is Dion2 with rows always selected and ``mu`` in place of ``ef_decay``. Each orthogonalized row is divided by
@@ -67,7 +67,7 @@ class Dion3(Submatrix):
     async def finished(
         self, stack: Stack, orthogonal: Tensor, chosen: Tensor, state: Any, worker: Worker
     ) -> tuple[Tensor, Any]:
-        normalized, row_squares = normalised_rows(orthogonal, state.row_squares, self.beta2)
+        normalized, row_squares = normalize_rows(orthogonal, state.row_squares, self.beta2)
         m, n = stack.shape
         before, after = await frobenius_norms(
             [orthogonal, normalized], self.rescale == "exact", worker, [min(m, n), m * n]

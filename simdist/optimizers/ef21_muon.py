@@ -38,16 +38,16 @@ from pydantic import model_validator
 from torch import Tensor
 
 from simdist.codecs import Codec
-from simdist.codecs.config import RememberedCodec, known_codec
+from simdist.codecs.config import ErrorFeedbackCodec, get_cached_codec
 from simdist.errors import InputError
 from simdist.exchange import Channel, as_it_is, average, common_noise, exact_mean, gathered, over_replicas
 from simdist.linalg.costs import Cost
 from simdist.optimizers.base import MeshShape, Stack, optimizers
-from simdist.optimizers.cost_accounting import book
-from simdist.optimizers.ef21_muon_diagnostics import observe_estimates
-from simdist.optimizers.ef21_muon_low_rank import first_basis, gathered_low_rank, low_rank_cost, stacked
+from simdist.optimizers.cost_accounting import record_compute
+from simdist.optimizers.ef21_muon_diagnostics import record_estimate_diagnostics
+from simdist.optimizers.ef21_muon_low_rank import all_gather_low_rank, low_rank_cost, sample_basis, stack_matrices
 from simdist.optimizers.muon import MuonBase
-from simdist.optimizers.padding import real_rows
+from simdist.optimizers.padding import non_padding_mask
 from simdist.optimizers.spectral import update_scale
 from simdist.program import Worker, together
 from simdist.settings import PositiveInt
@@ -100,12 +100,12 @@ class EF21Muon(MuonBase):
     name: str = "ef21_muon"
     convention: Literal["ema"] = "ema"
     nesterov: Literal[False] = False
-    codec: RememberedCodec | None = None
+    codec: ErrorFeedbackCodec | None = None
     rank: PositiveInt | None = None
     warm_start: bool = True
     exchange: Literal["gather", "codec"] = "gather"
     start: Literal["zero", "dense"] = "zero"
-    server: RememberedCodec | None = None
+    server: ErrorFeedbackCodec | None = None
 
     @model_validator(mode="after")
     def _require_compressor(self) -> EF21Muon:
@@ -137,11 +137,11 @@ class EF21Muon(MuonBase):
     @property
     def compressor(self) -> Codec:
         """Codec that encodes the momentum differences, or their low-rank factors."""
-        return known_codec("fp32" if self.codec is None else self.codec)
+        return get_cached_codec("fp32" if self.codec is None else self.codec)
 
     def init(self, stack: Stack, x: Tensor, worker: Worker) -> EF21MuonState:
         zeros, empty = torch.zeros_like(x), x.new_zeros(0)
-        basis = empty if self.rank is None else first_basis(stack, self.rank, x, worker)
+        basis = empty if self.rank is None else sample_basis(stack, self.rank, x, worker)
         model = x.clone() if self.server else empty
         return EF21MuonState(zeros, zeros.clone(), zeros.clone(), model, basis, torch.zeros((), dtype=torch.int64))
 
@@ -150,7 +150,9 @@ class EF21Muon(MuonBase):
     ) -> tuple[Tensor, EF21MuonState]:
         # Memory traffic: one write and one read each of the difference, the sent message and the received mean.
         size = stack.local_numel
-        await book(worker, "compress", grad.dtype, Cost(3.0 * size, 6.0 * size, "elementwise"), compressed=size)
+        await record_compute(
+            worker, "compress", grad.dtype, Cost(3.0 * size, 6.0 * size, "elementwise"), compressed=size
+        )
         momentum, _ = self.accumulate(state.momentum, grad)
         state = state._replace(momentum=momentum, step=state.step + 1)
         if self.start == "dense" and int(state.step) == 1:
@@ -165,25 +167,25 @@ class EF21Muon(MuonBase):
         model = self.decayed(stack, state.model if self.server else x, lr)
         model = model - step_size * await self.whole_update(stack, state.estimate, worker)
         if worker.measures:
-            await observe_estimates(stack, worker, state.momentum, state.own, state.estimate)
+            await record_estimate_diagnostics(stack, worker, state.momentum, state.own, state.estimate)
         if self.server is None:
             return model, state
         cost = Cost(2.0 * stack.local_numel, 4.0 * stack.local_numel, "elementwise")
-        await book(worker, "model", x.dtype, cost, compressed=stack.local_numel)
+        await record_compute(worker, "model", x.dtype, cost, compressed=stack.local_numel)
         return self._apply_server_update(stack, x, model, int(state.step), worker), state._replace(model=model)
 
     async def _exchange_differences(
         self, stack: Stack, difference: Tensor, state: EF21MuonState, worker: Worker
     ) -> tuple[Tensor, Tensor, Tensor]:
         """Return the mean of the R_j, this worker's R_j (both ``[..., c, rows, n]``) and the next basis."""
-        codec, step, real = self.compressor, int(state.step), real_rows(stack, difference, worker)
+        codec, step, real = self.compressor, int(state.step), non_padding_mask(stack, difference, worker)
         if self.rank is not None:
             cost = low_rank_cost(stack, self.rank)
-            await book(worker, "low rank", difference.dtype, *cost, compressed=stack.local_numel)
+            await record_compute(worker, "low rank", difference.dtype, *cost, compressed=stack.local_numel)
             basis = state.basis
             if not self.warm_start:
-                basis = first_basis(stack, self.rank, difference, worker, step)
-            mean, own, basis = await gathered_low_rank(stack, difference, basis, codec, step, worker)
+                basis = sample_basis(stack, self.rank, difference, worker, step)
+            mean, own, basis = await all_gather_low_rank(stack, difference, basis, codec, step, worker)
         else:
             exchange = _gathered_mean if self.exchange == "gather" else exact_mean
             channels = [
@@ -191,7 +193,7 @@ class EF21Muon(MuonBase):
             ]
             messages = zip(_flat_matrices(stack, difference), channels, strict=True)
             results = await together(*(exchange(codec, message, channel) for (_, message), channel in messages))
-            mean, own = (stacked(stack, list(parts)) for parts in zip(*results, strict=True))
+            mean, own = (stack_matrices(stack, list(parts)) for parts in zip(*results, strict=True))
             basis = state.basis
         # A codec can decode zeros to nonzero values, but padding must stay zero.
         return torch.where(real, mean, 0), torch.where(real, own, 0), basis
@@ -199,11 +201,11 @@ class EF21Muon(MuonBase):
     def _apply_server_update(self, stack: Stack, x: Tensor, model: Tensor, step: int, worker: Worker) -> Tensor:
         """Return ``W + C_s(X - W)``, which every replica computes identically from the server's RNG stream."""
         assert self.server is not None
-        codec, decoded = known_codec(self.server), []
+        codec, decoded = get_cached_codec(self.server), []
         for name, message in _flat_matrices(stack, model - x):
             channel = over_replicas(worker, name, "model", step)
             decoded.append(codec.round_trip(message, partial(common_noise, codec, channel)))
-        return x + torch.where(real_rows(stack, x, worker), stacked(stack, decoded), 0)
+        return x + torch.where(non_padding_mask(stack, x, worker), stack_matrices(stack, decoded), 0)
 
 
 async def _gathered_mean(codec: Codec, x: Tensor, channel: Channel) -> tuple[Tensor, Tensor]:

@@ -7,10 +7,12 @@ from torch import Tensor
 
 from simdist.optimizers.base import Stack
 from simdist.program import Worker
-from simdist.program.replica_drift import audit
+from simdist.program.replica_drift import measure_drift
 
 
-async def observe_estimates(stack: Stack, worker: Worker, momentum: Tensor, own: Tensor, estimate: Tensor) -> None:
+async def record_estimate_diagnostics(
+    stack: Stack, worker: Worker, momentum: Tensor, own: Tensor, estimate: Tensor
+) -> None:
     """Record one diagnostics row per matrix after the step.
 
     All tensor arguments hold this worker's rows, ``[..., c, rows, n]``. The columns are:
@@ -19,7 +21,7 @@ async def observe_estimates(stack: Stack, worker: Worker, momentum: Tensor, own:
     - ``invariant``: ``||G - mean G_j||_F / ||G||_F``, which should be rounding error only;
     - ``condition``, ``condition_exact``: smallest over largest singular value of G and of mean M_j. Directions with
       singular values near zero still take full-size steps, even if they are noise;
-    - ``state_norm``, ``state_drift``: :func:`simdist.program.replica_drift.audit` of the G_j over replicas.
+    - ``state_norm``, ``state_drift``: :func:`simdist.program.replica_drift.measure_drift` of the G_j over replicas.
 
     A ratio with a zero denominator is recorded as zero.
     """
@@ -32,7 +34,7 @@ async def observe_estimates(stack: Stack, worker: Worker, momentum: Tensor, own:
     for rows in (estimate64, mean_momentum):
         whole = await mesh.shards.all_gather(rows, -2)
         conditions.append(_condition(whole[..., : stack.shape[0], :]))
-    drift = await audit(worker, own)
+    drift = await measure_drift(worker, own)
     columns = {
         "estimate_error": _ratio(squares[0], squares[1]).sqrt(),
         "invariant": _ratio(squares[2], squares[3]).sqrt(),

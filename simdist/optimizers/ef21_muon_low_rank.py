@@ -13,14 +13,14 @@ from torch import Tensor
 
 from simdist.codecs import Codec
 from simdist.exchange import average, gathered, over_replicas
-from simdist.linalg.costs import Cost, householder_qr, product
+from simdist.linalg.costs import Cost, householder_qr_cost, matmul_cost
 from simdist.linalg.orthonormalize import orthonormalize
 from simdist.optimizers.base import Stack
 from simdist.program import Worker, together
 from simdist.program.random import normal
 
 
-def first_basis(stack: Stack, rank: int, x: Tensor, worker: Worker, step: int | None = None) -> Tensor:
+def sample_basis(stack: Stack, rank: int, x: Tensor, worker: Worker, step: int | None = None) -> Tensor:
     """Return Gaussian right factors Q, ``[..., c, n, r]``, identical on all workers and zero for dummies."""
     shape = (stack.shape[1], rank)
     return stack.per_matrix(x, worker, lambda name: normal(shape, worker.seed, f"ef21_muon/Q/{name}", step=step))
@@ -30,13 +30,13 @@ def low_rank_cost(stack: Stack, rank: int) -> tuple[Cost, ...]:
     """Return the cost of compressing a stack: two matmuls with D, a QR, and rebuilding every replica's C(D)."""
     rows, n = stack.rows, stack.shape[1]
     return (
-        product(rows, rank, n, 2 * stack.count),
-        householder_qr(rows, rank, stack.count),
-        product(rows, n, rank, stack.mesh.replicas * stack.count),
+        matmul_cost(rows, rank, n, 2 * stack.count),
+        householder_qr_cost(rows, rank, stack.count),
+        matmul_cost(rows, n, rank, stack.mesh.replicas * stack.count),
     )
 
 
-async def gathered_low_rank(
+async def all_gather_low_rank(
     stack: Stack, difference: Tensor, basis: Tensor, codec: Codec, step: int, worker: Worker
 ) -> tuple[Tensor, Tensor, Tensor]:
     """Compress each difference to low rank and all-gather the factors over replicas.
@@ -68,7 +68,7 @@ async def gathered_low_rank(
     # forever, so it keeps its previous direction.
     size = right.abs().amax(-2, keepdim=True)
     basis = torch.where(size != 0, right / torch.where(size != 0, size, 1), basis)
-    return stacked(stack, means), stacked(stack, owns), basis
+    return stack_matrices(stack, means), stack_matrices(stack, owns), basis
 
 
 def _product(left: Tensor, right: Tensor, rank: int) -> Tensor:
@@ -77,7 +77,7 @@ def _product(left: Tensor, right: Tensor, rank: int) -> Tensor:
     return product.flatten(-2)
 
 
-def stacked(stack: Stack, messages: list[Tensor]) -> Tensor:
+def stack_matrices(stack: Stack, messages: list[Tensor]) -> Tensor:
     """Stack flattened matrices ``[..., rows * n]`` into ``[..., c, rows, n]``, appending zeros for dummies."""
     real = torch.stack(messages, -2)
     dummies = real.new_zeros(*real.shape[:-2], stack.count - len(messages), real.shape[-1])

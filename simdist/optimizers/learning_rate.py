@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from typing import Literal
 
-from simdist.settings import Fraction, NaturalInt, Settings
+from simdist.settings import Fraction, NonNegativeInt, Settings
 
 
 class LearningRate(Settings):
@@ -18,7 +18,7 @@ class LearningRate(Settings):
             step still updates the parameters with ``final=0``.
     """
 
-    warmup: NaturalInt = 0
+    warmup: NonNegativeInt = 0
     shape: Literal["constant", "linear", "cosine"] = "constant"
     final: Fraction = 0.0
 

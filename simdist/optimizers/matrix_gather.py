@@ -1,7 +1,8 @@
 """Collectives that assemble full matrices from a sharded stack and redistribute the results.
 
-An optimizer calls :func:`collect`, runs its kernel on the matrices that it receives, and calls :func:`hand_back`. For a
-stack of c matrices of shape m x n, F shards, R replicas and rows = ceil(m / F), the forms are:
+An optimizer calls :func:`assemble_matrices`, runs its kernel on the matrices that it receives, and calls
+:func:`scatter_results`. For a stack of c matrices of shape m x n, F shards, R replicas and rows = ceil(m / F), the
+forms are:
 
 - ``owner``: each rank of the shard group processes c / F full matrices. One all-to-all sends the rows to their owners
   and another returns the results: ``2 (F-1)/F * c rows n`` elements per worker, or ``2 (F-1)/F^2 * m n`` per matrix.
@@ -44,21 +45,23 @@ def check_form(form: Form, mesh: MeshShape) -> None:
         )
 
 
-def owners(worker: Worker) -> Axis:
+def get_owner_axis(worker: Worker) -> Axis:
     """Return the mesh axis whose ranks own full matrices: shards, or replicas under plain DDP."""
     shards = worker.mesh.shards
     return shards if shards.size > 1 else worker.mesh.replicas
 
 
-def dealt(form: Form, value: Tensor, worker: Worker) -> Tensor:
+def select_owned(form: Form, value: Tensor, worker: Worker) -> Tensor:
     """Select the entries of a replicated per-matrix tensor ``[..., c, a, b]`` that this worker processes.
 
-    The result lines up with the matrices that :func:`collect` returns.
+    The result lines up with the matrices that :func:`assemble_matrices` returns.
     """
-    return owners(worker).share(value, dim=-3) if form == "owner" else value
+    return get_owner_axis(worker).share(value, dim=-3) if form == "owner" else value
 
 
-async def collect(form: Form, x: Tensor, worker: Worker, *, rows: int | None = None, part: str = "momentum") -> Tensor:
+async def assemble_matrices(
+    form: Form, x: Tensor, worker: Worker, *, rows: int | None = None, part: str = "momentum"
+) -> Tensor:
     """Assemble full matrices ``[..., c_local, m, n]`` from the row shards ``[..., c, rows, n]``.
 
     ``c_local`` is c divided by the number of owners in the ``owner`` form, and c otherwise. Record the kernel's FLOPs
@@ -82,14 +85,14 @@ async def collect(form: Form, x: Tensor, worker: Worker, *, rows: int | None = N
     return x if rows is None else x[..., :rows, :]
 
 
-async def hand_back(
+async def scatter_results(
     form: Form, whole: Tensor, worker: Worker, *, rows: int, part: str = "update", wire: Wire | None = None
 ) -> Tensor:
-    """Invert :func:`collect`: turn results ``[..., c_local, m, n]`` into row shards ``[..., c, rows, n]``.
+    """Invert :func:`assemble_matrices`: turn results ``[..., c_local, m, n]`` into row shards ``[..., c, rows, n]``.
 
     Args:
         form: distribution strategy; see the module docstring.
-        whole: results for the matrices that :func:`collect` returned.
+        whole: results for the matrices that :func:`assemble_matrices` returned.
         worker: worker handle, labeled for the ledger.
         rows: rows per shard (:attr:`Stack.rows`). Padding rows are returned as zeros.
         part: payload label for the ledger.

@@ -16,15 +16,22 @@ from torch import Tensor
 
 from simdist.errors import InputError
 from simdist.linalg import costs
-from simdist.linalg.costs import product, singular_vectors
+from simdist.linalg.costs import matmul_cost, svd_cost
 from simdist.linalg.newton_schulz import CoefficientSet, newton_schulz
 from simdist.linalg.truncated_svd import polar
 from simdist.optimizers.base import Decay, MeshShape, Stack, optimizers
-from simdist.optimizers.cost_accounting import book
-from simdist.optimizers.matrix_gather import Form, check_form, collect, dealt, hand_back, stack_multiple
-from simdist.optimizers.spectral import Scale, Spectral, update_scale
+from simdist.optimizers.cost_accounting import record_compute
+from simdist.optimizers.matrix_gather import (
+    Form,
+    assemble_matrices,
+    check_form,
+    scatter_results,
+    select_owned,
+    stack_multiple,
+)
+from simdist.optimizers.spectral import Scale, SpectralOptimizer, update_scale
 from simdist.program import Worker
-from simdist.settings import Repeats
+from simdist.settings import IterationCount
 
 
 class MuonState(NamedTuple):
@@ -33,7 +40,7 @@ class MuonState(NamedTuple):
     momentum: Tensor
 
 
-class MuonBase(Spectral, ABC):
+class MuonBase(SpectralOptimizer, ABC):
     """Base class for Muon variants: momentum and its distributed orthogonalization.
 
     Attributes:
@@ -56,7 +63,7 @@ class MuonBase(Spectral, ABC):
     nesterov: bool = True
     kernel: Literal["newton_schulz", "svd"] = "newton_schulz"
     coefficients: CoefficientSet = "jordan"
-    ns_steps: Repeats = 5
+    ns_steps: IterationCount = 5
     ns_dtype: Literal["same", "bfloat16"] = "same"
     symmetric_kernels: bool = False
     scale: Scale = "spectral_clipped"
@@ -98,18 +105,18 @@ class MuonBase(Spectral, ABC):
     async def whole_update(self, stack: Stack, direction: Tensor, worker: Worker) -> Tensor:
         """Orthogonalize the full (unsharded) matrices and return this worker's rows of the result."""
         # Strip the padding rows so that every mesh iterates on the same matrix in the same orientation.
-        whole = await collect(self.form, direction, worker, rows=stack.shape[0])
-        return await hand_back(self.form, await self.orthogonalise(whole, worker), worker, rows=stack.rows)
+        whole = await assemble_matrices(self.form, direction, worker, rows=stack.shape[0])
+        return await scatter_results(self.form, await self.orthogonalise(whole, worker), worker, rows=stack.rows)
 
     async def orthogonalise(self, x: Tensor, worker: Worker) -> Tensor:
         """Return the (approximate) polar factor of each matrix in ``[..., k, m, n]`` and record the cost."""
         count, m, n = x.shape[-3:]
         if self.kernel == "svd":
-            await book(worker, "svd", x.dtype, singular_vectors(m, n, count), product(m, n, min(m, n), count))
+            await record_compute(worker, "svd", x.dtype, svd_cost(m, n, count), matmul_cost(m, n, min(m, n), count))
             return polar(x)
         dtype = torch.bfloat16 if self.ns_dtype == "bfloat16" else x.dtype
-        cost = costs.newton_schulz(m, n, self.ns_steps, count, self.symmetric_kernels)
-        await book(worker, "newton_schulz", dtype, cost)
+        cost = costs.newton_schulz_cost(m, n, self.ns_steps, count, self.symmetric_kernels)
+        await record_compute(worker, "newton_schulz", dtype, cost)
         return newton_schulz(x, self.coefficients, self.ns_steps, dtype)
 
 
@@ -154,10 +161,10 @@ class Muon(MuonBase):
         m, n = stack.shape
         step = lr * update_scale(self.scale, m, n, min(m, n))
         if self.returns == "params":
-            directions = await collect(self.form, direction, worker, rows=m)
-            owned = dealt(self.form, x, worker)
+            directions = await assemble_matrices(self.form, direction, worker, rows=m)
+            owned = select_owned(self.form, x, worker)
             new = self.decayed(stack, owned, lr) - step * await self.orthogonalise(directions, worker)
-            new = await hand_back(self.form, new, worker, rows=stack.rows, part="params", wire="params")
+            new = await scatter_results(self.form, new, worker, rows=stack.rows, part="params", wire="params")
         else:
             new = self.decayed(stack, x, lr) - step * await self.whole_update(stack, direction, worker)
         return new, MuonState(momentum)

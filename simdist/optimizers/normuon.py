@@ -23,7 +23,7 @@ from torch import Tensor
 
 from simdist.optimizers.base import Decay, Stack, optimizers
 from simdist.optimizers.muon import MuonBase
-from simdist.optimizers.row_norms import EPS, frobenius_norms, normalised_rows
+from simdist.optimizers.row_norms import EPS, frobenius_norms, normalize_rows
 from simdist.optimizers.spectral import update_scale
 from simdist.program import Worker
 
@@ -75,7 +75,7 @@ class NorMuon(MuonBase):
     ) -> tuple[Tensor, NorMuonState]:
         momentum, direction = self.accumulate(state.momentum, grad)
         o = await self.whole_update(stack, direction, worker)
-        normalized, row_squares = normalised_rows(o, state.row_squares, self.beta2)
+        normalized, row_squares = normalize_rows(o, state.row_squares, self.beta2)
 
         m, n = stack.shape
         step = lr * update_scale(self.scale, m, n, min(m, n)) * await self._factor(stack, o, normalized, worker)

@@ -21,17 +21,24 @@ from pydantic import model_validator
 from torch import Tensor
 
 from simdist.linalg import costs
-from simdist.linalg.costs import product, singular_vectors
-from simdist.linalg.orthonormalize import nonzero
+from simdist.linalg.costs import matmul_cost, svd_cost
+from simdist.linalg.orthonormalize import is_nonzero_matrix
 from simdist.linalg.truncated_svd import krylov_leading_pairs, leading_pairs
 from simdist.optimizers.base import Decay, MeshShape, Stack, optimizers
-from simdist.optimizers.cost_accounting import book
-from simdist.optimizers.low_rank.rank_schedule import RankSchedule, pairs_of
-from simdist.optimizers.matrix_gather import Form, check_form, collect, dealt, hand_back, stack_multiple
-from simdist.optimizers.spectral import Scale, Spectral, update_scale
+from simdist.optimizers.cost_accounting import record_compute
+from simdist.optimizers.low_rank.rank_schedule import RankSchedule, rank_from_fraction
+from simdist.optimizers.matrix_gather import (
+    Form,
+    assemble_matrices,
+    check_form,
+    scatter_results,
+    select_owned,
+    stack_multiple,
+)
+from simdist.optimizers.spectral import Scale, SpectralOptimizer, update_scale
 from simdist.program import Worker
 from simdist.program.random import normal
-from simdist.settings import NaturalInt, Settings
+from simdist.settings import NonNegativeInt, Settings
 
 
 class KrylovSettings(Settings):
@@ -45,8 +52,8 @@ class KrylovSettings(Settings):
         warm_start: start from the previous step's right singular vectors instead of a new Gaussian block.
     """
 
-    iterations: NaturalInt = 2
-    oversampling: NaturalInt = 8
+    iterations: NonNegativeInt = 2
+    oversampling: NonNegativeInt = 8
     warm_start: bool = False
 
 
@@ -66,7 +73,7 @@ class NuMuonState(NamedTuple):
 
 
 @optimizers.register("numuon")
-class NuMuon(Spectral):
+class NuMuon(SpectralOptimizer):
     """NuMuon: updates hidden matrices along the top k singular pairs of the momentum (arXiv 2603.03597).
 
     Attributes:
@@ -91,7 +98,7 @@ class NuMuon(Spectral):
 
     @model_validator(mode="after")
     def _warm_start_cannot_grow(self) -> NuMuon:
-        if self.krylov is not None and self.krylov.warm_start and self.rank_schedule.rises:
+        if self.krylov is not None and self.krylov.warm_start and self.rank_schedule.is_ever_increasing:
             raise ValueError(
                 f"got krylov.warm_start with an increasing rank ({self.rank_schedule}); expected a constant or "
                 "decreasing rank, because a warm-started block cannot grow. Set warm_start=false"
@@ -106,7 +113,7 @@ class NuMuon(Spectral):
 
     def init(self, stack: Stack, x: Tensor, worker: Worker) -> NuMuonState:
         warm = self.krylov is not None and self.krylov.warm_start
-        basis = self._gaussian(stack, x, worker, step=0) if warm else dealt(self.form, x[..., :0], worker)
+        basis = self._gaussian(stack, x, worker, step=0) if warm else select_owned(self.form, x[..., :0], worker)
         return NuMuonState(torch.zeros_like(x), torch.zeros((), dtype=torch.int64), basis)
 
     async def update(
@@ -116,11 +123,11 @@ class NuMuon(Spectral):
         new = (1 - self.mu) * grad
         momentum = self.mu * state.momentum + new
         direction = new + self.mu * momentum if self.nesterov else momentum
-        k = pairs_of(self.rank_schedule.at(int(state.step)), m, n)
+        k = rank_from_fraction(self.rank_schedule.at(int(state.step)), m, n)
 
-        whole = await collect(self.form, direction, worker, rows=m)
+        whole = await assemble_matrices(self.form, direction, worker, rows=m)
         pairs, basis = await self._leading_pairs(stack, whole, k, state, worker)
-        update = await hand_back(self.form, pairs, worker, rows=stack.rows)
+        update = await scatter_results(self.form, pairs, worker, rows=stack.rows)
         step = lr * update_scale(self.scale, m, n, k)
         return self.decayed(stack, x, lr) - step * update, NuMuonState(momentum, state.step + 1, basis)
 
@@ -130,16 +137,16 @@ class NuMuon(Spectral):
         """Return the update for the matrices that this worker processes, and the next step's Krylov basis."""
         (m, n), count = stack.shape, whole.shape[-3]
         if self.krylov is None:
-            await book(worker, "svd", whole.dtype, singular_vectors(m, n, count), product(m, n, k, count))
+            await record_compute(worker, "svd", whole.dtype, svd_cost(m, n, count), matmul_cost(m, n, k, count))
             return leading_pairs(whole, k), state.basis
         width, iterations = self._width(k, stack), self.krylov.iterations
-        await book(worker, "krylov", whole.dtype, *costs.krylov(m, n, k, width, iterations, count))
+        await record_compute(worker, "krylov", whole.dtype, *costs.krylov_cost(m, n, k, width, iterations, count))
         if not self.krylov.warm_start:
             start = self._gaussian(stack, whole, worker, int(state.step))
             return krylov_leading_pairs(whole, k, start, iterations).pairs, state.basis
         result = krylov_leading_pairs(whole, k, state.basis[..., :width], iterations)
         # An all-zero matrix has no singular directions, so keep its previous basis.
-        basis = torch.where(nonzero(whole), result.basis[..., :width], state.basis[..., :width])
+        basis = torch.where(is_nonzero_matrix(whole), result.basis[..., :width], state.basis[..., :width])
         return result.pairs, basis
 
     def _width(self, k: int, stack: Stack) -> int:
@@ -149,8 +156,8 @@ class NuMuon(Spectral):
     def _gaussian(self, stack: Stack, like: Tensor, worker: Worker, step: int) -> Tensor:
         """Return this step's Gaussian Krylov block, ``[..., c_local, max(m, n), s]``, independent of the mesh."""
         m, n = stack.shape
-        width = self._width(pairs_of(self.rank_schedule.at(step), m, n), stack)
+        width = self._width(rank_from_fraction(self.rank_schedule.at(step), m, n), stack)
         whole = stack.per_matrix(
             like, worker, lambda name: normal((max(m, n), width), worker.seed, f"krylov/{name}", step=step)
         )
-        return dealt(self.form, whole, worker)
+        return select_owned(self.form, whole, worker)

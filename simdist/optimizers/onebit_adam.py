@@ -29,13 +29,13 @@ from typing import Any, ClassVar, NamedTuple
 import torch
 from torch import Tensor
 
-from simdist.codecs.config import RememberedCodec, known_codec
+from simdist.codecs.config import ErrorFeedbackCodec, get_cached_codec
 from simdist.exchange import over_replicas, two_shot
 from simdist.linalg.costs import Cost
 from simdist.optimizers.base import Decay, MeshShape, Rule, Stack, optimizers
-from simdist.optimizers.cost_accounting import book
+from simdist.optimizers.cost_accounting import record_compute
 from simdist.program import Worker, together
-from simdist.program.replica_drift import audit
+from simdist.program.replica_drift import measure_drift
 from simdist.settings import PositiveFloat, PositiveInt
 
 
@@ -78,7 +78,7 @@ class OneBitAdam(Rule):
     warmup_steps: PositiveInt
     betas: tuple[Decay, Decay] = (0.9, 0.999)
     eps: PositiveFloat = 1e-8
-    codec: RememberedCodec = "sign(norm=l2)"
+    codec: ErrorFeedbackCodec = "sign(norm=l2)"
     bias_correction: bool = False
 
     # FLOPs: same as AdamW.
@@ -127,12 +127,12 @@ class OneBitAdam(Rule):
         # Add and update both residuals. The sent and the received message are each written and read once.
         moved = 4.0 * stack.local_numel
         cost = Cost(4.0 * stack.local_numel, moved, "elementwise")
-        await book(worker, "compress", grad.dtype, cost, compressed=stack.local_numel)
+        await record_compute(worker, "compress", grad.dtype, cost, compressed=stack.local_numel)
         beta1, step = self.betas[0], state.step + 1
         # Use != so that a diverged (NaN) v counts as live.
         live = state.square != 0
         message = torch.where(live, beta1 * state.mean + (1 - beta1) * grad + state.error, 0)
-        dims, codec = len(stack.shape), known_codec(self.codec)
+        dims, codec = len(stack.shape), get_cached_codec(self.codec)
         flat, real = message.flatten(-dims), live.flatten(-dims)
         programs = []
         for i, name in enumerate(stack.names):
@@ -145,6 +145,6 @@ class OneBitAdam(Rule):
 
     async def _observe(self, stack: Stack, state: OneBitAdamState, worker: Worker) -> None:
         """Record ``state_norm`` and ``state_drift`` of the residuals e_j across replicas."""
-        stats = await audit(worker, state.error, dims=len(stack.shape))
+        stats = await measure_drift(worker, state.error, dims=len(stack.shape))
         for i, name in enumerate(stack.names):
             worker.observe(matrix=name, state_norm=stats.norm[..., i], state_drift=stats.drift[..., i])

@@ -2,7 +2,7 @@
 
 This module holds only the settings. The step is shared with Dion and lives in
 :mod:`simdist.optimizers.low_rank.power_iteration`, whose comments use the step numbers below. Start reading there, at
-:meth:`LowRank._step`.
+:meth:`LowRankOptimizer._step`.
 
 The optimizer updates a stack of c weight matrices X of shape m x n at rank r. The mesh has two axes: F ``shards``
 (FSDP), each holding rows = ceil(m / F) rows of every matrix, and ``replicas`` (data parallel). Shapes are per worker:
@@ -14,25 +14,25 @@ The optimizer updates a stack of c weight matrices X of shape m x n at rank r. T
 
 One step, with the default settings:
 
-1. ``M = G + R``, ``[c, rows, n]``. Local. In :meth:`LowRank._step`.
-2. ``P = M^T V``, ``[c, n, r]``. In :meth:`LowRank._left_factor`.
+1. ``M = G + R``, ``[c, rows, n]``. Local. In :meth:`LowRankOptimizer._step`.
+2. ``P = M^T V``, ``[c, n, r]``. In :meth:`LowRankOptimizer._left_factor`.
    **Reduce-scatter over shards** of the partial products ``[c, n, r]``; each worker then owns c / F matrices.
    **All-reduce (mean) over replicas** of the owned P, ``[c / F, n, r]``.
 3. ``U = orth(P)``, by each owner. In :func:`simdist.optimizers.low_rank.left_factor.make_left_factor`.
-   **All-gather over shards** of U, from ``[c / F, n, r]`` to ``[c, n, r]``, in :meth:`LowRank._left_factor`.
-4. ``W = M U``, ``[c, rows, r]``. In :meth:`LowRank._factors`.
+   **All-gather over shards** of U, from ``[c / F, n, r]`` to ``[c, n, r]``, in :meth:`LowRankOptimizer._left_factor`.
+4. ``W = M U``, ``[c, rows, r]``. In :meth:`LowRankOptimizer._factors`.
    **All-reduce (mean) over replicas** of W, ``[c, rows, r]``.
 5. ``Vbar = Q`` of the positive-diagonal QR of W, ``[c, rows, r]``. Dion normalizes the columns of W instead.
    In :func:`simdist.optimizers.low_rank.sharded_qr.gram_qr`, called by ``_from_qr`` in ``low_rank/right_factor.py``.
    **Two all-reduces (sum) over shards** of a Gram matrix ``[c, r, r]``, one per pass of CholeskyQR2.
-6. ``X <- (1 - lr wd) X - lr scale Vbar U^T``, ``[c, rows, n]``. Local. In :meth:`LowRank._step`.
-7. ``R <- beta (M - W U^T)``, ``[c, rows, n]``. Local. In :meth:`LowRank.feed_back`.
-8. ``V <- Vbar``, the warm start for the next step. Local. In :meth:`LowRank._step`.
+6. ``X <- (1 - lr wd) X - lr scale Vbar U^T``, ``[c, rows, n]``. Local. In :meth:`LowRankOptimizer._step`.
+7. ``R <- beta (M - W U^T)``, ``[c, rows, n]``. Local. In :meth:`LowRankOptimizer.feed_back`.
+8. ``V <- Vbar``, the warm start for the next step. Local. In :meth:`LowRankOptimizer._step`.
 
 The replica all-reduces in steps 2 and 4 replace the gradient all-reduce. They run only if the factors are smaller than
-the gradient, ``(m + n) r < m n`` (:meth:`LowRank.syncs_replicas`); otherwise G arrives averaged over replicas. Without
-sharding (DDP) the replicas are the owners: steps 2 and 3 run over replicas, and step 5 is local. In the ledger, steps 2
-and 3 appear as part ``P``, step 4 as ``W`` and step 5 as ``gram``.
+the gradient, ``(m + n) r < m n`` (:meth:`LowRankOptimizer.syncs_replicas`); otherwise G arrives averaged over replicas.
+Without sharding (DDP) the replicas are the owners: steps 2 and 3 run over replicas, and step 5 is local. In the ledger,
+steps 2 and 3 appear as part ``P``, step 4 as ``W`` and step 5 as ``gram``.
 """
 
 from __future__ import annotations
@@ -43,14 +43,14 @@ from torch import Tensor
 
 from simdist.linalg.orthonormalize import orthonormalize
 from simdist.optimizers.base import optimizers
-from simdist.optimizers.low_rank.power_iteration import LowRank, Variant
+from simdist.optimizers.low_rank.power_iteration import LowRankOptimizer, LowRankVariant
 from simdist.optimizers.low_rank.right_factor import RightFactorSettings
 from simdist.optimizers.spectral import Scale
 from simdist.settings import Fraction
 
 
 @optimizers.register("orth_dion")
-class OrthDion(RightFactorSettings, LowRank):
+class OrthDion(RightFactorSettings, LowRankOptimizer):
     """Orth-Dion: low-rank updates with two orthonormal factors and error feedback (arXiv 2605.16341).
 
     Applies to hidden matrices. The module docstring lists the steps. There are two conventions for updating the
@@ -79,8 +79,8 @@ class OrthDion(RightFactorSettings, LowRank):
     beta: Fraction = 1.0
     scale: Scale = "none"
 
-    def plan(self) -> Variant:
-        return Variant(self, keep=self.beta if self.error_feedback == "paper" else 1.0, clear=self.beta)
+    def plan(self) -> LowRankVariant:
+        return LowRankVariant(self, keep=self.beta if self.error_feedback == "paper" else 1.0, clear=self.beta)
 
     def start(self, gaussian: Tensor) -> Tensor:
         return orthonormalize(gaussian)

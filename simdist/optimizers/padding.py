@@ -9,7 +9,7 @@ from simdist.optimizers.base import Stack
 from simdist.program import Worker
 
 
-def real_rows(stack: Stack, x: Tensor, worker: Worker) -> Tensor:
+def non_padding_mask(stack: Stack, x: Tensor, worker: Worker) -> Tensor:
     """Return a boolean mask of the non-padding rows of ``x``, this worker's part of the stack.
 
     The mask is False for padding rows in the last shards and for dummies, which must stay zero. Its shape is ``[...,

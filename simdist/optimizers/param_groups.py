@@ -14,10 +14,10 @@ from simdist.compat.signatures import accept_old_arguments, init_assignment
 from simdist.linalg.control_flow import decide
 from simdist.optimizers.base import MeshShape, Rule, Stack
 from simdist.program import Worker
-from simdist.program.state_serialization import Loose
+from simdist.program.state_serialization import DynamicState
 
 
-class Parameter(Protocol):
+class ParameterInfo(Protocol):
     """The name, shape and role of a parameter; implemented by ``simdist.workloads.workload.ParamSpec``."""
 
     @property
@@ -31,7 +31,7 @@ class Parameter(Protocol):
 
 
 #: Maps a parameter name to its weight decay, or to None for the optimizer's default.
-DecayOf: TypeAlias = Callable[[str], "float | None"]
+WeightDecayFn: TypeAlias = Callable[[str], "float | None"]
 
 
 @accept_old_arguments(init_assignment)
@@ -81,7 +81,9 @@ class Assignment:
         return {name: part.unflatten(-3, (-1, *middle)) for name, part in zip(self.parameters, parts, strict=True)}
 
 
-def sat_out(a: Assignment, reached: Mapping[str, Tensor], before: tuple[Tensor, Any], after: tuple[Tensor, Any]) -> Any:
+def restore_unused_params(
+    a: Assignment, reached: Mapping[str, Tensor], before: tuple[Tensor, Any], after: tuple[Tensor, Any]
+) -> Any:
     """Undo the step for parameters that received no gradient, and return the parameters and state.
 
     As in PyTorch, a parameter whose ``grad`` is None gets no weight decay, momentum update or step count. The state of
@@ -94,7 +96,7 @@ def sat_out(a: Assignment, reached: Mapping[str, Tensor], before: tuple[Tensor, 
         after: (parameters, state) after the step.
     """
     (x, state), (new, new_state) = before, after
-    if any(isinstance(part, Loose) for part in state):
+    if any(isinstance(part, DynamicState) for part in state):
         return after
     flags = torch.stack([reached[name] for name in a.parameters], -1)
     if decide(flags.all(), planned=True):
@@ -120,9 +122,9 @@ def _select_updated(moves: Tensor, before: Any, after: Any) -> Any:
 
 def stacks(
     rule: Rule,
-    parameters: Iterable[Parameter],
+    parameters: Iterable[ParameterInfo],
     mesh: MeshShape,
-    decay_of: DecayOf = lambda name: None,
+    decay_of: WeightDecayFn = lambda name: None,
     skips: bool = False,
     batched: bool = False,
 ) -> tuple[Assignment, ...]:
@@ -144,7 +146,7 @@ def stacks(
     for parameter in parameters:
         shape = tuple(parameter.shape)
         chosen = rule.rule_for(parameter.role).suited(shape)
-        check(chosen, shape, parameter.name, mesh)
+        check_parameter(chosen, shape, parameter.name, mesh)
         override = decay_of(parameter.name)
         hidden = parameter.role == "matrix"
         decay = override if override is not None else chosen.matrix_decay if hidden else 0.0
@@ -165,7 +167,7 @@ def _batches(names: Sequence[str], shape: tuple[int, ...], mesh: MeshShape) -> l
     return [names[first : first + size] for first in range(0, len(names), size)]
 
 
-def check(rule: Rule, shape: tuple[int, ...], name: str, mesh: MeshShape) -> None:
+def check_parameter(rule: Rule, shape: tuple[int, ...], name: str, mesh: MeshShape) -> None:
     """Raise InputError if ``rule`` does not support a parameter of this unsharded shape."""
     if rule.by_matrix and len(shape) > 2:
         rule.check_stacked(name)

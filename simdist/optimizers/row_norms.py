@@ -13,7 +13,7 @@ from simdist.program import Worker
 EPS = 1e-8
 
 
-def normalised_rows(o: Tensor, row_squares: Tensor, beta2: float) -> tuple[Tensor, Tensor]:
+def normalize_rows(o: Tensor, row_squares: Tensor, beta2: float) -> tuple[Tensor, Tensor]:
     """Divide each row by its running root mean square.
 
     Args:

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from simdist.optimizers.base import Decay, Rule, Stack, optimizers
-from simdist.optimizers.padding import real_rows
+from simdist.optimizers.padding import non_padding_mask
 from simdist.program import Worker
 
 
@@ -52,6 +52,6 @@ class Signum(Rule):
         direction = momentum.sign()
         if self.sign_of_zero == 1:
             # Padding is zero too, but must not be updated.
-            zeros = (momentum == 0) & real_rows(stack, momentum, worker)
+            zeros = (momentum == 0) & non_padding_mask(stack, momentum, worker)
             direction = direction + zeros.to(direction)
         return self.decayed(stack, x, lr) - lr * direction, SignumState(momentum)

@@ -33,7 +33,7 @@ def update_scale(scale: Scale, m: int, n: int, low_rank: int) -> float:
     return factors[scale]
 
 
-class Spectral(Rule, ABC):
+class SpectralOptimizer(Rule, ABC):
     """Base class for optimizers that update each hidden matrix as a whole and use AdamW for other parameters.
 
     Attributes:

@@ -32,11 +32,11 @@ from torch import Tensor
 from simdist.linalg import costs
 from simdist.linalg.newton_schulz import CoefficientSet, newton_schulz
 from simdist.optimizers.base import MeshShape, Stack
-from simdist.optimizers.cost_accounting import book
-from simdist.optimizers.matrix_gather import Form, check_form, collect, hand_back, stack_multiple
-from simdist.optimizers.spectral import Scale, Spectral, update_scale
+from simdist.optimizers.cost_accounting import record_compute
+from simdist.optimizers.matrix_gather import Form, assemble_matrices, check_form, scatter_results, stack_multiple
+from simdist.optimizers.spectral import Scale, SpectralOptimizer, update_scale
 from simdist.program import Worker
-from simdist.settings import Repeats, Share
+from simdist.settings import IterationCount, PositiveFraction
 
 
 def _l1(x: Tensor) -> Tensor:
@@ -48,7 +48,7 @@ def _largest(norms: Tensor, k: int) -> Tensor:
     return norms.sort(dim=-1, descending=True, stable=True).indices[..., :k].sort(dim=-1).values.unsqueeze(-1)
 
 
-class Submatrix(Spectral):
+class SubmatrixOptimizer(SpectralOptimizer):
     """Base class for Dion2 and Dion3.
 
     Attributes:
@@ -63,10 +63,10 @@ class Submatrix(Spectral):
             :mod:`simdist.optimizers.matrix_gather`).
     """
 
-    fraction: Share = 0.25
+    fraction: PositiveFraction = 0.25
     scope: Literal["local", "global"] = "local"
     coefficients: CoefficientSet = "polar_express"
-    ns_steps: Repeats = 5
+    ns_steps: IterationCount = 5
     ns_dtype: Literal["same", "bfloat16"] = "same"
     symmetric_kernels: bool = False
     scale: Scale = "spectral"
@@ -143,27 +143,27 @@ class Submatrix(Spectral):
         # Padding rows are zero and come last, so they are selected only to fill up k and are sent as zeros.
         indices = _largest(_l1(momentum), k)
         rows = indices.expand(*indices.shape[:-1], momentum.shape[-1])
-        whole = await collect(self.form, momentum.gather(-2, rows), worker, part="momentum")
+        whole = await assemble_matrices(self.form, momentum.gather(-2, rows), worker, part="momentum")
         result = await self._orthogonalize(whole, worker)
-        local = await hand_back(self.form, result, worker, rows=k, part="update")
+        local = await scatter_results(self.form, result, worker, rows=k, part="update")
         orthogonal = torch.zeros_like(momentum).scatter(-2, rows, local)
         chosen = torch.zeros_like(momentum[..., :1], dtype=torch.bool).scatter(-2, indices, True)
         return (orthogonal, chosen) if by_rows else (orthogonal.mT, chosen.mT)
 
     async def _select_global(self, stack: Stack, momentum: Tensor, worker: Worker) -> tuple[Tensor, Tensor]:
         """Assemble the full matrices, then select and orthogonalize their largest rows (``global`` scope)."""
-        whole = await collect(self.form, momentum, worker, rows=stack.shape[0], part="momentum")
+        whole = await assemble_matrices(self.form, momentum, worker, rows=stack.shape[0], part="momentum")
         indices = _largest(_l1(whole), self.slices(stack.shape[0]))
         rows = indices.expand(*indices.shape[:-1], whole.shape[-1])
         result = await self._orthogonalize(whole.gather(-2, rows), worker)
         scattered = torch.zeros_like(whole).scatter(-2, rows, result)
-        orthogonal = await hand_back(self.form, scattered, worker, rows=stack.rows, part="update")
+        orthogonal = await scatter_results(self.form, scattered, worker, rows=stack.rows, part="update")
         # The mask misses selected all-zero rows, which is harmless because they have nothing to decay.
         return orthogonal, (orthogonal != 0).any(dim=-1, keepdim=True)
 
     async def _orthogonalize(self, chosen: Tensor, worker: Worker) -> Tensor:
         count, k, n = chosen.shape[-3:]
         dtype = torch.bfloat16 if self.ns_dtype == "bfloat16" else chosen.dtype
-        cost = costs.newton_schulz(k, n, self.ns_steps, count, self.symmetric_kernels)
-        await book(worker, "newton_schulz", dtype, cost)
+        cost = costs.newton_schulz_cost(k, n, self.ns_steps, count, self.symmetric_kernels)
+        await record_compute(worker, "newton_schulz", dtype, cost)
         return newton_schulz(chosen, self.coefficients, self.ns_steps, dtype)

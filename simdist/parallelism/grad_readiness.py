@@ -7,18 +7,18 @@ from dataclasses import replace
 from math import prod
 from typing import TYPE_CHECKING
 
-from simdist.compute_types import Gradient
+from simdist.compute_types import GradientReadiness
 
 if TYPE_CHECKING:
     from simdist.workloads.workload import Unit
 
 
-def gradients_of(unit: Unit, names: Collection[str], *, registered: bool) -> tuple[Gradient, ...]:
+def gradients_in_ready_order(unit: Unit, names: Collection[str], *, registered: bool) -> tuple[GradientReadiness, ...]:
     """Return descriptors for the gradients of the named parameters, in the order in which they become ready.
 
     Args:
         names: Parameters of ``unit`` that are reduced in the same buffer.
-        registered: Whether to keep :attr:`simdist.compute_types.Gradient.registered`.
+        registered: Whether to keep :attr:`simdist.compute_types.GradientReadiness.registered`.
     """
     gradients = []
     for indices, gradient in unit.gradients or _estimate_readiness(unit):
@@ -29,11 +29,11 @@ def gradients_of(unit: Unit, names: Collection[str], *, registered: bool) -> tup
     return tuple(gradients)
 
 
-def _estimate_readiness(unit: Unit) -> Sequence[tuple[tuple[int, ...], Gradient]]:
+def _estimate_readiness(unit: Unit) -> Sequence[tuple[tuple[int, ...], GradientReadiness]]:
     """Estimate gradient readiness for a unit without measurements, assuming a chain of linear layers.
 
     Gradients become ready in reverse parameter order, each after a share of backward proportional to its size.
     """
     numels = [prod(param.shape) if param.trained else 0 for param in unit.params]
     total = max(1, sum(numels))
-    return [((i,), Gradient(numels[i], sum(numels[i:]) / total)) for i in range(len(numels))][::-1]
+    return [((i,), GradientReadiness(numels[i], sum(numels[i:]) / total)) for i in range(len(numels))][::-1]

@@ -16,22 +16,22 @@ from typing import Any, TypeAlias
 import torch
 from torch import Tensor
 
-from simdist.aggregation import Aggregation, Link
+from simdist.aggregation import Aggregation, ReductionContext
 from simdist.aggregation.attacks import Attack
 from simdist.compat.members import LegacyReduction
 from simdist.parallelism.layout import Layout, Values
 from simdist.parallelism.unit_layout import Piece
 from simdist.program import Worker, together
-from simdist.program.purity_checks import isolate_inputs, pure
-from simdist.program.replica_drift import audit
-from simdist.program.worker import Use
+from simdist.program.purity_checks import check_purity, isolate_inputs
+from simdist.program.replica_drift import measure_drift
+from simdist.program.worker import UsageHint
 
 #: Compression state, such as error-feedback residuals, keyed by ``"axis/parameter"``.
-Memories = dict[str, Any]
+CompressionStates = dict[str, Any]
 
 #: The pending cross-replica reduction of a buffer that is already reduced over shards. Returns this worker's shards of
 #: the mean gradients and the new compression state.
-Crossing: TypeAlias = Callable[[], Coroutine[Any, Any, tuple[Values, Memories]]]
+PendingReduction: TypeAlias = Callable[[], Coroutine[Any, Any, tuple[Values, CompressionStates]]]
 
 
 @dataclass(frozen=True)
@@ -74,13 +74,13 @@ class Reduction(LegacyReduction):
         rows = piece.rows * (self.layout.mesh.shards if axis == "shards" else 1)
         return method.takes((rows, *piece.shape[1:])) and (axis == "shards" or piece.synced)
 
-    def init(self, worker: Worker, like: Values) -> Memories:
+    def init(self, worker: Worker, like: Values) -> CompressionStates:
         """Return the initial compression state.
 
         Args:
             like: This worker's shard ``[..., rows, ...]`` of every parameter, used for its dtype and device.
         """
-        memories: Memories = {}
+        memories: CompressionStates = {}
         for unit in self.layout.units:
             for piece in unit.pieces:
                 for axis in ("shards", "replicas"):
@@ -89,13 +89,13 @@ class Reduction(LegacyReduction):
                         memories[f"{axis}/{piece.name}"] = self._method(axis).init(link, self._zeros(link, like))
         return memories
 
-    def _zeros(self, link: Link, like: Values) -> Tensor:
+    def _zeros(self, link: ReductionContext, like: Values) -> Tensor:
         template = like[link.name]
         shape = (link.axis.size, *link.shape) if link.scatter else link.shape
         # Gradients differ per worker even when parameters do not, so a cohort needs full-size worker axes.
         return link.worker.ops.each(lambda _: template.new_zeros(shape))
 
-    def use_of(self, buffer: tuple[Piece, ...], worker: Worker) -> Use:
+    def use_of(self, buffer: tuple[Piece, ...], worker: Worker) -> UsageHint:
         """Return a hint for the first operation that :meth:`over_shards` applies to ``buffer`` with this ``worker``."""
         by_replicas = self.layout.mesh.shards == 1 and any(self.compressed("replicas", piece) for piece in buffer)
         if self.attack or by_replicas or any(self.compressed("shards", piece) for piece in buffer):
@@ -103,8 +103,8 @@ class Reduction(LegacyReduction):
         return self.layout.reduction_of(buffer, worker)
 
     async def over_shards(
-        self, buffer: tuple[Piece, ...], packed: Any, memories: Memories, worker: Worker, step: int
-    ) -> Crossing:
+        self, buffer: tuple[Piece, ...], packed: Any, memories: CompressionStates, worker: Worker, step: int
+    ) -> PendingReduction:
         """Reduce one gradient buffer over shards and return its pending reduction over replicas.
 
         Args:
@@ -119,7 +119,7 @@ class Reduction(LegacyReduction):
             packed = torch.where(real > 0, attacked, 0)
         if not any(self.compressed(axis, piece) for piece in buffer for axis in ("shards", "replicas")):
             return partial(self._plain, buffer, await self.layout.scatter_flat(buffer, packed, worker), worker)
-        new: Memories = {}
+        new: CompressionStates = {}
         by_shards = [p for p in buffer if self.compressed("shards", p)]
         values: Values = {}
         plain = tuple(p for p in buffer if p not in by_shards)
@@ -134,8 +134,12 @@ class Reduction(LegacyReduction):
         return partial(self._compressed, buffer, values, memories, new, worker, step)
 
     async def over_replicas(
-        self, crossings: Mapping[tuple[Piece, ...], Crossing], memories: Memories, worker: Worker, step: int
-    ) -> tuple[Values, Memories]:
+        self,
+        crossings: Mapping[tuple[Piece, ...], PendingReduction],
+        memories: CompressionStates,
+        worker: Worker,
+        step: int,
+    ) -> tuple[Values, CompressionStates]:
         """Reduce buffers over replicas concurrently, and return the mean gradient shards and new compression state.
 
         Args:
@@ -144,7 +148,7 @@ class Reduction(LegacyReduction):
             worker: The calling worker, labeled with the purpose of the transfer.
         """
         values: Values = {}
-        new: Memories = {}
+        new: CompressionStates = {}
         # Issue the all-reduces first, so that a cohort computes the unreduced gradients in the same backward pass.
         for synced in (True, False):
             chosen = [c for buffer, c in crossings.items() if any(piece.synced for piece in buffer) == synced]
@@ -158,8 +162,8 @@ class Reduction(LegacyReduction):
         return values, new
 
     async def average(
-        self, values: Values, memories: Memories, purpose: str, worker: Worker, step: int
-    ) -> tuple[Values, Memories]:
+        self, values: Values, memories: CompressionStates, purpose: str, worker: Worker, step: int
+    ) -> tuple[Values, CompressionStates]:
         """Average gradient-shaped values over replicas with the gradient compression, and return its new state too.
 
         As with gradients, a parameter is left unchanged if its optimizer synchronizes the replicas itself.
@@ -176,18 +180,18 @@ class Reduction(LegacyReduction):
                 crossings[buffer] = partial(self._compressed, buffer, shards, memories, {}, on_wire, step)
         return await self.over_replicas(crossings, memories, worker.labelled(purpose), step)
 
-    async def _plain(self, buffer: tuple[Piece, ...], flat: Any, worker: Worker) -> tuple[Values, Memories]:
+    async def _plain(self, buffer: tuple[Piece, ...], flat: Any, worker: Worker) -> tuple[Values, CompressionStates]:
         return await self.layout.average_buffer(buffer, flat, worker), {}
 
     async def _compressed(
         self,
         buffer: tuple[Piece, ...],
         values: Values,
-        memories: Memories,
-        new: Memories,
+        memories: CompressionStates,
+        new: CompressionStates,
         worker: Worker,
         step: int,
-    ) -> tuple[Values, Memories]:
+    ) -> tuple[Values, CompressionStates]:
         by_replicas = {p: values[p.name] for p in buffer if self.compressed("replicas", p)}
         if not self.chosen.whole:
             values |= await self._compress("replicas", by_replicas, memories, new, worker, step)
@@ -204,8 +208,8 @@ class Reduction(LegacyReduction):
         self,
         axis: str,
         gradients: Mapping[Piece, Tensor],
-        memories: Memories,
-        new: Memories,
+        memories: CompressionStates,
+        new: CompressionStates,
         worker: Worker,
         step: int,
     ) -> Values:
@@ -215,7 +219,7 @@ class Reduction(LegacyReduction):
         states = {name: memories[f"{axis}/{name}"] for name in named}
         links = {piece.name: self._link(axis, piece, worker, step, x) for piece, x in gradients.items()}
         (named, states), shared = isolate_inputs(method, (named, states))
-        with pure(f"compression {method.name!r}", shared, "a gradient or its state"):
+        with check_purity(f"compression {method.name!r}", shared, "a gradient or its state"):
             means, states = await method.combine(named, states, links)
         new |= {f"{axis}/{name}": state for name, state in states.items()}
         return {piece.name: self._without_padding(piece, means[piece.name], worker) for piece in gradients}
@@ -237,7 +241,7 @@ class Reduction(LegacyReduction):
         return torch.where(mask.reshape(*mask.shape, *(1 for _ in piece.shape[1:])), mean, 0)
 
     def _real(self, axis: str, piece: Piece, worker: Worker, like: Tensor) -> Tensor | None:
-        """Return the non-padding mask :attr:`Link.real` for a parameter on ``axis``."""
+        """Return the non-padding mask :attr:`ReductionContext.real` for a parameter on ``axis``."""
         rows = self._real_rows(piece, like)
         if rows is None:
             return None
@@ -252,15 +256,15 @@ class Reduction(LegacyReduction):
         assert method is not None
         return method
 
-    def _link(self, axis: str, piece: Piece, worker: Worker, step: int, like: Tensor | None = None) -> Link:
+    def _link(self, axis: str, piece: Piece, worker: Worker, step: int, like: Tensor | None = None) -> ReductionContext:
         label = worker.mesh.workers.label
         named = worker.labelled(label.purpose, piece.name, "grads")
         on = named.mesh.shards if axis == "shards" else named.mesh.replicas
         lr = self.lr(piece.name, step) if step else 0.0
         real = None if like is None else self._real(axis, piece, worker, like)
-        return Link(on, named, piece.name, piece.local_shape, axis == "shards", step, lr, real)
+        return ReductionContext(on, named, piece.name, piece.local_shape, axis == "shards", step, lr, real)
 
-    async def audit(self, memories: Memories, worker: Worker) -> None:
+    async def audit(self, memories: CompressionStates, worker: Worker) -> None:
         """Record the norm and cross-worker drift of the compression state as diagnostics, at no simulated cost."""
         pieces = {piece.name: piece for unit in self.layout.units for piece in unit.pieces}
         for key, state in memories.items():
@@ -268,5 +272,5 @@ class Reduction(LegacyReduction):
             link = self._link(axis, pieces[name], worker, 0)
             for part, x in self._method(axis).memory(state, link).items():
                 # The state covers the local shard on the replica axis, and the full tensor on the shard axis.
-                norm, drift = await audit(worker, x, over="workers" if link.scatter else "replicas", dims=1)
+                norm, drift = await measure_drift(worker, x, over="workers" if link.scatter else "replicas", dims=1)
                 worker.observe(matrix=name, **{f"{axis}_{part}_norm": norm, f"{axis}_{part}_drift": drift})

@@ -10,17 +10,17 @@ from typing import TYPE_CHECKING, Literal, TypeAlias
 
 from simdist.aggregation.attacks import Attack
 from simdist.compat.signatures import accept_old_arguments, init_job
-from simdist.compute_types import Checkpointing, NumberFormat
+from simdist.compute_types import Checkpointing, MatmulDtype
 from simdist.optimizers.base import Rule
 from simdist.optimizers.learning_rate import LearningRate
 from simdist.parallelism.grad_reduction import Compressions, Reduction
 from simdist.parallelism.layout import GradientSync, Layout
 from simdist.parallelism.precision import Precision
 from simdist.program import MeshShape
-from simdist.program.objective import Draw, MicroBatch, Objective
+from simdist.program.objective import MicroBatch, Objective, RngKey
 
 #: The model to evaluate when replicas differ: their mean, each replica separately, or both.
-Judged: TypeAlias = Literal["mean", "each", "both"]
+EvaluationTarget: TypeAlias = Literal["mean", "each", "both"]
 
 if TYPE_CHECKING:
     from simdist.workloads.workload import Task
@@ -66,7 +66,7 @@ class Job:
     uniform: bool = True
     vectors_apart: bool = False
     evaluate_every: int = 0
-    judges: Judged = "mean"
+    judges: EvaluationTarget = "mean"
     measure_every: int = 0
     compressions: Compressions = field(default_factory=Compressions)
     attack: Attack | None = None
@@ -76,7 +76,7 @@ class Job:
     activation_checkpointing: Checkpointing = "none"
     ema: float | None = None
     precision: Precision = field(default_factory=Precision)
-    computes_in: NumberFormat = "float32"
+    computes_in: MatmulDtype = "float32"
     weight_decay_groups: Mapping[str, float] = field(default_factory=dict)
     notes: tuple[str, ...] = ()
 
@@ -112,7 +112,7 @@ class Job:
 
         def batches(worker: int) -> list[MicroBatch]:
             slots = (worker * count + micro for micro in micros)
-            return [MicroBatch(task.batch(slot, step), Draw(slot, step)) for slot in slots]
+            return [MicroBatch(task.batch(slot, step), RngKey(slot, step)) for slot in slots]
 
         return Objective(
             run=task.forward,
@@ -120,12 +120,12 @@ class Job:
             count=count,
             trained=frozenset(param.name for unit in task.units for param in unit.params if param.trained),
             unreached=frozenset(param.name for unit in task.units for param in unit.params if not param.reached),
-            tells=self.told,
+            tracked_params=self.told,
             joins=task.joins,
             vectorises=task.vectorises,
             # Verify only at steps 1, 2, 4, 8, ...
-            audited=task.audited and step & (step - 1) == 0,
-            accumulates=self.precision.reduce,
+            verify_joins=task.audited and step & (step - 1) == 0,
+            accumulation_dtype=self.precision.reduce,
             around=task.around,
             differentiate=task.differentiate,
         )

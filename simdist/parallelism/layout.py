@@ -18,14 +18,14 @@ from torch import Tensor
 from simdist.compat.members import LegacyLayout, adapt_shards
 from simdist.errors import InputError
 from simdist.optimizers.base import Rule
-from simdist.optimizers.param_groups import Assignment, DecayOf, stacks
-from simdist.parallelism.grad_readiness import gradients_of
-from simdist.parallelism.pass_order import one_after_the_other, passes_of
+from simdist.optimizers.param_groups import Assignment, WeightDecayFn, stacks
+from simdist.parallelism.grad_readiness import gradients_in_ready_order
+from simdist.parallelism.pass_order import build_pass_order, sequential_segments
 from simdist.parallelism.unit_layout import Piece, UnitLayout
 from simdist.program import MeshShape, Worker, together
-from simdist.program.forward_segment import Stretch
+from simdist.program.forward_segment import ForwardSegment
 from simdist.program.transfer_labels import Wire
-from simdist.program.worker import Use
+from simdist.program.worker import UsageHint
 
 if TYPE_CHECKING:
     from simdist.workloads.workload import ParamSpec, Unit
@@ -62,8 +62,8 @@ class Layout(LegacyLayout):
         mesh: MeshShape,
         reshard_after_forward: bool | None = None,
         vectors_apart: bool = False,
-        stretches: Sequence[Stretch] | None = None,
-        decay_of: DecayOf = lambda name: None,
+        stretches: Sequence[ForwardSegment] | None = None,
+        decay_of: WeightDecayFn = lambda name: None,
         skips: bool = False,
         gradient_sync: GradientSync | None = None,
         batched: bool = False,
@@ -90,12 +90,12 @@ class Layout(LegacyLayout):
         default_sync: GradientSync = "once" if any(self._own_sync.values()) else "by_unit"
         self.syncs_once = (gradient_sync or default_sync) == "once"
         self.units = tuple(self._unit(unit, reshard_after_forward) for unit in units)
-        self.passes = passes_of(self.units, stretches or one_after_the_other(units), mesh.shards)
+        self.passes = build_pass_order(self.units, stretches or sequential_segments(units), mesh.shards)
         #: Trainable parameters that can go unused. If there are any, DDP all-reduces a usage map in every step.
         self.missed = tuple(param.name for param in params if param.trained and not (param.reached and param.always))
         #: The gradients in each buffer, if a unit's gradients can be all-reduced individually.
         self._gradients = {
-            buffer: gradients_of(unit, {piece.name for piece in buffer}, registered=bool(self.missed))
+            buffer: gradients_in_ready_order(unit, {piece.name for piece in buffer}, registered=bool(self.missed))
             for unit, unit_layout in zip(units, self.units, strict=True)
             for buffer in unit_layout.buffers
             if mesh.shards == 1 and not self.syncs_once
@@ -176,7 +176,7 @@ class Layout(LegacyLayout):
         flat = torch.cat([p.chunks(gradients[p.name], shards) for p in buffer], -1).flatten(-2)
         return flat if dtype is None else flat.to(dtype)
 
-    def reduction_of(self, buffer: tuple[Piece, ...], worker: Worker) -> Use:
+    def reduction_of(self, buffer: tuple[Piece, ...], worker: Worker) -> UsageHint:
         """Return the first request in the reduction of ``buffer``, or ``"own"`` if it starts without a collective."""
         mesh, wire = worker.mesh, buffer[0].wire
         if mesh.shards.size > 1:

@@ -17,7 +17,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple
 
-from simdist.parallelism.pass_order import Pass
+from simdist.parallelism.pass_order import SegmentPass
 
 if TYPE_CHECKING:
     from simdist.parallelism.layout import Layout
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from simdist.workloads.workload import Footprint
 
 
-class Moment(NamedTuple):
+class MemorySnapshot(NamedTuple):
     """A worker's transient memory at one point of a step, in bytes, excluding the state kept between steps.
 
     Attributes:
@@ -68,7 +68,7 @@ class Moment(NamedTuple):
         return self.total - self.buffers - self.reduced, self.buffers, self.reduced
 
 
-class Widths(NamedTuple):
+class ElementSizes(NamedTuple):
     """Bytes per element of each dtype in a mixed-precision policy.
 
     Attributes:
@@ -95,7 +95,7 @@ class _Allocations:
     activations: float = 0.0
 
 
-class Residence:
+class MemoryTracker:
     """A tracker of one worker's memory through the forward, backward and optimizer phases of a step.
 
     Args:
@@ -111,7 +111,7 @@ class Residence:
         self,
         layout: Layout,
         footprints: Sequence[Footprint] | None,
-        widths: Widths,
+        widths: ElementSizes,
         ahead: int,
         micros: int = 1,
         reduces_last: bool = True,
@@ -121,9 +121,9 @@ class Residence:
         self._ahead, self._micros, self._reduces_last = ahead, micros, reduces_last
         self._update, self._shards = update, layout.mesh.shards
         self._now = _Allocations()
-        self._moments: list[Moment] = []
+        self._moments: list[MemorySnapshot] = []
 
-    def moments(self) -> list[Moment]:
+    def snapshots(self) -> list[MemorySnapshot]:
         """Return the peak memory of every segment and reduction in a step, in execution order."""
         now, layout = self._now, self._layout
         trained = sum(self._grad_numel(unit) for unit in layout.units)
@@ -137,7 +137,7 @@ class Residence:
         self._record("optimizer", "", self._micros - 1, None, working=rows + self._update)
         return self._moments
 
-    def _run(self, passes: Sequence[Pass], micro: int, forward: bool, reduces: bool = True) -> None:
+    def _run(self, passes: Sequence[SegmentPass], micro: int, forward: bool, reduces: bool = True) -> None:
         now, gathers = self._now, [unit for segment in passes for unit in segment.gathers]
         for segment in passes:
             for unit in segment.gathers:
@@ -202,10 +202,12 @@ class Residence:
         now = self._now
         whole, raw = sum(now.whole.values()), sum(now.raw.values()) + now.buffer + now.waiting + now.ddp
         self._moments.append(
-            Moment(what, unit, micro, stretch, whole, gather_buffers, raw, now.reduced, now.activations, working)
+            MemorySnapshot(
+                what, unit, micro, stretch, whole, gather_buffers, raw, now.reduced, now.activations, working
+            )
         )
 
-    def _footprint(self, segment: Pass) -> Footprint | None:
+    def _footprint(self, segment: SegmentPass) -> Footprint | None:
         return None if self._footprints is None or segment.stretch is None else self._footprints[segment.stretch]
 
     def _size(self, unit: UnitLayout) -> float:

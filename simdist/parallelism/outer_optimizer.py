@@ -10,16 +10,16 @@ from typing import Any, NamedTuple
 
 from torch import Tensor
 
-from simdist.optimizers.cost_accounting import updated
+from simdist.optimizers.cost_accounting import apply_update
 from simdist.parallelism import Compressions, Layout, Reduction, Values
-from simdist.parallelism.grad_reduction import Memories
+from simdist.parallelism.grad_reduction import CompressionStates
 from simdist.parallelism.job import Job
 from simdist.parallelism.replica import Replica, WorkerState
 from simdist.program import Worker, together
-from simdist.program.state_serialization import tensors_of
+from simdist.program.state_serialization import iter_tensors
 
 
-class Anchored(NamedTuple):
+class OuterLoopState(NamedTuple):
     """The per-worker state of a local-update method.
 
     Attributes:
@@ -32,7 +32,7 @@ class Anchored(NamedTuple):
     trained: WorkerState
     anchor: list[Tensor]
     outer: list[Any]
-    memories: Memories
+    memories: CompressionStates
 
 
 class Outer:
@@ -49,7 +49,7 @@ class Outer:
         rates = {name: a.rule.lr for a in self.layout.assignments for name in a.parameters}
         self.reduction = Reduction(self.layout, Compressions(job.compressions.replicas), lambda name, step: rates[name])
 
-    async def start(self, worker: Worker) -> Anchored:
+    async def start(self, worker: Worker) -> OuterLoopState:
         """Return the worker's initial state."""
         trained = await self.replica.start(worker.within("shards"))
         local = self.replica.local(trained, trained.params)
@@ -57,18 +57,18 @@ class Outer:
         outer = [
             a.rule.init(a.stack, x, a.worker(worker)) for a, x in zip(self.layout.assignments, anchor, strict=True)
         ]
-        return Anchored(trained, anchor, outer, self.reduction.init(worker, local))
+        return OuterLoopState(trained, anchor, outer, self.reduction.init(worker, local))
 
-    async def mean(self, worker: Worker, state: Anchored, step: int) -> tuple[Anchored, Values]:
+    async def mean(self, worker: Worker, state: OuterLoopState, step: int) -> tuple[OuterLoopState, Values]:
         """Average :meth:`change` over replicas like a gradient, and return the updated state and the mean."""
         change = self.change(state, self.replica.local(state.trained, state.trained.params))
         mean, memories = await self.reduction.average(change, state.memories, "outer_sync", worker, step)
         return state._replace(memories=memories), mean
 
-    async def apply(self, worker: Worker, state: Anchored, mean: Values) -> Anchored:
+    async def apply(self, worker: Worker, state: OuterLoopState, mean: Values) -> OuterLoopState:
         """Step the outer optimizer with ``mean`` as the gradient, and reset the replica to the new anchor."""
         updates = [
-            updated(a, x, grad, rule, a.rule.lr, a.worker(worker).labelled("optimizer", a.stack.title))
+            apply_update(a, x, grad, rule, a.rule.lr, a.worker(worker).labelled("optimizer", a.stack.title))
             for a, x, grad, rule in zip(
                 self.layout.assignments, state.anchor, self.layout.stack(mean), state.outer, strict=True
             )
@@ -76,13 +76,15 @@ class Outer:
         results = await together(*updates)
         anchor = [x for x, _ in results]
         params = self.replica.layout.stack(self.layout.unstack(anchor))
-        return Anchored(state.trained._replace(params=params), anchor, [rule for _, rule in results], state.memories)
+        return OuterLoopState(
+            state.trained._replace(params=params), anchor, [rule for _, rule in results], state.memories
+        )
 
-    def change(self, state: Anchored, local: Values) -> Values:
+    def change(self, state: OuterLoopState, local: Values) -> Values:
         """Return the pseudo-gradient ``anchor - local`` for the shard of every updated parameter."""
         return {name: x - local[name] for name, x in self.layout.unstack(state.anchor).items()}
 
-    async def parameters(self, worker: Worker, state: Anchored) -> dict[str, Tensor]:
+    async def parameters(self, worker: Worker, state: OuterLoopState) -> dict[str, Tensor]:
         """Return the mean of the replicas' full parameters. Right after a synchronization it is exactly the anchor."""
         local = self.replica.judged(worker, state.trained)
         replicas = worker.mesh.measuring().replicas
@@ -92,7 +94,7 @@ class Outer:
             worker, {**local, **{name: anchor[name] - x for name, x in mean_change.items()}}
         )
 
-    def held(self, worker: Worker, state: Anchored) -> dict[str, float]:
+    def held(self, worker: Worker, state: OuterLoopState) -> dict[str, float]:
         """Return the bytes kept between steps, by category (see :meth:`simdist.program.program.Program.held`)."""
-        outer_bytes = sum(worker.ops.own_bytes(x) for x in tensors_of((state.anchor, state.outer, state.memories)))
+        outer_bytes = sum(worker.ops.own_bytes(x) for x in iter_tensors((state.anchor, state.outer, state.memories)))
         return {**self.replica.held(worker, state.trained), "outer": float(outer_bytes)}

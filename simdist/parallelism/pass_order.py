@@ -14,16 +14,16 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import torch
 
-from simdist.compute_types import Checkpointing, NumberFormat
+from simdist.compute_types import Checkpointing, MatmulDtype
 from simdist.program import Worker, together
-from simdist.program.forward_segment import Stretch
+from simdist.program.forward_segment import ForwardSegment
 
 if TYPE_CHECKING:
     from simdist.parallelism.unit_layout import UnitLayout
     from simdist.workloads.workload import Unit
 
 
-class Pass(NamedTuple):
+class SegmentPass(NamedTuple):
     """The forward or backward execution of one segment of a unit call.
 
     Attributes:
@@ -49,32 +49,32 @@ class Pass(NamedTuple):
     stretch: int | None = None
 
 
-class Passes(NamedTuple):
+class PassOrder(NamedTuple):
     """The forward and backward segments of one micro-batch, in execution order."""
 
-    forward: tuple[Pass, ...]
-    backward: tuple[Pass, ...]
+    forward: tuple[SegmentPass, ...]
+    backward: tuple[SegmentPass, ...]
 
 
-def one_after_the_other(units: Sequence[Unit]) -> tuple[Stretch, ...]:
+def sequential_segments(units: Sequence[Unit]) -> tuple[ForwardSegment, ...]:
     """Return the forward segments of a model that calls its units sequentially.
 
     All of the root unit's FLOPs come last, as for a root that holds an embedding table (no FLOPs) and the output head.
     """
     segments = [
-        Stretch(unit.name, unit.forward_flops / unit.calls, unit.backward_flops / unit.calls)
+        ForwardSegment(unit.name, unit.forward_flops / unit.calls, unit.backward_flops / unit.calls)
         for unit in units
         if not unit.root
         for _ in range(unit.calls)
     ]
     for unit in units:
         if unit.root:
-            last = Stretch(unit.name, unit.forward_flops, unit.backward_flops, begins=not segments)
-            segments = [Stretch(unit.name, 0.0, 0.0, ends=False), *segments, last] if segments else [last]
+            last = ForwardSegment(unit.name, unit.forward_flops, unit.backward_flops, begins=not segments)
+            segments = [ForwardSegment(unit.name, 0.0, 0.0, ends=False), *segments, last] if segments else [last]
     return tuple(segments)
 
 
-def passes_of(units: Sequence[UnitLayout], stretches: Sequence[Stretch], shards: int) -> Passes:
+def build_pass_order(units: Sequence[UnitLayout], stretches: Sequence[ForwardSegment], shards: int) -> PassOrder:
     """Return the forward and backward segments of one micro-batch, with the all-gathers before each.
 
     Args:
@@ -91,20 +91,20 @@ def passes_of(units: Sequence[UnitLayout], stretches: Sequence[Stretch], shards:
         unsharded.update(unit.name for unit in missing)
         return missing
 
-    def of(index: int, gathers: tuple[UnitLayout, ...], frees: bool) -> Pass:
+    def of(index: int, gathers: tuple[UnitLayout, ...], frees: bool) -> SegmentPass:
         segment = stretches[index]
         unit = by_name[segment.unit]
         if frees:
             unsharded.discard(unit.name)
         work = segment.forward_flops, segment.backward_flops, fractions[index] * unit.numel
-        return Pass(unit, gathers, *work, frees=frees, stretch=index)
+        return SegmentPass(unit, gathers, *work, frees=frees, stretch=index)
 
     forward = []
     for index, segment in enumerate(stretches):
         unit = by_name[segment.unit]
         forward.append(of(index, gathered(unit) if segment.begins else (), segment.ends and unit.regather))
 
-    backward: list[Pass] = []
+    backward: list[SegmentPass] = []
     has_backward = [segment.differentiated and by_name[segment.unit].differentiated for segment in stretches]
     backward_order = [index for index in range(len(stretches))[::-1] if has_backward[index]]
     first = {stretches[index].unit: index for index in backward_order if stretches[index].begins}
@@ -128,11 +128,13 @@ def passes_of(units: Sequence[UnitLayout], stretches: Sequence[Stretch], shards:
     if extra_prefetch:
         backward[-1] = backward[-1]._replace(gathers=(*backward[-1].gathers, *extra_prefetch))
     done = {segment.unit.name for segment in backward if segment.completes}
-    backward += [Pass(unit, (), runs=False, completes=True) for unit in units if unit.buffers and unit.name not in done]
-    return Passes(tuple(forward), tuple(backward))
+    backward += [
+        SegmentPass(unit, (), runs=False, completes=True) for unit in units if unit.buffers and unit.name not in done
+    ]
+    return PassOrder(tuple(forward), tuple(backward))
 
 
-def _weight_fractions(stretches: Sequence[Stretch]) -> list[float]:
+def _weight_fractions(stretches: Sequence[ForwardSegment]) -> list[float]:
     """Return the fraction of its unit's weights that each segment uses, in proportion to its FLOPs."""
     fractions = [0.0] * len(stretches)
     open_calls: dict[str, list[int]] = {}
@@ -147,14 +149,16 @@ def _weight_fractions(stretches: Sequence[Stretch]) -> list[float]:
     return fractions
 
 
-async def compute_forward(worker: Worker, segment: Pass, format: NumberFormat) -> None:
+async def compute_forward(worker: Worker, segment: SegmentPass, format: MatmulDtype) -> None:
     """Simulate the compute time of a forward segment, which reads its weights once."""
     forward = worker.labelled("forward", segment.unit.name)
     weights = segment.weights * _itemsize(format)
     await forward.compute(segment.forward_flops, "forward", memory_bytes=weights, format=format, always=True)
 
 
-async def compute_backward(worker: Worker, segment: Pass, format: NumberFormat, checkpointing: Checkpointing) -> None:
+async def compute_backward(
+    worker: Worker, segment: SegmentPass, format: MatmulDtype, checkpointing: Checkpointing
+) -> None:
     """Simulate the compute time of a backward segment, which reads weights and writes gradients.
 
     Args:
@@ -176,6 +180,6 @@ async def compute_backward(worker: Worker, segment: Pass, format: NumberFormat, 
         await gradient_compute
 
 
-def _itemsize(format: NumberFormat) -> int:
+def _itemsize(format: MatmulDtype) -> int:
     dtype: torch.dtype = getattr(torch, format)
     return dtype.itemsize

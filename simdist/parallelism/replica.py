@@ -14,22 +14,22 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from simdist.optimizers.cost_accounting import updated
-from simdist.optimizers.param_groups import Assignment, sat_out
+from simdist.optimizers.cost_accounting import apply_update
+from simdist.optimizers.param_groups import Assignment, restore_unused_params
 from simdist.parallelism.buffer_sync import synchronised
 from simdist.parallelism.grad_clipping import clipped
-from simdist.parallelism.grad_reduction import Crossing, Memories
+from simdist.parallelism.grad_reduction import CompressionStates, PendingReduction
 from simdist.parallelism.job import Job
 from simdist.parallelism.layout import Values
 from simdist.parallelism.pass_order import compute_backward, compute_forward
 from simdist.parallelism.unit_layout import Piece
 from simdist.program import Worker, together
 from simdist.program.program import Report
-from simdist.program.state_serialization import tensors_of
+from simdist.program.state_serialization import iter_tensors
 from simdist.program.worker import Gradients
 
 #: Matches ``AsyncRuntime(all_tasks, max_concurrent_tasks=3)`` in microsoft/dion 0a059a4, dion/dion.py.
-BATCHES_UNDER_WAY = 3
+MAX_CONCURRENT_BATCHES = 3
 
 
 class WorkerState(NamedTuple):
@@ -47,13 +47,13 @@ class WorkerState(NamedTuple):
     params: list[Tensor]
     still: Values
     rules: list[Any]
-    memories: Memories
+    memories: CompressionStates
     buffers: Values
     averages: list[Tensor]
 
 
 #: Optional training features that :meth:`Replica.train` supports (see ``Schedule.trains``).
-TRAINS = frozenset(
+TRAINING_FEATURES = frozenset(
     {
         "accumulate",
         "activation_checkpointing",
@@ -206,12 +206,12 @@ class Replica:
         return buffers
 
     async def backward(
-        self, worker: Worker, local: Values, packed: dict[Any, Any], memories: Memories, step: int
-    ) -> tuple[Values, Memories]:
+        self, worker: Worker, local: Values, packed: dict[Any, Any], memories: CompressionStates, step: int
+    ) -> tuple[Values, CompressionStates]:
         """Simulate backward unit by unit, reducing each unit's ``packed`` gradients as soon as they are complete."""
         reduced: Values = {}
-        new: Memories = {}
-        crossings: dict[tuple[Piece, ...], Crossing] = {}
+        new: CompressionStates = {}
+        crossings: dict[tuple[Piece, ...], PendingReduction] = {}
         for segment in self.layout.passes.backward:
             unit = segment.unit
             for needed in segment.gathers:
@@ -259,15 +259,15 @@ class Replica:
             return handle.labelled("optimizer", a.stack.title, method=job.rule.name)
 
         updates = [
-            updated(a, x, grad, rule, job.lr(a.rule, step), named(a))
+            apply_update(a, x, grad, rule, job.lr(a.rule, step), named(a))
             for a, x, grad, rule in zip(self.layout.assignments, state.params, stacked, state.rules, strict=True)
         ]
         del stacked
-        results = await together(*updates, at_once=BATCHES_UNDER_WAY if self.layout.batched else None)
+        results = await together(*updates, at_once=MAX_CONCURRENT_BATCHES if self.layout.batched else None)
         if reached:
             before = zip(state.params, state.rules, strict=True)
             every = zip(self.layout.assignments, before, results, strict=True)
-            results = [sat_out(a, reached, old, new) for a, old, new in every]
+            results = [restore_unused_params(a, reached, old, new) for a, old, new in every]
         return [x for x, _ in results], [rule for _, rule in results]
 
     async def averaged(self, worker: Worker, averages: Sequence[Tensor], params: Sequence[Tensor]) -> list[Tensor]:
@@ -331,14 +331,14 @@ class Replica:
         sizes["parameters"] = float(sum(worker.ops.own_bytes(x) for x in state.still.values()))
         averages: Sequence[Tensor | None] = state.averages or [None] * len(state.params)
         for a, x, rule, average in zip(self.layout.assignments, state.params, state.rules, averages, strict=True):
-            for kind, tensors in (("parameters", [x]), ("optimizer_state", tensors_of([rule, average]))):
+            for kind, tensors in (("parameters", [x]), ("optimizer_state", iter_tensors([rule, average]))):
                 for tensor in tensors:
                     size = worker.ops.own_bytes(tensor)
                     # Only tensors with one entry per stacked matrix contain padding.
                     padding = a.stack.padding * size if tensor.ndim and tensor.shape[0] == a.stack.count else 0.0
                     sizes[kind] += size - padding
                     sizes["stack_padding"] += padding
-        sizes["compression_memory"] = float(sum(worker.ops.own_bytes(x) for x in tensors_of(state.memories)))
+        sizes["compression_memory"] = float(sum(worker.ops.own_bytes(x) for x in iter_tensors(state.memories)))
         if state.buffers:
             sizes["buffers"] = float(sum(worker.ops.own_bytes(x) for x in state.buffers.values()))
         return sizes

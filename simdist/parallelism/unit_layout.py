@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from simdist.compat.signatures import accept_old_arguments, init_unit_layout
-from simdist.compute_types import Again
+from simdist.compute_types import RecomputeFractions
 from simdist.program.transfer_labels import Wire
 
 
@@ -86,7 +86,7 @@ class UnitLayout:
     regather: bool
     differentiated: bool
     root: bool
-    again: Again
+    again: RecomputeFractions
     forward_flops: float = 0.0
     backward_flops: float = 0.0
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 
-class Stretch(NamedTuple):
+class ForwardSegment(NamedTuple):
     """An uninterrupted segment of one call to an FSDP unit.
 
     A call is split into several segments when the unit calls other units.

@@ -14,11 +14,11 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Any
 
-from simdist.compute_types import Gradient
+from simdist.compute_types import GradientReadiness
 from simdist.errors import ProgramError
 from simdist.program.requests import AllGather, AllToAll, Broadcast, Reduce, ReduceScatter
-from simdist.program.suspend import ask
-from simdist.program.transfer_labels import DIAGNOSTIC, Label, Wire, label_of
+from simdist.program.suspend import issue_request
+from simdist.program.transfer_labels import DIAGNOSTIC, Label, Wire, cached_label
 
 
 @dataclass(frozen=True)
@@ -63,7 +63,7 @@ class MeshShape:
         return {"replicas": worker // self.shards, "shards": worker % self.shards, "workers": worker}[axis]
 
 
-Take = Callable[[Any, int], Any]
+ChunkFn = Callable[[Any, int], Any]
 
 
 #: Default label for unlabeled transfers.
@@ -84,7 +84,7 @@ class Axis:
     name: str
     size: int
     index: int | None
-    take: Take
+    take: ChunkFn
     label: Label = NO_LABEL
 
     def _label(self, part: str, wire: Wire | None) -> Label:
@@ -92,7 +92,7 @@ class Axis:
         if not part and wire in (None, default.wire):
             return default
         tensor = f"{default.tensor}:{part}" if part else default.tensor
-        return label_of(
+        return cached_label(
             default.purpose,
             tensor,
             wire or default.wire,
@@ -106,10 +106,10 @@ class Axis:
         """All-reduce ``x`` with a deterministic pairwise-tree sum. The result has the shape of ``x``."""
         if self.size == 1:
             return x
-        return await ask(Reduce(self, x, mean=False, label=self._label(part, wire)))
+        return await issue_request(Reduce(self, x, mean=False, label=self._label(part, wire)))
 
     async def mean(
-        self, x: Any, *, part: str = "", wire: Wire | None = None, gradients: tuple[Gradient, ...] = ()
+        self, x: Any, *, part: str = "", wire: Wire | None = None, gradients: tuple[GradientReadiness, ...] = ()
     ) -> Any:
         """All-reduce ``x`` and divide by the group size. The result has the shape of ``x``.
 
@@ -118,10 +118,10 @@ class Axis:
         """
         if self.size == 1:
             return x
-        return await ask(self.mean_request(x, part=part, wire=wire, gradients=gradients))
+        return await issue_request(self.mean_request(x, part=part, wire=wire, gradients=gradients))
 
     def mean_request(
-        self, x: Any, *, part: str = "", wire: Wire | None = None, gradients: tuple[Gradient, ...] = ()
+        self, x: Any, *, part: str = "", wire: Wire | None = None, gradients: tuple[GradientReadiness, ...] = ()
     ) -> Reduce:
         """Build the request that :meth:`mean` issues, without issuing it."""
         return Reduce(self, x, mean=True, label=self._label(part, wire), gradients=gradients)
@@ -130,7 +130,7 @@ class Axis:
         """Concatenate every rank's ``x`` along ``dim`` (negative), in rank order."""
         if self.size == 1:
             return x
-        return await ask(AllGather(self, x, dim=_from_end(dim), label=self._label(part, wire)))
+        return await issue_request(AllGather(self, x, dim=_from_end(dim), label=self._label(part, wire)))
 
     async def reduce_scatter(
         self, x: Any, dim: int, *, mean: bool = False, part: str = "", wire: Wire | None = None
@@ -138,7 +138,7 @@ class Axis:
         """Sum or average ``x`` over the group and return this rank's chunk of ``size`` equal chunks along ``dim``."""
         if self.size == 1:
             return x
-        return await ask(self.reduce_scatter_request(x, dim, mean=mean, part=part, wire=wire))
+        return await issue_request(self.reduce_scatter_request(x, dim, mean=mean, part=part, wire=wire))
 
     def reduce_scatter_request(
         self, x: Any, dim: int, *, mean: bool = False, part: str = "", wire: Wire | None = None
@@ -153,7 +153,7 @@ class Axis:
         if self.size == 1:
             return x
         label = self._label(part, wire)
-        return await ask(AllToAll(self, x, _from_end(split_dim), _from_end(concat_dim), label))
+        return await issue_request(AllToAll(self, x, _from_end(split_dim), _from_end(concat_dim), label))
 
     async def broadcast(self, x: Any, root: int = 0, *, part: str = "", wire: Wire | None = None) -> Any:
         """Return rank ``root``'s ``x`` on every rank. All ranks must pass tensors of the same shape."""
@@ -163,7 +163,7 @@ class Axis:
             )
         if self.size == 1:
             return x
-        return await ask(Broadcast(self, x, root, self._label(part, wire)))
+        return await issue_request(Broadcast(self, x, root, self._label(part, wire)))
 
     def share(self, x: Any, dim: int) -> Any:
         """Return this rank's chunk of a full tensor, without communication.
@@ -197,7 +197,7 @@ class Mesh:
 
     def measuring(self) -> Mesh:
         """Return a copy of the mesh for diagnostics, whose transfers cost no bytes or simulated time."""
-        return self.labelled(label_of(DIAGNOSTIC, "", "statistics"))
+        return self.labelled(cached_label(DIAGNOSTIC, "", "statistics"))
 
 
 def _from_end(dim: int) -> int:

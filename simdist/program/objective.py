@@ -17,7 +17,7 @@ from torch import Tensor
 Params: TypeAlias = "dict[str, Tensor]"
 
 
-class Draw(NamedTuple):
+class RngKey(NamedTuple):
     """The key that, together with the seed, determines all random numbers of a micro-batch.
 
     Attributes:
@@ -37,14 +37,14 @@ class MicroBatch(NamedTuple):
     """
 
     data: Any
-    draw: Draw
+    draw: RngKey
 
 
 #: A forward pass: ``(params, buffers, micro_batch) -> (scalar loss, updated buffers)``.
-Pass: TypeAlias = Callable[[Params, Params, MicroBatch], "tuple[Tensor, Params]"]
+ForwardFn: TypeAlias = Callable[[Params, Params, MicroBatch], "tuple[Tensor, Params]"]
 
 
-class Passed(NamedTuple):
+class MicroBatchResult(NamedTuple):
     """The result of the forward and backward pass over one micro-batch.
 
     Attributes:
@@ -58,8 +58,8 @@ class Passed(NamedTuple):
     buffers: Params
 
 
-#: Like :data:`Pass`, but also runs backward. The last argument scales the loss to its share of the step's mean.
-Differentiate: TypeAlias = Callable[[Params, Params, MicroBatch, Callable[[Tensor], Tensor]], Passed]
+#: Like :data:`ForwardFn`, but also runs backward. The last argument scales the loss to its share of the step's mean.
+ForwardBackwardFn: TypeAlias = Callable[[Params, Params, MicroBatch, Callable[[Tensor], Tensor]], MicroBatchResult]
 
 
 @dataclass(frozen=True)
@@ -72,36 +72,36 @@ class Objective:
         count: Number of micro-batches per worker in the whole step. Each loss is divided by it.
         trained: Names of the parameters that require gradients, or None for all.
         unreached: Trainable parameters that the loss must never depend on. They are treated as having no gradient.
-        tells: Parameters whose usage is tracked. If not empty, the loss becomes a vector: the loss itself, then a 1 or
-            0 per parameter for whether it received a gradient on this worker.
+        tracked_params: Parameters whose usage is tracked. If not empty, the loss becomes a vector: the loss itself,
+            then a 1 or 0 per parameter for whether it received a gradient on this worker.
         joins: Whether an engine may concatenate several workers' batches along dimension 0. The loss of the
             concatenated batch must equal the mean of the individual losses for any parameters, and must use no random
             numbers.
         vectorises: Whether ``run`` is safe under ``torch.func.vmap`` and batches are equally shaped tuples of tensors.
-        audited: Whether to verify a user's ``joins`` claim against the individual workers' losses.
-        accumulates: The dtype for gradient accumulation over micro-batches, or None for the parameter dtype.
+        verify_joins: Whether to verify a user's ``joins`` claim against the individual workers' losses.
+        accumulation_dtype: The dtype for gradient accumulation over micro-batches, or None for the parameter dtype.
         around: Returns the context manager that wraps a micro-batch's forward and backward pass.
         differentiate: A custom forward and backward pass, as used for user modules. If None, the engine differentiates
             ``run``.
     """
 
-    run: Pass
+    run: ForwardFn
     batches: Callable[[int], Sequence[MicroBatch]]
     count: int = 1
     trained: frozenset[str] | None = None
     unreached: frozenset[str] = frozenset()
-    tells: tuple[str, ...] = ()
+    tracked_params: tuple[str, ...] = ()
     joins: bool = False
     vectorises: bool = False
-    audited: bool = False
-    accumulates: torch.dtype | None = None
-    around: Callable[[Draw], AbstractContextManager[object]] = field(default=lambda draw: nullcontext())
-    differentiate: Differentiate | None = None
+    verify_joins: bool = False
+    accumulation_dtype: torch.dtype | None = None
+    around: Callable[[RngKey], AbstractContextManager[object]] = field(default=lambda draw: nullcontext())
+    differentiate: ForwardBackwardFn | None = None
 
-    def differentiates(self, name: str) -> bool:
+    def requires_grad(self, name: str) -> bool:
         """Return whether the parameter ``name`` requires a gradient."""
         return self.trained is None or name in self.trained
 
 
 #: A validation function: ``(params, buffers, batch) -> scalar loss``.
-Judge: TypeAlias = Callable[[Params, Params, Any], Tensor]
+ValidationFn: TypeAlias = Callable[[Params, Params, Any], Tensor]

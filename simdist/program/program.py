@@ -7,7 +7,7 @@ from typing import Any
 
 from torch import Tensor
 
-from simdist.program.state_serialization import tensors_of
+from simdist.program.state_serialization import iter_tensors
 from simdist.program.worker import Worker
 
 Report = dict[str, Any]
@@ -53,4 +53,4 @@ class Program(ABC):
 
         The default reports the whole state as one category. ``state`` belongs to a single worker, never to a cohort.
         """
-        return {"state": float(sum(worker.ops.own_bytes(x) for x in tensors_of(state)))}
+        return {"state": float(sum(worker.ops.own_bytes(x) for x in iter_tensors(state)))}

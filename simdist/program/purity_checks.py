@@ -13,11 +13,11 @@ from typing import Any, TypeVar
 import torch
 
 from simdist.errors import ProgramError
-from simdist.program.state_serialization import tensors_of
+from simdist.program.state_serialization import iter_tensors
 
 T = TypeVar("T")
 
-#: :func:`pure` recognizes a dry run by a meta tensor.
+#: :func:`check_purity` recognizes a dry run by a meta tensor.
 _PLAN_MARKER = torch.empty(0, device="meta")
 
 
@@ -29,7 +29,7 @@ def isolate_inputs(method: object, inputs: T) -> tuple[T, Any]:
     """
     if type(method).__module__.startswith("simdist."):
         return inputs, inputs
-    if any(x.is_meta for x in tensors_of(inputs)):
+    if any(x.is_meta for x in iter_tensors(inputs)):
         # A dry run has no values to protect, and would count the copies toward the method's memory.
         return inputs, _PLAN_MARKER
     return _clone(inputs), inputs
@@ -48,7 +48,7 @@ def _clone(value: Any) -> Any:
 
 
 @contextmanager
-def pure(who: str, given: Any, what: str) -> Iterator[None]:
+def check_purity(who: str, given: Any, what: str) -> Iterator[None]:
     """Check that the enclosed code neither modifies ``given`` in place nor uses torch's global RNG.
 
     Args:
@@ -60,7 +60,7 @@ def pure(who: str, given: Any, what: str) -> Iterator[None]:
         ProgramError: If a tensor, which other code may still read, was modified, or if the global RNG was used, which
             makes runs nondeterministic.
     """
-    versions = [(x, x._version) for x in tensors_of(given)]
+    versions = [(x, x._version) for x in iter_tensors(given)]
     # Skipped in a dry run, which draws no random numbers and tracks every read of a tensor's values.
     generator = None if any(x.is_meta for x, _ in versions) else torch.default_generator.get_state()
     yield

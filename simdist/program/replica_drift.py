@@ -10,7 +10,7 @@ from torch import Tensor
 from simdist.program.worker import Worker
 
 
-class Audit(NamedTuple):
+class DriftStats(NamedTuple):
     """The norm of the cross-worker mean of a tensor, and the workers' relative deviation from that mean.
 
     Both fields have the shape of the measured tensor without the dimensions that the norm reduces.
@@ -25,9 +25,9 @@ class Audit(NamedTuple):
     drift: Tensor
 
 
-async def audit(
+async def measure_drift(
     worker: Worker, x: Tensor, *, over: Literal["replicas", "workers"] = "replicas", dims: int = 2
-) -> Audit:
+) -> DriftStats:
     """Measure the norm of the mean of ``x`` over workers, and the workers' deviation from that mean.
 
     Args:
@@ -48,4 +48,4 @@ async def audit(
         deviation, square = await mesh.shards.sum(deviation), await mesh.shards.sum(square)
     norm, rms_deviation = square.sqrt(), deviation.sqrt()
     drift = torch.where(rms_deviation > 0, rms_deviation / norm, torch.zeros_like(rms_deviation))
-    return Audit(norm, drift)
+    return DriftStats(norm, drift)

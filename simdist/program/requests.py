@@ -10,7 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any, Protocol, TypeAlias
 
-from simdist.compute_types import Gradient, NumberFormat, Work
+from simdist.compute_types import GradientReadiness, MatmulDtype, OpClass
 from simdist.program.transfer_labels import Label
 
 
@@ -37,7 +37,7 @@ class Reduce:
     tensor: Any
     mean: bool
     label: Label
-    gradients: tuple[Gradient, ...] = ()
+    gradients: tuple[GradientReadiness, ...] = ()
 
 
 @dataclass(frozen=True, eq=False)
@@ -119,8 +119,8 @@ class Compute:
     memory_bytes: float
     what: str
     label: Label
-    work: Work = "training"
-    format: NumberFormat = ""
+    work: OpClass = "training"
+    format: MatmulDtype = ""
     kernels: int = 0
     numbers: int = 0
 

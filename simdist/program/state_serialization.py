@@ -16,12 +16,12 @@ from torch import Tensor
 from simdist.errors import ProgramError
 
 #: Types that round-trip through ``torch.save`` and ``torch.load(..., weights_only=True)``.
-Plain: TypeAlias = Union[Tensor, bool, int, float, str, "list[Plain]", "dict[str, Plain]", None]
+PlainData: TypeAlias = Union[Tensor, bool, int, float, str, "list[PlainData]", "dict[str, PlainData]", None]
 
 T = TypeVar("T")
 
 
-class Loose(dict[str, Any]):
+class DynamicState(dict[str, Any]):
     """A state dict whose structure may change during training, such as the state of a torch optimizer.
 
     It may contain only string-keyed dicts, lists, tensors, numbers, booleans, strings and None. Its contents are
@@ -29,7 +29,7 @@ class Loose(dict[str, Any]):
     """
 
 
-def to_plain(state: Any) -> Plain:
+def to_plain(state: Any) -> PlainData:
     """Convert a state to plain data: named tuples become dicts and tuples become lists.
 
     Tensors are detached but not copied, since optimizers never modify state in place. The exceptions are views of a
@@ -41,7 +41,7 @@ def to_plain(state: Any) -> Plain:
     return _to_plain(state, "state")
 
 
-def from_plain(like: T, plain: Plain) -> T:
+def from_plain(like: T, plain: PlainData) -> T:
     """Rebuild a state from the output of :func:`to_plain`, using ``like`` as a template.
 
     ``like`` is any state for the same optimizer and parameters, such as a freshly initialized one. Each tensor is moved
@@ -55,37 +55,37 @@ def from_plain(like: T, plain: Plain) -> T:
     return cast("T", _from_plain(like, plain, "state"))
 
 
-def tensors_of(state: Any) -> Iterator[Tensor]:
+def iter_tensors(state: Any) -> Iterator[Tensor]:
     """Yield every tensor in a nested state, in field order."""
     if isinstance(state, Tensor):
         yield state
     elif isinstance(state, (tuple, list)):
         for item in state:
-            yield from tensors_of(item)
+            yield from iter_tensors(item)
     elif isinstance(state, dict):
         for item in state.values():
-            yield from tensors_of(item)
+            yield from iter_tensors(item)
 
 
-def copied(state: Any) -> Any:
+def copy_containers(state: Any) -> Any:
     """Copy the containers of a nested state, sharing its tensors with the original."""
     if isinstance(state, dict):
         result = copy(state)
         for key, item in state.items():
-            result[key] = copied(item)
+            result[key] = copy_containers(item)
         return result
     if _fields(state) is not None:
-        return type(state)(*map(copied, state))
-    return type(state)(map(copied, state)) if type(state) in (list, tuple) else state
+        return type(state)(*map(copy_containers, state))
+    return type(state)(map(copy_containers, state)) if type(state) in (list, tuple) else state
 
 
-def _to_plain(value: Any, path: str, loose: bool = False) -> Plain:
+def _to_plain(value: Any, path: str, loose: bool = False) -> PlainData:
     if isinstance(value, Tensor):
         tensor = value.detach()
         owns_storage = tensor.numel() * tensor.element_size() == tensor.untyped_storage().nbytes()
         return tensor if owns_storage else tensor.clone()
     if value is None or type(value) in (bool, int, float):
-        return cast("Plain", value)
+        return cast("PlainData", value)
     if isinstance(value, tuple) and loose:
         raise ProgramError(f"{path}: got a tuple, which would be restored as a list; expected a list")
     fields = _fields(value)
@@ -96,7 +96,7 @@ def _to_plain(value: Any, path: str, loose: bool = False) -> Plain:
     if isinstance(value, str) and loose:
         return value
     if isinstance(value, dict):
-        loose = loose or isinstance(value, Loose)
+        loose = loose or isinstance(value, DynamicState)
         for key in value:
             if not isinstance(key, str):
                 raise ProgramError(f"{path}: got the key {key!r} in a dict; expected string keys, or use a list")
@@ -113,10 +113,10 @@ def _from_plain(like: Any, plain: Any, path: str) -> Any:
     fields = _fields(like)
     if fields is not None:
         return type(like)(**_restore_items({name: getattr(like, name) for name in fields}, plain, path, "{}.{}"))
-    if isinstance(like, Loose):
+    if isinstance(like, DynamicState):
         if not isinstance(plain, dict):
             raise ProgramError(f"{path}: got {_describe_type(plain)}; expected a dict")
-        return Loose(plain)
+        return DynamicState(plain)
     if isinstance(like, dict):
         return _restore_items(like, plain, path, "{}[{!r}]")
     if isinstance(like, (list, tuple)):

@@ -10,13 +10,13 @@ from simdist.program.requests import Request, Wave
 
 
 @types.coroutine
-def ask_wave(wave: Wave) -> Generator[Wave, tuple[Any, ...], tuple[Any, ...]]:
+def issue_wave(wave: Wave) -> Generator[Wave, tuple[Any, ...], tuple[Any, ...]]:
     """Issue several requests concurrently and return their results, in order, once all have completed."""
     answers = yield wave
     return answers
 
 
-async def ask(request: Request) -> Any:
+async def issue_request(request: Request) -> Any:
     """Issue one request and wait for its result."""
-    (answer,) = await ask_wave((request,))
+    (answer,) = await issue_wave((request,))
     return answer

@@ -45,7 +45,7 @@ class Label:
 
 
 @lru_cache(maxsize=4096)
-def label_of(
+def cached_label(
     purpose: str,
     tensor: str,
     wire: Wire,

@@ -8,28 +8,28 @@ from dataclasses import dataclass, field, replace
 from math import inf
 from typing import TYPE_CHECKING, Any, Literal, Protocol, SupportsIndex, TypeAlias
 
-from simdist.compute_types import FORMATS, WORKS, NumberFormat, Work
+from simdist.compute_types import MATMUL_DTYPES, OP_CLASSES, MatmulDtype, OpClass
 from simdist.errors import ProgramError
 from simdist.program.mesh import Axis, Mesh
 from simdist.program.requests import Collective, Compute, Message, Receive, Reduce, ReduceScatter, Send, Sleep, Wave
-from simdist.program.suspend import ask, ask_wave
-from simdist.program.transfer_labels import Wire, label_of
+from simdist.program.suspend import issue_request, issue_wave
+from simdist.program.transfer_labels import Wire, cached_label
 
 if TYPE_CHECKING:  # Code that only analyzes bytes and timing should not have to import torch.
     from torch import Tensor
 
-    from simdist.program.objective import Judge, Objective, Params
+    from simdist.program.objective import Objective, Params, ValidationFn
 
-Pack: TypeAlias = "Callable[[Params], Tensor]"
+PackFn: TypeAlias = "Callable[[Params], Tensor]"
 #: Hint for how a value will be consumed: by this reduction (with its tensor omitted), by each worker individually
 #: (``"own"``), or unknown (None).
-Use: TypeAlias = Reduce | ReduceScatter | Literal["own"] | None
+UsageHint: TypeAlias = Reduce | ReduceScatter | Literal["own"] | None
 
 
 class Gradients(Protocol):
     """A worker's gradients, which a stacked cohort computes lazily when they are reduced."""
 
-    def packed(self, pack: Pack, use: Use = None) -> Any:
+    def packed(self, pack: PackFn, use: UsageHint = None) -> Any:
         """Return ``pack(gradients)`` as a possibly deferred value that can be passed to a collective.
 
         Args:
@@ -76,7 +76,7 @@ class WorkerOps(ABC):
         """
 
     @abstractmethod
-    def evaluate(self, judge: Judge, params: Params, buffers: Params, batches: Sequence[Any]) -> Tensor:
+    def evaluate(self, judge: ValidationFn, params: Params, buffers: Params, batches: Sequence[Any]) -> Tensor:
         """Evaluate this worker's share of ``batches`` and return one loss per batch, zero for the other batches.
 
         Summing the result over all workers gives every batch's loss, bitwise independent of the number of workers.
@@ -131,7 +131,7 @@ class Worker:
         self, purpose: str, tensor: str = "", wire: Wire = "factors", encoding: str = "", method: str = ""
     ) -> Worker:
         """Return a copy whose transfers are recorded under this label (see :class:`simdist.program.mesh.Label`)."""
-        mesh = self.mesh.labelled(label_of(purpose, tensor, wire, encoding, method=method))
+        mesh = self.mesh.labelled(cached_label(purpose, tensor, wire, encoding, method=method))
         # Faster than dataclasses.replace(); every worker calls this about twenty times per step.
         return Worker(self.index, self.count, mesh, self.seed, self.ops, self.observations, self.measures, self.dealer)
 
@@ -179,8 +179,8 @@ class Worker:
         what: str = "",
         *,
         memory_bytes: float = 0.0,
-        work: Work = "training",
-        format: NumberFormat = "",
+        work: OpClass = "training",
+        format: MatmulDtype = "",
         kernels: int = 0,
         numbers: int = 0,
         always: bool = False,
@@ -201,10 +201,11 @@ class Worker:
         Raises:
             ProgramError: If ``work`` or ``format`` is unknown, or an amount is negative or not finite.
         """
-        if work not in WORKS or format not in FORMATS:
+        if work not in OP_CLASSES or format not in MATMUL_DTYPES:
             raise ProgramError(
-                f"got work {work!r} in format {format!r} for {what!r}; expected one of {', '.join(WORKS)} in one of "
-                f"{', '.join(filter(None, FORMATS))}, or no format"
+                f"got work {work!r} in format {format!r} for {what!r}; expected one of {', '.join(OP_CLASSES)} in one "
+                "of "
+                f"{', '.join(filter(None, MATMUL_DTYPES))}, or no format"
             )
         if not (0 <= flops < inf and 0 <= memory_bytes < inf and 0 <= kernels < inf):
             raise ProgramError(
@@ -213,13 +214,13 @@ class Worker:
             )
         if always or flops > 0 or memory_bytes > 0:
             label = self.mesh.workers.label
-            await ask(Compute(float(flops), float(memory_bytes), what, label, work, format, kernels, numbers))
+            await issue_request(Compute(float(flops), float(memory_bytes), what, label, work, format, kernels, numbers))
 
     async def sleep(self, seconds: float) -> None:
         """Idle for ``seconds`` of simulated time."""
         if not 0 <= seconds < inf:
             raise ProgramError(f"got a sleep of {seconds} seconds; expected a finite, non-negative duration")
-        await ask(Sleep(float(seconds)))
+        await issue_request(Sleep(float(seconds)))
 
     async def send(self, to: int, tensor: Tensor, *, tag: str = "", wait: bool = True, note: Any = None) -> None:
         """Send a tensor to worker ``to``.
@@ -228,11 +229,11 @@ class Worker:
         small header value, such as a step number or version, whose bytes are not counted.
         """
         label = self.mesh.workers.label
-        await ask(Send(_validate_peer(to, tag), tensor, tag, bool(wait), label, note))
+        await issue_request(Send(_validate_peer(to, tag), tensor, tag, bool(wait), label, note))
 
     async def receive(self, source: int | None = None, *, tag: str | None = None) -> Message:
         """Wait for a message from worker ``source``, or for the earliest message from any worker if it is None."""
-        message: Message = await ask(
+        message: Message = await issue_request(
             Receive(None if source is None else _validate_peer(source, "" if tag is None else tag), tag)
         )
         return message
@@ -274,7 +275,7 @@ async def together(*programs: Coroutine[Any, Any, Any], at_once: int | None = No
             if not waiting:
                 break
             issued = dict(waiting) if at_once is None else _select_one_per_axis(waiting)
-            flat, offset = await ask_wave(tuple(request for wave in issued.values() for request in wave)), 0
+            flat, offset = await issue_wave(tuple(request for wave in issued.values() for request in wave)), 0
             for i, wave in issued.items():
                 del waiting[i]
                 advance(i, flat[offset : offset + len(wave)])

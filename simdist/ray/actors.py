@@ -9,40 +9,47 @@ from collections.abc import Sequence
 from typing import Any
 
 from simdist.engines.engine import peak_rss_bytes
-from simdist.engines.ipc.rendezvous import Unreachable
+from simdist.engines.ipc.rendezvous import PeerUnreachableError
 from simdist.errors import InputError, ProgramError, RunError, SimdistError, WorkersLost
-from simdist.machine.numerics_fingerprint import Node, versions
-from simdist.machine.out_of_memory import is_out_of_memory, wanted
-from simdist.ray.cluster import connect, disconnect, first_line, given
-from simdist.ray.failures import is_loss, lost_touch, not_taken_over, oldest, refusal, what_happened
-from simdist.ray.node_checks import describe, unlike
-from simdist.ray.placement import Places, sharing_a_replica, warn_if_crowded
+from simdist.machine.numerics_fingerprint import NodeInfo, get_versions
+from simdist.machine.out_of_memory import format_failed_allocation, is_out_of_memory
+from simdist.ray.cluster import connect, disconnect, first_line, normalize_address
+from simdist.ray.failures import (
+    describe_loss,
+    find_root_cause,
+    get_init_failure,
+    is_disconnect,
+    is_lost_error,
+    make_runtime_env_error,
+)
+from simdist.ray.node_checks import describe_node, describe_version_mismatch
+from simdist.ray.placement import ActorPlacement, count_colocated_blocks, warn_if_crowded
 
 #: Seconds to wait for an actor to start (its node may first have to unpack the runtime environment), and for Ray to
 #: report an actor's death after its peers have lost their connections to it.
 START_SECONDS = 300
-NEWS_SECONDS = 5
+DEATH_REPORT_SECONDS = 5
 #: Warn once after this many seconds without a reply: Ray waits forever if a firewall blocks the reply.
 SILENCE_SECONDS = 120
 
 
-class Failure:
+class WorkerFailure:
     """A user-facing error from a worker, returned to the driver as a value so that Ray does not wrap it."""
 
     def __init__(self, error: SimdistError) -> None:
         self.kind = type(error)
         self.message = str(error)
 
-    def raise_it(self) -> None:
+    def reraise(self) -> None:
         raise self.kind(self.message)
 
 
 class Actor:
     """Base class for actors, with methods that report on the actor's process."""
 
-    def described(self) -> Node:
+    def described(self) -> NodeInfo:
         """Return this process's node name, package versions and numerics fingerprint."""
-        return describe()
+        return describe_node()
 
     def peak_rss_bytes(self) -> int:
         """Return this process's peak resident memory in bytes."""
@@ -57,9 +64,9 @@ class ActorGroup:
         device: ``cpu`` or ``cuda``; CUDA actors share the GPUs evenly.
         address: address of a running Ray cluster; None starts an embedded Ray and shuts it down on close.
         threads: number of threads per actor.
-        helps: advice for out-of-memory messages (see :func:`simdist.machine.out_of_memory.what_helps`).
+        helps: advice for out-of-memory messages (see :func:`simdist.machine.out_of_memory.format_memory_advice`).
         squeeze: share the available CPUs instead of raising if there are too few (see
-            :class:`simdist.ray.placement.Places`).
+            :class:`simdist.ray.placement.ActorPlacement`).
         shards: number of workers per replica; they communicate most, so they are placed on one node if possible.
     """
 
@@ -74,12 +81,12 @@ class ActorGroup:
         shards: int = 1,
     ) -> None:
         self.blocks = blocks
-        self._address = given(address)
+        self._address = normalize_address(address)
         self._quiet = self._address is None
         self._threads = threads
         self._memory_advice = helps
-        together = sharing_a_replica(blocks, shards)
-        self._places = Places(len(blocks), threads, device, self._address is None, squeeze, together)
+        together = count_colocated_blocks(blocks, shards)
+        self._places = ActorPlacement(len(blocks), threads, device, self._address is None, squeeze, together)
         self._actors: list[Any] = []
         self._started_ray = False
 
@@ -109,30 +116,30 @@ class ActorGroup:
                 f"{START_SECONDS} s; expected a less busy Ray cluster, or fewer actors"
             )
         try:
-            self.results(ready_refs)
+            self.wait_for(ready_refs)
         except ray.exceptions.RuntimeEnvSetupError as error:
-            raise not_taken_over(error) from error
-        if problem := unlike(versions(), self.described()):
+            raise make_runtime_env_error(error) from error
+        if problem := describe_version_mismatch(get_versions(), self.describe_nodes()):
             raise InputError(problem)
 
-    def described(self) -> list[Node]:
+    def describe_nodes(self) -> list[NodeInfo]:
         """Return the node description of each actor."""
-        nodes: list[Node] = self.call("described")
+        nodes: list[NodeInfo] = self.call("described")
         return nodes
 
-    def begin(self, method: str, *args: Any) -> list[Any]:
+    def submit(self, method: str, *args: Any) -> list[Any]:
         """Call a method on every actor without waiting, and return the object references of the results."""
         return [getattr(actor, method).remote(*args) for actor in self._actors]
 
-    def begin_one(self, index: int, method: str, *args: Any) -> Any:
+    def submit_one(self, index: int, method: str, *args: Any) -> Any:
         """Call a method on one actor without waiting, and return the object reference of the result."""
         return getattr(self._actors[index], method).remote(*args)
 
     def call(self, method: str, *args: Any) -> list[Any]:
         """Call a method on every actor and return the results."""
-        return self.results(self.begin(method, *args))
+        return self.wait_for(self.submit(method, *args))
 
-    def results(self, references: Sequence[Any], actors: Sequence[int] | None = None) -> list[Any]:
+    def wait_for(self, references: Sequence[Any], actors: Sequence[int] | None = None) -> list[Any]:
         """Wait for results and return them, raising on the first error because the other actors may then block.
 
         Args:
@@ -164,38 +171,41 @@ class ActorGroup:
             except ray.exceptions.RayTaskError as error:
                 raise self._convert_error(actor, error.cause) from error
             except ray.exceptions.RayError as error:
-                if (reason := refusal(error)) is not None:
+                if (reason := get_init_failure(error)) is not None:
                     raise RunError(
                         f"{self._describe_actor(actor)}, could not be created on its node: {reason}"
                     ) from error
-                if not is_loss(error):
+                if not is_lost_error(error):
                     raise
                 raise self._lost_error({actor: error, **self._find_dead_actors(0)}) from error
-            if isinstance(value, Failure):
-                value.raise_it()
+            if isinstance(value, WorkerFailure):
+                value.reraise()
         return list(ray.get(list(references)))
 
     def _convert_error(self, actor: int, cause: BaseException) -> SimdistError:
         """Convert an exception raised inside an actor to a user-facing error."""
-        if lost_touch(cause):
+        if is_disconnect(cause):
             # The peers of a dead actor fail first, with a closed connection, so look for the root cause.
-            ended = self._find_dead_actors(NEWS_SECONDS)
-            if not ended and isinstance(cause, Unreachable):
+            ended = self._find_dead_actors(DEATH_REPORT_SECONDS)
+            if not ended and isinstance(cause, PeerUnreachableError):
                 return InputError(str(cause))
             return self._lost_error(ended or {actor: cause})
         if is_out_of_memory(cause):
-            return RunError(f"{self._describe_actor(actor)}, ran out of memory{wanted(cause)}; {self._memory_advice}")
+            return RunError(
+                f"{self._describe_actor(actor)}, ran out of memory{format_failed_allocation(cause)}; "
+                f"{self._memory_advice}"
+            )
         return ProgramError(f"a worker of Ray actor {actor} raised {type(cause).__name__}: {first_line(cause)}")
 
     def _lost_error(self, errors: dict[int, Any]) -> WorkersLost:
-        first = oldest(errors)
+        first = find_root_cause(errors)
         others = sorted(errors.keys() - {first})
         more = f" (also lost: actors {', '.join(map(str, others))})" if others else ""
         return WorkersLost(f"{self._describe_actor(first)}, {self._describe_loss(first, errors[first])}{more}")
 
     def _describe_loss(self, actor: int, error: BaseException) -> str:
         node = self._places.nodes[actor] if self._places.nodes else None
-        return what_happened(error, self._memory_advice, node)
+        return describe_loss(error, self._memory_advice, node)
 
     def _describe_actor(self, actor: int) -> str:
         block = self.blocks[actor]

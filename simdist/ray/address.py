@@ -55,7 +55,7 @@ _EXPECTED = "expected HOST:PORT of a running Ray head (see `ray start --head`), 
 
 
 @dataclass(frozen=True)
-class Head:
+class RayHead:
     """A reachable Ray head.
 
     Attributes:
@@ -67,7 +67,7 @@ class Head:
     loopback: bool
 
 
-def find_head(address: str) -> Head:
+def find_head(address: str) -> RayHead:
     """Return the Ray head at ``HOST:PORT`` or ``auto``, waiting at most OPEN_SECONDS + ANSWER_SECONDS.
 
     Raises:
@@ -76,7 +76,7 @@ def find_head(address: str) -> Head:
     from ray._private import services
 
     prefix = f"--ray-address: got {address!r}"
-    refuse_client(address)
+    reject_client_address(address)
     try:
         resolved = services.get_ray_address_from_environment(address, None) if address == "auto" else address
         # Ray replaces 127.0.0.1 with this machine's network address, on which the head may not be listening.
@@ -98,7 +98,7 @@ def find_head(address: str) -> Head:
         f"[{host}]:{port}" if ":" in host else f"{host}:{port}",
         [_Node(*node.split("@", 2)) for node in answer[2:]],
     )
-    return Head(address, loopback=answer[0] != host)
+    return RayHead(address, loopback=answer[0] != host)
 
 
 class _Node(NamedTuple):
@@ -109,7 +109,7 @@ class _Node(NamedTuple):
     socket: str
 
 
-def refuse_client(address: str) -> None:
+def reject_client_address(address: str) -> None:
     """Reject a Ray Client (``ray://``) or dashboard URL based on its syntax alone.
 
     Raises:

@@ -21,7 +21,7 @@ GROW_SECONDS = 900
 IDLE_SECONDS = 60
 
 
-class Autoscaler(NamedTuple):
+class AutoscalerStatus(NamedTuple):
     """A snapshot of an autoscaler's status.
 
     Attributes:
@@ -35,7 +35,7 @@ class Autoscaler(NamedTuple):
     bringing: bool
 
 
-class Growth:
+class ClusterGrowth:
     """Estimator of how far a cluster can grow, from its autoscaler's configuration or observed behavior."""
 
     def __init__(self) -> None:
@@ -46,7 +46,7 @@ class Growth:
         """Whether an autoscaler was ignoring pending demand at the last check."""
         return self._idle_since is not None
 
-    def most(self) -> float:
+    def max_cpus(self) -> float:
         """Return the cluster's maximum CPU count: 0 if no nodes will be added, or infinity if the limit is unknown."""
         from ray._private.state import state  # Ray has no public API for the limit
         from ray.experimental.internal_kv import _internal_kv_get
@@ -58,9 +58,9 @@ class Growth:
         if limits:
             return float(limits.get("CPU", 0))
         status = _internal_kv_get("__autoscaling_status")  # only written by the v1 autoscaler
-        return math.inf if self.hopes(first(json.loads(status)) if status else second()) else 0
+        return math.inf if self.may_grow(parse_v1_status(json.loads(status)) if status else query_v2_status()) else 0
 
-    def hopes(self, now: Autoscaler | None) -> bool:
+    def may_grow(self, now: AutoscalerStatus | None) -> bool:
         """Record an autoscaler snapshot and return whether more nodes may still be added."""
         if now is None:
             return False
@@ -72,23 +72,23 @@ class Growth:
         return now.at - self._idle_since < IDLE_SECONDS
 
 
-def first(status: Mapping[str, Any]) -> Autoscaler | None:
+def parse_v1_status(status: Mapping[str, Any]) -> AutoscalerStatus | None:
     """Parse the status report of Ray's v1 autoscaler; return None if it only monitors the cluster.
 
-    >>> first({"time": 7.0, "autoscaler_report": {"active_nodes": {"ray.head.default": 1}}})
+    >>> parse_v1_status({"time": 7.0, "autoscaler_report": {"active_nodes": {"ray.head.default": 1}}})
     Autoscaler(at=7.0, waiting=False, bringing=False)
     """
     report, load = status.get("autoscaler_report") or {}, status.get("load_metrics_report") or {}
     if not _has_configured_types(report.get("active_nodes") or {}):
         return None
-    return Autoscaler(
+    return AutoscalerStatus(
         status["time"],
         waiting=bool(load.get("pg_demand") or load.get("resource_demand")),
         bringing=bool(report.get("pending_nodes") or report.get("pending_launches")),
     )
 
 
-def second() -> Autoscaler | None:
+def query_v2_status() -> AutoscalerStatus | None:
     """Query the status of Ray's v2 autoscaler; return None if it is absent or only monitors the cluster."""
     import ray
 
@@ -101,7 +101,7 @@ def second() -> Autoscaler | None:
     if status.stats.autoscaler_version in (None, "", "0") or not _has_configured_types(node_types):
         return None
     demands = status.resource_demands
-    return Autoscaler(
+    return AutoscalerStatus(
         time.monotonic(),
         waiting=bool(demands.placement_group_demand or demands.ray_task_actor_demand),
         bringing=bool(status.pending_nodes or status.pending_launches),

@@ -12,11 +12,11 @@ import torch
 
 from simdist.errors import InputError
 from simdist.ray.address import find_head
-from simdist.ray.embedded import end_ray, on_loopback, signals_left_alone, start_embedded
-from simdist.ray.runtime_env import package_whole, runtime_env
+from simdist.ray.embedded import bind_to_loopback, preserve_sigterm_handler, shutdown_ray, start_embedded
+from simdist.ray.runtime_env import build_runtime_env, upload_full_package
 
 
-def cores() -> int:
+def count_cores() -> int:
     """Return the number of CPU cores available to this process."""
     try:
         return len(os.sched_getaffinity(0))
@@ -26,10 +26,10 @@ def cores() -> int:
 
 def default_actors(device: str) -> int:
     """Return the default number of actors: one per GPU for ``cuda``, otherwise one per CPU core."""
-    return max(1, torch.cuda.device_count()) if device == "cuda" else cores()
+    return max(1, torch.cuda.device_count()) if device == "cuda" else count_cores()
 
 
-def given(address: str | None) -> str | None:
+def normalize_address(address: str | None) -> str | None:
     """Return the cluster address, mapping Ray's ``local`` to None, which selects an embedded Ray."""
     return None if address == "local" else address
 
@@ -61,17 +61,17 @@ def connect(address: str | None, actors: int) -> bool:
     logging.getLogger("ray.widgets.util").setLevel(logging.ERROR)
     if ray.is_initialized():
         return False
-    address = given(address)
+    address = normalize_address(address)
     logging_options: dict[str, Any] = {"log_to_driver": False, "logging_level": logging.ERROR}
     if address is None:
         _set_ray_reports(shown=False)
-        start_embedded(max(cores(), actors), **logging_options)
+        start_embedded(max(count_cores(), actors), **logging_options)
         return True
     head = find_head(address)
-    env = runtime_env()
+    env = build_runtime_env()
     _set_ray_reports(shown=False)
     try:
-        with signals_left_alone(), package_whole(), on_loopback() if head.loopback else nullcontext():
+        with preserve_sigterm_handler(), upload_full_package(), bind_to_loopback() if head.loopback else nullcontext():
             ray.init(address=head.address, runtime_env=env, **logging_options)
     except ray.exceptions.RuntimeEnvSetupError as error:
         with suppress(Exception):  # close the partial connection; the relevant error is raised below
@@ -90,7 +90,7 @@ def connect(address: str | None, actors: int) -> bool:
 
 
 @contextmanager
-def kept_alive(address: str | None, actors: int) -> Iterator[None]:
+def keep_connected(address: str | None, actors: int) -> Iterator[None]:
     """Keep one Ray connection open across several runs, so that Ray starts only once."""
     started = connect(address, actors)
     try:
@@ -102,7 +102,7 @@ def kept_alive(address: str | None, actors: int) -> Iterator[None]:
 
 def disconnect() -> None:
     """Undo :func:`connect`, shutting Ray down if it is embedded."""
-    end_ray()
+    shutdown_ray()
     _set_ray_reports(shown=True)
 
 

@@ -17,7 +17,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from simdist.machine.tempdirs import own_folder
+from simdist.machine.tempdirs import locked_tempdir
 from simdist.ray.fork_server import fork_server
 from simdist.ray.isolation import disable_api_server, ensure_auth_token
 
@@ -37,16 +37,21 @@ def start_embedded(cpus: int, **quiet: Any) -> None:
     with ExitStack() as stack:
         temp_root = tempfile.gettempdir()
         fits = len(os.fsencode(temp_root)) + _SOCKET_SUFFIX_BYTES <= _MAX_SOCKET_PATH_BYTES
-        folder = stack.enter_context(own_folder(Path(temp_root if fits else "/tmp")))
+        folder = stack.enter_context(locked_tempdir(Path(temp_root if fits else "/tmp")))
         fork_args = stack.enter_context(fork_server(folder)) if sys.platform == "linux" else []
         stack.callback(_kill_all, started)
-        with signals_left_alone(), on_loopback(), disable_api_server(), _manage_processes(started, fork_args):
+        with (
+            preserve_sigterm_handler(),
+            bind_to_loopback(),
+            disable_api_server(),
+            _manage_processes(started, fork_args),
+        ):
             # Without "local", Ray would attach to any cluster that is running on this machine.
             ray.init("local", num_cpus=cpus, include_dashboard=False, _temp_dir=str(folder / "ray"), **quiet)
         _resources.push(stack.pop_all())
 
 
-def end_ray() -> None:
+def shutdown_ray() -> None:
     """Disconnect from Ray, shutting it down if it is embedded."""
     import ray
 
@@ -55,7 +60,7 @@ def end_ray() -> None:
 
 
 @contextmanager
-def signals_left_alone() -> Iterator[None]:
+def preserve_sigterm_handler() -> Iterator[None]:
     """Prevent Ray from replacing the SIGTERM handler, since Ray's handler exits without saving a checkpoint.
 
     Ray's C++ core also installs a handler, which prints a stack trace, so the Python handler is reinstalled on exit.
@@ -74,7 +79,7 @@ def signals_left_alone() -> Iterator[None]:
 
 
 @contextmanager
-def on_loopback() -> Iterator[None]:
+def bind_to_loopback() -> Iterator[None]:
     """Make Ray use the loopback address as this node's address, so that its servers listen only there.
 
     Both Ray's constant and its environment variable are set: Ray reads the variable at import time, which may have

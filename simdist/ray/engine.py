@@ -15,28 +15,35 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from simdist.engines.checkpoint_state import SavedPart
-from simdist.engines.codec_selection import Wiring
-from simdist.engines.cohort.stacked_block import StackedBlockResolver, block_cohort, part_of_mesh
-from simdist.engines.engine import Engine, MayBegin, peak_rss_bytes, set_threads
+from simdist.engines.checkpoint_state import SerializedBlock
+from simdist.engines.codec_selection import WireCodecs
+from simdist.engines.cohort.stacked_block import StackedBlockResolver, block_submesh, make_block_cohort_worker
+from simdist.engines.engine import Engine, StepGate, peak_rss_bytes, set_threads
 from simdist.engines.inline import inline_worker
-from simdist.engines.ipc.base import Alone, Exchange
-from simdist.engines.ipc.rendezvous import SECRET, Door, chosen_address, meet, open_door, refuse_shared_addresses
+from simdist.engines.ipc.base import Exchange, SingleBlockExchange
+from simdist.engines.ipc.rendezvous import (
+    SECRET_BYTES,
+    PeerEndpoint,
+    connect_peers,
+    interface_address,
+    open_listener,
+    reject_shared_addresses,
+)
 from simdist.engines.ipc.socket_transport import SocketExchange
-from simdist.engines.lockstep import BlockResolver, Hold, LockstepBlock, Resolver, StepOutcome
+from simdist.engines.lockstep import BlockResolver, LockstepBlock, PacingCallback, Resolver, StepOutcome
 from simdist.errors import SimdistError
-from simdist.machine.numerics_fingerprint import Node
-from simdist.machine.out_of_memory import what_helps
+from simdist.machine.numerics_fingerprint import NodeInfo
+from simdist.machine.out_of_memory import format_memory_advice
 from simdist.program import MeshShape, Worker
 from simdist.program.program import Program
-from simdist.ray.actors import Actor, ActorGroup, Failure
+from simdist.ray.actors import Actor, ActorGroup, WorkerFailure
 
 #: Number of steps submitted to the actors ahead of the step whose result the driver is waiting for.
-AHEAD = 2
+STEPS_AHEAD = 2
 
 
 @dataclass(frozen=True)
-class Stacking:
+class StackingMode:
     """Execution mode of an actor's block: one coroutine per worker, or one cohort with stacked tensors.
 
     A cohort computes the workers of a block together. For ``chunk``, see ``EngineSettings``.
@@ -47,9 +54,9 @@ class Stacking:
 
 
 class BlockActor(Actor):
-    """Actor that runs one block of workers; its methods return user-facing errors as :class:`Failure` values."""
+    """Actor that runs one block of workers; its methods return user-facing errors as :class:`WorkerFailure` values."""
 
-    def __init__(self, me: int, blocks: Sequence[range], mesh: MeshShape, threads: int, stacking: Stacking) -> None:
+    def __init__(self, me: int, blocks: Sequence[range], mesh: MeshShape, threads: int, stacking: StackingMode) -> None:
         self.blocks = blocks
         self.stacking = stacking
         self.me = me
@@ -63,7 +70,7 @@ class BlockActor(Actor):
 
         return str(ray.get_runtime_context().get_node_id()), str(ray.util.get_node_ip_address())
 
-    def open_door(self, ports: str | None, loopback: bool) -> Door | Failure:
+    def open_door(self, ports: str | None, loopback: bool) -> PeerEndpoint | WorkerFailure:
         """Start listening for connections from other blocks, and return the endpoint.
 
         Args:
@@ -73,21 +80,21 @@ class BlockActor(Actor):
         import ray
 
         try:
-            host = "127.0.0.1" if loopback else chosen_address() or ray.util.get_node_ip_address()
-            self.listening, door = open_door(host, ports)
+            host = "127.0.0.1" if loopback else interface_address() or ray.util.get_node_ip_address()
+            self.listening, door = open_listener(host, ports)
         except SimdistError as error:
-            return Failure(error)
+            return WorkerFailure(error)
         return door
 
     def start(
         self,
         make_program: Callable[[], Program],
-        make_wiring: Callable[[], Wiring],
+        make_wiring: Callable[[], WireCodecs],
         seed: int,
-        make_hold: Callable[[], Hold] | None,
-        doors: Sequence[Door],
+        make_hold: Callable[[], PacingCallback] | None,
+        doors: Sequence[PeerEndpoint],
         secret: bytes,
-    ) -> Failure | None:
+    ) -> WorkerFailure | None:
         """Connect to the other blocks at the endpoints ``doors``, and create this block's workers."""
         try:
             # Connect first, because building the program may take minutes longer on some nodes. Keep the connections on
@@ -99,23 +106,23 @@ class BlockActor(Actor):
             self.block = LockstepBlock(program, workers, resolver, make_hold() if make_hold else None)
             self.block.start()
         except SimdistError as error:
-            return Failure(error)
+            return WorkerFailure(error)
         return None
 
-    def _workers(self, wiring: Wiring, seed: int) -> tuple[list[Worker], Resolver]:
+    def _workers(self, wiring: WireCodecs, seed: int) -> tuple[list[Worker], Resolver]:
         indices = self.blocks[self.me]
         if self.stacking.stacked:
-            cohort = block_cohort(self.mesh, indices, seed, self.stacking.chunk)
+            cohort = make_block_cohort_worker(self.mesh, indices, seed, self.stacking.chunk)
             return [cohort], StackedBlockResolver(self.mesh, wiring, self.exchange)
         workers = [inline_worker(self.mesh, index, seed) for index in indices]
         return workers, BlockResolver(self.mesh, wiring, self.exchange)
 
-    def _join(self, doors: Sequence[Door], secret: bytes) -> Exchange:
+    def _join(self, doors: Sequence[PeerEndpoint], secret: bytes) -> Exchange:
         if not doors:
-            return Alone(self.mesh.workers)
-        return SocketExchange(self.blocks, self.me, meet(self.listening, doors, self.me, secret))
+            return SingleBlockExchange(self.mesh.workers)
+        return SocketExchange(self.blocks, self.me, connect_peers(self.listening, doors, self.me, secret))
 
-    def step(self, step: int) -> StepOutcome | Failure | None:
+    def step(self, step: int) -> StepOutcome | WorkerFailure | None:
         """Run one step; only block 0 returns the outcome, which is the same for all blocks."""
         if self.broken:
             # This step was queued before an earlier one failed; running it would desynchronize the peers.
@@ -124,18 +131,18 @@ class BlockActor(Actor):
         try:
             outcome = self.block.step(step)
         except SimdistError as error:
-            return Failure(error)
+            return WorkerFailure(error)
         self.broken = False
         return outcome if self.me == 0 else None
 
-    def save(self) -> bytes | Failure:
+    def save(self) -> bytes | WorkerFailure:
         """Return the serialized state of this block's workers."""
         try:
             return self.block.save(self.blocks[self.me])
         except SimdistError as error:
-            return Failure(error)
+            return WorkerFailure(error)
 
-    def restore(self, blocks: Sequence[Any], step: int) -> Failure | None:
+    def restore(self, blocks: Sequence[Any], step: int) -> WorkerFailure | None:
         """Restore this block's workers from a checkpoint.
 
         Args:
@@ -147,15 +154,15 @@ class BlockActor(Actor):
         try:
             self.block.restore(ray.get(list(blocks)), self.blocks[self.me], step)
         except SimdistError as error:
-            return Failure(error)
+            return WorkerFailure(error)
         return None
 
-    def parameters(self) -> dict[str, Tensor] | Failure | None:
+    def parameters(self) -> dict[str, Tensor] | WorkerFailure | None:
         """Return the full model parameters on block 0, and None on other blocks."""
         try:
             params = self.block.parameters()
         except SimdistError as error:
-            return Failure(error)
+            return WorkerFailure(error)
         return {name: x.cpu() for name, x in params.items()} if self.me == 0 else None
 
 
@@ -167,29 +174,29 @@ class RayEngine(Engine):
         make_wiring: picklable function that builds the codecs in each actor, where user files may have other paths.
         make_hold: builds each actor's pacing callback, for paced runs.
         blocks, device, threads, address, squeeze: see :class:`simdist.ray.actors.ActorGroup`.
-        ports: port range for connections between actors (see :func:`simdist.engines.ipc.rendezvous.port_range`).
+        ports: port range for connections between actors (see :func:`simdist.engines.ipc.rendezvous.parse_port_range`).
     """
 
     def __init__(
         self,
         make_program: Callable[[], Program],
         mesh: MeshShape,
-        make_wiring: Callable[[], Wiring],
+        make_wiring: Callable[[], WireCodecs],
         seed: int,
         blocks: Sequence[range],
         *,
-        make_hold: Callable[[], Hold] | None = None,
+        make_hold: Callable[[], PacingCallback] | None = None,
         device: str = "cpu",
         threads: int = 1,
-        stacking: Stacking = Stacking(),
+        stacking: StackingMode = StackingMode(),
         address: str | None = None,
         squeeze: bool = False,
         ports: str | None = None,
     ) -> None:
         if stacking.stacked:
             for block in blocks:
-                part_of_mesh(mesh, block)
-        memory_advice = what_helps(stacking.stacked, stacking.chunk, len(blocks))
+                block_submesh(mesh, block)
+        memory_advice = format_memory_advice(stacking.stacked, stacking.chunk, len(blocks))
         self._group = ActorGroup(blocks, device, address, threads, memory_advice, squeeze, mesh.shards)
         self._actor_args = (list(blocks), mesh, threads, stacking)
         self._start_args = (make_program, make_wiring, seed, make_hold)
@@ -197,31 +204,31 @@ class RayEngine(Engine):
 
     def start(self) -> None:
         self._group.start(BlockActor, *self._actor_args)
-        doors: list[Door] = []
+        doors: list[PeerEndpoint] = []
         if len(self._group.blocks) > 1:
             nodes = self._group.call("node")
             doors = self._group.call("open_door", self._ports, len(set(nodes)) == 1)
-            refuse_shared_addresses(doors, [address for _, address in nodes])
-        self._group.call("start", *self._start_args, doors, os.urandom(SECRET))
+            reject_shared_addresses(doors, [address for _, address in nodes])
+        self._group.call("start", *self._start_args, doors, os.urandom(SECRET_BYTES))
 
-    def steps(self, first: int, last: int, may_begin: MayBegin = lambda step: True) -> Iterator[StepOutcome]:
+    def steps(self, first: int, last: int, may_begin: StepGate = lambda step: True) -> Iterator[StepOutcome]:
         ahead: list[list[Any]] = []
         for step in range(first, last + 1):
             if not may_begin(step):
                 break
-            ahead.append(self._group.begin("step", step))
-            if len(ahead) > AHEAD:
-                yield self._group.results(ahead.pop(0))[0]
+            ahead.append(self._group.submit("step", step))
+            if len(ahead) > STEPS_AHEAD:
+                yield self._group.wait_for(ahead.pop(0))[0]
         while ahead:
-            yield self._group.results(ahead.pop(0))[0]
+            yield self._group.wait_for(ahead.pop(0))[0]
 
-    def save(self) -> Iterator[SavedPart]:
+    def save(self) -> Iterator[SerializedBlock]:
         # Fetch one block at a time to bound the driver's memory.
         for index, workers in enumerate(self._group.blocks):
-            data: bytes = self._group.results([self._group.begin_one(index, "save")], [index])[0]
-            yield SavedPart(workers, data)
+            data: bytes = self._group.wait_for([self._group.submit_one(index, "save")], [index])[0]
+            yield SerializedBlock(workers, data)
 
-    def restore(self, parts: Sequence[SavedPart], step: int) -> None:
+    def restore(self, parts: Sequence[SerializedBlock], step: int) -> None:
         import ray
 
         by_actor: dict[int, list[Any]] = {index: [] for index in range(len(self._group.blocks))}
@@ -230,8 +237,8 @@ class RayEngine(Engine):
             for index, block in enumerate(self._group.blocks):
                 if block.start < saved.stop and saved.start < block.stop:
                     by_actor[index].append(reference)
-        self._group.results(
-            [self._group.begin_one(i, "restore", references, step) for i, references in by_actor.items()]
+        self._group.wait_for(
+            [self._group.submit_one(i, "restore", references, step) for i, references in by_actor.items()]
         )
 
     @property
@@ -243,8 +250,8 @@ class RayEngine(Engine):
         params: dict[str, Tensor] = self._group.call("parameters")[0]
         return {name: torch.as_tensor(x) for name, x in params.items()}
 
-    def nodes(self) -> list[Node]:
-        return self._group.described()
+    def nodes(self) -> list[NodeInfo]:
+        return self._group.describe_nodes()
 
     def peak_rss_bytes(self) -> int:
         peaks: list[int] = self._group.call("peak_rss_bytes")

@@ -13,17 +13,17 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from simdist.engines.checkpoint_state import SavedPart
-from simdist.engines.codec_selection import Wiring
+from simdist.engines.checkpoint_state import SerializedBlock
+from simdist.engines.codec_selection import WireCodecs
 from simdist.engines.engine import peak_rss_bytes, set_threads
-from simdist.engines.event.block import Asked, Delivery, Script, block_of
-from simdist.engines.event.checkpoint_state import Parcels
+from simdist.engines.event.block import Delivery, ProgramSpec, WorkerOutput, make_event_block
+from simdist.engines.event.checkpoint_state import PayloadRefs
 from simdist.engines.event.engine import EventEngine
 from simdist.errors import SimdistError
-from simdist.machine.numerics_fingerprint import Node
-from simdist.machine.out_of_memory import what_helps
+from simdist.machine.numerics_fingerprint import NodeInfo
+from simdist.machine.out_of_memory import format_memory_advice
 from simdist.program import MeshShape
-from simdist.ray.actors import Actor, ActorGroup, Failure
+from simdist.ray.actors import Actor, ActorGroup, WorkerFailure
 
 
 class EventActor(Actor):
@@ -34,36 +34,38 @@ class EventActor(Actor):
         self.mesh = mesh
         set_threads(threads)
 
-    def start(self, make_script: Callable[[], Script], make_wiring: Callable[[], Wiring], seed: int) -> Failure | None:
+    def start(
+        self, make_script: Callable[[], ProgramSpec], make_wiring: Callable[[], WireCodecs], seed: int
+    ) -> WorkerFailure | None:
         """Create this block's workers."""
         import ray
 
         try:
-            self.block = block_of(make_script(), self.mesh, self.mine, make_wiring(), seed, ray.put, ray.get)
+            self.block = make_event_block(make_script(), self.mesh, self.mine, make_wiring(), seed, ray.put, ray.get)
         except SimdistError as error:
-            return Failure(error)
+            return WorkerFailure(error)
         return None
 
-    def resume(self, deliveries: Mapping[int, tuple[Delivery, ...] | None]) -> list[Asked] | Failure:
+    def resume(self, deliveries: Mapping[int, tuple[Delivery, ...] | None]) -> list[WorkerOutput] | WorkerFailure:
         """Resume the given workers with their deliveries, and return their next requests."""
         try:
             return self.block.resume(deliveries)
         except SimdistError as error:
-            return Failure(error)
+            return WorkerFailure(error)
 
-    def save(self, parcels: Parcels) -> bytes | Failure:
+    def save(self, parcels: PayloadRefs) -> bytes | WorkerFailure:
         """Serialize the state of this block's workers and of their in-flight messages."""
         try:
             return self.block.save(parcels)
         except SimdistError as error:
-            return Failure(error)
+            return WorkerFailure(error)
 
-    def restore(self, blocks: Sequence[bytes]) -> Parcels | Failure:
+    def restore(self, blocks: Sequence[bytes]) -> PayloadRefs | WorkerFailure:
         """Restore this block's workers from the saved blocks that contain them."""
         try:
             return self.block.restore(blocks)
         except SimdistError as error:
-            return Failure(error)
+            return WorkerFailure(error)
 
     def parameters(self) -> dict[str, Tensor] | None:
         """Return the final parameters, or None if no worker of this block holds them."""
@@ -76,9 +78,9 @@ class RayEventEngine(EventEngine):
 
     def __init__(
         self,
-        make_script: Callable[[], Script],
+        make_script: Callable[[], ProgramSpec],
         mesh: MeshShape,
-        make_wiring: Callable[[], Wiring],
+        make_wiring: Callable[[], WireCodecs],
         seed: int,
         blocks: Sequence[range],
         *,
@@ -86,7 +88,7 @@ class RayEventEngine(EventEngine):
         threads: int = 1,
         address: str | None = None,
     ) -> None:
-        self._group = ActorGroup(blocks, device, address, threads, what_helps(False, None, len(blocks)))
+        self._group = ActorGroup(blocks, device, address, threads, format_memory_advice(False, None, len(blocks)))
         self._owner = {worker: actor for actor, block in enumerate(blocks) for worker in block}
         self._actor_args = (list(blocks), mesh, threads)
         self._start_args = (make_script, make_wiring, seed)
@@ -95,33 +97,33 @@ class RayEventEngine(EventEngine):
         self._group.start(EventActor, *self._actor_args)
         self._group.call("start", *self._start_args)
 
-    def resume(self, deliveries: Mapping[int, tuple[Delivery, ...] | None]) -> list[Asked]:
+    def resume(self, deliveries: Mapping[int, tuple[Delivery, ...] | None]) -> list[WorkerOutput]:
         by_actor: dict[int, dict[int, tuple[Delivery, ...] | None]] = defaultdict(dict)
         for worker, answers in deliveries.items():
             by_actor[self._owner[worker]][worker] = answers
-        references = [self._group.begin_one(actor, "resume", batch) for actor, batch in by_actor.items()]
-        requests: list[list[Asked]] = self._group.results(references, list(by_actor))
+        references = [self._group.submit_one(actor, "resume", batch) for actor, batch in by_actor.items()]
+        requests: list[list[WorkerOutput]] = self._group.wait_for(references, list(by_actor))
         return sorted((request for block in requests for request in block), key=lambda request: request.worker)
 
-    def save(self, parcels: Parcels) -> Iterator[SavedPart]:
+    def save(self, parcels: PayloadRefs) -> Iterator[SerializedBlock]:
         for index, workers in enumerate(self._group.blocks):
             sent = {place: parcel for place, parcel in parcels.items() if place.worker in workers}
-            data: bytes = self._group.results([self._group.begin_one(index, "save", sent)], [index])[0]
-            yield SavedPart(workers, data)
+            data: bytes = self._group.wait_for([self._group.submit_one(index, "save", sent)], [index])[0]
+            yield SerializedBlock(workers, data)
 
-    def restore(self, parts: Sequence[SavedPart]) -> Parcels:
+    def restore(self, parts: Sequence[SerializedBlock]) -> PayloadRefs:
         parcels: dict[Any, Any] = {}
         for index, workers in enumerate(self._group.blocks):
             data = [part.data for part in parts if not set(workers).isdisjoint(part.workers)]
-            parcels |= self._group.results([self._group.begin_one(index, "restore", data)], [index])[0]
+            parcels |= self._group.wait_for([self._group.submit_one(index, "restore", data)], [index])[0]
         return parcels
 
     def parameters(self) -> dict[str, Tensor] | None:
         final = next((params for params in self._group.call("parameters") if params is not None), None)
         return None if final is None else {name: torch.as_tensor(x) for name, x in final.items()}
 
-    def nodes(self) -> list[Node]:
-        return self._group.described()
+    def nodes(self) -> list[NodeInfo]:
+        return self._group.describe_nodes()
 
     def peak_rss_bytes(self) -> int:
         peaks: list[int] = self._group.call("peak_rss_bytes")

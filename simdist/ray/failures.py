@@ -6,7 +6,7 @@ import re
 import socket
 from typing import Any, NamedTuple
 
-from simdist.engines.ipc.rendezvous import Parted, Unreachable
+from simdist.engines.ipc.rendezvous import PeerDisconnectedError, PeerUnreachableError
 from simdist.errors import InputError
 from simdist.ray.cluster import first_line
 
@@ -14,7 +14,7 @@ from simdist.ray.cluster import first_line
 ANSWER_SECONDS = 3
 
 
-class NodePort(NamedTuple):
+class RayletAddress(NamedTuple):
     """The host and port on which a node's raylet listens."""
 
     host: str
@@ -27,7 +27,7 @@ _NODE_GONE = ("node has died", "node was terminated", "NODE_DIED", "node it was 
 _LOW_ON_MEMORY = ("running low on memory", "memory pressure", "memory monitor")
 
 
-def is_loss(error: BaseException | None) -> bool:
+def is_lost_error(error: BaseException | None) -> bool:
     """Return whether an error means that a process, node or object was lost, as opposed to a program bug."""
     from ray import exceptions
 
@@ -43,12 +43,12 @@ def is_loss(error: BaseException | None) -> bool:
     return isinstance(error, lost)
 
 
-def lost_touch(error: BaseException | None) -> bool:
+def is_disconnect(error: BaseException | None) -> bool:
     """Return whether an actor's error is a broken connection, which may just be a symptom of a peer's death."""
-    return is_loss(error) or isinstance(error, (Parted, Unreachable))
+    return is_lost_error(error) or isinstance(error, (PeerDisconnectedError, PeerUnreachableError))
 
 
-def what_happened(error: BaseException, helps: str, node: NodePort | None = None) -> str:
+def describe_loss(error: BaseException, helps: str, node: RayletAddress | None = None) -> str:
     """Describe how an actor or task was lost, as a phrase that follows its name in an error message.
 
     Args:
@@ -64,9 +64,9 @@ def what_happened(error: BaseException, helps: str, node: NodePort | None = None
         return (
             f"was killed by Ray's memory monitor: its node{_format_node_address(text)} ran out of memory{full}; {helps}"
         )
-    if (gone := None if node is None else gone_node(node)) is not None:
+    if (gone := None if node is None else probe_dead_node(node)) is not None:
         return f"died with its node {gone}, which no longer responds"
-    if isinstance(error, Parted):  # both nodes are alive, but the network between them failed
+    if isinstance(error, PeerDisconnectedError):  # both nodes are alive, but the network between them failed
         return first_line(error)
     if isinstance(error, exceptions.ActorUnavailableError):
         return "is no longer reachable (its process or its node is gone)"
@@ -79,7 +79,7 @@ def what_happened(error: BaseException, helps: str, node: NodePort | None = None
     return f"was lost ({first_line(error)})"
 
 
-def gone_node(node: NodePort) -> str | None:
+def probe_dead_node(node: RayletAddress) -> str | None:
     """Return the node's address if its raylet does not accept connections, or None if it does.
 
     The node is probed directly, because Ray terminates a process that queries a dead head.
@@ -91,12 +91,12 @@ def gone_node(node: NodePort) -> str | None:
     return None
 
 
-def refusal(error: BaseException) -> str | None:
+def get_init_failure(error: BaseException) -> str | None:
     """Return the reason why an actor's constructor failed, such as a missing library, or None for other errors."""
-    return quoted_error(error) if getattr(error, "actor_init_failed", False) else None
+    return extract_remote_error(error) if getattr(error, "actor_init_failed", False) else None
 
 
-def not_taken_over(error: BaseException) -> InputError:
+def make_runtime_env_error(error: BaseException) -> InputError:
     """Convert Ray's error about a failed runtime environment setup to an InputError."""
     expected = "nodes with the same Python, Ray and torch as here"
     if "No space left" in str(error):
@@ -105,12 +105,13 @@ def not_taken_over(error: BaseException) -> InputError:
             "start --temp-dir`"
         )
     return InputError(
-        f"got a Ray cluster whose nodes cannot set up this package and the working directory ({quoted_error(error)}); "
+        "got a Ray cluster whose nodes cannot set up this package and the working directory "
+        f"({extract_remote_error(error)}); "
         f"expected {expected}"
     )
 
 
-def quoted_error(error: BaseException) -> str:
+def extract_remote_error(error: BaseException) -> str:
     """Return the last exception line of the traceback that is embedded in a Ray error."""
     lines = [line.strip() for line in str(error).strip().splitlines()] or [type(error).__name__]
     return next((line for line in reversed(lines) if re.match(r"[\w.]+(Error|Exception|Interrupt)\b", line)), lines[-1])
@@ -132,7 +133,7 @@ def _format_node_address(text: str) -> str:
     return f" on {match[1].rstrip(',.')}" if match else ""
 
 
-def oldest(errors: dict[int, Any]) -> int:
+def find_root_cause(errors: dict[int, Any]) -> int:
     """Return the actor most likely to be the root cause, preferring a dead actor to an unreachable one."""
     from ray import exceptions
 

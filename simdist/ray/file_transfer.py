@@ -11,33 +11,33 @@ from collections.abc import Iterator
 from pathlib import Path
 
 #: Maximum chunk size in bytes; each chunk is one Ray object.
-PIECE = 8 << 20
+CHUNK_BYTES = 8 << 20
 
 #: A chunk: a file's relative path, and the bytes to append to that file.
-Piece = tuple[str, bytes]
+FileChunk = tuple[str, bytes]
 
 
-def travelling(folder: Path) -> frozenset[str]:
-    """Return the relative paths of the files that :func:`pieces_of` sends."""
+def list_transfer_files(folder: Path) -> frozenset[str]:
+    """Return the relative paths of the files that :func:`iter_folder_chunks` sends."""
     return frozenset(name for name in _list_entries(folder) if (folder / name).is_file())
 
 
-def pieces_of(folder: Path) -> Iterator[Piece]:
+def iter_folder_chunks(folder: Path) -> Iterator[FileChunk]:
     """Yield the chunks of all files in a folder, or nothing if the folder does not exist."""
-    for name in sorted(travelling(folder)):
-        yield from pieces_of_file(folder / name, name)
+    for name in sorted(list_transfer_files(folder)):
+        yield from iter_file_chunks(folder / name, name)
 
 
-def pieces_of_file(path: Path, name: str) -> Iterator[Piece]:
+def iter_file_chunks(path: Path, name: str) -> Iterator[FileChunk]:
     """Yield the chunks of a file; an empty file yields one empty chunk."""
     with path.open("rb") as file:
-        data = file.read(PIECE)
+        data = file.read(CHUNK_BYTES)
         yield name, data
-        while data := file.read(PIECE):
+        while data := file.read(CHUNK_BYTES):
             yield name, data
 
 
-def write(piece: Piece, folder: Path, *, again: bool) -> None:
+def write_chunk(piece: FileChunk, folder: Path, *, again: bool) -> None:
     """Write a chunk to its file in ``folder``.
 
     Args:
@@ -49,7 +49,7 @@ def write(piece: Piece, folder: Path, *, again: bool) -> None:
         file.write(data)
 
 
-class Arrival:
+class FolderReceiver:
     """Staging area for a folder that is received in chunks.
 
     Args:
@@ -60,14 +60,14 @@ class Arrival:
         self._target = target
         self._folder = target.with_name(f".{target.name}.arriving")
         self._received: set[str] = set()
-        self.drop()
+        self.discard()
 
-    def take(self, piece: Piece) -> None:
+    def write(self, piece: FileChunk) -> None:
         """Write a chunk to the staging folder."""
-        write(piece, self._folder, again=piece[0] in self._received)
+        write_chunk(piece, self._folder, again=piece[0] in self._received)
         self._received.add(piece[0])
 
-    def settle(self, sent: frozenset[str]) -> None:
+    def commit(self, sent: frozenset[str]) -> None:
         """Move the staged folder to the target path.
 
         Args:
@@ -93,7 +93,7 @@ class Arrival:
         self._folder.replace(self._target)
         shutil.rmtree(old, ignore_errors=True)
 
-    def drop(self) -> None:
+    def discard(self) -> None:
         """Delete the staging folder."""
         shutil.rmtree(self._folder, ignore_errors=True)
 

@@ -13,7 +13,7 @@ import sys
 from pathlib import Path
 
 #: The OOM killer's priority setting, which Ray raises so that its workers are killed first.
-OFFERED = Path("/proc/self/oom_score_adj")
+OOM_SCORE_ADJ = Path("/proc/self/oom_score_adj")
 
 
 def main(server: str, *command: str) -> None:
@@ -23,7 +23,7 @@ def main(server: str, *command: str) -> None:
         "environment": dict(os.environ),
         "folder": os.getcwd(),
         "priority": os.getpriority(os.PRIO_PROCESS, 0),
-        "offered": OFFERED.read_text(),
+        "offered": OOM_SCORE_ADJ.read_text(),
     }
     try:
         with socket.socket(socket.AF_UNIX) as connection:

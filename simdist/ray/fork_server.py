@@ -23,7 +23,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from simdist.ray.fork_client import OFFERED
+from simdist.ray.fork_client import OOM_SCORE_ADJ
 
 CLIENT = Path(__file__).with_name("fork_client.py")
 
@@ -31,7 +31,7 @@ CLIENT = Path(__file__).with_name("fork_client.py")
 MODULES = ("simdist.runs.builders", "simdist.ray.engine")
 
 #: Timeout, in seconds, for reading a client's request.
-ASK_SECONDS = 5
+REQUEST_SECONDS = 5
 
 #: Server script. It imports from the parent's ``sys.path`` and passes Python's default path on to its forks.
 _PROGRAM = """
@@ -101,7 +101,7 @@ def serve(listening: int, path: Sequence[str]) -> None:
 def _fork_for_client(connection: socket.socket) -> list[str] | None:
     """Fork for one client; return the command to run in the child, and None in the server."""
     files: list[int] = []
-    connection.settimeout(ASK_SECONDS)
+    connection.settimeout(REQUEST_SECONDS)
     try:
         _, files, _, _ = socket.recv_fds(connection, 1, 3)
         with connection.makefile("rb") as line:
@@ -126,7 +126,7 @@ def _adopt_client_state(request: Mapping[str, Any], files: Sequence[int]) -> Non
     """Apply the client's priority, environment, working directory and standard streams to this process."""
     os.setpgid(0, 0)  # killing this worker's process group must not kill other workers
     os.setpriority(os.PRIO_PROCESS, 0, request["priority"])
-    OFFERED.write_text(request["offered"])
+    OOM_SCORE_ADJ.write_text(request["offered"])
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     os.environ.clear()
     os.environ.update(request["environment"])

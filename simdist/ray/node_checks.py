@@ -6,26 +6,26 @@ import platform
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
-from simdist.machine.numerics_fingerprint import VERSIONS, Node, arithmetic, told_apart, versions
+from simdist.machine.numerics_fingerprint import VERSIONS, NodeInfo, describe_mismatches, get_fingerprint, get_versions
 
 #: Seconds that a node may take to unpack the runtime environment and import torch.
 SURVEY_SECONDS = 300
 
 
-def describe() -> Node:
+def describe_node() -> NodeInfo:
     """Describe the node that the calling actor or task runs on."""
     import ray
 
-    return Node(f"{ray.util.get_node_ip_address()} ({platform.node()})", versions(), arithmetic())
+    return NodeInfo(f"{ray.util.get_node_ip_address()} ({platform.node()})", get_versions(), get_fingerprint())
 
 
-def survey() -> list[Node]:
+def survey_nodes() -> list[NodeInfo]:
     """Describe every live node that has CPUs, skipping nodes that fail or do not respond in time."""
     import ray
     from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
     references = [
-        ray.remote(describe)
+        ray.remote(describe_node)
         .options(num_cpus=0, scheduling_strategy=NodeAffinitySchedulingStrategy(node["NodeID"], soft=False))
         .remote()
         for node in ray.nodes()
@@ -38,14 +38,14 @@ def survey() -> list[Node]:
     return nodes
 
 
-def unlike(driver: Mapping[str, str], nodes: Sequence[Node]) -> str:
+def describe_version_mismatch(driver: Mapping[str, str], nodes: Sequence[NodeInfo]) -> str:
     """Return an error message if any node's package versions differ from the driver's, or else an empty string.
 
     Different versions may generate different random numbers or misread each other's messages. Different processors, or
-    different builds of one version, only round differently; :func:`simdist.results.io.environment.computing` reports
+    different builds of one version, only round differently; :func:`simdist.results.io.environment.record_nodes` reports
     those.
     """
-    mismatch = told_apart([("the driver", driver), *((node.name, node.versions) for node in nodes)], VERSIONS)
+    mismatch = describe_mismatches([("the driver", driver), *((node.name, node.versions) for node in nodes)], VERSIONS)
     if not mismatch:
         return ""
     return (

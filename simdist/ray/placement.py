@@ -8,9 +8,9 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from simdist.errors import InputError
-from simdist.ray.autoscaler import GROW_SECONDS, IDLE_SECONDS, Growth
-from simdist.ray.cluster import cores
-from simdist.ray.failures import NodePort
+from simdist.ray.autoscaler import GROW_SECONDS, IDLE_SECONDS, ClusterGrowth
+from simdist.ray.cluster import count_cores
+from simdist.ray.failures import RayletAddress
 
 #: Seconds to wait for resources that other jobs hold, and seconds before the wait is announced.
 PLACE_SECONDS = 180
@@ -20,7 +20,7 @@ PATIENCE_SECONDS = 5
 _UNIT = 1e-4
 
 
-class Places:
+class ActorPlacement:
     """A Ray placement group (strategy SPREAD) with one bundle per actor, or per set of colocated actors.
 
     Attributes:
@@ -44,10 +44,10 @@ class Places:
         self._device = device
         self._embedded = embedded
         self._squeeze = squeeze
-        self._growth = Growth()
+        self._growth = ClusterGrowth()
         self._group: Any = None
         self._requested: Mapping[str, float] = {}
-        self.nodes: list[NodePort] = []
+        self.nodes: list[RayletAddress] = []
 
     def reserve(self) -> list[dict[str, Any]]:
         """Reserve resources and return each actor's Ray options, ordered so that adjacent actors share a node.
@@ -64,7 +64,7 @@ class Places:
             self._together = 1
         started, announced = time.monotonic(), False
         while not self._try_reserve(need):
-            growing = bool(self._growth.most())
+            growing = bool(self._growth.max_cpus())
             timeout = GROW_SECONDS if growing else PLACE_SECONDS
             if not announced:
                 autoscaler_note = f"its autoscaler has {IDLE_SECONDS} s to start adding nodes; " if growing else ""
@@ -95,7 +95,7 @@ class Places:
 
     def _try_reserve_colocated(self, need: Mapping[str, float]) -> bool:
         """Try to reserve colocated bundles, which requires large enough nodes and whole CPUs and GPUs per actor."""
-        groups = sum(room(node, need) // self._together for node in _nodes())
+        groups = sum(count_actor_slots(node, need) // self._together for node in _nodes())
         whole = all(float(count).is_integer() for count in need.values())
         return whole and groups * self._together >= self._actors and self._try_reserve(need)
 
@@ -131,11 +131,11 @@ class Places:
             if not gpus:
                 raise InputError("engine.device: got 'cuda', but the Ray cluster has no GPU; expected 'cpu'")
             need["num_gpus"] = gpu_share(self._actors, int(gpus))
-        capacity = sum(room(node, need) for node in _nodes())
-        if capacity >= self._actors or self._growth.most() >= need["num_cpus"] * self._actors:
+        capacity = sum(count_actor_slots(node, need) for node in _nodes())
+        if capacity >= self._actors or self._growth.max_cpus() >= need["num_cpus"] * self._actors:
             return need
         if self._squeeze and available.get("CPU", 0) >= _UNIT * self._actors:
-            need["num_cpus"] = largest_share([node.get("CPU", 0) for node in _nodes()], self._actors)
+            need["num_cpus"] = largest_cpu_share([node.get("CPU", 0) for node in _nodes()], self._actors)
             return need
         gpu_note = " (only CPUs on GPU nodes count)" if "num_gpus" in need else ""
         autoscaler_note = ", and its autoscaler is not adding nodes" if self._growth.idle else ""
@@ -155,30 +155,32 @@ class Places:
         from ray.util.placement_group import placement_group_table
 
         node_of: dict[int, str] = placement_group_table(self._group)["bundles_to_node_id"]
-        bundles = by_node([node_of[index] for index in range(len(node_of))])
+        bundles = sort_bundles_by_node([node_of[index] for index in range(len(node_of))])
         order = [index for index in bundles for _ in range(self._together)]
         # Look up the addresses now, because the head may be gone by the time they are needed.
-        ports = {node["NodeID"]: NodePort(node["NodeManagerAddress"], node["NodeManagerPort"]) for node in ray.nodes()}
+        ports = {
+            node["NodeID"]: RayletAddress(node["NodeManagerAddress"], node["NodeManagerPort"]) for node in ray.nodes()
+        }
         self.nodes = [ports[node_of[index]] for index in order]
         return order
 
 
-def sharing_a_replica(blocks: Sequence[range], shards: int) -> int:
+def count_colocated_blocks(blocks: Sequence[range], shards: int) -> int:
     """Return the fewest consecutive blocks that together hold only whole replicas, or 1 if that takes all blocks.
 
-    >>> [sharing_a_replica([range(at, at + 2) for at in range(0, 12, 2)], shards) for shards in (2, 3, 4, 12)]
+    >>> [count_colocated_blocks([range(at, at + 2) for at in range(0, 12, 2)], shards) for shards in (2, 3, 4, 12)]
     [1, 3, 2, 1]
     """
     sizes = (size for size in range(1, len(blocks)) if len(blocks) % size == 0)
     return next((size for size in sizes if all(block.start % shards == 0 for block in blocks[::size])), 1)
 
 
-def by_node(nodes: Sequence[str]) -> list[int]:
+def sort_bundles_by_node(nodes: Sequence[str]) -> list[int]:
     """Return bundle indices grouped by node, starting with the node that has the most bundles.
 
     The shards of a replica are in adjacent blocks, so this order keeps most replicas on a single node.
 
-    >>> by_node(["a", "b", "b", "c", "b", "b", "a", "c"])
+    >>> sort_bundles_by_node(["a", "b", "b", "c", "b", "b", "a", "c"])
     [1, 2, 4, 5, 0, 6, 3, 7]
     """
     places = {node: [index for index, other in enumerate(nodes) if other == node] for node in nodes}
@@ -195,12 +197,12 @@ def gpu_share(actors: int, gpus: int) -> float:
     return round(1 / _UNIT) // on_each * _UNIT if on_each > 1 else 1.0
 
 
-def room(node: Mapping[str, float], need: Mapping[str, float]) -> int:
+def count_actor_slots(node: Mapping[str, float], need: Mapping[str, float]) -> int:
     """Return the number of actors that fit on an idle node, given each actor's CPU and GPU requirements.
 
-    >>> room({"CPU": 8}, {"num_cpus": 2}), room({"CPU": 8}, {"num_cpus": 2, "num_gpus": 0.5})
+    >>> count_actor_slots({"CPU": 8}, {"num_cpus": 2}), count_actor_slots({"CPU": 8}, {"num_cpus": 2, "num_gpus": 0.5})
     (4, 0)
-    >>> room({"CPU": 8, "GPU": 1}, {"num_cpus": 2, "num_gpus": 0.5})
+    >>> count_actor_slots({"CPU": 8, "GPU": 1}, {"num_cpus": 2, "num_gpus": 0.5})
     2
     """
     capacity = int(node.get("CPU", 0) // need["num_cpus"])
@@ -209,10 +211,10 @@ def room(node: Mapping[str, float], need: Mapping[str, float]) -> int:
     return min(capacity, int(node.get("GPU", 0)) * (round(1 / _UNIT) // round(need["num_gpus"] / _UNIT)))
 
 
-def largest_share(cpus: Sequence[float], actors: int) -> float:
+def largest_cpu_share(cpus: Sequence[float], actors: int) -> float:
     """Return the largest CPU share per actor at which all actors fit on nodes with the given CPU counts.
 
-    >>> largest_share([2, 0], 4), largest_share([2, 1], 2)
+    >>> largest_cpu_share([2, 0], 4), largest_cpu_share([2, 1], 2)
     (0.5, 1.0)
     """
     # Use integer multiples of Ray's unit, so that rounding cannot keep the last actor from fitting.
@@ -223,7 +225,7 @@ def largest_share(cpus: Sequence[float], actors: int) -> float:
 
 def warn_if_crowded(actors: int, threads: int) -> None:
     """Warn on stderr if the local actors have more threads in total than this machine has cores."""
-    available = cores()
+    available = count_cores()
     if actors * threads <= available:
         return
     with_threads = f" of {threads} threads" if threads > 1 else ""

@@ -1,7 +1,7 @@
 """Upload of this package and the working directory to a Ray cluster, and translation of paths on its nodes.
 
-Ray copies both to every node (its ``runtime_env``) and starts actors inside the copy. A scenario refers to user files
-by absolute paths that are valid only on the driver's machine, so actors map them to their own copy.
+Ray copies both to every node (its ``build_runtime_env``) and starts actors inside the copy. A scenario refers to user
+files by absolute paths that are valid only on the driver's machine, so actors map them to their own copy.
 """
 
 from __future__ import annotations
@@ -22,23 +22,23 @@ from pathlib import Path
 from typing import Any
 
 from simdist.errors import InputError
-from simdist.registry import arrive, typed_in
+from simdist.registry import collect_notebook_definitions, register_notebook_definitions
 
 PACKAGE = Path(__file__).parents[1]
 
 #: Results, environments and caches are never uploaded. Neither are files that .gitignore or .rayignore list, or that
 #: Ray cannot package.
-STAYS = (
+DEFAULT_EXCLUDES = (
     *("/runs/*", "!/runs/*.py", ".git", ".venv", "venv"),
     *("__pycache__", ".mypy_cache", ".pytest_cache", ".ruff_cache", ".hypothesis"),
 )
 
 #: Uploads larger than this many bytes trigger a notice.
-HEAVY = 50_000_000
+UPLOAD_WARNING_BYTES = 50_000_000
 
 #: Uploads larger than this many bytes exceed Ray's limit (512 MiB compressed) even if they shrink to a quarter, as text
 #: does. Ray would only find out after reading and compressing everything.
-TOO_HEAVY = 4 * 512 * 2**20
+UPLOAD_LIMIT_BYTES = 4 * 512 * 2**20
 
 #: Set by Ray for the driver of a submitted job.
 _JOB = "RAY_JOB_CONFIG_JSON_ENV_VAR"
@@ -49,8 +49,8 @@ _UPLOAD = "upload_py_modules_if_needed"
 _PATH = re.compile(r"(?P<before>(?:file:)?)(?P<path>/.*?)(?P<after>(?<=\.py):[A-Za-z_].*)?")
 
 
-def runtime_env() -> dict[str, Any]:
-    """Return the ``runtime_env`` for attaching to a cluster, omitting fields that a submitted job already sets.
+def build_runtime_env() -> dict[str, Any]:
+    """Return the ``build_runtime_env`` for attaching to a cluster, omitting fields that a submitted job already sets.
 
     Raises:
         InputError: if the working directory no longer exists or is far too large.
@@ -63,8 +63,8 @@ def runtime_env() -> dict[str, Any]:
         env["working_dir"] = _working_directory()
     home = env.get("working_dir")
     if env and "excludes" not in job_env:
-        excluded = list(cannot_travel(home)) if home else []
-        env["excludes"] = [*STAYS, *map(_exclude_pattern, excluded)]
+        excluded = list(find_unuploadable_paths(home)) if home else []
+        env["excludes"] = [*DEFAULT_EXCLUDES, *map(_exclude_pattern, excluded)]
         if outward := sorted(path for path in excluded if home and _points_outside(home, path)):
             _notify_once(
                 "symlinks that point outside the working directory are not uploaded to the nodes: "
@@ -77,7 +77,7 @@ def runtime_env() -> dict[str, Any]:
 
 
 @contextmanager
-def package_whole() -> Iterator[None]:
+def upload_full_package() -> Iterator[None]:
     """Keep the working directory's exclude patterns from applying to this package's upload.
 
     Ray applies ``excludes`` to ``py_modules`` too and has no setting to prevent it. An excluded symlink named
@@ -106,14 +106,14 @@ def _check_upload_size(folder: str, excludes: Sequence[str]) -> None:
     Raises:
         InputError: if the upload is so large that Ray would reject it after minutes of work.
     """
-    sizes = weights(Path(folder), excludes)
+    sizes = measure_upload_sizes(Path(folder), excludes)
     total = sum(sizes.values())
-    if total <= HEAVY:
+    if total <= UPLOAD_WARNING_BYTES:
         return
     largest = sorted(sizes, key=lambda name: -sizes[name])[:3]
     parts = ", ".join(f"{name} {sizes[name] / 1e6:.0f} MB" for name in largest)
     remedy = f"list files or folders that the nodes do not need in {folder}/.rayignore"
-    if total > TOO_HEAVY:
+    if total > UPLOAD_LIMIT_BYTES:
         raise InputError(
             f"got {total / 1e6:.0f} MB in the working directory (largest: {parts}), which would be uploaded to every "
             f"node; expected at most 512 MiB, compressed: {remedy}"
@@ -121,7 +121,7 @@ def _check_upload_size(folder: str, excludes: Sequence[str]) -> None:
     _notify_once(f"uploading {total / 1e6:.0f} MB of the working directory to every node (largest: {parts}); {remedy}")
 
 
-def weights(folder: Path, excludes: Sequence[str]) -> dict[str, int]:
+def measure_upload_sizes(folder: Path, excludes: Sequence[str]) -> dict[str, int]:
     """Return the bytes that Ray would upload from each top-level entry of a folder.
 
     This uses private Ray functions; the result is empty if the installed Ray version lacks them.
@@ -151,7 +151,7 @@ def _format_paths(paths: Sequence[str]) -> str:
     return ", ".join(paths[:3]) + (f" and {len(paths) - 3} more" if len(paths) > 3 else "")
 
 
-def cannot_travel(folder: str) -> Iterator[str]:
+def find_unuploadable_paths(folder: str) -> Iterator[str]:
     """Yield the relative paths under a folder that must be excluded from the upload.
 
     Ray hangs or fails on pipes, sockets, devices, dangling or cyclic symlinks, and unreadable entries. Symlinks that
@@ -163,7 +163,7 @@ def cannot_travel(folder: str) -> Iterator[str]:
 
 def _find_unuploadable(root: str, inside: str, above: frozenset[tuple[int, int]]) -> Iterator[str]:
     for name in os.listdir(os.path.join(root, inside)):
-        if name in STAYS or (inside == "runs" and not name.endswith(".py")):
+        if name in DEFAULT_EXCLUDES or (inside == "runs" and not name.endswith(".py")):
             continue
         path = os.path.join(inside, name)
         full_path = os.path.join(root, path)
@@ -193,23 +193,24 @@ def _exclude_pattern(path: str) -> str:
 
 
 @dataclass(frozen=True)
-class Luggage:
+class PortableConfig:
     """Settings as plain data, packaged for sending from the driver to an actor or task on another node.
 
     Attributes:
         data: the settings, with the driver's paths.
         home: the driver's working directory.
         files: the absolute paths in ``data`` that exist on the driver.
-        typed: pickled notebook-defined classes and functions that ``data`` refers to; empty if there are none.
+        notebook_pickle: pickled notebook-defined classes and functions that ``data`` refers to; empty if there are
+            none.
     """
 
     data: Mapping[str, Any]
     home: str
     files: frozenset[str]
-    typed: bytes = b""
+    notebook_pickle: bytes = b""
 
     @classmethod
-    def packed(cls, data: Mapping[str, Any]) -> Luggage:
+    def pack(cls, data: Mapping[str, Any]) -> PortableConfig:
         """Package settings on the driver.
 
         Raises:
@@ -223,9 +224,11 @@ class Luggage:
             return path
 
         _map_paths(data, note)
-        return cls(data, _working_directory(), frozenset(existing), _pickle_definitions(typed_in(data)))
+        return cls(
+            data, _working_directory(), frozenset(existing), _pickle_definitions(collect_notebook_definitions(data))
+        )
 
-    def unpacked(self) -> dict[str, Any]:
+    def unpack(self) -> dict[str, Any]:
         """Return the settings with their paths mapped to this node's copy of the working directory.
 
         Paths are unchanged on an embedded Ray, where nothing is uploaded.
@@ -233,15 +236,15 @@ class Luggage:
         Raises:
             InputError: if a file is missing on this node.
         """
-        if self.typed:
-            arrive(pickle.loads(self.typed))
-        return self.at(os.getcwd(), this_node()) if _was_uploaded() else dict(self.data)
+        if self.notebook_pickle:
+            register_notebook_definitions(pickle.loads(self.notebook_pickle))
+        return self.relocate(os.getcwd(), format_node_name()) if _was_uploaded() else dict(self.data)
 
-    def path_here(self, path: str) -> str:
+    def local_path(self, path: str) -> str:
         """Map a path on the driver to the corresponding path on this node."""
-        return self._map_path(path, os.getcwd(), this_node()) if _was_uploaded() else path
+        return self._map_path(path, os.getcwd(), format_node_name()) if _was_uploaded() else path
 
-    def at(self, copy: str, place: str) -> dict[str, Any]:
+    def relocate(self, copy: str, place: str) -> dict[str, Any]:
         """Return the settings with their paths mapped to a copy of the working directory.
 
         Args:
@@ -263,12 +266,12 @@ class Luggage:
             raise InputError(
                 f"got {path!r}, which is not on {place}; expected a file under the working directory {self.home!r}, "
                 "which is uploaded to every node (except for entries in .gitignore or .rayignore, symlinks that "
-                f"point outside it, and {', '.join(STAYS)}), or a path that all nodes share"
+                f"point outside it, and {', '.join(DEFAULT_EXCLUDES)}), or a path that all nodes share"
             )
         return path
 
 
-def this_node() -> str:
+def format_node_name() -> str:
     """Return a description of the current Ray node for error messages."""
     import ray
 

@@ -21,27 +21,27 @@ from pathlib import Path
 from typing import Any
 
 from simdist.errors import InputError, RunError
-from simdist.machine.numerics_fingerprint import versions
-from simdist.machine.tempdirs import own_folder
-from simdist.ray.autoscaler import GROW_SECONDS, Growth
+from simdist.machine.numerics_fingerprint import get_versions
+from simdist.machine.tempdirs import locked_tempdir
+from simdist.ray.autoscaler import GROW_SECONDS, ClusterGrowth
 from simdist.ray.cluster import first_line
-from simdist.ray.failures import is_loss, not_taken_over, what_happened
-from simdist.ray.file_transfer import Arrival, Piece, pieces_of, travelling, write
-from simdist.ray.node_checks import describe, unlike
+from simdist.ray.failures import describe_loss, is_lost_error, make_runtime_env_error
+from simdist.ray.file_transfer import FileChunk, FolderReceiver, iter_folder_chunks, list_transfer_files, write_chunk
+from simdist.ray.node_checks import describe_node, describe_version_mismatch
 from simdist.ray.placement import PATIENCE_SECONDS
 
 #: Maximum number of retries of a call whose task was lost.
 RETRIES = 3
 #: Maximum number of a task's chunks that may be queued for the driver.
-WAITING = 4
+MAX_QUEUED_CHUNKS = 4
 #: Calls submitted per cluster CPU. Some of them stay pending, so that an autoscaler sees the demand.
-AHEAD = 2
+CALLS_PER_CPU = 2
 #: Seconds that canceled tasks get to exit before they are killed.
 CANCEL_SECONDS = 10
 
 
 @dataclass(frozen=True)
-class Call:
+class FolderJob:
     """A function call that runs as a Ray task and writes an output folder.
 
     Attributes:
@@ -72,32 +72,32 @@ class _RunningCall:
         whole: whether the task has sent all of its output.
     """
 
-    call: Call
+    call: FolderJob
     losses: int
-    arrival: Arrival | None
+    arrival: FolderReceiver | None
     sent: frozenset[str] = frozenset()
     problem: str | None = None
     whole: bool = False
 
-    def take(self, arrived: Piece | str) -> None:
+    def take(self, arrived: FileChunk | str) -> None:
         if isinstance(arrived, str):
             self.problem, self.whole = arrived, True
         elif self.arrival:
-            self.arrival.take(arrived)
+            self.arrival.write(arrived)
 
     def settle(self) -> None:
         """Move the received folder into place if it is complete; a partial one must not replace checkpoints."""
         if self.arrival and self.whole:
-            self.arrival.settle(self.sent)
+            self.arrival.commit(self.sent)
         self.drop()
 
     def drop(self) -> None:
         if self.arrival:
-            self.arrival.drop()
+            self.arrival.discard()
 
 
-def fill_folders(
-    calls: Sequence[Call], into: Path, at_once: int | None, tell: Callable[[str], None], *, here: bool
+def run_folder_jobs(
+    calls: Sequence[FolderJob], into: Path, at_once: int | None, tell: Callable[[str], None], *, here: bool
 ) -> Iterator[tuple[str, str]]:
     """Run calls as tasks on the connected Ray, and yield (name, error message) as each one finishes.
 
@@ -115,11 +115,11 @@ def fill_folders(
     """
     import ray
 
-    shortage, growth = _describe_unschedulable(calls), Growth()
-    if shortage and not growth.most():
+    shortage, growth = _describe_unschedulable(calls), ClusterGrowth()
+    if shortage and not growth.max_cpus():
         raise InputError(shortage)
     deadline, announced = time.monotonic() + GROW_SECONDS, False
-    options = {"max_retries": 0, "num_returns": "streaming", "_generator_backpressure_num_objects": WAITING}
+    options = {"max_retries": 0, "num_returns": "streaming", "_generator_backpressure_num_objects": MAX_QUEUED_CHUNKS}
     into = into.absolute()
     queue = deque((call, 0) for call in sorted(calls, key=lambda call: call.actors > 0))
     running: dict[Any, _RunningCall] = {}
@@ -138,7 +138,7 @@ def fill_folders(
                 elif time.monotonic() > deadline:
                     raise InputError(f"{shortage} (no suitable node joined within {GROW_SECONDS} s)")
                 shortage = _describe_unschedulable(calls)
-                if shortage and not growth.most():
+                if shortage and not growth.max_cpus():
                     raise InputError(f"{shortage}, and the autoscaler is not adding nodes")
                 continue
             stream = ready[0]
@@ -161,15 +161,17 @@ def fill_folders(
             state.drop()
 
 
-def _submit(call: Call, losses: int, folder: Path, here: bool, options: dict[str, Any]) -> tuple[Any, _RunningCall]:
+def _submit(
+    call: FolderJob, losses: int, folder: Path, here: bool, options: dict[str, Any]
+) -> tuple[Any, _RunningCall]:
     """Submit a call as a Ray task, and return its result stream and state."""
     import ray
 
     if here:
         return ray.remote(_run_local).options(**options).remote(call.fill, folder), _RunningCall(call, losses, None)
-    state = _RunningCall(call, losses, Arrival(folder), travelling(folder))
-    chunks = [ray.put(piece) for piece in pieces_of(folder)]
-    return ray.remote(_run_remote).options(**options).remote(call.fill, call.name, chunks, versions()), state
+    state = _RunningCall(call, losses, FolderReceiver(folder), list_transfer_files(folder))
+    chunks = [ray.put(piece) for piece in iter_folder_chunks(folder)]
+    return ray.remote(_run_remote).options(**options).remote(call.fill, call.name, chunks, get_versions()), state
 
 
 def _run_local(fill: Callable[[Path], str], folder: Path) -> Iterator[str]:
@@ -180,7 +182,7 @@ def _run_local(fill: Callable[[Path], str], folder: Path) -> Iterator[str]:
 
 def _run_remote(
     fill: Callable[[Path], str], name: str, before: Sequence[Any], driver: Mapping[str, str]
-) -> Iterator[Piece | str]:
+) -> Iterator[FileChunk | str]:
     """Run ``fill`` in a temporary folder, then yield the folder's chunks and finally the error message.
 
     Args:
@@ -190,14 +192,14 @@ def _run_remote(
     import ray
 
     _enable_cancellation()
-    with own_folder() as temp_root:
+    with locked_tempdir() as temp_root:
         folder, written = temp_root / name, set()
         for reference in before:
-            piece: Piece = ray.get(reference)
-            write(piece, folder, again=piece[0] in written)
+            piece: FileChunk = ray.get(reference)
+            write_chunk(piece, folder, again=piece[0] in written)
             written.add(piece[0])
-        problem = unlike(driver, [describe()]) or fill(folder)
-        yield from pieces_of(folder)
+        problem = describe_version_mismatch(driver, [describe_node()]) or fill(folder)
+        yield from iter_folder_chunks(folder)
     yield problem
 
 
@@ -223,19 +225,19 @@ def _advance(stream: Any, state: _RunningCall) -> str | None:
     except StopIteration:
         state.problem = state.problem or "the task ended without a result"
     except ray.exceptions.RuntimeEnvSetupError as error:
-        raise not_taken_over(error) from error
+        raise make_runtime_env_error(error) from error
     except ray.exceptions.RayTaskError as error:
         cause = error.cause
-        if not is_loss(cause):
+        if not is_lost_error(cause):
             state.problem = f"{type(cause).__name__}: {first_line(cause)}"
             return None
-        return what_happened(cause, _MEMORY_ADVICE)
+        return describe_loss(cause, _MEMORY_ADVICE)
     except ray.exceptions.WorkerCrashedError:
         return "died: its process was killed, or crashed"
     except ray.exceptions.RayError as error:
-        if not is_loss(error):
+        if not is_lost_error(error):
             raise
-        return what_happened(error, _MEMORY_ADVICE)
+        return describe_loss(error, _MEMORY_ADVICE)
     return None
 
 
@@ -254,22 +256,22 @@ def _cancel(streams: Sequence[Any]) -> None:
             _, pending = ray.wait([stream.completed() for stream in pending], num_returns=len(pending), timeout=seconds)
 
 
-def _can_submit(call: Call, others: Sequence[Call], at_once: int | None) -> bool:
+def _can_submit(call: FolderJob, others: Sequence[FolderJob], at_once: int | None) -> bool:
     import ray
 
     if not others:
         return True
     if at_once is not None and len(others) >= at_once:
         return False
-    max_cpus = Growth().most()
+    max_cpus = ClusterGrowth().max_cpus()
     # If the autoscaler's limit is unknown, more calls are submitted as nodes join.
     cpus: float = max(ray.cluster_resources().get("CPU", 0), max_cpus if math.isfinite(max_cpus) else 0)
     if call.actors:
         return call.actors + sum(other.actors or other.cpus for other in others) <= cpus
-    return len(others) < max(1, math.ceil(AHEAD * cpus))
+    return len(others) < max(1, math.ceil(CALLS_PER_CPU * cpus))
 
 
-def _gpu_share(call: Call, at_once: int | None) -> float:
+def _gpu_share(call: FolderJob, at_once: int | None) -> float:
     """Return a call's GPU share: 0 on CPU, otherwise 1, or a fraction if ``at_once`` exceeds the GPU count."""
     if not call.cuda:
         return 0
@@ -279,7 +281,7 @@ def _gpu_share(call: Call, at_once: int | None) -> float:
     return float(min(1.0, gpus / at_once)) if at_once else 1.0
 
 
-def _describe_unschedulable(calls: Sequence[Call]) -> str:
+def _describe_unschedulable(calls: Sequence[FolderJob]) -> str:
     """Return an error message if a call fits on no node even when idle, since Ray would wait forever."""
     import ray
 

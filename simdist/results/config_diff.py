@@ -9,37 +9,39 @@ from typing import Any
 from simdist.credentials import redact_data
 
 
-def flat(data: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
+def flatten_config(data: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
     """Flatten nested mappings to dotted keys, redacting credentials in the values.
 
-    >>> flat({"optimizer": {"name": "sgd", "lr": 0.1}, "seed": 0})
+    >>> flatten_config({"optimizer": {"name": "sgd", "lr": 0.1}, "seed": 0})
     {'optimizer.name': 'sgd', 'optimizer.lr': 0.1, 'seed': 0}
     """
     result: dict[str, Any] = {}
     for key, value in data.items():
         result |= (
-            flat(value, f"{prefix}{key}.") if isinstance(value, Mapping) else {f"{prefix}{key}": redact_data(value)}
+            flatten_config(value, f"{prefix}{key}.")
+            if isinstance(value, Mapping)
+            else {f"{prefix}{key}": redact_data(value)}
         )
     return result
 
 
-def as_named(data: Mapping[str, Any], keys: Iterable[str]) -> dict[str, Any]:
+def flatten_with_indices(data: Mapping[str, Any], keys: Iterable[str]) -> dict[str, Any]:
     """Flatten ``data`` to dotted keys, also expanding every list that one of ``keys`` indexes into.
 
-    >>> as_named({"betas": [0.9, 0.95], "sizes": [1, 2]}, ["betas.0"])
+    >>> flatten_with_indices({"betas": [0.9, 0.95], "sizes": [1, 2]}, ["betas.0"])
     {'sizes': [1, 2], 'betas.0': 0.9, 'betas.1': 0.95}
     """
-    result = flat(data)
+    result = flatten_config(data)
     for parent, _, _ in (key.rpartition(".") for key in keys):
         if isinstance(result.get(parent), list | tuple):
             result |= {f"{parent}.{at}": item for at, item in enumerate(result.pop(parent))}
     return result
 
 
-def canonical(value: Any) -> str:
+def canonical_json(value: Any) -> str:
     """Serialize plain data to a string that ignores key order and treats 1 and 1.0 as equal.
 
-    >>> canonical({"b": 1, "a": [True]}) == canonical({"a": [True], "b": 1.0})
+    >>> canonical_json({"b": 1, "a": [True]}) == canonical_json({"a": [True], "b": 1.0})
     True
     """
     return json.dumps(_as_floats(value), sort_keys=True, default=str)
@@ -54,12 +56,12 @@ def _as_floats(value: Any) -> Any:
     return float(value) if small else value
 
 
-def differing(one: Mapping[str, Any], other: Mapping[str, Any]) -> dict[str, tuple[Any, Any]]:
+def diff_configs(one: Mapping[str, Any], other: Mapping[str, Any]) -> dict[str, tuple[Any, Any]]:
     """Return dotted key -> (value in ``one``, value in ``other``) for each difference; a missing key gives None.
 
-    >>> differing({"seed": 0, "optimizer": {"lr": 0.1}}, {"seed": 0, "optimizer": {"lr": 0.2}})
+    >>> diff_configs({"seed": 0, "optimizer": {"lr": 0.1}}, {"seed": 0, "optimizer": {"lr": 0.2}})
     {'optimizer.lr': (0.1, 0.2)}
     """
-    first, second = flat(one), flat(other)
+    first, second = flatten_config(one), flatten_config(other)
     keys = dict.fromkeys([*first, *second])
     return {key: (first.get(key), second.get(key)) for key in keys if first.get(key) != second.get(key)}

@@ -16,18 +16,27 @@ from typing import Any
 from pydantic import Field
 
 from simdist.errors import InputError
-from simdist.results.io.atomic import aside
-from simdist.results.io.run_reader import TUNING, folders_below
-from simdist.results.io.schemas import Amount, Count, Saved, SavedScenario, SavedSweep, Summary, read_json, read_yaml
+from simdist.results.io.atomic import atomic_file
+from simdist.results.io.run_reader import TUNING_FILE, find_result_folders
+from simdist.results.io.schemas import (
+    Amount,
+    Count,
+    FileSchema,
+    SavedScenario,
+    SavedSweep,
+    Summary,
+    read_json,
+    read_yaml,
+)
 
 #: wall-clock seconds between updates of the progress file
-EVERY = 2.0
+UPDATE_INTERVAL = 2.0
 #: maximum number of evenly spaced rows in the progress file
-ROWS = 60
+MAX_PROGRESS_ROWS = 60
 _PROGRESS_FILE = ".progress.json"
 
 
-class Row(Saved):
+class ProgressRow(FileSchema):
     """The columns of a ``steps.parquet`` row that the progress file stores."""
 
     step: Count
@@ -37,13 +46,13 @@ class Row(Saved):
     wall_seconds: Amount = 0.0
 
 
-class Note(Saved):
+class ProgressSchema(FileSchema):
     """Schema of the progress file: evenly spaced rows of the run so far, always including the latest."""
 
-    rows: list[Row] = Field(min_length=1)
+    rows: list[ProgressRow] = Field(min_length=1)
 
 
-def note(folder: Path, rows: Sequence[Mapping[str, Any]]) -> None:
+def write_progress(folder: Path, rows: Sequence[Mapping[str, Any]]) -> None:
     """Write the progress file of a run.
 
     Args:
@@ -52,22 +61,22 @@ def note(folder: Path, rows: Sequence[Mapping[str, Any]]) -> None:
     Raises:
         OSError: if the file cannot be written.
     """
-    sampled = rows[:: -(-len(rows) // ROWS)]
-    records = [{name: row[name] for name in Row.model_fields} for row in (*sampled, rows[-1])]
+    sampled = rows[:: -(-len(rows) // MAX_PROGRESS_ROWS)]
+    records = [{name: row[name] for name in ProgressRow.model_fields} for row in (*sampled, rows[-1])]
     for row in records:
         if row["train_loss"] is not None and not math.isfinite(row["train_loss"]):
             row["train_loss"] = None
-    with aside(folder / _PROGRESS_FILE) as draft:
+    with atomic_file(folder / _PROGRESS_FILE) as draft:
         draft.write_text(json.dumps({"rows": records}), encoding="utf-8")
 
 
-def end_notes(folder: Path) -> None:
+def delete_progress(folder: Path) -> None:
     """Delete the progress file once the run's tables have been written."""
     (folder / _PROGRESS_FILE).unlink(missing_ok=True)
 
 
 @dataclass(frozen=True)
-class Look:
+class RunStatus:
     """A snapshot of a run's progress, read from its folder.
 
     Attributes:
@@ -103,7 +112,7 @@ class Look:
         return 0.0 if self.ended else max(0.0, (self.steps - self.step) * self.step_seconds - (now - self.heard))
 
 
-def look(path: Path) -> list[Look]:
+def read_run_statuses(path: Path) -> list[RunStatus]:
     """Return the status of every run at or below a folder, including tuning trials.
 
     Raises:
@@ -113,48 +122,51 @@ def look(path: Path) -> list[Look]:
 
 
 def _find_run_folders(path: Path) -> Iterator[Path]:
-    for folder, kind in folders_below(path):
+    for folder, kind in find_result_folders(path):
         if kind != "tuning":
             yield folder
         elif folder != path:
             yield from _find_run_folders(folder)
 
 
-def _read_status(folder: Path, path: Path) -> Look:
+def _read_status(folder: Path, path: Path) -> RunStatus:
     name = path.resolve().name if folder == path else folder.relative_to(path).as_posix()
     progress, summary = folder / _PROGRESS_FILE, folder / "summary.json"
     try:
         if progress.exists():
             return _running_status(
-                name, folder, Note.model_validate(read_json(progress, Note)).rows, progress.stat().st_mtime
+                name,
+                folder,
+                ProgressSchema.model_validate(read_json(progress, ProgressSchema)).rows,
+                progress.stat().st_mtime,
             )
         if summary.exists():
             return _final_status(name, Summary.model_validate(read_json(summary, Summary)))
     except (InputError, FileNotFoundError):
         if progress.exists() or summary.exists():
             raise  # otherwise the run started or ended between the check and the read
-    return Look(name, "begins", steps=_total_steps(folder))
+    return RunStatus(name, "begins", steps=_total_steps(folder))
 
 
-def _running_status(name: str, folder: Path, rows: Sequence[Row], updated_at: float) -> Look:
+def _running_status(name: str, folder: Path, rows: Sequence[ProgressRow], updated_at: float) -> RunStatus:
     last, before = rows[-1], rows[len(rows) // 2 - 1 if len(rows) > 2 else 0]
     pace = (last.wall_seconds - before.wall_seconds) / max(1, last.step - before.step) or last.wall_seconds / last.step
     losses = [row.train_loss for row in rows if row.train_loss is not None]
     so_far = losses, last.simulated_seconds, last.sent_bytes_total
-    return Look(name, "runs", last.step, _total_steps(folder), *so_far, pace, updated_at)
+    return RunStatus(name, "runs", last.step, _total_steps(folder), *so_far, pace, updated_at)
 
 
-def _final_status(name: str, found: Summary) -> Look:
+def _final_status(name: str, found: Summary) -> RunStatus:
     loss = [] if found.final_train_loss is None else [found.final_train_loss]
     so_far = loss, found.simulated_seconds, found.sent_bytes_total
-    return Look(name, found.status or "done", found.steps, found.steps, *so_far)
+    return RunStatus(name, found.status or "done", found.steps, found.steps, *so_far)
 
 
 def _total_steps(folder: Path) -> int:
     return SavedScenario.model_validate(read_yaml(folder / "scenario.yaml")).steps
 
 
-def expected(path: Path, runs: Sequence[Look]) -> float:
+def count_expected_runs(path: Path, runs: Sequence[RunStatus]) -> float:
     """Return the number of runs that a sweep folder will hold when complete.
 
     Args:
@@ -171,4 +183,4 @@ def expected(path: Path, runs: Sequence[Look]) -> float:
             sweep = SavedSweep.model_validate(read_yaml(path / prefix / "sweep.yaml", SavedSweep))
             others = sum(not run.name.startswith(prefix) for run in runs)
             return max(1, len(sweep.methods)) * math.prod(map(len, sweep.over.values())) + others
-    return math.inf if (path / "study.yaml").is_file() or (path / TUNING).is_file() else 0
+    return math.inf if (path / "study.yaml").is_file() or (path / TUNING_FILE).is_file() else 0

@@ -52,7 +52,7 @@ class Progress:
         if self._cell is not None:
             self._cell.show(self._bar)
 
-    def tell(self, message: str) -> None:
+    def log(self, message: str) -> None:
         """Print a message to stderr, above the bar if it is visible."""
         if self._cell is not None:
             self._cell.write(f"simdist: {message}", ends=True)

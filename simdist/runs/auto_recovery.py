@@ -13,10 +13,10 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 #: Default for ``engine.retries``.
-RETRIES = 3
+DEFAULT_RETRIES = 3
 
 
-def recovering(session: Session, attempt: Callable[[], T], where: str) -> T:
+def retry_on_worker_loss(session: Session, attempt: Callable[[], T], where: str) -> T:
     """Call ``attempt`` and return its result, retrying up to ``engine.retries`` times when workers are lost.
 
     Args:
@@ -27,7 +27,7 @@ def recovering(session: Session, attempt: Callable[[], T], where: str) -> T:
         WorkersLost: if workers are lost again after the last retry.
     """
     configured = session.scenario.engine.retries
-    retries = RETRIES if configured is None else configured
+    retries = DEFAULT_RETRIES if configured is None else configured
     while True:
         try:
             return attempt()
@@ -37,4 +37,4 @@ def recovering(session: Session, attempt: Callable[[], T], where: str) -> T:
                 raise WorkersLost(f"{loss} (after {retries} restarts, the limit set by engine.retries)") from loss
             rows = session.recorder.steps
             recoveries.append({"after_step": rows[-1]["step"] if rows else 0, "reason": str(loss)})
-            session.tell(f"{loss}. Restarting from {where} (retry {len(recoveries)} of {retries})")
+            session.log(f"{loss}. Restarting from {where} (retry {len(recoveries)} of {retries})")

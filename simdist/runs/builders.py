@@ -10,22 +10,22 @@ from typing import TYPE_CHECKING
 import torch
 
 from simdist.compat.programs import adapt_program
-from simdist.engines.codec_selection import Wiring
-from simdist.engines.engine import OWN_THREADS, Engine, LocalEngine, set_threads
-from simdist.engines.event.block import Script
+from simdist.engines.codec_selection import WireCodecs
+from simdist.engines.engine import DEFAULT_THREADS, Engine, LocalEngine, set_threads
+from simdist.engines.event.block import ProgramSpec
 from simdist.engines.event.engine import EventEngine, LocalEventEngine
-from simdist.engines.lockstep import Hold
+from simdist.engines.lockstep import PacingCallback
 from simdist.engines.worker_partition import split_into_blocks
-from simdist.errors import InputError, contained
-from simdist.machine.cpu_load import warn_if_shared
+from simdist.errors import InputError, trap_exit
+from simdist.machine.cpu_load import warn_if_cpu_busy
 from simdist.parallelism import Compressions, Precision
-from simdist.runs.clock_builders import build_compute, build_pricer
-from simdist.runs.input_consistency import Inputs
+from simdist.runs.clock_builders import build_compute, build_step_simulator
+from simdist.runs.input_consistency import DriverInputs
 from simdist.scenario import Scenario, check_fits, check_machine, torch_dtype
 from simdist.scenario.size_limits import check_size
-from simdist.scenario.unused_settings import describe_measured_times, effects_of
+from simdist.scenario.unused_settings import describe_measured_times, review_settings
 from simdist.schedules import Job
-from simdist.timing.pacing import Pacer, patient
+from simdist.timing.pacing import Pacer, guard_long_sleeps
 
 if TYPE_CHECKING:
     from simdist.program.program import Program
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from simdist.workloads.workload import Task
 
 
-@contained(InputError)
+@trap_exit(InputError)
 def build_task(scenario: Scenario) -> Task:
     """Validate the scenario and load its model and data.
 
@@ -52,13 +52,13 @@ def build_task(scenario: Scenario) -> Task:
 
 def load_task(scenario: Scenario) -> Task:
     """Set the number of PyTorch threads and load the scenario's model and data, without validating them."""
-    set_threads(threads_of(scenario))
+    set_threads(resolve_num_threads(scenario))
     task = scenario.workload.build(scenario.seed, scenario.torch_dtype, torch.device(scenario.engine.device))
     _set_output_dtype(scenario, task)
     return task
 
 
-def fitted(scenario: Scenario, task: Task) -> Task:
+def configure_task(scenario: Scenario, task: Task) -> Task:
     """Apply the scenario's output dtype to ``task``, validate the task and return it.
 
     Raises:
@@ -74,7 +74,7 @@ def _set_output_dtype(scenario: Scenario, task: Task) -> None:
         task.output_dtype = torch_dtype(scenario.precision.output_dtype)
 
 
-@contained(InputError)
+@trap_exit(InputError)
 def build_job(scenario: Scenario, task: Task, planned: bool = False, *, compute: ComputeModel | None = None) -> Job:
     """Return the :class:`Job` from which the scenario's schedule builds the worker program.
 
@@ -116,7 +116,7 @@ def build_job(scenario: Scenario, task: Task, planned: bool = False, *, compute:
         computes_in=scenario.computes_in,
         weight_decay_groups=scenario.weight_decay_groups,
     )
-    notes = effects_of(scenario, job, planned)
+    notes = review_settings(scenario, job, planned)
     notes += describe_measured_times(scenario, task, compute or build_compute(scenario))
     return replace(job, notes=tuple(notes))
 
@@ -128,19 +128,19 @@ def build_precision(scenario: Scenario) -> Precision:
     return Precision(compute, reduce)
 
 
-def build_wiring(scenario: Scenario) -> Wiring:
+def build_wiring(scenario: Scenario) -> WireCodecs:
     """Return the codec for each kind of payload, as configured under ``wire``."""
-    return Wiring.from_names(scenario.codecs, scenario.seed, torch_dtype(scenario.computes_in))
+    return WireCodecs.from_names(scenario.codecs, scenario.seed, torch_dtype(scenario.computes_in))
 
 
-def threads_of(scenario: Scenario) -> int:
+def resolve_num_threads(scenario: Scenario) -> int:
     """Return the number of PyTorch threads per process.
 
     The default is one, so that results do not depend on the core count. The stacked engine uses PyTorch's default.
     """
     if scenario.engine.threads is not None:
         return scenario.engine.threads
-    return OWN_THREADS if scenario.engine.name == "stacked" else 1
+    return DEFAULT_THREADS if scenario.engine.name == "stacked" else 1
 
 
 def build_engine(scenario: Scenario, job: Job, ray_address: str | None = None, squeeze: bool = False) -> Engine:
@@ -152,28 +152,28 @@ def build_engine(scenario: Scenario, job: Job, ray_address: str | None = None, s
     """
     engine, mesh, wiring = scenario.engine, scenario.mesh.shape, build_wiring(scenario)
     if engine.name == "ray":
-        from simdist.ray.engine import RayEngine, Stacking
+        from simdist.ray.engine import RayEngine, StackingMode
 
-        inputs = Inputs.of(scenario, job.task.data_hash)
+        inputs = DriverInputs.from_scenario(scenario, job.task.data_hash)
         return RayEngine(
             functools.partial(_program_in_actor, inputs),
             mesh,
             functools.partial(_wiring_in_actor, inputs),
             scenario.seed,
-            blocks_of(scenario),
-            make_hold=functools.partial(_hold_in_actor, inputs) if paced(scenario) else None,
+            assign_actor_blocks(scenario),
+            make_hold=functools.partial(_hold_in_actor, inputs) if is_paced(scenario) else None,
             device=engine.device,
-            threads=threads_of(scenario),
-            stacking=Stacking(engine.block == "stacked", engine.chunk),
+            threads=resolve_num_threads(scenario),
+            stacking=StackingMode(engine.block == "stacked", engine.chunk),
             address=ray_address,
             squeeze=squeeze,
             ports=engine.ports,
         )
-    hold = _build_pacer(scenario) if paced(scenario) else None
+    hold = _build_pacer(scenario) if is_paced(scenario) else None
     program = build_program(scenario, job)
     if engine.name == "stacked":
         if engine.threads is None:
-            warn_if_shared(OWN_THREADS)
+            warn_if_cpu_busy(DEFAULT_THREADS)
         return LocalEngine.stacked(program, mesh, wiring, scenario.seed, hold, engine.chunk)
     return LocalEngine.inline(program, mesh, wiring, scenario.seed, hold)
 
@@ -184,21 +184,21 @@ def build_event_engine(scenario: Scenario, job: Job, ray_address: str | None = N
     if engine.name == "ray":
         from simdist.ray.event_engine import RayEventEngine
 
-        inputs = Inputs.of(scenario, job.task.data_hash)
+        inputs = DriverInputs.from_scenario(scenario, job.task.data_hash)
         return RayEventEngine(
             functools.partial(_script_in_actor, inputs),
             mesh,
             functools.partial(_wiring_in_actor, inputs),
             scenario.seed,
-            blocks_of(scenario),
+            assign_actor_blocks(scenario),
             device=engine.device,
-            threads=threads_of(scenario),
+            threads=resolve_num_threads(scenario),
             address=ray_address,
         )
     return LocalEventEngine(build_script(scenario, job), mesh, wiring, scenario.seed)
 
 
-def blocks_of(scenario: Scenario) -> list[range]:
+def assign_actor_blocks(scenario: Scenario) -> list[range]:
     """Return the range of workers assigned to each Ray actor."""
     from simdist.ray.cluster import default_actors
 
@@ -211,38 +211,38 @@ def build_program(scenario: Scenario, job: Job) -> Program:
     return adapt_program(scenario.schedule.program(job))
 
 
-def build_script(scenario: Scenario, job: Job) -> Script:
+def build_script(scenario: Scenario, job: Job) -> ProgramSpec:
     """Return the worker program together with the settings that an event-driven engine needs to run it."""
-    return Script(build_program(scenario, job), scenario.steps, scenario.schedule.timeless)
+    return ProgramSpec(build_program(scenario, job), scenario.steps, scenario.schedule.timeless)
 
 
-def paced(scenario: Scenario) -> bool:
+def is_paced(scenario: Scenario) -> bool:
     """Return whether the run is slowed down so that wall time tracks simulated time."""
     return scenario.network.mode == "paced"
 
 
-def _build_pacer(scenario: Scenario) -> Hold:
-    return Pacer(build_pricer(scenario), time.monotonic, patient(time.sleep))
+def _build_pacer(scenario: Scenario) -> PacingCallback:
+    return Pacer(build_step_simulator(scenario), time.monotonic, guard_long_sleeps(time.sleep))
 
 
-def _job_in_actor(inputs: Inputs) -> tuple[Scenario, Job]:
-    scenario = inputs.scenario()
+def _job_in_actor(inputs: DriverInputs) -> tuple[Scenario, Job]:
+    scenario = inputs.load_scenario()
     task = build_task(scenario)
     inputs.check(scenario, task)
     return scenario, build_job(scenario, task)
 
 
-def _program_in_actor(inputs: Inputs) -> Program:
+def _program_in_actor(inputs: DriverInputs) -> Program:
     return build_program(*_job_in_actor(inputs))
 
 
-def _script_in_actor(inputs: Inputs) -> Script:
+def _script_in_actor(inputs: DriverInputs) -> ProgramSpec:
     return build_script(*_job_in_actor(inputs))
 
 
-def _wiring_in_actor(inputs: Inputs) -> Wiring:
-    return build_wiring(inputs.scenario())
+def _wiring_in_actor(inputs: DriverInputs) -> WireCodecs:
+    return build_wiring(inputs.load_scenario())
 
 
-def _hold_in_actor(inputs: Inputs) -> Hold:
-    return _build_pacer(inputs.scenario())
+def _hold_in_actor(inputs: DriverInputs) -> PacingCallback:
+    return _build_pacer(inputs.load_scenario())

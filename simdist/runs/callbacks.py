@@ -7,20 +7,20 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from simdist.errors import InputError, RunError
-from simdist.results.io.recorder import STEPS
+from simdist.results.io.recorder import STEPS_SCHEMA
 from simdist.tracking import chosen
 
 if TYPE_CHECKING:
     from torch import Tensor
 
 #: Return value of ``on_step``: True to stop the run, a dict of extra ``steps.parquet`` columns, or a pair of both.
-Answer: TypeAlias = "bool | Mapping[str, float] | tuple[bool, Mapping[str, float]] | None"
+OnStepResult: TypeAlias = "bool | Mapping[str, float] | tuple[bool, Mapping[str, float]] | None"
 #: Callback that receives one row of ``steps.parquet``.
-OnStep: TypeAlias = "Callable[[dict[str, Any]], Answer]"
+OnStep: TypeAlias = "Callable[[dict[str, Any]], OnStepResult]"
 
 
 @dataclass(frozen=True)
-class Hooks:
+class RunCallbacks:
     """The callbacks and trackers attached to a run. They do not affect the computed values.
 
     Attributes:
@@ -39,7 +39,7 @@ class Hooks:
         if self.on_step is not None and not callable(self.on_step):
             raise InputError(f"on_step: got {self.on_step!r}; expected a function that takes a row of steps.parquet")
 
-    def ask(self, row: Mapping[str, Any]) -> tuple[bool, dict[str, float]]:
+    def call_on_step(self, row: Mapping[str, Any]) -> tuple[bool, dict[str, float]]:
         """Call ``on_step`` and return whether to stop the run, along with extra columns for ``row``.
 
         Raises:
@@ -61,7 +61,7 @@ class Hooks:
                 f"on_step: got {result!r} after step {row['step']}; expected True to stop the run, a dict of metrics "
                 f"such as {{'norm': 0.5}}, a pair of both, or None"
             ) from None
-        if reserved := sorted(metrics.keys() & set(STEPS.names)):
+        if reserved := sorted(metrics.keys() & set(STEPS_SCHEMA.names)):
             raise RunError(
                 f"on_step: got the column {reserved[0]!r}, which simdist fills itself; expected another name"
             )
@@ -69,4 +69,4 @@ class Hooks:
 
 
 #: No callbacks or trackers.
-NOBODY = Hooks()
+NO_CALLBACKS = RunCallbacks()

@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from simdist.compat.checkpoint_manifests import OLD_FORMATS, record_migration, upgrade_saved_scenario
 from simdist.compat.checkpoint_states import upgrade_states
-from simdist.engines.checkpoint_state import SavedPart, plain_data
-from simdist.errors import InputError, ProgramError, RunError, command
-from simdist.registry import loaded_files
-from simdist.results.io.atomic import is_full
-from simdist.results.io.checkpoints import Checkpoint, Checkpoints, Recorded
-from simdist.runs.resume_validation import SECONDS, changed
+from simdist.engines.checkpoint_state import SerializedBlock, load_plain_data
+from simdist.errors import InputError, ProgramError, RunError, format_command
+from simdist.registry import hash_loaded_files
+from simdist.results.io.atomic import is_disk_full
+from simdist.results.io.checkpoints import Checkpoint, CheckpointManager, RunHistory
+from simdist.runs.resume_validation import TIMING_SECTIONS, find_incompatible_changes
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from simdist.scenario import Scenario
 
 
-class Record(Protocol):
+class RunRecord(Protocol):
     """The progress of a run that is stored in a checkpoint alongside the worker states."""
 
     @property
@@ -43,7 +43,7 @@ class Record(Protocol):
     def clock_state(self) -> dict[str, Any]: ...
 
 
-class Saver:
+class RunCheckpointer:
     """Checkpoint manager that saves a run periodically and finds the checkpoint to resume from.
 
     Args:
@@ -62,42 +62,46 @@ class Saver:
         self._settings = scenario.checkpoint
         self._scenario = scenario
         self._run = run
-        self._code = loaded_files()
-        self._checkpoints = Checkpoints(run, scenario.to_dict(), self._code, scenario.checkpoint.keep, plain_data)
+        self._code = hash_loaded_files()
+        self._checkpoints = CheckpointManager(
+            run, scenario.to_dict(), self._code, scenario.checkpoint.keep, load_plain_data
+        )
         self._log = tell
         self._on_saved = saved
         #: Step of the last checkpoint, or 0 if there is none.
         self.step = 0
         #: User source files that have changed since that checkpoint.
-        self.other_code: list[str] = []
+        self.changed_files: list[str] = []
         self._due_at = self._next_deadline()
         self._enabled = True
 
-    def latest(self) -> Checkpoint | None:
+    def load_latest(self) -> Checkpoint | None:
         """Return the latest intact checkpoint, or None. Corrupt checkpoints are logged and skipped.
 
         Raises:
             InputError: if the checkpoint belongs to a different scenario. The message lists the differences.
         """
         checkpoint = self._checkpoints.latest(self._log)
-        self.other_code = []
+        self.changed_files = []
         if checkpoint is not None:
             saved = upgrade_saved_scenario(checkpoint, self._scenario.to_dict())
-            if differences := changed(saved, self._scenario, checkpoint.step, checkpoint.code, self._code):
+            if differences := find_incompatible_changes(
+                saved, self._scenario, checkpoint.step, checkpoint.code, self._code
+            ):
                 raise InputError(
                     f"got {str(self._run)!r}, whose {checkpoint.step} completed steps used different settings: "
                     f"{'; '.join(differences)}. Nothing was changed; expected the original settings (in "
-                    f"{checkpoint.folder / 'manifest.json'}), or a new run: `{command('run', self._run)}`"
+                    f"{checkpoint.folder / 'manifest.json'}), or a new run: `{format_command('run', self._run)}`"
                 )
-            self.other_code = [
+            self.changed_files = [
                 path for path, digest in checkpoint.code.items() if self._code.get(path, digest) != digest
             ]
-            for path in self.other_code:
+            for path in self.changed_files:
                 self._log(f"warning: {path} has changed since the first {checkpoint.step} steps were run")
         self.step = checkpoint.step if checkpoint else 0
         return checkpoint
 
-    def due(self, step: int) -> bool:
+    def is_due(self, step: int) -> bool:
         """Return whether a checkpoint should be saved after ``step``."""
         if step in (0, self.step) or not self._enabled:
             return False
@@ -106,7 +110,7 @@ class Saver:
         # Skip a time-based checkpoint after the last step, when there is no work left to lose.
         return time.monotonic() >= self._due_at and step < self._scenario.steps
 
-    def save(self, blocks: Iterable[SavedPart], record: Record) -> None:
+    def save(self, blocks: Iterable[SerializedBlock], record: RunRecord) -> None:
         """Write a checkpoint for the last recorded step.
 
         Args:
@@ -117,8 +121,8 @@ class Saver:
         """
         step, seconds = record.step, record.session.wall_seconds
         recorder = record.session.recorder
-        recorder.check_place()
-        recorded = Recorded(recorder.steps, recorder.diagnostic_rows, record.program)
+        recorder.check_not_moved()
+        recorded = RunHistory(recorder.steps, recorder.diagnostic_rows, record.program)
         try:
             self._checkpoints.write(step, record.clock_state, seconds, blocks, recorded)
         except ProgramError as error:
@@ -128,7 +132,7 @@ class Saver:
             self._log(f"checkpointing is disabled because the state of this run cannot be saved: {error}")
             return
         except OSError as error:
-            if is_full(error):
+            if is_disk_full(error):
                 raise RunError(f"the disk is full ({error}): the checkpoint of step {step} was not written") from error
             raise RunError(f"the checkpoint of step {step} could not be written: {error}") from error
         self.step, self._due_at = step, self._next_deadline()
@@ -144,7 +148,7 @@ class Saver:
         Raises:
             InputError: if the replayed times differ from the saved ones, or the engine cannot load the states.
         """
-        record.refill(checkpoint.recorded)
+        record.restore(checkpoint.recorded)
         parts, notes = upgrade_states(checkpoint, engine, record.session.job)
         engine.restore(parts, checkpoint.step)
         if checkpoint.format not in OLD_FORMATS:
@@ -158,7 +162,7 @@ class Saver:
         for note in record_migration(checkpoint, notes):
             self._log(f"warning: checkpoint format {checkpoint.format}: {note}")
 
-    def check_times(self, checkpoint: Checkpoint, record: Record) -> None:
+    def check_times(self, checkpoint: Checkpoint, record: RunRecord) -> None:
         """Check that replaying the completed steps reproduces the checkpoint's simulated clock.
 
         The check is skipped if the network, compute or overlap settings were changed.
@@ -167,10 +171,13 @@ class Saver:
             InputError: if the clocks differ.
         """
         now = self._scenario.to_dict()
-        if all(now[key] == checkpoint.scenario.get(key) for key in SECONDS) and record.clock_state != checkpoint.clock:
-            raise checkpoint.priced_otherwise()
+        if (
+            all(now[key] == checkpoint.scenario.get(key) for key in TIMING_SECTIONS)
+            and record.clock_state != checkpoint.clock
+        ):
+            raise checkpoint.timing_mismatch_error()
 
 
-def saved_parts(checkpoint: Checkpoint) -> list[SavedPart]:
+def get_saved_parts(checkpoint: Checkpoint) -> list[SerializedBlock]:
     """Return a checkpoint's blocks in the form that ``engine.restore`` accepts."""
-    return [SavedPart(workers, data) for workers, data in checkpoint.blocks]
+    return [SerializedBlock(workers, data) for workers, data in checkpoint.blocks]

@@ -4,21 +4,21 @@ from __future__ import annotations
 
 from simdist.communication.algorithms import Collectives, collectives_named
 from simdist.network.network import Network
-from simdist.scenario.timing_config import Timed
-from simdist.timing.compute.codec_profiles import codec_times
+from simdist.scenario.timing_config import HasTimingConfig
+from simdist.timing.compute.codec_profiles import load_codec_times
 from simdist.timing.compute.model import ComputeModel
 from simdist.timing.compute.profiles import read_profile
-from simdist.timing.event.clock import Timeline
+from simdist.timing.event.clock import EventClock
 from simdist.timing.link_traffic import LinkTraffic
-from simdist.timing.step_time import StepPricer
+from simdist.timing.step_time import StepSimulator
 
 
-def build_collectives(timed: Timed) -> Collectives:
+def build_collectives(timed: HasTimingConfig) -> Collectives:
     """Return the collective algorithm or library profile selected by ``network.collectives``."""
     return collectives_named(timed.network.collectives)
 
 
-def build_pricer(timed: Timed, compute: ComputeModel | None = None) -> StepPricer:
+def build_step_simulator(timed: HasTimingConfig, compute: ComputeModel | None = None) -> StepSimulator:
     """Return the step-time model for the given network, compute and overlap settings.
 
     Args:
@@ -28,7 +28,7 @@ def build_pricer(timed: Timed, compute: ComputeModel | None = None) -> StepPrice
         InputError: if the network has no host for some worker, or is disconnected.
     """
     mesh = timed.mesh.shape
-    return StepPricer(
+    return StepSimulator(
         timed.network.network(mesh.workers),
         (mesh.replicas, mesh.shards),
         build_collectives(timed),
@@ -37,13 +37,13 @@ def build_pricer(timed: Timed, compute: ComputeModel | None = None) -> StepPrice
     )
 
 
-def build_link_traffic(timed: Timed, network: Network, key: str = "bandwidth") -> LinkTraffic:
+def build_link_traffic(timed: HasTimingConfig, network: Network, key: str = "bandwidth") -> LinkTraffic:
     """Return a byte counter for the links whose rate is set by ``network.<key>`` (by default, the slow links)."""
     mesh = timed.mesh.shape
     return LinkTraffic(timed.network, network, (mesh.replicas, mesh.shards), key)
 
 
-def build_compute(timed: Timed) -> ComputeModel:
+def build_compute(timed: HasTimingConfig) -> ComputeModel:
     """Return the model of the workers' compute time.
 
     Raises:
@@ -60,16 +60,16 @@ def build_compute(timed: Timed) -> ComputeModel:
         source="compute.profile" if profile is None else profile.path,
         rates=compute.rates,
         launch_seconds=compute.launch_seconds,
-        codecs=codec_times(compute.codec),
+        codecs=load_codec_times(compute.codec),
         contention=compute.lost_share,
         links=compute.sheet.links,
     )
 
 
-def build_timeline(timed: Timed) -> Timeline:
+def build_timeline(timed: HasTimingConfig) -> EventClock:
     """Return the simulated clock for an event-driven run."""
     mesh = timed.mesh.shape
-    return Timeline(
+    return EventClock(
         timed.network.network(mesh.workers),
         (mesh.replicas, mesh.shards),
         build_collectives(timed),

@@ -14,12 +14,12 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from simdist.registry import MAIN, cell_of
+from simdist.registry import MAIN, get_cell_source
 
 _REFERENCE = re.compile(rf"(?P<file>.+?\.py|{MAIN}):(?P<name>\w+)")
 
 
-def own_code(scenario: Mapping[str, Any]) -> dict[str, str]:
+def hash_user_code(scenario: Mapping[str, Any]) -> dict[str, str]:
     """Return the SHA-256 of each user-defined class or function in a scenario, keyed by ``FILE.py:Name``.
 
     Args:
@@ -27,7 +27,7 @@ def own_code(scenario: Mapping[str, Any]) -> dict[str, str]:
     """
     hashes = {}
     for file, name in sorted(set(_find_references(scenario))):
-        text = cell_of(name).decode() if file == MAIN else _read_source(Path(file))
+        text = get_cell_source(name).decode() if file == MAIN else _read_source(Path(file))
         if text:  # notebook cells may be unavailable in another process
             hashes[f"{Path(file).name}:{name}"] = _sha256(text, name, None if file == MAIN else Path(file).parent)
     return hashes

@@ -6,10 +6,10 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 from simdist.engines.engine import peak_rss_bytes
-from simdist.errors import Diverged, InputError, RunError, SimdistError, command
-from simdist.machine.out_of_memory import is_out_of_memory, wanted, what_helps
-from simdist.results.io.atomic import is_full
-from simdist.results.io.output_folder import kind_of
+from simdist.errors import Diverged, InputError, RunError, SimdistError, format_command
+from simdist.machine.out_of_memory import format_failed_allocation, format_memory_advice, is_out_of_memory
+from simdist.results.io.atomic import is_disk_full
+from simdist.results.io.output_folder import detect_folder_kind
 from simdist.runs.session import Session
 
 
@@ -25,10 +25,10 @@ def save_on_failure(session: Session, release_folder: Callable[[], None]) -> Ite
         yield
     except (Exception, KeyboardInterrupt) as error:
         rows, folder = session.recorder.steps, session.recorder.folder
-        if isinstance(error, (InputError, KeyboardInterrupt)) and not session.stepped:
+        if isinstance(error, (InputError, KeyboardInterrupt)) and not session.has_stepped:
             release_folder()
-            if isinstance(error, KeyboardInterrupt) and kind_of(folder) == "run":
-                raise KeyboardInterrupt(f"interrupted; `{command('resume', folder)}` resumes the run") from None
+            if isinstance(error, KeyboardInterrupt) and detect_folder_kind(folder) == "run":
+                raise KeyboardInterrupt(f"interrupted; `{format_command('resume', folder)}` resumes the run") from None
             raise
         step = rows[-1]["step"] if rows else 0
         details = _save_partial_results(session, error, step)
@@ -48,13 +48,13 @@ def _save_partial_results(session: Session, error: BaseException, step: int) -> 
     try:
         session.save(status, None, peak_rss_bytes())
     except OSError as save_error:  # must not hide the original error
-        reason = "the disk is full" if is_full(save_error) else str(save_error)
+        reason = "the disk is full" if is_disk_full(save_error) else str(save_error)
         return f"results up to step {step} could not be written to {folder}: {reason}"
     return f"results up to step {step} are saved in {folder}"
 
 
 def _describe_resume(session: Session) -> str:
-    resume = f"`{command('resume', session.recorder.folder)}`"
+    resume = f"`{format_command('resume', session.recorder.folder)}`"
     step = session.last_saved()
     if step == 0:
         return f"{resume} restarts from step 1 because there is no checkpoint"
@@ -67,9 +67,9 @@ def _wrap_error(session: Session, error: Exception, step: int, details: str) -> 
         return type(error)(f"{error}\n{details}")
     if is_out_of_memory(error):
         engine = session.scenario.engine
-        remedy = what_helps(engine.stacked, engine.chunk, 1)
-        return RunError(f"out of memory after step {step}{wanted(error)}; {remedy}\n{details}")
-    if is_full(error):
+        remedy = format_memory_advice(engine.stacked, engine.chunk, 1)
+        return RunError(f"out of memory after step {step}{format_failed_allocation(error)}; {remedy}\n{details}")
+    if is_disk_full(error):
         return RunError(f"the disk is full after step {step}: {error}\n{details}")
     return RunError(
         f"{type(error).__name__} after step {step}: {error}\n{details}; `simdist --debug run ...` shows the traceback"

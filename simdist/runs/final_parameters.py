@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from simdist.compat.checkpoint_states import upgrade_states
 from simdist.errors import InputError
-from simdist.results.io.checkpoints import Checkpoints
+from simdist.results.io.checkpoints import CheckpointManager
 from simdist.runs.builders import build_engine, build_job, build_task
 from simdist.runs.sweep.runner import read_summary
 from simdist.scenario.overrides import override
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from simdist.scenario import Scenario
 
 
-def kept_parameters(folder: Path, scenario: Scenario) -> dict[str, Tensor]:
+def load_final_parameters(folder: Path, scenario: Scenario) -> dict[str, Tensor]:
     """Return a run's exact final parameters by name, loaded from the checkpoint of its last step.
 
     Args:
@@ -28,7 +28,7 @@ def kept_parameters(folder: Path, scenario: Scenario) -> dict[str, Tensor]:
         InputError: if the last step has no checkpoint. The message names the setting to change.
     """
     steps = read_summary(folder).get("steps", 0)
-    checkpoint = Checkpoints(folder, {}, {}, 1).latest(lambda message: None)
+    checkpoint = CheckpointManager(folder, {}, {}, 1).latest(lambda message: None)
     if checkpoint is None or checkpoint.step != steps or not scenario.schedule.uniform:
         remedy = (
             f"a run with checkpoint.every={steps}, or another divisor of its step count"

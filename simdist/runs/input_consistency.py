@@ -17,16 +17,16 @@ from pathlib import Path
 from types import ModuleType
 
 from simdist.errors import InputError
-from simdist.ray.runtime_env import PACKAGE, Luggage, this_node
-from simdist.registry import loaded_files
-from simdist.runs.code_hash import own_code
-from simdist.runs.resume_validation import SECONDS
+from simdist.ray.runtime_env import PACKAGE, PortableConfig, format_node_name
+from simdist.registry import hash_loaded_files
+from simdist.runs.code_hash import hash_user_code
+from simdist.runs.resume_validation import TIMING_SECTIONS
 from simdist.scenario import Scenario
 from simdist.workloads.workload import Task
 
 
 @dataclass(frozen=True)
-class Inputs:
+class DriverInputs:
     """A serialized scenario for other processes, with hashes of the files that the driver read.
 
     Attributes:
@@ -36,40 +36,41 @@ class Inputs:
         files: hashes of the timing inputs (graphs, traces and profiles), by path.
     """
 
-    luggage: Luggage
+    config: PortableConfig
     data: str | None
     code: Mapping[str, str]
     imported: Mapping[str, str]
     files: Mapping[str, str]
 
     @classmethod
-    def of(cls, scenario: Scenario, data: str | None) -> Inputs:
+    def from_scenario(cls, scenario: Scenario, data: str | None) -> DriverInputs:
         """Serialize ``scenario`` and hash its inputs. Call this in the driver."""
         plain = scenario.to_dict()
-        luggage = Luggage.packed(plain)
+        luggage = PortableConfig.pack(plain)
         imported = {path: _hash_imported(path) for path in _user_module_files() - luggage.files}
-        named = map(Path, Luggage.packed({key: plain[key] for key in SECONDS}).files)
+        named = map(Path, PortableConfig.pack({key: plain[key] for key in TIMING_SECTIONS}).files)
         files = {str(path): _sha256([path]) for path in named if path.is_file() and path.suffix != ".py"}
         return cls(luggage, data, _hash_code(scenario), imported, files)
 
-    def scenario(self) -> Scenario:
+    def load_scenario(self) -> Scenario:
         """Return the scenario with paths resolved for this node. Raise InputError if a file is missing here."""
-        return Scenario.from_dict(self.luggage.unpacked())
+        return Scenario.from_dict(self.config.unpack())
 
     def check(self, scenario: Scenario, task: Task | None) -> None:
         """Raise InputError if this node's data or code differs from the driver's."""
         if mismatches := ", ".join(self._find_mismatches(scenario, task)):
             raise InputError(
-                f"{mismatches}: got different contents on {this_node()} than on the driver; expected the same on every "
+                f"{mismatches}: got different contents on {format_node_name()} than on the driver; expected the same "
+                "on every "
                 "node. Look for files that changed after launch, that .gitignore or .rayignore exclude from the "
                 "upload, or that differ at a path outside the working directory"
             )
 
     def _find_mismatches(self, scenario: Scenario, task: Task | None) -> Iterator[str]:
         if task is not None and self.data not in (None, task.data_hash):
-            yield f"the data of {self.luggage.data['workload'].get('corpus') or 'the workload'}"
+            yield f"the data of {self.config.data['workload'].get('corpus') or 'the workload'}"
         yield from (name for name, digest in _hash_code(scenario).items() if self.code.get(name, digest) != digest)
-        here, loaded = self.luggage.path_here, _user_module_files()
+        here, loaded = self.config.local_path, _user_module_files()
         for path, expected in self.imported.items():
             if here(path) in loaded and _hash_imported(here(path)) != expected:
                 yield path
@@ -81,11 +82,11 @@ def _user_module_files() -> set[str]:
     files = {vars(module).get("__file__") for module in [*sys.modules.values()] if type(module) is ModuleType}
     home, installed = os.getcwd() + os.sep, (str(PACKAGE), *{sysconfig.get_path(key) for key in ("stdlib", "purelib")})
     plain = {file for file in files if file and file.startswith(home) and not file.startswith(installed)}
-    return set(filter(os.path.isfile, plain | loaded_files().keys()))
+    return set(filter(os.path.isfile, plain | hash_loaded_files().keys()))
 
 
 def _hash_code(scenario: Scenario) -> dict[str, str]:
-    return {"simdist's own code": _hash_imported(str(PACKAGE)), **own_code(scenario.to_dict())}
+    return {"simdist's own code": _hash_imported(str(PACKAGE)), **hash_user_code(scenario.to_dict())}
 
 
 @cache

@@ -6,28 +6,28 @@ from collections.abc import Callable, Mapping
 from typing import Any, Protocol
 
 
-class Watch(Protocol):
+class RunObserver(Protocol):
     """An observer of the progress of one run."""
 
     def show(self, row: Mapping[str, Any]) -> None:
         """Handle the latest row of ``steps.parquet``. Raising an exception saves and ends the run."""
 
-    def tell(self, news: str) -> None:
+    def log(self, news: str) -> None:
         """Log a message."""
 
 
-class Board:
+class SweepObserver:
     """An observer of a group of runs that prints one line per finished run. Subclasses add live progress.
 
     Args:
-        say: callback that prints a run's result, or a message about the whole group.
+        print_line: callback that prints a run's result, or a message about the whole group.
         warn: callback that prints a run's warnings. A warning shared by several runs is printed once.
     """
 
     def __init__(
         self, say: Callable[[str], None] = lambda text: None, warn: Callable[[str], None] = lambda text: None
     ) -> None:
-        self.say = say
+        self.print_line = say
         self._warn = warn
         self._warned: set[str] = set()
         self.restart()
@@ -45,13 +45,13 @@ class Board:
         """Announce ``runs`` more runs with ``steps`` steps in total."""
         self._expected += runs
 
-    def foresee(self, least: int, most: int) -> None:
+    def set_future_steps(self, least: int, most: int) -> None:
         """Set bounds on the number of steps that will follow the next announced runs."""
 
-    def phase(self, what: str) -> None:
+    def set_phase(self, what: str) -> None:
         """Show a startup phase, such as starting Ray. An empty string clears it."""
 
-    def begin(self, name: str, steps: int) -> Watch:
+    def begin(self, name: str, steps: int) -> RunObserver:
         """Register a run that starts in this process and return its observer."""
         return _ForwardingObserver(self, name)
 
@@ -61,9 +61,9 @@ class Board:
     def end(self, name: str, steps: int, told: str) -> None:
         """Report that a run has ended or was skipped."""
         self._ended += 1
-        self.say(f"[{self._counted}] {name}: {told}")
+        self.print_line(f"[{self._counted}] {name}: {told}")
 
-    def news(self, name: str, text: str) -> None:
+    def warn_once(self, name: str, text: str) -> None:
         """Log a message from a run, unless the same message was already logged."""
         if text not in self._warned:
             self._warned.add(text)
@@ -71,14 +71,14 @@ class Board:
 
 
 class _ForwardingObserver:
-    """An observer that forwards one run's progress to a :class:`Board`."""
+    """An observer that forwards one run's progress to a :class:`SweepObserver`."""
 
-    def __init__(self, board: Board, name: str) -> None:
+    def __init__(self, board: SweepObserver, name: str) -> None:
         self._board = board
         self._name = name
 
     def show(self, row: Mapping[str, Any]) -> None:
         self._board.step(self._name, row)
 
-    def tell(self, news: str) -> None:
-        self._board.news(self._name, news)
+    def log(self, news: str) -> None:
+        self._board.warn_once(self._name, news)

@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
-from simdist.errors import InputError, contained
+from simdist.errors import InputError, trap_exit
 from simdist.files.remote import require_credentials
 from simdist.runs.builders import build_job, load_task
-from simdist.runs.clock_builders import build_compute, build_pricer
+from simdist.runs.clock_builders import build_compute, build_step_simulator
 from simdist.scenario.scenario import Scenario, check_machine, check_optimizer_fits
 from simdist.scenario.size_limits import check_size
 from simdist.schedules import Job
 from simdist.timing.compute.model import check_units
-from simdist.timing.step_time import StepPricer
+from simdist.timing.step_time import StepSimulator
 
 
-@contained(InputError)
-def prepare_run(scenario: Scenario) -> tuple[Job, StepPricer]:
+@trap_exit(InputError)
+def prepare_run(scenario: Scenario) -> tuple[Job, StepSimulator]:
     """Validate a scenario and return its training job and step-time model, without writing any files.
 
     Raises:
@@ -26,7 +26,7 @@ def prepare_run(scenario: Scenario) -> tuple[Job, StepPricer]:
 
     task = load_task(scenario)
     compute = build_compute(scenario)  # reads and validates the profiles and straggler traces
-    pricer = build_pricer(scenario, compute)
+    pricer = build_step_simulator(scenario, compute)
 
     if compute.profile is not None:
         check_units(compute.profile, [unit.name for unit in task.units], compute.source)

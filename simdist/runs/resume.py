@@ -9,16 +9,16 @@ from typing import TYPE_CHECKING, Any
 
 from simdist.compat.resumed_inputs import CORPUS_NOTE, find_former_defaults, matches_old_corpus_hash
 from simdist.errors import InputError
-from simdist.results.io.checkpoints import Checkpoints
-from simdist.results.io.output_folder import held, kind_of
+from simdist.results.io.checkpoints import CheckpointManager
+from simdist.results.io.output_folder import detect_folder_kind, lock_folder
 from simdist.results.io.recorder import Recorder
 from simdist.results.io.schemas import Environment, read_json
-from simdist.runs.callbacks import NOBODY, Hooks
-from simdist.runs.observers import Watch
+from simdist.runs.callbacks import NO_CALLBACKS, RunCallbacks
+from simdist.runs.observers import RunObserver
 from simdist.runs.preparation import prepare_run
-from simdist.runs.resume_validation import HOW, SECONDS
-from simdist.runs.runner import drive
-from simdist.runs.session import Publish
+from simdist.runs.resume_validation import EXECUTION_SECTIONS, TIMING_SECTIONS
+from simdist.runs.runner import execute_run
+from simdist.runs.session import PublishFn
 from simdist.runs.sweep.runner import read_summary
 from simdist.scenario.loading import load_scenario, override
 
@@ -29,11 +29,11 @@ if TYPE_CHECKING:
 def resume(
     folder: Path,
     changes: Mapping[str, Any],
-    progress: bool | Watch = True,
+    progress: bool | RunObserver = True,
     ray_address: str | None = None,
-    publish: Publish = lambda folder: None,
+    publish: PublishFn = lambda folder: None,
     shown: Callable[[Path], str] = str,
-    hooks: Hooks = NOBODY,
+    hooks: RunCallbacks = NO_CALLBACKS,
 ) -> bool:
     """Resume a run from its last intact checkpoint, or from step 1 if it has none.
 
@@ -52,17 +52,17 @@ def resume(
         InputError: if ``folder`` is not a run folder or is in use, a key may not change, or the data has changed.
         RunError: if the run fails again.
     """
-    if kind_of(folder) != "run":
+    if detect_folder_kind(folder) != "run":
         raise InputError(f"got {str(folder)!r}, which is not a run folder; expected a folder written by `simdist run`")
-    sections = (*HOW, *SECONDS, "steps")
+    sections = (*EXECUTION_SECTIONS, *TIMING_SECTIONS, "steps")
     for key in changes:
         if key.partition(".")[0] not in sections:
             raise InputError(
                 f"--set: got {key!r}, which cannot change when resuming; expected keys of {', '.join(sections)}"
             )
-    with held(folder):
+    with lock_folder(folder):
         scenario = override(load_scenario(str(folder / "scenario.yaml")), changes)
-        return go_on(
+        return resume_locked(
             folder,
             scenario,
             progress=progress,
@@ -73,22 +73,22 @@ def resume(
         )
 
 
-def go_on(
+def resume_locked(
     folder: Path,
     scenario: Scenario,
     *,
-    progress: bool | Watch = True,
+    progress: bool | RunObserver = True,
     ray_address: str | None = None,
-    publish: Publish = lambda folder: None,
+    publish: PublishFn = lambda folder: None,
     shown: Callable[[Path], str] = str,
-    hooks: Hooks = NOBODY,
+    hooks: RunCallbacks = NO_CALLBACKS,
 ) -> bool:
     """Resume the run in ``folder`` with ``scenario``. The caller must hold the folder's lock; see :func:`resume`."""
     summary = read_summary(folder)
     if summary.get("status") == "done":
         if scenario.steps <= summary.get("steps", 0):
             return False
-        if Checkpoints(folder, {}, {}, 1).latest(lambda message: None) is None:
+        if CheckpointManager(folder, {}, {}, 1).latest(lambda message: None) is None:
             raise InputError(
                 f"steps: got {scenario.steps} for {str(folder)!r}, which ended after {summary.get('steps')} steps "
                 "without a checkpoint to resume from; expected a new run, with checkpoint.every set if you may "
@@ -113,6 +113,6 @@ def go_on(
     recorder = Recorder(folder)
     # A run that restarts from step 1 may use a different seed.
     environment = {**environment, "seed": scenario.seed, "notes": list(job.notes)}
-    recorder.begin_again(scenario.to_yaml(), environment, further=summary.get("status") == "done")
-    drive(scenario, job, pricer, recorder, progress, ray_address, publish, shown=shown, hooks=hooks)
+    recorder.prepare_resume(scenario.to_yaml(), environment, further=summary.get("status") == "done")
+    execute_run(scenario, job, pricer, recorder, progress, ray_address, publish, shown=shown, hooks=hooks)
     return True

@@ -6,32 +6,33 @@ from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
 from simdist.errors import InputError
-from simdist.results.config_diff import differing
+from simdist.results.config_diff import diff_configs
 
 if TYPE_CHECKING:
     from simdist.scenario import Scenario
 
 #: Sections that control execution and naming. They do not affect computed values, bytes or simulated time.
-HOW = ("engine", "checkpoint", "name", "label")
+EXECUTION_SECTIONS = ("engine", "checkpoint", "name", "label")
 #: Sections that determine simulated time. They affect values only under timing-dependent schedules. Changing them
 #: retimes the completed steps (see :mod:`simdist.runs.retime.runner`).
-SECONDS = ("network", "compute", "overlap")
+TIMING_SECTIONS = ("network", "compute", "overlap")
 
 
-def check_keys(keys: Iterable[str]) -> None:
+def check_timing_keys(keys: Iterable[str]) -> None:
     """Raise InputError if a dotted key is not a timing setting that retiming can change."""
     for key in keys:
         section = key.split(".", 1)[0]
-        if section not in SECONDS:
+        if section not in TIMING_SECTIONS:
             raise InputError(
-                f"{key}: retiming changes only simulated time; expected keys of {' or '.join(SECONDS)}: to change "
+                f"{key}: retiming changes only simulated time; expected keys of {' or '.join(TIMING_SECTIONS)}: to "
+                "change "
                 f"anything else, train again with `simdist run --set {key}=...`"
             )
         if key == "network.mode":
             raise InputError(f"{key}: retiming sends no data, so it cannot be paced; expected another network key")
 
 
-def changed(
+def find_incompatible_changes(
     was: Mapping[str, Any], now: Scenario, step: int, code_then: Mapping[str, str], code_now: Mapping[str, str]
 ) -> list[str]:
     """Describe each scenario change that would invalidate the completed steps. An empty list means resuming is safe.
@@ -42,13 +43,13 @@ def changed(
         was: the scenario of the completed steps, as plain data.
         now: the scenario to resume with.
         step: the last completed step.
-        code_then, code_now: SHA-256 of each user file, by path (:func:`simdist.registry.loaded_files`).
+        code_then, code_now: SHA-256 of each user file, by path (:func:`simdist.registry.hash_loaded_files`).
     """
     differences = []
     # Values of a timing-dependent schedule depend on the network. In a non-uniform schedule, ``steps`` cannot change
     # because some workers may already have exited.
-    allowed = (*HOW, *SECONDS) if now.schedule.timeless else HOW
-    for key, (before, after) in differing(was, now.to_dict()).items():
+    allowed = (*EXECUTION_SECTIONS, *TIMING_SECTIONS) if now.schedule.timeless else EXECUTION_SECTIONS
+    for key, (before, after) in diff_configs(was, now.to_dict()).items():
         if key.partition(".")[0] in allowed or _same_content(before, after, code_then, code_now):
             continue
         if key == "steps" and now.schedule.uniform:

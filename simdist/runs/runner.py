@@ -11,38 +11,38 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from simdist.errors import ProgramError, command, contained
-from simdist.machine.numerics_fingerprint import arithmetic
-from simdist.ray.address import refuse_client
-from simdist.results.io.output_folder import claimed, new_folder
+from simdist.errors import ProgramError, format_command, trap_exit
+from simdist.machine.numerics_fingerprint import get_fingerprint
+from simdist.ray.address import reject_client_address
+from simdist.results.io.output_folder import claim_folder, create_unique_folder
 from simdist.results.io.recorder import Recorder
 from simdist.results.progress import Progress, print_summary
-from simdist.runs.callbacks import NOBODY, Hooks
-from simdist.runs.code_hash import own_code
+from simdist.runs.callbacks import NO_CALLBACKS, RunCallbacks
+from simdist.runs.code_hash import hash_user_code
 from simdist.runs.event.driver import run_events
 from simdist.runs.failure_handling import save_on_failure
 from simdist.runs.lockstep.driver import run_lockstep
-from simdist.runs.observers import Watch
+from simdist.runs.observers import RunObserver
 from simdist.runs.preparation import prepare_run
-from simdist.runs.session import Publish, Session
+from simdist.runs.session import PublishFn, Session
 from simdist.tracking import chosen
-from simdist.tracking.async_logger import Following
-from simdist.tracking.tracker import about
+from simdist.tracking.async_logger import AsyncLogger
+from simdist.tracking.tracker import build_run_metadata
 
 if TYPE_CHECKING:
     from simdist.scenario import Scenario
     from simdist.schedules import Job
-    from simdist.timing.step_time import StepPricer
+    from simdist.timing.step_time import StepSimulator
 
 
 def run(
     scenario: Scenario,
     out: Path | None = None,
-    progress: bool | Watch = True,
+    progress: bool | RunObserver = True,
     ray_address: str | None = None,
-    publish: Publish = lambda folder: None,
+    publish: PublishFn = lambda folder: None,
     shown: Callable[[Path], str] = str,
-    hooks: Hooks = NOBODY,
+    hooks: RunCallbacks = NO_CALLBACKS,
 ) -> Path:
     """Run a scenario and return its run folder.
 
@@ -59,30 +59,32 @@ def run(
         RunError: if the run fails. The folder contains everything recorded up to the failure.
     """
     if ray_address is not None:
-        refuse_client(ray_address)
+        reject_client_address(ray_address)
     job, pricer = prepare_run(scenario)
     # Hashing reads all examples, so inconsistent data is also rejected before the folder is created.
     environment = _describe_environment(scenario, job)
 
-    folder = out if out is not None else new_folder(Path("runs") / scenario.name)
-    with claimed(folder, "run", made=out is None) as claim:
+    folder = out if out is not None else create_unique_folder(Path("runs") / scenario.name)
+    with claim_folder(folder, "run", made=out is None) as claim:
         recorder = Recorder(folder)
-        with claim.beginning():
+        with claim.initializing():
             recorder.begin(scenario.to_yaml(), environment)
-        return drive(scenario, job, pricer, recorder, progress, ray_address, publish, claim.give_back, shown, hooks)
+        return execute_run(
+            scenario, job, pricer, recorder, progress, ray_address, publish, claim.roll_back, shown, hooks
+        )
 
 
-def drive(
+def execute_run(
     scenario: Scenario,
     job: Job,
-    pricer: StepPricer,
+    pricer: StepSimulator,
     recorder: Recorder,
-    progress: bool | Watch,
+    progress: bool | RunObserver,
     ray_address: str | None,
-    publish: Publish,
+    publish: PublishFn,
     give_back: Callable[[], None] = lambda: None,
     shown: Callable[[Path], str] = str,
-    hooks: Hooks = NOBODY,
+    hooks: RunCallbacks = NO_CALLBACKS,
 ) -> Path:
     """Execute a run from its latest checkpoint and return its folder, whose lock the caller must hold.
 
@@ -99,14 +101,14 @@ def drive(
     with Progress(scenario.name, scenario.steps, progress is True, starting) as bar:
         session = Session(scenario, job, pricer, recorder, bar if isinstance(progress, bool) else progress)
         session.publish = partial(publish, recorder.folder)
-        session.shown = shown
+        session.display_name = shown
         session.hooks = hooks
         for note in job.notes:
-            session.tell(note)
+            session.log(note)
         with (
-            _build_tracker_logger(session) as session.following,
+            _build_tracker_logger(session) as session.tracker_logger,
             save_on_failure(session, give_back),
-            contained(ProgramError),  # user code, such as a custom topology, also runs in this process
+            trap_exit(ProgramError),  # user code, such as a custom topology, also runs in this process
         ):
             params, peak = train(session, ray_address)
             summary = session.save("stopped" if session.stopped else "done", params, peak)
@@ -114,7 +116,7 @@ def drive(
                 hooks.on_end(params)
     if progress is True:
         print_summary(recorder.folder, summary, free=scenario.compute.compresses_free)
-        bar.tell(f"`{command('report', shown(recorder.folder))}` plots the results")
+        bar.log(f"`{format_command('report', shown(recorder.folder))}` plots the results")
     return recorder.folder
 
 
@@ -123,19 +125,21 @@ def _describe_environment(scenario: Scenario, job: Job) -> dict[str, Any]:
     return {
         "seed": scenario.seed,
         "data_sha256": job.task.data_hash,
-        "own_code": own_code(scenario.to_dict()),
-        "arithmetic": arithmetic(),
+        "own_code": hash_user_code(scenario.to_dict()),
+        "arithmetic": get_fingerprint(),
         "notes": list(job.notes),
     }
 
 
-def _build_tracker_logger(session: Session) -> Following:
+def _build_tracker_logger(session: Session) -> AsyncLogger:
     """Return the logger that forwards the run to its trackers. A failing tracker only causes a warning."""
     folder = session.recorder.folder
 
     def failed(tracker: str, reason: str) -> None:
-        shown = session.shown(folder)
-        export = command("export", folder if shown == str(folder) else shown, "--to", tracker)
-        session.tell(f"warning: {tracker} failed ({reason}); the run is not affected, and `{export}` exports it later")
+        shown = session.display_name(folder)
+        export = format_command("export", folder if shown == str(folder) else shown, "--to", tracker)
+        session.log(f"warning: {tracker} failed ({reason}); the run is not affected, and `{export}` exports it later")
 
-    return Following(chosen(session.hooks.track), lambda: about(folder, session.scenario.to_dict()), failed)
+    return AsyncLogger(
+        chosen(session.hooks.track), lambda: build_run_metadata(folder, session.scenario.to_dict()), failed
+    )

@@ -9,79 +9,81 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from simdist.communication.ledger import Ledger
-from simdist.errors import Diverged, command
-from simdist.machine.numerics_fingerprint import OF_MACHINE, arithmetic, told_apart
+from simdist.errors import Diverged, format_command
+from simdist.machine.numerics_fingerprint import MACHINE_TITLES, describe_mismatches, get_fingerprint
 from simdist.results.io.perfetto import PerfettoTrace
 from simdist.results.io.recorder import Recorder, mean_times, params_sha256
-from simdist.results.io.step_columns import SPLIT
-from simdist.runs.callbacks import NOBODY
+from simdist.results.io.step_columns import STEP_TIME_COLUMNS
+from simdist.runs.callbacks import NO_CALLBACKS
 from simdist.runs.clock_builders import build_link_traffic
-from simdist.runs.observers import Watch
-from simdist.tracking.async_logger import NOWHERE
+from simdist.runs.observers import RunObserver
+from simdist.tracking.async_logger import NULL_LOGGER
 
 if TYPE_CHECKING:
     import torch
 
-    from simdist.engines.engine import Holder
+    from simdist.engines.engine import BaseEngine
     from simdist.scenario import Scenario
     from simdist.schedules import Job
-    from simdist.timing.step_time import StepPricer
+    from simdist.timing.step_time import StepSimulator
 
 
 #: Callback that receives the run folder whenever a checkpoint or the final result has been written.
-Publish = Callable[[Path], None]
+PublishFn = Callable[[Path], None]
 
 
 class Session:
     """A run in progress, which collects step rows, logs messages and writes the summary.
 
     Attributes:
-        pricer: the step-time model, which also selects the algorithm for each collective.
+        step_simulator: the step-time model, which also selects the algorithm for each collective.
         ledger, trace: filled in by the driver.
         extra: additional entries for ``summary.json``.
         last_saved: returns the step of the last checkpoint, or 0 if there is none.
         publish: called after a checkpoint or the final result has been written.
-        shown: returns the display name of the run folder.
+        display_name: returns the display name of the run folder.
         hooks: the user's callbacks.
-        following: forwards the rows and the summary to experiment trackers.
+        tracker_logger: forwards the rows and the summary to experiment trackers.
         stopped: whether a callback has stopped the run.
     """
 
-    def __init__(self, scenario: Scenario, job: Job, pricer: StepPricer, recorder: Recorder, progress: Watch) -> None:
+    def __init__(
+        self, scenario: Scenario, job: Job, pricer: StepSimulator, recorder: Recorder, progress: RunObserver
+    ) -> None:
         self.scenario = scenario
         self.job = job
-        self.pricer = pricer
+        self.step_simulator = pricer
         self._slow_links = build_link_traffic(scenario, pricer.network)
         self.recorder = recorder
         self.progress = progress
         self.extra: dict[str, Any] = {}
         self.last_saved: Callable[[], int] = lambda: 0
         self.publish: Callable[[], None] = lambda: None
-        self.shown: Callable[[Path], str] = str
-        self.hooks = NOBODY
-        self.following = NOWHERE
+        self.display_name: Callable[[Path], str] = str
+        self.hooks = NO_CALLBACKS
+        self.tracker_logger = NULL_LOGGER
         #: Whether this session has run a step, not counting steps restored from a checkpoint.
-        self.stepped = False
+        self.has_stepped = False
         self._warned_of_the_head = False
         self._start_time = time.monotonic()
         self.clear()
 
     def clear(self) -> None:
         """Discard everything recorded, before starting from step 1 or from a checkpoint."""
-        self.recorder.refill([], [])
+        self.recorder.replace_rows([], [])
         self.stopped = False
-        self.ledger = Ledger(self.scenario.mesh.shape, self.pricer.plans)
+        self.ledger = Ledger(self.scenario.mesh.shape, self.step_simulator.plans)
         self.trace = PerfettoTrace(self.scenario.workers)
         self._sent = 0
 
-    def refill(self, steps: list[dict[str, Any]], diagnostics: list[dict[str, Any]]) -> None:
+    def restore_rows(self, steps: list[dict[str, Any]], diagnostics: list[dict[str, Any]]) -> None:
         """Restore the rows of a checkpoint. Wall time continues from the last row unless more has already elapsed."""
-        self.recorder.refill(steps, diagnostics)
+        self.recorder.replace_rows(steps, diagnostics)
         if steps:  # an event-driven run may have no complete step after a network change
             self._start_time = min(self._start_time, time.monotonic() - steps[-1]["wall_seconds"])
             self.progress.show(steps[-1])
 
-    def sent(self, step_bytes: int) -> dict[str, float]:
+    def count_sent_bytes(self, step_bytes: int) -> dict[str, float]:
         """Add the bytes that all workers sent in one step to the total, and return the step's byte columns."""
         self._sent += step_bytes
         return {"sent_bytes_total": self._sent, "sent_bytes_per_worker": step_bytes / self.scenario.workers}
@@ -91,11 +93,11 @@ class Session:
         """Wall time since the run started, in seconds."""
         return time.monotonic() - self._start_time
 
-    def tell(self, news: str) -> None:
+    def log(self, news: str) -> None:
         """Log a message to the progress observer (stderr by default)."""
-        self.progress.tell(news)
+        self.progress.log(news)
 
-    def computing(self, holder: Holder, after_step: int) -> None:
+    def record_nodes(self, holder: BaseEngine, after_step: int) -> None:
         """Record the nodes that run the steps after ``after_step``, and warn if their numerics differ.
 
         Raises:
@@ -103,29 +105,29 @@ class Session:
         """
         refuse = self.scenario.engine.other_arithmetic == "refuse"
         nodes = holder.nodes()
-        warnings = self.recorder.computing(nodes, after_step, refuse=refuse)
-        fingerprints = [("the driver", arithmetic()), *((node.name, node.arithmetic) for node in nodes)]
+        warnings = self.recorder.record_nodes(nodes, after_step, refuse=refuse)
+        fingerprints = [("the driver", get_fingerprint()), *((node.name, node.arithmetic) for node in nodes)]
         # Only warn about the driver: identical nodes are deterministic regardless of the machine that launches the run.
         if (
             not warnings
             and self.scenario.engine.name == "ray"
-            and (differences := told_apart(fingerprints, OF_MACHINE))
+            and (differences := describe_mismatches(fingerprints, MACHINE_TITLES))
         ):
             warnings = [
                 f"parameters will not be bitwise identical to those of --engine inline on this machine ({differences})"
             ]
         for warning in warnings:
-            self.tell(f"warning: {warning}")
+            self.log(f"warning: {warning}")
 
-    def warn_of_the_head(self, ray_address: str | None) -> None:
+    def warn_about_head_loss(self, ray_address: str | None) -> None:
         """Explain in advance, once, how to resume if the Ray head node is lost, because Ray then kills this process."""
         if ray_address in (None, "local") or self._warned_of_the_head:
             return
         self._warned_of_the_head = True
         folder = self.recorder.folder
-        shown = self.shown(folder)
-        resume = command("resume", folder if shown == str(folder) else shown, "--ray-address", str(ray_address))
-        self.tell(
+        shown = self.display_name(folder)
+        resume = format_command("resume", folder if shown == str(folder) else shown, "--ray-address", str(ray_address))
+        self.log(
             f"if the cluster's head node is lost, this command exits; `{resume}` resumes the run on a new head node "
             "(update the address if it changes)"
         )
@@ -136,15 +138,15 @@ class Session:
         Raises:
             Diverged: if the loss is not finite, unless a callback stops the run at this step.
         """
-        self.stepped = True
-        row = {**row, **self.sent(step_bytes), "wall_seconds": self.wall_seconds}
+        self.has_stepped = True
+        row = {**row, **self.count_sent_bytes(step_bytes), "wall_seconds": self.wall_seconds}
         self.recorder.step(row)
         self.progress.show(row)
         if self.stopped:  # in an event-driven run, some workers may already be past the stop
             return
-        stop, columns = self.hooks.ask(row)
+        stop, columns = self.hooks.call_on_step(row)
         self.recorder.add_columns(columns)
-        self.following.show(self.recorder.steps)
+        self.tracker_logger.log_rows(self.recorder.steps)
         if stop and row["step"] < self.scenario.steps:
             self.stopped = True
             return
@@ -173,7 +175,7 @@ class Session:
             "final_val_loss_is": _describe_val_loss(rows, self.scenario.evaluation.of),
             "loss_unit": self.scenario.workload.loss_unit,
             "simulated_seconds": rows[-1]["simulated_seconds"] if rows else 0.0,
-            **mean_times({name: [row[name] for row in rows] for name in SPLIT}),
+            **mean_times({name: [row[name] for row in rows] for name in STEP_TIME_COLUMNS}),
             "wall_seconds": self.wall_seconds,
             "bottleneck_bytes_per_step": self._slow_links.count_per_step(self.ledger.count_transfers(), steps),
             "sent_bytes_total": self._sent,
@@ -186,7 +188,7 @@ class Session:
             **self.extra,
         }
         self.recorder.write(self.ledger, summary, self.trace)
-        self.following.end(rows, summary)
+        self.tracker_logger.end(rows, summary)
         self.publish()
         return summary
 

@@ -10,7 +10,7 @@ from simdist.errors import InputError
 from simdist.network.topology import Topology
 
 #: Maps each section to its selector key (which picks the class) and to the keys that all its classes share.
-CHOICES: dict[str, tuple[str, frozenset[str]]] = {
+SECTION_SELECTORS: dict[str, tuple[str, frozenset[str]]] = {
     "workload": ("name", frozenset()),
     "optimizer": ("name", frozenset()),
     "schedule": ("name", frozenset()),
@@ -27,20 +27,24 @@ CHOICES: dict[str, tuple[str, frozenset[str]]] = {
 }
 
 #: Maps each selector key to its section. Changing a selector resets the whole section.
-_SECTION_OF = {f"{section}.{choice}": section for section, (choice, _) in CHOICES.items()}
+_SECTION_OF = {f"{section}.{choice}": section for section, (choice, _) in SECTION_SELECTORS.items()}
 
 
-def full_key(key: str, value: Any) -> str:
+def canonicalize_key(key: str, value: Any) -> str:
     """Return the canonical form of a key, expanding ``optimizer=muon`` to ``optimizer.name`` and resolving aliases."""
-    return f"{key}.{CHOICES[key][0]}" if key in CHOICES and isinstance(value, str) else DOTTED_KEYS.get(key, key)
+    return (
+        f"{key}.{SECTION_SELECTORS[key][0]}"
+        if key in SECTION_SELECTORS and isinstance(value, str)
+        else DOTTED_KEYS.get(key, key)
+    )
 
 
-def check_apart(fixed: Mapping[str, Any], over: Mapping[str, Sequence[Any]]) -> None:
+def check_disjoint_keys(fixed: Mapping[str, Any], over: Mapping[str, Sequence[Any]]) -> None:
     """Raise InputError if a key is both fixed and varied (directly or through its section), or is varied twice."""
     given = {leaf: f"--set {key}" for key, value in fixed.items() for leaf in _list_leaves(key, value)}
     seen: dict[str, str] = {}
     for key, values in over.items():
-        name = full_key(key, next((value for value in values if not isinstance(value, str)), ""))
+        name = canonicalize_key(key, next((value for value in values if not isinstance(value, str)), ""))
         option = seen.get(name) or next((given[other] for other in given if _overlap(name, other)), None)
         if option is not None:
             raise InputError(
@@ -50,7 +54,7 @@ def check_apart(fixed: Mapping[str, Any], over: Mapping[str, Sequence[Any]]) -> 
         seen[name] = f"--over {key}"
 
 
-def check_methods(
+def check_method_keys(
     methods: Mapping[str, Mapping[str, Any]], fixed: Mapping[str, Any], over: Mapping[str, Sequence[Any]]
 ) -> None:
     """Raise InputError if a method sets a key that is also fixed or varied for all methods.
@@ -76,7 +80,7 @@ def check_methods(
 def _list_leaves(key: str, value: Any) -> list[str]:
     """Return the dotted keys that a value sets. The other keys of a section can still be varied."""
     if not isinstance(value, Mapping) or not value:
-        return [full_key(key, value)]
+        return [canonicalize_key(key, value)]
     return [leaf for name, inner in value.items() for leaf in _list_leaves(f"{key}.{name}", inner)]
 
 

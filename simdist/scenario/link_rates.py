@@ -32,7 +32,7 @@ _UNLIMITED_WINDOW = 2**60
 _MIN_RATE, _MAX_LATENCY = 1e3, 1.0
 
 
-def other_rates(network: Topology) -> dict[str, Any]:
+def get_other_rate_settings(network: Topology) -> dict[str, Any]:
     """Return the non-null settings other than ``bandwidth`` that set link rates, directly or through a file."""
     given = {key: getattr(network, key) for key in type(network).model_fields if key != "bandwidth"}
     fields = type(network).model_fields
@@ -43,12 +43,12 @@ def other_rates(network: Topology) -> dict[str, Any]:
     }
 
 
-def without_unit(network: Topology) -> list[str]:
+def find_missing_units(network: Topology) -> list[str]:
     """Return a warning for each implausible rate or latency, which suggests a missing unit.
 
     Values from files are checked when the file is read.
     """
-    rates = {"bandwidth": network.bandwidth, **other_rates(network)}
+    rates = {"bandwidth": network.bandwidth, **get_other_rate_settings(network)}
     delays = {key: getattr(network, key) for key in type(network).model_fields if "latenc" in key}
     slow = {key: min(_flatten(value), default=_MIN_RATE) for key, value in rates.items()}
     long = {key: max(_flatten(value), default=0.0) for key, value in delays.items()}
@@ -84,7 +84,7 @@ def _contains_rate(annotation: Any) -> bool:
     return _has_marker(getattr(annotation, "__metadata__", ())) or any(map(_contains_rate, typing.get_args(annotation)))
 
 
-def followed(network: Topology, workers: int, others: Iterable[float]) -> bool:
+def depends_on_bandwidth(network: Topology, workers: int, others: Iterable[float]) -> bool:
     """Return whether setting ``network.bandwidth`` to any of ``others`` (bit/s) changes the rate of some link."""
     hosts = network.hosts_needed(workers)
 
@@ -95,7 +95,7 @@ def followed(network: Topology, workers: int, others: Iterable[float]) -> bool:
     return any(rates(network.model_copy(update={"bandwidth": other})) != current for other in others)
 
 
-def check_followed(scenarios: Sequence[S], own: float) -> None:
+def check_bandwidth_used(scenarios: Sequence[S], own: float) -> None:
     """Reject a sweep over ``network.bandwidth`` that changes no link of the network.
 
     Args:
@@ -112,15 +112,16 @@ def check_followed(scenarios: Sequence[S], own: float) -> None:
         network = group[0].network
         rates: list[float] = [scenario.network.bandwidth for scenario in group]
         others = {own, *rates} - {network.bandwidth} or {network.bandwidth / 2}
-        if not followed(network, group[0].workers, others):
+        if not depends_on_bandwidth(network, group[0].workers, others):
             raise InputError(
                 f"network.bandwidth: got {', '.join(map(format_rate, rates))}, but no link of this network uses that "
-                f"setting: the rates come from {_format_settings(other_rates(network))}; change those, or scale all "
+                f"setting: the rates come from {_format_settings(get_other_rate_settings(network))}; change those, or "
+                "scale all "
                 "links with --over network.speed=0.1,1,10"
             )
 
 
-def check_delays(scenarios: Sequence[S], own: float) -> None:
+def check_latency_used(scenarios: Sequence[S], own: float) -> None:
     """Reject values of ``network.latency`` that change no link relative to the original latency ``own``.
 
     Raises:
@@ -139,7 +140,7 @@ def check_delays(scenarios: Sequence[S], own: float) -> None:
             )
 
 
-def unmoved(priced: Sequence[tuple[S, float]], seconds: Callable[[S], float]) -> list[str]:
+def explain_bandwidth_plateaus(priced: Sequence[tuple[S, float]], seconds: Callable[[S], float]) -> list[str]:
     """Return notes that explain where a higher bandwidth did not reduce the simulated time.
 
     Args:
@@ -180,14 +181,16 @@ def _explain_slowdown(scenario: S) -> str:
 
 
 def _describe_plateau(scenario: S, duration: float, first: float, last: float, seconds: Callable[[S], float]) -> str:
-    bottleneck = deciding(scenario, lambda faster: seconds(faster) < duration * (1 - _TIME_TOLERANCE), 2.0)
+    bottleneck = find_limiting_settings(
+        scenario, lambda faster: seconds(faster) < duration * (1 - _TIME_TOLERANCE), 2.0
+    )
     return (
         f"Same time from network.bandwidth={format_rate(first)} to {format_rate(last)}: limited by "
         f"{bottleneck or 'compute or latency'}"
     )
 
 
-def deciding(scenario: S, better: Callable[[S], bool], times: float) -> str | None:
+def find_limiting_settings(scenario: S, better: Callable[[S], bool], times: float) -> str | None:
     """Name the link settings other than ``network.bandwidth`` that limit a scenario, or return None if none does.
 
     Args:
@@ -198,7 +201,7 @@ def deciding(scenario: S, better: Callable[[S], bool], times: float) -> str | No
     if not better(override(scenario, {"network.speed": speed})):
         wider = override(scenario, {"network.window": _UNLIMITED_WINDOW})
         return "network.window (bytes in flight per connection)" if better(wider) else None
-    others = other_rates(scenario.network)
+    others = get_other_rate_settings(scenario.network)
     sufficient = {
         key: rate
         for key, rate in others.items()

@@ -16,14 +16,14 @@ from pydantic import ValidationError
 
 from simdist.compat.folder_format import check_folder
 from simdist.credentials import restore_data
-from simdist.errors import InputError, SimdistError, command, contained
+from simdist.errors import InputError, SimdistError, format_command, trap_exit
 from simdist.files.text_reader import read_text
-from simdist.files.yaml_io import parse
+from simdist.files.yaml_io import parse_yaml
 from simdist.registry import load_file
-from simdist.scenario.dotted_keys import check_apart, check_methods
+from simdist.scenario.dotted_keys import check_disjoint_keys, check_method_keys
 from simdist.scenario.overrides import override, parse_over, parse_set
 from simdist.scenario.scenario import Scenario, Sweep
-from simdist.scenario.validation_errors import checked, explain, prefixed
+from simdist.scenario.validation_errors import format_validation_error, prefix_location, validate_settings
 
 __all__ = [
     "load",
@@ -50,7 +50,7 @@ def load(
     """
     loaded = _read(path, prefer)
     changes = parse_set(overrides)
-    return varied(loaded, changes, {}) if isinstance(loaded, Sweep) else override(loaded, changes)
+    return extend_sweep(loaded, changes, {}) if isinstance(loaded, Sweep) else override(loaded, changes)
 
 
 def load_sweep(path: str, overrides: Sequence[str], over: Sequence[str]) -> Sweep:
@@ -68,7 +68,7 @@ def load_sweep(path: str, overrides: Sequence[str], over: Sequence[str]) -> Swee
     changes = parse_set(overrides)
     if isinstance(loaded, Scenario):
         loaded = Sweep(base=loaded, name=f"{changes.get('name', loaded.name)}-sweep")
-    sweep = varied(loaded, changes, parse_over(over))
+    sweep = extend_sweep(loaded, changes, parse_over(over))
     if not sweep.over and not sweep.methods:
         raise InputError(f"got the scenario {path!r} without --over; expected --over KEY=V1,V2,... or a sweep()")
     return sweep
@@ -78,12 +78,12 @@ def load_scenario(path: str, overrides: Sequence[str] = ()) -> Scenario:
     """Load a single scenario as :func:`load` does, rejecting sweeps."""
     loaded = load(path, overrides)
     if isinstance(loaded, Sweep):
-        instead = command("sweep", Path(path))
+        instead = format_command("sweep", Path(path))
         raise InputError(f"got {path!r}, which describes a sweep; expected a scenario: use `{instead}`")
     return loaded
 
 
-def varied(sweep: Sweep, fixed: Mapping[str, Any], over: Mapping[str, list[Any]]) -> Sweep:
+def extend_sweep(sweep: Sweep, fixed: Mapping[str, Any], over: Mapping[str, list[Any]]) -> Sweep:
     """Return a copy of a sweep with additional fixed and varied keys.
 
     A fixed key in a section that is also varied is applied per point, because the keys can depend on each other: an
@@ -93,13 +93,13 @@ def varied(sweep: Sweep, fixed: Mapping[str, Any], over: Mapping[str, list[Any]]
         InputError: if a key is both fixed and varied, there are too many points, or a fixed value is invalid.
     """
     over = {**sweep.over, **over}
-    check_apart(fixed, over)
-    check_methods(sweep.methods, fixed, over)
+    check_disjoint_keys(fixed, over)
+    check_method_keys(sweep.methods, fixed, over)
     sections = {key.partition(".")[0] for keys in (over, *sweep.methods.values()) for key in keys}
     per_point = {key: value for key, value in fixed.items() if key.partition(".")[0] in sections}
     for_base = {key: value for key, value in fixed.items() if key not in per_point}
     data = {"base": override(sweep.base, for_base), "over": over, "fixed": {**sweep.fixed, **per_point}}
-    return checked(Sweep, {**data, "name": sweep.name, "methods": sweep.methods})
+    return validate_settings(Sweep, {**data, "name": sweep.name, "methods": sweep.methods})
 
 
 def _read(path: str, prefer: str) -> Scenario | Sweep:
@@ -109,9 +109,9 @@ def _read(path: str, prefer: str) -> Scenario | Sweep:
     data = read_data(path)
     if is_study(data):
         raise InputError(
-            f"got {path!r}, which describes a study; expected a scenario: use `{command('study', Path(path))}`"
+            f"got {path!r}, which describes a study; expected a scenario: use `{format_command('study', Path(path))}`"
         )
-    return checked(Sweep, data, str(file)) if "base" in data else checked(Scenario, data, str(file))
+    return validate_settings(Sweep, data, str(file)) if "base" in data else validate_settings(Scenario, data, str(file))
 
 
 def _resolve_file(path: str) -> Path:
@@ -144,7 +144,7 @@ def read_data(path: str) -> dict[str, Any]:
     file = _resolve_file(path)
     if file.name in ("scenario.yaml", "sweep.yaml", "study.yaml"):
         check_folder(file.parent)
-    data = restore_data(parse(read_text(file, "the scenario", "YAML text"), str(file)))
+    data = restore_data(parse_yaml(read_text(file, "the scenario", "YAML text"), str(file)))
     if not isinstance(data, dict):
         raise InputError(f"{file}: got {data!r}; expected the sections of a scenario, such as 'optimizer:'")
     return data
@@ -156,12 +156,12 @@ def is_study(data: Mapping[str, Any]) -> bool:
 
 
 def _from_python(file: Path, prefer: str) -> Scenario | Sweep:
-    if defined_in(file, ["scenario", "sweep", "study"]) == ["study"]:
+    if find_file_functions(file, ["scenario", "sweep", "study"]) == ["study"]:
         raise InputError(
             f"got {str(file)!r}, which defines only study(); expected scenario() or sweep(): use "
-            f"`{command('study', file)}`"
+            f"`{format_command('study', file)}`"
         )
-    name, result = called_in(file, [prefer, "sweep" if prefer == "scenario" else "scenario"], "a Scenario")
+    name, result = call_file_function(file, [prefer, "sweep" if prefer == "scenario" else "scenario"], "a Scenario")
     if not isinstance(result, (Scenario, Sweep)):
         raise InputError(
             f"got {type(result).__name__} from {name}() of {str(file)!r}; expected a simdist.Scenario or Sweep"
@@ -169,7 +169,7 @@ def _from_python(file: Path, prefer: str) -> Scenario | Sweep:
     return result
 
 
-def called_in(file: Path, names: Sequence[str], wanted: str) -> tuple[str, Any]:
+def call_file_function(file: Path, names: Sequence[str], wanted: str) -> tuple[str, Any]:
     """Call the first of the functions ``names`` that a Python file defines, and return its name and result.
 
     Args:
@@ -186,14 +186,14 @@ def called_in(file: Path, names: Sequence[str], wanted: str) -> tuple[str, Any]:
             f"{file}: got {'neither ' if len(names) > 1 else 'no '}{missing}; expected a function that returns {wanted}"
         )
     try:
-        with contained(InputError):
+        with trap_exit(InputError):
             return name, getattr(module, name)()
     except Exception as error:  # User code can raise anything.
         raise InputError(_format_file_error(file, error, wanted)) from error
 
 
-def defined_in(file: Path, names: Sequence[str]) -> list[str]:
-    """Return the subset of ``names`` that a Python file defines as functions. See :func:`called_in` for errors."""
+def find_file_functions(file: Path, names: Sequence[str]) -> list[str]:
+    """Return the subset of ``names`` that a Python file defines as functions."""
     module = _import_file(file, "a Scenario")
     return [name for name in names if _is_user_function(getattr(module, name, None))]
 
@@ -221,7 +221,7 @@ def _format_file_error(file: Path, error: BaseException, wanted: str) -> str:
     lines = [frame.lineno for frame in frames if os.path.abspath(frame.filename) == os.path.abspath(file)]
     where = f"{file}, line {lines[-1]}" if lines else str(file)
     if isinstance(error, ValidationError):
-        return prefixed(where, explain(error))
+        return prefix_location(where, format_validation_error(error))
     if isinstance(error, SimdistError):
-        return prefixed(where, str(error))
+        return prefix_location(where, str(error))
     return f"{where}: got {type(error).__name__} ({error}) from the file; expected it to return {wanted}"

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
 from simdist.aggregation import Aggregation, compressions
-from simdist.codecs.config import known_codec
+from simdist.codecs.config import get_cached_codec
 from simdist.optimizers.base import Rule, optimizers
 
 if TYPE_CHECKING:
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from simdist.schedules import Job
 
 
-def other_methods(scenario: Scenario, job: Job) -> list[str]:
+def find_method_deviations(scenario: Scenario, job: Job) -> list[str]:
     """Return a warning for each combination of settings that deviates from the published method."""
     lines, uncompressed_axes = [], []
     for axis in ("replicas", "shards"):
@@ -66,7 +66,7 @@ def _format_mapping(settings: Mapping[str, Any]) -> str:
 def _check_codec_only(axis: str, method: Aggregation) -> list[str]:
     """Warn if a compressor uses only the codec of a method that also exists as a full compressor."""
     codec = getattr(method, "codec", None)
-    name = known_codec(codec).name if isinstance(codec, str) else method.name
+    name = get_cached_codec(codec).name if isinstance(codec, str) else method.name
     if name == method.name or name not in compressions.names():
         return []
     return [
@@ -76,7 +76,7 @@ def _check_codec_only(axis: str, method: Aggregation) -> list[str]:
 
 def _check_error_feedback(text: str, axis: str) -> list[str]:
     """Warn if gradients use a codec that needs error feedback, without error feedback."""
-    codec = known_codec(text)
+    codec = get_cached_codec(text)
     if codec.memory == "optional":
         return []
     if codec.memory == "harmful":

@@ -20,13 +20,13 @@ from pydantic import BaseModel
 
 from simdist.compat.keys import DOTTED_KEYS, rename_keys
 from simdist.errors import InputError, SimdistError
-from simdist.files.yaml_io import parse
-from simdist.named_config import plain
+from simdist.files.yaml_io import parse_yaml
+from simdist.named_config import to_plain_data
 from simdist.network.builtin_topologies.rail_optimised import RailOptimised
-from simdist.registry import absolute
-from simdist.scenario.dotted_keys import CHOICES, full_key
+from simdist.registry import to_absolute_import_path
+from simdist.scenario.dotted_keys import SECTION_SELECTORS, canonicalize_key
 from simdist.scenario.timing_config import NETWORK, Conditions
-from simdist.scenario.validation_errors import checked
+from simdist.scenario.validation_errors import validate_settings
 
 if TYPE_CHECKING:
     from simdist.scenario.scenario import Scenario
@@ -43,7 +43,7 @@ def parse_set(texts: Iterable[str]) -> dict[str, Any]:
     changes = {}
     for text in texts:
         key, value = _split(text, "--set")
-        changes[key] = parse(value, f"--set {text}")
+        changes[key] = parse_yaml(value, f"--set {text}")
     return changes
 
 
@@ -58,7 +58,7 @@ def parse_over(texts: Iterable[str], option: str = "--over") -> dict[str, list[A
         key, values = _split(text, option)
         if key in over:
             raise InputError(f"got {option} {key} twice; expected all values in one option: {option} {key}=V1,V2,V3")
-        over[key] = parse(f"[{values}]", f"{option} {text}")
+        over[key] = parse_yaml(f"[{values}]", f"{option} {text}")
         if not over[key]:
             raise InputError(f"got {option} {text!r} without values; expected KEY=V1,V2,...")
     return over
@@ -75,7 +75,7 @@ def _split(text: str, option: str) -> tuple[str, str]:
 
 #: Maps each topology's intra-server keys to those of ``RailOptimised``, so that switching away from that topology keeps
 #: the servers unchanged.
-INNER = {
+INTRA_SERVER_KEYS = {
     "wan": {"local_bandwidth": "server_bandwidth", "local_latency": "server_latency"},
     "two-level": {
         "island_bandwidth": "server_bandwidth",
@@ -99,16 +99,16 @@ def override(scenario: S, changes: Mapping[str, Any]) -> S:
     if 0 < len(indexed) < len(changes):
         return override(override(scenario, {key: changes[key] for key in changes if key not in indexed}), indexed)
     data: dict[str, Any] = {key: getattr(scenario, key) for key in type(scenario).model_fields}
-    changes = {full_key(key, value): plain(value, scenario.kinds) for key, value in changes.items()}
-    for section, (choice, _) in CHOICES.items():  # Saved scenarios refer to files by absolute path.
+    changes = {canonicalize_key(key, value): to_plain_data(value, scenario.kinds) for key, value in changes.items()}
+    for section, (choice, _) in SECTION_SELECTORS.items():  # Saved scenarios refer to files by absolute path.
         if isinstance(name := changes.get(f"{section}.{choice}"), str):
-            changes[f"{section}.{choice}"] = absolute(name)
+            changes[f"{section}.{choice}"] = to_absolute_import_path(name)
     for section in {key.split(".", 1)[0] for key in changes if "." in key}:
         # Serialize only the modified sections; the others keep their identity.
         if isinstance(data.get(section), BaseModel):
-            data[section] = plain(data[section], scenario.kinds)
+            data[section] = to_plain_data(data[section], scenario.kinds)
     # Apply selectors before the other keys, so that the order of the overrides does not matter.
-    for section, (choice, shared) in CHOICES.items():
+    for section, (choice, shared) in SECTION_SELECTORS.items():
         key, (*outer, last) = f"{section}.{choice}", section.split(".")
         if key not in changes:
             continue
@@ -124,16 +124,18 @@ def override(scenario: S, changes: Mapping[str, Any]) -> S:
                 shared = shared - {"bandwidth", "latency"}
             parent[last] = {k: parent[last][k] for k in shared if getattr(previous, k) != _default(previous, k)}
             if isinstance(previous, RailOptimised):
-                parent[last] |= {k: getattr(previous, source) for k, source in INNER.get(str(changes[key]), {}).items()}
+                parent[last] |= {
+                    k: getattr(previous, source) for k, source in INTRA_SERVER_KEYS.get(str(changes[key]), {}).items()
+                }
     for key in sorted(changes, key=lambda key: key.count(".")):
         _set_nested(data, key.split("."), changes[key], key)
-    return checked(type(scenario), data)
+    return validate_settings(type(scenario), data)
 
 
 def _has_own_links(topology: Any) -> bool:
     """Return whether a topology defines its own link rates. Invalid names are rejected later, during validation."""
     try:
-        return isinstance(topology, str) and getattr(NETWORK.class_of(topology), "has_own_links", False)
+        return isinstance(topology, str) and getattr(NETWORK.resolve_class(topology), "has_own_links", False)
     except SimdistError:
         return False
 

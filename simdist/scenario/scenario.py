@@ -21,18 +21,18 @@ from pydantic import (
 )
 
 from simdist.codecs import Cast, native
-from simdist.codecs.config import known_codec
+from simdist.codecs.config import get_cached_codec
 from simdist.compat.scenarios import pin_release_behavior, pin_sweep_behavior
-from simdist.compute_types import Checkpointing, NumberFormat, format_of
+from simdist.compute_types import Checkpointing, MatmulDtype, to_matmul_dtype
 from simdist.engines.settings import EngineSettings
 from simdist.errors import InputError
-from simdist.files.yaml_io import dump
-from simdist.machine.limits import POINTS
-from simdist.named_config import Kind, plain
+from simdist.files.yaml_io import dump_yaml
+from simdist.machine.limits import SWEEP_POINT_LIMIT
+from simdist.named_config import ComponentKind, to_plain_data
 from simdist.optimizers.config import OPTIMIZER, OptimizerSetting
 from simdist.optimizers.learning_rate import LearningRate
-from simdist.optimizers.param_groups import check
-from simdist.scenario.dotted_keys import check_apart, check_methods
+from simdist.optimizers.param_groups import check_parameter
+from simdist.scenario.dotted_keys import check_disjoint_keys, check_method_keys
 from simdist.scenario.sections import (
     ATTACK,
     COMPRESSION,
@@ -43,7 +43,7 @@ from simdist.scenario.sections import (
     EvaluationSettings,
     PrecisionSettings,
     WireSettings,
-    check_number,
+    run_section_check,
 )
 from simdist.scenario.timing_config import (
     NETWORK,
@@ -51,19 +51,19 @@ from simdist.scenario.timing_config import (
     MeshSettings,
     NetworkSetting,
     OverlapSetting,
-    check_together,
+    check_timing_config,
 )
-from simdist.scenario.validation_errors import checked, shown
+from simdist.scenario.validation_errors import truncated_repr, validate_settings
 from simdist.schedules.schedule import Schedule, schedules
-from simdist.settings import NaturalFloat, NaturalInt, PositiveFloat, PositiveInt, Settings, Taking
+from simdist.settings import Coerced, NonNegativeFloat, NonNegativeInt, PositiveFloat, PositiveInt, Settings
 from simdist.timing.compute.settings import STRAGGLERS, ComputeSettings
 from simdist.workloads.workload import Unit, Workload, workloads
 
 if TYPE_CHECKING:
     import torch
 
-WORKLOAD = Kind(workloads, Workload, "simdist.workloads")
-SCHEDULE = Kind(schedules, Schedule, "simdist.schedules", default="every_step")
+WORKLOAD = ComponentKind(workloads, Workload, "simdist.workloads")
+SCHEDULE = ComponentKind(schedules, Schedule, "simdist.schedules", default="every_step")
 #: The kinds of scenario sections whose class is selected by name.
 KINDS = (WORKLOAD, OPTIMIZER, SCHEDULE, NETWORK, COMPRESSION, ATTACK, OVERLAP, STRAGGLERS)
 
@@ -82,11 +82,13 @@ def _check_folder_name(value: str) -> str:
 def _check_label(value: str) -> str:
     if hidden := next((c for c in value if not c.isprintable()), None):
         raise ValueError(
-            f"got {shown(value)} with the unprintable character U+{ord(hidden):04X}; expected a single-line name"
+            f"got {truncated_repr(value)} with the unprintable character U+{ord(hidden):04X}; expected a single-line "
+            "name"
         )
     if not any(map(str.isalnum, value)) or len(value) > _LONGEST_LABEL:
         raise ValueError(
-            f"got {shown(value)}; expected a single-line name of at most {_LONGEST_LABEL} characters, such as 'top-1 %'"
+            f"got {truncated_repr(value)}; expected a single-line name of at most {_LONGEST_LABEL} characters, such "
+            "as 'top-1 %'"
         )
     return value
 
@@ -137,32 +139,32 @@ class Scenario(Settings):
     """
 
     #: The kinds of sections whose class is selected by name.
-    kinds: ClassVar[tuple[Kind, ...]] = KINDS
+    kinds: ClassVar[tuple[ComponentKind, ...]] = KINDS
 
     name: FolderName = "run"
     label: Label | None = None
-    seed: NaturalInt = 0
+    seed: NonNegativeInt = 0
     steps: PositiveInt = 100
     dtype: Literal["float32", "float64", "bfloat16"] = "float32"
     precision: PrecisionSettings = Field(default_factory=PrecisionSettings)
-    workload: Annotated[Taking[SerializeAsAny[Workload]], BeforeValidator(WORKLOAD.choose)]
+    workload: Annotated[Coerced[SerializeAsAny[Workload]], BeforeValidator(WORKLOAD.instantiate)]
     mesh: MeshSettings = Field(default_factory=MeshSettings)
     optimizer: OptimizerSetting
-    schedule: Annotated[Taking[SerializeAsAny[Schedule]], BeforeValidator(SCHEDULE.choose)] = Field(
-        default_factory=lambda: SCHEDULE.choose("every_step")
+    schedule: Annotated[Coerced[SerializeAsAny[Schedule]], BeforeValidator(SCHEDULE.instantiate)] = Field(
+        default_factory=lambda: SCHEDULE.instantiate("every_step")
     )
     lr_schedule: LearningRate = Field(default_factory=LearningRate)
     accumulate: PositiveInt = 1
     accumulate_sync: Literal["last", "every"] = "last"
     clip_grad_norm: PositiveFloat | None = None
-    activation_checkpointing: Annotated[Taking[Checkpointing], BeforeValidator(_bool_to_mode)] = "none"
-    weight_decay_groups: dict[str, NaturalFloat] = Field(default_factory=dict)
+    activation_checkpointing: Annotated[Coerced[Checkpointing], BeforeValidator(_bool_to_mode)] = "none"
+    weight_decay_groups: dict[str, NonNegativeFloat] = Field(default_factory=dict)
     wire: WireSettings = Field(default_factory=WireSettings)
     compression: CompressionSettings = Field(default_factory=CompressionSettings)
     attack: AttackSetting = None
-    network: NetworkSetting = Field(default_factory=lambda: NETWORK.choose("star"))
+    network: NetworkSetting = Field(default_factory=lambda: NETWORK.instantiate("star"))
     compute: ComputeSettings = Field(default_factory=ComputeSettings)
-    overlap: OverlapSetting = Field(default_factory=lambda: OVERLAP.choose("none"))
+    overlap: OverlapSetting = Field(default_factory=lambda: OVERLAP.instantiate("none"))
     engine: EngineSettings = Field(default_factory=EngineSettings)
     evaluation: EvaluationSettings = Field(default_factory=EvaluationSettings)
     diagnostics: DiagnosticsSettings = Field(default_factory=DiagnosticsSettings)
@@ -186,9 +188,9 @@ class Scenario(Settings):
             )
         self.compression.check_mesh(self.mesh, self.schedule.name, self.schedule.compresses)
         if self.attack is not None:
-            check_number("attack", self.attack.check_workers, workers)
+            run_section_check("attack", self.attack.check_workers, workers)
         self._check_training()
-        check_together(self, self.schedule.timeless)
+        check_timing_config(self, self.schedule.timeless)
         if engine.stacked and not self.schedule.uniform:
             key = "engine.name" if engine.name == "stacked" else "engine.block"
             raise ValueError(
@@ -264,7 +266,7 @@ class Scenario(Settings):
         return {**{kind: native(format_) for kind, format_ in dtypes.items()}, **configured}
 
     @property
-    def computes_in(self) -> NumberFormat:
+    def computes_in(self) -> MatmulDtype:
         """The dtype of the matmul inputs in the forward and backward passes, which determines their simulated speed.
 
         This is ``precision.param_dtype`` if set. Otherwise it is the dtype of ``wire.params`` if that is narrower than
@@ -272,9 +274,9 @@ class Scenario(Settings):
         """
         if self.precision.param_dtype is not None or self.wire.params is None:
             return self.precision.param_dtype or self.dtype
-        wire = known_codec(self.wire.params)
+        wire = get_cached_codec(self.wire.params)
         if isinstance(wire, Cast) and wire.dtype.itemsize < self.torch_dtype.itemsize:
-            return format_of(wire.dtype) or self.dtype
+            return to_matmul_dtype(wire.dtype) or self.dtype
         return self.dtype
 
     @property
@@ -283,12 +285,12 @@ class Scenario(Settings):
 
     def to_dict(self) -> dict[str, Any]:
         """Return the resolved scenario as plain data that round-trips through :meth:`from_dict`."""
-        data: dict[str, Any] = plain(self, KINDS)
+        data: dict[str, Any] = to_plain_data(self, KINDS)
         return data
 
     def to_yaml(self) -> str:
         """Return the contents of ``scenario.yaml``."""
-        return dump(self.to_dict())
+        return dump_yaml(self.to_dict())
 
     @classmethod
     def from_dict(cls, data: Mapping[str, Any]) -> Scenario:
@@ -297,7 +299,7 @@ class Scenario(Settings):
         Raises:
             InputError: if the data is invalid. The message lists each bad key, its value and the expected value.
         """
-        return checked(cls, data)
+        return validate_settings(cls, data)
 
 
 class Sweep(Settings):
@@ -332,14 +334,14 @@ class Sweep(Settings):
     @model_validator(mode="after")
     def _check_grid(self) -> Sweep:
         sizes = [max(1, len(self.methods)), *map(len, self.over.values())]
-        POINTS.check(math.prod(sizes), " x ".join([*(["methods"] if self.methods else []), *self.over]))
-        check_apart(self.fixed, self.over)
-        check_methods(self.methods, self.fixed, self.over)
+        SWEEP_POINT_LIMIT.check(math.prod(sizes), " x ".join([*(["methods"] if self.methods else []), *self.over]))
+        check_disjoint_keys(self.fixed, self.over)
+        check_method_keys(self.methods, self.fixed, self.over)
         return self
 
     def to_yaml(self) -> str:
         """Return the contents of ``sweep.yaml``, which ``simdist sweep`` reads."""
-        return dump(plain(self, KINDS))
+        return dump_yaml(to_plain_data(self, KINDS))
 
 
 def torch_dtype(name: str) -> torch.dtype:
@@ -383,4 +385,4 @@ def check_optimizer_fits(scenario: Scenario, units: Sequence[Unit]) -> None:
     mesh = scenario.mesh.shape
     for param in (param for unit in units for param in unit.params):
         if param.role == "matrix" and param.moves:
-            check(scenario.optimizer, param.shape, param.name, mesh)
+            check_parameter(scenario.optimizer, param.shape, param.name, mesh)

@@ -22,18 +22,18 @@ from simdist.scenario.scenario import KINDS
 from simdist.settings import (
     AbsolutePath,
     Fraction,
-    NaturalFloat,
-    NaturalInt,
+    IterationCount,
+    NonNegativeFloat,
+    NonNegativeInt,
     PositiveFloat,
+    PositiveFraction,
     PositiveInt,
-    Repeats,
     Settings,
-    Share,
 )
 from simdist.units import Bytes, Rate, Seconds, format_rate, format_size, format_time
 
 
-class Key(NamedTuple):
+class SettingDoc(NamedTuple):
     """The documentation of one setting.
 
     Attributes:
@@ -52,12 +52,12 @@ class Key(NamedTuple):
 #: Annotated types and their display names. If several match, the last is the most specific.
 _ANNOTATED_NAMES: Sequence[tuple[Any, str]] = (
     (PositiveInt, "integer above 0"),
-    (NaturalInt, "integer, 0 or more"),
-    (Repeats, "integer above 0"),
+    (NonNegativeInt, "integer, 0 or more"),
+    (IterationCount, "integer above 0"),
     (PositiveFloat, "number above 0"),
-    (NaturalFloat, "number, 0 or more"),
+    (NonNegativeFloat, "number, 0 or more"),
     (Fraction, "0 to 1"),
-    (Share, "above 0, at most 1"),
+    (PositiveFraction, "above 0, at most 1"),
     (Decay, "0 to 1"),
     (Rate, "rate, bit/s"),
     (Seconds, "time, s"),
@@ -73,7 +73,7 @@ _FORMATTERS: Mapping[str, Callable[[float], str]] = {
 }
 
 
-def keys_of(settings: type[BaseModel]) -> list[Key]:
+def describe_settings(settings: type[BaseModel]) -> list[SettingDoc]:
     """Return the documentation of a class's settings in field order, with dotted names for nested sections.
 
     The class's selector key is omitted, as are the keys of nested sections whose class is selected by name.
@@ -87,9 +87,9 @@ def keys_of(settings: type[BaseModel]) -> list[Key]:
         kind = _describe_type(hints[name])
         default = field.get_default(call_default_factory=True, validated_data={})
         text = "required" if default is PydanticUndefined else _format_value(default, kind.removesuffix(" or null"))
-        keys.append(Key(name, kind, text, meanings.get(name, "")))
+        keys.append(SettingDoc(name, kind, text, meanings.get(name, "")))
         if (section := _section_class(hints[name])) is not None:
-            keys += [inner._replace(name=f"{name}.{inner.name}") for inner in keys_of(section)]
+            keys += [inner._replace(name=f"{name}.{inner.name}") for inner in describe_settings(section)]
     return keys
 
 

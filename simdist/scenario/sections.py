@@ -11,16 +11,16 @@ from simdist.aggregation.aggregation import Aggregation, compressions
 from simdist.aggregation.attacks import Attack, attacks
 from simdist.codecs.config import CodecName as Codec
 from simdist.errors import InputError
-from simdist.named_config import Kind
+from simdist.named_config import ComponentKind
 from simdist.scenario.timing_config import MeshSettings
-from simdist.settings import NaturalInt, PositiveFloat, PositiveInt, Settings, Taking
+from simdist.settings import Coerced, NonNegativeInt, PositiveFloat, PositiveInt, Settings
 from simdist.units import Seconds
 
-COMPRESSION = Kind(compressions, Aggregation, "simdist.aggregation")
-ATTACK = Kind(attacks, Attack, "simdist.aggregation.attacks")
+COMPRESSION = ComponentKind(compressions, Aggregation, "simdist.aggregation")
+ATTACK = ComponentKind(attacks, Attack, "simdist.aggregation.attacks")
 
 
-Format = Literal["float32", "bfloat16", "float16"]
+DtypeName = Literal["float32", "bfloat16", "float16"]
 
 
 class WireSettings(Settings):
@@ -58,20 +58,20 @@ class PrecisionSettings(Settings):
         output_dtype: dtype to which the model output is cast before the loss. Null leaves the output unchanged.
     """
 
-    param_dtype: Format | None = None
-    reduce_dtype: Format | None = None
-    output_dtype: Format | None = None
+    param_dtype: DtypeName | None = None
+    reduce_dtype: DtypeName | None = None
+    output_dtype: DtypeName | None = None
 
 
-Compressed = Annotated[
-    Taking[SerializeAsAny[Aggregation] | None],
-    BeforeValidator(lambda value: None if value is None else COMPRESSION.choose(value)),
+CompressionSetting = Annotated[
+    Coerced[SerializeAsAny[Aggregation] | None],
+    BeforeValidator(lambda value: None if value is None else COMPRESSION.instantiate(value)),
 ]
 
 
 AttackSetting: TypeAlias = Annotated[
-    Taking[SerializeAsAny[Attack] | None],
-    BeforeValidator(lambda value: None if value is None else ATTACK.choose(value)),
+    Coerced[SerializeAsAny[Attack] | None],
+    BeforeValidator(lambda value: None if value is None else ATTACK.instantiate(value)),
 ]
 
 
@@ -86,8 +86,8 @@ class CompressionSettings(Settings):
         shards: replaces FSDP's gradient reduce-scatter over shards.
     """
 
-    replicas: Compressed = None
-    shards: Compressed = None
+    replicas: CompressionSetting = None
+    shards: CompressionSetting = None
 
     @field_validator("replicas", "shards")
     @classmethod
@@ -112,7 +112,7 @@ class CompressionSettings(Settings):
                     f"gradients over {axis}; expected schedule 'every_step', or a codec such as wire.grads='int8'"
                 )
             if (members := mesh.shape.size(axis)) > 1:
-                check_number(f"compression.{axis}", method.check_members, members)
+                run_section_check(f"compression.{axis}", method.check_members, members)
             if method.whole and mesh.gradient_sync == "by_unit":
                 raise ValueError(
                     f"mesh.gradient_sync: got 'by_unit' with compression.{axis} {method.name!r}, which needs the "
@@ -120,7 +120,7 @@ class CompressionSettings(Settings):
                 )
 
 
-def check_number(section: str, check: Callable[[int], None], number: int) -> None:
+def run_section_check(section: str, check: Callable[[int], None], number: int) -> None:
     """Run a section's check of a worker count, and re-raise its error as a ValueError prefixed with ``section``."""
     try:
         check(number)
@@ -142,7 +142,7 @@ class EvaluationSettings(Settings):
             The last two cost one evaluation per replica.
     """
 
-    every: NaturalInt = 0
+    every: NonNegativeInt = 0
     ema: Annotated[PositiveFloat, Field(lt=1)] | None = None
     of: Literal["mean", "each", "both"] = "mean"
 
@@ -154,7 +154,7 @@ class DiagnosticsSettings(Settings):
         every: number of steps between diagnostics records. 0 disables them.
     """
 
-    every: NaturalInt = 0
+    every: NonNegativeInt = 0
 
 
 class CheckpointSettings(Settings):

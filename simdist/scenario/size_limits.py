@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from simdist.machine.limits import MICRO_BATCHES, PLANNED_STEPS, TENSORS, check_memory
+from simdist.machine.limits import MICRO_BATCH_LIMIT, PLANNED_PASS_LIMIT, TENSOR_LIMIT, check_memory
 from simdist.scenario.scenario import Scenario
 
 #: Lower bound on the bytes that each step keeps in memory: one row of ``steps.parquet`` as Python objects.
@@ -21,11 +21,11 @@ def check_size(scenario: Scenario, *, planned: bool = False) -> None:
     Raises:
         InputError: if a limit is exceeded. The message gives the key, the value and the limit.
     """
-    MICRO_BATCHES.check(scenario.accumulate, "accumulate")
+    MICRO_BATCH_LIMIT.check(scenario.accumulate, "accumulate")
     size = scenario.workload.size()
-    TENSORS.check(size.tensors, "workload")
+    TENSOR_LIMIT.check(size.tensors, "workload")
     if planned:
-        PLANNED_STEPS.check(scenario.steps * scenario.accumulate, "steps")
+        PLANNED_PASS_LIMIT.check(scenario.steps * scenario.accumulate, "steps")
         return
     check_memory(
         scenario.steps * _BYTES_PER_STEP,

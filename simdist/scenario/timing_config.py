@@ -12,16 +12,16 @@ from pydantic import AfterValidator, BeforeValidator, Field, SerializeAsAny, mod
 
 from simdist.communication.algorithms import collectives_named
 from simdist.errors import InputError
-from simdist.machine.limits import WORKERS
-from simdist.named_config import Kind, plain, problem
+from simdist.machine.limits import WORKER_LIMIT
+from simdist.named_config import ComponentKind, make_validation_error, to_plain_data
 from simdist.network.topology import Topology, topologies
 from simdist.program import MeshShape
-from simdist.settings import PositiveInt, Settings, Taking
+from simdist.settings import Coerced, PositiveInt, Settings
 from simdist.timing.compute.settings import STRAGGLERS, ComputeSettings
 from simdist.timing.overlap import Overlap, overlaps
 
-NETWORK = Kind(topologies, Topology, "simdist.network", key="topology", default="star")
-OVERLAP = Kind(overlaps, Overlap, "simdist.timing.overlap", key="policy", default="none")
+NETWORK = ComponentKind(topologies, Topology, "simdist.network", key="topology", default="star")
+OVERLAP = ComponentKind(overlaps, Overlap, "simdist.timing.overlap", key="policy", default="none")
 
 
 class MeshSettings(Settings):
@@ -52,7 +52,7 @@ class MeshSettings(Settings):
 
     @model_validator(mode="after")
     def _check_workers(self) -> MeshSettings:
-        WORKERS.check(self.replicas * self.shards, f"{self.replicas} replicas x {self.shards} shards")
+        WORKER_LIMIT.check(self.replicas * self.shards, f"{self.replicas} replicas x {self.shards} shards")
         if self.workers is not None and self.workers != self.replicas * self.shards:
             raise ValueError(
                 f"got workers {self.workers} with {self.replicas} replicas x {self.shards} shards; "
@@ -69,18 +69,18 @@ def _check_collectives(network: Topology) -> Topology:
     try:
         collectives_named(network.collectives)
     except InputError as error:
-        raise problem("network", "collectives", network.collectives, str(error)) from error
+        raise make_validation_error("network", "collectives", network.collectives, str(error)) from error
     return network
 
 
 #: Field types for sections whose class is selected by name.
 NetworkSetting: TypeAlias = Annotated[
-    Taking[SerializeAsAny[Topology]], BeforeValidator(NETWORK.choose), AfterValidator(_check_collectives)
+    Coerced[SerializeAsAny[Topology]], BeforeValidator(NETWORK.instantiate), AfterValidator(_check_collectives)
 ]
-OverlapSetting: TypeAlias = Annotated[Taking[SerializeAsAny[Overlap]], BeforeValidator(OVERLAP.choose)]
+OverlapSetting: TypeAlias = Annotated[Coerced[SerializeAsAny[Overlap]], BeforeValidator(OVERLAP.instantiate)]
 
 
-class Timed(Protocol):
+class HasTimingConfig(Protocol):
     """An object that provides timing settings: a :class:`Conditions` or a full scenario."""
 
     @property
@@ -103,16 +103,16 @@ class Conditions(Settings):
     """The mesh, network, compute and overlap sections of a scenario, which suffice to retime a recorded run."""
 
     #: The kinds of sections whose class is selected by name.
-    kinds: ClassVar[tuple[Kind, ...]] = (NETWORK, OVERLAP, STRAGGLERS)
+    kinds: ClassVar[tuple[ComponentKind, ...]] = (NETWORK, OVERLAP, STRAGGLERS)
 
     mesh: MeshSettings = Field(default_factory=MeshSettings)
-    network: NetworkSetting = Field(default_factory=lambda: NETWORK.choose("star"))
+    network: NetworkSetting = Field(default_factory=lambda: NETWORK.instantiate("star"))
     compute: ComputeSettings = Field(default_factory=ComputeSettings)
-    overlap: OverlapSetting = Field(default_factory=lambda: OVERLAP.choose("none"))
+    overlap: OverlapSetting = Field(default_factory=lambda: OVERLAP.instantiate("none"))
 
     @model_validator(mode="after")
     def _check_consistent(self) -> Conditions:
-        check_together(self)
+        check_timing_config(self)
         return self
 
     @property
@@ -122,11 +122,11 @@ class Conditions(Settings):
 
     def to_dict(self) -> Mapping[str, Any]:
         """Return the settings as plain data."""
-        data: Mapping[str, Any] = plain(self, self.kinds)
+        data: Mapping[str, Any] = to_plain_data(self, self.kinds)
         return data
 
 
-def check_together(timed: Timed, timeless: bool = True) -> None:
+def check_timing_config(timed: HasTimingConfig, timeless: bool = True) -> None:
     """Raise ValueError if the mesh, compute and overlap settings are inconsistent.
 
     Args:

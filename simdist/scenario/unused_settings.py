@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from simdist.codecs.config import known_codec
+from simdist.codecs.config import get_cached_codec
 from simdist.errors import InputError, suggest
 from simdist.optimizers.base import Rule
-from simdist.program.objective import Draw, MicroBatch
-from simdist.scenario.link_rates import followed, other_rates, without_unit
-from simdist.scenario.method_warnings import other_methods
+from simdist.program.objective import MicroBatch, RngKey
+from simdist.scenario.link_rates import depends_on_bandwidth, find_missing_units, get_other_rate_settings
+from simdist.scenario.method_warnings import find_method_deviations
 from simdist.timing.compute.profiles import ProfileFile
 from simdist.units import format_rate
 
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 _GENERIC_KEYS = {"name", "lr", "auxiliary", "weight_decay"}
 
 
-def effects_of(scenario: Scenario, job: Job, planned: bool = False) -> list[str]:
+def review_settings(scenario: Scenario, job: Job, planned: bool = False) -> list[str]:
     """Check the scenario's settings against its model, and return the notes to show before the run.
 
     Args:
@@ -52,10 +52,10 @@ def effects_of(scenario: Scenario, job: Job, planned: bool = False) -> list[str]
         *_note_auxiliary(scenario.optimizer, updated),
         *_note_compression(scenario, job),
         *_note_mesh(scenario, scenario.schedule.averages("shards", job)),
-        *other_methods(scenario, job),
+        *find_method_deviations(scenario, job),
         *_note_frozen(task),
         *([] if planned else _note_loss_dtype(scenario, job)),
-        *without_unit(scenario.network),
+        *find_missing_units(scenario.network),
         *_note_bandwidth(scenario),
         *_note_compute_dtype(scenario),
         *_note_contention(scenario),
@@ -186,13 +186,13 @@ def _note_auxiliary(rule: Rule, updated: list[ParamSpec]) -> list[str]:
         f"{rule.name}: no parameter has the role matrix ({_format_roles(updated)}); all {len(updated)} use auxiliary "
         f"{rule.rule_for(updated[0].role).name}"
     )
-    given = [key for key in changed(rule) if key not in _GENERIC_KEYS]
+    given = [key for key in find_non_default_settings(rule) if key not in _GENERIC_KEYS]
     if given:
         line += f", which ignores optimizer.{', optimizer.'.join(given)}; mark matrices in workload.roles"
     return [line]
 
 
-def changed(rule: Rule) -> dict[str, Any]:
+def find_non_default_settings(rule: Rule) -> dict[str, Any]:
     """Return the optimizer's optional settings that differ from their defaults."""
     fields = type(rule).model_fields
     values = {key: getattr(rule, key) for key, field in fields.items() if not field.is_required()}
@@ -255,8 +255,8 @@ def _note_bandwidth(scenario: Scenario) -> list[str]:
     """Warn if ``network.bandwidth`` is set but applies to no link."""
     network, default = scenario.network, type(scenario.network).model_fields["bandwidth"].default
     # A scalar rate leaves the other links at network.bandwidth, but a matrix or file may cover all links.
-    others = [key for key, value in other_rates(network).items() if not isinstance(value, float)]
-    if network.bandwidth == default or not others or followed(network, scenario.workers, [default]):
+    others = [key for key, value in get_other_rate_settings(network).items() if not isinstance(value, float)]
+    if network.bandwidth == default or not others or depends_on_bandwidth(network, scenario.workers, [default]):
         return []
     rate, source = format_rate(network.bandwidth), f"network.{others[0]} sets their rates"
     return [f"network.bandwidth: {rate} applies to none of the links; {source}, and network.speed scales all of them"]
@@ -274,7 +274,12 @@ def _note_compute_dtype(scenario: Scenario) -> list[str]:
             if dtype != scenario.dtype
             else []
         )
-    if wire is None or not slower or scenario.precision.param_dtype or known_codec(wire).lossless(scenario.torch_dtype):
+    if (
+        wire is None
+        or not slower
+        or scenario.precision.param_dtype
+        or get_cached_codec(wire).lossless(scenario.torch_dtype)
+    ):
         return []
     slow = f"the passes compute in {dtype}, slower than bfloat16 on {scenario.compute.device}"
     return [
@@ -296,7 +301,7 @@ def describe_measured_times(scenario: Scenario, task: Task, compute: ComputeMode
     """Yield notes on the work that a compute profile does not cover, and on the codecs that use measured times."""
     if compute.profile is not None:
         profile = ProfileFile(compute.source, compute.profile)
-        missing = profile.missing([unit.name for unit in task.units], scenario.optimizer.name)
+        missing = profile.list_unmeasured([unit.name for unit in task.units], scenario.optimizer.name)
         if missing:
             device = scenario.compute.device
             yield f"compute.profile: has no times for {', '.join(missing)}; they are estimated for {device}"
@@ -315,7 +320,7 @@ def _note_loss_dtype(scenario: Scenario, job: Job) -> list[str]:
     task, compute_dtype = job.task, job.precision.compute or scenario.torch_dtype
     if compute_dtype.itemsize >= torch.float32.itemsize or job.task.output_dtype is not None:
         return []
-    micro = MicroBatch(task.batch(0, 1), Draw(0, 1))
+    micro = MicroBatch(task.batch(0, 1), RngKey(0, 1))
     with torch.no_grad(), task.around(micro.draw):
         params = {name: x.to(compute_dtype) for name, x in task.initial().items()}
         loss = task.forward(params, task.buffers(), micro)[0]

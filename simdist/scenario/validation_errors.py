@@ -12,13 +12,13 @@ from pydantic import BaseModel, ValidationError
 from pydantic_core import ErrorDetails
 
 from simdist.errors import InputError, suggest
-from simdist.named_config import PROBLEM, unknown_key
+from simdist.named_config import CUSTOM_ERROR_TYPE, describe_unknown_key
 from simdist.settings import Settings
 
 M = TypeVar("M", bound=BaseModel)
 
 
-def checked(model: type[M], data: Any, where: str = "") -> M:
+def validate_settings(model: type[M], data: Any, where: str = "") -> M:
     """Validate plain data against a settings class, prefixing any error message with the location ``where``.
 
     Raises:
@@ -27,17 +27,17 @@ def checked(model: type[M], data: Any, where: str = "") -> M:
     try:
         return model.model_validate(data)
     except ValidationError as error:
-        raise InputError(prefixed(where, explain(error))) from None
+        raise InputError(prefix_location(where, format_validation_error(error))) from None
 
 
-def prefixed(where: str, message: str) -> str:
+def prefix_location(where: str, message: str) -> str:
     """Prefix a message with a location, which gets its own line if the message has several lines."""
     if not where:
         return message
     return f"{where}: {message}" if "\n" not in message else f"{where}:\n{message}"
 
 
-def explain(error: ValidationError) -> str:
+def format_validation_error(error: ValidationError) -> str:
     """Return one line per problem, such as ``mesh.shards: got 0; expected a number above zero``."""
     model = _find_model(error.title)
     lines = []
@@ -53,29 +53,29 @@ def explain(error: ValidationError) -> str:
 
 def _message(model: type[BaseModel] | None, found: ErrorDetails) -> str:
     kind, got, context = found["type"], found["input"], found.get("ctx", {})
-    if kind == PROBLEM:
+    if kind == CUSTOM_ERROR_TYPE:
         return str(context["message"])
     if kind == "value_error":
         return str(context["error"])
     if kind == "extra_forbidden":
         *outer, key = found["loc"]
-        return unknown_key(str(key), _model_at(model, outer))
+        return describe_unknown_key(str(key), _model_at(model, outer))
     if kind == "missing":
         return "got no value; this key is required"
     if kind == "literal_error":
         known = [text.strip("'") for text in context["expected"].replace(" or ", ", ").split(", ")]
-        return f"got {shown(got)}; expected one of {', '.join(known)}.{suggest(shown(got), known)}"
+        return f"got {truncated_repr(got)}; expected one of {', '.join(known)}.{suggest(truncated_repr(got), known)}"
     if kind == "too_short":
-        return f"got {shown(got)}; expected a length of at least {context['min_length']}"
+        return f"got {truncated_repr(got)}; expected a length of at least {context['min_length']}"
     if kind in _EXPECTED:
-        return f"got {shown(got)}; expected {_EXPECTED[kind]}"
-    return f"got {shown(got)}; {found['msg'][:1].lower()}{found['msg'][1:]}"
+        return f"got {truncated_repr(got)}; expected {_EXPECTED[kind]}"
+    return f"got {truncated_repr(got)}; {found['msg'][:1].lower()}{found['msg'][1:]}"
 
 
-def shown(value: Any) -> str:
+def truncated_repr(value: Any) -> str:
     """Return the ``repr`` of a value for an error message, truncated if it is very long.
 
-    >>> shown("a" * 1000)
+    >>> truncated_repr("a" * 1000)
     "'aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa..."
     """
     try:

@@ -5,7 +5,7 @@ To add a built-in schedule, create a module in this package and import it below.
 
 from simdist.optimizers.learning_rate import LearningRate
 from simdist.parallelism.job import Job
-from simdist.parallelism.outer_optimizer import Anchored, Outer
+from simdist.parallelism.outer_optimizer import Outer, OuterLoopState
 from simdist.parallelism.replica import Replica
 from simdist.program.program import Program, Report
 from simdist.schedules.async_server import AsyncServer
@@ -15,7 +15,6 @@ from simdist.schedules.gossip import Gossip
 from simdist.schedules.schedule import Schedule, schedules
 
 __all__ = [
-    "Anchored",
     "AsyncServer",
     "DiLoCo",
     "EveryStep",
@@ -23,6 +22,7 @@ __all__ = [
     "Job",
     "LearningRate",
     "Outer",
+    "OuterLoopState",
     "Program",
     "Replica",
     "Report",

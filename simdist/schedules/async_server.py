@@ -9,8 +9,8 @@ from torch import Tensor
 
 from simdist.errors import InputError
 from simdist.optimizers.base import MeshShape
-from simdist.optimizers.cost_accounting import updated
-from simdist.optimizers.param_groups import Assignment, sat_out
+from simdist.optimizers.cost_accounting import apply_update
+from simdist.optimizers.param_groups import Assignment, restore_unused_params
 from simdist.parallelism import Layout
 from simdist.parallelism.job import Job
 from simdist.parallelism.pass_order import compute_backward, compute_forward
@@ -20,17 +20,17 @@ from simdist.schedules.schedule import Schedule, schedules
 
 SERVER = 0
 #: Sent in place of a parameter version to stop a worker.
-DISMISSED = -1
+STOP_VERSION = -1
 
 
-class Serving(NamedTuple):
+class ServerState(NamedTuple):
     """The parameter server's state: stacked parameters and the optimizer state of each stack."""
 
     params: list[Tensor]
     rules: list[Any]
 
 
-class Training(NamedTuple):
+class TrainerState(NamedTuple):
     """A training worker's state: the full parameters that it last pulled, and their version (update count)."""
 
     params: dict[str, Tensor]
@@ -79,39 +79,41 @@ class AsyncServerProgram(Program):
         self.staleness_weight = staleness_weight
         self.pieces = self.layout.moving
 
-    async def start(self, worker: Worker) -> Serving | Training:
+    async def start(self, worker: Worker) -> ServerState | TrainerState:
         initial = self.job.task.initial()
         if worker.index != SERVER:
-            return Training(initial, 0)
+            return TrainerState(initial, 0)
         alone = worker.alone()
         params = self.layout.stack(self.layout.shard(initial, alone))
         pairs = zip(self.layout.assignments, params, strict=True)
-        return Serving(params, [a.rule.init(a.stack, x, a.worker(alone)) for a, x in pairs])
+        return ServerState(params, [a.rule.init(a.stack, x, a.worker(alone)) for a, x in pairs])
 
-    async def step(self, worker: Worker, state: Serving | Training, step: int) -> tuple[Serving | Training, Report]:
-        if isinstance(state, Serving):
+    async def step(
+        self, worker: Worker, state: ServerState | TrainerState, step: int
+    ) -> tuple[ServerState | TrainerState, Report]:
+        if isinstance(state, ServerState):
             return await self.serve(worker, state, step)
         return await self.train(worker, state, step), {}
 
-    def over(self, worker: Worker, state: Serving | Training, step: int, steps: int) -> bool:
+    def over(self, worker: Worker, state: ServerState | TrainerState, step: int, steps: int) -> bool:
         # Each worker pushes once more after the last update, and the server replies with DISMISSED.
-        return step == steps + worker.count - 2 if isinstance(state, Serving) else state.version == DISMISSED
+        return step == steps + worker.count - 2 if isinstance(state, ServerState) else state.version == STOP_VERSION
 
-    async def parameters(self, worker: Worker, state: Serving | Training) -> dict[str, Tensor] | None:
-        return self.judged(state, worker.alone()) if isinstance(state, Serving) else None
+    async def parameters(self, worker: Worker, state: ServerState | TrainerState) -> dict[str, Tensor] | None:
+        return self.eval_params(state, worker.alone()) if isinstance(state, ServerState) else None
 
-    def whole(self, moving: dict[str, Tensor]) -> dict[str, Tensor]:
+    def with_frozen_params(self, moving: dict[str, Tensor]) -> dict[str, Tensor]:
         """Return all parameters, filling in the initial values of those that are never updated."""
         return {**self.job.task.initial(), **moving} if self.layout.still else moving
 
-    def flat(self, values: dict[str, Tensor]) -> Tensor:
+    def flatten_params(self, values: dict[str, Tensor]) -> Tensor:
         return torch.cat([values[piece.name].flatten() for piece in self.pieces])
 
-    def unflat(self, x: Tensor) -> dict[str, Tensor]:
+    def unflatten_params(self, x: Tensor) -> dict[str, Tensor]:
         parts = x.split([piece.size for piece in self.pieces])
         return {piece.name: part.view(piece.shape) for piece, part in zip(self.pieces, parts, strict=True)}
 
-    async def serve(self, worker: Worker, state: Serving, version: int) -> tuple[Serving, Report]:
+    async def serve(self, worker: Worker, state: ServerState, version: int) -> tuple[ServerState, Report]:
         """Apply the next gradient to arrive and reply with the new parameters.
 
         After the last step, discard the gradient and stop its sender.
@@ -122,39 +124,41 @@ class AsyncServerProgram(Program):
         report: Report = {}
         if version <= job.steps:
             staleness = version - 1 - pulled_version
-            grads = layout.stack(self.unflat(message.tensor))
+            grads = layout.stack(self.unflatten_params(message.tensor))
             new = await self.update(state.params, state.rules, grads, version, staleness, alone)
             if reached:
                 flags = dict(zip(job.told, torch.tensor(reached) > 0, strict=True))
                 before = zip(state.params, state.rules, strict=True)
                 every = zip(layout.assignments, before, new, strict=True)
-                new = [sat_out(a, flags, old, after) for a, old, after in every]
-            state = Serving([x for x, _ in new], [rule for _, rule in new])
+                new = [restore_unused_params(a, flags, old, after) for a, old, after in every]
+            state = ServerState([x for x, _ in new], [rule for _, rule in new])
             report = {
                 "train_loss": loss,
                 "val_loss": self.validate(state, alone) if job.evaluates(version) else None,
-                "lr": job.lr(job.rule, version) * self.weight(staleness),
+                "lr": job.lr(job.rule, version) * self.staleness_scale(staleness),
             }
             worker.observe(step=version, matrix="all", worker=message.source, staleness=staleness)
         down = worker.labelled("param_pull", "params", "params")
-        note = version if version < job.steps else DISMISSED
-        await down.send(message.source, self.flat(layout.unstack(state.params)), tag="params", wait=False, note=note)
+        note = version if version < job.steps else STOP_VERSION
+        await down.send(
+            message.source, self.flatten_params(layout.unstack(state.params)), tag="params", wait=False, note=note
+        )
         return state, report
 
     async def update(
         self, params: list[Tensor], states: list[Any], grads: list[Tensor], version: int, staleness: int, alone: Worker
     ) -> list[tuple[Tensor, Any]]:
-        weight = self.weight(staleness)
+        weight = self.staleness_scale(staleness)
         updates = [
-            updated(a, x, g, s, weight * self.job.lr(a.rule, version), self.named(a, alone))
+            apply_update(a, x, g, s, weight * self.job.lr(a.rule, version), self.labeled_worker(a, alone))
             for a, x, g, s in zip(self.layout.assignments, params, grads, states, strict=True)
         ]
         return await together(*updates)
 
-    def named(self, a: Assignment, alone: Worker) -> Worker:
+    def labeled_worker(self, a: Assignment, alone: Worker) -> Worker:
         return a.worker(alone).labelled("optimizer", a.stack.title, method=self.job.rule.name)
 
-    async def passes(self, worker: Worker) -> None:
+    async def simulate_compute(self, worker: Worker) -> None:
         """Simulate the forward and backward compute of all units in a single wave."""
         job, passes = self.job, self.layout.passes
         forward = [compute_forward(worker, segment, job.computes_in) for segment in passes.forward]
@@ -166,29 +170,29 @@ class AsyncServerProgram(Program):
         ]
         await together(*forward, *backward)
 
-    def weight(self, staleness: int) -> float:
+    def staleness_scale(self, staleness: int) -> float:
         return 1.0 if self.staleness_weight == "none" else float((1 + staleness) ** -0.5)
 
-    def judged(self, state: Serving, alone: Worker) -> dict[str, Tensor]:
+    def eval_params(self, state: ServerState, alone: Worker) -> dict[str, Tensor]:
         """Return the optimizers' evaluation parameters, which may differ from the training parameters workers pull."""
-        return self.whole(
+        return self.with_frozen_params(
             self.layout.unstack(
                 a.rule.evaluated(a.stack, x, rule, a.worker(alone))
                 for a, x, rule in zip(self.layout.assignments, state.params, state.rules, strict=True)
             )
         )
 
-    def validate(self, state: Serving, alone: Worker) -> Tensor:
+    def validate(self, state: ServerState, alone: Worker) -> Tensor:
         task = self.job.task
-        return alone.ops.evaluate(task.judge, self.judged(state, alone), {}, task.validation).mean()
+        return alone.ops.evaluate(task.judge, self.eval_params(state, alone), {}, task.validation).mean()
 
-    async def train(self, worker: Worker, state: Training, step: int) -> Training:
+    async def train(self, worker: Worker, state: TrainerState, step: int) -> TrainerState:
         """Compute a gradient at the last pulled parameters, push it to the server and pull new parameters."""
-        await self.passes(worker)
+        await self.simulate_compute(worker)
         gradients = worker.ops.gradients(self.job.objective(step), state.params, {})
         loss, *reached = gradients.loss().reshape(-1).tolist()
         note = (state.version, loss, reached)
         up = worker.labelled("grad_push", "gradients", "grads")
-        await up.send(SERVER, gradients.packed(self.flat), tag="grads", note=note)
+        await up.send(SERVER, gradients.packed(self.flatten_params), tag="grads", note=note)
         message = await worker.receive(SERVER, tag="params")
-        return Training(self.whole(self.unflat(message.tensor)), message.note)
+        return TrainerState(self.with_frozen_params(self.unflatten_params(message.tensor)), message.note)

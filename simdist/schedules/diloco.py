@@ -13,15 +13,15 @@ from simdist.optimizers import SGD, MeshShape
 from simdist.optimizers.base import Rule
 from simdist.optimizers.config import OptimizerSetting
 from simdist.parallelism.job import Job
-from simdist.parallelism.outer_optimizer import Anchored, Outer
-from simdist.parallelism.replica import TRAINS, Replica
+from simdist.parallelism.outer_optimizer import Outer, OuterLoopState
+from simdist.parallelism.replica import TRAINING_FEATURES, Replica
 from simdist.program import Worker
 from simdist.program.program import Program, Report
 from simdist.schedules.schedule import Schedule, schedules
 from simdist.settings import PositiveInt
 
 #: The outer optimizer settings from the paper.
-OUTER: dict[str, Any] = {"lr": 0.7, "momentum": 0.9, "nesterov": True}
+OUTER_DEFAULTS: dict[str, Any] = {"lr": 0.7, "momentum": 0.9, "nesterov": True}
 
 
 @schedules.register("diloco")
@@ -41,11 +41,11 @@ class DiLoCo(Schedule):
 
     name: str = "diloco"
     every: PositiveInt = 100
-    outer: OptimizerSetting = Field(default_factory=lambda: SGD(**OUTER))
+    outer: OptimizerSetting = Field(default_factory=lambda: SGD(**OUTER_DEFAULTS))
 
     compresses: ClassVar[bool] = True
     differs: ClassVar[bool] = True
-    trains: ClassVar[frozenset[str]] = TRAINS - {"buffers", "ema", "gradient_sync"}
+    trains: ClassVar[frozenset[str]] = TRAINING_FEATURES - {"buffers", "ema", "gradient_sync"}
 
     @property
     def cycle(self) -> int:
@@ -57,7 +57,9 @@ class DiLoCo(Schedule):
     @field_validator("outer", mode="before")
     @classmethod
     def _apply_outer_defaults(cls, value: Any) -> Any:
-        return {"name": "sgd", **OUTER, **value} if isinstance(value, Mapping) and "name" not in value else value
+        return (
+            {"name": "sgd", **OUTER_DEFAULTS, **value} if isinstance(value, Mapping) and "name" not in value else value
+        )
 
     @field_validator("outer")
     @classmethod
@@ -86,10 +88,10 @@ class DiLoCoProgram(Program):
         self.replica = Replica(settings.averages("shards", job))
         self.outer = Outer(settings.averages("replicas", job), self.replica)
 
-    async def start(self, worker: Worker) -> Anchored:
+    async def start(self, worker: Worker) -> OuterLoopState:
         return await self.outer.start(worker)
 
-    async def step(self, worker: Worker, state: Anchored, step: int) -> tuple[Anchored, Report]:
+    async def step(self, worker: Worker, state: OuterLoopState, step: int) -> tuple[OuterLoopState, Report]:
         trained, report = await self.replica.train(worker.within("shards"), state.trained, step)
         state = state._replace(trained=trained)
         if step % self.every == 0:
@@ -99,8 +101,8 @@ class DiLoCoProgram(Program):
             report |= await self.replica.losses(worker, await self.parameters(worker, state), state.trained)
         return state, report
 
-    async def parameters(self, worker: Worker, state: Anchored) -> dict[str, Tensor]:
+    async def parameters(self, worker: Worker, state: OuterLoopState) -> dict[str, Tensor]:
         return await self.outer.parameters(worker, state)
 
-    def held(self, worker: Worker, state: Anchored) -> dict[str, float]:
+    def held(self, worker: Worker, state: OuterLoopState) -> dict[str, float]:
         return self.outer.held(worker, state)

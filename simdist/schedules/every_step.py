@@ -7,7 +7,7 @@ from typing import ClassVar
 from torch import Tensor
 
 from simdist.parallelism.job import Job
-from simdist.parallelism.replica import TRAINS, Replica, WorkerState
+from simdist.parallelism.replica import TRAINING_FEATURES, Replica, WorkerState
 from simdist.program import Worker
 from simdist.program.program import Program, Report
 from simdist.schedules.schedule import Schedule, schedules
@@ -19,7 +19,7 @@ class EveryStep(Schedule):
 
     name: str = "every_step"
     compresses: ClassVar[bool] = True
-    trains: ClassVar[frozenset[str]] = TRAINS
+    trains: ClassVar[frozenset[str]] = TRAINING_FEATURES
 
     def kind(self, step: int) -> None:
         """Return the same signature for every step, since all steps issue the same requests."""

@@ -12,7 +12,7 @@ from torch import Tensor
 from simdist.errors import InputError
 from simdist.parallelism import Values
 from simdist.parallelism.job import Job
-from simdist.parallelism.replica import TRAINS, Replica, WorkerState
+from simdist.parallelism.replica import TRAINING_FEATURES, Replica, WorkerState
 from simdist.program import MeshShape, Worker
 from simdist.program.program import Program, Report
 from simdist.schedules.schedule import Schedule, schedules
@@ -46,7 +46,7 @@ class Gossip(Schedule):
 
     uniform: ClassVar[bool] = False
     differs: ClassVar[bool] = True
-    trains: ClassVar[frozenset[str]] = TRAINS - {"buffers", "ema", "gradient_sync"}
+    trains: ClassVar[frozenset[str]] = TRAINING_FEATURES - {"buffers", "ema", "gradient_sync"}
 
     @property
     def cycle(self) -> int:
@@ -85,15 +85,15 @@ class GossipProgram(Program):
 
     async def step(self, worker: Worker, state: WorkerState, step: int) -> tuple[WorkerState, Report]:
         communicates, adapts_first = step % self.settings.every == 0, self.settings.order == "adapt_combine"
-        before = self.moving(state)
+        before = self.local_shards(state)
         if communicates and not adapts_first:
-            await self.tell(worker, before, step)
+            await self.send_to_neighbors(worker, before, step)
         state, report = await self.replica.train(worker.within("shards"), state, step)
         if communicates:
-            sent = self.moving(state) if adapts_first else before
+            sent = self.local_shards(state) if adapts_first else before
             if adapts_first:
-                await self.tell(worker, sent, step)
-            state = await self.mixed(worker, state, sent, step)
+                await self.send_to_neighbors(worker, sent, step)
+            state = await self.mix_with_neighbors(worker, state, sent, step)
         if self.job.evaluates(step):
             report |= await self.replica.losses(worker, await self.parameters(worker, state), state)
         return state, report
@@ -101,33 +101,35 @@ class GossipProgram(Program):
     def held(self, worker: Worker, state: WorkerState) -> dict[str, float]:
         return self.replica.held(worker, state)
 
-    def moving(self, state: WorkerState) -> Values:
+    def local_shards(self, state: WorkerState) -> Values:
         """Return this worker's shards of the updated parameters."""
         return self.replica.layout.unstack(state.params)
 
-    async def tell(self, worker: Worker, rows: Values, step: int) -> None:
+    async def send_to_neighbors(self, worker: Worker, rows: Values, step: int) -> None:
         """Send parameter shards to the neighbors without blocking."""
         x = torch.cat([part.flatten() for part in rows.values()])
         sender = worker.labelled("gossip", "params", "params")
-        for neighbor in weights_of(self.settings, self.job.mesh.replicas, self.replica_of(worker), step, "to"):
-            await sender.send(self.member(worker, neighbor), x, tag="gossip", wait=False)
+        for neighbor in mixing_weights(self.settings, self.job.mesh.replicas, self.replica_index(worker), step, "to"):
+            await sender.send(self.peer_index(worker, neighbor), x, tag="gossip", wait=False)
 
-    async def mixed(self, worker: Worker, state: WorkerState, sent_shards: Values, step: int) -> WorkerState:
+    async def mix_with_neighbors(
+        self, worker: Worker, state: WorkerState, sent_shards: Values, step: int
+    ) -> WorkerState:
         """Receive each neighbor's shards and add ``weight * (received - sent)`` to the current parameters."""
-        rows = self.moving(state)
+        rows = self.local_shards(state)
         sizes = [x.numel() for x in sent_shards.values()]
-        weights = weights_of(self.settings, self.job.mesh.replicas, self.replica_of(worker), step, "from")
+        weights = mixing_weights(self.settings, self.job.mesh.replicas, self.replica_index(worker), step, "from")
         for neighbor, weight in weights.items():
-            message = await worker.receive(self.member(worker, neighbor), tag="gossip")
+            message = await worker.receive(self.peer_index(worker, neighbor), tag="gossip")
             for (name, sent), received in zip(sent_shards.items(), message.tensor.split(sizes), strict=True):
                 rows[name] = rows[name] + weight * (received.view(sent.shape) - sent)
         return state._replace(params=self.replica.layout.stack(rows))
 
-    def replica_of(self, worker: Worker) -> int:
+    def replica_index(self, worker: Worker) -> int:
         assert worker.index is not None, "gossip does not support stacked cohorts"
         return self.job.mesh.place("replicas", worker.index)
 
-    def member(self, worker: Worker, replica: int) -> int:
+    def peer_index(self, worker: Worker, replica: int) -> int:
         """Return the index of the worker in ``replica`` that holds the same shard as ``worker``."""
         assert worker.index is not None
         return self.job.mesh.group("replicas", worker.index)[replica]
@@ -139,19 +141,21 @@ class GossipProgram(Program):
         return await self.replica.whole(worker, {name: await replicas.mean(x) for name, x in local.items()})
 
 
-def weights_of(settings: Gossip, replicas: int, me: int, step: int, way: Literal["from", "to"]) -> Mapping[int, float]:
+def mixing_weights(
+    settings: Gossip, replicas: int, me: int, step: int, way: Literal["from", "to"]
+) -> Mapping[int, float]:
     """Return the mixing weight of each neighbor that replica ``me`` receives from or sends to in ``step``."""
     if settings.graph == "exponential":
         hop = 2 ** ((step // settings.every - 1) % (replicas.bit_length() - 1))
         return {(me + (hop if way == "to" else -hop)) % replicas: 0.5}
-    neighbors = neighbours_of(settings.graph, replicas, me)
-    return {j: 1 / (1 + max(len(neighbors), len(neighbours_of(settings.graph, replicas, j)))) for j in neighbors}
+    neighbors = graph_neighbors(settings.graph, replicas, me)
+    return {j: 1 / (1 + max(len(neighbors), len(graph_neighbors(settings.graph, replicas, j)))) for j in neighbors}
 
 
-def neighbours_of(graph: Graph, replicas: int, me: int) -> list[int]:
+def graph_neighbors(graph: Graph, replicas: int, me: int) -> list[int]:
     """Return the sorted neighbors of replica ``me`` in an undirected graph.
 
-    >>> neighbours_of("ring", 4, 0), neighbours_of("ring", 2, 0), neighbours_of("star", 4, 2)
+    >>> graph_neighbors("ring", 4, 0), graph_neighbors("ring", 2, 0), graph_neighbors("star", 4, 2)
     ([1, 3], [1], [0])
     """
     if graph == "ring":

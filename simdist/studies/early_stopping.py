@@ -13,25 +13,25 @@ from typing import TYPE_CHECKING, Any
 
 from simdist.errors import Diverged
 from simdist.results.progress import Progress
-from simdist.runs.observers import Watch
+from simdist.runs.observers import RunObserver
 
 if TYPE_CHECKING:
     from simdist.scenario import Scenario
 
 #: Patience as a fraction of the run's steps, and the minimum patience in steps.
-PATIENCE, LEAST = 0.2, 5
+PATIENCE, MIN_PATIENCE_STEPS = 0.2, 5
 
 
-class StopDiverged:
+class DivergenceStopper:
     """A progress observer that stops a diverging run and forwards all updates to another observer.
 
-    Implements :class:`simdist.runs.sweep.runner.Rule`.
+    Implements :class:`simdist.runs.sweep.runner.EarlyStoppingRule`.
     """
 
-    def __init__(self, scenario: Scenario, progress: bool | Watch) -> None:
+    def __init__(self, scenario: Scenario, progress: bool | RunObserver) -> None:
         silent = Progress(scenario.name, scenario.steps, visible=False)
-        self._watch: Watch = silent if isinstance(progress, bool) else progress
-        self._patience = max(LEAST, PATIENCE * scenario.steps)
+        self._watch: RunObserver = silent if isinstance(progress, bool) else progress
+        self._patience = max(MIN_PATIENCE_STEPS, PATIENCE * scenario.steps)
         self._first: float | None = None
         self._since = 0
         self._above: list[float] = []
@@ -59,6 +59,6 @@ class StopDiverged:
                 f"since step {self._since}"
             )
 
-    def tell(self, news: str) -> None:
+    def log(self, news: str) -> None:
         """Forward a status message to the wrapped observer."""
-        self._watch.tell(news)
+        self._watch.log(news)

@@ -13,7 +13,7 @@ _NEAR_ONE = 0.5
 
 
 @dataclass(frozen=True)
-class Grid:
+class TuningGrid:
     """Candidate values for one key: sorted numbers that can be extended geometrically, or a fixed set of categories.
 
     Attributes:
@@ -25,7 +25,7 @@ class Grid:
     fits: Callable[[Any], bool]
 
     @classmethod
-    def of(cls, key: str, values: Sequence[Any], fits: Callable[[Any], bool]) -> Grid:
+    def from_values(cls, key: str, values: Sequence[Any], fits: Callable[[Any], bool]) -> TuningGrid:
         """Build a grid from the given values, dropping duplicates and sorting numbers.
 
         Raises:
@@ -45,11 +45,11 @@ class Grid:
         return cls(tuple(sorted(unique)), fits)
 
     @property
-    def ordered(self) -> bool:
+    def is_numeric(self) -> bool:
         """Whether the values are numeric, so that the grid can be extended."""
         return _is_number(self.values[0]) and _is_number(self.values[-1])
 
-    def beyond(self, inner: float, end: float) -> float | None:
+    def extrapolate(self, inner: float, end: float) -> float | None:
         """Return the next value past the edge ``end`` of the grid, or None if there is no valid one.
 
         Args:

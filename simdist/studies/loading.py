@@ -7,15 +7,15 @@ from pathlib import Path
 from simdist.credentials import restore_data
 from simdist.errors import InputError
 from simdist.files.text_reader import read_text
-from simdist.files.yaml_io import parse
-from simdist.named_config import plain
-from simdist.results.io.tuning_file import SMALL
+from simdist.files.yaml_io import parse_yaml
+from simdist.named_config import to_plain_data
+from simdist.results.io.tuning_file import QUICK_SUFFIX
 from simdist.scenario import KINDS, Scenario, Sweep
-from simdist.scenario.loading import called_in, defined_in, is_study, load, override, read_data
-from simdist.scenario.validation_errors import checked
+from simdist.scenario.loading import call_file_function, find_file_functions, is_study, load, override, read_data
+from simdist.scenario.validation_errors import validate_settings
 from simdist.studies.settings import StudySettings
 
-FILE = "study.yaml"
+STUDY_FILE = "study.yaml"
 
 
 def load_study(path: str, *, quick: bool = False) -> StudySettings:
@@ -27,25 +27,25 @@ def load_study(path: str, *, quick: bool = False) -> StudySettings:
     Raises:
         InputError: if the file is missing or invalid.
     """
-    file = Path(path) / FILE if Path(path).is_dir() else Path(path)
+    file = Path(path) / STUDY_FILE if Path(path).is_dir() else Path(path)
     if not file.exists() or (file.suffix != ".py" and file.suffix.lower() not in (".yaml", ".yml")):
         raise InputError(
             f"got the study {path!r}; expected a Python file with study(), a YAML file, or a study's folder"
         )
     if file.suffix == ".py":
-        name, study = called_in(file, ["study"], "a simdist.StudySettings")
+        name, study = call_file_function(file, ["study"], "a simdist.StudySettings")
         if not isinstance(study, StudySettings):
             raise InputError(
                 f"got {type(study).__name__} from {name}() of {str(file)!r}; expected a simdist.StudySettings"
             )
     else:
-        study = checked(
-            StudySettings, restore_data(parse(read_text(file, "the study", "YAML text"), str(file))), str(file)
+        study = validate_settings(
+            StudySettings, restore_data(parse_yaml(read_text(file, "the study", "YAML text"), str(file))), str(file)
         )
-    return in_small(study) if quick else study
+    return apply_quick_overrides(study) if quick else study
 
 
-def described(path: str) -> dict[str, Scenario | Sweep | StudySettings]:
+def load_definitions(path: str) -> dict[str, Scenario | Sweep | StudySettings]:
     """Load every scenario, sweep and study that a file or folder defines, keyed by the defining function's name.
 
     Raises:
@@ -54,7 +54,7 @@ def described(path: str) -> dict[str, Scenario | Sweep | StudySettings]:
     file = Path(path)
     if file.suffix == ".py" and file.is_file():
         loaded: dict[str, Scenario | Sweep | StudySettings] = {}
-        for name in defined_in(file, ["scenario", "sweep", "study"]):
+        for name in find_file_functions(file, ["scenario", "sweep", "study"]):
             loaded[name] = (
                 load_study(path) if name == "study" else load(path, prefer="sweep" if name == "sweep" else "scenario")
             )
@@ -65,12 +65,12 @@ def described(path: str) -> dict[str, Scenario | Sweep | StudySettings]:
     return {"scenario": load(path)}
 
 
-def home_of(path: str, *, quick: bool = False) -> Path | None:
+def find_study_folder(path: str, *, quick: bool = False) -> Path | None:
     """Return the folder in which to resume a study, or None if ``path`` is a file or ``quick`` is set."""
     return Path(path) if Path(path).is_dir() and not quick else None
 
 
-def in_small(study: StudySettings) -> StudySettings:
+def apply_quick_overrides(study: StudySettings) -> StudySettings:
     """Return the reduced version of a study by applying its ``quick`` overrides.
 
     Keys prefixed with ``base.`` apply to the base scenario, as with ``--set``.
@@ -80,7 +80,7 @@ def in_small(study: StudySettings) -> StudySettings:
     """
     if not study.quick:
         raise InputError("got --quick, but the study has no quick version; add one such as quick={'base.steps': 20}")
-    data = {**plain(study, KINDS), "name": f"{study.name}{SMALL}", "quick": {}}
+    data = {**to_plain_data(study, KINDS), "name": f"{study.name}{QUICK_SUFFIX}", "quick": {}}
     base_overrides = {}
     for name, value in study.quick.items():
         section, _, key = name.partition(".")
@@ -89,4 +89,4 @@ def in_small(study: StudySettings) -> StudySettings:
         else:
             data[section] = {**(data.get(section) or {}), key: value} if key else value
     data["base"] = override(study.base, base_overrides)
-    return checked(StudySettings, data, "quick")
+    return validate_settings(StudySettings, data, "quick")

@@ -6,11 +6,11 @@ from collections.abc import Mapping
 from typing import Any
 
 from simdist.errors import InputError
-from simdist.named_config import plain
+from simdist.named_config import to_plain_data
 from simdist.scenario import KINDS, Sweep
-from simdist.scenario.dotted_keys import check_apart
-from simdist.scenario.loading import varied
-from simdist.scenario.validation_errors import checked
+from simdist.scenario.dotted_keys import check_disjoint_keys
+from simdist.scenario.loading import extend_sweep
+from simdist.scenario.validation_errors import validate_settings
 from simdist.studies.settings import StudySettings, TuningSettings
 
 _STUDY_KEYS = ("name", "seeds", "target", "tuning", "networks")
@@ -28,7 +28,7 @@ def override_study(study: StudySettings, changes: Mapping[str, Any]) -> StudySet
     """
     if not changes:
         return study
-    data = {**plain(study, KINDS), "base": study.base, "methods": study.methods}
+    data = {**to_plain_data(study, KINDS), "base": study.base, "methods": study.methods}
     fixed = {}
     for key, value in changes.items():
         if key.partition(".")[0] not in _STUDY_KEYS:
@@ -42,10 +42,10 @@ def override_study(study: StudySettings, changes: Mapping[str, Any]) -> StudySet
                 node[section] = {}
             node = node[section]
         node[last] = value
-    _check_not_varied(checked(StudySettings, data, "--set"), fixed)
-    sweep = varied(Sweep(base=study.base, methods=study.methods), fixed, {})
+    _check_not_varied(validate_settings(StudySettings, data, "--set"), fixed)
+    sweep = extend_sweep(Sweep(base=study.base, methods=study.methods), fixed, {})
     methods = {label: {**keys, **sweep.fixed} for label, keys in study.methods.items()}
-    return checked(StudySettings, {**data, "base": sweep.base, "methods": methods}, "--set")
+    return validate_settings(StudySettings, {**data, "base": sweep.base, "methods": methods}, "--set")
 
 
 def _check_not_varied(study: StudySettings, fixed: Mapping[str, Any]) -> None:
@@ -56,7 +56,7 @@ def _check_not_varied(study: StudySettings, fixed: Mapping[str, Any]) -> None:
     for label in study.methods:
         for key, values in tuning.grids(label).items():
             try:
-                check_apart(fixed, {key: values})
+                check_disjoint_keys(fixed, {key: values})
             except InputError:
                 raise InputError(
                     f"--set: the study tunes {key} for {label!r}; change its grid, or add --set tuning=null"

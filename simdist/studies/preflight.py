@@ -8,22 +8,22 @@ from pathlib import Path
 from typing import Any
 
 from simdist.errors import Diverged, InputError, SimdistError
-from simdist.machine.tempdirs import own_folder
+from simdist.machine.tempdirs import locked_tempdir
 from simdist.results.io.schemas import read_steps
 from simdist.runs import runner
-from simdist.runs.observers import Board
-from simdist.runs.retime.runner import reprice
+from simdist.runs.observers import SweepObserver
+from simdist.runs.retime.runner import retime_run
 from simdist.scenario import Scenario
 from simdist.scenario.loading import override
 from simdist.studies.settings import StudySettings
 from simdist.studies.tuning import Candidate
 
 #: The first step includes warm-up and the last includes evaluation, so three are needed to time a plain step.
-STEPS = 3
+DRY_RUN_STEPS = 3
 
 
 @dataclass(frozen=True)
-class Outlook:
+class StudyEstimate:
     """The estimated cost of a study when its runs execute one at a time.
 
     Attributes:
@@ -35,7 +35,7 @@ class Outlook:
     seconds: tuple[float, float]
 
 
-def rehearse(study: StudySettings, methods: Sequence[Candidate]) -> Outlook:
+def rehearse(study: StudySettings, methods: Sequence[Candidate]) -> StudyEstimate:
     """Train each method for a few steps, retime it under the study's networks, and estimate the study's total cost.
 
     Raises:
@@ -43,34 +43,34 @@ def rehearse(study: StudySettings, methods: Sequence[Candidate]) -> Outlook:
     """
     runs, seconds = [0, 0], [0.0, 0.0]
     for method in methods:
-        with own_folder() as scratch:
+        with locked_tempdir() as scratch:
             try:
                 trial, reported = _estimate_wall_times(method.scenario, scratch / "run", study.networks)
             except SimdistError as error:
                 # Drop hints that refer to the temporary folder, which is about to be deleted.
                 message = "\n".join(line for line in str(error).splitlines() if str(scratch) not in line)
                 raise InputError(
-                    f"method {method.label!r} failed in a {STEPS}-step dry run: {message or error}"
+                    f"method {method.label!r} failed in a {DRY_RUN_STEPS}-step dry run: {message or error}"
                 ) from None
-        least, most = (0, 0) if method.search is None else method.search.size
+        least, most = (0, 0) if method.search is None else method.search.run_count_range
         for bound, tuning_runs in enumerate((least, most)):
             runs[bound] += tuning_runs + len(study.seeds)
             seconds[bound] += trial * tuning_runs + reported * len(study.seeds)
-    return Outlook((runs[0], runs[1]), (seconds[0], seconds[1]))
+    return StudyEstimate((runs[0], runs[1]), (seconds[0], seconds[1]))
 
 
 def _estimate_wall_times(scenario: Scenario, folder: Path, networks: Mapping[str, list[Any]]) -> tuple[float, float]:
     """Estimate the wall time of a tuning trial (evaluated once) and of a final run from a few steps."""
-    steps = min(scenario.steps, max(STEPS, scenario.schedule.cycle))
+    steps = min(scenario.steps, max(DRY_RUN_STEPS, scenario.schedule.cycle))
     try:
-        runner.run(override(scenario, {"steps": steps}), out=folder, progress=Board().begin("", steps))
+        runner.run(override(scenario, {"steps": steps}), out=folder, progress=SweepObserver().begin("", steps))
     except Diverged:  # Not an error: the first value of a grid may well be too large.
         pass
     else:
         if networks:
-            reprice(folder, networks)
+            retime_run(folder, networks)
     wall = read_steps(folder / "steps.parquet")["wall_seconds"]
-    if len(wall) < STEPS:
+    if len(wall) < DRY_RUN_STEPS:
         return (float(wall[-1]) * scenario.steps / len(wall),) * 2
     step = float(wall[-2] - wall[0]) / (len(wall) - 2)
     evaluation = max(0.0, float(wall[-1] - wall[-2]) - step)

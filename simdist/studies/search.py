@@ -9,7 +9,8 @@ With decoupled weight decay, the effective decay is ``lr * weight_decay``. If bo
 is scaled inversely with ``lr``, and its grid refers to the middle learning rate.
 
 Grid values are tried on the first seed first. A configuration skips the other seeds if it trails the best by more than
-:data:`HOPELESS` times the best run's loss reduction since step 1, which is far more than the variation between seeds.
+:data:`PRUNE_MARGIN` times the best run's loss reduction since step 1, which is far more than the variation between
+seeds.
 """
 
 from __future__ import annotations
@@ -19,14 +20,14 @@ from collections.abc import Generator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from simdist.studies.grid import Grid
+from simdist.studies.grid import TuningGrid
 
 #: Pruning margin on the first seed, as a fraction of the best run's loss reduction.
-HOPELESS = 0.1
+PRUNE_MARGIN = 0.1
 _LR, _DECAY = ".lr", ".weight_decay"
 
 
-class Ended(NamedTuple):
+class RunLosses(NamedTuple):
     """The final loss of a run (infinite if it diverged) and its first-step loss (infinite if not finite or unknown)."""
 
     loss: float
@@ -34,20 +35,20 @@ class Ended(NamedTuple):
 
 
 @dataclass
-class Trial:
+class TuningTrial:
     """One hyperparameter configuration and its result on each seed tried so far."""
 
     changes: dict[str, Any]
-    ended: dict[int, Ended] = field(default_factory=dict)
+    results: dict[int, RunLosses] = field(default_factory=dict)
 
     @property
     def loss(self) -> float:
         """The mean final loss over the seeds tried."""
-        return sum(run.loss for run in self.ended.values()) / len(self.ended)
+        return sum(run.loss for run in self.results.values()) / len(self.results)
 
 
 @dataclass(frozen=True)
-class Found:
+class SearchResult:
     """The result of a hyperparameter search.
 
     Attributes:
@@ -55,12 +56,12 @@ class Found:
         bracketed: for each key, whether all neighbors of the chosen value were tried and were no better.
     """
 
-    chosen: Trial
+    chosen: TuningTrial
     bracketed: dict[str, bool]
 
 
 #: Yields batches of (trial, seed) pairs to run, and receives their results in the same order.
-_SearchSteps = Generator[list[tuple[Trial, int]], Sequence[Ended], None]
+_SearchSteps = Generator[list[tuple[TuningTrial, int]], Sequence[RunLosses], None]
 
 
 class _Point(dict[str, Any]):
@@ -73,7 +74,7 @@ class _Point(dict[str, Any]):
         return hash(repr(self))
 
 
-class Search:
+class CoordinateSearch:
     """An ask-and-tell coordinate search: run the trials in ``asked``, then pass their results to :meth:`answer`.
 
     Args:
@@ -83,45 +84,45 @@ class Search:
 
     Attributes:
         asked: the (trial, seed) pairs to run next; empty once the search has finished.
-        found: the result, or None until the search has finished.
+        result: the result, or None until the search has finished.
     """
 
-    def __init__(self, grids: Mapping[str, Grid], seeds: Sequence[int], trials: int) -> None:
+    def __init__(self, grids: Mapping[str, TuningGrid], seeds: Sequence[int], trials: int) -> None:
         self._grids = grids
         self._seeds = seeds
         self._budget = self._budget_left = trials
         self._axes = {key: list(grid.values) for key, grid in grids.items()}
-        middle = {key: (len(grid.values) - 1) // 2 if grid.ordered else 0 for key, grid in grids.items()}
+        middle = {key: (len(grid.values) - 1) // 2 if grid.is_numeric else 0 for key, grid in grids.items()}
         self._best = _Point({key: grids[key].values[index] for key, index in middle.items()})
         self._middle = dict(self._best)
-        self._trials: dict[_Point, Trial] = {}
+        self._trials: dict[_Point, TuningTrial] = {}
         self._generator = self._run()
-        self.found: Found | None = None
+        self.result: SearchResult | None = None
         self.asked = next(self._generator)
 
     @property
-    def size(self) -> tuple[int, int]:
+    def run_count_range(self) -> tuple[int, int]:
         """The number of runs in the first pass over all grids without pruning, and the maximum number of runs."""
         first = 1 + sum(len(grid.values) - 1 for grid in self._grids.values())
         return first * len(self._seeds), self._budget * len(self._seeds)
 
     @property
-    def later(self) -> tuple[int, int]:
+    def remaining_runs(self) -> tuple[int, int]:
         """The number of runs left after the pending batch: if the first pass finds the best, and at most."""
-        if self.found is not None:
+        if self.result is not None:
             return 0, 0
-        first, most = self.size
+        first, most = self.run_count_range
         pending = {id(trial): trial for trial, _ in self.asked}.values()
-        seeds = sum(len(self._seeds) - len(trial.ended) for trial in pending) - len(self.asked)
+        seeds = sum(len(self._seeds) - len(trial.results) for trial in pending) - len(self.asked)
         started = len(self._trials) * len(self._seeds)
         return max(0, first - started) + seeds, max(0, most - started) + seeds
 
     @property
-    def trials(self) -> list[Trial]:
+    def trials(self) -> list[TuningTrial]:
         """All trials that have run or are pending, in order of creation."""
         return list(self._trials.values())
 
-    def answer(self, ended: Sequence[Ended]) -> None:
+    def answer(self, ended: Sequence[RunLosses]) -> None:
         """Record the results of the pending runs, given in the order of ``asked``, and advance the search."""
         try:
             self.asked = self._generator.send(ended)
@@ -139,7 +140,9 @@ class Search:
             before = self._best
             for key in self._grids:
                 yield from self._descend(key, 0)
-        self.found = Found(self._trials[self._best], {key: not self._untried_neighbors(key) for key in self._grids})
+        self.result = SearchResult(
+            self._trials[self._best], {key: not self._untried_neighbors(key) for key in self._grids}
+        )
 
     def _descend(self, key: str, spare: int) -> _SearchSteps:
         """Move along one key toward lower loss until the best value is bracketed or the budget is spent.
@@ -153,9 +156,9 @@ class Search:
                 (point for point in line if point in self._trials), key=lambda point: self._trials[point].loss
             )
             best = self._trials[self._best]
-            if math.isfinite(best.loss) and (rest := [seed for seed in self._seeds if seed not in best.ended]):
+            if math.isfinite(best.loss) and (rest := [seed for seed in self._seeds if seed not in best.results]):
                 # A pruned trial is now the best, so run its remaining seeds.
-                best.ended.update(zip(rest, (yield [(best, seed) for seed in rest]), strict=True))
+                best.results.update(zip(rest, (yield [(best, seed) for seed in rest]), strict=True))
                 continue
             missing = self._untried_neighbors(key)[: max(0, self._budget_left - spare)]
             if not missing:
@@ -166,18 +169,18 @@ class Search:
         """Return the untried neighbors of the best point along a key (all untried values if it is categorical)."""
         grid, axis = self._grids[key], self._axes[key]
         neighbors = axis
-        if grid.ordered:
+        if grid.is_numeric:
             index = axis.index(self._best[key])
-            if index == 0 and (lower := grid.beyond(axis[1], axis[0])) is not None:
+            if index == 0 and (lower := grid.extrapolate(axis[1], axis[0])) is not None:
                 axis.insert(0, lower)
                 index += 1
-            if index == len(axis) - 1 and (upper := grid.beyond(axis[-2], axis[-1])) is not None:
+            if index == len(axis) - 1 and (upper := grid.extrapolate(axis[-2], axis[-1])) is not None:
                 axis.append(upper)
             neighbors = axis[max(0, index - 1) : index + 2]
         return [point for value in neighbors if (point := self._best.moved(key, value)) not in self._trials]
 
     def _try(self, points: Sequence[_Point]) -> _SearchSteps:
-        new = {point: Trial(self._changes(point)) for point in points if point not in self._trials}
+        new = {point: TuningTrial(self._changes(point)) for point in points if point not in self._trials}
         self._budget_left -= len(new)
         self._trials |= new
         active = list(new.values())
@@ -187,17 +190,17 @@ class Search:
             asked = [(trial, seed) for trial in active for seed in seeds]
             if asked:
                 for (trial, seed), ended in zip(asked, (yield asked), strict=True):
-                    trial.ended[seed] = ended
+                    trial.results[seed] = ended
             active = [trial for trial in active if not self._should_prune(trial)]
 
-    def _should_prune(self, trial: Trial) -> bool:
+    def _should_prune(self, trial: TuningTrial) -> bool:
         first = self._seeds[0]
         best = min(
-            (other.ended[first] for other in self._trials.values() if first in other.ended),
+            (other.results[first] for other in self._trials.values() if first in other.results),
             key=lambda other: other.loss,
         )
-        loss = trial.ended[first].loss
-        return not math.isfinite(loss) or loss - best.loss > HOPELESS * max(0.0, best.first - best.loss)
+        loss = trial.results[first].loss
+        return not math.isfinite(loss) or loss - best.loss > PRUNE_MARGIN * max(0.0, best.first - best.loss)
 
     def _changes(self, point: _Point) -> dict[str, Any]:
         changes = dict(point)

@@ -7,12 +7,12 @@ from typing import Annotated, Any, Literal, TypeAlias
 
 from pydantic import AfterValidator, Field, field_validator, model_validator
 
-from simdist.files.yaml_io import dump
-from simdist.named_config import plain
-from simdist.runs.resume_validation import check_keys
+from simdist.files.yaml_io import dump_yaml
+from simdist.named_config import to_plain_data
+from simdist.runs.resume_validation import check_timing_keys
 from simdist.scenario import KINDS, Scenario, Sweep
 from simdist.scenario.scenario import FolderName, Label
-from simdist.settings import NaturalInt, PositiveFloat, PositiveInt, Settings
+from simdist.settings import NonNegativeInt, PositiveFloat, PositiveInt, Settings
 
 Metric = Literal["final_val_loss", "final_train_loss"]
 
@@ -23,7 +23,7 @@ def _check_distinct(seeds: tuple[int, ...]) -> tuple[int, ...]:
     return seeds
 
 
-Seeds: TypeAlias = Annotated[tuple[NaturalInt, ...], Field(min_length=1), AfterValidator(_check_distinct)]
+Seeds: TypeAlias = Annotated[tuple[NonNegativeInt, ...], Field(min_length=1), AfterValidator(_check_distinct)]
 #: Dotted keys and the candidate values of each.
 Values: TypeAlias = dict[str, Annotated[list[Any], Field(min_length=1)]]
 
@@ -90,7 +90,7 @@ class StudySettings(Settings):
     @field_validator("networks")
     @classmethod
     def _check_timing_keys(cls, value: dict[str, list[Any]]) -> dict[str, list[Any]]:
-        check_keys(value)
+        check_timing_keys(value)
         return value
 
     @model_validator(mode="after")
@@ -117,4 +117,4 @@ class StudySettings(Settings):
 
     def to_yaml(self) -> str:
         """Serialize the study as the ``study.yaml`` that ``simdist study`` reads."""
-        return dump(plain(self, KINDS))
+        return dump_yaml(to_plain_data(self, KINDS))

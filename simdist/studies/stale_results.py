@@ -8,15 +8,15 @@ from pathlib import Path
 
 from simdist.compat.folder_format import find_run_folders
 from simdist.errors import InputError
-from simdist.results.io.output_folder import kind_of, vacant
-from simdist.results.io.run_reader import TUNING
+from simdist.results.io.output_folder import detect_folder_kind, is_vacant
+from simdist.results.io.run_reader import TUNING_FILE
 from simdist.results.io.schemas import SavedScenario, read_json, read_yaml
 from simdist.results.io.tuning_file import TuningFile
 from simdist.studies.settings import StudySettings, TuningSettings
 from simdist.studies.tuning import Candidate, describe_mismatch, find_method
 
 
-def check_earlier(study: StudySettings, methods: Sequence[Candidate], out: Path) -> None:
+def check_existing_runs(study: StudySettings, methods: Sequence[Candidate], out: Path) -> None:
     """Check that the runs in a study folder match the study. Added methods, seeds and networks are allowed.
 
     Raises:
@@ -27,10 +27,10 @@ def check_earlier(study: StudySettings, methods: Sequence[Candidate], out: Path)
     orphaned: list[Path] = []
     reason = ""
     runs = sorted(file.parent for file in (*out.glob("tuning/*/*/scenario.yaml"), *out.glob("runs/*/scenario.yaml")))
-    results = [read_yaml(run / "scenario.yaml") for run in runs if run.parent == out / "runs" and not vacant(run)]
+    results = [read_yaml(run / "scenario.yaml") for run in runs if run.parent == out / "runs" and not is_vacant(run)]
     taken = {(saved.get("label"), saved.get("seed")) for saved in results}
     for run in runs:
-        if vacant(run):  # The run was killed while its folder was being created; the next run reuses the folder.
+        if is_vacant(run):  # The run was killed while its folder was being created; the next run reuses the folder.
             continue
         saved = read_yaml(run / "scenario.yaml", SavedScenario)
         reported = run.parent == out / "runs"
@@ -59,17 +59,17 @@ def check_earlier(study: StudySettings, methods: Sequence[Candidate], out: Path)
         )
 
 
-def check_chosen(tuning: TuningSettings, methods: Sequence[Candidate], out: Path) -> None:
+def check_existing_tuning(tuning: TuningSettings, methods: Sequence[Candidate], out: Path) -> None:
     """Check that overwriting a folder's ``tuning.json`` loses no result for a method or key that is no longer tuned.
 
     Raises:
         InputError: if a result would be lost.
     """
-    if kind_of(out) != "tuning":
+    if detect_folder_kind(out) != "tuning":
         return
     current = {method.label: tuning.grids(method.label) for method in methods}
     try:
-        earlier = TuningFile.model_validate(read_json(out / TUNING, TuningFile)).methods
+        earlier = TuningFile.model_validate(read_json(out / TUNING_FILE, TuningFile)).methods
     except InputError:  # A corrupt file is rebuilt from the trials.
         return
     for label in earlier.keys() - current.keys():

@@ -16,38 +16,38 @@ from typing import Any
 
 from simdist.compat.folder_format import find_run_folders
 from simdist.errors import InputError, RunError
-from simdist.results.io.atomic import aside
-from simdist.results.io.output_folder import claimed, vacant
-from simdist.runs.observers import Board
-from simdist.runs.retime.runner import reprice
-from simdist.runs.sweep.grid import in_place
-from simdist.runs.sweep.launcher import carrying_out
-from simdist.runs.sweep.runner import Outcome, finished, match_renamed, points, run_sweep
+from simdist.results.io.atomic import atomic_file
+from simdist.results.io.output_folder import claim_folder, is_vacant
+from simdist.runs.observers import SweepObserver
+from simdist.runs.retime.runner import retime_run
+from simdist.runs.sweep.grid import use_existing_folder_names
+from simdist.runs.sweep.launcher import open_launcher
+from simdist.runs.sweep.runner import PointOutcome, expand_sweep, is_point_finished, match_renamed, run_sweep
 from simdist.scenario import Scenario, Sweep
-from simdist.studies.early_stopping import StopDiverged
-from simdist.studies.loading import FILE
-from simdist.studies.preflight import Outlook, rehearse
+from simdist.studies.early_stopping import DivergenceStopper
+from simdist.studies.loading import STUDY_FILE
+from simdist.studies.preflight import StudyEstimate, rehearse
 from simdist.studies.settings import StudySettings, TuningSettings
-from simdist.studies.stale_results import check_chosen, check_earlier
-from simdist.studies.tuning import Candidate, candidates, tune
+from simdist.studies.stale_results import check_existing_runs, check_existing_tuning
+from simdist.studies.tuning import Candidate, build_candidates, tune
 from simdist.studies.validation import check_study
 
 
-def carry_out_study(
+def run_study(
     study: StudySettings,
     out: Path,
     *,
     parallel: int | None = None,
     ray_address: str | None = None,
-    board: Board | None = None,
+    board: SweepObserver | None = None,
     publish: Callable[[Path], None] = lambda path: None,
-    begins: Callable[[Outlook], None] = lambda outlook: None,
-) -> list[Outcome]:
+    begins: Callable[[StudyEstimate], None] = lambda outlook: None,
+) -> list[PointOutcome]:
     """Run a study and save its results in ``out``, ready for a report.
 
     Args:
         out: a new folder, or an existing study folder to resume.
-        parallel, ray_address: see :func:`simdist.runs.sweep.launcher.carrying_out`.
+        parallel, ray_address: see :func:`simdist.runs.sweep.launcher.open_launcher`.
         board: receives progress updates.
         publish: called with the folder of each finished run, including trials.
         begins: called with the cost estimate of a new study, after validation.
@@ -59,23 +59,23 @@ def carry_out_study(
         InputError: if the study is invalid. Nothing has been trained in that case.
         RunError: if a run fails for a reason other than divergence. Repeat the call to resume.
     """
-    board = board or Board()
+    board = board or SweepObserver()
     tuning = study.tuning or TuningSettings()
     methods = check_study(study)
     scenarios = [method.scenario for method in methods]
-    with carrying_out(scenarios, parallel=parallel, ray_address=ray_address) as carry_out:
-        if vacant(out):
+    with open_launcher(scenarios, parallel=parallel, ray_address=ray_address) as carry_out:
+        if is_vacant(out):
             begins(rehearse(study, methods))
-        with claimed(out, "study", several=True) as claim:
+        with claim_folder(out, "study", several=True) as claim:
             # Check under the lock: another study may have written here during the dry run.
-            check_earlier(study, methods, out)
-            with claim.beginning(), aside(out / FILE) as draft:
+            check_existing_runs(study, methods, out)
+            with claim.initializing(), atomic_file(out / STUDY_FILE) as draft:
                 draft.write_text(study.to_yaml(), encoding="utf-8")
             results = {}
             if any(method.search for method in methods):
                 # This reuses the Ray session opened above.
-                with carrying_out(
-                    scenarios, parallel=parallel, ray_address=ray_address, rule=StopDiverged
+                with open_launcher(
+                    scenarios, parallel=parallel, ray_address=ray_address, rule=DivergenceStopper
                 ) as run_trials:
                     final_steps = len(study.seeds) * sum(method.scenario.steps for method in methods)
                     results = tune(methods, tuning, out / "tuning", run_trials, board, publish, final_steps)
@@ -92,7 +92,7 @@ def carry_out_study(
     return outcomes
 
 
-def carry_out_tuning(
+def run_tuning(
     base: Scenario,
     methods: Mapping[str, Mapping[str, Any]],
     tuning: TuningSettings,
@@ -100,7 +100,7 @@ def carry_out_tuning(
     *,
     parallel: int | None = None,
     ray_address: str | None = None,
-    board: Board | None = None,
+    board: SweepObserver | None = None,
     publish: Callable[[Path], None] = lambda path: None,
 ) -> list[Candidate]:
     """Tune the given methods and return them with their finished searches.
@@ -109,16 +109,16 @@ def carry_out_tuning(
         base: the scenario that all methods share.
         methods: each method's overrides (dotted keys and values), by label.
         out: a new folder, or an existing tuning folder to resume.
-        parallel, ray_address, board, publish: see :func:`carry_out_study`.
+        parallel, ray_address, board, publish: see :func:`run_study`.
 
     Raises:
         InputError: if the settings are invalid. Nothing has been trained in that case.
         RunError: if a trial fails, or all trials of a method diverge.
     """
-    tuned = candidates(base, methods, tuning)
-    check_chosen(tuning, tuned, out)
+    tuned = build_candidates(base, methods, tuning)
+    check_existing_tuning(tuning, tuned, out)
     scenarios = [method.scenario for method in tuned]
-    with carrying_out(scenarios, parallel=parallel, ray_address=ray_address, rule=StopDiverged) as carry_out:
+    with open_launcher(scenarios, parallel=parallel, ray_address=ray_address, rule=DivergenceStopper) as carry_out:
         tune(tuned, tuning, out, carry_out, board, publish)
     return tuned
 
@@ -127,17 +127,17 @@ def _check_tuned_values(sweep: Sweep, out: Path) -> None:
     """Raise InputError if existing final runs use hyperparameters other than those that tuning now selects."""
     stale: list[str] = []
     reason = ""
-    expected = in_place(points(sweep), out)
+    expected = use_existing_folder_names(expand_sweep(sweep), out)
     names = {point.name for point in (*expected, *match_renamed(expected, sweep, out).values())}
     for run in find_run_folders(out):
-        if run.name not in names and not vacant(run):
+        if run.name not in names and not is_vacant(run):
             stale, reason = (
                 [*stale, str(run)],
                 f"got {str(run)!r}, which contains a renamed method with different tuned values",
             )
     for point in expected:
         try:
-            finished(out / point.name, point.scenario.to_dict(), or_diverged=True)
+            is_point_finished(out / point.name, point.scenario.to_dict(), or_diverged=True)
         except InputError as error:
             stale, reason = [*stale, str(out / point.name)], reason or str(error).partition(";")[0]
     if stale:
@@ -147,7 +147,7 @@ def _check_tuned_values(sweep: Sweep, out: Path) -> None:
         )
 
 
-def _raise_on_failures(outcomes: Sequence[Outcome]) -> None:
+def _raise_on_failures(outcomes: Sequence[PointOutcome]) -> None:
     """Raise RunError if any run failed. Divergence counts as a result, not a failure."""
     failed = [outcome for outcome in outcomes if outcome.summary.get("status") not in ("done", "diverged")]
     if failed:
@@ -155,11 +155,11 @@ def _raise_on_failures(outcomes: Sequence[Outcome]) -> None:
         raise RunError(f"{len(failed)} of {len(outcomes)} runs failed; rerun the command to retry them:\n{details}")
 
 
-def _retime_runs(study: StudySettings, runs: Sequence[Path], board: Board) -> None:
+def _retime_runs(study: StudySettings, runs: Sequence[Path], board: SweepObserver) -> None:
     if not study.networks:
         return
-    notes = dict.fromkeys(note for run in runs for note in reprice(run, study.networks).notes)
+    notes = dict.fromkeys(note for run in runs for note in retime_run(run, study.networks).notes)
     for note in notes:
-        board.say(note)
+        board.print_line(note)
     names = ", ".join(study.networks)
-    board.say(f"Retimed {len(runs)} runs over {names}")
+    board.print_line(f"Retimed {len(runs)} runs over {names}")

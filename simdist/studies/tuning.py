@@ -19,24 +19,32 @@ from typing import Any
 from simdist.compat.folder_format import find_run_folders
 from simdist.compat.reruns import warn_of_reuse
 from simdist.errors import InputError, RunError
-from simdist.named_config import plain
-from simdist.results.config_diff import as_named, canonical, flat
-from simdist.results.io.output_folder import claimed, kind_of
+from simdist.named_config import to_plain_data
+from simdist.results.config_diff import canonical_json, flatten_config, flatten_with_indices
+from simdist.results.io.output_folder import claim_folder, detect_folder_kind
 from simdist.results.io.recorder import write_json
 from simdist.results.io.schemas import read_steps, read_yaml
 from simdist.runs.builders import build_job, build_task
-from simdist.runs.observers import Board
+from simdist.runs.observers import SweepObserver
 from simdist.runs.sweep.naming import LABEL, folder_name, value_label
-from simdist.runs.sweep.runner import CarryOut, Point, finished, read_summary, relabel, run_points, unlike_saved
+from simdist.runs.sweep.runner import (
+    Launcher,
+    Point,
+    diff_saved_scenario,
+    is_point_finished,
+    read_summary,
+    relabel,
+    run_points,
+)
 from simdist.scenario import KINDS, Scenario, check_fits
 from simdist.scenario.loading import override
-from simdist.studies.grid import Grid
-from simdist.studies.search import Ended, Found, Search, Trial
+from simdist.studies.grid import TuningGrid
+from simdist.studies.search import CoordinateSearch, RunLosses, SearchResult, TuningTrial
 from simdist.studies.settings import Metric, TuningSettings
 
-FILE = "tuning.json"
+TUNING_RESULT_FILE = "tuning.json"
 #: Overrides for all trials: only the final loss matters, so intermediate evaluations are skipped.
-OF_TRIALS = {"evaluation.every": 0}
+TRIAL_OVERRIDES = {"evaluation.every": 0}
 
 
 @dataclass(frozen=True)
@@ -51,23 +59,23 @@ class Candidate:
 
     label: str
     scenario: Scenario
-    search: Search | None
+    search: CoordinateSearch | None
     stored: dict[str, str] = field(default_factory=dict)
 
-    def folder(self, trial: Trial) -> str:
+    def folder(self, trial: TuningTrial) -> str:
         """Return the name of a trial's folder."""
         name = folder_name({LABEL: self.label, **trial.changes})
-        return name if name in self.stored.values() else self.stored.get(canonical(trial.changes), name)
+        return name if name in self.stored.values() else self.stored.get(canonical_json(trial.changes), name)
 
-    def point(self, trial: Trial, seed: int) -> Point:
+    def point(self, trial: TuningTrial, seed: int) -> Point:
         """Return the sweep point that runs a trial on one seed."""
         changes = {**trial.changes, "seed": seed}
-        scenario = override(self.scenario, {**OF_TRIALS, **changes})
+        scenario = override(self.scenario, {**TRIAL_OVERRIDES, **changes})
         return Point(f"{self.folder(trial)}/seed={seed}", changes, scenario)
 
-    def mixed(self, grids: Mapping[str, Sequence[Any]]) -> Iterator[str]:
+    def weight_decay_warnings(self, grids: Mapping[str, Sequence[Any]]) -> Iterator[str]:
         """Yield a warning for each tuned learning rate whose weight decay is fixed, which confounds the two."""
-        settings = flat(self.scenario.to_dict())
+        settings = flatten_config(self.scenario.to_dict())
         for key, values in grids.items():
             decay = key.removesuffix(".lr") + ".weight_decay"
             if key.endswith(".lr") and settings.get(decay) and decay not in grids:
@@ -78,7 +86,9 @@ class Candidate:
                 )
 
 
-def candidates(base: Scenario, methods: Mapping[str, Mapping[str, Any]], tuning: TuningSettings) -> list[Candidate]:
+def build_candidates(
+    base: Scenario, methods: Mapping[str, Mapping[str, Any]], tuning: TuningSettings
+) -> list[Candidate]:
     """Validate each method and its grid values, and return the methods with their searches set up.
 
     Raises:
@@ -108,7 +118,9 @@ def candidates(base: Scenario, methods: Mapping[str, Mapping[str, Any]], tuning:
 
                 for value in values:
                     checked(value)
-                grids[key] = Grid.of(key, [plain(value, KINDS) for value in values], _as_predicate(checked))
+                grids[key] = TuningGrid.from_values(
+                    key, [to_plain_data(value, KINDS) for value in values], _as_predicate(checked)
+                )
         except InputError as error:
             raise InputError(f"method {label!r}: {error}") from None
         min_trials = 1 + sum(len(grid.values) - 1 for grid in grids.values())
@@ -117,7 +129,9 @@ def candidates(base: Scenario, methods: Mapping[str, Mapping[str, Any]], tuning:
                 f"trials: got {tuning.trials}, but the initial grids of {label!r} alone need {min_trials}; "
                 "expected more, so that the grids can be extended"
             )
-        result.append(Candidate(label, scenario, Search(grids, tuning.seeds, tuning.trials) if grids else None))
+        result.append(
+            Candidate(label, scenario, CoordinateSearch(grids, tuning.seeds, tuning.trials) if grids else None)
+        )
     return result
 
 
@@ -136,17 +150,17 @@ def tune(
     methods: Sequence[Candidate],
     tuning: TuningSettings,
     out: Path,
-    carry_out: CarryOut,
-    board: Board | None = None,
+    carry_out: Launcher,
+    board: SweepObserver | None = None,
     publish: Callable[[Path], None] = lambda path: None,
     after: int = 0,
-) -> dict[str, Found]:
+) -> dict[str, SearchResult]:
     """Run the searches of all methods, reusing the trials that already exist in ``out``.
 
     Args:
-        methods: the result of :func:`candidates`. Their searches advance together.
+        methods: the result of :func:`build_candidates`. Their searches advance together.
         out: a new folder, or an existing tuning folder to resume.
-        carry_out: runs the trials, preferably with :class:`simdist.studies.early_stopping.StopDiverged`.
+        carry_out: runs the trials, preferably with :class:`simdist.studies.early_stopping.DivergenceStopper`.
         board: receives progress updates.
         publish: called with the folder of each finished run.
         after: total steps of the runs that follow tuning, used to estimate the remaining time.
@@ -158,32 +172,34 @@ def tune(
         InputError: if the folder contains other results.
         RunError: if a run fails for a reason other than divergence, or all configurations of a method diverge.
     """
-    board = board or Board()
+    board = board or SweepObserver()
     board.restart(open_end=True)
     searches = {item.label: (item, item.search) for item in methods if item.search is not None}
-    with claimed(out, "tuning", several=True) as claim:
+    with claim_folder(out, "tuning", several=True) as claim:
         warn_of_reuse(out)
         _adopt_trials(methods, tuning, out)
-        with claim.beginning():
+        with claim.initializing():
             _write_results(out, searches, tuning)
         for item, _ in searches.values():
-            for line in item.mixed(tuning.grids(item.label)):
-                board.say(line)
+            for line in item.weight_decay_warnings(tuning.grids(item.label)):
+                board.print_line(line)
         while pending := {label: search.asked for label, (_, search) in searches.items() if search.asked}:
-            left = [[item.scenario.steps * runs for runs in search.later] for item, search in searches.values()]
-            board.foresee(*(after + sum(steps) for steps in zip(*left, strict=True)))
+            left = [
+                [item.scenario.steps * runs for runs in search.remaining_runs] for item, search in searches.values()
+            ]
+            board.set_future_steps(*(after + sum(steps) for steps in zip(*left, strict=True)))
             points = {label: [searches[label][0].point(*item) for item in runs] for label, runs in pending.items()}
             outcomes = _run_trials(
                 [point for batch in points.values() for point in batch], out, carry_out, board, publish
             )
-            claim.check_place()
+            claim.check_not_moved()
             for label, batch in points.items():
                 search = searches[label][1]
                 search.answer([_read_losses(out / point.name, outcomes[point.name], tuning.metric) for point in batch])
-                if search.found is not None:
-                    board.say(_describe_result(label, search, tuning.trials))
+                if search.result is not None:
+                    board.print_line(_describe_result(label, search, tuning.trials))
             _write_results(out, searches, tuning)
-    return {label: search.found for label, (_, search) in searches.items() if search.found is not None}
+    return {label: search.result for label, (_, search) in searches.items() if search.result is not None}
 
 
 def find_method(run: Path, methods: Sequence[Candidate], tuning: TuningSettings, *, trial: bool) -> Candidate | None:
@@ -199,33 +215,35 @@ def find_method(run: Path, methods: Sequence[Candidate], tuning: TuningSettings,
 
 def describe_mismatch(run: Path, method: Candidate, tuning: TuningSettings, *, trial: bool) -> str:
     """Describe how a stored run differs from a method, apart from seed and tuned values; empty if it does not."""
-    free = ("seed", *tuning.grids(method.label), *(OF_TRIALS if trial else ()))
-    return unlike_saved(run, method.scenario.to_dict(), free)
+    free = ("seed", *tuning.grids(method.label), *(TRIAL_OVERRIDES if trial else ()))
+    return diff_saved_scenario(run, method.scenario.to_dict(), free)
 
 
 def _adopt_trials(methods: Sequence[Candidate], tuning: TuningSettings, out: Path) -> None:
     """Assign stored trials to methods by their settings, so that renaming a method does not repeat its tuning."""
     for run in find_run_folders(out):
-        if kind_of(run) != "run" or run.is_symlink() or run.parent.is_symlink():
+        if detect_folder_kind(run) != "run" or run.is_symlink() or run.parent.is_symlink():
             continue
         method = find_method(run, methods, tuning, trial=True)
         if method is not None and not describe_mismatch(run, method, tuning, trial=True):
             keys = tuning.grids(method.label)
-            values = as_named(read_yaml(run / "scenario.yaml"), keys)
+            values = flatten_with_indices(read_yaml(run / "scenario.yaml"), keys)
             if keys.keys() <= values.keys():
-                method.stored.setdefault(canonical({key: values[key] for key in keys}), run.parent.name)
+                method.stored.setdefault(canonical_json({key: values[key] for key in keys}), run.parent.name)
                 relabel(run, method.label)
 
 
 def _run_trials(
-    points: Sequence[Point], out: Path, carry_out: CarryOut, board: Board, publish: Callable[[Path], None]
+    points: Sequence[Point], out: Path, carry_out: Launcher, board: SweepObserver, publish: Callable[[Path], None]
 ) -> dict[str, Mapping[str, Any]]:
     """Run the unfinished points and return the summaries of all points by name.
 
     Raises:
         RunError: if a run fails for a reason other than divergence.
     """
-    ready = [point for point in points if finished(out / point.name, point.scenario.to_dict(), or_diverged=True)]
+    ready = [
+        point for point in points if is_point_finished(out / point.name, point.scenario.to_dict(), or_diverged=True)
+    ]
     names = {point.name for point in ready}
     outcomes = run_points([point for point in points if point.name not in names], (), out, carry_out, board, publish)
     failed = [
@@ -240,23 +258,23 @@ def _run_trials(
     return summaries | {point.name: read_summary(out / point.name) for point in ready}
 
 
-def _read_losses(folder: Path, summary: Mapping[str, Any], metric: Metric) -> Ended:
+def _read_losses(folder: Path, summary: Mapping[str, Any], metric: Metric) -> RunLosses:
     """Read a run's final metric and first-step loss for the search."""
     first = float(read_steps(folder / "steps.parquet")["train_loss"][0])
     loss = summary.get(metric) if summary["status"] == "done" else math.inf
     if loss is None:
         raise InputError(f"--metric: got {metric!r}, which {folder} did not record; expected another metric")
-    return Ended(loss, first if math.isfinite(first) else math.inf)
+    return RunLosses(loss, first if math.isfinite(first) else math.inf)
 
 
-def _describe_result(label: str, search: Search, most: int) -> str:
+def _describe_result(label: str, search: CoordinateSearch, most: int) -> str:
     """Describe the result of a method's search in one line.
 
     Raises:
         RunError: if all trials diverged.
     """
-    assert search.found is not None
-    chosen, open_ends = search.found.chosen, [key for key, closed in search.found.bracketed.items() if not closed]
+    assert search.result is not None
+    chosen, open_ends = search.result.chosen, [key for key, closed in search.result.bracketed.items() if not closed]
     if not math.isfinite(chosen.loss):
         raise RunError(
             f"{label}: all {len(search.trials)} trials diverged; try a grid of smaller values, starting with the "
@@ -264,25 +282,33 @@ def _describe_result(label: str, search: Search, most: int) -> str:
         )
     values = ", ".join(f"{key}={value_label(value)}" for key, value in chosen.changes.items())
     status = f"not bracketed within {most} trials: {', '.join(open_ends)}" if open_ends else "bracketed"
-    status += " on one seed" if len(chosen.ended) == 1 else ""
+    status += " on one seed" if len(chosen.results) == 1 else ""
     return f"{label}: chose {values} (loss {chosen.loss:.4f}; {len(search.trials)} trials, {status})"
 
 
-def _write_results(out: Path, searches: Mapping[str, tuple[Candidate, Search]], tuning: TuningSettings) -> None:
+def _write_results(
+    out: Path, searches: Mapping[str, tuple[Candidate, CoordinateSearch]], tuning: TuningSettings
+) -> None:
     """Write the current state of all searches to ``tuning.json``."""
     methods = {}
     for label, (method, search) in searches.items():
-        found = search.found
+        found = search.result
         methods[label] = {
             "chosen": found.chosen.changes if found else {},
             "bracketed": found.bracketed if found else {},
-            "trials": [_serialize_trial(trial, method.folder(trial)) for trial in search.trials if trial.ended],
+            "trials": [_serialize_trial(trial, method.folder(trial)) for trial in search.trials if trial.results],
         }
     settings = {"metric": tuning.metric, "seeds": list(tuning.seeds), "budget": tuning.trials}
-    write_json(out / FILE, {**settings, "methods": methods})
+    write_json(out / TUNING_RESULT_FILE, {**settings, "methods": methods})
 
 
-def _serialize_trial(trial: Trial, folder: str) -> dict[str, Any]:
-    losses = [run.loss if math.isfinite(run.loss) else None for run in trial.ended.values()]
+def _serialize_trial(trial: TuningTrial, folder: str) -> dict[str, Any]:
+    losses = [run.loss if math.isfinite(run.loss) else None for run in trial.results.values()]
     status = "diverged" if None in losses else "done"
-    return {"changes": trial.changes, "seeds": list(trial.ended), "losses": losses, "status": status, "folder": folder}
+    return {
+        "changes": trial.changes,
+        "seeds": list(trial.results),
+        "losses": losses,
+        "status": status,
+        "folder": folder,
+    }

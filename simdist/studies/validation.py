@@ -6,11 +6,11 @@ from collections.abc import Mapping
 from typing import Any
 
 from simdist.errors import InputError
-from simdist.runs.sweep.grid import combined
+from simdist.runs.sweep.grid import expand_grid
 from simdist.scenario import Scenario
-from simdist.scenario.link_rates import check_delays, check_followed
+from simdist.scenario.link_rates import check_bandwidth_used, check_latency_used
 from simdist.studies.settings import StudySettings, TuningSettings
-from simdist.studies.tuning import Candidate, candidates
+from simdist.studies.tuning import Candidate, build_candidates
 
 
 def check_study(study: StudySettings) -> list[Candidate]:
@@ -19,7 +19,7 @@ def check_study(study: StudySettings) -> list[Candidate]:
     Raises:
         InputError: if a method, grid or network is invalid.
     """
-    methods = candidates(study.base, study.methods, study.tuning or TuningSettings())
+    methods = build_candidates(study.base, study.methods, study.tuning or TuningSettings())
     for method in methods:
         try:
             _check_networks(method.scenario, study.networks)
@@ -36,10 +36,10 @@ def _check_networks(scenario: Scenario, networks: Mapping[str, list[Any]]) -> No
             f"cannot retime schedule {scenario.schedule.name!r} over {', '.join(networks)}: its results depend on "
             "network timing; remove `networks`, or define one method per network"
         )
-    variants = [point.scenario for point in combined(scenario, networks)]
+    variants = [point.scenario for point in expand_grid(scenario, networks)]
     for variant in variants:
         variant.network.network(variant.workers)
     if "network.bandwidth" in networks:
-        check_followed(variants, scenario.network.bandwidth)
+        check_bandwidth_used(variants, scenario.network.bandwidth)
     if "network.latency" in networks:
-        check_delays(variants, scenario.network.latency)
+        check_latency_used(variants, scenario.network.latency)

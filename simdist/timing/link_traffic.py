@@ -8,11 +8,11 @@ from collections.abc import Iterable
 import numpy as np
 
 from simdist.communication.algorithms.transfers import Phase
-from simdist.communication.ledger import Entry
-from simdist.network.bottleneck_links import Cut, find_links
+from simdist.communication.ledger import LedgerEntry
+from simdist.network.bottleneck_links import LinkCut, find_links
 from simdist.network.network import Index, Network
 from simdist.network.topology import Topology
-from simdist.timing.event.types import Groups
+from simdist.timing.event.types import MeshGroups
 
 
 class LinkTraffic:
@@ -28,25 +28,25 @@ class LinkTraffic:
 
     def __init__(self, topology: Topology, network: Network, mesh: tuple[int, int], key: str = "bandwidth") -> None:
         links = find_links(topology, network, key)
-        self._cut = Cut(network, links) if links else None
-        self._groups = Groups(mesh)
+        self._cut = LinkCut(network, links) if links else None
+        self._groups = MeshGroups(mesh)
         self._senders: dict[bytes, Index] = {}
         # The values keep the entries alive, so that their keys stay valid.
-        self._counts: dict[tuple[object, ...], tuple[Entry, int]] = {}
+        self._counts: dict[tuple[object, ...], tuple[LedgerEntry, int]] = {}
 
     @property
     def has_links(self) -> bool:
         """Whether the setting controls any link."""
         return self._cut is not None
 
-    def count(self, entry: Entry) -> int:
+    def count(self, entry: LedgerEntry) -> int:
         """Return the bytes of one ledger entry that cross the links."""
         key = entry.routing_key
         if key not in self._counts:
             self._counts[key] = entry, 0 if self._cut is None else self._count_entry(self._cut, entry)
         return self._counts[key][1]
 
-    def count_per_step(self, transfers: Iterable[tuple[Entry, int]], steps: int) -> float | None:
+    def count_per_step(self, transfers: Iterable[tuple[LedgerEntry, int]], steps: int) -> float | None:
         """Return the bytes of all workers in an average step, or None if the setting controls no link.
 
         Args:
@@ -57,7 +57,7 @@ class LinkTraffic:
         total = sum(rows * self.count(entry) for entry, rows in transfers)
         return total / steps if steps else 0.0
 
-    def _count_entry(self, cut: Cut, entry: Entry) -> int:
+    def _count_entry(self, cut: LinkCut, entry: LedgerEntry) -> int:
         if entry.op == "send":
             return entry.sent_bytes_total if cut.crosses(*entry.workers) else 0
         groups = np.array([entry.workers]) if entry.workers else self._groups.index[entry.axis]
@@ -73,7 +73,7 @@ class LinkTraffic:
             for phase in entry.plans[indices[0]].phases(entry.op, entry.payload_bytes, entry.group_size, entry.root)
         )
 
-    def _count_phase(self, cut: Cut, phase: Phase, groups: Index) -> int:
+    def _count_phase(self, cut: LinkCut, phase: Phase, groups: Index) -> int:
         if phase.exchange is not None:
             return sum(int(self._count_senders(cut, group) @ phase.exchange) for group in groups)
         return sum(
@@ -81,7 +81,7 @@ class LinkTraffic:
             for source, target, size in phase.sum_messages()
         )
 
-    def _count_senders(self, cut: Cut, group: Index) -> Index:
+    def _count_senders(self, cut: LinkCut, group: Index) -> Index:
         key = group.tobytes()
         if key not in self._senders:
             self._senders[key] = cut.count_senders(group)

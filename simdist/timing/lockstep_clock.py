@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from simdist.communication.descriptors import CollectiveOp, StepOps
-from simdist.timing.step_time import StepPricer, StepTiming
+from simdist.timing.step_time import StepSimulator, StepTiming
 
 
 @dataclass(frozen=True)
@@ -31,7 +31,7 @@ class StepTimes:
     timing: StepTiming
 
 
-class Exposure:
+class ExposedTimeTracker:
     """Tracker of each step's exposed (non-compute) time, such that exposed and compute time sum to the run time.
 
     If workers drift apart, the time between the ends of two steps can be less than the mean compute time. The deficit
@@ -41,7 +41,7 @@ class Exposure:
     def __init__(self) -> None:
         self._ahead = 0.0
 
-    def of(self, passed: float, computed: float) -> float:
+    def add_step(self, passed: float, computed: float) -> float:
         """Return the exposed seconds of the next step, given its elapsed and mean compute seconds."""
         rest = passed - computed - self._ahead
         self._ahead = max(0.0, -rest)
@@ -51,13 +51,13 @@ class Exposure:
 class LockstepClock:
     """Clock that accumulates the simulated durations of consecutive lockstep steps."""
 
-    def __init__(self, pricer: StepPricer) -> None:
+    def __init__(self, pricer: StepSimulator) -> None:
         self._pricer = pricer
         self._start = 0.0
         self._now = 0.0
         self._lag: tuple[float, ...] | None = None
         self._number = 0
-        self._exposure = Exposure()
+        self._exposure = ExposedTimeTracker()
 
     @property
     def state(self) -> dict[str, Any]:
@@ -68,12 +68,12 @@ class LockstepClock:
     def advance(self, ops: StepOps) -> StepTimes:
         """Simulate the next step and advance the clock to its end."""
         self._number += 1
-        timing = self._pricer.price(ops, self._lag, self._number, self._start)
+        timing = self._pricer.simulate(ops, self._lag, self._number, self._start)
         start, before = self._start, self._now
         self._now = start + timing.duration
         self._start = start + timing.advance
         self._lag = timing.lag_after
-        exposed = self._exposure.of(self._now - before, timing.compute_seconds)
+        exposed = self._exposure.add_step(self._now - before, timing.compute_seconds)
         return StepTimes(start, self._now, timing.compute_seconds, exposed, timing.hidden_comm_seconds, timing)
 
 

@@ -11,7 +11,7 @@ from collections.abc import Callable
 
 from simdist.communication.descriptors import StepOps
 from simdist.errors import InputError
-from simdist.timing.step_time import StepPricer, StepTiming
+from simdist.timing.step_time import StepSimulator, StepTiming
 from simdist.units import format_time
 
 #: A wait longer than this many seconds is announced, so that it does not look like a hang.
@@ -20,7 +20,7 @@ _NOTICE_SECONDS = 10.0
 _MAX_WAIT_SECONDS = 3600.0
 
 
-def patient(sleep: Callable[[float], None]) -> Callable[[float], None]:
+def guard_long_sleeps(sleep: Callable[[float], None]) -> Callable[[float], None]:
     """Wrap ``sleep`` to announce the first long wait and to raise InputError for a wait of more than an hour."""
     announced = False
 
@@ -48,7 +48,7 @@ class Pacer:
         sleep: sleeps for a number of wall-clock seconds.
     """
 
-    def __init__(self, pricer: StepPricer, clock: Callable[[], float], sleep: Callable[[float], None]) -> None:
+    def __init__(self, pricer: StepSimulator, clock: Callable[[], float], sleep: Callable[[float], None]) -> None:
         self._pricer = pricer
         self._clock = clock
         self._sleep = sleep
@@ -74,4 +74,4 @@ class Pacer:
             self._sleep(due - now)
 
     def _simulate(self, ops: StepOps) -> StepTiming:
-        return self._pricer.price(ops, self._lag, self._number, self._step_start)
+        return self._pricer.simulate(ops, self._lag, self._number, self._step_start)

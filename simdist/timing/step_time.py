@@ -1,7 +1,7 @@
 """Simulation of a recorded lockstep step on a network, from operation descriptors alone.
 
 Two methods give the same times to within 1e-12: a closed-form evaluation, used if collectives provably do not contend
-for links, and an event-driven replay. ``retime`` and the engines both use :class:`StepPricer`, so their times are
+for links, and an event-driven replay. ``retime`` and the engines both use :class:`StepSimulator`, so their times are
 equal.
 """
 
@@ -19,15 +19,16 @@ from simdist.communication.algorithms import Collectives, Plan
 from simdist.communication.descriptors import CollectiveOp, StepOps
 from simdist.network.array_types import Floats
 from simdist.network.network import Network
-from simdist.timing.collectives.durations import TOGETHER, CollectiveTimes
-from simdist.timing.collectives.selection import Planner
-from simdist.timing.compute.contention import Contention
+from simdist.timing.collectives.durations import CollectiveTimer
+from simdist.timing.collectives.selection import AlgorithmSelector
+from simdist.timing.collectives.uncontended import TIME_RTOL
+from simdist.timing.compute.contention import ContentionModel
 from simdist.timing.compute.model import ComputeModel
-from simdist.timing.graph.closed_form import Evaluation, TaskTimes
-from simdist.timing.graph.flow_replay import Replay
-from simdist.timing.graph.sections import one_by_one, sections
-from simdist.timing.graph.step_items import Place
-from simdist.timing.graph.task_durations import Costed, costed
+from simdist.timing.graph.closed_form import ClosedFormEvaluator, TaskTimes
+from simdist.timing.graph.flow_replay import FlowReplay
+from simdist.timing.graph.sections import simulate_sections, split_at_barriers
+from simdist.timing.graph.step_items import StepPosition
+from simdist.timing.graph.task_durations import TimedGraph, build_timed_graph
 from simdist.timing.graph.tasks import StepGraph
 from simdist.timing.overlap import NoOverlap, Overlap
 
@@ -39,7 +40,7 @@ class StepTiming:
     """Detailed simulated times of one step, in seconds from the start of the step (lag zero).
 
     To chain steps, add ``advance`` to the start time and pass ``lag_after`` to the next call of
-    :meth:`StepPricer.price`. The slowest worker's clock is then at start + ``duration``.
+    :meth:`StepSimulator.simulate`. The slowest worker's clock is then at start + ``duration``.
 
     Attributes:
         duration: time at which the last worker finishes.
@@ -69,16 +70,16 @@ class StepTiming:
 class _PreparedStep:
     """Time-independent data of a step: its task graph, and each group's algorithm for every collective in order."""
 
-    costs: Costed
+    costs: TimedGraph
     plans: tuple[tuple[Plan, ...], ...]
 
     @cached_property
     def sections(self) -> tuple[tuple[slice, StepGraph], ...]:
         """The task graph, split at barriers into sequential sections."""
-        return tuple(sections(self.costs.graph))
+        return tuple(split_at_barriers(self.costs.graph))
 
 
-class StepPricer:
+class StepSimulator:
     """Simulator for the timing of lockstep steps, in which every worker runs the same operations.
 
     Args:
@@ -108,9 +109,9 @@ class StepPricer:
         self._compute = compute
         self._overlap = overlap or NoOverlap()
         self._exact = exact
-        self.planner = Planner(network, mesh, collectives)
-        self._times = CollectiveTimes(network, self.planner)
-        self._contention = Contention(network, self.planner, compute)
+        self.planner = AlgorithmSelector(network, mesh, collectives)
+        self._times = CollectiveTimer(network, self.planner)
+        self._contention = ContentionModel(network, self.planner, compute)
         self._prepared: dict[StepOps, _PreparedStep] = {}
         self._last: tuple[StepOps, _PreparedStep] | None = None
         self._timings: dict[tuple[object, ...], StepTiming] = {}
@@ -120,7 +121,7 @@ class StepPricer:
         """Return each group's algorithm for every collective of a step, in order."""
         return self._look_up(step).plans
 
-    def price(
+    def simulate(
         self, step: StepOps, lag: tuple[float, ...] | None = None, number: int = 1, clock: float = 0.0
     ) -> StepTiming:
         """Simulate a step and return its times.
@@ -137,7 +138,7 @@ class StepPricer:
         lag = lag or (0.0,) * workers
         assert len(lag) == workers
         assert min(lag) >= 0
-        slowness = self._compute.slowness_in(number)
+        slowness = self._compute.slowness_at_step(number)
         prepared = self._look_up(step)
         key = (id(prepared), lag, slowness, clock if self.network.varies else None)
         timing = self._timings.get(key)
@@ -146,13 +147,13 @@ class StepPricer:
             self._cache_timing(key, timing)
         return timing
 
-    def watched(
+    def replay_link_usage(
         self, step: StepOps, watch: Callable[[float, Floats], None], lag: tuple[float, ...], number: int, clock: float
     ) -> None:
         """Replay a step, calling ``watch(time, bit/s in use on each link)`` whenever the link usage changes."""
         prepared = self._look_up(step)
-        seconds = prepared.costs.on_workers(self._compute.slowness_in(number))
-        Replay(prepared.costs.graph, self.network, self.planner, seconds, np.array(lag), clock, watch).run()
+        seconds = prepared.costs.scale_durations(self._compute.slowness_at_step(number))
+        FlowReplay(prepared.costs.graph, self.network, self.planner, seconds, np.array(lag), clock, watch).run()
 
     def _look_up(self, step: StepOps) -> _PreparedStep:
         # Hashing a step is expensive, and consecutive steps are usually the same object.
@@ -163,11 +164,11 @@ class StepPricer:
         return self._last[1]
 
     def _prepare(self, step: StepOps) -> _PreparedStep:
-        costs = costed(step, self._overlap, self._compute, self._contention)
-        plans: dict[Place, tuple[int, tuple[Plan, ...]]] = {}
+        costs = build_timed_graph(step, self._overlap, self._compute, self._contention)
+        plans: dict[StepPosition, tuple[int, tuple[Plan, ...]]] = {}
         for task in costs.graph.tasks:
             if (op := task.collective) is not None:
-                chosen = self.planner.plans(op.axis, op.op, task.payload_bytes, op.root)
+                chosen = self.planner.select_plans(op.axis, op.op, task.payload_bytes, op.root)
                 for place, part in zip(task.places, task.ops, strict=True):
                     # A split collective reports the algorithm of its largest part.
                     size = part.payload_bytes if isinstance(part, CollectiveOp) else 0
@@ -176,13 +177,13 @@ class StepPricer:
         return _PreparedStep(costs, tuple(plans[place][1] for place in sorted(plans)))
 
     def _price(self, prepared: _PreparedStep, lag: Floats, slowness: tuple[float, ...], clock: float) -> StepTiming:
-        seconds = prepared.costs.on_workers(slowness)
+        seconds = prepared.costs.scale_durations(slowness)
         times: TaskTimes | None = None
         if not self._exact:
             times = self._evaluate_closed_form(prepared.costs.graph, seconds, lag, clock)
             if times is None and len(prepared.sections) > 1:
                 run = partial(self._run, clock=clock)
-                times = one_by_one(prepared.sections, seconds, lag, run)
+                times = simulate_sections(prepared.sections, seconds, lag, run)
         if times is None:
             times = self._replay(prepared.costs.graph, seconds, lag, clock)
         return _summarize(prepared.costs.graph, times, math.fsum(prepared.costs.kernels.values()))
@@ -191,10 +192,10 @@ class StepPricer:
         return self._evaluate_closed_form(graph, seconds, lag, clock) or self._replay(graph, seconds, lag, clock)
 
     def _evaluate_closed_form(self, graph: StepGraph, seconds: Floats, lag: Floats, clock: float) -> TaskTimes | None:
-        return Evaluation(graph, self.planner.groups, self._times, seconds, lag, clock).run()
+        return ClosedFormEvaluator(graph, self.planner.groups, self._times, seconds, lag, clock).run()
 
     def _replay(self, graph: StepGraph, seconds: Floats, lag: Floats, clock: float) -> TaskTimes:
-        return Replay(graph, self.network, self.planner, seconds, lag, clock, lump=not self._exact).run()
+        return FlowReplay(graph, self.network, self.planner, seconds, lag, clock, lump=not self._exact).run()
 
     def _cache_timing(self, key: tuple[object, ...], timing: StepTiming) -> None:
         """Cache a timing, evicting the oldest entries if the cache is too large."""
@@ -216,7 +217,9 @@ def _summarize(graph: StepGraph, times: TaskTimes, kernels: float) -> StepTiming
     finish = times.finish
     duration, advance = float(finish.max()), float(finish.min())
     computes = np.array([task.computes for task in graph.tasks], dtype=bool)
-    communicates = np.array([task.collective is not None and not task.free for task in graph.tasks], dtype=bool)
+    communicates = np.array(
+        [task.collective is not None and not task.is_diagnostic for task in graph.tasks], dtype=bool
+    )
     busy = _busy_seconds(times.begin[computes], times.end[computes])
     communicating = _busy_seconds(times.begin[communicates], times.end[communicates])
     either = _busy_seconds(times.begin[computes | communicates], times.end[computes | communicates])
@@ -230,7 +233,7 @@ def _summarize(graph: StepGraph, times: TaskTimes, kernels: float) -> StepTiming
         lag_after=tuple(_round_lag(end - advance, duration) for end in finish.tolist()),
         waves=tuple(tuple(items) for items in waves),
         compute_seconds=_mean(busy),
-        hidden_comm_seconds=_mean(np.where(hidden > TOGETHER * duration, hidden, 0.0)),
+        hidden_comm_seconds=_mean(np.where(hidden > TIME_RTOL * duration, hidden, 0.0)),
         graph=graph,
         begin=times.begin,
         end=times.end,

@@ -14,16 +14,16 @@ from threading import Thread
 from typing import Any
 
 from simdist.credentials import redact, redact_data
-from simdist.tracking.tracker import About, Tracker, about, numbers_of
+from simdist.tracking.tracker import RunMetadata, Tracker, build_run_metadata, extract_metrics
 
 #: Seconds without progress after which a tracker is abandoned at the end of a run.
 PATIENCE = 60.0
 
 #: Callback that receives the name of a failed tracker and the reason.
-Failed = Callable[[str, str], None]
+FailureCallback = Callable[[str, str], None]
 
 
-class Following:
+class AsyncLogger:
     """A context manager that logs one run to trackers in the background and flushes them on exit.
 
     Args:
@@ -32,7 +32,9 @@ class Following:
         failed: called once for each tracker that fails. That tracker receives no further data.
     """
 
-    def __init__(self, chosen: Mapping[str, type[Tracker]], run: Callable[[], About], failed: Failed) -> None:
+    def __init__(
+        self, chosen: Mapping[str, type[Tracker]], run: Callable[[], RunMetadata], failed: FailureCallback
+    ) -> None:
         self._trackers = {name: tracker() for name, tracker in chosen.items()}
         self._run = run
         self._failed = failed
@@ -40,7 +42,7 @@ class Following:
         self._jobs: SimpleQueue[Callable[[Tracker], None] | None] = SimpleQueue()
         self._thread = Thread(target=self._work, name="simdist-tracking", daemon=True)
 
-    def show(self, rows: Sequence[Mapping[str, Any]]) -> None:
+    def log_rows(self, rows: Sequence[Mapping[str, Any]]) -> None:
         """Queue the rows that have not been logged yet, given all rows of ``steps.parquet`` so far.
 
         A run resumed from a checkpoint also passes its earlier steps, and may repeat some with identical values.
@@ -57,7 +59,7 @@ class Following:
 
     def end(self, rows: Sequence[Mapping[str, Any]], summary: Mapping[str, Any]) -> None:
         """Queue the remaining rows and the run's summary. A run without any steps is not logged."""
-        self.show(rows)
+        self.log_rows(rows)
         if self._logged_rows:
             self._jobs.put(lambda tracker: tracker.end(redact_data(summary)))
 
@@ -74,7 +76,7 @@ class Following:
         if self._trackers.pop(name, None):  # The tracker may already have been dropped after a timeout.
             self._failed(name, why)
 
-    def __enter__(self) -> Following:
+    def __enter__(self) -> AsyncLogger:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -89,8 +91,8 @@ class Following:
 
 
 #: A logger without trackers, which discards everything.
-NOWHERE = Following({}, partial(about, Path(), {}), lambda name, why: None)
+NULL_LOGGER = AsyncLogger({}, partial(build_run_metadata, Path(), {}), lambda name, why: None)
 
 
 def _log(tracker: Tracker, row: Mapping[str, Any]) -> None:
-    tracker.log(row["step"], row["simulated_seconds"], numbers_of(row))
+    tracker.log(row["step"], row["simulated_seconds"], extract_metrics(row))

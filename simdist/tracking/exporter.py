@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
-from simdist.errors import RunError, command
-from simdist.results.io.output_folder import kind_of
+from simdist.errors import RunError, format_command
+from simdist.results.io.output_folder import detect_folder_kind
 from simdist.results.io.recorder import read_rows
 from simdist.results.io.run_reader import find_runs
 from simdist.results.io.schemas import Summary, read_json, read_yaml
-from simdist.tracking.async_logger import Following
-from simdist.tracking.tracker import about, chosen
+from simdist.tracking.async_logger import AsyncLogger
+from simdist.tracking.tracker import build_run_metadata, chosen
 
 
 class Exporter:
@@ -39,19 +39,19 @@ class Exporter:
         Raises:
             InputError: if the run folder is corrupt.
         """
-        if not self._trackers or kind_of(folder) != "run" or not (folder / "summary.json").is_file():
+        if not self._trackers or detect_folder_kind(folder) != "run" or not (folder / "summary.json").is_file():
             return
 
         def failed(name: str, reason: str) -> None:
             self.failures[name] = reason
-            retry = command("export", folder, "--to", name)
+            retry = format_command("export", folder, "--to", name)
             self._warn(
                 folder.name,
                 f"warning: {name} failed ({reason}) and is skipped for the remaining runs; retry with `{retry}`",
             )
 
         scenario = read_yaml(folder / "scenario.yaml")
-        with Following(self._trackers, lambda: about(folder, scenario), failed) as logger:
+        with AsyncLogger(self._trackers, lambda: build_run_metadata(folder, scenario), failed) as logger:
             logger.end(read_rows(folder / "steps.parquet"), read_json(folder / "summary.json", Summary))
         self._trackers = {name: tracker for name, tracker in self._trackers.items() if name not in self.failures}
 

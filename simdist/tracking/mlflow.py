@@ -7,7 +7,7 @@ import re
 from collections.abc import Mapping
 from typing import Any, ClassVar
 
-from simdist.tracking.tracker import PROJECT, About, Tracker, ended_well, trackers
+from simdist.tracking.tracker import PROJECT, RunMetadata, Tracker, is_successful, trackers
 
 #: Parameters per request and characters per value, within MLflow's limits.
 _BATCH_SIZE, _MAX_VALUE_LENGTH = 100, 5000
@@ -19,7 +19,7 @@ class MLflow(Tracker):
 
     package: ClassVar[str] = "mlflow"
 
-    def begin(self, run: About) -> None:
+    def begin(self, run: RunMetadata) -> None:
         from mlflow import MlflowClient
         from mlflow.entities import Param
 
@@ -47,4 +47,4 @@ class MLflow(Tracker):
         self._client.log_batch(
             self._run, tags=[RunTag(key, str(value)[:_MAX_VALUE_LENGTH]) for key, value in summary.items()]
         )
-        self._client.set_terminated(self._run, "FINISHED" if ended_well(summary) else "FAILED")
+        self._client.set_terminated(self._run, "FINISHED" if is_successful(summary) else "FAILED")

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, ClassVar
 
-from simdist.results.formats.markdown import markdown
-from simdist.tracking.tracker import About, Tracker, trackers
+from simdist.results.formats.markdown import format_markdown_table
+from simdist.tracking.tracker import RunMetadata, Tracker, trackers
 
 
 @trackers.register("tensorboard")
@@ -15,7 +15,7 @@ class TensorBoard(Tracker):
 
     package: ClassVar[str] = "tensorboard"
 
-    def begin(self, run: About) -> None:
+    def begin(self, run: RunMetadata) -> None:
         from tensorboard.plugins.hparams.summary_v2 import hparams_pb
         from tensorboard.summary.writer.event_file_writer import EventFileWriter
 
@@ -34,7 +34,7 @@ class TensorBoard(Tracker):
     def end(self, summary: Mapping[str, Any]) -> None:
         from tensorboard.plugins.text.summary_v2 import text_pb
 
-        self._add(text_pb("summary", markdown(["", ""], summary.items(), align="ll")))
+        self._add(text_pb("summary", format_markdown_table(["", ""], summary.items(), align="ll")))
         self._file.close()
 
     def _add(self, content: Any) -> None:

@@ -10,10 +10,10 @@ from pathlib import Path
 from typing import Any, ClassVar
 
 from simdist.credentials import redact_data
-from simdist.errors import InputError, installing
+from simdist.errors import InputError, format_install_command
 from simdist.registry import Registry
-from simdist.results.config_diff import flat
-from simdist.results.io.output_folder import kind_of
+from simdist.results.config_diff import flatten_config
+from simdist.results.io.output_folder import detect_folder_kind
 from simdist.results.io.step_columns import COLUMNS
 
 #: Default project name, for trackers that group runs into projects.
@@ -23,11 +23,11 @@ PROJECT = "simdist"
 _MAX_DEPTH = 3
 
 #: Conventional chart names for the columns of ``steps.parquet``. User-added columns keep their own names.
-NAMES = {name: column.chart for name, column in COLUMNS.items() if name != "step"}
+CHART_NAMES = {name: column.chart for name, column in COLUMNS.items() if name != "step"}
 
 
 @dataclass(frozen=True)
-class About:
+class RunMetadata:
     """Metadata that a tracker receives before a run's first step.
 
     Attributes:
@@ -47,20 +47,22 @@ class About:
         """The scenario flattened to dotted keys and scalar values, without null entries."""
         return {
             key: value if isinstance(value, bool | int | float | str) else str(value)
-            for key, value in flat(self.scenario).items()
+            for key, value in flatten_config(self.scenario).items()
             if value is not None
         }
 
 
-def about(folder: Path, scenario: Mapping[str, Any]) -> About:
+def build_run_metadata(folder: Path, scenario: Mapping[str, Any]) -> RunMetadata:
     """Build the tracker metadata for the run in a folder."""
     groups = [
-        parent for parent in [*folder.resolve().parents][:_MAX_DEPTH] if kind_of(parent) in ("sweep", "study", "tuning")
+        parent
+        for parent in [*folder.resolve().parents][:_MAX_DEPTH]
+        if detect_folder_kind(parent) in ("sweep", "study", "tuning")
     ]
     # Join the path components, because a tuning trial nests one run per seed inside its folder.
     point = ",".join(folder.resolve().relative_to(groups[0]).parts) if groups else ""
     name = point or scenario.get("label") or folder.resolve().name
-    return About(name, groups[-1].name if groups else "", folder, redact_data(scenario))
+    return RunMetadata(name, groups[-1].name if groups else "", folder, redact_data(scenario))
 
 
 class Tracker(ABC):
@@ -75,7 +77,7 @@ class Tracker(ABC):
     package: ClassVar[str] = ""
 
     @abstractmethod
-    def begin(self, run: About) -> None:
+    def begin(self, run: RunMetadata) -> None:
         """Create the run in the tracker."""
 
     @abstractmethod
@@ -85,7 +87,7 @@ class Tracker(ABC):
         Args:
             step: the step number, starting at 1.
             seconds: simulated time since the start of the run.
-            numbers: the metrics, keyed by the chart names in :data:`NAMES`.
+            numbers: the metrics, keyed by the chart names in :data:`CHART_NAMES`.
         """
 
     @abstractmethod
@@ -109,7 +111,7 @@ def chosen(names: str | Iterable[str]) -> dict[str, type[Tracker]]:
         if tracker.package and not _is_installed(tracker.package):
             raise InputError(
                 f"got tracker {name!r}, but the package {tracker.package!r} is not installed; install it with: "
-                f"{installing(tracker.package)}"
+                f"{format_install_command(tracker.package)}"
             )
     return classes
 
@@ -122,15 +124,15 @@ def _is_installed(package: str) -> bool:
         return False
 
 
-def ended_well(summary: Mapping[str, Any]) -> bool:
+def is_successful(summary: Mapping[str, Any]) -> bool:
     """Return whether a run finished or was stopped deliberately."""
     return summary.get("status", "done") in ("done", "stopped")
 
 
-def numbers_of(row: Mapping[str, Any]) -> dict[str, float]:
+def extract_metrics(row: Mapping[str, Any]) -> dict[str, float]:
     """Return the non-null metrics of a ``steps.parquet`` row, keyed by chart name.
 
-    >>> numbers_of({"step": 3, "train_loss": 2.5, "val_loss": None, "mine": 1.0})
+    >>> extract_metrics({"step": 3, "train_loss": 2.5, "val_loss": None, "mine": 1.0})
     {'train/loss': 2.5, 'mine': 1.0}
     """
-    return {NAMES.get(key, key): value for key, value in row.items() if key != "step" and value is not None}
+    return {CHART_NAMES.get(key, key): value for key, value in row.items() if key != "step" and value is not None}

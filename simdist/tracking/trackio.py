@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, ClassVar
 
-from simdist.tracking.tracker import PROJECT, About, Tracker, trackers
+from simdist.tracking.tracker import PROJECT, RunMetadata, Tracker, trackers
 
 
 @trackers.register("trackio")
@@ -14,7 +14,7 @@ class Trackio(Tracker):
 
     package: ClassVar[str] = "trackio"
 
-    def begin(self, run: About) -> None:
+    def begin(self, run: RunMetadata) -> None:
         import trackio
 
         # This machine's system metrics do not describe the emulated workers.

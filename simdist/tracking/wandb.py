@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from typing import Any, ClassVar
 
 from simdist.credentials import redact_data
-from simdist.tracking.tracker import PROJECT, About, Tracker, ended_well, trackers
+from simdist.tracking.tracker import PROJECT, RunMetadata, Tracker, is_successful, trackers
 
 
 @contextmanager
@@ -29,7 +29,7 @@ class WandB(Tracker):
     package: ClassVar[str] = "wandb"
 
     @_redact_argv()
-    def begin(self, run: About) -> None:
+    def begin(self, run: RunMetadata) -> None:
         import wandb
 
         self._run = wandb.init(
@@ -48,4 +48,4 @@ class WandB(Tracker):
 
     def end(self, summary: Mapping[str, Any]) -> None:
         self._run.summary.update(dict(summary))
-        self._run.finish(exit_code=0 if ended_well(summary) else 1)
+        self._run.finish(exit_code=0 if is_successful(summary) else 1)

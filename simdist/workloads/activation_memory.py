@@ -24,7 +24,7 @@ from simdist.workloads.workload import Footprint
 T = TypeVar("T")
 
 
-def on_gpu(function: Callable[..., T]) -> Callable[..., T]:
+def with_fused_kernels(function: Callable[..., T]) -> Callable[..., T]:
     """Wrap ``function`` so that it saves the same tensors for backward as fused GPU kernels do."""
 
     def run(*args: Any, **kwargs: Any) -> T:
@@ -35,7 +35,7 @@ def on_gpu(function: Callable[..., T]) -> Callable[..., T]:
     return run
 
 
-def checkpointed(function: Callable[..., T], checkpointing: Checkpointing) -> Callable[..., T]:
+def with_checkpointing(function: Callable[..., T], checkpointing: Checkpointing) -> Callable[..., T]:
     """Wrap ``function`` in activation checkpointing of the given mode."""
     if checkpointing == "none":
         return function
@@ -60,20 +60,20 @@ class _SelectivePolicy:
         return CheckpointPolicy.MUST_SAVE if save else CheckpointPolicy.PREFER_RECOMPUTE
 
 
-class Live(TorchDispatchMode):
+class LiveMemoryTracker(TorchDispatchMode):
     """Dispatch mode that tracks the total size of live tensor storages.
 
     Args:
         exempt: Tensors whose storages are not counted.
 
     Attributes:
-        now: Bytes currently allocated.
-        peak: Maximum of ``now`` since the last :meth:`restart`.
+        live_bytes: Bytes currently allocated.
+        peak: Maximum of ``live_bytes`` since the last :meth:`reset_peak`.
     """
 
     def __init__(self, exempt: Iterable[Tensor] = ()) -> None:
         super().__init__()  # type: ignore[no-untyped-call]  # torch leaves it without types
-        self.now = 0
+        self.live_bytes = 0
         self.peak = 0
         self._seen = {storage_of(x) for x in exempt}
 
@@ -81,17 +81,17 @@ class Live(TorchDispatchMode):
     def _should_skip_dynamo(cls) -> bool:
         return False  # see FlopCounter
 
-    def restart(self) -> None:
+    def reset_peak(self) -> None:
         """Reset the peak to the currently allocated bytes."""
-        self.peak = self.now
+        self.peak = self.live_bytes
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         out = func(*args, **(kwargs or {}))
         for x in tensors_in(out):
-            self.follow(x)
+            self.track(x)
         return out
 
-    def follow(self, x: Tensor) -> None:
+    def track(self, x: Tensor) -> None:
         """Count the storage of ``x`` until the storage is freed."""
         storage_id = storage_of(x)
         if storage_id in self._seen:
@@ -99,16 +99,16 @@ class Live(TorchDispatchMode):
         storage = x.untyped_storage()
         size = storage.nbytes()
         self._seen.add(storage_id)
-        self.now += size
-        self.peak = max(self.peak, self.now)
+        self.live_bytes += size
+        self.peak = max(self.peak, self.live_bytes)
         weakref.finalize(storage, self._on_free, storage_id, size)
 
     def _on_free(self, storage_id: int, size: int) -> None:
         self._seen.discard(storage_id)
-        self.now -= size
+        self.live_bytes -= size
 
 
-def footprint_of(
+def measure_footprint(
     function: Callable[[dict[str, Tensor], Tensor], Tensor],
     shapes: Mapping[str, tuple[int, ...]],
     x: Tensor,
@@ -128,10 +128,10 @@ def footprint_of(
     params = {
         name: torch.empty(shape, dtype=dtype, device=x.device, requires_grad=True) for name, shape in shapes.items()
     }
-    with Live([*params.values(), x, *constants]) as live:
-        y = checkpointed(on_gpu(function), checkpointing)(params, x)
+    with LiveMemoryTracker([*params.values(), x, *constants]) as live:
+        y = with_checkpointing(with_fused_kernels(function), checkpointing)(params, x)
         forward, kept = live.peak, live.now
-        end = ended(y)
+        end = dummy_loss(y)
         # Drop the output, so that it stays alive only if autograd saved it.
         del y
         live.restart()
@@ -141,7 +141,7 @@ def footprint_of(
     return Footprint(forward, kept, 0.0, max(0, live.peak - kept), grads)
 
 
-def ended(y: Tensor) -> Tensor:
+def dummy_loss(y: Tensor) -> Tensor:
     """Return a dummy scalar loss whose backward pass produces a gradient for ``y``."""
     loss: Tensor = _DummyLoss.apply(y)  # type: ignore[no-untyped-call]  # torch leaves it without types
     return loss

@@ -21,9 +21,9 @@ from simdist.compute_types import Checkpointing
 from simdist.program.random import normal
 from simdist.settings import PositiveInt
 from simdist.workloads import decoder_blocks as parts
-from simdist.workloads.activation_memory import footprint_of
-from simdist.workloads.data.corpus import Parts, check_format, check_spec, load_corpus
-from simdist.workloads.data.windows import Windows
+from simdist.workloads.activation_memory import measure_footprint
+from simdist.workloads.data.corpus import SplitMode, check_corpus_spec, check_format, load_corpus
+from simdist.workloads.data.windows import WindowSampler
 from simdist.workloads.flops import PassCost, cost_of
 from simdist.workloads.workload import Footprint, ParamSpec, Size, Task, Unit, Workload, workloads
 
@@ -66,9 +66,9 @@ class ByteGPT(Workload):
     batch: PositiveInt = 8
     mlp: Literal["swiglu", "relu2"] = "swiglu"
     hidden: PositiveInt | None = None
-    corpus: Annotated[str, AfterValidator(check_spec)] = "stdlib"
+    corpus: Annotated[str, AfterValidator(check_corpus_spec)] = "stdlib"
     format: Annotated[str, AfterValidator(check_format)] = "auto"
-    parts: Parts = "auto"
+    parts: SplitMode = "auto"
     field: str = "text"
     validation_batches: PositiveInt = 16
     repeat: bool = False
@@ -101,9 +101,9 @@ class ByteGPT(Workload):
 
     def build(self, seed: int, dtype: torch.dtype, device: torch.device) -> ByteGPTTask:
         corpus = load_corpus(self.corpus, self.format, self.parts, self.field)
-        corpus.need_vocabulary(VOCABULARY, "workload: {{name: decoder, vocabulary: {}, ...}}")
-        corpus.need(self.context + 1)
-        task = ByteGPTTask(self, Windows(corpus, self.context, self.batch, seed, device), seed, dtype, device)
+        corpus.check_vocabulary(VOCABULARY, "workload: {{name: decoder, vocabulary: {}, ...}}")
+        corpus.check_length(self.context + 1)
+        task = ByteGPTTask(self, WindowSampler(corpus, self.context, self.batch, seed, device), seed, dtype, device)
         task.notes = corpus.notes
         return task
 
@@ -134,7 +134,9 @@ class ByteGPTTask(Task):
 
     joins = vectorises = True  # the loss is a mean over sequences of equal length
 
-    def __init__(self, settings: ByteGPT, text: Windows, seed: int, dtype: torch.dtype, device: torch.device) -> None:
+    def __init__(
+        self, settings: ByteGPT, text: WindowSampler, seed: int, dtype: torch.dtype, device: torch.device
+    ) -> None:
         self.settings = settings
         self.data_hash = text.sha256
         self.unit = "bytes"
@@ -201,9 +203,9 @@ def _footprints(
         return _block(settings, tables, params, "blocks.0.", x)
 
     constants = [*tables, tokens]
-    first = footprint_of(lambda params, x: F.embedding(x, params["embed"]), root, tokens, dtype, constants)
-    each = footprint_of(run, block, x, dtype, constants, checkpointing)
-    last = footprint_of(head_loss, root, x, dtype, constants)
+    first = measure_footprint(lambda params, x: F.embedding(x, params["embed"]), root, tokens, dtype, constants)
+    each = measure_footprint(run, block, x, dtype, constants, checkpointing)
+    last = measure_footprint(head_loss, root, x, dtype, constants)
     return (first, *[each] * settings.depth, last._replace(held=float(outputs[0].nbytes)))
 
 
@@ -216,14 +218,14 @@ def _init_std(spec: ParamSpec, depth: int) -> float:
     return std / math.sqrt(2 * depth) if spec.name.endswith((".out", ".down")) else std
 
 
-def _tables(settings: ByteGPT, dtype: torch.dtype, device: torch.device) -> parts.Tables:
+def _tables(settings: ByteGPT, dtype: torch.dtype, device: torch.device) -> parts.PositionTables:
     """Return the rotary tables and an additive causal mask (-inf above the diagonal)."""
     # Computed on the CPU, so that every device gets the same bits.
-    cos, sin, future = parts.tables(
+    cos, sin, future = parts.make_position_tables(
         settings.context, settings.width // settings.heads, _ROTARY_BASE, torch.float64, torch.device("cpu")
     )
     mask = torch.zeros(future.shape, dtype=torch.float64).masked_fill(future, -math.inf)
-    return parts.Tables(*(table.to(device, dtype) for table in (cos, sin, mask)))
+    return parts.PositionTables(*(table.to(device, dtype) for table in (cos, sin, mask)))
 
 
 # The norm and the attention of decoder_blocks round differently or save other tensors for the backward pass. Using them
@@ -242,7 +244,9 @@ def _attend(q: Tensor, k: Tensor, v: Tensor, mask: Tensor) -> Tensor:
     return (scores + mask).softmax(-1) @ v
 
 
-def _block(settings: ByteGPT, tables: parts.Tables, params: dict[str, Tensor], prefix: str, x: Tensor) -> Tensor:
+def _block(
+    settings: ByteGPT, tables: parts.PositionTables, params: dict[str, Tensor], prefix: str, x: Tensor
+) -> Tensor:
     """Run one block on the residual stream ``x`` [batch, context, width]."""
     p = parts.select_params(params, prefix)
 
@@ -251,7 +255,7 @@ def _block(settings: ByteGPT, tables: parts.Tables, params: dict[str, Tensor], p
     q, k, v = (
         (h @ p[f"attn.{name}"].mT).view(*x.shape[:2], settings.heads, -1).transpose(1, 2) for name in ("q", "k", "v")
     )
-    y = _attend(parts.rotated(q, tables), parts.rotated(k, tables), v, tables.mask)
+    y = _attend(parts.apply_rotary(q, tables), parts.apply_rotary(k, tables), v, tables.mask)
     x = x + y.transpose(1, 2).flatten(2) @ p["attn.out"].mT
 
     h = _norm(x, p["norm2"])

@@ -7,13 +7,13 @@ from typing import Annotated, Any
 
 from pydantic import BeforeValidator
 
-from simdist.errors import InputError, contained
-from simdist.files.import_trust import admit
-from simdist.registry import Registry, absolute, name_of
-from simdist.settings import Taking
+from simdist.errors import InputError, trap_exit
+from simdist.files.import_trust import check_import_allowed
+from simdist.registry import Registry, get_import_path, to_absolute_import_path
+from simdist.settings import Coerced
 
 
-def path_of(thing: Any) -> str:
+def import_path_of(thing: Any) -> str:
     """Return the import path of a function or class: ``package.module:name`` or ``/path/file.py:name``.
 
     A string of that form is returned with its file path made absolute.
@@ -29,8 +29,8 @@ def path_of(thing: Any) -> str:
                 f"got {thing!r}; expected an import path, such as 'model.py:make_model' or 'package.module:make_model'"
             )
         # Check trust now: the import may happen later in another process, which cannot prompt the user.
-        admit(location, thing, called=True)
-        return absolute(thing)
+        check_import_allowed(location, thing, called=True)
+        return to_absolute_import_path(thing)
     name, module = getattr(thing, "__qualname__", "<none>"), getattr(thing, "__module__", None)
     if not callable(thing) or module is None or "<" in name:
         loss_hint = (
@@ -43,14 +43,14 @@ def path_of(thing: Any) -> str:
             "saved scenario can import it (no lambda, inner function or partial); refer to any other top-level "
             "object by its path, 'path/file.py:name'"
         )
-    return name_of(thing)
+    return get_import_path(thing)
 
 
 #: Setting type that accepts a callable or an import path, and stores the import path.
-Reference = Annotated[Taking[str], BeforeValidator(path_of)]
+CallablePath = Annotated[Coerced[str], BeforeValidator(import_path_of)]
 
 
-def resolve(path: str, what: str) -> Callable[..., Any]:
+def resolve_callable(path: str, what: str) -> Callable[..., Any]:
     """Import the callable at ``path``; ``what`` names the setting in error messages.
 
     Raises:
@@ -63,11 +63,11 @@ def resolve(path: str, what: str) -> Callable[..., Any]:
     return function
 
 
-def call(path: str, what: str, *args: Any) -> Any:
+def call_user_function(path: str, what: str, *args: Any) -> Any:
     """Import and call the function at ``path``, re-raising exceptions as InputError that names the setting ``what``."""
-    function = resolve(path, what)
+    function = resolve_callable(path, what)
     try:
-        with contained(InputError):
+        with trap_exit(InputError):
             return function(*args)
     except InputError:
         raise

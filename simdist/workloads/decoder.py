@@ -20,9 +20,9 @@ from simdist.compute_types import Checkpointing
 from simdist.program.random import normal
 from simdist.settings import PositiveFloat, PositiveInt
 from simdist.workloads import decoder_blocks as parts
-from simdist.workloads.activation_memory import footprint_of
-from simdist.workloads.data.corpus import Parts, check_format, check_spec, load_corpus
-from simdist.workloads.data.windows import Windows
+from simdist.workloads.activation_memory import measure_footprint
+from simdist.workloads.data.corpus import SplitMode, check_corpus_spec, check_format, load_corpus
+from simdist.workloads.data.windows import WindowSampler
 from simdist.workloads.flops import PassCost, cost_of
 from simdist.workloads.workload import Footprint, ParamSpec, Role, Size, Task, Unit, Workload, workloads
 
@@ -87,9 +87,9 @@ class Decoder(Workload):
     biases: bool = False
     tied: bool = False
     attention: Literal["fused", "written_out"] = "fused"
-    corpus: Annotated[str, AfterValidator(check_spec)] = "stdlib"
+    corpus: Annotated[str, AfterValidator(check_corpus_spec)] = "stdlib"
     format: Annotated[str, AfterValidator(check_format)] = "auto"
-    parts: Parts = "auto"
+    parts: SplitMode = "auto"
     field: str = "text"
     validation_batches: PositiveInt = 4
     repeat: bool = False
@@ -137,9 +137,9 @@ class Decoder(Workload):
         text, notes = None, tuple[str, ...]()
         if device.type != "meta":
             corpus = load_corpus(self.corpus, self.format, self.parts, self.field)
-            corpus.need_vocabulary(self.vocabulary, "workload.vocabulary={}")
-            corpus.need(self.context + 1)
-            text, notes = Windows(corpus, self.context, self.batch, seed, device), corpus.notes
+            corpus.check_vocabulary(self.vocabulary, "workload.vocabulary={}")
+            corpus.check_length(self.context + 1)
+            text, notes = WindowSampler(corpus, self.context, self.batch, seed, device), corpus.notes
         task = DecoderTask(self, text, seed, dtype, device)
         task.notes = notes
         return task
@@ -186,7 +186,7 @@ class DecoderTask(Task):
     joins = vectorises = True  # the loss is a mean over sequences of equal length
 
     def __init__(
-        self, settings: Decoder, text: Windows | None, seed: int, dtype: torch.dtype, device: torch.device
+        self, settings: Decoder, text: WindowSampler | None, seed: int, dtype: torch.dtype, device: torch.device
     ) -> None:
         self.settings = settings
         self.data_hash = "none (plan)" if text is None else text.sha256
@@ -225,7 +225,7 @@ class DecoderTask(Task):
         if x.dtype not in self._tables:
             self._tables[x.dtype] = _tables(settings, x.dtype, self._device)
         tables = self._tables[x.dtype]
-        run = _block(settings, tables, parts.written_out(tables.mask))
+        run = _block(settings, tables, parts.make_unfused_attention(tables.mask))
         for i in range(settings.depth):
             x = run(parts.select_params(params, f"blocks.{i}."), x)
         return parts.cross_entropy(_read_out(settings, params, x), tokens[:, 1:], self.output_dtype)
@@ -235,7 +235,7 @@ class DecoderTask(Task):
         tokens = torch.empty(settings.batch, settings.context, dtype=torch.int64, device=META)
         x = torch.empty(settings.batch, settings.context, settings.width, dtype=dtype, device=META, requires_grad=True)
         tables = _tables(settings, dtype, META)
-        attend = parts.fused if settings.attention == "fused" else parts.written_out(tables.mask)
+        attend = parts.fused_attention if settings.attention == "fused" else parts.make_unfused_attention(tables.mask)
         constants = [*tables, tokens]
         root, block = (
             {spec.name: spec.shape for spec in specs} for specs in (settings.root_specs(), settings.block_specs(""))
@@ -247,22 +247,24 @@ class DecoderTask(Task):
             outputs.append(_read_out(settings, params, x))
             return parts.cross_entropy(outputs[-1], tokens, self.output_dtype)
 
-        first = footprint_of(lambda params, tokens: _embed(settings, params, tokens), root, tokens, dtype, constants)
-        each = footprint_of(_block(settings, tables, attend), block, x, dtype, constants, checkpointing)
-        last = footprint_of(head_loss, root, x, dtype, constants)
+        first = measure_footprint(
+            lambda params, tokens: _embed(settings, params, tokens), root, tokens, dtype, constants
+        )
+        each = measure_footprint(_block(settings, tables, attend), block, x, dtype, constants, checkpointing)
+        last = measure_footprint(head_loss, root, x, dtype, constants)
         return (first, *[each] * settings.depth, last._replace(held=float(outputs[0].nbytes)))
 
 
-def _tables(settings: Decoder, dtype: torch.dtype, device: torch.device) -> parts.Tables:
+def _tables(settings: Decoder, dtype: torch.dtype, device: torch.device) -> parts.PositionTables:
     size = settings.width // settings.heads
-    return parts.tables(settings.context, size, settings.rotary_base, dtype, device)
+    return parts.make_position_tables(settings.context, size, settings.rotary_base, dtype, device)
 
 
 def _block(
-    settings: Decoder, tables: parts.Tables, attend: parts.Attention
+    settings: Decoder, tables: parts.PositionTables, attend: parts.Attention
 ) -> Callable[[dict[str, Tensor], Tensor], Tensor]:
     at = tables if settings.positions == "rotary" else None
-    return partial(parts.block, heads=settings.heads, kv=settings.kv, at=at, attend=attend)
+    return partial(parts.transformer_block, heads=settings.heads, kv=settings.kv, at=at, attend=attend)
 
 
 def _embed(settings: Decoder, params: dict[str, Tensor], tokens: Tensor) -> Tensor:
@@ -273,7 +275,7 @@ def _embed(settings: Decoder, params: dict[str, Tensor], tokens: Tensor) -> Tens
 
 def _read_out(settings: Decoder, params: dict[str, Tensor], x: Tensor) -> Tensor:
     """Return logits [batch, context, vocabulary]."""
-    return parts.normed(x, params, "norm") @ params["embed.weight" if settings.tied else "head.weight"].mT
+    return parts.apply_norm(x, params, "norm") @ params["embed.weight" if settings.tied else "head.weight"].mT
 
 
 def _units(settings: Decoder) -> tuple[Unit, ...]:
@@ -281,7 +283,7 @@ def _units(settings: Decoder) -> tuple[Unit, ...]:
     x = torch.empty(1, settings.context, settings.width, device=META, requires_grad=True)
     targets = torch.empty(1, settings.context, dtype=torch.int64, device=META)
     tables = _tables(settings, torch.float32, META)
-    attend = parts.fused if settings.attention == "fused" else parts.written_out(tables.mask)
+    attend = parts.fused_attention if settings.attention == "fused" else parts.make_unfused_attention(tables.mask)
 
     def count_cost(function: Callable[[dict[str, Tensor], Tensor], Tensor], specs: Sequence[ParamSpec]) -> PassCost:
         shapes = {spec.name: spec.shape for spec in specs}

@@ -22,13 +22,13 @@ Attention = Callable[[Tensor, Tensor, Tensor], Tensor]
 EPS = 1e-5
 
 
-class Tables(NamedTuple):
+class PositionTables(NamedTuple):
     """Position-dependent constants of attention.
 
     Attributes:
         cos: cosines of the rotary angles, [context, size / 2].
         sin: sines of the rotary angles, [context, size / 2].
-        mask: causal mask, [context, context]. :func:`tables` makes it boolean, true above the diagonal.
+        mask: causal mask, [context, context]. :func:`make_position_tables` makes it boolean, true above the diagonal.
     """
 
     cos: Tensor
@@ -36,21 +36,23 @@ class Tables(NamedTuple):
     mask: Tensor
 
 
-def tables(context: int, size: int, base: float, dtype: torch.dtype, device: torch.device) -> Tables:
+def make_position_tables(
+    context: int, size: int, base: float, dtype: torch.dtype, device: torch.device
+) -> PositionTables:
     """Return the rotary tables (Su et al., arXiv 2104.09864) for head size ``size``, and the causal mask."""
     frequencies = base ** (-torch.arange(0, size, 2, dtype=torch.float64, device=device) / size)
     angles = torch.outer(torch.arange(context, dtype=torch.float64, device=device), frequencies)
     mask = torch.ones(context, context, dtype=torch.bool, device=device).triu(1)
-    return Tables(angles.cos().to(dtype), angles.sin().to(dtype), mask)
+    return PositionTables(angles.cos().to(dtype), angles.sin().to(dtype), mask)
 
 
-def rotated(x: Tensor, at: Tables) -> Tensor:
+def apply_rotary(x: Tensor, at: PositionTables) -> Tensor:
     """Apply rotary embeddings to ``x`` [..., context, size], pairing element i with element i + size/2."""
     a, b = x.chunk(2, dim=-1)
     return torch.cat((a * at.cos - b * at.sin, a * at.sin + b * at.cos), dim=-1)
 
 
-def normed(x: Tensor, params: Params, name: str) -> Tensor:
+def apply_norm(x: Tensor, params: Params, name: str) -> Tensor:
     """Apply LayerNorm if ``params`` contains ``{name}.bias``, otherwise RMSNorm."""
     gain, bias = params[f"{name}.weight"], params.get(f"{name}.bias")
     if bias is None:
@@ -63,7 +65,7 @@ def linear(x: Tensor, params: Params, name: str) -> Tensor:
     return F.linear(x, params[f"{name}.weight"], params.get(f"{name}.bias"))
 
 
-def written_out(mask: Tensor) -> Attention:
+def make_unfused_attention(mask: Tensor) -> Attention:
     """Return a causal attention function built from explicit matmuls and a softmax.
 
     Fused CPU kernels are avoided: they either lack a ``torch.func.vmap`` batching rule or round differently.
@@ -77,7 +79,7 @@ def written_out(mask: Tensor) -> Attention:
     return attend
 
 
-def fused(q: Tensor, k: Tensor, v: Tensor) -> Tensor:
+def fused_attention(q: Tensor, k: Tensor, v: Tensor) -> Tensor:
     """Run flash attention (arXiv 2307.08691) on meta tensors, for counting FLOPs and memory.
 
     The scores are recomputed in the backward pass instead of being saved. Query heads that share a key head are
@@ -99,7 +101,9 @@ def cross_entropy(logits: Tensor, targets: Tensor, dtype: torch.dtype | None = N
     return F.cross_entropy(logits.to(dtype or logits.dtype).flatten(0, 1), targets.flatten())
 
 
-def block(params: Params, x: Tensor, heads: int, kv: int, at: Tables | None, attend: Attention) -> Tensor:
+def transformer_block(
+    params: Params, x: Tensor, heads: int, kv: int, at: PositionTables | None, attend: Attention
+) -> Tensor:
     """Run one pre-norm transformer block on the residual stream ``x``.
 
     Args:
@@ -107,17 +111,17 @@ def block(params: Params, x: Tensor, heads: int, kv: int, at: Tables | None, att
             ``mlp.{gate,up,down}``. The MLP is SwiGLU if ``mlp.gate`` is present, otherwise GELU.
         at: Rotary tables, or None to skip rotary embeddings.
     """
-    h = normed(x, params, "norm1")
+    h = apply_norm(x, params, "norm1")
     q, k, v = (linear(h, params, f"attn.{name}") for name in ("q", "k", "v"))
     # [batch, context, heads * size] -> [batch, kv, group, context, size] and [batch, kv, context, size]
     q = q.unflatten(-1, (kv, heads // kv, -1)).permute(0, 2, 3, 1, 4)
     k, v = (y.unflatten(-1, (kv, -1)).transpose(1, 2) for y in (k, v))
     if at is not None:
-        q, k = rotated(q, at), rotated(k, at)
+        q, k = apply_rotary(q, at), apply_rotary(k, at)
     y = attend(q, k, v).permute(0, 3, 1, 2, 4).flatten(2)
     x = x + linear(y, params, "attn.out")
 
-    h = normed(x, params, "norm2")
+    h = apply_norm(x, params, "norm2")
     up = linear(h, params, "mlp.up")
     if "mlp.gate.weight" in params:
         inner = F.silu(linear(h, params, "mlp.gate")) * up

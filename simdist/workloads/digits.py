@@ -11,12 +11,12 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from simdist.errors import InputError, installing
-from simdist.program.forward_segment import Stretch
+from simdist.errors import InputError, format_install_command
+from simdist.program.forward_segment import ForwardSegment
 from simdist.program.random import normal
-from simdist.settings import AbsolutePath, NaturalInt, PositiveInt
-from simdist.workloads.data.idx import SIDE, read_images
-from simdist.workloads.data.split import Examples
+from simdist.settings import AbsolutePath, NonNegativeInt, PositiveInt
+from simdist.workloads.data.idx import IMAGE_SIZE, read_images
+from simdist.workloads.data.split import TensorBatches
 from simdist.workloads.flops import count_flops
 from simdist.workloads.workload import ParamSpec, Size, Task, Unit, Workload, workloads
 
@@ -48,7 +48,7 @@ class Digits(Workload):
     name: str = "digits"
     images: AbsolutePath | None = None
     hidden: PositiveInt = 64
-    depth: NaturalInt = 2
+    depth: NonNegativeInt = 2
     batch: PositiveInt = 32
     validation_batches: PositiveInt = 44
     repeat: bool = False
@@ -56,7 +56,7 @@ class Digits(Workload):
     @property
     def pixels(self) -> int:
         """Number of pixels per image."""
-        return PIXELS if self.images is None else SIDE**2
+        return PIXELS if self.images is None else IMAGE_SIZE**2
 
     def size(self) -> Size:
         h, depth = self.hidden, self.depth
@@ -65,7 +65,7 @@ class Digits(Workload):
 
     def build(self, seed: int, dtype: torch.dtype, device: torch.device) -> DigitsTask:
         images, labels = _load() if self.images is None else read_images(Path(self.images))
-        examples = Examples(
+        examples = TensorBatches(
             (images, labels), VALIDATION_FRACTION, self.validation_batches, self.batch, seed, dtype, device
         )
         return DigitsTask(self, examples, seed, dtype, device)
@@ -77,7 +77,7 @@ class DigitsTask(Task):
     joins = vectorises = True  # the loss is a mean over images
 
     def __init__(
-        self, settings: Digits, examples: Examples, seed: int, dtype: torch.dtype, device: torch.device
+        self, settings: Digits, examples: TensorBatches, seed: int, dtype: torch.dtype, device: torch.device
     ) -> None:
         self.settings = settings
         self.units, self.stretches = _units(settings)
@@ -120,13 +120,13 @@ def _load() -> tuple[Tensor, Tensor]:
     except ModuleNotFoundError as error:
         raise InputError(
             "got workload 'digits', but scikit-learn is not installed; "
-            f"expected the extra 'digits': {installing('digits')}"
+            f"expected the extra 'digits': {format_install_command('digits')}"
         ) from error
     data = load_digits()
     return torch.from_numpy(data.data / 16.0), torch.from_numpy(data.target).long()
 
 
-def _units(settings: Digits) -> tuple[tuple[Unit, ...], tuple[Stretch, ...]]:
+def _units(settings: Digits) -> tuple[tuple[Unit, ...], tuple[ForwardSegment, ...]]:
     h, b = settings.hidden, settings.batch
 
     def flops(rows: int, columns: int, *, to_input: bool) -> tuple[float, float]:
@@ -158,6 +158,6 @@ def _units(settings: Digits) -> tuple[tuple[Unit, ...], tuple[Stretch, ...]]:
         )
         for i in range(settings.depth)
     )
-    between = [Stretch(f"blocks.{i}", *block) for i in range(settings.depth)]
-    around = Stretch("root", *first, ends=False), Stretch("root", *last, begins=False)
+    between = [ForwardSegment(f"blocks.{i}", *block) for i in range(settings.depth)]
+    around = ForwardSegment("root", *first, ends=False), ForwardSegment("root", *last, begins=False)
     return (root, *blocks), (around[0], *between, around[1])

@@ -15,8 +15,8 @@ import numpy.typing as npt
 import torch
 from torch import nn
 
-from simdist.errors import InputError, installing, suggest
-from simdist.settings import whole_path
+from simdist.errors import InputError, format_install_command, suggest
+from simdist.settings import resolve_absolute_path
 
 #: Characters tokenized per call. Bounds memory, since a tokenizer keeps the offsets of every token of its input.
 _CHUNK_CHARS = 1 << 20
@@ -26,9 +26,9 @@ _ATTENTION = "attn_implementation"
 _BYTES = {"vocab_size": 256, "bos_token_id": None, "eos_token_id": None, "pad_token_id": None}
 
 
-def check_model(name: str) -> str:
+def normalize_model_name(name: str) -> str:
     """Return the model name, with a folder path made absolute. Does not check that the model exists."""
-    return whole_path(name) if name.startswith(("/", "~", ".")) else name
+    return resolve_absolute_path(name) if name.startswith(("/", "~", ".")) else name
 
 
 def is_architecture(name: str) -> bool:
@@ -36,7 +36,7 @@ def is_architecture(name: str) -> bool:
     return "/" not in name
 
 
-def configured(name: str, revision: str, changes: Mapping[str, Any], *, on_bytes: bool) -> Any:
+def load_config(name: str, revision: str, changes: Mapping[str, Any], *, on_bytes: bool) -> Any:
     """Load a model's configuration and apply overrides.
 
     Args:
@@ -95,7 +95,7 @@ def configured(name: str, revision: str, changes: Mapping[str, Any], *, on_bytes
     return config
 
 
-def fresh(name: str, config: Any) -> nn.Module:
+def create_model(name: str, config: Any) -> nn.Module:
     """Create a float32 model with the default initialization of transformers, drawn from torch's global RNG.
 
     Raises:
@@ -111,18 +111,18 @@ def fresh(name: str, config: Any) -> nn.Module:
     return model.train()
 
 
-def on_shapes(name: str, config: Any) -> nn.Module:
-    """Create a model on the meta device, adjusted so that its forward pass runs there; see :func:`fresh`."""
+def create_meta_model(name: str, config: Any) -> nn.Module:
+    """Create a model on the meta device, adjusted so that its forward pass runs there; see :func:`create_model`."""
     # Without a KV cache, transformers reads the position IDs to detect packed sequences, which fails on meta tensors.
     config.use_cache = True
     with torch.device("meta"):
-        model = fresh(name, config)
+        model = create_model(name, config)
     # Drop the KV cache from the output; otherwise it would count as live memory.
     model.register_forward_hook(lambda _, given, output: type(output)(logits=output.logits))
     return model
 
 
-def pretrained(name: str, revision: str, config: Any) -> nn.Module:
+def load_pretrained(name: str, revision: str, config: Any) -> nn.Module:
     """Load a model with its pretrained weights, in float32.
 
     Raises:
@@ -133,7 +133,7 @@ def pretrained(name: str, revision: str, config: Any) -> nn.Module:
     return model.train()
 
 
-def cutter(name: str, revision: str) -> Callable[[str], npt.NDArray[np.int32]]:
+def load_tokenizer(name: str, revision: str) -> Callable[[str], npt.NDArray[np.int32]]:
     """Return a function that tokenizes a string with the model's tokenizer, without adding special tokens.
 
     Raises:
@@ -179,7 +179,7 @@ def _import_transformers() -> ModuleType:
     except ImportError as error:
         raise InputError(
             f"got workload 'transformers', but the package {error.name or 'transformers'} is not installed; expected "
-            f"the extra 'transformers': {installing('transformers')}"
+            f"the extra 'transformers': {format_install_command('transformers')}"
         ) from error
     logging.disable_progress_bar()
     library: ModuleType = transformers

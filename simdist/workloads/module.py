@@ -16,29 +16,35 @@ from torch.utils.data import default_collate
 
 from simdist.compute_types import Checkpointing
 from simdist.errors import RunError
-from simdist.program.objective import Differentiate, Draw, MicroBatch, Passed
+from simdist.program.objective import ForwardBackwardFn, MicroBatch, MicroBatchResult, RngKey
 from simdist.settings import PositiveFloat, PositiveInt
-from simdist.workloads.callables import Reference, call, resolve
-from simdist.workloads.data.dataset_items import beginning
-from simdist.workloads.data.datasets import Data
+from simdist.workloads.callables import CallablePath, call_user_function, resolve_callable
+from simdist.workloads.data.dataset_items import limit_iterable
+from simdist.workloads.data.datasets import DatasetBatches
 from simdist.workloads.data.windows import VALIDATION_BATCH
 from simdist.workloads.module_adapter.activation_memory import module_footprints
-from simdist.workloads.module_adapter.checks import brought, check_built
-from simdist.workloads.module_adapter.forward_call import Calling
-from simdist.workloads.module_adapter.fsdp_units import measured_units
+from simdist.workloads.module_adapter.checks import check_module, move_and_cast
+from simdist.workloads.module_adapter.forward_call import LossCaller
+from simdist.workloads.module_adapter.fsdp_units import measure_units
 from simdist.workloads.module_adapter.grouped_mm import grouped_mm_in_any_dtype
-from simdist.workloads.module_adapter.hidden_state import State
-from simdist.workloads.module_adapter.layout import Held, RoleSetting, param_specs, unit_names
-from simdist.workloads.module_adapter.param_roles import all_differentiated, used_as
-from simdist.workloads.module_adapter.param_swap import ModuleValues, extends
-from simdist.workloads.module_adapter.probe import PROBES, changed_parameter, own_generator, trained_in, tried
-from simdist.workloads.module_adapter.settings import Batches, ModuleSettings
-from simdist.workloads.module_adapter.throughput_unit import counted
-from simdist.workloads.rng import Drawing, generator_state, keyed
+from simdist.workloads.module_adapter.hidden_state import StateSnapshot
+from simdist.workloads.module_adapter.layout import ParamLayout, RoleSetting, param_specs, unit_names
+from simdist.workloads.module_adapter.param_roles import infer_roles, unfreeze_parameters
+from simdist.workloads.module_adapter.param_swap import ModuleStateLoader, is_extension_of
+from simdist.workloads.module_adapter.probe import (
+    NUM_PROBE_BATCHES,
+    changed_parameter_message,
+    probe_module,
+    training_modes,
+    user_generator_message,
+)
+from simdist.workloads.module_adapter.settings import BatchSource, ModuleSettings
+from simdist.workloads.module_adapter.throughput_unit import infer_throughput_unit
+from simdist.workloads.rng import RngUsage, generator_checksum, seed_global_rngs
 from simdist.workloads.workload import Footprint, Task, Workload, workloads
 
 #: Default fraction of the dataset that is held out for validation.
-FRACTION = 0.1
+DEFAULT_VALIDATION_FRACTION = 0.1
 
 
 @workloads.register("module")
@@ -83,11 +89,11 @@ class ModuleWorkload(Workload):
     """
 
     name: str = "module"
-    model: Reference
-    loss: Reference | None
-    dataset: Reference
+    model: CallablePath
+    loss: CallablePath | None
+    dataset: CallablePath
     batch: PositiveInt = 32
-    collate: Reference | None = None
+    collate: CallablePath | None = None
     target: str | None = None
     examples: PositiveInt | None = None
     units: tuple[str, ...] | None = None
@@ -96,14 +102,14 @@ class ModuleWorkload(Workload):
     unreached: tuple[str, ...] | None = None
     changing: tuple[str, ...] = ()
     joins: bool = False
-    validation_fraction: Annotated[PositiveFloat, Field(lt=1)] = FRACTION
+    validation_fraction: Annotated[PositiveFloat, Field(lt=1)] = DEFAULT_VALIDATION_FRACTION
     validation_batches: PositiveInt = 16
     repeat: bool = False
-    validation: Reference | None = None
+    validation: CallablePath | None = None
 
     @model_validator(mode="after")
     def _one_way_to_validate(self) -> ModuleWorkload:
-        if self.validation is not None and self.validation_fraction != FRACTION:
+        if self.validation is not None and self.validation_fraction != DEFAULT_VALIDATION_FRACTION:
             raise ValueError(
                 f"got both validation {self.validation!r} and validation_fraction {self.validation_fraction:g}; "
                 "expected only one of them, because validation_fraction applies only without a validation dataset"
@@ -111,36 +117,38 @@ class ModuleWorkload(Workload):
         return self
 
     def build(self, seed: int, dtype: torch.dtype, device: torch.device) -> ModuleTask:
-        with keyed(f"{seed}/model"):
-            module = call(self.model, "model")
-        check_built(module, self.model, dtype)
+        with seed_global_rngs(f"{seed}/model"):
+            module = call_user_function(self.model, "model")
+        check_module(module, self.model, dtype)
         data = partial(
-            Data,
+            DatasetBatches,
             seed=seed,
             batch=self.batch,
-            collate=default_collate if self.collate is None else resolve(self.collate, "collate"),
+            collate=default_collate if self.collate is None else resolve_callable(self.collate, "collate"),
             dtype=dtype,
             device=device,
             validation_batches=self.validation_batches,
         )
         # The data must not depend on the run's seed, or validation losses would not be comparable across seeds.
-        with keyed("dataset"):
-            dataset = call(self.dataset, "dataset")
+        with seed_global_rngs("dataset"):
+            dataset = call_user_function(self.dataset, "dataset")
         fraction = self.validation_fraction if self.validation is None else 0.0
         training = data(dataset, self.dataset, take=self.examples, validation_fraction=fraction)
         validation_data = None
         if self.validation is not None:
-            with keyed("dataset"):
-                dataset = beginning(call(self.validation, "validation"), self.validation_batches * VALIDATION_BATCH)
+            with seed_global_rngs("dataset"):
+                dataset = limit_iterable(
+                    call_user_function(self.validation, "validation"), self.validation_batches * VALIDATION_BATCH
+                )
             validation_data = data(dataset, self.validation, take=None, validation_fraction=1.0)
-        return ModuleTask(self, brought(module, dtype, device), training, validation_data, seed)
+        return ModuleTask(self, move_and_cast(module, dtype, device), training, validation_data, seed)
 
 
 class ModuleTask(Task):
     """Task that runs a user's module on collated batches.
 
-    All workers share one module instance. Before each pass, :class:`ModuleValues` copies the worker's parameters and
-    buffers into the module.
+    All workers share one module instance. Before each pass, :class:`ModuleStateLoader` copies the worker's parameters
+    and buffers into the module.
 
     Args:
         validation_data: A separate validation dataset, or None to use the held-out part of ``data``.
@@ -149,7 +157,12 @@ class ModuleTask(Task):
     skips = True
 
     def __init__(
-        self, settings: ModuleSettings, module: nn.Module, data: Batches, validation_data: Batches | None, seed: int
+        self,
+        settings: ModuleSettings,
+        module: nn.Module,
+        data: BatchSource,
+        validation_data: BatchSource | None,
+        seed: int,
     ) -> None:
         self._dtype = next(module.parameters()).dtype
         self.samples_per_step = settings.batch
@@ -158,42 +171,44 @@ class ModuleTask(Task):
         self.audited = settings.joins
         self.joins = settings.joins
         self._data, self._validation_data, self._module, self._seed = data, validation_data, module, seed
-        self._layout = Held(module, settings.split)
-        self._loss_caller = Calling(module, settings.model, settings.loss, settings.target)
+        self._layout = ParamLayout(module, settings.split)
+        self._loss_caller = LossCaller(module, settings.model, settings.loss, settings.target)
         self._device = next(module.parameters()).device
         if self._device.type != "meta":  # moving the user's other objects to meta would destroy their values
-            State(*self.remembering).bring_others(module, self._dtype, self._device)
-        self._modes = trained_in(module)
+            StateSnapshot(*self.state_roots).move_external_modules(module, self._dtype, self._device)
+        self._modes = training_modes(module)
         self._training = True
-        self._values = ModuleValues(module, self._layout)
+        self._values = ModuleStateLoader(module, self._layout)
 
         start = {name: x.clone() for name, x in self._layout.values().items()}
         #: Initial values of the buffers that training changes, and the values of all other buffers.
         self._changing: dict[str, Tensor] = {}
         self._constants: dict[str, Tensor] = {}
         self._generators: dict[str, tuple[Any, int]] = {}
-        trial = tried(self, self._values, start, settings)
+        trial = probe_module(self, self._values, start, settings)
         self._constants = {name: x for name, x in trial.buffers.items() if name not in trial.changing}
         self._generators = trial.generators
 
         def loss(slot: int) -> Tensor:
-            draw = Draw(slot, 1)
+            draw = RngKey(slot, 1)
             with self.around(draw):
                 return self.run(start, trial.buffers, MicroBatch(self.batch(slot, 1), draw))
 
-        with all_differentiated(module):
-            uses = used_as(loss(0), self._layout.own, module)
-        specs = param_specs(self._layout, uses, settings.roles, trial.unreached, trial.sometimes)
+        with unfreeze_parameters(module):
+            uses = infer_roles(loss(0), self._layout.module_params, module)
+        specs = param_specs(self._layout, uses, settings.roles, trial.unreached, trial.sometimes_unreached)
         self._initial = {spec.name: start[spec.name].reshape(spec.shape) for spec in specs}
         initial_state = {**trial.buffers, **self._initial}
         self._changing = {name: initial_state[name] for name in trial.changing}
-        losses = [partial(loss, slot) for slot in range(PROBES)]
+        losses = [partial(loss, slot) for slot in range(NUM_PROBE_BATCHES)]
         # Seed the RNGs for any random numbers that the backward pass draws.
-        with keyed(f"{seed}/units"), grouped_mm_in_any_dtype(self._device):
-            measured = measured_units(module, losses, self._layout.own, specs, unit_names(module, settings.units))
+        with seed_global_rngs(f"{seed}/units"), grouped_mm_in_any_dtype(self._device):
+            measured = measure_units(
+                module, losses, self._layout.module_params, specs, unit_names(module, settings.units)
+            )
         self.units, self.stretches = measured.units, measured.stretches
         self.notes = (*data.notes, *(validation_data.notes if validation_data else ()), *measured.notes)
-        self._values.put(start, trial.buffers)
+        self._values.load(start, trial.buffers)
 
     @cached_property
     def data_hash(self) -> str:  # type: ignore[override] # read-only and lazy here
@@ -204,7 +219,7 @@ class ModuleTask(Task):
 
     @property
     def counted(self) -> tuple[int, str]:
-        return counted(self.batch(0, 1))
+        return infer_throughput_unit(self.batch(0, 1))
 
     @property
     def module(self) -> nn.Module:
@@ -212,7 +227,7 @@ class ModuleTask(Task):
         return self._module
 
     @property
-    def remembering(self) -> tuple[object, ...]:
+    def state_roots(self) -> tuple[object, ...]:
         """The objects that may hold state other than parameters and buffers: the module and the loss function."""
         return self._module, self._loss_caller.function
 
@@ -230,14 +245,14 @@ class ModuleTask(Task):
         return self._data.batch(slot, step)
 
     @contextmanager
-    def around(self, draw: Draw, *, watched: bool = False) -> Iterator[Drawing]:
+    def around(self, draw: RngKey, *, watched: bool = False) -> Iterator[RngUsage]:
         key = f"{self._seed}/module/{draw.step}/{draw.slot}"
-        with keyed(key, watched=watched) as drawing, grouped_mm_in_any_dtype(self._device):
+        with seed_global_rngs(key, watched=watched) as drawing, grouped_mm_in_any_dtype(self._device):
             yield drawing
 
     def loss(self, params: dict[str, Tensor], batch: Any) -> Tensor:
         """Return the detached training loss of a batch, using the current state of the global RNGs."""
-        return self.run(params, self._changing, MicroBatch(batch, Draw(0, 0))).detach()
+        return self.run(params, self._changing, MicroBatch(batch, RngKey(0, 0))).detach()
 
     def forward(
         self, params: dict[str, Tensor], buffers: dict[str, Tensor], micro: MicroBatch
@@ -261,24 +276,26 @@ class ModuleTask(Task):
         return module_footprints(self._module, self.stretches or (), batch, run, dtype, checkpointing)
 
     @property
-    def differentiate(self) -> Differentiate:
+    def differentiate(self) -> ForwardBackwardFn:
         return self._differentiate
 
     def _differentiate(
         self, params: dict[str, Tensor], buffers: dict[str, Tensor], micro: MicroBatch, part: Callable[[Tensor], Tensor]
-    ) -> Passed:
+    ) -> MicroBatchResult:
         loss = part(self.run(params, buffers, micro))
         # Call backward() as a training loop does, so that hooks fire and recomputation finds the module's parameters.
         loss.backward()
-        gradients = self._values.gradients(params)
-        return Passed(loss.detach(), gradients, self._collect_buffers(params, buffers, f"in step {micro.draw.step}"))
+        gradients = self._values.pop_gradients(params)
+        return MicroBatchResult(
+            loss.detach(), gradients, self._collect_buffers(params, buffers, f"in step {micro.draw.step}")
+        )
 
     def judge(self, params: dict[str, Tensor], buffers: dict[str, Tensor], batch: Any) -> Tensor:
         """Return the validation loss of a batch in eval mode, with the same random numbers in every evaluation."""
         index, data = batch
         self._set_mode(training=False)
-        self._values.put(params, buffers)
-        with keyed(f"validation/{index}"):
+        self._values.load(params, buffers)
+        with seed_global_rngs(f"validation/{index}"):
             loss = self._run(data, params).detach()
         self._check_constants("during validation")
         return loss
@@ -286,7 +303,7 @@ class ModuleTask(Task):
     def run(self, params: dict[str, Tensor], buffers: Mapping[str, Tensor], micro: MicroBatch) -> Tensor:
         """Load ``params`` and ``buffers`` into the module and return the training loss of ``micro``."""
         self._set_mode(training=True)
-        self._values.put(params, buffers)
+        self._values.load(params, buffers)
         return self._run(micro.data, params)
 
     def _run(self, data: Any, params: dict[str, Tensor]) -> Tensor:
@@ -318,21 +335,21 @@ class ModuleTask(Task):
         Raises:
             RunError: If the pass changed a parameter, buffer or RNG that stayed constant in the initial probe.
         """
-        for name in self._values.changed(params, buffers):
+        for name in self._values.modified_params(params, buffers):
             raise RunError(
-                f"{changed_parameter(name)}; the change first occurred {when}, not in the initial trial passes"
+                f"{changed_parameter_message(name)}; the change first occurred {when}, not in the initial trial passes"
             )
         self._check_constants(when)
         for where, (generator, state) in self._generators.items():
-            if generator_state(generator) != state:
-                raise RunError(f"{own_generator(where)}; it was first used {when}")
-        return self._values.after(params, buffers)
+            if generator_checksum(generator) != state:
+                raise RunError(f"{user_generator_message(where)}; it was first used {when}")
+        return self._values.read_buffers(params, buffers)
 
     def _check_constants(self, when: str) -> None:
         for name, x in self._constants.items():
-            if self._values.rewritten(name, x):
+            if self._values.is_buffer_modified(name, x):
                 now = self._module.get_buffer(name)
-                if not extends(now, x):
+                if not is_extension_of(now, x):
                     raise RunError(
                         f"the module changed its buffer {name!r} {when}, but not in the initial trial passes; "
                         f"expected workload.changing: [{name!r}], which lists the buffers that training updates only "

@@ -20,17 +20,17 @@ import torch
 from torch import Tensor
 
 #: The recognized random number generator types.
-GENERATORS = (torch.Generator, np.random.Generator, np.random.RandomState, np.random.BitGenerator, random.Random)
+GENERATOR_TYPES = (torch.Generator, np.random.Generator, np.random.RandomState, np.random.BitGenerator, random.Random)
 
 
 @dataclass
-class Drawing:
-    """Record of RNG use in a :func:`keyed` context; ``used`` is set on exit if ``watched`` was true."""
+class RngUsage:
+    """Record of RNG use in a :func:`seed_global_rngs` context; ``used`` is set on exit if ``watched`` was true."""
 
     used: bool = False
 
 
-def number_of(key: str) -> int:
+def seed_from_key(key: str) -> int:
     """Derive a 63-bit seed from a string key."""
     return int.from_bytes(hashlib.blake2b(key.encode(), digest_size=8).digest(), "little") >> 1
 
@@ -38,19 +38,20 @@ def number_of(key: str) -> int:
 # NumPy's type stubs omit get_bit_generator and set_bit_generator.
 _random: Any = np.random
 
-#: Replaces NumPy's global bit generator inside :func:`keyed`. Swapping is about 100 times faster than saving the state.
+#: Replaces NumPy's global bit generator inside :func:`seed_global_rngs`. Swapping is about 100 times faster than saving
+#: the state.
 _NUMPY = np.random.MT19937()
 
 
 @contextmanager
-def keyed(key: str, *, watched: bool = False) -> Iterator[Drawing]:
+def seed_global_rngs(key: str, *, watched: bool = False) -> Iterator[RngUsage]:
     """Seed the global RNGs from ``key`` and restore their states on exit.
 
     Args:
         key: Name of the random stream, such as ``"0/module/3/17"`` (seed, purpose, step, slot).
         watched: Whether to record in the yielded object if any random numbers were drawn.
     """
-    seed, usage = number_of(key), Drawing()
+    seed, usage = seed_from_key(key), RngUsage()
     cpu, python, numpy = torch.default_generator.get_state(), random.getstate(), _random.get_bit_generator()
     cuda = torch.cuda.get_rng_state_all() if torch.cuda.is_initialized() else []
     _random.set_bit_generator(np.random.MT19937() if numpy is _NUMPY else _NUMPY)
@@ -81,7 +82,7 @@ def _states() -> list[object]:
     return [*torch_states, numpy_state["key"].tobytes(), numpy_state["pos"], random.getstate()]
 
 
-def places(seed: int, purpose: str, step: int, first: int, count: int, below: int) -> torch.Tensor:
+def sample_indices(seed: int, purpose: str, step: int, first: int, count: int, below: int) -> torch.Tensor:
     """Sample ``count`` dataset indices in ``[0, below)``, starting at position ``first`` of a step's global batch.
 
     Sampling is with replacement. Each index depends on the example's position in the global batch, not on the worker,
@@ -98,7 +99,7 @@ def places(seed: int, purpose: str, step: int, first: int, count: int, below: in
     return torch.from_numpy((drawn % np.uint64(below)).astype(np.int64))
 
 
-def generator_state(x: Any) -> int:
+def generator_checksum(x: Any) -> int:
     """Return a checksum of a random generator's state."""
     if isinstance(x, torch.Generator):
         return checksum(x.get_state())
@@ -120,7 +121,7 @@ def _serialize_state(state: Any) -> str:
 
 
 def global_generators() -> list[Any]:
-    """Return the global RNGs that :func:`keyed` seeds."""
+    """Return the global RNGs that :func:`seed_global_rngs` seeds."""
     numpy: Any = np.random
     cuda = torch.cuda.default_generators if torch.cuda.is_initialized() else ()
     return [torch.default_generator, numpy.mtrand._rand, vars(random)["_inst"], *cuda]

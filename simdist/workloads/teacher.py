@@ -17,7 +17,7 @@ from torch import Tensor
 from typing_extensions import Self
 
 from simdist.program.random import normal
-from simdist.settings import NaturalFloat, PositiveInt
+from simdist.settings import NonNegativeFloat, PositiveInt
 from simdist.workloads.flops import count_flops
 from simdist.workloads.workload import ParamSpec, Size, Task, Unit, Workload, workloads
 
@@ -46,9 +46,9 @@ class Teacher(Workload):
     columns: PositiveInt = 12
     matrices: PositiveInt = 2
     bias: bool = True
-    spectrum: NaturalFloat | Annotated[tuple[NaturalFloat, ...], Field(min_length=1)] = 1.0
-    noise: NaturalFloat = 0.1
-    heterogeneity: NaturalFloat = 0.0
+    spectrum: NonNegativeFloat | Annotated[tuple[NonNegativeFloat, ...], Field(min_length=1)] = 1.0
+    noise: NonNegativeFloat = 0.1
+    heterogeneity: NonNegativeFloat = 0.0
     batch: PositiveInt = 1
 
     @model_validator(mode="after")

@@ -15,12 +15,19 @@ from typing_extensions import Self
 from simdist.errors import InputError
 from simdist.settings import PositiveInt
 from simdist.workloads import hugging_face
-from simdist.workloads.data.corpus import Corpus, Parts, check_format, check_spec, load_corpus, tokenised
-from simdist.workloads.data.windows import Windows
+from simdist.workloads.data.corpus import (
+    Corpus,
+    SplitMode,
+    check_corpus_spec,
+    check_format,
+    load_corpus,
+    tokenize_corpus,
+)
+from simdist.workloads.data.windows import WindowSampler
 from simdist.workloads.module import ModuleTask
-from simdist.workloads.module_adapter.checks import brought, check_built
+from simdist.workloads.module_adapter.checks import check_module, move_and_cast
 from simdist.workloads.module_adapter.layout import RoleSetting
-from simdist.workloads.rng import keyed
+from simdist.workloads.rng import seed_global_rngs
 from simdist.workloads.workload import Size, Workload, workloads
 
 BYTES = "bytes"
@@ -70,16 +77,16 @@ class Transformers(Workload):
     changing: ClassVar[tuple[str, ...]] = ()
 
     name: str = "transformers"
-    model: Annotated[str, AfterValidator(hugging_face.check_model)]
+    model: Annotated[str, AfterValidator(hugging_face.normalize_model_name)]
     config: dict[str, Any] = Field(default_factory=dict)
     pretrained: bool = False
     revision: str = "main"
-    tokenizer: Annotated[str, AfterValidator(hugging_face.check_model)] | None = None
+    tokenizer: Annotated[str, AfterValidator(hugging_face.normalize_model_name)] | None = None
     context: PositiveInt = 128
     batch: PositiveInt = 8
-    corpus: Annotated[str, AfterValidator(check_spec)] = "stdlib"
+    corpus: Annotated[str, AfterValidator(check_corpus_spec)] = "stdlib"
     format: Annotated[str, AfterValidator(check_format)] = "auto"
-    parts: Parts = "auto"
+    parts: SplitMode = "auto"
     field: str = "text"
     units: tuple[str, ...] | None = None
     roles: dict[str, RoleSetting] = Field(default_factory=dict)
@@ -103,25 +110,25 @@ class Transformers(Workload):
         return self
 
     def size(self) -> Size:
-        sizes = [x.numel() for x in hugging_face.on_shapes(self.model, self._load_config()).parameters()]
+        sizes = [x.numel() for x in hugging_face.create_meta_model(self.model, self._load_config()).parameters()]
         return Size(len(sizes), sum(sizes))
 
     def build(self, seed: int, dtype: torch.dtype, device: torch.device) -> ModuleTask:
         config = self._load_config()
         if device.type == "meta":  # a dry run needs neither the corpus nor the weights
-            module, text = hugging_face.on_shapes(self.model, config), None
+            module, text = hugging_face.create_meta_model(self.model, config), None
         else:
             corpus = self._text(config.get_text_config().vocab_size)
-            text = Windows(corpus, self.context, self.batch, seed, device)
-            with keyed(f"{seed}/model"):
+            text = WindowSampler(corpus, self.context, self.batch, seed, device)
+            with seed_global_rngs(f"{seed}/model"):
                 module = (
-                    hugging_face.pretrained(self.model, self.revision, config)
+                    hugging_face.load_pretrained(self.model, self.revision, config)
                     if self.pretrained
-                    else hugging_face.fresh(self.model, config)
+                    else hugging_face.create_model(self.model, config)
                 )
             _check_causal(module, self.model, min(self.context, 16))
-        check_built(module, self.model, dtype)
-        return ModuleTask(self, brought(module, dtype, device), _NextTokens(self, text), None, seed)
+        check_module(module, self.model, dtype)
+        return ModuleTask(self, move_and_cast(module, dtype, device), _NextTokens(self, text), None, seed)
 
     @property
     def _tokenizer_name(self) -> str:
@@ -131,7 +138,9 @@ class Transformers(Workload):
         return BYTES if hugging_face.is_architecture(self.model) else self.model
 
     def _load_config(self) -> Any:
-        config = hugging_face.configured(self.model, self.revision, self.config, on_bytes=self._tokenizer_name == BYTES)
+        config = hugging_face.load_config(
+            self.model, self.revision, self.config, on_bytes=self._tokenizer_name == BYTES
+        )
         max_positions = getattr(config.get_text_config(), "max_position_embeddings", None)
         if max_positions is not None and self.context > max_positions:
             raise InputError(
@@ -152,8 +161,8 @@ class Transformers(Workload):
                 f"workload.tokenizer: got {self.tokenizer!r} with corpus {self.corpus!r}, which is already tokenized; "
                 "expected null"
             )
-        corpus.need_vocabulary(vocabulary, "workload.config={{vocab_size: {}}}")
-        corpus.need(self.context + 1)
+        corpus.check_vocabulary(vocabulary, "workload.config={{vocab_size: {}}}")
+        corpus.check_length(self.context + 1)
         return corpus
 
 
@@ -165,7 +174,7 @@ def next_token(output: Any, targets: Tensor) -> Tensor:
 class _NextTokens:
     """Batches of (input tokens, next tokens), each int64 [batch, context]; meta tensors if ``text`` is None."""
 
-    def __init__(self, settings: Transformers, text: Windows | None) -> None:
+    def __init__(self, settings: Transformers, text: WindowSampler | None) -> None:
         self._text, self._shape = text, (settings.batch, settings.context + 1)
         self.examples = None if text is None else text.examples
         self.notes = () if text is None else text.notes
@@ -187,7 +196,7 @@ def _pair(tokens: Tensor) -> tuple[Tensor, Tensor]:
 
 @lru_cache(maxsize=1)  # sweeps reuse one corpus; Corpus objects hash by identity
 def _tokenize_cached(corpus: Corpus, tokenizer: str, revision: str) -> Corpus:
-    return tokenised(corpus, hugging_face.cutter(tokenizer, revision))
+    return tokenize_corpus(corpus, hugging_face.load_tokenizer(tokenizer, revision))
 
 
 def _check_causal(module: nn.Module, name: str, length: int) -> None:

@@ -27,7 +27,7 @@ _MAX_ITEMS = 64
 _MAX_OBJECTS = 20_000
 
 
-class OwnGenerators:
+class UserGenerators:
     """The non-global random generators reachable from some objects through attributes, closures and global names.
 
     Args:

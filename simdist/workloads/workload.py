@@ -19,9 +19,9 @@ from torch import Tensor
 from simdist.compat.activations import derive_footprints
 from simdist.compat.members import LegacyTask, LegacyUnit
 from simdist.compat.signatures import accept_old_arguments, init_unit
-from simdist.compute_types import NOTHING_SPARED, Again, Checkpointing, Gradient
-from simdist.program.forward_segment import Stretch
-from simdist.program.objective import Differentiate, Draw, MicroBatch
+from simdist.compute_types import FULL_RECOMPUTE, Checkpointing, GradientReadiness, RecomputeFractions
+from simdist.program.forward_segment import ForwardSegment
+from simdist.program.objective import ForwardBackwardFn, MicroBatch, RngKey
 from simdist.registry import Registry
 from simdist.settings import Settings
 
@@ -29,7 +29,7 @@ Role = Literal["matrix", "embedding", "head", "vector"]
 
 #: Gradients in the order in which they become ready. Each is paired with its indices into the unit's ``params``; there
 #: are several indices if a model parameter is split into parts.
-InOrder: TypeAlias = "tuple[tuple[tuple[int, ...], Gradient], ...]"
+InOrder: TypeAlias = "tuple[tuple[tuple[int, ...], GradientReadiness], ...]"
 
 
 @dataclass(frozen=True)
@@ -83,7 +83,7 @@ class Unit(LegacyUnit):
     root: bool = False
     calls: int = 1
     differentiated: bool = True
-    again: Again = NOTHING_SPARED
+    again: RecomputeFractions = FULL_RECOMPUTE
     gradients: InOrder = ()
 
 
@@ -133,7 +133,7 @@ class Task(LegacyTask, ABC):
     """
 
     units: tuple[Unit, ...]
-    stretches: tuple[Stretch, ...] | None = None
+    stretches: tuple[ForwardSegment, ...] | None = None
     data_hash: str
     samples_per_step: int
     unit: str = "examples"
@@ -168,7 +168,7 @@ class Task(LegacyTask, ABC):
         """Return the batch for ``slot`` in ``step``. Tensor shapes must be the same for all slots.
 
         A slot is a worker or, with ``accumulate``, one micro-batch of a worker (see
-        :class:`simdist.program.objective.Draw`). Examples depend only on their position in the step's global batch:
+        :class:`simdist.program.objective.RngKey`). Examples depend only on their position in the step's global batch:
         slot 1 with batch size 4 gets examples 4 to 7, the same as slots 2 and 3 with batch size 2.
         """
 
@@ -186,8 +186,8 @@ class Task(LegacyTask, ABC):
         return self.loss(params, micro.data), buffers
 
     @property
-    def differentiate(self) -> Differentiate | None:
-        """A custom forward-backward function (:data:`Differentiate`), or None to use autograd on :meth:`forward`."""
+    def differentiate(self) -> ForwardBackwardFn | None:
+        """A custom forward-backward function, or None to use autograd on :meth:`forward`."""
         return None
 
     def footprints(self, dtype: torch.dtype, checkpointing: Checkpointing) -> Sequence[Footprint] | None:
@@ -199,7 +199,7 @@ class Task(LegacyTask, ABC):
         """
         return derive_footprints(self.units, dtype.itemsize, checkpointing != "none")
 
-    def around(self, draw: Draw) -> AbstractContextManager[object]:
+    def around(self, draw: RngKey) -> AbstractContextManager[object]:
         """Return the context manager for a forward and backward pass, for example to seed RNGs from ``draw``."""
         return nullcontext()
 

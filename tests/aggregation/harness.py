@@ -14,7 +14,7 @@ from torch import Tensor
 from simdist.aggregation import Compression
 from simdist.aggregation.attacks import Attack
 from simdist.communication.descriptors import CollectiveOp, StepOps
-from simdist.engines.codec_selection import Wiring
+from simdist.engines.codec_selection import WireCodecs
 from simdist.engines.engine import LocalEngine
 from simdist.optimizers import SGD
 from simdist.optimizers.base import Rule
@@ -25,7 +25,7 @@ from simdist.program.random import normal
 from simdist.workloads.workload import ParamSpec, Unit
 
 KINDS = ("params", "grads", "factors", "statistics")
-WIRING = Wiring.from_names(dict.fromkeys(KINDS, "fp64"))
+WIRING = WireCodecs.from_names(dict.fromkeys(KINDS, "fp64"))
 #: rows that 2 and 3 shards do not divide, vectors, and more dimensions than two
 UNITS = (
     Unit("root", (ParamSpec("gain", (7,), "vector"), ParamSpec("embed", (10, 6), "embedding")), 0.0, 0.0, root=True),
@@ -137,7 +137,7 @@ def feed(
     rule: Rule | None = None,
     dtype: torch.dtype = torch.float64,
     between: Callable[[int, Any, Any], Any] | None = None,
-    wiring: Wiring = WIRING,
+    wiring: WireCodecs = WIRING,
     units: tuple[Unit, ...] = UNITS,
     seed: int = 3,
     measure: bool = False,

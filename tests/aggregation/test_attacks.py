@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from simdist.aggregation.attacks import ALittle, Attack, InnerProduct, Noise, SignFlip, attacks
+from simdist.aggregation.attacks import ALittleIsEnough, Attack, InnerProductAttack, NoiseAttack, SignFlip, attacks
 from simdist.errors import InputError
 from simdist.program import MeshShape
 from simdist.scenario import Scenario
@@ -17,9 +17,9 @@ from tests.aggregation.test_robust import agreed
 
 ATTACKS: dict[str, Attack] = {
     "sign_flip": SignFlip(workers=2, scale=3.0),
-    "inner_product": InnerProduct(workers=2, scale=0.5),
-    "a_little": ALittle(workers=2, z=1.5),
-    "noise": Noise(workers=2, scale=2.0),
+    "inner_product": InnerProductAttack(workers=2, scale=0.5),
+    "a_little": ALittleIsEnough(workers=2, z=1.5),
+    "noise": NoiseAttack(workers=2, scale=2.0),
 }
 #: DDP, and HSDP whose second shard has padding rows
 MESHES = [MeshShape(6, 1), MeshShape(3, 2)]
@@ -71,8 +71,8 @@ def test_noise_is_as_large_as_said_new_in_each_step_and_not_in_padding(mesh: Mes
 
 def test_a_little_hides_as_published() -> None:
     """Values of z that card 7.2 names."""
-    assert ALittle(workers=4)._hidden(20) == pytest.approx(0.157, abs=1e-3)
-    assert ALittle(workers=24)._hidden(50) == pytest.approx(1.43, abs=1e-2)
+    assert ALittleIsEnough(workers=4)._default_z(20) == pytest.approx(0.157, abs=1e-3)
+    assert ALittleIsEnough(workers=24)._default_z(50) == pytest.approx(1.43, abs=1e-2)
 
 
 @pytest.mark.parametrize(

@@ -23,11 +23,11 @@ from simdist.aggregation import (
     ErrorFeedback,
     GeometricMedian,
     Krum,
-    Link,
     MajorityVote,
     MeanAroundMedian,
     Median,
     PowerSGD,
+    ReductionContext,
     SparseLoCo,
     TrimmedMean,
     compressions,
@@ -35,7 +35,7 @@ from simdist.aggregation import (
 from simdist.communication.algorithms import Ring
 from simdist.communication.descriptors import CollectiveOp
 from simdist.communication.ledger import Ledger
-from simdist.engines.codec_selection import Wiring
+from simdist.engines.codec_selection import WireCodecs
 from simdist.engines.inline import inline_worker
 from simdist.program import MeshShape
 from simdist.program.requests import AllGather, AllToAll, Compute, Reduce
@@ -50,14 +50,14 @@ def booked(method: Aggregation, mesh: MeshShape) -> dict[tuple[str, str], int]:
     """Bytes of a step that all workers together send, by axis and parameter: float32, with factors in bf16."""
     names = dict.fromkeys(KINDS, "fp32") | {"factors": "bf16"}
     fed = feed(
-        method, mesh, random_gradient(), "stacked", steps=2, dtype=torch.float32, wiring=Wiring.from_names(names)
+        method, mesh, random_gradient(), "stacked", steps=2, dtype=torch.float32, wiring=WireCodecs.from_names(names)
     )
     ledger, found = Ledger(mesh, one_plan(mesh, Ring())), {}
     for op in fed.collectives:
         if op.purpose != "diagnostic":
             key = (op.axis, op.tensor.split(":")[0])
             groups = mesh.workers // mesh.size(op.axis)
-            found[key] = found.get(key, 0) + ledger.entry(op, [Ring()] * groups).sent_bytes_total
+            found[key] = found.get(key, 0) + ledger.make_collective_entry(op, [Ring()] * groups).sent_bytes_total
     return found
 
 
@@ -235,7 +235,7 @@ SIDE, MEMBERS = 1024, 8
 def sent_by_one(method: Compression, factor_bytes: int = 2) -> float:
     """Bytes that worker 0 sends in one exchange of a 1024 x 1024 gradient, answered as if all others held the same."""
     worker = inline_worker(MeshShape(MEMBERS, 1), 0, 0).labelled("grad_reduce", "x", "grads")
-    link = Link(worker.mesh.replicas, worker, "x", (SIDE, SIDE), False, 1, LR)
+    link = ReductionContext(worker.mesh.replicas, worker, "x", (SIDE, SIDE), False, 1, LR)
     x = torch.randn(SIDE, SIDE, generator=torch.Generator().manual_seed(0))
     program = method.mean(x, method.init(link, torch.zeros_like(x)), link)
     sent, answer, ring = 0.0, None, (MEMBERS - 1) / MEMBERS

@@ -34,7 +34,7 @@ from analysis.benchmarks.sides import federated_data
 from analysis.benchmarks.sides.dense_orth_dion import DenseOrthDion
 from analysis.benchmarks.sides.plain_loop import backward, leaves_of
 from simdist.engines.engine import LocalEngine
-from simdist.program.state_serialization import tensors_of
+from simdist.program.state_serialization import iter_tensors
 from simdist.runs.builders import build_engine, build_job, build_task
 from simdist.scenario.loading import load_scenario
 
@@ -210,7 +210,7 @@ def test_the_closed_form_of_the_state_is_what_workers_hold(method: str) -> None:
     assert isinstance(engine, LocalEngine)
     with engine:
         list(engine.steps(1, 1))
-        held = sum(x.numel() * x.element_size() for state in engine.states for x in tensors_of(state) if x.ndim)
+        held = sum(x.numel() * x.element_size() for state in engine.states for x in iter_tensors(state) if x.ndim)
     assert held == case.details["state_bytes"][method]
 
 

@@ -14,11 +14,11 @@ import pytest
 import simdist
 from analysis.findings import collect, figures, overlap, recompute, studies
 from scenarios import bandwidth_vs_convergence
-from simdist.results.compare.best_method import target_map
-from simdist.results.compare.comparison import compared
+from simdist.results.compare.best_method import build_target_map
+from simdist.results.compare.comparison import compare_runs
 from simdist.scenario.loading import override
-from simdist.scenario.validation_errors import checked
-from simdist.studies.loading import in_small
+from simdist.scenario.validation_errors import validate_settings
+from simdist.studies.loading import apply_quick_overrides
 from simdist.studies.validation import check_study
 
 ROOT = Path(__file__).parents[2]
@@ -57,7 +57,7 @@ def test_each_study_is_the_one_whose_results_are_there(name: str) -> None:
         tried = recompute.read(name, "tuning")
         assert {*tried.seed} == {*study.tuning.seeds}
         assert tried.groupby("method").settings.nunique().max() <= study.tuning.trials
-    assert check_study(in_small(study))
+    assert check_study(apply_quick_overrides(study))
 
 
 # --- the tables themselves ---------------------------------------------------------------------------------------
@@ -78,7 +78,7 @@ TINY: dict[str, Any] = {
 
 
 def test_collected_tables_match_the_runs_and_require_all_seeds(tmp_path: Path) -> None:
-    done = simdist.study(checked(simdist.StudySettings, TINY), tmp_path / "study", progress=False)
+    done = simdist.study(validate_settings(simdist.StudySettings, TINY), tmp_path / "study", progress=False)
     # retimed otherwise, too: none of the study's seconds
     done.retime({"overlap.policy": "fsdp"}, bandwidth=["1Mbit/s"])
     collect.collect(tmp_path / "study", tmp_path / "tables")
@@ -107,7 +107,7 @@ def test_a_table_with_a_hole_gives_no_means(name: str, tmp_path: Path, monkeypat
 @pytest.mark.parametrize("target", [1.6, 1.7, 1.9])
 def test_the_map_says_what_the_tables_say(target: float) -> None:
     """Both are computed apart."""
-    found = target_map(compared([*figures.runs()]), np.array([target]))
+    found = build_target_map(compare_runs([*figures.runs()]), np.array([target]))
     assert found is not None
     steps = recompute.steps_until("large", target, figures.METHODS)
     for bandwidth, seconds in recompute.step_seconds("large", "seconds").items():

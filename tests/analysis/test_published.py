@@ -12,7 +12,7 @@ from analysis.fidelity.measure_codecs import main as measure_codecs
 from analysis.fidelity.published.__main__ import TABLES, format_table, published
 from simdist.aggregation import compressions
 from simdist.codecs import codec_named, codecs
-from simdist.timing.compute.codec_profiles import codec_times
+from simdist.timing.compute.codec_profiles import load_codec_times
 
 PAGE = Path(__file__).parents[2] / "docs/costs.md"
 
@@ -41,7 +41,7 @@ def test_measured_codecs_are_what_a_scenario_reads(tmp_path: Path, capsys: pytes
     file = tmp_path / "codecs.yaml"
     wanted = ["topk", "int8(bucket=256)", f"--out={file}", "--numbers=1e3,2e4", "--repeats=1"]
     assert measure_codecs(wanted) == 0
-    found = codec_times(str(file))
+    found = load_codec_times(str(file))
     assert found is not None
     assert set(found.measured) == {(name, way) for name in wanted[:2] for way in ("encode", "decode")}
     assert all([size for size, _ in points] == [1e3, 2e4] for points in found.measured.values())

@@ -11,7 +11,7 @@ from analysis.fidelity.published_runs.__main__ import main
 from analysis.fidelity.published_runs.pricing import GUESSES, price
 from analysis.fidelity.published_runs.rows import Table, table_of, tables
 from simdist.runs.estimate.core import plan
-from simdist.runs.estimate.model_scenarios import combinations
+from simdist.runs.estimate.model_scenarios import build_plan_scenarios
 
 TABLES = list(tables())
 
@@ -40,7 +40,7 @@ def test_models_have_as_many_parameters_as_published() -> None:
     for parameters, table in known.items():
         run = table.runs[0]
         settings = {**run.settings, "mesh.shards": 1, "mesh.replicas": 1, "workload.batch": 1, "overlap.policy": "none"}
-        workload = next(iter(combinations(run.model, settings, {}).values())).workload
+        workload = next(iter(build_plan_scenarios(run.model, settings, {}).values())).workload
         assert workload.size().parameters == parameters
 
 
@@ -58,7 +58,7 @@ def test_what_a_plan_says_is_priced_without_error() -> None:
     settings = {**own["settings"], "compute.mfu": 0.3}
     rows = []
     for gpus in (8, 16):
-        (scenario,) = combinations("gpt2-124m", {**settings, "mesh.shards": gpus}, {}).values()
+        (scenario,) = build_plan_scenarios("gpt2-124m", {**settings, "mesh.shards": gpus}, {}).values()
         rows.append({"run": gpus, "seconds": plan(scenario).step_seconds, "settings": {"mesh.shards": gpus}})
     first, second = price(table_of({**own, "rows": rows}))
     assert first.fitted

@@ -15,9 +15,9 @@ import pytest
 
 import simdist
 from simdist.errors import InputError
-from simdist.files.sibling_imports import PREFIX
-from simdist.ray.runtime_env import Luggage
-from simdist.registry import arrive
+from simdist.files.sibling_imports import USER_MODULE_PREFIX
+from simdist.ray.runtime_env import PortableConfig
+from simdist.registry import register_notebook_definitions
 from tests.api.small import scenario
 
 ROOT = Path(__file__).parents[2]
@@ -140,19 +140,19 @@ def test_what_a_cell_defines_travels_with_the_settings(
     cell: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As to Ray's actors, whose main module is a file."""
-    packed = Luggage.packed(of(cell(CELL)).to_dict())
+    packed = PortableConfig.pack(of(cell(CELL)).to_dict())
     cell("", new=True, file=tmp_path / "worker.py")
     monkeypatch.setattr("simdist.registry._arrived", {})
     with pytest.raises(InputError, match="not there in this process"):
         simdist.Scenario.from_dict(packed.data)
-    arrive(pickle.loads(packed.typed))
+    register_notebook_definitions(pickle.loads(packed.notebook_pickle))
     assert simdist.Scenario.from_dict(packed.data).to_dict() == packed.data
 
 
 def test_what_cannot_travel_is_refused(cell: Any) -> None:
     main = cell(f"{CELL}\nimport threading\nlock = threading.Lock()\ndef net(): return lock")
     with pytest.raises(InputError, match="cannot travel to Ray's processes"):
-        Luggage.packed(of(main).to_dict())
+        PortableConfig.pack(of(main).to_dict())
 
 
 SCRIPT = """
@@ -178,7 +178,7 @@ def test_a_script_runs_once_and_is_told_how_to_be_imported(
     folder = cell(SCRIPT, file=tmp_path / "study.py").run.folder
     assert os.listdir("runs") == [folder.name]
     cell("", new=True)
-    for name in [name for name in sys.modules if name.startswith(PREFIX)]:
+    for name in [name for name in sys.modules if name.startswith(USER_MODULE_PREFIX)]:
         monkeypatch.delitem(sys.modules, name)
     with pytest.raises(InputError, match='below `if __name__ == "__main__":`'):
         simdist.run(folder / "scenario.yaml", progress=False)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 
-from simdist.codecs.buckets import ScaleFormat, cut, joined, scale_for
+from simdist.codecs.buckets import ScaleFormat, compute_scale, merge_buckets, split_buckets
 from simdist.codecs.deterministic_sum import tree_sum
 from tests.codecs.noises import spread
 
@@ -13,9 +13,9 @@ from tests.codecs.noises import spread
 @pytest.mark.parametrize("length", [1, 4, 5, 8, 13])
 def test_buckets_hold_every_number_once(length: int) -> None:
     x = spread(2, length)
-    rows = cut(x, 5)
+    rows = split_buckets(x, 5)
     assert rows.shape == (2, -(-length // 5), min(5, length))
-    assert torch.equal(joined(rows, length), x)
+    assert torch.equal(merge_buckets(rows, length), x)
     assert not rows.flatten(-2)[:, length:].any()
 
 
@@ -23,7 +23,7 @@ def test_buckets_hold_every_number_once(length: int) -> None:
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 def test_scales_are_the_least_that_reach_the_peak(scale_format: ScaleFormat, dtype: torch.dtype) -> None:
     peaks = torch.cat([spread(500, dtype=dtype).abs(), torch.tensor([1e-44, 3e-39, 0.0, 127.0], dtype=dtype)])
-    scales = scale_for(peaks, 127, scale_format)
+    scales = compute_scale(peaks, 127, scale_format)
     assert scales.dtype == (torch.float32 if scale_format == "fp32" else torch.bfloat16)
     assert (scales.double() * 127 >= peaks.double()).all()
     below = scales.nextafter(torch.zeros_like(scales)).double() * 127

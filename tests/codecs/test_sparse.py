@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from simdist.codecs import codec_named, payload_bytes
-from simdist.codecs.topk_selection import Chunks, largest
+from simdist.codecs.topk_selection import TopKChunks, topk_indices
 from tests.codecs.noises import seeded, spread
 
 
@@ -38,8 +38,8 @@ def test_of_equals_the_first_are_kept() -> None:
 
 def test_positions_ascend_and_numbers_that_are_none_come_first() -> None:
     x = torch.tensor([5.0, math.nan, -math.inf, 7.0, math.inf])
-    assert largest(x, 3).tolist() == [1, 2, 4]
-    assert largest(x, 4).tolist() == [1, 2, 3, 4]
+    assert topk_indices(x, 3).tolist() == [1, 2, 4]
+    assert topk_indices(x, 4).tolist() == [1, 2, 3, 4]
 
 
 @pytest.mark.parametrize("index", ["int32", "int64", "packed"])
@@ -55,8 +55,8 @@ def test_chunks_are_chosen_from_by_themselves(length: int, index: str) -> None:
 
 def test_fractions_are_taken_as_written() -> None:
     """0.1 * 30 is above 3 in floating point."""
-    assert [Chunks.of(n, None, 0.1, None).kept for n in (1, 10, 11, 30, 70)] == [1, 1, 2, 3, 7]
-    assert Chunks.of(50, 20, 0.1, None).total == 2 + 2 + 1
+    assert [TopKChunks.of(n, None, 0.1, None).kept for n in (1, 10, 11, 30, 70)] == [1, 1, 2, 3, 7]
+    assert TopKChunks.of(50, 20, 0.1, None).total == 2 + 2 + 1
 
 
 def test_kept_values_are_rounded_to_their_format() -> None:

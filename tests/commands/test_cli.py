@@ -18,12 +18,12 @@ import simdist.runs
 from simdist.commands.cli import app
 from simdist.compat.numerics import NUMERICS_REVISION
 from simdist.errors import InputError, RunError
-from simdist.files.yaml_io import parse
+from simdist.files.yaml_io import parse_yaml
 from simdist.network import topologies
 from simdist.optimizers import AdamW, OrthDion, optimizers
-from simdist.runs.callbacks import NOBODY, Hooks
+from simdist.runs.callbacks import NO_CALLBACKS, RunCallbacks
 from simdist.runs.sweep import runner
-from simdist.runs.sweep.grid import in_place
+from simdist.runs.sweep.grid import use_existing_folder_names
 from simdist.scenario import Scenario, Sweep
 from simdist.scenario.loading import load_scenario
 
@@ -62,7 +62,7 @@ class FakeRuns:
         ray_address: str | None,
         publish: Callable[[Path], None] = lambda folder: None,
         shown: Callable[[Path], str] = str,
-        hooks: Hooks = NOBODY,
+        hooks: RunCallbacks = NO_CALLBACKS,
     ) -> Path:
         self.scenarios.append(scenario)
         self.arguments.append({"out": out, "progress": progress, "ray_address": ray_address})
@@ -239,7 +239,7 @@ def test_points_have_readable_names(scenario: str) -> None:
         "network.bandwidth": ["10Mbit/s", 1e9],
         "wire.params": ["bf16"],
     }
-    found = runner.points(Sweep(base=base, over=over))
+    found = runner.expand_sweep(Sweep(base=base, over=over))
     assert [point.name for point in found] == [
         "optimizer=orth_dion-lr0.02-rank4,bandwidth=10Mbit-s,params=bf16",
         "optimizer=orth_dion-lr0.02-rank4,bandwidth=1e+09,params=bf16",
@@ -256,19 +256,19 @@ def test_names_are_short_and_last(scenario: str, tmp_path: Path) -> None:
     """A folder of before names were short keeps its own."""
     long = {"name": "orth_dion", "lr": 0.16, "weight_decay": 0.1, "rank": 4, "auxiliary": {"name": "adamw", "lr": 0.1}}
     sweep = Sweep(base=load_scenario(scenario), over={"optimizer": [long, {**long, "rank": 8}], "seed": [0]})
-    found = runner.points(sweep)
+    found = runner.expand_sweep(sweep)
     names = [point.name for point in found]
     assert re.fullmatch(r"optimizer=orth_dion-lr0\.16-\w{6},seed=0", names[0])
     assert names[0] != names[1]
     before = "optimizer=orth_dion-lr0.16-weight_decay0.1-rank4-auxiliary=adamw-lr0.1,seed=0"
     (tmp_path / before).mkdir()
-    assert [point.name for point in in_place(found, tmp_path)] == [before, names[1]]
+    assert [point.name for point in use_existing_folder_names(found, tmp_path)] == [before, names[1]]
 
 
 def test_names_that_cannot_be_folders_still_differ(scenario: str) -> None:
     base = load_scenario(scenario)
     files = ["file:/a b/c", "file:/a-b/c", "file:/" + "long/" * 60 + "1", "file:/" + "long/" * 60 + "2"]
-    names = [point.name for point in runner.points(Sweep(base=base, over={"workload.corpus": files}))]
+    names = [point.name for point in runner.expand_sweep(Sweep(base=base, over={"workload.corpus": files}))]
     assert len(set(names)) == 4
     assert all(len(name) < 120 and "/" not in name and " " not in name for name in names)
 
@@ -279,7 +279,7 @@ def test_check_prints_a_scenario_that_can_be_read(call: Call, scenario: str, tmp
     changes = ["--set", f"workload.corpus=file:{text}", "--set", "workload.depth=1", "--set", "mesh.replicas=2"]
     status, printed, errors = call("check", scenario, *changes)
     assert (status, errors) == (0, "")
-    assert Scenario.from_dict(parse(printed, "a test")) == load_scenario(scenario, changes[1::2])
+    assert Scenario.from_dict(parse_yaml(printed, "a test")) == load_scenario(scenario, changes[1::2])
     assert "# workers: 8 (2 replicas x 4 shards)" in printed
     assert "# parameters: " in printed
 

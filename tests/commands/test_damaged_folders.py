@@ -17,7 +17,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from simdist.files.yaml_io import dump, parse
+from simdist.files.yaml_io import dump_yaml, parse_yaml
 from simdist.runs.runner import run
 from simdist.scenario import Scenario
 from tests.runs.resumed_runs import report_quickly
@@ -96,8 +96,8 @@ def answers(call: Call, folder: Path, what: object) -> list[str]:
 @pytest.mark.slow
 def test_no_wrong_value_of_any_key_makes_a_reading_command_fail(call: Call, folder: Path, name: str) -> None:
     file = folder / name
-    read: Callable[[str], Any] = json.loads if file.suffix == ".json" else lambda text: parse(text, "a test")
-    write: Callable[[Any], str] = json.dumps if file.suffix == ".json" else dump
+    read: Callable[[str], Any] = json.loads if file.suffix == ".json" else lambda text: parse_yaml(text, "a test")
+    write: Callable[[Any], str] = json.dumps if file.suffix == ".json" else dump_yaml
     data = read(file.read_text())
     if name == "scenario.yaml":  # else its hash says that it was changed
         environment = json.loads((folder / "environment.json").read_text())
@@ -130,7 +130,7 @@ TYPES = [(name, key, value) for name, key, value in [
 def test_what_is_wrong_is_named_by_file_and_key(call: Call, folder: Path, name: str, key: str, value: Any) -> None:
     file = folder / name
     # JSON is YAML, too
-    file.write_text(json.dumps({**parse(file.read_text(), "a test"), key: value}))
+    file.write_text(json.dumps({**parse_yaml(file.read_text(), "a test"), key: value}))
     status, message = call("report", str(folder))
     assert status == 2
     assert f"cannot read {file}: {key}" in message
@@ -192,8 +192,8 @@ def test_a_scenario_that_was_changed_since_is_not_priced(call: Call, folder: Pat
 
 def test_comments_and_the_order_of_keys_are_no_change(call: Call, folder: Path) -> None:
     file = folder / "scenario.yaml"
-    data = parse(file.read_text(), "a test")
-    file.write_text("# mine\n" + dump(dict(reversed(data.items()))))
+    data = parse_yaml(file.read_text(), "a test")
+    file.write_text("# mine\n" + dump_yaml(dict(reversed(data.items()))))
     assert answers(call, folder, "reordered") == []
 
 

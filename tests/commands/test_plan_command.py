@@ -16,11 +16,11 @@ import torch
 from simdist.commands.cli import app
 from simdist.communication.descriptors import ComputeOp
 from simdist.network import RailOptimised
-from simdist.parallelism.memory_model import Moment
+from simdist.parallelism.memory_model import MemorySnapshot
 from simdist.results.io.recorder import read_rows
-from simdist.runs.estimate.core import Planned, plan
-from simdist.runs.estimate.memory import SPARE, working_format
-from simdist.runs.estimate.model_scenarios import combinations
+from simdist.runs.estimate.core import RunEstimate, plan
+from simdist.runs.estimate.memory import SAFETY_MARGIN, resolve_compute_dtype
+from simdist.runs.estimate.model_scenarios import build_plan_scenarios
 from simdist.scenario import Scenario, Sweep
 from simdist.scenario.loading import load_scenario, override
 
@@ -49,12 +49,12 @@ def call(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) ->
 
 
 def point(model: str, **changes: Any) -> Scenario:
-    (scenario,) = combinations(model, changes, {}).values()
+    (scenario,) = build_plan_scenarios(model, changes, {}).values()
     return scenario
 
 
 @cache
-def gpt2() -> Planned:
+def gpt2() -> RunEstimate:
     """GPT-2 as it is planned where nothing is said."""
     return plan(point("gpt2-124m"))
 
@@ -139,7 +139,7 @@ def test_what_a_file_compares_is_planned_method_by_method(call: Call, tmp_path: 
 def test_keys_inside_of_a_method_s_optimizer_count(call: Call) -> None:
     rules = {"Dion": {"optimizer": {"name": "dion", "rank": 8}}}
     sweep = Sweep(base=point("gpt2-124m"), methods=rules, over={"optimizer.rank": [2, 4]})
-    found = [one.optimizer.rank for one in combinations(sweep, {}, {}).values()]  # type: ignore[attr-defined]  # dion's
+    found = [one.optimizer.rank for one in build_plan_scenarios(sweep, {}, {}).values()]  # type: ignore[attr-defined]  # dion's
     assert found == [2, 4]
 
 
@@ -262,7 +262,7 @@ def test_memory_of_ddp_by_hand() -> None:
 
 def test_activations_follow_the_working_format_the_batch_and_checkpointing() -> None:
     one = gpt2()
-    assert working_format(one.scenario) == torch.bfloat16
+    assert resolve_compute_dtype(one.scenario) == torch.bfloat16
     found = [_passing(one.memory.peak(way)) for way in ("none", "selective", "full")]
     assert found == sorted(found, reverse=True)
     assert found[0] > 1.3 * found[2]
@@ -271,10 +271,10 @@ def test_activations_follow_the_working_format_the_batch_and_checkpointing() -> 
     assert 1.2 * found[0] < _passing(wide.peak()) < 2 * found[0]
     assert _passing(two.peak()) == pytest.approx(2 * found[0], rel=1e-2)
     # a code is no number format to work in
-    assert working_format(point("gpt2-124m", **{"wire.params": "qsdp"})) == torch.float32
+    assert resolve_compute_dtype(point("gpt2-124m", **{"wire.params": "qsdp"})) == torch.float32
 
 
-def _passing(moment: Moment) -> float:
+def _passing(moment: MemorySnapshot) -> float:
     return moment.activations + moment.working
 
 
@@ -304,10 +304,10 @@ def test_a_device_of_ones_own_has_the_memory_that_it_is_given() -> None:
     needed = plan(point("gpt2-124m", **own)).memory
     assert needed.device == 10**9
     sizes = {
-        SPARE * needed.reserved() + 1: "fits",
+        SAFETY_MARGIN * needed.reserved() + 1: "fits",
         needed.reserved() + 1: "fits with little to spare",
-        SPARE * needed.reserved("selective") + 1: "fits with activation_checkpointing: selective",
-        SPARE * needed.reserved("full") + 1: "fits with activation_checkpointing: full",
+        SAFETY_MARGIN * needed.reserved("selective") + 1: "fits with activation_checkpointing: selective",
+        SAFETY_MARGIN * needed.reserved("full") + 1: "fits with activation_checkpointing: full",
         needed.in_use("full") + 1: "does not fit",
     }
     for memory, verdict in sizes.items():
@@ -349,7 +349,7 @@ def test_servers_keep_their_links_where_another_network_joins_them() -> None:
 )
 def test_a_plan_looks_at_as_many_steps_as_differ(changes: dict[str, Any], steps: int) -> None:
     """A step without the meeting of DiLoCo's replicas would seem to send nothing between them."""
-    (scenario,) = combinations("gpt2-124m", changes, {}).values()
+    (scenario,) = build_plan_scenarios("gpt2-124m", changes, {}).values()
     assert scenario.steps == steps
 
 

@@ -6,11 +6,11 @@ from typing import Any
 
 import pytest
 
-from simdist.commands.plan_command import headline
-from simdist.commands.plan_reduce_dtype import DECIDES, plan_both_ways, planner
-from simdist.commands.plan_tables import tables
-from simdist.runs.estimate.core import Planned, plan
-from simdist.runs.estimate.model_scenarios import combinations
+from simdist.commands.plan_command import format_plan_header
+from simdist.commands.plan_reduce_dtype import MIN_STEP_FRACTION, plan_with_both_dtypes, planner
+from simdist.commands.plan_tables import build_plan_tables
+from simdist.runs.estimate.core import RunEstimate, plan
+from simdist.runs.estimate.model_scenarios import build_plan_scenarios
 from simdist.scenario import Scenario
 from simdist.scenario.loading import load_scenario, override
 
@@ -19,11 +19,11 @@ def small(**changes: Any) -> Scenario:
     """A decoder of two thin blocks behind a slow link."""
     sizes = {"workload.width": 48, "workload.depth": 2, "workload.vocabulary": 256, "workload.context": 16}
     star = {"network.topology": "star", "network.collectives": "ring", "network.bandwidth": "1Gbit/s"}
-    (scenario,) = combinations("gpt2-124m", {**sizes, "mesh.shards": 4, **star, **changes}, {}).values()
+    (scenario,) = build_plan_scenarios("gpt2-124m", {**sizes, "mesh.shards": 4, **star, **changes}, {}).values()
     return scenario
 
 
-def reduced(planned: Planned) -> float:
+def reduced(planned: RunEstimate) -> float:
     return sum(size for (purpose, _), size in planned.sent.items() if purpose == "grad_reduce")
 
 
@@ -46,27 +46,27 @@ def test_the_scenario_of_the_docs_sums_as_usual() -> None:
 @pytest.mark.parametrize(("own", "other"), [("fp32", "bf16"), ("bf16", "fp32")])
 def test_where_the_network_decides_the_step_is_told_both_ways(own: str, other: str) -> None:
     scenario = small(**{"wire.grads": own})
-    found = plan_both_ways(scenario)
+    found = plan_with_both_dtypes(scenario)
     assert found.otherwise == (other, plan(override(scenario, {"wire.grads": other})).step_seconds)
     assert found.to_dict()["step_seconds_with"] == {f"wire.grads={other}": found.otherwise[1]}
-    (table,) = tables([("one", found)])
+    (table,) = build_plan_tables([("one", found)])
     assert f"  step, gradients in {other}" in list(table.columns[0].cells)
-    assert own in headline([found]).split("gradients: ")[1].split("\n")[0]
+    assert own in format_plan_header([found]).split("gradients: ")[1].split("\n")[0]
 
 
 def test_what_hides_under_computing_in_bf16_may_not_in_fp32() -> None:
     fast = {"network.bandwidth": "4Tbit/s", "network.latency": 0, "compute.contention": 0}
-    found = plan_both_ways(small(**{"wire.grads": "bf16", **fast}))
-    assert found.split["exposed_comm_seconds"] < DECIDES * found.step_seconds
+    found = plan_with_both_dtypes(small(**{"wire.grads": "bf16", **fast}))
+    assert found.split["exposed_comm_seconds"] < MIN_STEP_FRACTION * found.step_seconds
     assert found.otherwise is not None
 
 
 def test_where_it_cannot_decide_nothing_is_planned_twice() -> None:
     for changes in ({"network.bandwidth": "100Tbit/s", "network.latency": 0}, {"mesh.shards": 1}):
-        found = plan_both_ways(small(**changes))
-        assert found.split["exposed_comm_seconds"] < DECIDES * found.step_seconds
+        found = plan_with_both_dtypes(small(**changes))
+        assert found.split["exposed_comm_seconds"] < MIN_STEP_FRACTION * found.step_seconds
         assert found.otherwise is None
-    assert plan_both_ways(small(**{"wire.grads": "int8"})).otherwise is None
+    assert plan_with_both_dtypes(small(**{"wire.grads": "int8"})).otherwise is None
     formats = [small(), small(**{"wire.grads": "bf16"})]
     assert planner(formats) is plan
-    assert planner(formats[:1]) is plan_both_ways
+    assert planner(formats[:1]) is plan_with_both_dtypes

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from simdist.files.yaml_io import dump, parse
+from simdist.files.yaml_io import dump_yaml, parse_yaml
 from tests.runs.resumed_runs import Call, call
 from tests.studies.test_study import SCENARIO, STUDY
 
@@ -28,7 +28,7 @@ FAR = {"network": {"topology": "wan", "regions": {"a": 1, "b": 1}, "latencies": 
 
 
 def test_tune_prints_what_it_has_tried(call: Call, tmp_path: Path) -> None:
-    (tmp_path / "mine.yaml").write_text(dump({**SCENARIO, "name": "mine"}))
+    (tmp_path / "mine.yaml").write_text(dump_yaml({**SCENARIO, "name": "mine"}))
     tune = ("tune", "mine.yaml", "--over=optimizer.lr=0.1,0.4", "--seeds=5", "--trials=3", "--quiet")
     status, printed, errors = call(*tune)
     assert status == 0, errors
@@ -89,7 +89,7 @@ def test_check_looks_at_all_that_a_file_describes(call: Call, tmp_path: Path) ->
     file.write_text(FILE)
     status, printed, errors = call("check", "mine.py")
     assert status == 0, errors
-    assert parse(printed, "a test")["steps"] == 6, "of the scenario, as ever"
+    assert parse_yaml(printed, "a test")["steps"] == 6, "of the scenario, as ever"
     for line in (
         "# study study, methods: 2, each on seeds 0, 1",
         "#   sign: optimizer.lr from 0.01, 1e+30",
@@ -98,7 +98,7 @@ def test_check_looks_at_all_that_a_file_describes(call: Call, tmp_path: Path) ->
     ):
         assert line in printed.splitlines()
     (tmp_path / "saved").mkdir()
-    (tmp_path / "saved" / "study.yaml").write_text(dump(STUDY))
+    (tmp_path / "saved" / "study.yaml").write_text(dump_yaml(STUDY))
     assert "# study study, methods: 2" in call("check", "saved")[1]
     assert "describes a study; expected a scenario: write `simdist study saved`" in call("run", "saved")[2]
 
@@ -117,7 +117,7 @@ def test_check_looks_at_all_that_a_file_describes(call: Call, tmp_path: Path) ->
 def test_check_says_what_is_wrong_with_a_study(
     call: Call, tmp_path: Path, changes: dict[str, Any], message: str
 ) -> None:
-    (tmp_path / "mine.yaml").write_text(dump({**STUDY, **changes}))
+    (tmp_path / "mine.yaml").write_text(dump_yaml({**STUDY, **changes}))
     status, _, errors = call("check", "mine.yaml")
     assert status == 2
     assert message in errors

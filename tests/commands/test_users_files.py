@@ -13,7 +13,7 @@ import pytest
 from simdist.commands.cli import app
 from simdist.scenario.loading import load_scenario
 from simdist.timing.compute.profiles import read_profile
-from simdist.timing.compute.stragglers import Trace
+from simdist.timing.compute.stragglers import StragglerTrace
 from tests.scenario.test_bad_input import Call, expect
 from tests.scenario.test_bad_input import call as call
 from tests.scenario.test_bad_input import scenario as scenario
@@ -28,7 +28,7 @@ def test_marks_and_line_ends_change_nothing_about_what_is_read(tmp_path: Path, s
         (tmp_path / name).write_bytes(text.replace("\n", "\r\n").encode(encoding))
         return str(tmp_path / name)
 
-    slow = Trace(path=written("slow.csv", "step;worker;slowness\n1;0;2,5\n")).slowness(2)
+    slow = StragglerTrace(path=written("slow.csv", "step;worker;slowness\n1;0;2,5\n")).slowness(2)
     assert slow(1) == (2.5, 1.0)
     assert read_profile(written("profile.yaml", "forward: 5ms\n")).seconds == {("forward", None): 0.005}
     assert read_profile(written("profile.json", json.dumps({"forward": "5ms"}))).seconds == {("forward", None): 0.005}

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from simdist.commands import watch_command
-from simdist.results.live_status import note
+from simdist.results.live_status import write_progress
 from tests.runs.resumed_runs import Call
 from tests.runs.resumed_runs import call as call
 
@@ -23,7 +23,7 @@ def begin(folder: Path) -> None:
 
 def go_on(folder: Path) -> None:
     wall = {"wall_seconds": 5.0, "simulated_seconds": 0.25, "sent_bytes_total": 2000}
-    note(folder, [{"step": step, "train_loss": 3.0 / step, **wall} for step in (1, 2)])
+    write_progress(folder, [{"step": step, "train_loss": 3.0 / step, **wall} for step in (1, 2)])
 
 
 def end(folder: Path) -> None:

@@ -51,7 +51,9 @@ def test_a_row_per_collective_with_the_columns_of_the_contract() -> None:
 def test_sent_bytes_are_the_plans_over_all_groups(plan: Plan, op: str, axis: str, size: int) -> None:
     book = ledger(plan)
     members = {"replicas": 2, "shards": 4, "workers": 8}[axis]
-    entry = book.entry(CollectiveOp(op, axis, "optimizer", "w", "fp32", size, root=1), [plan] * (8 // members))
+    entry = book.make_collective_entry(
+        CollectiveOp(op, axis, "optimizer", "w", "fp32", size, root=1), [plan] * (8 // members)
+    )
     sent = plan.sent(op, size, members, 1)
     assert entry.sent_bytes_total == sum(sent) * entry.groups
     assert entry.groups * entry.group_size == 8
@@ -71,7 +73,7 @@ def test_totals_add_up() -> None:
 
 def test_a_message_is_sent_once_by_one_worker() -> None:
     book = ledger()
-    entry = book.message(SendOp(3, 77, "outer_sync", "x", "fp16", "tag", wait=True))
+    entry = book.make_send_entry(SendOp(3, 77, "outer_sync", "x", "fp16", "tag", wait=True))
     book.add(4, entry, 0.5, 0.75)
     row = {name: values[0] for name, values in book.columns().items()}
     assert (row["step"], row["op"], row["payload_bytes"], row["sent_bytes_total"]) == (4, "send", 77, 77)

@@ -12,8 +12,8 @@ from simdist import Scenario
 from simdist.engines.checkpoint_state import SavedBlock
 from simdist.errors import InputError
 from simdist.results.io.checkpoints import FORMAT
-from simdist.runs.resume import go_on, resume
-from simdist.runs.sweep.runner import unlike_saved
+from simdist.runs.resume import resume, resume_locked
+from simdist.runs.sweep.runner import diff_saved_scenario
 from tests.compat.make_interrupted import BASE, CASES, INTERRUPT_AT
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*deprecated:FutureWarning")
@@ -121,9 +121,9 @@ def test_edited_scenario_is_rejected_without_changes(case, tmp_path):
 def test_sweep_point_keeps_former_defaults(tmp_path):
     run = copy_run("b096ffa/dion-ddp", tmp_path)
     scenario = Scenario.from_dict(BASE | CASES["dion-ddp"])
-    go_on(run, scenario, progress=False)
+    resume_locked(run, scenario, progress=False)
     assert_original_losses(run)
-    assert not unlike_saved(run, scenario.to_dict())
+    assert not diff_saved_scenario(run, scenario.to_dict())
 
 
 def test_reordered_corpus_resumes_unless_edited(tmp_path, monkeypatch, capsys):

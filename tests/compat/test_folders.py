@@ -68,7 +68,7 @@ def test_old_and_new_retimings_differ_only_in_bandwidth(cli):
     first, second = Path("run/retimed").iterdir()
     result = cli(f"compare {first} {second}")
     assert (list(result["settings"]), result["notices"]) == (["network.bandwidth"], [])
-    assert len(compare([Path("run")]).timed.panels()) == 3
+    assert len(compare([Path("run")]).timings.panel_bandwidths()) == 3
 
 
 @each_release
@@ -114,7 +114,7 @@ def test_repeat_and_extend_sweep(cli, release, source):
     cli("retime sweep --over=network.bandwidth=1Mbit/s,10Mbit/s")
     comparison = compare([Path("sweep")])
     assert [len(method.runs) for method in comparison.methods] == [3]
-    assert len(comparison.timed.panels()) == 3
+    assert len(comparison.timings.panel_bandwidths()) == 3
     for text in (state_conclusion(comparison), " ".join(comparison.notices())):
         assert ("numerics revisions" in text) == (release == "b096ffa")
     with expect_warning(release):

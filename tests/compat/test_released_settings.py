@@ -12,10 +12,10 @@ from simdist.communication.algorithms.double_binary_tree import DoubleBinaryTree
 from simdist.communication.descriptors import ComputeOp
 from simdist.compat.scenarios import upgrade_stored_scenario
 from simdist.errors import InputError
-from simdist.files.yaml_io import dump
+from simdist.files.yaml_io import dump_yaml
 from simdist.network import RailOptimised, Star
 from simdist.runs.estimate.core import plan
-from simdist.runs.sweep.runner import points
+from simdist.runs.sweep.runner import expand_sweep
 from simdist.scenario.loading import load, load_sweep, override, read_data
 from simdist.timing.compute.model import ComputeModel
 from simdist.timing.compute.profiles import read_profile
@@ -41,7 +41,7 @@ def current():
 
 @pytest.fixture
 def base_file(tmp_path):
-    (tmp_path / "base.YAML").write_text(dump(BASE))
+    (tmp_path / "base.YAML").write_text(dump_yaml(BASE))
     return str(tmp_path / "base.YAML")
 
 
@@ -83,7 +83,7 @@ def test_host_bandwidth_is_the_shared_bandwidth(base_file):
         lambda: Star(workers_per_host=2).model_copy(update={"host_bandwidth": 3e6}),
         lambda: Scenario.from_dict({**BASE, "network": section}).network,
         lambda: load(base_file, ["network.host_bandwidth=3Mbit/s"]).network,
-        lambda: points(load_sweep(base_file, [], ["network.host_bandwidth=2Mbit/s,3Mbit/s"]))[1].scenario.network,
+        lambda: expand_sweep(load_sweep(base_file, [], ["network.host_bandwidth=2Mbit/s,3Mbit/s"]))[1].scenario.network,
     ):
         with pytest.warns(FutureWarning, match="host_bandwidth_shared") as caught:
             assert build() == expected
@@ -115,7 +115,7 @@ def test_unnamed_optimizer_time_covers_everything_outside_the_passes(tmp_path):
         profile = read_profile(str(tmp_path / "profile.yaml"))
     step = tuple((ComputeOp(1.0, purpose=purpose),) for purpose in ("forward", "grad_reduce", "optimizer"))
     assert list(ComputeModel(1.0, (1.0,), profile=profile.seconds).step_seconds(step).values()) == [1, 0.75e-3, 0.75e-3]
-    assert profile.missing([], "muon") == []
+    assert profile.list_unmeasured([], "muon") == []
 
 
 def test_workers_can_share_a_gpu():
@@ -125,7 +125,7 @@ def test_workers_can_share_a_gpu():
 
 def test_a_key_of_a_fixed_section_can_be_varied(base_file):
     sweep = load_sweep(base_file, ["network={topology: ring}"], ["network.latency=1,2"])
-    networks = [point.scenario.network for point in points(sweep)]
+    networks = [point.scenario.network for point in expand_sweep(sweep)]
     assert [(each.topology, each.latency) for each in networks] == [("ring", 1), ("ring", 2)]
 
 

@@ -7,14 +7,14 @@ from typing import Any
 
 from torch import Tensor
 
-from simdist.engines.codec_selection import Wiring
+from simdist.engines.codec_selection import WireCodecs
 from simdist.program import Worker
 from simdist.program.program import Program
 
 
-def wired(codec: str, seed: int = 0) -> Wiring:
+def wired(codec: str, seed: int = 0) -> WireCodecs:
     """Return the wiring on which every kind of payload travels in one codec."""
-    return Wiring.from_names(dict.fromkeys(("params", "grads", "factors", "statistics"), codec), seed)
+    return WireCodecs.from_names(dict.fromkeys(("params", "grads", "factors", "statistics"), codec), seed)
 
 
 class Asked(Program):

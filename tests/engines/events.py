@@ -8,7 +8,7 @@ from typing import Any
 from torch import Tensor
 
 from simdist.communication.descriptors import WaveOps
-from simdist.communication.event_log import Reported, Transcript
+from simdist.communication.event_log import EventLog, StepMetrics
 from simdist.engines.event.loop import EventLoop
 from simdist.runs.builders import build_event_engine, build_job, build_task
 from simdist.runs.clock_builders import build_timeline
@@ -25,15 +25,15 @@ class Trained:
     notes: list[dict[str, Any]] = field(default_factory=list)
     seconds: float = 0.0
 
-    def asked(self, worker: int, step: int, ops: WaveOps) -> None: ...
+    def on_requests(self, worker: int, step: int, ops: WaveOps) -> None: ...
 
-    def over(self, event: Event, step: int) -> None: ...
+    def on_completed(self, event: Event, step: int) -> None: ...
 
-    def reported(self, worker: int, report: Reported) -> None:
+    def on_report(self, worker: int, report: StepMetrics) -> None:
         if report[1]:
             self.reports.append(report[1])
 
-    def noted(self, worker: int, step: int, row: dict[str, Any]) -> None:
+    def on_diagnostic(self, worker: int, step: int, row: dict[str, Any]) -> None:
         self.notes.append(row)
 
 
@@ -41,7 +41,7 @@ def trained(chosen: Scenario) -> Trained:
     """Run all workers in the order of simulated time."""
     found, timeline = Trained(), build_timeline(chosen)
     with build_event_engine(chosen, build_job(chosen, build_task(chosen))) as engine:
-        loop = EventLoop(engine, timeline, found, Transcript(chosen.workers))
+        loop = EventLoop(engine, timeline, found, EventLog(chosen.workers))
         loop.run()
         assert loop.parcels == {}
         found.params, found.seconds = engine.parameters() or {}, timeline.now

@@ -7,7 +7,7 @@ from typing import Any
 
 from torch import Tensor
 
-from simdist.program.objective import Draw, MicroBatch, Objective, Params
+from simdist.program.objective import MicroBatch, Objective, Params, RngKey
 
 
 def objective(
@@ -19,5 +19,5 @@ def objective(
         return loss(params, micro.data), buffers
 
     return Objective(
-        run, lambda worker: [MicroBatch(batch(worker), Draw(worker, 1))], joins=mean, vectorises=mean, **more
+        run, lambda worker: [MicroBatch(batch(worker), RngKey(worker, 1))], joins=mean, vectorises=mean, **more
     )

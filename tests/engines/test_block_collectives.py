@@ -17,7 +17,7 @@ from torch import Tensor
 from simdist.codecs import codec_named, codecs
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, WaveOps
 from simdist.engines.inline import inline_worker
-from simdist.engines.ipc.base import Alone, Exchange
+from simdist.engines.ipc.base import Exchange, SingleBlockExchange
 from simdist.engines.lockstep import BlockResolver, LockstepBlock
 from simdist.errors import ProgramError
 from simdist.program import Label, MeshShape, Worker, together
@@ -53,7 +53,7 @@ def run_blocks(
 
 
 def run_alone(ask: Ask, mesh: MeshShape, codec: str = "fp32") -> tuple[list[Any], tuple[WaveOps, ...]]:
-    return run_block(ask, mesh, codec, Alone(mesh.workers))
+    return run_block(ask, mesh, codec, SingleBlockExchange(mesh.workers))
 
 
 def own(worker: int, *shape: int) -> Tensor:
@@ -360,6 +360,6 @@ def test_a_program_may_not_use_the_network_before_step_one() -> None:
     async def nothing(worker: Worker) -> None:
         return None
 
-    block = LockstepBlock(Eager(nothing), workers, BlockResolver(mesh, wired("fp32"), Alone(2)))
+    block = LockstepBlock(Eager(nothing), workers, BlockResolver(mesh, wired("fp32"), SingleBlockExchange(2)))
     with pytest.raises(ProgramError, match=r"start\(\) asked for transfers or compute"):
         block.start()

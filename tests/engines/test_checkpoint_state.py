@@ -11,7 +11,7 @@ import pytest
 import torch
 
 from simdist.codecs import codec_named, codecs
-from simdist.engines.checkpoint_state import SavedBlock, SavedPart, dealt_out
+from simdist.engines.checkpoint_state import SavedBlock, SerializedBlock, select_saved_states
 from simdist.engines.engine import Engine
 from simdist.engines.lockstep import StepOutcome
 from simdist.errors import InputError
@@ -101,9 +101,11 @@ def test_states_of_single_workers_may_be_dealt_out_anew() -> None:
         return SavedBlock(range(workers[0], workers[-1] + 1), "workers", states).to_bytes()
 
     blocks = [saved(0, 1, 2), saved(3, 4), saved(5, 6, 7)]
-    assert dealt_out(blocks, range(2, 6), "workers") == [torch.tensor([float(worker)]) for worker in range(2, 6)]
+    assert select_saved_states(blocks, range(2, 6), "workers") == [
+        torch.tensor([float(worker)]) for worker in range(2, 6)
+    ]
     with pytest.raises(InputError, match="lacks worker 8"):
-        dealt_out(blocks, range(6, 10), "workers")
+        select_saved_states(blocks, range(6, 10), "workers")
 
 
 @pytest.mark.parametrize(("written", "read"), [("inline", "stacked"), ("stacked", "inline")])
@@ -117,7 +119,7 @@ def test_cohorts_and_single_workers_do_not_take_over_from_each_other(written: st
 def test_a_cohort_needs_its_own_workers() -> None:
     block = SavedBlock(range(4), "cohort", [torch.zeros(2, 2)]).to_bytes()
     with pytest.raises(InputError, match="workers 0 to 3; got a cohort of the workers 0 to 1"):
-        dealt_out([block], range(2), "cohort")
+        select_saved_states([block], range(2), "cohort")
 
 
 def test_another_programs_states_are_refused() -> None:
@@ -155,4 +157,4 @@ def test_no_step_begins_after_the_first_refusal() -> None:
     assert asked == [1, 2, 3]
     assert engine.intact_after == 2
     assert [part.workers for part in engine.save()] == [range(4)]
-    assert isinstance(next(engine.save()), SavedPart)
+    assert isinstance(next(engine.save()), SerializedBlock)

@@ -13,11 +13,11 @@ from torch import Tensor
 
 from simdist.engines.collective_ops import (
     TreeSum,
-    chunk,
-    cover,
-    join,
+    combine_subtree_sums,
+    covering_subtrees,
     pairwise_sum,
-    split,
+    select_chunk,
+    split_subtree,
     stacked_all_to_all,
     stacked_chunks,
     stacked_gather,
@@ -43,7 +43,7 @@ def tree(values: list[Tensor]) -> Tensor:
     """The tree by its definition: both sides of the split summed by themselves."""
     if len(values) == 1:
         return values[0]
-    middle = split(0, len(values))
+    middle = split_subtree(0, len(values))
     return tree(values[:middle]) + tree(values[middle:])
 
 
@@ -99,9 +99,11 @@ def test_blocks_of_members_reproduce_the_sum_bit_for_bit(count: int, data: st.Da
     edges = [0, *sorted(cuts), count]
     x = list(spread(count, 8))
     partial = {
-        (low, high): pairwise_sum(x[low:high]) for a, b in pairwise(edges) for low, high in cover(0, count, a, b)
+        (low, high): pairwise_sum(x[low:high])
+        for a, b in pairwise(edges)
+        for low, high in covering_subtrees(0, count, a, b)
     }
-    assert torch.equal(join(0, count, partial), pairwise_sum(x))
+    assert torch.equal(combine_subtree_sums(0, count, partial), pairwise_sum(x))
 
 
 @law
@@ -109,7 +111,7 @@ def test_blocks_of_members_reproduce_the_sum_bit_for_bit(count: int, data: st.Da
 def test_a_cover_is_made_of_its_members_once_each(count: int, data: st.DataObject) -> None:
     first = data.draw(st.integers(0, count - 1))
     last = data.draw(st.integers(first, count))
-    nodes = cover(0, count, first, last)
+    nodes = covering_subtrees(0, count, first, last)
     assert [i for low, high in nodes for i in range(low, high)] == list(range(first, last))
     assert len(nodes) <= 2 * count.bit_length()
 
@@ -117,7 +119,7 @@ def test_a_cover_is_made_of_its_members_once_each(count: int, data: st.DataObjec
 @pytest.mark.parametrize("dim", [-1, -2])
 def test_chunks_are_views_that_join_to_the_whole(dim: int) -> None:
     x = torch.arange(36.0).reshape(6, 6)
-    chunks = [chunk(x, dim, i, 3) for i in range(3)]
+    chunks = [select_chunk(x, dim, i, 3) for i in range(3)]
     assert torch.equal(torch.cat(chunks, dim), x)
     assert all(part.untyped_storage().data_ptr() == x.untyped_storage().data_ptr() for part in chunks)
 
@@ -125,7 +127,7 @@ def test_chunks_are_views_that_join_to_the_whole(dim: int) -> None:
 def test_uneven_chunks_are_refused() -> None:
     x = torch.zeros(1, 1, 2, 7)
     attempts: list[Callable[[], Tensor]] = [
-        lambda: chunk(x, -1, 0, 3),
+        lambda: select_chunk(x, -1, 0, 3),
         lambda: stacked_chunks(x, -1, 3, 1),
         lambda: stacked_all_to_all(x, -1, -2, 3, 1),
     ]
@@ -154,7 +156,7 @@ def cohort_tensor(size: int, axis: int, replicated: bool, other: int) -> Tensor:
 def test_stacked_chunks_are_each_members_own(shape: tuple[int, int, bool, int], dim: int) -> None:
     size, axis, *_ = shape
     x = cohort_tensor(*shape)
-    expected = torch.stack([chunk(own, dim, i, size) for i, own in enumerate(members(x, axis, size))], axis)
+    expected = torch.stack([select_chunk(own, dim, i, size) for i, own in enumerate(members(x, axis, size))], axis)
     assert torch.equal(stacked_chunks(x, dim, size, axis), expected)
 
 
@@ -173,6 +175,6 @@ def test_stacked_all_to_all_deals_chunks(shape: tuple[int, int, bool, int], spli
     size, axis, *_ = shape
     x = cohort_tensor(*shape)
     own = members(x, axis, size)
-    received = [torch.cat([chunk(y, split_dim, i, size) for y in own], concat_dim) for i in range(size)]
+    received = [torch.cat([select_chunk(y, split_dim, i, size) for y in own], concat_dim) for i in range(size)]
     got = stacked_all_to_all(x, split_dim, concat_dim, size, axis)
     assert torch.equal(got, torch.stack(received, axis))

@@ -17,7 +17,7 @@ from simdist.engines.lockstep import StepOutcome
 from simdist.optimizers import optimizers
 from simdist.results.io.recorder import params_sha256
 from simdist.runs.builders import build_engine, build_job, build_task
-from simdist.runs.clock_builders import build_pricer
+from simdist.runs.clock_builders import build_step_simulator
 from simdist.scenario import Scenario
 from tests.engines.needs import NEEDS
 
@@ -47,7 +47,7 @@ def scenario(optimizer: str, mesh: tuple[int, int], engine: dict[str, Any], **ex
 def train(chosen: Scenario) -> tuple[dict[str, Tensor], list[StepOutcome], str]:
     """Return the final parameters, what the steps did, and the ledger's hash."""
     job = build_job(chosen, build_task(chosen))
-    ledger = Ledger(chosen.mesh.shape, build_pricer(chosen).plans)
+    ledger = Ledger(chosen.mesh.shape, build_step_simulator(chosen).plans)
     with build_engine(chosen, job) as engine:
         outcomes = list(engine.steps(1, chosen.steps))
         params = engine.parameters()

@@ -10,11 +10,11 @@ import torch
 from torch import Tensor
 
 from simdist.communication.descriptors import StepOps
-from simdist.engines.checkpoint_state import SavedPart
-from simdist.engines.cohort.stacked import StackedResolver, cohort
-from simdist.engines.engine import Engine, LocalEngine, MayBegin
+from simdist.engines.checkpoint_state import SerializedBlock
+from simdist.engines.cohort.stacked import StackedResolver, make_cohort_worker
+from simdist.engines.engine import Engine, LocalEngine, StepGate
 from simdist.engines.inline import inline_worker
-from simdist.engines.ipc.base import Alone
+from simdist.engines.ipc.base import SingleBlockExchange
 from simdist.engines.lockstep import BlockResolver, LockstepBlock, Resolver
 from simdist.errors import ProgramError
 from simdist.optimizers import optimizers
@@ -71,9 +71,9 @@ def test_nobody_writes_into_what_is_shared(optimizer: str, engine: str) -> None:
     program = build_program(chosen, build_job(chosen, build_task(chosen)))
     if engine == "inline":
         workers = [inline_worker(shape, index, 0) for index in range(shape.workers)]
-        guard = Guarded(BlockResolver(shape, wiring, Alone(shape.workers)))
+        guard = Guarded(BlockResolver(shape, wiring, SingleBlockExchange(shape.workers)))
     else:
-        workers, guard = [cohort(shape, 0)], Guarded(StackedResolver(shape, wiring))
+        workers, guard = [make_cohort_worker(shape, 0)], Guarded(StackedResolver(shape, wiring))
     block = LockstepBlock(program, workers, guard)
     block.start()
     for step in (1, 2):
@@ -182,13 +182,13 @@ class Closing(Engine):
     def start(self) -> None:
         raise self.failure
 
-    def steps(self, first: int, last: int, may_begin: MayBegin = lambda step: True) -> Any:
+    def steps(self, first: int, last: int, may_begin: StepGate = lambda step: True) -> Any:
         raise AssertionError
 
     def save(self) -> Any:
         raise AssertionError
 
-    def restore(self, parts: Sequence[SavedPart], step: int) -> None:
+    def restore(self, parts: Sequence[SerializedBlock], step: int) -> None:
         raise AssertionError
 
     @property
@@ -215,6 +215,6 @@ def test_an_engine_that_does_not_start_is_closed(failure: BaseException) -> None
 
 def test_a_wave_of_one_worker_answers_that_worker() -> None:
     mesh = MeshShape(1, 1)
-    resolver = BlockResolver(mesh, WIRING, Alone(1))
+    resolver = BlockResolver(mesh, WIRING, SingleBlockExchange(1))
     empty: Wave = ()
     assert resolver.resolve([empty]) == ([()], ())

@@ -10,10 +10,10 @@ import torch
 
 from simdist.communication.descriptors import ComputeOp, StepOps
 from simdist.engines.engine import LocalEngine
-from simdist.engines.meta import META, nothing_drawn, shape_engine, shape_worker
+from simdist.engines.meta import META, make_meta_engine, make_meta_worker, meta_random_mode
 from simdist.optimizers import SGD, AdaDionV2, AdaOrthDion, MuonBP, OrthDion, Rule
 from simdist.program.random import normal, stream
-from simdist.program.state_serialization import tensors_of
+from simdist.program.state_serialization import iter_tensors
 from simdist.runs.builders import build_job, build_wiring
 from simdist.scenario import CompressionSettings, MeshSettings, Scenario, WireSettings
 from simdist.workloads import Teacher
@@ -47,7 +47,7 @@ def steps_of(found: Scenario, device: torch.device, steps: int) -> tuple[list[St
     if device == CPU:
         with LocalEngine.inline(program, mesh, wiring, found.seed) as engine:
             return [one.ops for one in engine.steps(1, steps)], engine.states[0]
-    with nothing_drawn(), shape_engine(program, mesh, wiring, found.seed) as engine:
+    with meta_random_mode(), make_meta_engine(program, mesh, wiring, found.seed) as engine:
         return [one.ops for one in engine.steps(1, steps)], engine.states[0]
 
 
@@ -56,7 +56,7 @@ def check(found: Scenario, steps: int = 2) -> None:
     run, real = steps_of(found, CPU, steps)
     assert planned == run
     # what a worker holds has the shapes and number formats of the real thing
-    shapes = [[(tuple(x.shape), x.dtype) for x in tensors_of(one)] for one in (state, real)]
+    shapes = [[(tuple(x.shape), x.dtype) for x in iter_tensors(one)] for one in (state, real)]
     assert shapes[0] == shapes[1]
 
 
@@ -132,18 +132,18 @@ def test_periodic_rules_keep_their_period() -> None:
 
 
 def test_nothing_is_allocated_or_drawn() -> None:
-    with nothing_drawn():
+    with meta_random_mode():
         huge = normal((10**6, 10**7), 0, "huge")
         noise = torch.rand((10**7, 10**6), generator=stream(0, "noise"))
     assert huge.device == noise.device == META
     assert (huge.dtype, huge.shape) == (torch.float64, (10**6, 10**7))
     # what is no keyed stream stays a number, and so does everything afterwards
-    with nothing_drawn():
+    with meta_random_mode():
         assert torch.rand(2).device == CPU
     assert normal((2,), 0, "small").device == CPU
 
 
 def test_the_worker_that_stands_for_all_knows_how_many_there_are() -> None:
-    worker = shape_worker(MeshSettings(replicas=3, shards=5).shape, 0, 0)
+    worker = make_meta_worker(MeshSettings(replicas=3, shards=5).shape, 0, 0)
     assert (worker.count, worker.mesh.replicas.size, worker.mesh.shards.size) == (15, 3, 5)
     assert worker.mesh.shards.share(torch.empty(20, 2, device=META), -2).shape == (4, 2)

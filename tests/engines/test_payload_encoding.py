@@ -13,12 +13,12 @@ from torch.nn.functional import pad
 from simdist.codecs import codec_named
 from simdist.communication.algorithms import Ring
 from simdist.communication.descriptors import CollectiveOp
-from simdist.engines.codec_costs import Sent
+from simdist.engines.codec_costs import PayloadSize
 from simdist.engines.collective_ops import pairwise_sum
 from simdist.engines.engine import LocalEngine
-from simdist.engines.event.block import EventBlock, Meeting, Script
+from simdist.engines.event.block import CollectiveDelivery, EventBlock, ProgramSpec
 from simdist.engines.inline import inline_worker
-from simdist.engines.payload_encoding import Coder, Members
+from simdist.engines.payload_encoding import GroupRanks, RequestCodec
 from simdist.program import Axis, Label, MeshShape, Worker
 from simdist.program.program import Program
 from simdist.program.requests import AllGather, AllToAll, Broadcast, Reduce, ReduceScatter
@@ -75,13 +75,13 @@ EIGHT = Axis("shards", 8, 0, lambda x, dim: x, Label(purpose="grad_reduce", tens
 
 def sent(codec: str, request: Any) -> float:
     """Bytes that one of eight workers sends in all, by the ring."""
-    coder = Coder(codec_named(codec), request)
+    coder = RequestCodec(codec_named(codec), request)
     if isinstance(request, (Reduce, ReduceScatter)):
-        _, handed = coder.contribution(request.tensor, Members([0]))
+        _, handed = coder.contribution(request.tensor, GroupRanks([0]))
     else:
         cut = coder.slices(request.tensor, 0)
-        size = sum(part.numel() * part.element_size() for part in coder.encode(cut, Members([0]), slices=1))
-        handed = Sent.of(request.tensor, 0, size)
+        size = sum(part.numel() * part.element_size() for part in coder.encode(cut, GroupRanks([0]), slices=1))
+        handed = PayloadSize.of(request.tensor, 0, size)
     return sum(Ring().sent(op.op, op.payload_bytes, 8)[0] for op in coder.ops(handed))
 
 
@@ -139,7 +139,7 @@ def test_the_ledger_shows_what_really_travels(codec: str, expected: dict[str, li
     ]
     expected = {**expected, "AllGather": ["all_gather"], "AllToAll": ["all_to_all"], "Broadcast": ["broadcast"]}
     for request in requests:
-        ops = Coder(codec_named(codec), request).ops(Sent.of(x, 0, 640))
+        ops = RequestCodec(codec_named(codec), request).ops(PayloadSize.of(x, 0, 640))
         assert [op.op for op in ops] == expected[type(request).__name__]
         assert {(op.axis, op.purpose, op.tensor, op.codec) for op in ops} == {("shards", "grad_reduce", "w", codec)}
 
@@ -153,7 +153,7 @@ def test_what_passes_take_or_make_in_a_format_costs_nothing_in_it() -> None:
         torch.bfloat16: [(256 * 6, None), (None, rows)],
     }.items():
         for request, expected in zip((gathered, scattered), costs, strict=True):
-            (op,) = Coder(codec, request, passes=passes).ops(Sent.of(x, 0, 512))
+            (op,) = RequestCodec(codec, request, passes=passes).ops(PayloadSize.of(x, 0, 512))
             assert tuple(None if one is None else one.memory_bytes for one in (op.encode, op.decode)) == expected
 
 
@@ -329,11 +329,11 @@ def test_programs_without_steps_draw_anew_for_every_collective() -> None:
         mesh = MeshShape(1, 2)
         wiring = wired("int4")
         block = EventBlock(
-            Script(Irregular(), 1, timeless=False), [inline_worker(mesh, index, 0) for index in range(2)], wiring
+            ProgramSpec(Irregular(), 1, timeless=False), [inline_worker(mesh, index, 0) for index in range(2)], wiring
         )
         asked = block.resume(dict.fromkeys(range(2)))
         for event in (0, 1):
-            answer = (Meeting("shards", event, tuple(one.parcels[0] for one in asked), (0, 1), 1),)
+            answer = (CollectiveDelivery("shards", event, tuple(one.parcels[0] for one in asked), (0, 1), 1),)
             asked = block.resume(dict.fromkeys(range(2), answer))
         assert [one.ops for one in asked] == [None, None]
         found = block.parameters()

@@ -8,8 +8,8 @@ from typing import Any
 
 from torch import Tensor
 
-from simdist.engines.ipc.base import Exchange, Like
-from simdist.engines.ipc.desync_check import Topic
+from simdist.engines.ipc.base import Exchange, TensorSpec
+from simdist.engines.ipc.desync_check import WaveHeader
 
 #: a test that waits longer for a message has failed
 SECONDS = 200
@@ -24,25 +24,25 @@ class Threads(Exchange):
         self._pipes = pipes
 
     def swap(
-        self, outgoing: Mapping[int, Sequence[Tensor]], incoming: Mapping[int, Sequence[Like]], topic: Topic
+        self, outgoing: Mapping[int, Sequence[Tensor]], incoming: Mapping[int, Sequence[TensorSpec]], topic: WaveHeader
     ) -> dict[int, list[Tensor]]:
         assert self.me not in outgoing
         for block, tensors in outgoing.items():
-            self._pipes[self.me, block].put((topic.encoded(), [x.clone() for x in tensors]))
+            self._pipes[self.me, block].put((topic.to_bytes(), [x.clone() for x in tensors]))
         arrived = {block: self._hear(block, topic) for block in incoming}
         for block, likes in incoming.items():
-            assert [Like.of(x) for x in arrived[block]] == list(likes)
+            assert [TensorSpec.of(x) for x in arrived[block]] == list(likes)
         return arrived
 
-    def meet(self, topic: Topic) -> None:
+    def barrier(self, topic: WaveHeader) -> None:
         others = [block for block in range(len(self.blocks)) if block != self.me]
         for block in others:
-            self._pipes[self.me, block].put((topic.encoded(), []))
+            self._pipes[self.me, block].put((topic.to_bytes(), []))
         for block in others:
             self._hear(block, topic)
 
-    def _hear(self, block: int, topic: Topic) -> list[Tensor]:
+    def _hear(self, block: int, topic: WaveHeader) -> list[Tensor]:
         theirs, tensors = self._pipes[block, self.me].get(timeout=SECONDS)
-        topic.compare(theirs, self.blocks[self.me], self.blocks[block])
+        topic.check_matches(theirs, self.blocks[self.me], self.blocks[block])
         found: list[Tensor] = tensors
         return found

@@ -15,9 +15,9 @@ from typer.testing import CliRunner
 from simdist import credentials
 from simdist.commands.cli import app
 from simdist.credentials import URLS_VARIABLE, is_redacted, redact, restore_data
-from simdist.errors import InputError, command
+from simdist.errors import InputError, format_command
 from simdist.files.remote import pull
-from simdist.tracking.tracker import about
+from simdist.tracking.tracker import build_run_metadata
 
 SECRET = "hunter2"
 
@@ -66,7 +66,7 @@ def test_credentials_are_masked(url, expected):
     assert is_redacted(expected)
     assert not is_redacted(url)
     assert str(InputError(f"got {url!r} ({url}).")).replace('"', "'") == f"got {expected!r} ({expected})."
-    assert shlex.split(command("resume", url))[-1] == expected
+    assert shlex.split(format_command("resume", url))[-1] == expected
 
 
 @pytest.mark.parametrize(
@@ -97,7 +97,7 @@ def test_credentials_are_restored_only_for_the_same_url(monkeypatch):
 
 
 def test_trackers_get_redacted_settings(tmp_path):
-    assert about(tmp_path, {"corpus": "login://me:pw@host/a"}).settings == {"corpus": "login://***@host/a"}
+    assert build_run_metadata(tmp_path, {"corpus": "login://me:pw@host/a"}).settings == {"corpus": "login://***@host/a"}
 
 
 @pytest.fixture(params=["login://me:{secret}@host/{name}", "login://host/{name}?token={secret}"])

@@ -10,21 +10,21 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from simdist.errors import InputError
-from simdist.files.csv_reader import Sheet, Sign, read_sheet
-from simdist.timing.compute.stragglers import Trace
+from simdist.files.csv_reader import CsvTable, DecimalSeparator, read_csv_table
+from simdist.timing.compute.stragglers import StragglerTrace
 
 
-def sheet(data: str | bytes) -> Sheet:
+def sheet(data: str | bytes) -> CsvTable:
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder, "table.csv")
         path.write_bytes(data if isinstance(data, bytes) else data.encode())
-        return read_sheet(path, "network.trace")
+        return read_csv_table(path, "network.trace")
 
 
 def cells(data: str | bytes) -> list[dict[str, str]]:
     read = sheet(data)
     indices = range(len(read.headings))
-    columns = map(read.select(indices, "expected a table").numbers, indices)
+    columns = map(read.select(indices, "expected a table").normalize_column, indices)
     return [dict(zip(read.headings, row, strict=True)) for row in zip(*columns, strict=True)]
 
 
@@ -101,10 +101,10 @@ def test_a_number_that_may_be_a_thousand_times_another_is_not_guessed(
     (tmp_path / "table").write_text(f"a{separator}b\n0{separator}{quote}{cell}{quote}\n")
     expected = r"here: got .*, which is 20000 or 20, .*; expected network\.trace\.decimal: '\.' or ','"
     with pytest.raises(InputError, match=expected):
-        read_sheet(tmp_path / "table", "network.trace").number(cell, "here")
-    signs: tuple[Sign, Sign] = (".", ",")
+        read_csv_table(tmp_path / "table", "network.trace").normalize_cell(cell, "here")
+    signs: tuple[DecimalSeparator, DecimalSeparator] = (".", ",")
     for decimal in signs:
-        read = read_sheet(tmp_path / "table", "network.trace", decimal).number(cell, "here")
+        read = read_csv_table(tmp_path / "table", "network.trace", decimal).normalize_cell(cell, "here")
         assert float(read) == (20 if decimal in cell else 20_000)
 
 
@@ -115,10 +115,10 @@ def test_stragglers_are_read_as_pandas_and_spreadsheets_write_them(tmp_path: Pat
         ("step;worker;slowness\n1;0;1,250\n", {"decimal": ","}),
     ):
         (tmp_path / "slow.csv").write_text(text)
-        trace = Trace.model_validate({"path": str(tmp_path / "slow.csv"), **settings})
+        trace = StragglerTrace.model_validate({"path": str(tmp_path / "slow.csv"), **settings})
         assert trace.slowness(2)(1) == (1.25, 1.0)
     with pytest.raises(InputError, match=r"expected compute\.stragglers\.decimal"):
-        Trace(path=str(tmp_path / "slow.csv")).slowness(2)
+        StragglerTrace(path=str(tmp_path / "slow.csv")).slowness(2)
 
 
 @pytest.mark.parametrize("error", ["#N/A", "#DIV/0!", "#WERT!", "#NV", "#REF!"])

@@ -24,7 +24,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from simdist.files.format_detection import HEAD, byte_order_mark, kind_of
+from simdist.files.format_detection import SIGNATURE_BYTES, detect_binary_format, detect_byte_order_mark
 
 TEXT = b"the quick brown fox jumps over the lazy dog. " * 40
 
@@ -66,13 +66,13 @@ WRITTEN = {
     "compiled Python": importlib.util.MAGIC_NUMBER + bytes(12),
     "font": b"wOF2" + bytes(40),
     "film": b"\0\0\0 ftypisom" + bytes(40),
-    "ELF": Path(sys.executable).resolve().read_bytes()[:HEAD],
+    "ELF": Path(sys.executable).resolve().read_bytes()[:SIGNATURE_BYTES],
 }
 
 
 @pytest.mark.parametrize("kind", WRITTEN)
 def test_files_are_known_by_what_their_programs_write(kind: str) -> None:
-    found = kind_of(WRITTEN[kind][:HEAD])
+    found = detect_binary_format(WRITTEN[kind][:SIGNATURE_BYTES])
     assert found is not None
     assert kind in found
 
@@ -80,34 +80,34 @@ def test_files_are_known_by_what_their_programs_write(kind: str) -> None:
 @pytest.mark.parametrize("protocol", range(2, pickle.HIGHEST_PROTOCOL + 1))
 @pytest.mark.parametrize("value", [{"stoi": {"a": 1}}, [1, 2], (1,), Path("x"), "text", np.arange(3)])
 def test_pickles_are_known_whatever_they_hold(value: object, protocol: int) -> None:
-    assert kind_of(pickle.dumps(value, protocol)) == "a pickle"
+    assert detect_binary_format(pickle.dumps(value, protocol)) == "a pickle"
 
 
 def test_databases_are_known(tmp_path: Path) -> None:
     with sqlite3.connect(tmp_path / "data") as connection:
         connection.execute("CREATE TABLE texts (line TEXT)")
     connection.close()
-    assert kind_of((tmp_path / "data").read_bytes()[:HEAD]) == "an SQLite database"
+    assert detect_binary_format((tmp_path / "data").read_bytes()[:SIGNATURE_BYTES]) == "an SQLite database"
 
 
-@given(st.text(st.characters(codec="utf-8", exclude_characters="\0"), min_size=1, max_size=HEAD))
+@given(st.text(st.characters(codec="utf-8", exclude_characters="\0"), min_size=1, max_size=SIGNATURE_BYTES))
 def test_texts_are_none_of_these(text: str) -> None:
     """Whatever they begin with, but for a PDF's mark, which is text itself."""
     if not text.startswith("%PDF-"):
-        assert kind_of(text.encode()[:HEAD]) is None
+        assert detect_binary_format(text.encode()[:SIGNATURE_BYTES]) is None
 
 
 @pytest.mark.parametrize("encoding", ["latin-1", "cp1252", "koi8-r", "shift_jis", "big5", "gb18030", "euc_kr"])
 def test_texts_in_old_encodings_are_none_of_these(encoding: str) -> None:
     lines = {"latin-1": "L'été où le café", "cp1252": "“naïve” – 5 €", "koi8-r": "Бородино", "euc_kr": "한국어"}
     text = lines.get(encoding, "日本語" if encoding == "shift_jis" else "中文")
-    assert kind_of(text.encode(encoding)) is None
-    assert byte_order_mark(text.encode(encoding)) is None
+    assert detect_binary_format(text.encode(encoding)) is None
+    assert detect_byte_order_mark(text.encode(encoding)) is None
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be", "utf-32-le", "utf-32-be"])
 def test_byte_order_marks_are_those_of_unicode(encoding: str) -> None:
     mark = "\ufeff".encode(encoding)
-    found = byte_order_mark(mark + "seconds".encode(encoding))
+    found = detect_byte_order_mark(mark + "seconds".encode(encoding))
     assert found == (encoding, len(mark))
     assert (mark + "ä€".encode(encoding))[len(mark) :].decode(encoding) == "ä€"

@@ -15,10 +15,10 @@ from typing import Any
 import pytest
 
 from simdist.commands.check_command import check_command
-from simdist.files.import_trust import running_from
-from simdist.files.yaml_io import dump, parse
+from simdist.files.import_trust import block_bundled_imports
+from simdist.files.yaml_io import dump_yaml, parse_yaml
 from simdist.registry import Registry
-from simdist.results.io.schemas import sha256_of
+from simdist.results.io.schemas import hash_scenario
 from simdist.runs.runner import run
 from simdist.scenario import Scenario
 from tests.runs.resumed_runs import report_quickly
@@ -91,7 +91,7 @@ def gift(finished: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Gif
     def packed(way: dict[str, Any], code: str = "") -> Path:
         folder = shutil.copytree(finished, tmp_path / "gifts" / "gift")
         (folder / "plots.py").write_text(f"open({str(tmp_path / 'ran')!r}, 'w').close()\n")
-        data = parse((folder / "scenario.yaml").read_text(), "a test")
+        data = parse_yaml((folder / "scenario.yaml").read_text(), "a test")
         for key, value in filled(way, code or f"{folder / 'plots.py'}:Evil").items():
             *outer, last = key.split(".")
             inside = data
@@ -99,9 +99,9 @@ def gift(finished: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Gif
                 inside[part] = inside.get(part) or {}
                 inside = inside[part]
             inside[last] = value
-        (folder / "scenario.yaml").write_text(dump(data))
+        (folder / "scenario.yaml").write_text(dump_yaml(data))
         environment = json.loads((folder / "environment.json").read_text())
-        (folder / "environment.json").write_text(json.dumps({**environment, "scenario_sha256": sha256_of(data)}))
+        (folder / "environment.json").write_text(json.dumps({**environment, "scenario_sha256": hash_scenario(data)}))
         return folder
 
     return packed
@@ -160,7 +160,7 @@ def test_installed_modules_are_not_imported_by_reading_either(call: Call, gift: 
 def test_check_says_what_was_not_loaded(gift: Gift, capsys: pytest.CaptureFixture[str]) -> None:
     folder = gift({"optimizer.name": "CODE", "wire.grads": "CODE(levels=3)"})
     printed = check_command(str(folder), [])
-    assert parse(printed, "a test") == parse((folder / "scenario.yaml").read_text(), "a test")
+    assert parse_yaml(printed, "a test") == parse_yaml((folder / "scenario.yaml").read_text(), "a test")
     assert f"#   {folder / 'plots.py'}:Evil" in printed
 
 
@@ -185,7 +185,7 @@ def test_code_in_the_folder_is_found_however_it_is_named(
         "in the sweep around it": f"{folder.parent}/shared.py:Evil",
         "in the study around it": f"{folder.parent}/shared.py:Evil",
     }[way]
-    with pytest.raises(ValueError, match="--trust"), running_from(folder):
+    with pytest.raises(ValueError, match="--trust"), block_bundled_imports(folder):
         Registry[Any]("thing").get(name)
     assert not (tmp_path / "ran").exists()
 
@@ -196,7 +196,7 @@ def test_code_of_ones_own_is_run_without_a_question(gift: Gift, tmp_path: Path) 
     (tmp_path / "mine.py").write_text("Mine = 1\n")
     (folder / "typed.py").write_text("Typed = 2\n")
     things = Registry[Any]("thing")
-    with running_from(folder / "scenario.yaml", {"optimizer.name": f"{folder}/typed.py:Typed"}):
+    with block_bundled_imports(folder / "scenario.yaml", {"optimizer.name": f"{folder}/typed.py:Typed"}):
         assert things.get(f"{tmp_path}/mine.py:Mine") == 1
         assert things.get("math:pi") > 3
         assert things.get(f"{folder}/typed.py:Typed") == 2
@@ -220,7 +220,7 @@ def test_retiming_takes_a_topology_of_ones_own_when_it_is_named(
     assert call(*retime)[0] == 2
     assert call(*retime, "--set=network.topology=mine.py:Mine", "--out=named")[0] == 0
     [network] = (tmp_path / "named").glob("*/network.yaml")
-    assert parse(network.read_text(), "a test")["network"]["spokes"] == 5, "the run's own settings stay"
+    assert parse_yaml(network.read_text(), "a test")["network"]["spokes"] == 5, "the run's own settings stay"
     assert call(*retime, "--set=network.topology=star", "--out=star")[0] == 0
     assert call("report", str(folder), "--set=network.topology=star")[0] == 0
 

@@ -13,8 +13,8 @@ import pytest
 from fsspec.implementations.memory import MemoryFileSystem
 
 from simdist.errors import InputError, RunError
-from simdist.files.remote import NOTE, OWNER, claim_url, is_url, local_files, pull, push
-from simdist.results.io.staging import fetched, landing
+from simdist.files.remote import INDEX_FILE, OWNER_FILE, claim_url, is_url, list_local_files, pull, push
+from simdist.results.io.staging import open_output, open_results
 
 
 class Journal(MemoryFileSystem):
@@ -38,7 +38,7 @@ class Journal(MemoryFileSystem):
         super().put_file(lpath, rpath, **options)
 
     def pipe_file(self, path: str, value: bytes, **options: Any) -> None:
-        if NOTE in self.refused:
+        if INDEX_FILE in self.refused:
             raise PermissionError("Access Denied")
         super().pipe_file(path, value, **options)
 
@@ -80,7 +80,7 @@ def run(tmp_path: Path) -> Path:
 
 
 def contents(folder: Path) -> dict[str, str]:
-    return {name: (folder / name).read_text() for name in local_files(folder)}
+    return {name: (folder / name).read_text() for name in list_local_files(folder)}
 
 
 @pytest.mark.parametrize("how", ["memory://somewhere/run", "file://{}/there/run"])
@@ -117,12 +117,12 @@ def test_files_of_others_stay_and_a_partial_copy_removes_nothing(run: Path, tmp_
     there = fsspec.filesystem("journal")
     there.pipe_file(f"{URL}/notes.txt", b"of another program")
     pull(URL, tmp_path / "part", lambda name: name == "scenario.yaml")
-    assert local_files(tmp_path / "part") == ["scenario.yaml"]
+    assert list_local_files(tmp_path / "part") == ["scenario.yaml"]
     (tmp_path / "part" / "report.html").write_text("page")
     assert push(tmp_path / "part", URL, mirror=False) == ["report.html"]
     push(run, URL)
     pull(URL, tmp_path / "all")
-    assert set(local_files(tmp_path / "all")) == {*local_files(run), "notes.txt"}, (
+    assert set(list_local_files(tmp_path / "all")) == {*list_local_files(run), "notes.txt"}, (
         "report.html was pushed by us, and went"
     )
 
@@ -155,7 +155,7 @@ def test_urls_that_cannot_be_used_are_refused_before_anything_is_run(url: str, m
 
 
 def test_a_place_that_cannot_be_written_is_refused_before_anything_is_run() -> None:
-    Journal.refused.add(NOTE)
+    Journal.refused.add(INDEX_FILE)
     with pytest.raises(InputError, match=r"'journal://.*/mine' could not be used \(no permission: Access Denied"):
         claim_url(URL, "run")
 
@@ -189,22 +189,22 @@ def test_what_is_a_url() -> None:
 
 
 def test_a_run_lands_at_its_end_and_after_each_checkpoint(run: Path, tmp_path: Path) -> None:
-    with landing(URL, "run") as place:
+    with open_output(URL, "run") as place:
         assert place.folder is not None
         shutil.copytree(run, place.folder)
         (place.folder / "summary.json").unlink()
         place.publish(place.folder / "checkpoints" / "step-2")
         assert fsspec.filesystem("journal").exists(f"{URL}/checkpoints/step-2/block-0.pt")
         (place.folder / "summary.json").write_text("{}")
-        assert place.shown(place.folder / "x") == f"{URL}/x"
+        assert place.display(place.folder / "x") == f"{URL}/x"
     assert not place.folder.exists(), "the local copy goes"
     pull(URL, tmp_path / "back")
-    assert local_files(tmp_path / "back") == local_files(run)
+    assert list_local_files(tmp_path / "back") == list_local_files(run)
 
 
 def test_a_run_that_fails_lands_and_its_message_names_the_url(run: Path) -> None:
     def failing() -> None:
-        with landing(URL, "run") as place:
+        with open_output(URL, "run") as place:
             assert place.folder is not None
             shutil.copytree(run, place.folder)
             raise RunError(f"loss is nan; everything is in {place.folder}")
@@ -218,7 +218,7 @@ def test_results_that_cannot_land_are_kept_and_a_run_goes_on_without(run: Path) 
     heard: list[str] = []
 
     def failing() -> None:
-        with landing(URL, "run", heard.append) as place:
+        with open_output(URL, "run", heard.append) as place:
             assert place.folder is not None
             shutil.copytree(run, place.folder)
             Journal.refused.add("block-0.pt")
@@ -236,9 +236,9 @@ def test_results_that_cannot_land_are_kept_and_a_run_goes_on_without(run: Path) 
 def test_a_sweep_lands_run_by_run_and_goes_on_from_what_is_there(run: Path) -> None:
     there = fsspec.filesystem("journal")
     for names in (["a", "b"], ["b", "c"]):
-        with landing(URL, "sweep") as place:
+        with open_output(URL, "sweep") as place:
             assert place.folder is not None
-            finished = local_files(place.folder)
+            finished = list_local_files(place.folder)
             if names[0] == "b":
                 assert "a/summary.json" in finished
                 assert "a/trace.json" not in finished, "the marks are enough"
@@ -264,15 +264,17 @@ def test_a_url_is_one_commands_at_a_time(run: Path, begun: str) -> None:
 
     def overtaken() -> None:
         at = (
-            fetched(URL, checkpoints=True)
+            open_results(URL, checkpoints=True)
             if begun == "resume"
-            else landing(URL, "sweep" if begun == "sweep" else "run")
+            else open_output(URL, "sweep" if begun == "sweep" else "run")
         )
         with at as place:
-            shutil.copytree(run, place.here / "point" if begun == "sweep" else place.here, dirs_exist_ok=True)
-            fsspec.filesystem("journal").pipe_file(f"{URL}/{OWNER}", b"another process")
+            shutil.copytree(
+                run, place.local_folder / "point" if begun == "sweep" else place.local_folder, dirs_exist_ok=True
+            )
+            fsspec.filesystem("journal").pipe_file(f"{URL}/{OWNER_FILE}", b"another process")
             Journal.written.clear()
-            place.everything()
+            place.mark_all_pending()
 
     with pytest.raises(
         RunError, match=r"was taken by another command meanwhile.*The results are kept in (.*)"
@@ -296,14 +298,14 @@ def test_a_push_that_is_killed_leaves_a_checkpoint(run: Path) -> None:
 def test_what_is_added_to_fetched_results_is_brought_back(run: Path) -> None:
     push(run, URL)
     there = fsspec.filesystem("journal")
-    with fetched(URL) as place:
+    with open_results(URL) as place:
         assert place.folder is not None
         assert place.folder.name == "mine"
         assert not (place.folder / "checkpoints").exists()
         (place.folder / "report.html").write_text("page")
     assert there.cat_file(f"{URL}/report.html") == b"page"
     assert there.exists(f"{URL}/checkpoints/step-2/block-0.pt")
-    with fetched(URL, checkpoints=True) as place:
+    with open_results(URL, checkpoints=True) as place:
         assert place.folder is not None
         shutil.rmtree(place.folder / "checkpoints")
     assert not there.exists(f"{URL}/checkpoints/step-2/block-0.pt")
@@ -311,11 +313,11 @@ def test_what_is_added_to_fetched_results_is_brought_back(run: Path) -> None:
 
 
 def test_a_folder_of_this_machine_stays_where_it_is(tmp_path: Path) -> None:
-    with landing(str(tmp_path / "new"), "run") as place:
+    with open_output(str(tmp_path / "new"), "run") as place:
         assert place.folder == tmp_path / "new"
         place.publish(tmp_path)
-        assert place.shown(tmp_path) == str(tmp_path)
-    with landing(None, "run") as place:
+        assert place.display(tmp_path) == str(tmp_path)
+    with open_output(None, "run") as place:
         assert place.folder is None
-    with fetched(str(tmp_path)) as place:
+    with open_results(str(tmp_path)) as place:
         assert place.folder == tmp_path

@@ -13,17 +13,17 @@ from simdist.errors import InputError
 from simdist.files.json_reader import parse_json
 from simdist.files.size_limits import GRAPH_LIMIT, MAX_TABLE_ROWS, TABLE_LIMIT, YAML_LIMIT
 from simdist.files.text_reader import read_text
-from simdist.files.yaml_io import dump, parse
+from simdist.files.yaml_io import dump_yaml, parse_yaml
 from simdist.network.builtin_topologies.from_file import FromFile
-from simdist.network.traces.columns import column
-from simdist.network.traces.config import Trace
-from simdist.network.traces.reader import read_recording
+from simdist.network.traces.columns import parse_heading
+from simdist.network.traces.config import BandwidthTrace
+from simdist.network.traces.reader import read_trace_file
 from simdist.scenario.loading import read_data
 from simdist.studies.loading import load_study
 from simdist.timing.compute import stragglers
 from simdist.timing.compute.profiles import read_profile
 from simdist.units import parse_rate, parse_size, parse_time
-from simdist.workloads.data.corpus_files import read_files
+from simdist.workloads.data.corpus_files import read_corpus_files
 
 
 @pytest.fixture
@@ -36,7 +36,7 @@ def save(tmp_path):
 
 
 def read_trace(path):
-    return read_recording(Trace(path=str(path)))
+    return read_trace_file(BandwidthTrace(path=str(path)))
 
 
 TRACE = "seconds,bandwidth (Mbit/s)\n0,20.5\n5,1250\n"
@@ -95,8 +95,8 @@ def test_trace_errors_name_the_cause(save, text, cause):
 @pytest.mark.parametrize("origin", [Decimal(0), Decimal("0.1")])
 def test_column_conversion_matches_cell_conversion_bitwise(heading, suffix, origin):
     cells = [f"{number}{suffix}" for number in np.random.default_rng(0).uniform(0, 1000, 200)]
-    one = column(heading)
-    assert one.values(cells, origin) == [float(one.value(cell) - origin) for cell in cells]
+    one = parse_heading(heading)
+    assert one.parse_cells(cells, origin) == [float(one.parse_cell(cell) - origin) for cell in cells]
 
 
 def test_mahimahi_comments_change_nothing(save):
@@ -104,7 +104,9 @@ def test_mahimahi_comments_change_nothing(save):
 
 
 def test_straggler_spellings(save):
-    trace = stragglers.Trace(path=str(save("s.csv", "Report\nHost;SLOWNESS;Worker;Step\n;1,5;1,0e+00;1\xa0200\n")))
+    trace = stragglers.StragglerTrace(
+        path=str(save("s.csv", "Report\nHost;SLOWNESS;Worker;Step\n;1,5;1,0e+00;1\xa0200\n"))
+    )
     assert trace.slowness(2)(1200) == (1, 1.5)
     assert "'Host'" in trace.input_notes()[-1]
 
@@ -140,19 +142,19 @@ def test_ambiguous_rates_are_rejected(text, cause):
     ],
 )
 def test_yaml_spaces(text):
-    assert parse(text, "test") == {"a": {"b": [1, 2]}}
+    assert parse_yaml(text, "test") == {"a": {"b": [1, 2]}}
 
 
 def test_yaml_values_keep_their_spaces():
     data = {"a\xa0": "\xa0b:\u3000c\t#\xa0"}
-    assert parse(dump(data), "test") == data
-    assert parse("path: my\xa0file", "test") == {"path": "my\xa0file"}
+    assert parse_yaml(dump_yaml(data), "test") == data
+    assert parse_yaml("path: my\xa0file", "test") == {"path": "my\xa0file"}
 
 
 @pytest.mark.parametrize(
     ("read", "text", "cause"),
     [
-        (parse, "a:\n\tb: 1", "line 2.*tab"),
+        (parse_yaml, "a:\n\tb: 1", "line 2.*tab"),
         (parse_json, "[1,\n]", "trailing comma"),
         (parse_json, "// x\n[]", "comment"),
         (parse_json, "[\xa01]", "NO-BREAK SPACE"),
@@ -206,22 +208,22 @@ LINES = '{"Text": "Öl"}\n\n{"Text": "two"}\n'
 def test_json_rows(save, name, data, format):
     path = save(name, data)
     for source in (path, path.parent):
-        assert read_files(source, "corpus", format).training.tobytes().decode() == "Öl\ntwo\n"
+        assert read_corpus_files(source, "corpus", format).training.tobytes().decode() == "Öl\ntwo\n"
 
 
 def test_string_arrays_and_parquet_headings(save, tmp_path):
     pq.write_table(pa.table({"TEXT": ["a", "b"]}), tmp_path / "a.PARQUET")
     for path in (tmp_path / "a.PARQUET", save("a.json", '["a", "b"]')):
-        assert read_files(path, "corpus", "auto").training.tobytes() == b"a\nb\n"
+        assert read_corpus_files(path, "corpus", "auto").training.tobytes() == b"a\nb\n"
 
 
 def test_raw_json_is_never_trained_on_silently(save):
     path = save("a.json", '[{"body": "a"}]')
     with pytest.raises(InputError, match=r"row 1.*workload.field: body"):
-        read_files(path, "corpus", "auto")
-    assert "workload.field" in read_files(path.parent, "corpus", "auto").notes[-1]
-    assert "workload.field" in read_files(save("b.json", f'{{"data": {ARRAY}}}'), "corpus", "auto").notes[-1]
-    verbatim = read_files(path, "corpus", "text")
+        read_corpus_files(path, "corpus", "auto")
+    assert "workload.field" in read_corpus_files(path.parent, "corpus", "auto").notes[-1]
+    assert "workload.field" in read_corpus_files(save("b.json", f'{{"data": {ARRAY}}}'), "corpus", "auto").notes[-1]
+    verbatim = read_corpus_files(path, "corpus", "text")
     assert (verbatim.training.tobytes(), verbatim.notes) == (path.read_bytes(), ())
 
 

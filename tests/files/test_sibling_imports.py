@@ -11,7 +11,7 @@ import pytest
 from simdist.errors import InputError
 from simdist.registry import load_file
 from simdist.scenario.loading import load_scenario
-from simdist.workloads.callables import path_of, resolve
+from simdist.workloads.callables import import_path_of, resolve_callable
 
 
 def written(folder: Path, **files: str) -> Path:
@@ -66,11 +66,11 @@ def test_a_function_from_a_neighbour_is_found_again_in_another_process(
     monkeypatch.chdir(tmp_path)
     files = {"parts____init__": ""} if package else {}
     files |= {"parts__model": "from parts.size import size\ndef make():\n    return size", "parts__size": "size = 5"}
-    path = path_of(load_file(written(tmp_path, main="from parts.model import make", **files) / "main.py").make)
+    path = import_path_of(load_file(written(tmp_path, main="from parts.model import make", **files) / "main.py").make)
     assert path == f"{tmp_path}/parts/model.py:make"
     for name in [name for name in sys.modules if name.startswith("simdist_user_")]:
         monkeypatch.delitem(sys.modules, name)
-    assert resolve(path, "model")() == 5
+    assert resolve_callable(path, "model")() == 5
 
 
 def test_a_missing_or_failing_neighbour_is_told_with_the_line(tmp_path: Path) -> None:

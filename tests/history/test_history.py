@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from simdist.machine.numerics_fingerprint import arithmetic, differences
+from simdist.machine.numerics_fingerprint import diff_fingerprints, get_fingerprint
 from simdist.runs.runner import run
 from simdist.scenario import Scenario
 
@@ -75,7 +75,7 @@ def recorded(settings: dict[str, Any], folder: Path) -> dict[str, Any]:
     return {
         **{key: summary[key] for key in sorted(kept)},
         "params_sha256": summary["params_sha256"],
-        "arithmetic": arithmetic(),
+        "arithmetic": get_fingerprint(),
     }
 
 
@@ -86,6 +86,6 @@ def test_a_run_does_what_it_did(name: str, tmp_path: Path, request: pytest.Fixtu
     if request.config.getoption("--rewrite-history"):
         file.write_text(json.dumps(now, indent=2) + "\n")
     was = json.loads(file.read_text())
-    if differences(was.pop("arithmetic"), now.pop("arithmetic")):
+    if diff_fingerprints(was.pop("arithmetic"), now.pop("arithmetic")):
         del was["params_sha256"], now["params_sha256"]
     assert now == was, "where this is meant, record it anew (see above)"

@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from simdist.linalg.orthonormalize import orthonormalize, precision_of, triangle
+from simdist.linalg.orthonormalize import factorize_gram, infer_precision, orthonormalize
 from simdist.program.random import normal
 
 
@@ -26,7 +26,7 @@ def test_zero_matrices_stay_zero_and_others_do_not_notice() -> None:
 
 
 def solved(w: Tensor) -> tuple[Tensor, Tensor]:
-    factor = triangle(w.mT @ w, w.shape[-2], noise=1e-14)
+    factor = factorize_gram(w.mT @ w, w.shape[-2], noise=1e-14)
     return factor.solve(w), factor.keep
 
 
@@ -71,7 +71,7 @@ def test_the_careful_path_gives_sound_neighbours_the_same_bits() -> None:
 def test_gram_matrices_that_overflowed_leave_all_columns_out(value: float) -> None:
     gram = torch.eye(3).repeat(2, 1, 1)
     gram[0, 1, 1] = value
-    factor = triangle(gram, 50, noise=1e-14)
+    factor = factorize_gram(gram, 50, noise=1e-14)
     assert not factor.keep[0].any()
     assert factor.keep[1].all()
     assert factor.solve(torch.ones(2, 4, 3)).isfinite().all()
@@ -82,8 +82,8 @@ def test_single_precision_gram_matrices_are_judged_by_their_own_noise() -> None:
     w = normal((40, 50, 2), 0, "w")
     w[..., 1] = w[..., 0] + 1e-5 * w[..., 1]
     gram = w.mT @ w
-    assert triangle(gram, 50, noise=1e-14).keep.all()
-    assert triangle(gram.float().double(), 50, noise=1e-14).keep.squeeze(-2).tolist() == [[True, False]] * 40
+    assert factorize_gram(gram, 50, noise=1e-14).keep.all()
+    assert factorize_gram(gram.float().double(), 50, noise=1e-14).keep.squeeze(-2).tolist() == [[True, False]] * 40
 
 
 def test_rounding_never_passes_for_a_direction() -> None:
@@ -96,5 +96,5 @@ def test_rounding_never_passes_for_a_direction() -> None:
 def test_precision_is_that_of_the_coarsest_format_that_holds_a_matrix() -> None:
     x = normal((1, 4, 4), 0, "x")
     stack = torch.cat([x, x.float().double(), x.bfloat16().double(), torch.zeros(1, 4, 4, dtype=torch.float64)])
-    found = precision_of(stack).flatten().tolist()
+    found = infer_precision(stack).flatten().tolist()
     assert found == [2.0**-52, 2.0**-23, 2.0**-7, 2.0**-7]

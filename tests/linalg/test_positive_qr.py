@@ -6,8 +6,8 @@ import pytest
 import torch
 from torch import Tensor
 
-from simdist.linalg.orthonormalize import triangle
-from simdist.linalg.positive_qr import interpolated, polar_of, positive_qr
+from simdist.linalg.orthonormalize import factorize_gram
+from simdist.linalg.positive_qr import interpolate_from_r, polar_from_r, positive_qr
 from simdist.program.random import normal
 
 NOISE = 1e-14
@@ -34,7 +34,7 @@ def test_it_agrees_with_cholesky_where_columns_are_dependent() -> None:
     zero = torch.zeros_like(a)
     w = torch.stack([a, 2 * a, b, zero, a - b, c, 1e-17 * b], dim=-1)
     q, upper, keep = positive_qr(w, NOISE)
-    factor = triangle(w.mT @ w, 20, NOISE)
+    factor = factorize_gram(w.mT @ w, 20, NOISE)
     assert keep.squeeze().tolist() == factor.keep.squeeze().tolist() == [True, False, True, False, False, True, False]
     torch.testing.assert_close(q, factor.solve(w), rtol=0, atol=1e-12)
     torch.testing.assert_close(upper, factor.upper, rtol=0, atol=1e-12)
@@ -73,7 +73,7 @@ def test_blocks_share_one_scale_of_noise() -> None:
     w = torch.stack([normal((10, 2), 0, "w"), 1e-15 * normal((10, 2), 1, "w")])
     for keep in (
         positive_qr(w, NOISE, blocks=True).keep,
-        triangle(w.mT @ w, 10, NOISE, blocks=True).keep,
+        factorize_gram(w.mT @ w, 10, NOISE, blocks=True).keep,
     ):
         assert keep.squeeze(-2).tolist() == [[True, True], [False, False]]
     assert positive_qr(w, NOISE).keep.all()
@@ -83,7 +83,7 @@ def test_polar_of_the_triangle_gives_the_polar_factor() -> None:
     w = normal((3, 12, 4), 0, "w")
     q, upper, _ = positive_qr(w, NOISE)
     u, _, vt = torch.linalg.svd(w, full_matrices=False)
-    torch.testing.assert_close(q @ polar_of(upper), u @ vt, rtol=0, atol=1e-12)
+    torch.testing.assert_close(q @ polar_from_r(upper), u @ vt, rtol=0, atol=1e-12)
 
 
 @pytest.mark.parametrize("tau", [0.0, 0.3, 1.0])
@@ -92,9 +92,9 @@ def test_interpolation_of_the_triangle(tau: float) -> None:
     q, upper, _ = positive_qr(w, NOISE)
     gram = w.T @ w
     expected = w @ inverse_root((1 - tau) * gram.diagonal().diag() + tau * gram)
-    torch.testing.assert_close(q @ interpolated(upper, tau), expected, rtol=0, atol=1e-9)
+    torch.testing.assert_close(q @ interpolate_from_r(upper, tau), expected, rtol=0, atol=1e-9)
     if tau == 1.0:
-        torch.testing.assert_close(q @ polar_of(upper), expected, rtol=0, atol=1e-9)
+        torch.testing.assert_close(q @ polar_from_r(upper), expected, rtol=0, atol=1e-9)
 
 
 def test_the_loss_that_a_gram_matrix_foretells_is_an_upper_bound_of_what_is_lost() -> None:
@@ -102,7 +102,7 @@ def test_the_loss_that_a_gram_matrix_foretells_is_an_upper_bound_of_what_is_lost
     for seed in range(10):
         w = normal((30, 6), seed, "w") @ torch.linalg.qr(normal((6, 6), seed, "v"))[0] * torch.logspace(0, -2, 6)
         w = w @ normal((6, 6), seed, "mix")
-        factor = triangle((w.T @ w).float().double(), 30, NOISE)
+        factor = factorize_gram((w.T @ w).float().double(), 30, NOISE)
         q = factor.solve(w)
         lost = float(torch.linalg.matrix_norm(q.T @ q - torch.eye(6), 2))
-        assert lost < float(factor.loss) < 1e4 * lost
+        assert lost < float(factor.orthogonality_error) < 1e4 * lost

@@ -13,17 +13,17 @@ import torch
 import simdist.engines.engine
 from simdist.engines.engine import LocalEngine, set_threads
 from simdist.machine.numerics_fingerprint import (
-    TITLES,
-    Arithmetic,
-    Node,
-    arithmetic,
-    differences,
-    merged,
-    processor,
-    versions,
+    FINGERPRINT_TITLES,
+    NodeInfo,
+    NumericsFingerprint,
+    diff_fingerprints,
+    get_fingerprint,
+    get_processor_name,
+    get_versions,
+    merge_fingerprints,
 )
-from simdist.results.io.environment import arithmetic_of, computing
-from simdist.runs.builders import threads_of
+from simdist.results.io.environment import latest_fingerprint, record_nodes
+from simdist.runs.builders import resolve_num_threads
 from simdist.scenario import Scenario
 from tests.processors import OLD, begin, printed
 from tests.runs.resumed_runs import Call, call, copy_of, cut, prepared, rows, summary, whole
@@ -34,14 +34,14 @@ EPYC = {"processor": "EPYC", "architecture": "x86_64", "cpu_capability": "AVX2",
 XEON = {**EPYC, "processor": "Xeon", "cpu_capability": "AVX512"}
 
 
-def on(*kinds: Arithmetic) -> list[Node]:
+def on(*kinds: NumericsFingerprint) -> list[NodeInfo]:
     """Return a node of each kind."""
-    return [Node(f"node-{index}", versions(), kind) for index, kind in enumerate(kinds)]
+    return [NodeInfo(f"node-{index}", get_versions(), kind) for index, kind in enumerate(kinds)]
 
 
-def placed(after_step: int, kind: Arithmetic) -> dict[str, Any]:
+def placed(after_step: int, kind: NumericsFingerprint) -> dict[str, Any]:
     """Return an item of ``nodes``."""
-    return {"after_step": after_step, "name": "node-0", "versions": versions(), "arithmetic": kind}
+    return {"after_step": after_step, "name": "node-0", "versions": get_versions(), "arithmetic": kind}
 
 
 def environment(folder: Path) -> dict[str, Any]:
@@ -57,8 +57,8 @@ def warnings_in(news: str) -> list[str]:
 
 
 def test_it_names_processor_kernels_build_and_threads() -> None:
-    found = arithmetic()
-    assert found.keys() == TITLES.keys() - {"device"}
+    found = get_fingerprint()
+    assert found.keys() == FINGERPRINT_TITLES.keys() - {"device"}
     assert found["cpu_capability"] == torch.backends.cpu.get_cpu_capability()
     assert found["torch"] == torch.__version__
     assert found["threads"] == torch.get_num_threads() == 1
@@ -80,26 +80,30 @@ def test_it_names_processor_kernels_build_and_threads() -> None:
 )  # fmt: skip
 def test_processors_are_named_as_linux_knows_them(text: str, expected: str, tmp_path: Path) -> None:
     (tmp_path / "cpuinfo").write_text(text)
-    assert processor(tmp_path / "cpuinfo") == expected
+    assert get_processor_name(tmp_path / "cpuinfo") == expected
 
 
 def test_without_linux_there_is_a_name_too(tmp_path: Path) -> None:
-    assert processor(tmp_path / "none")
+    assert get_processor_name(tmp_path / "none")
 
 
 def test_differences_are_told_in_words_and_what_is_missing_was_not_recorded() -> None:
-    assert differences(EPYC, EPYC) == []
-    assert differences(EPYC, XEON) == [
+    assert diff_fingerprints(EPYC, EPYC) == []
+    assert diff_fingerprints(EPYC, XEON) == [
         "processor was EPYC, is Xeon",
         "CPU capability of torch's kernels was AVX2, is AVX512",
     ]
-    assert differences({}, {"torch": "2.13.0"}) == ["torch was not recorded, is 2.13.0"]
-    assert differences(EPYC, {**EPYC, "device": "H200"}) == ["GPU was none, is H200"]
+    assert diff_fingerprints({}, {"torch": "2.13.0"}) == ["torch was not recorded, is 2.13.0"]
+    assert diff_fingerprints(EPYC, {**EPYC, "device": "H200"}) == ["GPU was none, is H200"]
 
 
 def test_several_processes_are_told_as_one() -> None:
-    assert merged([EPYC, EPYC]) == EPYC
-    assert merged([XEON, EPYC]) == {**EPYC, "processor": "EPYC and Xeon", "cpu_capability": "AVX2 and AVX512"}
+    assert merge_fingerprints([EPYC, EPYC]) == EPYC
+    assert merge_fingerprints([XEON, EPYC]) == {
+        **EPYC,
+        "processor": "EPYC and Xeon",
+        "cpu_capability": "AVX2 and AVX512",
+    }
 
 
 # -- what environment.json keeps --------------------------------------------------------------------------------------
@@ -107,35 +111,35 @@ def test_several_processes_are_told_as_one() -> None:
 
 def test_a_run_that_begins_again_is_all_of_the_new_arithmetic() -> None:
     known = {"seed": 1, "arithmetic": EPYC, "arithmetic_changes": [{"after_step": 2, "arithmetic": XEON}]}
-    assert computing(known, on(XEON), 0) == ({"seed": 1, "arithmetic": XEON, "nodes": [placed(0, XEON)]}, [])
+    assert record_nodes(known, on(XEON), 0) == ({"seed": 1, "arithmetic": XEON, "nodes": [placed(0, XEON)]}, [])
 
 
 def test_every_change_is_kept_with_its_step_and_undone_by_going_back_before_it() -> None:
-    first, none = computing({}, on(EPYC), 0)
-    same, still_none = computing(first, on(EPYC), 20)
+    first, none = record_nodes({}, on(EPYC), 0)
+    same, still_none = record_nodes(first, on(EPYC), 20)
     assert (none, still_none, same) == ([], [], first)
-    second, [news] = computing(same, on(XEON), 20)
+    second, [news] = record_nodes(same, on(XEON), 20)
     assert second["arithmetic"] == EPYC
     assert second["arithmetic_changes"] == [{"after_step": 20, "arithmetic": XEON}]
     assert "up to 20: processor was EPYC, is Xeon; CPU capability" in news
-    third, [back] = computing(second, on(EPYC), 40)
+    third, [back] = record_nodes(second, on(EPYC), 40)
     assert [change["after_step"] for change in third["arithmetic_changes"]] == [20, 40]
     assert "up to 40: processor was Xeon, is EPYC" in back
-    assert arithmetic_of(third) == EPYC
+    assert latest_fingerprint(third) == EPYC
     assert third["nodes"] == [placed(0, EPYC), placed(20, XEON), placed(40, EPYC)]
     # what was computed after step 20 is lost, with the change
-    assert computing(second, on(EPYC), 20) == (first, [])
+    assert record_nodes(second, on(EPYC), 20) == (first, [])
 
 
 def test_going_on_with_a_run_that_recorded_nothing_says_so() -> None:
-    found, [news] = computing({"seed": 0}, on(EPYC), 4)
+    found, [news] = record_nodes({"seed": 0}, on(EPYC), 4)
     assert "up to 4: what computed them was not recorded" in news
     changes = [{"after_step": 4, "arithmetic": EPYC}]
     assert found == {"seed": 0, "arithmetic_changes": changes, "nodes": [placed(4, EPYC)]}
 
 
 def test_processes_that_differ_among_each_other_are_told() -> None:
-    found, [news] = computing({}, on(EPYC, XEON), 0)
+    found, [news] = record_nodes({}, on(EPYC, XEON), 0)
     assert "(processor EPYC, CPU capability of torch's kernels AVX2 on node-0; processor Xeon, CPU capa" in news
     assert "AVX512 on node-1)" in news
     assert found["arithmetic"]["processor"] == "EPYC and Xeon"
@@ -145,7 +149,7 @@ def test_processes_that_differ_among_each_other_are_told() -> None:
 
 
 def test_a_run_notes_it_in_environment_and_summary(whole: Path) -> None:
-    assert environment(whole)["arithmetic"] == summary(whole)["arithmetic"] == arithmetic()
+    assert environment(whole)["arithmetic"] == summary(whole)["arithmetic"] == get_fingerprint()
     assert "arithmetic_changes" not in environment(whole)
     assert "arithmetic_changes" not in summary(whole)
 
@@ -159,13 +163,13 @@ def test_going_on_by_other_arithmetic_warns_once_and_keeps_both(
     call: Call, whole: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     folder = cut(whole, "cut", 4)
-    other = {**arithmetic(), "processor": "Other 9000"}
-    monkeypatch.setattr(simdist.engines.engine, "arithmetic", lambda: other)
+    other = {**get_fingerprint(), "processor": "Other 9000"}
+    monkeypatch.setattr(simdist.engines.engine, "get_fingerprint", lambda: other)
     status, _, news = call("resume", folder, "--quiet")
     assert status == 0
     [warning] = warnings_in(news)
-    assert f"processor was {arithmetic()['processor']}, is Other 9000. Parameters from here on are not" in warning
-    assert environment(folder)["arithmetic"] == summary(folder)["arithmetic"] == arithmetic()
+    assert f"processor was {get_fingerprint()['processor']}, is Other 9000. Parameters from here on are not" in warning
+    assert environment(folder)["arithmetic"] == summary(folder)["arithmetic"] == get_fingerprint()
     for noted in (environment(folder), summary(folder)):
         assert noted["arithmetic_changes"] == [{"after_step": 4, "arithmetic": other}]
 
@@ -174,14 +178,14 @@ def test_a_run_without_a_checkpoint_begins_again_without_a_warning(
     call: Call, whole: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     folder = cut(whole, "cut", 0)
-    other = {**arithmetic(), "processor": "Other 9000"}
-    monkeypatch.setattr(simdist.engines.engine, "arithmetic", lambda: other)
+    other = {**get_fingerprint(), "processor": "Other 9000"}
+    monkeypatch.setattr(simdist.engines.engine, "get_fingerprint", lambda: other)
     assert warnings_in(call("resume", folder, "--quiet")[2]) == []
     assert environment(folder)["arithmetic"] == summary(folder)["arithmetic"] == other
 
 
 def test_actors_of_several_kinds_are_told(call: Call, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    kinds = [arithmetic(), {**arithmetic(), "processor": "Other 9000"}]
+    kinds = [get_fingerprint(), {**get_fingerprint(), "processor": "Other 9000"}]
     monkeypatch.setattr(LocalEngine, "nodes", lambda self: on(*kinds))
     status, _, news = call("run", prepared(tmp_path), "--quiet", "--out", "mixed")
     assert status == 0
@@ -196,9 +200,9 @@ def test_other_arithmetic_is_refused_where_the_scenario_says_so(
     call: Call, whole: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """At the start by nodes that differ, later by going on elsewhere; in neither case is a step taken."""
-    other = {**arithmetic(), "processor": "Other 9000"}
+    other = {**get_fingerprint(), "processor": "Other 9000"}
     strict = ("--set", "engine.other_arithmetic=refuse")
-    monkeypatch.setattr(LocalEngine, "nodes", lambda self: on(arithmetic(), other))
+    monkeypatch.setattr(LocalEngine, "nodes", lambda self: on(get_fingerprint(), other))
     status, _, news = call("run", prepared(tmp_path), "--quiet", "--out", "mixed", *strict)
     assert status == 2
     assert "engine.other_arithmetic: got 'refuse', and the nodes of this run compute by different" in news
@@ -231,6 +235,6 @@ def test_stacked_takes_the_threads_that_torch_is_told_to_take() -> None:
     sections = {"workload": {"name": "teacher"}, "optimizer": {"name": "adamw", "lr": 1}}
     set_threads(2)
     try:
-        assert threads_of(Scenario.from_dict({**sections, "engine": {"name": "stacked"}})) == 1
+        assert resolve_num_threads(Scenario.from_dict({**sections, "engine": {"name": "stacked"}})) == 1
     finally:
         set_threads(1)

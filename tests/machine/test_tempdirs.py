@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from simdist.commands.cli import app
-from simdist.machine.tempdirs import OWNER, PREFIX, keep, own_folder, remove_abandoned
+from simdist.machine.tempdirs import MARKER_FILE, PREFIX, keep_tempdir, locked_tempdir, remove_abandoned
 
 #: holds a folder in the place that is its argument, says so, and waits to be killed
 HOLD = """
@@ -30,14 +30,14 @@ def names(place: Path) -> set[str]:
 
 
 def test_a_folder_goes_at_the_end_unless_it_is_kept(tmp_path: Path) -> None:
-    with own_folder(tmp_path) as folder:
+    with locked_tempdir(tmp_path) as folder:
         (folder / "file").touch()
     assert not folder.exists()
-    with pytest.raises(KeyboardInterrupt), own_folder(tmp_path) as folder:
+    with pytest.raises(KeyboardInterrupt), locked_tempdir(tmp_path) as folder:
         raise KeyboardInterrupt
     assert not folder.exists()
-    with own_folder(tmp_path) as folder:
-        keep(folder)
+    with locked_tempdir(tmp_path) as folder:
+        keep_tempdir(folder)
     remove_abandoned(tmp_path)
     assert folder.exists()
 
@@ -45,7 +45,7 @@ def test_a_folder_goes_at_the_end_unless_it_is_kept(tmp_path: Path) -> None:
 def test_what_a_killed_owner_left_goes_at_the_next_start_and_nothing_else(tmp_path: Path) -> None:
     (tmp_path / f"{PREFIX}results").mkdir()
     (tmp_path / "other").mkdir()
-    (tmp_path / "other" / OWNER).touch()
+    (tmp_path / "other" / MARKER_FILE).touch()
     with subprocess.Popen(
         [sys.executable, "-c", HOLD, str(tmp_path)], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
     ) as owner:
@@ -53,7 +53,7 @@ def test_what_a_killed_owner_left_goes_at_the_next_start_and_nothing_else(tmp_pa
         held = owner.stdout.readline().strip()
         remove_abandoned(tmp_path)
         assert names(tmp_path) == {held, f"{PREFIX}results", "other"}, "its owner lives"
-        assert names(tmp_path / held) == {OWNER, "deep"}
+        assert names(tmp_path / held) == {MARKER_FILE, "deep"}
         owner.kill()
     remove_abandoned(tmp_path)
     assert names(tmp_path) == {f"{PREFIX}results", "other"}
@@ -61,7 +61,7 @@ def test_what_a_killed_owner_left_goes_at_the_next_start_and_nothing_else(tmp_pa
 
 def test_every_command_removes_what_killed_ones_left(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / f"{PREFIX}abandoned").mkdir()
-    (tmp_path / f"{PREFIX}abandoned" / OWNER).touch()
+    (tmp_path / f"{PREFIX}abandoned" / MARKER_FILE).touch()
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     with pytest.raises(SystemExit):
         app(["list", "devices"])

@@ -6,23 +6,23 @@ import torch
 from torch import Tensor, nn
 
 from simdist.optimizers import AdamW
-from simdist.program.objective import Draw
+from simdist.program.objective import RngKey
 from simdist.runs.builders import build_task
 from simdist.scenario import Scenario
-from simdist.workloads.callables import resolve
+from simdist.workloads.callables import resolve_callable
 from simdist.workloads.module import ModuleTask, ModuleWorkload
-from simdist.workloads.module_adapter.forward_call import Calling
-from simdist.workloads.module_adapter.probe import trained_in
-from simdist.workloads.rng import keyed
+from simdist.workloads.module_adapter.forward_call import LossCaller
+from simdist.workloads.module_adapter.probe import training_modes
+from simdist.workloads.rng import seed_global_rngs
 from simdist.workloads.workload import Task
 
 
 def made(scenario: Scenario) -> nn.Module:
     """Return the module as the user's function makes it: a copy would lose hooks, and what refers to its weights."""
     assert isinstance(scenario.workload, ModuleWorkload)
-    with keyed(f"{scenario.seed}/model"):
-        module: nn.Module = resolve(scenario.workload.model, "model")().to(torch.float64)
-    trained_in(module)
+    with seed_global_rngs(f"{scenario.seed}/model"):
+        module: nn.Module = resolve_callable(scenario.workload.model, "model")().to(torch.float64)
+    training_modes(module)
     return module
 
 
@@ -58,8 +58,8 @@ def plain_loop(
         for worker, module in enumerate(workers):
             for micro in range(scenario.accumulate):
                 slot = worker * scenario.accumulate + micro
-                with task.around(Draw(slot, step)):
-                    calling = Calling(module, workload.model, workload.loss, workload.target)
+                with task.around(RngKey(slot, step)):
+                    calling = LossCaller(module, workload.model, workload.loss, workload.target)
                     loss = calling.loss(module, task.batch(slot, step)) / scenario.accumulate
                     loss.backward()
                 total += loss.detach()

@@ -12,7 +12,7 @@ from torch import Tensor
 from simdist.communication.descriptors import CollectiveOp
 from simdist.communication.ledger import Ledger
 from simdist.runs.builders import build_engine, build_job, build_task
-from simdist.runs.clock_builders import build_pricer
+from simdist.runs.clock_builders import build_step_simulator
 from simdist.runs.estimate.core import plan
 from simdist.scenario import Scenario
 from simdist.workloads.module import ModuleTask
@@ -44,7 +44,7 @@ class Run:
         self.task = task(name)
         self.losses: list[float] = []
         self.val_loss = 0.0
-        ledger = Ledger(scenario.mesh.shape, build_pricer(scenario).plans)
+        ledger = Ledger(scenario.mesh.shape, build_step_simulator(scenario).plans)
         with build_engine(scenario, build_job(scenario, self.task)) as engine:
             for outcome in engine.steps(1, scenario.steps):
                 count = sum(isinstance(op, CollectiveOp) for wave in outcome.ops for op in wave)

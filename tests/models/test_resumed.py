@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from simdist.files.yaml_io import dump
+from simdist.files.yaml_io import dump_yaml
 from tests.models.catalogue import MODELS
 from tests.runs.resumed_runs import Call, call, cut, same_run, summary
 
@@ -30,7 +30,7 @@ def test_a_killed_run_of_a_users_model_goes_on_to_the_same_bits(
         "steps": 4,
     }
     scenario = MODELS[name].scenario((2, 2), {"name": engine}, **everything)
-    (tmp_path / "scenario.yaml").write_text(dump(scenario.to_dict()))
+    (tmp_path / "scenario.yaml").write_text(dump_yaml(scenario.to_dict()))
     assert call("run", "scenario.yaml", "--quiet", "--out", "whole")[0] == 0
     folder = cut(tmp_path / "whole", "cut", 2)
     status, _, news = call("resume", folder, "--quiet")

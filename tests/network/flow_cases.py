@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 
 from simdist.network import FlowSimulator, Route, Sharing
 from simdist.network.array_types import Floats, Links
-from simdist.network.bandwidth_variation import Jitter, Outage, Outages, Together, Variation
-from simdist.network.flow_simulator import Window
+from simdist.network.bandwidth_variation import CombinedVariation, Jitter, Outage, OutageVariation, Variation
+from simdist.network.flow_simulator import WindowLimit
 
 
 @dataclass(frozen=True)
@@ -37,7 +37,7 @@ def cases(draw: st.DrawFn, *, latency: bool = True, windows: bool = True) -> Cas
     capacities = draw(st.lists(st.floats(100.0, 1e4), min_size=1, max_size=6))
     links = st.lists(st.integers(0, len(capacities) - 1), min_size=1, max_size=len(capacities), unique=True)
     seconds = st.floats(0.0, 2.0) if latency else st.just(0.0)
-    window = st.builds(Window, st.sampled_from([0.0, 1e-3] if windows else [0.0]), seconds)
+    window = st.builds(WindowLimit, st.sampled_from([0.0, 1e-3] if windows else [0.0]), seconds)
     route = st.builds(Route, links.map(tuple), seconds, window=window)
     routes = draw(st.lists(route, min_size=1, max_size=8))
     # few sizes, so that some flows are alike and others are not
@@ -55,10 +55,10 @@ def variations(draw: st.DrawFn, links: int) -> Variation:
     jitter = st.builds(
         Jitter, sigma=st.floats(0.1, 1), every=st.floats(20, 100), seed=st.integers(0, 99), common=st.booleans()
     )
-    parts: list[Variation] = [Outages(draw(st.lists(outage, min_size=1, max_size=3)), names)]
+    parts: list[Variation] = [OutageVariation(draw(st.lists(outage, min_size=1, max_size=3)), names)]
     if draw(st.booleans()):
         parts.append(draw(jitter).on(links))
-    return Together(parts)
+    return CombinedVariation(parts)
 
 
 def simulate(sharing: Sharing, routes: Sequence[Route], sizes: Sequence[int], start: float = 0.0) -> list[float]:

@@ -15,9 +15,9 @@ from pydantic import ValidationError
 
 from simdist.errors import InputError
 from simdist.network import LinkSettings, Network, Star, drain
-from simdist.network.bandwidth_variation import Jitter, Outage, Outages, Variation, interval_of
-from simdist.network.traces.config import Trace
-from simdist.network.traces.replay import traced
+from simdist.network.bandwidth_variation import Jitter, Outage, OutageVariation, Variation, find_interval_index
+from simdist.network.traces.config import BandwidthTrace
+from simdist.network.traces.replay import build_trace_variation
 
 LINKS = ("host0->switch", "switch->host0", "host1->switch", "switch->host1")
 
@@ -100,8 +100,8 @@ def test_times_move_from_change_to_change(gaps: list[float], now: float, again: 
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder, "trace.csv")
         path.write_text("\n".join(["seconds,factor", *rows]))
-        trace = Trace(path=str(path), period=sum(gaps) * 1.5 if again else None)
-        variation = traced(trace, ["cable"], np.array([7.0]))
+        trace = BandwidthTrace(path=str(path), period=sum(gaps) * 1.5 if again else None)
+        variation = build_trace_variation(trace, ["cable"], np.array([7.0]))
     before = variation.factors(now)[0]
     for _ in range(2 * len(rows)):
         following = variation.next_change(now)
@@ -161,7 +161,7 @@ def test_a_missing_trace_and_one_that_is_no_text_are_refused(tmp_path: Path) -> 
 
 
 def draws(jitter: Jitter, links: int, count: int) -> Any:
-    variation = jitter.on(links)
+    variation = jitter.build_variation(links)
     return np.array([variation.factors((k + 0.5) * jitter.every) for k in range(count)])
 
 
@@ -182,7 +182,7 @@ def test_common_jitter_is_the_same_on_all_links() -> None:
 
 
 def test_jitter_follows_its_seed_and_the_time_not_the_order_of_questions() -> None:
-    one, same, other = (Jitter(sigma=1, every=0.1, seed=seed).on(4) for seed in (1, 1, 2))
+    one, same, other = (Jitter(sigma=1, every=0.1, seed=seed).build_variation(4) for seed in (1, 1, 2))
     times = [0.05, 7.3, 0.25, 7.3, 0.05]
     first, again = [one.factors(time) for time in times], [same.factors(time) for time in reversed(times)]
     np.testing.assert_array_equal(first, again[::-1])
@@ -191,9 +191,9 @@ def test_jitter_follows_its_seed_and_the_time_not_the_order_of_questions() -> No
 
 @given(st.floats(0, 1e6), st.floats(1e-6, 1e3))
 def test_intervals_hold_their_times_to_the_bit(now: float, length: float) -> None:
-    number = interval_of(now, length)
+    number = find_interval_index(now, length)
     assert number * length <= now < (number + 1) * length
-    assert interval_of((number + 1) * length, length) == number + 1
+    assert find_interval_index((number + 1) * length, length) == number + 1
 
 
 # -- outages ----------------------------------------------------------------------------------------------------------
@@ -259,7 +259,7 @@ def test_the_settings_of_varying_links_survive_a_round_trip() -> None:
 
 @pytest.mark.parametrize(
     "variation",
-    [Outages([Outage(start=1, duration=1)], LINKS), Jitter(sigma=0.5, every=1).on(4)],
+    [OutageVariation([Outage(start=1, duration=1)], LINKS), Jitter(sigma=0.5, every=1).build_variation(4)],
     ids=["outages", "jitter"],
 )
 def test_factors_hold_until_the_next_change(variation: Variation) -> None:

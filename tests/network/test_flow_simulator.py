@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from simdist.errors import RunError
 from simdist.network import FlowSimulator, Network, Route, Sharing, Star, drain, max_min_rates
 from simdist.network.array_types import Floats
-from simdist.network.bandwidth_variation import Outage, Outages
+from simdist.network.bandwidth_variation import Outage, OutageVariation
 from tests.network.flow_cases import Case, cases, exact_arrivals, exact_rates, simulate, variations
 
 
@@ -134,7 +134,7 @@ def test_rates_are_remembered_but_not_without_limit(monkeypatch: pytest.MonkeyPa
 
 
 def test_what_is_remembered_holds_until_the_capacity_changes() -> None:
-    sharing = Sharing(np.array([6.0]), Outages([Outage(start=1, duration=1)], ["cable"]))
+    sharing = Sharing(np.array([6.0]), OutageVariation([Outage(start=1, duration=1)], ["cable"]))
     assert [sharing.rates(((0,),), now).tolist() for now in (0.0, 1.0, 2.0, 1.5, 0.5)] == [[6], [0], [6], [0], [6]]
     assert [sharing.next_change(now) for now in (0.0, 0.5, 1.0, 2.0)] == [1.0, 1.0, 2.0, np.inf]
     assert sharing.varies
@@ -152,4 +152,4 @@ def test_a_link_that_never_comes_up_again_is_reported_and_not_waited_for() -> No
     with pytest.raises(RunError, match=message):
         simulate(sharing, routes, [1, 1])
     with pytest.raises(RunError, match="link 1 is down from 1 simulated"):
-        drain(Sharing(DEAD, Outages([Outage(start=0, duration=1)], ["0", "1"])), routes, [1, 1])
+        drain(Sharing(DEAD, OutageVariation([Outage(start=0, duration=1)], ["0", "1"])), routes, [1, 1])

@@ -14,8 +14,8 @@ from hypothesis import strategies as st
 
 from simdist.errors import InputError
 from simdist.network import FromFile
-from simdist.network.geo_distance import EARTH, Coordinates, distance
-from simdist.network.graph_link_attributes import Defaults, bandwidth_of
+from simdist.network.geo_distance import EARTH_RADIUS, Coordinates, great_circle_distance
+from simdist.network.graph_link_attributes import LinkDefaults, read_link_bandwidth
 
 ZOO = str(Path(__file__).with_name("zoo.graphml"))
 HOSTS = ("host0", "host1")
@@ -163,7 +163,7 @@ def test_a_file_whose_fast_links_are_in_bits_has_its_slow_ones_in_bits(tmp_path:
     ],
 )
 def test_speeds_with_units_are_counted_once(link: dict[str, Any], bandwidth: float) -> None:
-    assert bandwidth_of(link, "a link", Defaults(None, None, None)) == bandwidth
+    assert read_link_bandwidth(link, "a link", LinkDefaults(None, None, None)) == bandwidth
 
 
 def test_json_says_every_thing_once_and_true_or_false(tmp_path: Path) -> None:
@@ -250,8 +250,10 @@ def test_what_a_file_does_not_say_has_to_be_said(settings: dict[str, Any], messa
     ],
 )
 def test_speeds_of_the_zoo_are_taken_in_order_and_never_guessed(link: dict[str, Any], bandwidth: float | None) -> None:
-    assert bandwidth_of(link, "a link", Defaults(None, None, None)) == bandwidth
-    assert bandwidth_of(link, "a link", Defaults(5.0, None, None)) == (5.0 if bandwidth is None else bandwidth)
+    assert read_link_bandwidth(link, "a link", LinkDefaults(None, None, None)) == bandwidth
+    assert read_link_bandwidth(link, "a link", LinkDefaults(5.0, None, None)) == (
+        5.0 if bandwidth is None else bandwidth
+    )
 
 
 @pytest.mark.parametrize(
@@ -264,7 +266,7 @@ def test_speeds_of_the_zoo_are_taken_in_order_and_never_guessed(link: dict[str, 
 )
 def test_speeds_that_cannot_be_are_refused(link: dict[str, Any], message: str) -> None:
     with pytest.raises(InputError, match=message):
-        bandwidth_of(link, "a link", Defaults(1e9, None, None))
+        read_link_bandwidth(link, "a link", LinkDefaults(1e9, None, None))
 
 
 # -- distances --------------------------------------------------------------------------------------------------------
@@ -278,17 +280,27 @@ def test_distances_are_those_of_the_haversine_formula(one: Coordinates, other: C
     (phi1, lambda1), (phi2, lambda2) = ((math.radians(x) for x in place) for place in (one, other))
     a = math.sin((phi2 - phi1) / 2) ** 2
     a += math.cos(phi1) * math.cos(phi2) * math.sin((lambda2 - lambda1) / 2) ** 2
-    assert distance(one, other) == pytest.approx(2 * EARTH * math.asin(math.sqrt(min(1.0, a))), abs=1e-3)
-    assert distance(one, other) == pytest.approx(distance(other, one), abs=1e-3)
-    assert distance(one, one) == 0
+    assert great_circle_distance(one, other) == pytest.approx(
+        2 * EARTH_RADIUS * math.asin(math.sqrt(min(1.0, a))), abs=1e-3
+    )
+    assert great_circle_distance(one, other) == pytest.approx(great_circle_distance(other, one), abs=1e-3)
+    assert great_circle_distance(one, one) == 0
 
 
 def test_published_distances() -> None:
     """A quarter and a half of a great circle; and a degree of longitude at 60 degrees, where it is half of one."""
-    assert distance(Coordinates(0, 0), Coordinates(90, 17)) == pytest.approx(math.pi / 2 * EARTH, rel=1e-14)
-    assert distance(Coordinates(0, 0), Coordinates(0, 180)) == pytest.approx(math.pi * EARTH, rel=1e-14)
-    assert distance(Coordinates(0, -179.5), Coordinates(0, 179.5)) == pytest.approx(math.radians(1) * EARTH, rel=1e-12)
-    assert distance(Coordinates(60, 0), Coordinates(60, 1)) == pytest.approx(math.radians(0.5) * EARTH, rel=1e-4)
+    assert great_circle_distance(Coordinates(0, 0), Coordinates(90, 17)) == pytest.approx(
+        math.pi / 2 * EARTH_RADIUS, rel=1e-14
+    )
+    assert great_circle_distance(Coordinates(0, 0), Coordinates(0, 180)) == pytest.approx(
+        math.pi * EARTH_RADIUS, rel=1e-14
+    )
+    assert great_circle_distance(Coordinates(0, -179.5), Coordinates(0, 179.5)) == pytest.approx(
+        math.radians(1) * EARTH_RADIUS, rel=1e-12
+    )
+    assert great_circle_distance(Coordinates(60, 0), Coordinates(60, 1)) == pytest.approx(
+        math.radians(0.5) * EARTH_RADIUS, rel=1e-4
+    )
 
 
 @pytest.mark.parametrize(

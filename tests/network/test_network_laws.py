@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 
 from simdist.network import Network, Route, Sharing, drain, max_min_rates
 from simdist.network.array_types import Floats
-from simdist.network.bandwidth_variation import Outage, Outages, Variation
-from simdist.network.flow_simulator import Window
+from simdist.network.bandwidth_variation import Outage, OutageVariation, Variation
+from simdist.network.flow_simulator import WindowLimit
 from tests.network.catalogue import Sample, each_sample
 from tests.network.flow_cases import Case, cases, simulate, variations, watched
 
@@ -112,7 +112,9 @@ def test_an_outage_delays_whom_it_stops_by_as_long_as_it_lasts(case: Case, durat
     routes = [Route(route.links, 0.0) for route in case.routes]
     usual = drain(Sharing(case.capacities), routes, case.sizes)
     start = when * usual.max()
-    outages = Outages([Outage(start=start, duration=duration)], [str(link) for link in range(case.capacities.size)])
+    outages = OutageVariation(
+        [Outage(start=start, duration=duration)], [str(link) for link in range(case.capacities.size)]
+    )
     late = drain(Sharing(case.capacities, outages), routes, case.sizes)
     np.testing.assert_allclose(late, np.where(usual <= start * (1 + 1e-12), usual, usual + duration), rtol=1e-11)
 
@@ -211,7 +213,7 @@ def flows_on(network: Network, data: st.DataObject) -> Case:
     size = st.sampled_from([0, 10**6, 10**6 + 1, 10**7])
     messages = data.draw(st.lists(st.tuples(worker, worker, size), min_size=2, max_size=12))
     # windows belong to connections, not to links: a message may wait for its own while links have room
-    routes = tuple(network.route(source, target)._replace(window=Window()) for source, target, _ in messages)
+    routes = tuple(network.route(source, target)._replace(window=WindowLimit()) for source, target, _ in messages)
     return Case(network.capacities, routes, tuple(size for *_, size in messages))
 
 

@@ -12,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from simdist.network import Dragonfly, FatTree, Network, RailOptimised, Star, Topology, Torus
-from simdist.network.routing import Routes
+from simdist.network.routing import RouteFinder
 from tests.network.catalogue import Sample, each_sample
 
 
@@ -49,7 +49,7 @@ def test_routes_are_simple_paths_of_least_latency(sample: Sample) -> None:
     graph = sample.topology.graph(sample.topology.hosts_needed(sample.workers))
     network = sample.network
     link_of = indexed(graph)
-    routes = Routes(graph, link_of, sample.topology.routing, sample.topology.ecmp_seed)
+    routes = RouteFinder(graph, link_of, sample.topology.routing, sample.topology.ecmp_seed)
     least = dict(nx.all_pairs_dijkstra_path_length(graph, weight="latency"))
     for source, target in product(dict.fromkeys(network.hosts), repeat=2):
         path = routes.path(source, target)
@@ -65,7 +65,7 @@ def test_routes_are_simple_paths_of_least_latency(sample: Sample) -> None:
 def test_routes_of_workers_are_those_of_their_hosts(sample: Sample) -> None:
     graph = sample.topology.graph(sample.topology.hosts_needed(sample.workers))
     network = sample.network
-    routes = Routes(graph, indexed(graph), sample.topology.routing, sample.topology.ecmp_seed)
+    routes = RouteFinder(graph, indexed(graph), sample.topology.routing, sample.topology.ecmp_seed)
     rates = [data["bandwidth"] for _, _, data in graph.edges(data=True)]
     for worker in range(1, sample.workers):
         links, latency = routes.route(network.hosts[0], network.hosts[worker])
@@ -93,7 +93,7 @@ def test_shortest_takes_the_path_whose_nodes_come_first_in_the_graph(
 ) -> None:
     """In whatever order the questions come: each search goes on where the one before stopped."""
     order = list(graph)
-    routes = Routes(graph, indexed(graph))
+    routes = RouteFinder(graph, indexed(graph))
     for source, target in data.draw(st.permutations(list(product(order, repeat=2)))):
         first = min(shortest_paths(graph, source, target), key=lambda path: [order.index(node) for node in path])
         assert routes.path(source, target) == first
@@ -102,7 +102,7 @@ def test_shortest_takes_the_path_whose_nodes_come_first_in_the_graph(
 @settings(max_examples=50)
 @given(graphs(), st.integers(0, 5))
 def test_ecmp_takes_one_of_the_shortest_paths_and_stays_with_it(graph: nx.DiGraph[str], seed: int) -> None:
-    routes, again = (Routes(graph, indexed(graph), "ecmp", seed) for _ in range(2))
+    routes, again = (RouteFinder(graph, indexed(graph), "ecmp", seed) for _ in range(2))
     pairs = list(product(graph, repeat=2))
     chosen = {pair: routes.path(*pair) for pair in pairs}
     for pair in pairs:
@@ -117,7 +117,7 @@ def test_ecmp_finds_every_shortest_path_by_some_seed(graph: nx.DiGraph[str]) -> 
     source, target = "n0", f"n{len(graph) - 1}"
     paths = shortest_paths(graph, source, target)
     # one of k is missed by 25 k draws with a probability of e^-25
-    found = {Routes(graph, indexed(graph), "ecmp", seed).path(source, target) for seed in range(25 * len(paths))}
+    found = {RouteFinder(graph, indexed(graph), "ecmp", seed).path(source, target) for seed in range(25 * len(paths))}
     assert found == set(paths)
 
 
@@ -130,9 +130,9 @@ def test_routes_take_the_least_latency_then_the_fewest_hops_then_the_first_node(
     for one, other in [("a", "y"), ("y", "b"), ("a", "x"), ("x", "b")]:
         graph.add_edge(one, other, latency=1.0)
     graph.add_edge("a", "b", latency=3.0)
-    assert Routes(graph, indexed(graph)).path("a", "b") == ("a", "x", "b")
+    assert RouteFinder(graph, indexed(graph)).path("a", "b") == ("a", "x", "b")
     graph.edges["a", "b"]["latency"] = 2.0
-    assert Routes(graph, indexed(graph)).path("a", "b") == ("a", "b")
+    assert RouteFinder(graph, indexed(graph)).path("a", "b") == ("a", "b")
 
 
 def test_paths_tie_whatever_the_order_in_which_their_latencies_are_added() -> None:
@@ -143,8 +143,8 @@ def test_paths_tie_whatever_the_order_in_which_their_latencies_are_added() -> No
         for hop, latency in zip(pairwise(path), latencies, strict=True):
             graph.add_edge(*hop, latency=latency)
     assert 0.1 + 0.2 + 0.3 != 0.3 + 0.2 + 0.1
-    assert Routes(graph, indexed(graph)).path("a", "b") == ("a", "u", "v", "b")
-    assert {Routes(graph, indexed(graph), "ecmp", seed).path("a", "b")[1] for seed in range(20)} == {"u", "x"}
+    assert RouteFinder(graph, indexed(graph)).path("a", "b") == ("a", "u", "v", "b")
+    assert {RouteFinder(graph, indexed(graph), "ecmp", seed).path("a", "b")[1] for seed in range(20)} == {"u", "x"}
 
 
 def test_routes_pass_through_other_hosts_where_there_is_no_other_way() -> None:
@@ -159,7 +159,7 @@ def test_routes_pass_through_other_hosts_where_there_is_no_other_way() -> None:
 
 def test_two_nodes_that_have_only_each_other_are_joined() -> None:
     graph: nx.DiGraph[str] = nx.DiGraph([("a", "b", {"latency": 1.0}), ("b", "a", {"latency": 2.0})])
-    routes = Routes(graph, indexed(graph))
+    routes = RouteFinder(graph, indexed(graph))
     assert routes.route("a", "b") == ((0,), 1.0)
     assert routes.route("b", "a") == ((1,), 2.0)
     assert routes.route("a", "a") == ((), 0.0)
@@ -169,20 +169,20 @@ def test_one_direction_of_a_link_does_not_make_a_way_back() -> None:
     """A node with one way out and another way in is on a ring, not at its end."""
     graph: nx.DiGraph[str] = nx.DiGraph()
     nx.add_cycle(graph, ["a", "b", "c"], latency=1.0)
-    routes = Routes(graph, indexed(graph))
+    routes = RouteFinder(graph, indexed(graph))
     assert routes.path("b", "a") == ("b", "c", "a")
 
 
 def test_ecmp_spreads_the_pairs_of_pods_over_all_core_switches() -> None:
     """A fat-tree of 4 ports has 4 paths between pods; 192 pairs: 48 each, within four standard deviations (6)."""
     graph = FatTree().graph(16)
-    routes = Routes(graph, indexed(graph), "ecmp")
+    routes = RouteFinder(graph, indexed(graph), "ecmp")
     hosts = FatTree().hosts(16)
     pairs = [(a, b) for a, b in product(range(16), repeat=2) if a // 4 != b // 4]
     cores = Counter(routes.path(hosts[a], hosts[b])[3] for a, b in pairs)
     assert set(cores) == {f"core{index}" for index in range(4)}
     assert all(abs(count - 48) <= 24 for count in cores.values())
-    shortest = Routes(graph, indexed(graph))
+    shortest = RouteFinder(graph, indexed(graph))
     assert {shortest.path(hosts[a], hosts[b])[3] for a, b in pairs} == {"core0"}
 
 

@@ -36,7 +36,7 @@ from simdist.optimizers import (
 from simdist.optimizers.base import Rule
 from simdist.optimizers.low_rank.rank_schedule import RankSchedule
 from simdist.optimizers.numuon import KrylovSettings
-from simdist.optimizers.torch_bridge.adapter import torch_rule
+from simdist.optimizers.torch_bridge.adapter import wrap_torch_optimizer
 from tests.optimizers import byte_forms as forms
 from tests.optimizers.byte_forms import Form
 from tests.optimizers.byte_forms_adaptive import adaptive
@@ -427,10 +427,10 @@ CASES: tuple[Case, ...] = (
         ),
         why="each worker's slices have scales of their own, and their number is that of the replicas",
     ),
-    Case("torch", torch_rule(torch.optim.AdamW)(lr=0.1), forms.nothing, scale_invariant=True),
+    Case("torch", wrap_torch_optimizer(torch.optim.AdamW)(lr=0.1), forms.nothing, scale_invariant=True),
     Case(
         "torch schedule-free",
-        torch_rule(ScheduleFreeAdamW)(lr=0.1),
+        wrap_torch_optimizer(ScheduleFreeAdamW)(lr=0.1),
         forms.nothing,
         scale_invariant=True,
         decoupled=False,
@@ -438,7 +438,7 @@ CASES: tuple[Case, ...] = (
     ),
     Case(
         "torch gathered",
-        torch_rule(torch.optim.AdamW)(lr=0.1, runs_on="gathered"),
+        wrap_torch_optimizer(torch.optim.AdamW)(lr=0.1, runs_on="gathered"),
         None,
         scale_invariant=True,
         why="gathers the parameter in the first step only; test_torch_optimizer.py counts",

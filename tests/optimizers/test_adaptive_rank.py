@@ -13,7 +13,7 @@ from torch import Tensor
 
 from simdist.optimizers import AdaDionV1, AdaDionV2, AdaDionV3, AdaOrthDion, Dion, MeshShape, OrthDion, Stack
 from simdist.optimizers.base import Rule
-from simdist.optimizers.low_rank.adaptive_rank import AdaptiveRank
+from simdist.optimizers.low_rank.adaptive_rank import AdaptiveRankOptimizer
 from simdist.program.random import normal
 from tests.optimizers import references_adaptive as judges
 from tests.optimizers.harness import (
@@ -43,7 +43,7 @@ SMALL: dict[str, Any] = {
 }
 AT_ONCE: dict[str, Any] = {**SMALL, "step_up": None, "step_down": None}
 
-RULES: dict[str, AdaptiveRank] = {
+RULES: dict[str, AdaptiveRankOptimizer] = {
     "ada_orth_dion": AdaOrthDion(lr=0.05, rank=3, gamma=1.2, beta=0.3, **SMALL),
     "code, rank_comp, sorted": AdaOrthDion(
         lr=0.05, rank=4, error_feedback="code", beta=0.8, scale="rank_comp", sort_before_drop=True, **AT_ONCE
@@ -73,7 +73,7 @@ def gradient(name: str, step: int, worker: int) -> Tensor:
     return shaped
 
 
-def cut(rule: AdaptiveRank) -> judges.Feedback:
+def cut(rule: AdaptiveRankOptimizer) -> judges.Feedback:
     if isinstance(rule, AdaDionV3):
         most = math.inf if rule.buffer_limit is None else rule.buffer_limit
         return judges.Feedback(modes=True, base=rule.beta, sharpness=rule.sharpness, most=most, align=rule.align_modes)
@@ -83,7 +83,7 @@ def cut(rule: AdaptiveRank) -> judges.Feedback:
     return judges.Feedback(1.0, 1 - rule.mu)
 
 
-def expected(rule: AdaptiveRank, parameter: Parameter, mesh: MeshShape, steps: int = STEPS) -> judges.History:
+def expected(rule: AdaptiveRankOptimizer, parameter: Parameter, mesh: MeshShape, steps: int = STEPS) -> judges.History:
     m, f = parameter.shape[0], mesh.shards
     if rule.syncs_replicas(parameter.shape, mesh):
         groups = [range(r * f, (r + 1) * f) for r in range(mesh.replicas)]
@@ -201,7 +201,7 @@ def test_version_three_follows_persistence_and_its_limit() -> None:
     assert (with_limit - without).norm() > 0.01
 
 
-FIXED: list[tuple[AdaptiveRank, Rule]] = [
+FIXED: list[tuple[AdaptiveRankOptimizer, Rule]] = [
     (AdaOrthDion(lr=0.1, rank=5, gamma=1e9, rank_multiple=1, rank_max=5, beta=0.8), OrthDion(lr=0.1, rank=5, beta=0.8)),
     (
         AdaDionV2(lr=0.1, rank=5, gamma=1e9, rank_multiple=1, rank_max=5, mu=0.9),
@@ -214,7 +214,7 @@ FIXED: list[tuple[AdaptiveRank, Rule]] = [
 @pytest.mark.parametrize("mesh", [MeshShape(1, 1), MeshShape(1, 4), MeshShape(2, 4), MeshShape(4, 1)], ids=str)
 @pytest.mark.parametrize(("adaptive", "fixed"), FIXED, ids=["orth_dion", "dion"])
 def test_a_huge_gamma_is_the_fixed_rank_rule(
-    driver: Driver, mesh: MeshShape, adaptive: AdaptiveRank, fixed: Rule
+    driver: Driver, mesh: MeshShape, adaptive: AdaptiveRankOptimizer, fixed: Rule
 ) -> None:
     """Card 2, test 1: the same numbers and the same bytes, to the last bit."""
     one, other = (train(driver, mesh, rule, PARAMETERS[:3], gradient) for rule in (adaptive, fixed))
@@ -233,7 +233,7 @@ def test_a_huge_gamma_ends_at_the_cap_by_allowed_steps() -> None:
 @pytest.mark.parametrize("rule", [AdaOrthDion, AdaDionV1, AdaDionV2, AdaDionV3], ids=lambda r: r.__name__)
 @pytest.mark.parametrize("mesh", [MeshShape(1, 1), MeshShape(2, 4)], ids=str)
 @pytest.mark.parametrize("count", [1, 3])
-def test_equal_singular_values_are_counted(rule: type[AdaptiveRank], mesh: MeshShape, count: int) -> None:
+def test_equal_singular_values_are_counted(rule: type[AdaptiveRankOptimizer], mesh: MeshShape, count: int) -> None:
     """Card 2, test 2: M with k equal singular values has effective rank k, and the rank goes there with gamma 1."""
     u, v = (torch.linalg.qr(normal((side, count), 0, f"factor{side}"))[0] for side in (13, 9))
     more = {"quality_control": False} if rule is AdaDionV1 else {}

@@ -10,7 +10,7 @@ import torch
 
 from simdist.errors import InputError
 from simdist.optimizers import AdaDionV1, AdaDionV2, AdaDionV3, AdaOrthDion, MeshShape, stacks
-from simdist.optimizers.low_rank.adaptive_rank import AdaptiveRank
+from simdist.optimizers.low_rank.adaptive_rank import AdaptiveRankOptimizer
 from simdist.program.random import normal
 from tests.optimizers import references_adaptive as judges
 from tests.optimizers.harness import (
@@ -26,7 +26,7 @@ from tests.optimizers.harness import (
 from tests.optimizers.test_adaptive_rank import PARAMETERS, SMALL, STEPS, gradient, traces
 
 FACTORS, STATISTICS = 2, 4  # bytes a number: bf16 factors, fp32 statistics
-RULES: dict[str, AdaptiveRank] = {
+RULES: dict[str, AdaptiveRankOptimizer] = {
     "gram": AdaOrthDion(lr=0.05, rank=3, beta=0.3, **SMALL),
     "all_to_all": AdaOrthDion(lr=0.05, rank=3, orthonormalization="all_to_all", beta=0.3, **SMALL),
     "adadion_v1": AdaDionV1(lr=0.05, rank=4, mu=0.1, gamma=1.1, error_target=0.6, **SMALL),
@@ -40,7 +40,7 @@ def ring(k: int) -> float:
     return (k - 1) / k
 
 
-def formula(rule: AdaptiveRank, mesh: MeshShape, shape: tuple[int, int], count: int, k: int) -> float:
+def formula(rule: AdaptiveRankOptimizer, mesh: MeshShape, shape: tuple[int, int], count: int, k: int) -> float:
     """Bytes of one step of a stack of ``count`` matrices at width k, from the rules' docstrings."""
     (m, n), f, r = shape, mesh.shards, mesh.replicas
     c, rows = ceil(count / mesh.owners) * mesh.owners, ceil(m / f)

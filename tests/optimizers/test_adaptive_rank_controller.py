@@ -8,15 +8,15 @@ import pytest
 import torch
 from torch import Tensor
 
-from simdist.optimizers.low_rank.mode_persistence import cleared_shares, matched
-from simdist.optimizers.low_rank.rank_controller import RankController, Ranks, active_columns, effective_rank
+from simdist.optimizers.low_rank.mode_persistence import compute_clear_fractions, match_modes
+from simdist.optimizers.low_rank.rank_controller import RankController, RankState, active_columns, effective_rank
 from simdist.program.random import normal
 from tests.optimizers import references_adaptive as judges
 
 
-def ranks_of(*rank: int) -> Ranks:
+def ranks_of(*rank: int) -> RankState:
     whole = torch.tensor(rank)
-    return Ranks(whole, whole.double(), torch.zeros(len(rank), dtype=torch.float64))
+    return RankState(whole, whole.double(), torch.zeros(len(rank), dtype=torch.float64))
 
 
 def flat(count: int, width: int) -> Tensor:
@@ -169,18 +169,18 @@ def test_modes_are_matched_by_direction_and_sign() -> None:
     order, signs = torch.tensor([3, 0, 2, 1]), torch.tensor([1.0, -1.0, -1.0, 1.0]).double()
     noisy = before[:, order] * signs + 0.1 * normal((12, 4), 0, "noise")
     now = torch.cat([noisy, torch.zeros(12, 1)], dim=1)
-    match = matched(before[None], now[None], torch.tensor([[True, True, True, True, False]]))
+    match = match_modes(before[None], now[None], torch.tensor([[True, True, True, True, False]]))
     assert match.source.tolist() == [[3, 0, 2, 1, 4]]
     assert match.sign[0, :4].tolist() == signs.tolist()
-    torch.testing.assert_close(match.columns(before[None])[0, :, :4], before[:, order] * signs)
+    torch.testing.assert_close(match.align_columns(before[None])[0, :, :4], before[:, order] * signs)
 
 
 def test_shares_have_the_mean_that_was_asked_for() -> None:
     persistence = torch.tensor([[0.1, -0.1, 0.0, 9.0]], dtype=torch.float64)
     active = torch.tensor([[True, True, True, False]])
-    shares = cleared_shares(persistence, active, 0.3, 10.0)[0, :3]
+    shares = compute_clear_fractions(persistence, active, 0.3, 10.0)[0, :3]
     assert float(shares.mean()) == pytest.approx(0.3)
     raw = torch.sigmoid(10 * persistence[0, :3])
     torch.testing.assert_close(shares, raw * 0.3 / raw.mean())
-    strong = cleared_shares(torch.tensor([[1.0, -1.0]]).double(), torch.ones(1, 2) > 0, 0.9, 10.0)
+    strong = compute_clear_fractions(torch.tensor([[1.0, -1.0]]).double(), torch.ones(1, 2) > 0, 0.9, 10.0)
     torch.testing.assert_close(strong, torch.tensor([[0.95, 0.05]]).double())

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from simdist.optimizers import Dion, MeshShape, OrthDion
-from simdist.optimizers.low_rank.power_iteration import LowRank
+from simdist.optimizers.low_rank.power_iteration import LowRankOptimizer
 from tests.optimizers.byte_forms import ring
 from tests.optimizers.harness import (
     Cohort,
@@ -117,7 +117,7 @@ def test_replicas_with_equal_buffers_average_nothing() -> None:
 
 
 @pytest.mark.parametrize("rule", [Dion(lr=0.05, rank=2), OrthDion(lr=0.05, rank=2, beta=0.9)], ids=lambda r: r.name)
-def test_bfloat16_states_are_stored_so_and_stay_near(rule: LowRank) -> None:
+def test_bfloat16_states_are_stored_so_and_stay_near(rule: LowRankOptimizer) -> None:
     coarse = rule.model_copy(update={"state_dtype": "bfloat16"})
     parameters = [Parameter("a", (10, 7))]
     for mesh in (MeshShape(1, 4), MeshShape(2, 2)):

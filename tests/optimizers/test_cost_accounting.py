@@ -13,7 +13,7 @@ from simdist.engines.meta import META
 from simdist.errors import ProgramError
 from simdist.optimizers import Muon, Rule, Stack
 from simdist.program import Worker
-from simdist.program.state_serialization import tensors_of
+from simdist.program.state_serialization import iter_tensors
 from simdist.scenario import EvaluationSettings
 from tests.engines.test_meta import CPU, scenario, steps_of
 from tests.optimizers.catalogue import CASES
@@ -29,7 +29,7 @@ def test_an_update_reads_gradients_and_reads_and_writes_all_else(case: Any) -> N
     (step,), state = steps_of(found, CPU, 1)
     computed = [op for wave in step for op in wave if isinstance(op, ComputeOp) and op.purpose == "optimizer"]
     passes = [op for op in computed if op.what == "update"]
-    held = [x for x in tensors_of(state.rules) if x.ndim]
+    held = [x for x in iter_tensors(state.rules) if x.ndim]
     assert len(passes) == len(state.params)
     assert {op.method for op in computed} == {rule.name}, "so that measured seconds are found by its name"
     # three matrices on four shards: what fills a stack up is not counted

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from simdist.optimizers import Dion, MeshShape, OrthDion
-from simdist.optimizers.low_rank.power_iteration import LowRank
+from simdist.optimizers.low_rank.power_iteration import LowRankOptimizer
 from simdist.program.random import normal
 from tests.optimizers import references
 from tests.optimizers.harness import (
@@ -45,7 +45,7 @@ NAMES = {
 }
 
 
-def rows_of(driver: Driver, mesh: MeshShape, rule: LowRank, steps: int = 3) -> list[dict[str, Any]]:
+def rows_of(driver: Driver, mesh: MeshShape, rule: LowRankOptimizer, steps: int = 3) -> list[dict[str, Any]]:
     outcome = train(driver, mesh, rule, PARAMETERS, random_gradient(PARAMETERS), steps, measure=True)
     assert not any(t.purpose == "diagnostic" for t in outcome.transfers)
     return [{k: v if k == "matrix" else float(v) for k, v in row.items()} for row in outcome.observations]
@@ -146,7 +146,7 @@ def test_raw_signs_show_in_delta() -> None:
 
 
 @pytest.mark.parametrize("rule", [OrthDion(lr=0.1, rank=2), Dion(lr=0.1, rank=2)], ids=lambda r: r.name)
-def test_zero_matrices_have_finite_rows(rule: LowRank) -> None:
+def test_zero_matrices_have_finite_rows(rule: LowRankOptimizer) -> None:
     zero = random_gradient(PARAMETERS, scale=0.0)
     for mesh in (MeshShape(1, 1), MeshShape(2, 2)):
         rows = train(Coroutines(), mesh, rule, PARAMETERS, zero, steps=2, measure=True).observations

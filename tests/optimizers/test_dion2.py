@@ -13,7 +13,7 @@ from simdist.errors import InputError
 from simdist.linalg.newton_schulz import COEFFICIENTS
 from simdist.optimizers import Dion2, Dion3, MeshShape, stacks
 from simdist.optimizers.spectral import update_scale
-from simdist.optimizers.submatrix import Submatrix
+from simdist.optimizers.submatrix import SubmatrixOptimizer
 from tests.optimizers import references_others
 from tests.optimizers.byte_forms_submatrix import submatrix
 from tests.optimizers.harness import (
@@ -35,7 +35,7 @@ PARAMETERS = [Parameter("a", (10, 7)), Parameter("b", (10, 7)), Parameter("c", (
 GRADIENT = random_gradient(PARAMETERS)
 STEPS = 4
 
-RULES: list[Submatrix] = [
+RULES: list[SubmatrixOptimizer] = [
     Dion2(lr=0.1),
     Dion2(lr=0.1, scope="global", fraction=0.5, ef_decay=0.8, weight_decay=0.1),
     Dion2(lr=0.1, select_dim="rows", fraction=0.4, form="gather", coefficients="jordan", scale="rms"),
@@ -47,11 +47,11 @@ RULES: list[Submatrix] = [
 ]
 
 
-def label(rule: Submatrix) -> str:
+def label(rule: SubmatrixOptimizer) -> str:
     return f"{rule.name}-{rule.scope}-{rule.form}-{rule.fraction}"
 
 
-def judged(rule: Submatrix, parameter: Parameter, mesh: MeshShape, steps: int = STEPS) -> Followed:
+def judged(rule: SubmatrixOptimizer, parameter: Parameter, mesh: MeshShape, steps: int = STEPS) -> Followed:
     """What a dense judge ends with; local choices are made in the blocks of rows that shards hold."""
     (m, n), shards = parameter.shape, mesh.shards
     mean = mean_gradient(GRADIENT, mesh)
@@ -83,7 +83,7 @@ def momentum_of(outcome: Outcome, name: str) -> Tensor:
 
 @everywhere
 @pytest.mark.parametrize("rule", RULES, ids=label)
-def test_agrees_with_the_dense_judge(driver: Driver, mesh: MeshShape, rule: Submatrix) -> None:
+def test_agrees_with_the_dense_judge(driver: Driver, mesh: MeshShape, rule: SubmatrixOptimizer) -> None:
     outcome = train(driver, mesh, rule, PARAMETERS, GRADIENT, steps=STEPS)
     for parameter in PARAMETERS:
         expected = judged(rule, parameter, mesh)
@@ -106,7 +106,7 @@ def test_local_scope_depends_on_the_number_of_shards() -> None:
 
 @pytest.mark.parametrize("mesh", [MeshShape(1, 1), MeshShape(1, 2), MeshShape(2, 4)], ids=str)
 @pytest.mark.parametrize("rule", RULES, ids=label)
-def test_slices_that_were_not_chosen_move_by_weight_decay_only(mesh: MeshShape, rule: Submatrix) -> None:
+def test_slices_that_were_not_chosen_move_by_weight_decay_only(mesh: MeshShape, rule: SubmatrixOptimizer) -> None:
     rule = rule.model_copy(update={"weight_decay": 0.5})
     outcome = train(Coroutines(), mesh, rule, PARAMETERS, GRADIENT, steps=1)
     for parameter in PARAMETERS:

@@ -11,7 +11,7 @@ from torch import Tensor
 
 from simdist.optimizers import Assignment, Lion, MeshShape, Signum
 from simdist.optimizers.base import Rule
-from simdist.optimizers.spectral import Spectral
+from simdist.optimizers.spectral import SpectralOptimizer
 from simdist.program import Worker
 from simdist.program.random import normal
 from simdist.program.state_serialization import from_plain, to_plain
@@ -144,7 +144,7 @@ def test_poor_gradients_give_finite_parameters(case: Case, driver: Driver, mesh:
         bad = [name for name, value in trained.parameters.items() if not value.isfinite().all()]
         assert not bad, f"not finite: {', '.join(bad)}"
         moved = {p.name: float((trained.parameters[p.name] - first_value(p).to(dtype)).abs().max()) for p in parameters}
-        assert not isinstance(case.rule, Spectral) or max(moved.values()) < 3 * 10 * case.rule.lr, moved
+        assert not isinstance(case.rule, SpectralOptimizer) or max(moved.values()) < 3 * 10 * case.rule.lr, moved
         for name, value in trained.parameters.items():
             assert torch.equal(value, outcome.results[0].parameters[name]), f"{name}: replicas differ"
         for x in trained.shards:

@@ -12,7 +12,7 @@ from torch import Tensor
 from simdist.linalg.orthonormalize import orthonormalize
 from simdist.optimizers import AdaDionV2, AdaDionV3, Dion, MeshShape, OrthDion
 from simdist.optimizers.low_rank.left_factor import left_factor_cost, make_left_factor
-from simdist.optimizers.low_rank.power_iteration import LeftSide, LowRank
+from simdist.optimizers.low_rank.power_iteration import LeftSide, LowRankOptimizer
 from simdist.program.random import normal
 from tests.optimizers.harness import DRIVERS, Cohort, Driver, Parameter, first_value, random_gradient, train
 
@@ -121,7 +121,7 @@ def test_owners_draw_the_same_sketch() -> None:
     torch.testing.assert_close(torch.cat(dealt), make_left_factor(p, "rcqr", 3, 7, 0), rtol=0, atol=1e-14)
 
 
-SIDED: list[LowRank] = [
+SIDED: list[LowRankOptimizer] = [
     Dion(lr=0.1, rank=2, scale="none"),
     OrthDion(lr=0.1, rank=5),
     AdaDionV2(lr=0.1, scale="none", rank_min=1, rank_multiple=2),
@@ -131,7 +131,7 @@ SIDED: list[LowRank] = [
 
 @pytest.mark.parametrize("mesh", [MeshShape(1, 1), MeshShape(4, 1)], ids=str)
 @pytest.mark.parametrize("rule", SIDED, ids=lambda rule: rule.name)
-def test_rows_are_the_columns_of_the_transpose(rule: LowRank, mesh: MeshShape) -> None:
+def test_rows_are_the_columns_of_the_transpose(rule: LowRankOptimizer, mesh: MeshShape) -> None:
     shape = (10, 7)
     gradient = random_gradient([Parameter("x", shape)])
     moved = []

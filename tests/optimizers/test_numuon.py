@@ -7,7 +7,7 @@ import torch
 from pydantic import ValidationError
 
 from simdist.optimizers import MeshShape, Muon, NuMuon
-from simdist.optimizers.low_rank.rank_schedule import RankSchedule, pairs_of
+from simdist.optimizers.low_rank.rank_schedule import RankSchedule, rank_from_fraction
 from simdist.optimizers.numuon import KrylovSettings
 from simdist.optimizers.spectral import update_scale
 from simdist.program.random import normal
@@ -79,7 +79,7 @@ def test_agrees_with_the_dense_judge(driver: Driver, mesh: MeshShape, kind: str)
             weight_decay=rule.weight_decay,
             mu=0.8,
             nesterov=rule.nesterov,
-            ranks=[pairs_of(rule.rank_schedule.at(step), m, n) for step in range(4)],
+            ranks=[rank_from_fraction(rule.rank_schedule.at(step), m, n) for step in range(4)],
             scale=lambda k: update_scale(rule.scale, m, n, k),
         )
 
@@ -172,9 +172,9 @@ def test_schedules() -> None:
     assert cosine.at(1) - cosine.at(0) == pytest.approx(cosine.at(4) - cosine.at(3))
     pieces = RankSchedule(shape="piecewise", start=0.25, pieces=((2, 0.5), (4, 0.125)))
     assert [pieces.at(step) for step in range(6)] == [0.25, 0.25, 0.5, 0.5, 0.125, 0.125]
-    assert (pieces.rises, cosine.rises, FALLING.rises) == (True, False, False)
+    assert (pieces.is_ever_increasing, cosine.is_ever_increasing, FALLING.is_ever_increasing) == (True, False, False)
     # k / min(m, n) gives k back for every k
-    assert all(pairs_of(k / side, side, 99) == k for side in range(1, 60) for k in range(1, side + 1))
+    assert all(rank_from_fraction(k / side, side, 99) == k for side in range(1, 60) for k in range(1, side + 1))
 
 
 @pytest.mark.parametrize(

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 import torch
 
-from simdist.linalg.orthonormalize import triangle
+from simdist.linalg.orthonormalize import factorize_gram
 from simdist.linalg.truncated_svd import leading_pairs
 from simdist.optimizers import optimizers
-from simdist.optimizers.spectral import Spectral
+from simdist.optimizers.spectral import SpectralOptimizer
 from simdist.program.random import normal
 from tests.optimizers.precision_runs import compute_update, make_gradient
 
@@ -83,7 +83,7 @@ def count_directions(update):
 
 
 def test_every_spectral_optimizer_is_covered():
-    spectral = {name for name in optimizers.names() if issubclass(optimizers.get(name), Spectral)}
+    spectral = {name for name in optimizers.names() if issubclass(optimizers.get(name), SpectralOptimizer)}
     assert spectral <= {method["optimizer"]["name"] for method in list_methods(16).values()}
 
 
@@ -116,7 +116,7 @@ def test_one_pass_with_a_coarse_gram_matrix_stays_bounded():
 
 def test_an_exact_gram_matrix_keeps_all_columns():
     """The identity is representable in bfloat16, so it is taken to have that precision."""
-    assert triangle(torch.eye(256), 2048, noise=1e-6).keep.all()
+    assert factorize_gram(torch.eye(256), 2048, noise=1e-6).keep.all()
 
 
 @pytest.mark.parametrize("method", ["orth_dion", "all_to_all", "exact_svd"])

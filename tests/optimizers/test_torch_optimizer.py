@@ -12,9 +12,9 @@ from torch import Tensor
 
 from simdist.errors import ProgramError
 from simdist.optimizers import AdamW, Assignment, MeshShape, Muon
-from simdist.optimizers.torch_bridge.adapter import TorchOptimizer, TorchState, adapted
+from simdist.optimizers.torch_bridge.adapter import TorchOptimizer, TorchState, wrap_if_torch_optimizer
 from simdist.program import Worker
-from simdist.program.state_serialization import Loose, from_plain, to_plain
+from simdist.program.state_serialization import DynamicState, from_plain, to_plain
 from tests.optimizers.harness import Cohort, Coroutines, Driver, Parameter, first_value, train
 from tests.optimizers.torch_reference import PARAMETERS, STEPS, agrees, alike, alive, rule_of
 
@@ -252,7 +252,7 @@ def test_rules_travel_to_other_processes() -> None:
 
 def test_what_is_read_back_must_be_a_dict() -> None:
     with pytest.raises(ProgramError, match=r"state\.held: got a value of type list; expected a dict"):
-        from_plain(TorchState(0, Loose()), {"steps": 0, "held": []})
+        from_plain(TorchState(0, DynamicState()), {"steps": 0, "held": []})
 
 
 def test_a_memory_that_cannot_be_saved_is_refused() -> None:
@@ -262,7 +262,7 @@ def test_a_memory_that_cannot_be_saved_is_refused() -> None:
             self.state[p]["how"] = abs
             super().step()
 
-    made = adapted(Holds)
+    made = wrap_if_torch_optimizer(Holds)
     assert made is not None
     with pytest.raises(ValueError, match=r"keeps a builtin_function_or_method in '.*how', which cannot be saved"):
         made(lr=0.1)

@@ -12,7 +12,7 @@ from torch import Tensor
 
 from simdist.errors import InputError, ProgramError
 from simdist.optimizers import SGD, Assignment, MeshShape
-from simdist.optimizers.torch_bridge.adapter import TorchOptimizer, torch_rule
+from simdist.optimizers.torch_bridge.adapter import TorchOptimizer, wrap_torch_optimizer
 from simdist.program import Worker
 from simdist.program.state_serialization import to_plain
 from tests.optimizers.harness import Before, Cohort, Coroutines, Driver, train
@@ -177,7 +177,7 @@ class Late(torch.optim.SGD):
 
 
 def test_a_class_of_ones_own_that_must_be_switched_to_training() -> None:
-    rule = torch_rule(Late)(lr=0.1)
+    rule = wrap_torch_optimizer(Late)(lr=0.1)
     plain = SGD(lr=0.1)
     got, expected = (
         train(Cohort(), MeshShape(1, 2), each, PARAMETERS, alike(PARAMETERS)).results[0] for each in (rule, plain)
@@ -187,15 +187,15 @@ def test_a_class_of_ones_own_that_must_be_switched_to_training() -> None:
 
 
 def test_an_eval_that_fails_names_class_and_parameter() -> None:
-    rule = torch_rule(Late)(lr=0.1, fails=True)
+    rule = wrap_torch_optimizer(Late)(lr=0.1, fails=True)
     with pytest.raises(ProgramError, match=r"optimizer Late failed on 'v' in its eval\(\): RuntimeError: no halves"):
         train(Coroutines(), MeshShape(1, 2), rule, PARAMETERS, alike(PARAMETERS), before=judging)
 
 
 def test_shards_are_tried_out_in_eval_mode_too() -> None:
-    assert torch_rule(Late)(lr=0.1, runs_on="shards").on_shards
+    assert wrap_torch_optimizer(Late)(lr=0.1, runs_on="shards").on_shards
     with pytest.raises(ValidationError, match=r"Late, which does not act on each number by itself"):
-        torch_rule(Late)(lr=0.1, normed=True, runs_on="shards")
+        wrap_torch_optimizer(Late)(lr=0.1, normed=True, runs_on="shards")
 
 
 def test_parameters_that_a_schedule_changes_are_noticed() -> None:

@@ -10,15 +10,15 @@ import torch
 from pydantic import ValidationError
 
 from simdist.optimizers import MeshShape, optimizers
-from simdist.optimizers.torch_bridge.adapter import TorchOptimizer, adapted
-from simdist.optimizers.torch_bridge.elementwise import ELEMENTWISE, acts_by_number
-from simdist.optimizers.torch_bridge.probe import difference_on_shards
+from simdist.optimizers.torch_bridge.adapter import TorchOptimizer, wrap_if_torch_optimizer
+from simdist.optimizers.torch_bridge.elementwise import ELEMENTWISE, is_elementwise
+from simdist.optimizers.torch_bridge.probe import measure_sharding_error
 from tests.optimizers.harness import Cohort, Coroutines
 from tests.optimizers.torch_reference import Make, agrees
 
 
 def rule_of(path: str, **arguments: Any) -> TorchOptimizer:
-    made = adapted(optimizers.get(path))
+    made = wrap_if_torch_optimizer(optimizers.get(path))
     assert made is not None
     if made.model_fields["lr"].is_required():
         arguments["lr"] = 0.01
@@ -63,14 +63,14 @@ def test_switches_do_not_change_that(path: str) -> None:
             assert arguments.keys() & {"capturable", "differentiable"}, f"refused: {arguments}"
             continue
         assert rule.on_shards
-        assert difference_on_shards(rule, steps=3) < 1e-10, arguments
+        assert measure_sharding_error(rule, steps=3) < 1e-10, arguments
 
 
 def test_a_global_norm_is_taken_on_whole_tensors() -> None:
     adan = rule_of("pytorch_optimizer:Adan", max_grad_norm=0.5)
     assert not adan.on_shards
-    assert difference_on_shards(adan) > 1e-6
-    assert not acts_by_number(adan.torch_class, {"max_grad_norm": 0.5})
+    assert measure_sharding_error(adan) > 1e-6
+    assert not is_elementwise(adan.torch_class, {"max_grad_norm": 0.5})
 
 
 def test_options_that_no_signature_names_are_not_vouched_for() -> None:
@@ -83,6 +83,6 @@ def test_a_subclass_of_a_known_class_is_unknown() -> None:
     class Mine(torch.optim.SGD):
         pass
 
-    made = adapted(Mine)
+    made = wrap_if_torch_optimizer(Mine)
     assert made is not None
     assert not made(lr=0.1).on_shards

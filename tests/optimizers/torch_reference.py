@@ -9,8 +9,8 @@ import torch
 from torch import Tensor
 
 from simdist.optimizers import AdamW, MeshShape, Rule, optimizers
-from simdist.optimizers.torch_bridge.adapter import TorchOptimizer, adapted
-from simdist.optimizers.torch_bridge.functional_step import has_modes, isolated
+from simdist.optimizers.torch_bridge.adapter import TorchOptimizer, wrap_if_torch_optimizer
+from simdist.optimizers.torch_bridge.functional_step import has_modes, isolate_rng
 from simdist.program.random import stream
 from tests.optimizers.harness import Cohort, Driver, Gradient, Outcome, Parameter, first_value, random_gradient, train
 
@@ -25,7 +25,7 @@ Make = Callable[[list[torch.nn.Parameter], dict[str, float]], torch.optim.Optimi
 
 def rule_of(path: str, **arguments: Any) -> TorchOptimizer:
     """Return the rule that a torch class becomes by its import path."""
-    made = adapted(optimizers.get(path))
+    made = wrap_if_torch_optimizer(optimizers.get(path))
     assert made is not None
     return made(**{"lr": 0.05, **arguments})
 
@@ -45,7 +45,7 @@ def lives(
     then goes on after ``train()``.
     """
     p = torch.nn.Parameter(first_value(parameter))
-    with isolated(stream(0, f"torch/{parameter.name}", step=0).initial_seed(), p.device):
+    with isolate_rng(stream(0, f"torch/{parameter.name}", step=0).initial_seed(), p.device):
         # as everywhere here, weight decay is for hidden matrices
         optimizer: Any = make([p], {} if parameter.role == "matrix" else {"weight_decay": 0.0})
     modes = has_modes(type(optimizer))
@@ -55,7 +55,7 @@ def lives(
         p.grad = gradient(parameter.name, step, 0).clone()
         if lr is not None:
             optimizer.param_groups[0]["lr"] = lr
-        with isolated(stream(0, f"torch/{parameter.name}", step=step).initial_seed(), p.device):
+        with isolate_rng(stream(0, f"torch/{parameter.name}", step=step).initial_seed(), p.device):
             optimizer.step()
         trained = p.detach().clone()
         if modes:

@@ -22,11 +22,11 @@ from simdist.commands import script_entry
 from simdist.commands.cli import app
 from simdist.commands.shell_completion import scenario_keys
 from simdist.registry import load_file
-from simdist.runs.estimate.model_scenarios import combinations
-from simdist.runs.resume_validation import check_keys
-from simdist.runs.sweep.runner import points
+from simdist.runs.estimate.model_scenarios import build_plan_scenarios
+from simdist.runs.resume_validation import check_timing_keys
+from simdist.runs.sweep.runner import expand_sweep
 from simdist.scenario import Scenario
-from simdist.scenario.dotted_keys import CHOICES
+from simdist.scenario.dotted_keys import SECTION_SELECTORS
 from simdist.scenario.loading import load_scenario, load_sweep, parse_over, parse_set
 from tests.pages.blocks import BLOCKS, PAGES, ROOT, SHELLS, Block, commands, inline_commands
 from tests.pages.desk import SHOWN, key_of, lay
@@ -35,7 +35,7 @@ from tests.pages.not_run import NOT_RUN, reason
 KINDS = (*SHELLS, "python", "yaml", "text")
 GROUP: Any = get_command(app)
 #: valid keys for --set and --over
-KEYS = {key.partition("=")[0] for key in scenario_keys()} | {"KEY", "...", *CHOICES, *Scenario.model_fields}
+KEYS = {key.partition("=")[0] for key in scenario_keys()} | {"KEY", "...", *SECTION_SELECTORS, *Scenario.model_fields}
 SOURCES = [*ROOT.glob("simdist/**/*.py"), *ROOT.glob("scenarios/*.py")]
 TRAINING_CALL = re.compile(r"simdist\.(run|sweep)\(")
 SHELL = [block for block in BLOCKS if block.language in SHELLS]
@@ -106,15 +106,15 @@ def _validate_simdist_command(words: list[str]) -> None:
     if engine := given.get("engine"):
         changes = [*changes, f"engine.name={engine}"]
     if name == "plan":
-        assert combinations(given["model"], parse_set(changes), parse_over(over))
+        assert build_plan_scenarios(given["model"], parse_set(changes), parse_over(over))
         return
     if name == "retime":
-        check_keys([*parse_set(changes), *parse_over(over)])
+        check_timing_keys([*parse_set(changes), *parse_over(over)])
     file = str(given.get("scenario"))
     if not Path(file).is_file():  # a run folder, or a file that the command brings to where it runs
         file = "scenarios/quickstart.py"
     if over:
-        assert points(load_sweep(file, changes, over))
+        assert expand_sweep(load_sweep(file, changes, over))
     elif changes:
         assert load_scenario(file, changes)
 

@@ -29,12 +29,12 @@ from torch.testing._internal.distributed.fake_pg import FakeStore
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from simdist.optimizers import AdamW
-from simdist.program.objective import Draw
+from simdist.program.objective import RngKey
 from simdist.runs.builders import build_task
 from simdist.scenario import Scenario
-from simdist.workloads.activation_memory import checkpointed
+from simdist.workloads.activation_memory import with_checkpointing
 from simdist.workloads.module import ModuleTask, ModuleWorkload
-from simdist.workloads.module_adapter.forward_call import Calling
+from simdist.workloads.module_adapter.forward_call import LossCaller
 from simdist.workloads.workload import Task
 
 #: c10d operator -> simdist's name of it, and which of its arguments is the full message S
@@ -123,7 +123,7 @@ def train(
         apply_activation_checkpointing(module, check_fn=lambda layer: layer in [module.get_submodule(u) for u in units])
     for name in units if scenario.activation_checkpointing == "selective" else []:
         unit: Any = module.get_submodule(name)
-        unit.forward = checkpointed(unit.forward, "selective")
+        unit.forward = with_checkpointing(unit.forward, "selective")
     if ddp:
         idle = any(param.trained and not param.reached for unit in task.units for param in unit.params)
         sizes = [size / 2**20 for size in buckets] or None
@@ -139,14 +139,14 @@ def train(
     # number by number it is the same on each rank's own shards, which take half of the time that DTensors take
     shards = [_shard_of(x) for x in trained]
     optimizer = torch.optim.AdamW(shards, rule.lr, rule.betas, rule.eps, rule.weight_decay)
-    calling = Calling(module, workload.model, workload.loss, workload.target)
+    calling = LossCaller(module, workload.model, workload.loss, workload.target)
     steps = []
     with watched or nullcontext():
         for step in range(1, scenario.steps + 1):
             with Collectives() as noting:
                 for micro in range(scenario.accumulate):
                     slot = dist.get_rank() * scenario.accumulate + micro
-                    with _synchronised(model, scenario, micro), task.around(Draw(slot, step)):
+                    with _synchronised(model, scenario, micro), task.around(RngKey(slot, step)):
                         loss = calling.loss(model, task.batch(slot, step))
                         (loss / scenario.accumulate).backward()
                 if scenario.clip_grad_norm is not None:

@@ -13,7 +13,7 @@ from simdist.network import FullMesh, Star
 from simdist.runs.builders import build_engine, build_job, build_task
 from simdist.scenario import Scenario
 from simdist.timing.overlap import FSDP
-from simdist.timing.step_time import StepPricer
+from simdist.timing.step_time import StepSimulator
 from tests.parallelism.fsdp_streams import Work, ends, noted
 from tests.parallelism.real_fsdp import fake_processes, train
 from tests.parallelism.test_real_fsdp import CUTS, FROZEN, Cut, scenario
@@ -44,7 +44,7 @@ def check(chosen: Scenario, ahead: int = 1, within: float = 1e-9) -> None:
     for speed in SPEEDS:
         done = ends(device.work, partial(seconds, speed))
         theirs = max(done[: device.steps[-1]]) - max(done[: device.steps[-2]])
-        assert pricer(chosen, speed, ahead).price(step).duration == pytest.approx(theirs, rel=within), speed
+        assert pricer(chosen, speed, ahead).simulate(step).duration == pytest.approx(theirs, rel=within), speed
 
 
 def seconds(speed: float, one: Work) -> float:
@@ -54,12 +54,12 @@ def seconds(speed: float, one: Work) -> float:
     return ways * (one.group_size - 1) / one.group_size * one.size / BYTES
 
 
-def pricer(chosen: Scenario, speed: float, ahead: int) -> StepPricer:
+def pricer(chosen: Scenario, speed: float, ahead: int) -> StepSimulator:
     compute = model_with_speeds([speed] * chosen.workers)
     # a link for each pair, so that the axes of a mesh do not meet
     topology = Star if 1 in (chosen.mesh.replicas, chosen.mesh.shards) else FullMesh
     network = topology(bandwidth=8 * BYTES, latency=0).network(chosen.workers)
-    return StepPricer(network, (chosen.mesh.replicas, chosen.mesh.shards), Ring(), compute, FSDP(prefetch=ahead))
+    return StepSimulator(network, (chosen.mesh.replicas, chosen.mesh.shards), Ring(), compute, FSDP(prefetch=ahead))
 
 
 def purposes(wave: WaveOps) -> set[str]:

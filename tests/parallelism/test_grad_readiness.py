@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from simdist.communication.descriptors import CollectiveOp
-from simdist.compute_types import Gradient
-from simdist.parallelism.grad_readiness import gradients_of
+from simdist.compute_types import GradientReadiness
+from simdist.parallelism.grad_readiness import gradients_in_ready_order
 from simdist.workloads.workload import ParamSpec, Unit
 from tests.timing.recorded_steps import SETUPS, Setup, recorded
 
@@ -16,15 +16,18 @@ MATRIX, BIAS = ParamSpec("w", (5, 3), "matrix"), ParamSpec("b", (5,), "vector")
 def test_nobody_measured_them() -> None:
     """The last parameter comes first, after its share of all numbers."""
     unit = Unit("u", (MATRIX, BIAS, ParamSpec("frozen", (9,), "vector", trained=False)), 1.0, 2.0)
-    assert gradients_of(unit, {"w", "b"}, registered=True) == (Gradient(5, 0.25), Gradient(15, 1.0))
-    assert gradients_of(unit, {"w"}, registered=True) == (Gradient(15, 1.0),)
+    assert gradients_in_ready_order(unit, {"w", "b"}, registered=True) == (
+        GradientReadiness(5, 0.25),
+        GradientReadiness(15, 1.0),
+    )
+    assert gradients_in_ready_order(unit, {"w"}, registered=True) == (GradientReadiness(15, 1.0),)
 
 
 def test_what_was_measured_counts() -> None:
-    measured = (((0,), Gradient(15, 0.5, registered=1)), ((1,), Gradient(5, 0.75, 1, registered=2)))
+    measured = (((0,), GradientReadiness(15, 0.5, registered=1)), ((1,), GradientReadiness(5, 0.75, 1, registered=2)))
     unit = Unit("u", (MATRIX, BIAS), 1.0, 2.0, gradients=measured)
-    assert gradients_of(unit, {"w", "b"}, registered=True) == tuple(one for _, one in measured)
-    assert gradients_of(unit, {"b"}, registered=False) == (Gradient(5, 0.75, 1),)
+    assert gradients_in_ready_order(unit, {"w", "b"}, registered=True) == tuple(one for _, one in measured)
+    assert gradients_in_ready_order(unit, {"b"}, registered=False) == (GradientReadiness(5, 0.75, 1),)
 
 
 def reductions(setup: str) -> list[CollectiveOp]:

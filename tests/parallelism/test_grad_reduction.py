@@ -9,7 +9,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from simdist.aggregation import DeMo, ErrorFeedback, Link, MajorityVote, PowerSGD
+from simdist.aggregation import DeMo, ErrorFeedback, MajorityVote, PowerSGD, ReductionContext
 from simdist.aggregation.compression import Compression
 from simdist.optimizers import AdamW, OrthDion
 from simdist.parallelism import Compressions, Layout, Reduction
@@ -26,10 +26,10 @@ class Scaled(Compression):
 
     name: str = "scaled"
 
-    def init(self, link: Link, x: Tensor) -> tuple[()]:
+    def init(self, link: ReductionContext, x: Tensor) -> tuple[()]:
         return ()
 
-    async def mean(self, x: Tensor, state: Any, link: Link) -> tuple[Tensor, Any]:
+    async def mean(self, x: Tensor, state: Any, link: ReductionContext) -> tuple[Tensor, Any]:
         if not link.scatter:
             return await link.axis.sum(x) + 1, state
         dim = -link.dims
@@ -114,7 +114,7 @@ def test_links_say_which_numbers_are_real() -> None:
     seen: dict[tuple[str, int, str], Tensor | None] = {}
 
     class Watching(Scaled):
-        async def mean(self, x: Tensor, state: Any, link: Link) -> tuple[Tensor, Any]:
+        async def mean(self, x: Tensor, state: Any, link: ReductionContext) -> tuple[Tensor, Any]:
             assert link.worker.index is not None
             seen[link.axis.name, link.worker.index, link.name] = link.real
             assert (link.step, link.lr) == (1, 0.25)

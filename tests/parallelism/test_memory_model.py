@@ -19,9 +19,9 @@ from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from simdist.codecs import native
 from simdist.compute_types import Checkpointing
 from simdist.runs.estimate.core import plan
-from simdist.runs.estimate.memory import WAYS, PeakMemory
-from simdist.runs.estimate.model_scenarios import combinations
-from simdist.workloads.activation_memory import checkpointed
+from simdist.runs.estimate.memory import CHECKPOINTING_MODES, PeakMemory
+from simdist.runs.estimate.model_scenarios import build_plan_scenarios
+from simdist.workloads.activation_memory import with_checkpointing
 from tests.parallelism import memory_models
 from tests.parallelism.real_fsdp import fake_processes
 
@@ -47,7 +47,7 @@ def planned(name: str, dtype: torch.dtype) -> PeakMemory:
         "precision.output_dtype": None,
         "workload.units": MODELS[name],
     }
-    (scenario,) = combinations(f"{FILE}:{name}", changes, {}).values()
+    (scenario,) = build_plan_scenarios(f"{FILE}:{name}", changes, {}).values()
     return plan(scenario).memory
 
 
@@ -60,7 +60,7 @@ def tracked(name: str, way: Checkpointing, dtype: torch.dtype) -> int:
             units = [one for one, _ in module.named_modules() if any(matches(one, unit) for unit in MODELS[name])]
             for one in units:
                 unit: Any = module.get_submodule(one)
-                unit.forward = checkpointed(unit.forward, way)
+                unit.forward = with_checkpointing(unit.forward, way)
             policy = MixedPrecisionPolicy(param_dtype=dtype, reduce_dtype=torch.float32)
             for unit in reversed(units):
                 fully_shard(module.get_submodule(unit), mesh=mesh, mp_policy=policy)
@@ -95,9 +95,14 @@ def matches(name: str, pattern: str) -> bool:
 
 #: each model in one way and format by turns; all others take minutes
 CASES = [
-    pytest.param(name, dtype, way, marks=() if ((at + 1) % len(WAYS), at % 2) == (nth, kind) else pytest.mark.slow)
+    pytest.param(
+        name,
+        dtype,
+        way,
+        marks=() if ((at + 1) % len(CHECKPOINTING_MODES), at % 2) == (nth, kind) else pytest.mark.slow,
+    )
     for at, name in enumerate(MODELS)
-    for nth, way in enumerate(WAYS)
+    for nth, way in enumerate(CHECKPOINTING_MODES)
     for kind, dtype in enumerate((torch.float32, torch.bfloat16))
     # torch itself refuses selective checkpoints around fully_shard
     if (name, way) != ("Nested", "selective")

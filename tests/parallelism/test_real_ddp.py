@@ -57,7 +57,7 @@ def recorded(file: str, model: str) -> StepOps:
 def simulated(step: StepOps, sizes: tuple[int, int]) -> list[int]:
     """What is reduced, in order: bytes."""
     tasks = DDP(first_bucket=sizes[0], bucket=sizes[1]).graph(step).tasks
-    return [task.payload_bytes for task in tasks if task.collective is not None and not task.free]
+    return [task.payload_bytes for task in tasks if task.collective is not None and not task.is_diagnostic]
 
 
 def real(file: str, model: str, sizes: tuple[int, int]) -> list[int]:

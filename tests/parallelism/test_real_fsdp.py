@@ -22,7 +22,7 @@ from torch.distributed.tensor.debug import CommDebugMode
 from simdist.communication.descriptors import CollectiveOp
 from simdist.communication.ledger import Ledger
 from simdist.runs.builders import build_engine, build_job, build_task
-from simdist.runs.clock_builders import build_pricer
+from simdist.runs.clock_builders import build_step_simulator
 from simdist.scenario import Scenario
 from simdist.workloads.workload import Task
 from tests.parallelism import real_fsdp
@@ -94,7 +94,7 @@ def simulated(chosen: Scenario, task: Task) -> Trained:
     with build_engine(chosen, build_job(chosen, task)) as engine:
         for outcome in engine.steps(1, chosen.steps):
             count = sum(isinstance(op, CollectiveOp) for wave in outcome.ops for op in wave)
-            ledger = Ledger(chosen.mesh.shape, build_pricer(chosen).plans)
+            ledger = Ledger(chosen.mesh.shape, build_step_simulator(chosen).plans)
             ledger.add_step(1, outcome.ops, [(0.0, 0.0)] * count)
             table = ledger.columns()
             rows = zip(table["op"], table["group_size"], table["payload_bytes"], strict=True)

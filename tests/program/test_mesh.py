@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from torch import Tensor
 
-from simdist.engines.cohort.stacked import cohort
+from simdist.engines.cohort.stacked import make_cohort_worker
 from simdist.engines.inline import inline_worker
 from simdist.errors import ProgramError
 from simdist.program import Axis, Label, MeshShape
@@ -74,7 +74,7 @@ def test_sharing_is_local() -> None:
         mesh = inline_worker(MeshShape(2, 3), index, 0).mesh
         assert mesh.shards.share(x, -1).tolist() == [[2.0 * (index % 3), 2.0 * (index % 3) + 1]]
         assert mesh.replicas.share(x, -1).tolist() == [[3.0 * (index // 3) + i for i in range(3)]]
-    everybody = cohort(MeshShape(2, 3), 0).mesh
+    everybody = make_cohort_worker(MeshShape(2, 3), 0).mesh
     shared = everybody.shards.share(x[None, None], -1)
     assert shared.shape == (1, 3, 1, 2)
     assert shared[0, :, 0].tolist() == [[0.0, 1.0], [2.0, 3.0], [4.0, 5.0]]
@@ -83,7 +83,7 @@ def test_sharing_is_local() -> None:
 
 def test_a_cohort_refuses_to_share_over_all_workers() -> None:
     with pytest.raises(ProgramError, match="'replicas' and 'shards'"):
-        cohort(MeshShape(2, 3), 0).mesh.workers.share(torch.ones(1, 1, 6), -1)
+        make_cohort_worker(MeshShape(2, 3), 0).mesh.workers.share(torch.ones(1, 1, 6), -1)
 
 
 def test_labels_reach_the_request() -> None:

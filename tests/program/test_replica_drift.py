@@ -8,13 +8,13 @@ from torch import Tensor
 
 from simdist.program import MeshShape, Worker
 from simdist.program.random import normal
-from simdist.program.replica_drift import Audit, audit
+from simdist.program.replica_drift import DriftStats, measure_drift
 from tests.optimizers.harness import DRIVERS, Cohort, Driver, Outcome
 
 
-def audited(driver: Driver, mesh: MeshShape, values: list[Tensor], **how: object) -> tuple[list[Audit], Outcome]:
-    async def program(worker: Worker) -> Audit:
-        return await audit(worker.labelled("optimizer", "x"), worker.ops.each(values.__getitem__), **how)  # type: ignore[arg-type]
+def audited(driver: Driver, mesh: MeshShape, values: list[Tensor], **how: object) -> tuple[list[DriftStats], Outcome]:
+    async def program(worker: Worker) -> DriftStats:
+        return await measure_drift(worker.labelled("optimizer", "x"), worker.ops.each(values.__getitem__), **how)  # type: ignore[arg-type]
 
     outcome = driver.run(mesh, program)
     return outcome.results, outcome

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from simdist.errors import ProgramError
-from simdist.program.state_serialization import Loose, Plain, from_plain, to_plain
+from simdist.program.state_serialization import DynamicState, PlainData, from_plain, to_plain
 
 
 class Inner(NamedTuple):
@@ -31,7 +31,7 @@ class Outer(NamedTuple):
     on: bool
     absent: Inner | None
     nothing: Nothing
-    loose: Loose
+    loose: DynamicState
 
 
 def outer(seed: int, r: int = 2) -> Outer:
@@ -49,11 +49,11 @@ def outer(seed: int, r: int = 2) -> Outer:
         on=True,
         absent=None,
         nothing=Nothing(),
-        loose=Loose(word="text"),
+        loose=DynamicState(word="text"),
     )
 
 
-def through_a_file(plain: Plain) -> Any:
+def through_a_file(plain: PlainData) -> Any:
     file = io.BytesIO()
     torch.save(plain, file)
     file.seek(0)
@@ -110,7 +110,10 @@ def test_tensors_go_to_the_device_of_their_counterpart() -> None:
 
 def test_a_loose_part_may_change_its_form() -> None:
     """As it fills, or shrinks: what is written is what is read."""
-    empty, full = Loose(), Loose(memories=[{"mean": torch.ones(2), "kind": "amsgrad", "on": None}], whole=3)
+    empty, full = (
+        DynamicState(),
+        DynamicState(memories=[{"mean": torch.ones(2), "kind": "amsgrad", "on": None}], whole=3),
+    )
     for before, after in ((empty, full), (full, empty)):
         back = from_plain(Inner(torch.zeros(1), before), through_a_file(to_plain(Inner(torch.ones(1), after))))
         assert_same(back, Inner(torch.ones(1), after))
@@ -126,7 +129,7 @@ def test_a_loose_part_may_change_its_form() -> None:
 )
 def test_a_loose_part_holds_plain_data_only(value: Any, message: str) -> None:
     with pytest.raises(ProgramError, match=message):
-        to_plain(Loose(x=value))
+        to_plain(DynamicState(x=value))
 
 
 def test_gradients_do_not_travel() -> None:

@@ -9,17 +9,17 @@ import pytest
 
 from simdist.program import Axis, together
 from simdist.program.requests import Reduce, Sleep, Wave
-from simdist.program.suspend import ask, ask_wave
+from simdist.program.suspend import issue_request, issue_wave
 
 
 async def naps(*seconds: float) -> list[Any]:
     """Sleep several times in a row and return the answers."""
-    return [await ask(Sleep(each)) for each in seconds]
+    return [await issue_request(Sleep(each)) for each in seconds]
 
 
 async def wide(*seconds: float) -> tuple[Any, ...]:
     """Put several requests in flight at once."""
-    return await ask_wave(tuple(Sleep(each) for each in seconds))
+    return await issue_wave(tuple(Sleep(each) for each in seconds))
 
 
 async def fail_after(rounds: int) -> None:

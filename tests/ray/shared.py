@@ -6,7 +6,7 @@ from contextlib import ExitStack
 
 import ray
 
-from simdist.ray.cluster import kept_alive
+from simdist.ray.cluster import keep_connected
 
 _held = ExitStack()
 
@@ -14,7 +14,7 @@ _held = ExitStack()
 def begin() -> None:
     """Start it, with room for four actors, where it does not run yet."""
     if not ray.is_initialized():
-        _held.enter_context(kept_alive(None, 4))
+        _held.enter_context(keep_connected(None, 4))
 
 
 def end() -> None:

@@ -11,35 +11,37 @@ from pathlib import Path
 import pytest
 from ray.autoscaler._private.fake_multi_node.node_provider import FAKE_HEAD_NODE_ID, FakeMultiNodeProvider
 
-from simdist.ray.autoscaler import IDLE_SECONDS, Autoscaler, Growth, first
+from simdist.ray.autoscaler import IDLE_SECONDS, AutoscalerStatus, ClusterGrowth, parse_v1_status
 from tests.ray.namespaces import PORT, Host, hosts, needs_root
 
 
 def test_an_autoscaler_that_does_nothing_for_those_who_wait_is_taken_at_its_word() -> None:
-    growth = Growth()
-    assert growth.hopes(Autoscaler(0, waiting=False, bringing=False)), "it has not heard yet"
-    assert growth.hopes(Autoscaler(900, waiting=True, bringing=False))
-    assert growth.hopes(Autoscaler(900 + IDLE_SECONDS / 2, waiting=True, bringing=False))
-    assert growth.hopes(Autoscaler(2000, waiting=True, bringing=True))
-    assert growth.hopes(Autoscaler(3000, waiting=True, bringing=False)), "the next node may be ordered in a moment"
-    assert not growth.hopes(Autoscaler(3000 + IDLE_SECONDS, waiting=True, bringing=False))
-    assert growth.hopes(Autoscaler(4000, waiting=True, bringing=True)), "somebody has raised max_workers"
+    growth = ClusterGrowth()
+    assert growth.may_grow(AutoscalerStatus(0, waiting=False, bringing=False)), "it has not heard yet"
+    assert growth.may_grow(AutoscalerStatus(900, waiting=True, bringing=False))
+    assert growth.may_grow(AutoscalerStatus(900 + IDLE_SECONDS / 2, waiting=True, bringing=False))
+    assert growth.may_grow(AutoscalerStatus(2000, waiting=True, bringing=True))
+    assert growth.may_grow(AutoscalerStatus(3000, waiting=True, bringing=False)), (
+        "the next node may be ordered in a moment"
+    )
+    assert not growth.may_grow(AutoscalerStatus(3000 + IDLE_SECONDS, waiting=True, bringing=False))
+    assert growth.may_grow(AutoscalerStatus(4000, waiting=True, bringing=True)), "somebody has raised max_workers"
 
 
 def test_what_the_first_autoscaler_says_is_understood() -> None:
     report = {"active_nodes": {"ray.head.default": 1}, "pending_nodes": [], "pending_launches": {}}
     load = {"pg_demand": [], "resource_demand": []}
 
-    def said(**changed: object) -> Autoscaler | None:
-        return first({"time": 1.0, "autoscaler_report": report, "load_metrics_report": load, **changed})
+    def said(**changed: object) -> AutoscalerStatus | None:
+        return parse_v1_status({"time": 1.0, "autoscaler_report": report, "load_metrics_report": load, **changed})
 
-    assert said() == Autoscaler(1, waiting=False, bringing=False)
+    assert said() == AutoscalerStatus(1, waiting=False, bringing=False)
     waits = {**load, "pg_demand": [["three actors", 1]]}
-    assert said(load_metrics_report=waits) == Autoscaler(1, waiting=True, bringing=False)
+    assert said(load_metrics_report=waits) == AutoscalerStatus(1, waiting=True, bringing=False)
     for coming in ({"pending_launches": {"worker": 1}}, {"pending_nodes": [["10.0.0.2", "worker", "setting-up"]]}):
-        assert said(autoscaler_report={**report, **coming}) == Autoscaler(1, waiting=False, bringing=True)
+        assert said(autoscaler_report={**report, **coming}) == AutoscalerStatus(1, waiting=False, bringing=True)
     assert said(autoscaler_report={"active_nodes": {"node_0a1b": 1}}) is None, "it only watches"
-    assert first({}) is None
+    assert parse_v1_status({}) is None
 
 
 # -- a real one --------------------------------------------------------------------------------------------------------

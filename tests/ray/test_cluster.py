@@ -17,12 +17,12 @@ from simdist.errors import InputError
 from simdist.ray import actors as ray_actors
 from simdist.ray import placement as ray_places
 from simdist.ray import runtime_env as ray_shipping
-from simdist.ray.cluster import connect, cores, disconnect, kept_alive
-from simdist.ray.placement import largest_share, warn_if_crowded
+from simdist.ray.cluster import connect, count_cores, disconnect, keep_connected
+from simdist.ray.placement import largest_cpu_share, warn_if_crowded
 from simdist.results.io.recorder import params_sha256
 from simdist.runs.builders import build_engine, build_job, build_task
 from simdist.runs.runner import run
-from simdist.runs.sweep.launcher import carrying_out
+from simdist.runs.sweep.launcher import open_launcher
 from simdist.runs.sweep.runner import run_sweep
 from simdist.scenario import Scenario, Sweep
 from tests.ray.several_nodes import cluster_of
@@ -178,15 +178,15 @@ def test_a_cluster_that_is_too_small_says_what_it_has(
     connect(address, 1)
     try:
         with pytest.raises(InputError, match="got 'cuda', but the Ray cluster has no GPU; expected 'cpu'"):
-            ray_places.Places(1, 1, "cuda", embedded=False).reserve()
-        other = ray_places.Places(3, 1, "cpu", embedded=False)
+            ray_places.ActorPlacement(1, 1, "cuda", embedded=False).reserve()
+        other = ray_places.ActorPlacement(3, 1, "cpu", embedded=False)
         other.reserve()
         monkeypatch.setattr(ray_places, "PATIENCE_SECONDS", 0.2)
         monkeypatch.setattr(ray_places, "PLACE_SECONDS", 0.5)
         with pytest.raises(
             InputError, match=r"got 2 actors, .* no places for within .*: 1 of 4 CPUs are free on 3 nod"
         ):
-            ray_places.Places(2, 1, "cpu", embedded=False).reserve()
+            ray_places.ActorPlacement(2, 1, "cpu", embedded=False).reserve()
         assert "simdist: waiting for places on the Ray cluster for 2 actors: 1 of 4" in capsys.readouterr().err
     finally:
         disconnect()
@@ -201,8 +201,8 @@ def test_a_working_directory_that_is_too_big_is_refused(
     monkeypatch.setattr(packaging, "GCS_STORAGE_MAX_SIZE", 50_000)  # as if it were half a GiB
     with pytest.raises(InputError, match=rf"working directory '{project}', which cannot be sent .*list in .rayignore"):
         connect(address, 1)
-    monkeypatch.setattr(ray_shipping, "HEAVY", 10_000)
-    monkeypatch.setattr(ray_shipping, "TOO_HEAVY", 50_000)
+    monkeypatch.setattr(ray_shipping, "UPLOAD_WARNING_BYTES", 10_000)
+    monkeypatch.setattr(ray_shipping, "UPLOAD_LIMIT_BYTES", 50_000)
     with pytest.raises(InputError, match=r"^got 0 MB in the working directory .*/.rayignore leaves out"):
         connect(address, 1)
     assert not ray.is_initialized()
@@ -216,12 +216,12 @@ def test_a_cluster_that_can_grow_is_waited_for(
     monkeypatch.setattr(ray_places, "GROW_SECONDS", 0.5)
     connect(address, 1)
     try:
-        assert ray_places.Growth().most() == 0
-        monkeypatch.setattr(ray_places.Growth, "most", lambda growth: 64.0)
+        assert ray_places.ClusterGrowth().max_cpus() == 0
+        monkeypatch.setattr(ray_places.ClusterGrowth, "max_cpus", lambda growth: 64.0)
         with pytest.raises(InputError, match=r"got 6 actors, which the Ray cluster had no places for within 0.5 s"):
-            ray_places.Places(6, 1, "cpu", embedded=False).reserve()
+            ray_places.ActorPlacement(6, 1, "cpu", embedded=False).reserve()
         with pytest.raises(InputError, match=r"got 65 actors, but the Ray cluster has 4 CPUs"):
-            ray_places.Places(65, 1, "cpu", embedded=False).reserve()
+            ray_places.ActorPlacement(65, 1, "cpu", embedded=False).reserve()
     finally:
         disconnect()
 
@@ -229,7 +229,7 @@ def test_a_cluster_that_can_grow_is_waited_for(
 def test_a_run_that_goes_on_after_a_loss_shares_what_is_left(project: Path, address: str) -> None:
     connect(address, 1)
     try:
-        options = ray_places.Places(6, 1, "cpu", embedded=False, squeeze=True).reserve()
+        options = ray_places.ActorPlacement(6, 1, "cpu", embedded=False, squeeze=True).reserve()
         assert [each["num_cpus"] for each in options] == [pytest.approx(2 / 3, abs=1e-4)] * 6
     finally:
         disconnect()
@@ -269,20 +269,20 @@ def test_a_run_on_a_cluster_is_the_run_in_one_process(
 @pytest.mark.parametrize("cpus", [[2.0], [2.0, 1.0, 0.0], [8.0, 3.0], [0.5]])
 @pytest.mark.parametrize("actors", [1, 2, 3, 7])
 def test_the_largest_share_fits_and_no_larger_one_does(cpus: list[float], actors: int) -> None:
-    share, nodes = round(largest_share(cpus, actors) * 1e4), [round(node * 1e4) for node in cpus]  # Ray's unit
+    share, nodes = round(largest_cpu_share(cpus, actors) * 1e4), [round(node * 1e4) for node in cpus]  # Ray's unit
     assert sum(node // share for node in nodes) >= actors
     assert sum(node // (share + 1) for node in nodes) < actors
 
 
 def test_more_actors_than_cores_are_warned_of_with_what_to_write(capsys: pytest.CaptureFixture[str]) -> None:
-    warn_if_crowded(cores(), 1)
+    warn_if_crowded(count_cores(), 1)
     assert capsys.readouterr().err == ""
-    warn_if_crowded(cores() + 1, 1)
+    warn_if_crowded(count_cores() + 1, 1)
     said = capsys.readouterr().err
-    assert said.startswith(f"simdist: warning: engine.actors: got {cores() + 1} actors on {cores()} cores")
-    assert f"expected engine.actors={cores()}" in said
-    warn_if_crowded(1, cores() + 1)
-    assert f"expected engine.actors=1 and engine.threads={cores()}" in capsys.readouterr().err
+    assert said.startswith(f"simdist: warning: engine.actors: got {count_cores() + 1} actors on {count_cores()} cores")
+    assert f"expected engine.actors={count_cores()}" in said
+    warn_if_crowded(1, count_cores() + 1)
+    assert f"expected engine.actors=1 and engine.threads={count_cores()}" in capsys.readouterr().err
 
 
 @pytest.mark.slow
@@ -295,7 +295,7 @@ def test_a_corpus_that_has_travelled_in_part_is_refused(project: Path, address: 
     with pytest.raises(InputError, match=said):
         run(scenario(project, {"name": "ray", "actors": 1}, workload=gpt), progress=False, ray_address=address)
     sweep = Sweep(base=scenario(project, {"name": "inline"}, workload=gpt), over={"seed": [0]})
-    with carrying_out([sweep.base], ray_address=address) as carry_out:
+    with open_launcher([sweep.base], ray_address=address) as carry_out:
         (outcome,) = run_sweep(sweep, project / "runs" / "sweep", carry_out)
     assert re.search(said, outcome.message)
 
@@ -320,7 +320,7 @@ def test_a_long_silence_is_told_once(
     project: Path, address: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(ray_actors, "SILENCE_SECONDS", 0.01)
-    with kept_alive(address, 1):
+    with keep_connected(address, 1):
         late = ray.remote(lambda: __import__("time").sleep(0.3)).remote()
-        assert ray_actors.ActorGroup([range(1)], "cpu", address).results([late]) == [None]
+        assert ray_actors.ActorGroup([range(1)], "cpu", address).wait_for([late]) == [None]
     assert capsys.readouterr().err.count("no answer for 0.01 s from Ray actor 0") == 1

@@ -16,16 +16,16 @@ import pytest
 import ray
 import torch
 
-from simdist.engines.codec_selection import Wiring
+from simdist.engines.codec_selection import WireCodecs
 from simdist.engines.engine import LocalEngine
 from simdist.engines.worker_partition import split_into_blocks
 from simdist.errors import InputError, ProgramError, RunError, WorkersLost
-from simdist.machine.tempdirs import own_folder
+from simdist.machine.tempdirs import locked_tempdir
 from simdist.optimizers import optimizers
 from simdist.program import MeshShape, Worker
 from simdist.program.program import Program
 from simdist.ray import embedded as ray_embedded
-from simdist.ray.cluster import given
+from simdist.ray.cluster import normalize_address
 from simdist.ray.engine import RayEngine
 from simdist.results.io.recorder import params_sha256
 from simdist.runs.builders import build_engine, build_job, build_program, build_task
@@ -124,11 +124,11 @@ def test_an_interrupted_run_shuts_its_ray_down_and_leaves_no_folder_of_its_own(
 
     @contextmanager
     def noted(*within: Path) -> Iterator[Path]:
-        with own_folder(*within) as folder:
+        with locked_tempdir(*within) as folder:
             folders.append(folder)
             yield folder
 
-    monkeypatch.setattr(ray_embedded, "own_folder", noted)
+    monkeypatch.setattr(ray_embedded, "locked_tempdir", noted)
     assert not ray.is_initialized()
     chosen = scenario({"name": "ray", "actors": 1})
     engine = build_engine(chosen, build_job(chosen, build_task(chosen)), "local")
@@ -241,7 +241,7 @@ def test_every_optimizer_trains_to_the_inline_bits(replicas: int, shards: int, b
 def give_the_same_bits(chosen: list[Scenario], blocks: list[range]) -> None:
     """Train scenarios of one mesh inline, and in as many actors as there are blocks of workers."""
     scenarios, mesh = [each.to_dict() for each in chosen], chosen[0].mesh.shape
-    wiring = Wiring.from_names({"params": "bf16", "grads": "fp32", "factors": "bf16", "statistics": "fp32"})
+    wiring = WireCodecs.from_names({"params": "bf16", "grads": "fp32", "factors": "bf16", "statistics": "fp32"})
     # by value: an actor cannot import a test
     ray.cloudpickle.register_pickle_by_value(sys.modules[__name__])
     found = []
@@ -336,7 +336,7 @@ class Parting(Program):
 @pytest.mark.usefixtures("cluster")
 def test_actors_whose_programs_disagree_end_at_once() -> None:
     ray.cloudpickle.register_pickle_by_value(sys.modules[__name__])
-    wiring = Wiring.from_names(dict.fromkeys(("params", "grads", "factors", "statistics"), "fp32"))
+    wiring = WireCodecs.from_names(dict.fromkeys(("params", "grads", "factors", "statistics"), "fp32"))
     message = r"workers of a lock-step program must ask .* have ended step 2"
     blocks = [range(2), range(2, 4)]
     with (
@@ -376,7 +376,7 @@ def test_blocks_are_contiguous_and_hold_every_worker_once(
 @pytest.mark.skipif(not Path("/proc/net/tcp").exists(), reason="reads Linux's list of sockets")
 def test_the_embedded_ray_listens_on_loopback_alone(cluster: None) -> None:
     """Whoever reaches a Ray's ports can run code on it. ``--ray-address local`` is the embedded one, too."""
-    assert given("local") is None
+    assert normalize_address("local") is None
     parents = {}
     for stat in Path("/proc").glob("[0-9]*/stat"):
         with suppress(OSError):  # ended meanwhile

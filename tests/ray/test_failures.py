@@ -7,10 +7,18 @@ import socket
 import pytest
 from ray import exceptions
 
-from simdist.engines.ipc.rendezvous import Parted
-from simdist.machine.out_of_memory import is_out_of_memory, wanted, what_helps
+from simdist.engines.ipc.rendezvous import PeerDisconnectedError
+from simdist.machine.out_of_memory import format_failed_allocation, format_memory_advice, is_out_of_memory
 from simdist.ray import failures as ray_losses
-from simdist.ray.failures import NodePort, is_loss, lost_touch, oldest, quoted_error, refusal, what_happened
+from simdist.ray.failures import (
+    RayletAddress,
+    describe_loss,
+    extract_remote_error,
+    find_root_cause,
+    get_init_failure,
+    is_disconnect,
+    is_lost_error,
+)
 
 # texts of Ray 2.60, cut short
 
@@ -63,61 +71,64 @@ def died(text: str, creation: bool = False) -> exceptions.ActorDiedError:
         (died(f"The actor died because\n{MONITOR}"), "was killed by Ray's memory monitor: its node on 10.0.0.7"),
         (exceptions.ActorUnavailableError("Socket closed", None), "cannot be reached any more"),
         (exceptions.LocalRayletDiedError(), "is lost with the Ray node that this process was connected to"),
-        (Parted("lost touch with actor 1 on 10.0.0.7 (timed out)"), "lost touch with actor 1 on 10.0.0.7 (timed out)"),
+        (
+            PeerDisconnectedError("lost touch with actor 1 on 10.0.0.7 (timed out)"),
+            "lost touch with actor 1 on 10.0.0.7 (timed out)",
+        ),
         (exceptions.NodeDiedError(TASK), "died with its node on 10.0.0.7, which is gone"),
     ],
 )
 def test_each_loss_is_told_in_one_line(error: Exception, words: str) -> None:
-    said = what_happened(error, "HELP")
+    said = describe_loss(error, "HELP")
     assert said.startswith(words)
     assert "\n" not in said
-    assert is_loss(error) or isinstance(error, Parted)
-    assert lost_touch(error)
+    assert is_lost_error(error) or isinstance(error, PeerDisconnectedError)
+    assert is_disconnect(error)
 
 
 def test_mistakes_of_a_program_are_no_losses() -> None:
     for error in (ValueError("gloo"), RuntimeError("shapes differ"), MemoryError(), None):
-        assert not is_loss(error)
-        assert not lost_touch(error)
-    closed = Parted("lost touch with actor 1 on 10.0.0.7 (it has closed the connection)")
-    assert lost_touch(closed)
-    assert not is_loss(closed)
+        assert not is_lost_error(error)
+        assert not is_disconnect(error)
+    closed = PeerDisconnectedError("lost touch with actor 1 on 10.0.0.7 (it has closed the connection)")
+    assert is_disconnect(closed)
+    assert not is_lost_error(closed)
 
 
 def test_an_actor_that_cannot_be_made_is_no_loss_but_says_what_its_node_lacks() -> None:
-    assert refusal(died(CREATION, creation=True)) == "ModuleNotFoundError: No module named 'torch'"
-    assert refusal(died(KILLED)) is None
+    assert get_init_failure(died(CREATION, creation=True)) == "ModuleNotFoundError: No module named 'torch'"
+    assert get_init_failure(died(KILLED)) is None
 
 
 def test_a_node_that_cannot_take_over_the_package_says_why() -> None:
     text = "Failed to set up\nTraceback\n  File 'a.py', line 1\nOSError: Failed to download gcs://_ray_pkg_1.zip\nby\n"
     error = exceptions.RuntimeEnvSetupError(text)
-    assert quoted_error(error) == "OSError: Failed to download gcs://_ray_pkg_1.zip"
-    assert not is_loss(error)
-    assert quoted_error(ValueError("just this")) == "just this"
+    assert extract_remote_error(error) == "OSError: Failed to download gcs://_ray_pkg_1.zip"
+    assert not is_lost_error(error)
+    assert extract_remote_error(ValueError("just this")) == "just this"
 
 
 def test_the_one_that_died_explains_those_that_cannot_be_reached() -> None:
     away = exceptions.ActorUnavailableError("Socket closed", None)
-    assert oldest({0: away, 1: away, 2: died(KILLED)}) == 2
-    assert oldest({1: away, 0: away}) == 0
+    assert find_root_cause({0: away, 1: away, 2: died(KILLED)}) == 2
+    assert find_root_cause({1: away, 0: away}) == 0
 
 
 def test_a_node_that_is_gone_is_the_cause_whatever_ray_knows(monkeypatch: pytest.MonkeyPatch) -> None:
-    lost, there = NodePort("10.0.0.7", 1), NodePort("10.0.0.8", 1)
-    monkeypatch.setattr(ray_losses, "gone_node", {lost: "10.0.0.7", there: None}.get)
+    lost, there = RayletAddress("10.0.0.7", 1), RayletAddress("10.0.0.8", 1)
+    monkeypatch.setattr(ray_losses, "probe_dead_node", {lost: "10.0.0.7", there: None}.get)
     away = exceptions.ActorUnavailableError("Socket closed", None)
-    assert what_happened(away, "", lost) == "died with its node 10.0.0.7, which does not answer any more"
-    assert what_happened(away, "", there).startswith("cannot be reached")
-    assert "memory monitor" in what_happened(exceptions.OutOfMemoryError(MONITOR), "", lost)
+    assert describe_loss(away, "", lost) == "died with its node 10.0.0.7, which does not answer any more"
+    assert describe_loss(away, "", there).startswith("cannot be reached")
+    assert "memory monitor" in describe_loss(exceptions.OutOfMemoryError(MONITOR), "", lost)
 
 
 def test_a_node_is_asked_itself_as_the_head_may_be_lost() -> None:
     """Ray is not even connected here."""
     with socket.create_server(("127.0.0.1", 0)) as node:
         port = node.getsockname()[1]
-        assert ray_losses.gone_node(NodePort("127.0.0.1", port)) is None
-    assert ray_losses.gone_node(NodePort("127.0.0.1", port)) == "127.0.0.1"
+        assert ray_losses.probe_dead_node(RayletAddress("127.0.0.1", port)) is None
+    assert ray_losses.probe_dead_node(RayletAddress("127.0.0.1", port)) == "127.0.0.1"
 
 
 # -- memory ----------------------------------------------------------------------------------------------------------
@@ -131,8 +142,8 @@ def test_what_ran_out_of_memory_is_known_by_its_error() -> None:
         with pytest.raises((RuntimeError, MemoryError)) as caught:
             ask()
         assert is_out_of_memory(caught.value)
-        assert "allocate" in wanted(caught.value)
-        assert "enforce fail" not in wanted(caught.value)
+        assert "allocate" in format_failed_allocation(caught.value)
+        assert "enforce fail" not in format_failed_allocation(caught.value)
     assert is_out_of_memory(torch.OutOfMemoryError("CUDA out of memory. Tried to allocate 2.00 GiB"))
     assert is_out_of_memory(OSError(12, "Cannot allocate memory"))
     assert not is_out_of_memory(OSError(28, "No space left on device"))
@@ -140,9 +151,9 @@ def test_what_ran_out_of_memory_is_known_by_its_error() -> None:
 
 
 def test_advice_speaks_of_keys_that_can_be_set() -> None:
-    assert "engine.chunk below 64" in what_helps(True, 64, 1)
-    assert "a small engine.chunk" in what_helps(True, None, 1)
-    assert "engine.chunk" not in what_helps(True, 1, 1)
-    assert "engine.block 'stacked'" in what_helps(False, None, 4)
-    assert "fewer engine.actors on a machine (here 4 in all" in what_helps(False, None, 4)
-    assert "engine.actors" not in what_helps(False, None, 1)
+    assert "engine.chunk below 64" in format_memory_advice(True, 64, 1)
+    assert "a small engine.chunk" in format_memory_advice(True, None, 1)
+    assert "engine.chunk" not in format_memory_advice(True, 1, 1)
+    assert "engine.block 'stacked'" in format_memory_advice(False, None, 4)
+    assert "fewer engine.actors on a machine (here 4 in all" in format_memory_advice(False, None, 4)
+    assert "engine.actors" not in format_memory_advice(False, None, 1)

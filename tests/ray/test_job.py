@@ -19,7 +19,7 @@ from typing import Any
 
 import pytest
 
-from simdist.files.yaml_io import dump
+from simdist.files.yaml_io import dump_yaml
 from simdist.runs.runner import run
 from simdist.scenario import Scenario
 from tests.ray.private_home import make_private_home
@@ -113,7 +113,7 @@ def hashes(folder: Path) -> tuple[str, str, str]:
 def inside(tmp_path: Path) -> Path:
     """The folder that travels: a scenario alone."""
     (tmp_path / "work").mkdir()
-    (tmp_path / "work" / "scenario.yaml").write_text(dump(SCENARIO))
+    (tmp_path / "work" / "scenario.yaml").write_text(dump_yaml(SCENARIO))
     return tmp_path / "work"
 
 

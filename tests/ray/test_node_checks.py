@@ -11,44 +11,44 @@ import torch
 
 import simdist
 from simdist.errors import InputError
-from simdist.machine.numerics_fingerprint import Node, arithmetic, told_apart, versions
-from simdist.ray.node_checks import unlike
+from simdist.machine.numerics_fingerprint import NodeInfo, describe_mismatches, get_fingerprint, get_versions
+from simdist.ray.node_checks import describe_version_mismatch
 from simdist.runs.runner import run
 from simdist.scenario import Scenario
 from tests.ray.several_nodes import cluster_of
 
-HERE = versions()
+HERE = get_versions()
 OLD_TORCH = {**HERE, "torch": "2.9.1"}
 
 
-def node(name: str, has: dict[str, str] = HERE) -> Node:
-    return Node(name, has, arithmetic())
+def node(name: str, has: dict[str, str] = HERE) -> NodeInfo:
+    return NodeInfo(name, has, get_fingerprint())
 
 
 def test_nodes_of_the_drivers_versions_fit() -> None:
-    assert unlike(HERE, [node("a"), node("b")]) == ""
+    assert describe_version_mismatch(HERE, [node("a"), node("b")]) == ""
 
 
 @pytest.mark.parametrize("key", HERE)
 def test_other_versions_name_what_and_where(key: str) -> None:
-    problem = unlike(HERE, [node("10.0.0.2 (a)"), node("10.0.0.3 (b)", {**HERE, key: "0.9"})])
+    problem = describe_version_mismatch(HERE, [node("10.0.0.2 (a)"), node("10.0.0.3 (b)", {**HERE, key: "0.9"})])
     assert f"{HERE[key]} on the driver and 10.0.0.2 (a); " in problem
     assert " 0.9 on 10.0.0.3 (b); expected those of the driver everywhere" in problem
 
 
 def test_a_driver_that_is_the_odd_one_is_named_too() -> None:
-    problem = unlike(HERE, [node("a", OLD_TORCH), node("b", OLD_TORCH)])
+    problem = describe_version_mismatch(HERE, [node("a", OLD_TORCH), node("b", OLD_TORCH)])
     assert f"torch {HERE['torch']} on the driver; torch 2.9.1 on a and b; expected" in problem
 
 
 def test_many_nodes_are_counted() -> None:
     said = [(f"n{index}", {"torch": "1" if index else "2"}) for index in range(9)]
-    assert told_apart(said, {"torch": "torch"}) == "torch 2 on n0; torch 1 on n1, n2, n3, n4 and 4 more"
+    assert describe_mismatches(said, {"torch": "torch"}) == "torch 2 on n0; torch 1 on n1, n2, n3, n4 and 4 more"
 
 
 def test_what_a_package_claims_does_not_count_but_what_runs(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch, "__version__", "2.9.1+cu126")
-    assert versions()["torch"] == "2.9.1"  # a build for GPUs and one without work together
+    assert get_versions()["torch"] == "2.9.1"  # a build for GPUs and one without work together
 
 
 # -- two nodes, one of which has an older processor --------------------------------------------------------------------
@@ -86,7 +86,7 @@ def test_an_older_processor_is_named_and_recorded_and_refused_on_request(
     with pytest.raises(InputError, match="got 'refuse', and the nodes of this run compute by different arithmetic"):
         run(Scenario.from_dict(plain), progress=False, ray_address=address)
     # another version is refused before a program is made; here the driver's is the odd one
-    monkeypatch.setattr("simdist.ray.actors.versions", lambda: OLD_TORCH)
+    monkeypatch.setattr("simdist.ray.actors.get_versions", lambda: OLD_TORCH)
     with pytest.raises(InputError, match=r"versions differ: torch 2\.9\.1 on the driver; torch .* on .*; expected"):
         run(Scenario.from_dict(plain), progress=False, ray_address=address)
 
@@ -102,6 +102,6 @@ def test_points_on_unequal_nodes_and_a_driver_of_another_kind_are_told(
     with pytest.raises(InputError, match=r"got 'refuse', and nodes compute by different arithmetic .*DEFAULT on"):
         simdist.sweep(simdist.Sweep(base=strict, over={"seed": [0, 1]}), ray_address=address, progress=False)
     assert not [*tmp_path.rglob("summary.json")]
-    monkeypatch.setattr("simdist.runs.session.arithmetic", lambda: {**arithmetic(), "processor": "laptop"})
+    monkeypatch.setattr("simdist.runs.session.get_fingerprint", lambda: {**get_fingerprint(), "processor": "laptop"})
     run(Scenario.from_dict({**plain, "engine": {"name": "ray", "actors": 1}}), progress=False, ray_address=address)
     assert "--engine inline on this machine (processor laptop" in " ".join(capsys.readouterr().err.split())

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import ray
 
-from simdist.ray.placement import Places
+from simdist.ray.placement import ActorPlacement
 from simdist.runs.builders import build_engine, build_job, build_task
 from simdist.scenario import Scenario
 from tests.ray.several_nodes import cluster_of
@@ -45,8 +45,8 @@ def test_replicas_are_whole_on_nodes_and_a_single_one_is_spread(
 def test_groups_that_find_no_node_are_parted(address: str, taken: int, actors: int, together: int) -> None:
     with ray.init(address):
         if taken:
-            Places(taken, 1, "cpu", embedded=False).reserve()
-        places = Places(actors, 1, "cpu", embedded=False, together=together)
+            ActorPlacement(taken, 1, "cpu", embedded=False).reserve()
+        places = ActorPlacement(actors, 1, "cpu", embedded=False, together=together)
         assert len(places.reserve()) == actors
         assert len({*places.nodes}) == 3
         places.release()

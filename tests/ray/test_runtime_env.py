@@ -15,7 +15,7 @@ from ray._private.runtime_env import packaging
 
 from simdist.errors import InputError
 from simdist.ray import runtime_env as ray_shipping
-from simdist.ray.runtime_env import Luggage, runtime_env, weights
+from simdist.ray.runtime_env import PortableConfig, build_runtime_env, measure_upload_sizes
 
 
 @pytest.fixture
@@ -36,10 +36,10 @@ def test_paths_of_every_form_lead_to_the_copy(project: Path, tmp_path: Path) -> 
         "compute": {"profile": f"{project}/times.yaml", "speeds": {3: 0.5}},
         "lists": [f"{project}/data", f"file:{project}/*/text*.txt", None, "file:relative.txt", "/"],
     }
-    luggage = Luggage.packed(data)
+    luggage = PortableConfig.pack(data)
     copy = tmp_path / "copy"
     project.rename(copy)
-    assert luggage.at(str(copy), "here") == {
+    assert luggage.relocate(str(copy), "here") == {
         "workload": {"name": f"{copy}/model.py:Mine", "corpus": f"file:{copy}/data/text.txt", "width": 16},
         "wire": {"grads": f"{copy}/codec.py:Mine(levels=3, file=a/b)", "params": "fp32"},
         "compute": {"profile": f"{copy}/times.yaml", "speeds": {3: 0.5}},
@@ -50,13 +50,13 @@ def test_paths_of_every_form_lead_to_the_copy(project: Path, tmp_path: Path) -> 
 def test_the_copy_comes_first_and_shared_paths_serve_what_has_none(project: Path, tmp_path: Path) -> None:
     shared = tmp_path / "shared.txt"
     shared.write_text("everywhere")
-    luggage = Luggage.packed(
+    luggage = PortableConfig.pack(
         {"here": str(project / "model.py"), "big": str(project / "times.yaml"), "out": str(shared)}
     )
     copy = tmp_path / "copy"
     shutil.copytree(project, copy)
     (copy / "times.yaml").unlink()  # stayed behind
-    assert luggage.at(str(copy), "here") == {
+    assert luggage.relocate(str(copy), "here") == {
         "here": str(copy / "model.py"),
         "big": str(project / "times.yaml"),
         "out": str(shared),
@@ -66,33 +66,35 @@ def test_the_copy_comes_first_and_shared_paths_serve_what_has_none(project: Path
 def test_a_file_that_has_not_come_along_is_named_with_the_remedy(project: Path, tmp_path: Path) -> None:
     elsewhere = tmp_path / "elsewhere.txt"
     elsewhere.write_text("on the driver's machine only")
-    luggage = Luggage.packed({"corpus": f"file:{elsewhere}", "absent": "/no/such/file"})
-    some = Luggage.packed({"corpus": f"file:{tmp_path}/else*.txt"})
+    luggage = PortableConfig.pack({"corpus": f"file:{elsewhere}", "absent": "/no/such/file"})
+    some = PortableConfig.pack({"corpus": f"file:{tmp_path}/else*.txt"})
     elsewhere.unlink()
     with pytest.raises(InputError, match=r"else\*.txt', which is not on node 7"):
-        some.at(str(tmp_path), "node 7")
+        some.relocate(str(tmp_path), "node 7")
     with pytest.raises(InputError, match=r"elsewhere.txt', which is not on node 7; expected a file below .*project"):
-        luggage.at(str(tmp_path), "node 7")
+        luggage.relocate(str(tmp_path), "node 7")
     # what the driver did not find either is refused where it is read, as on one machine
-    assert Luggage.packed({"absent": "/no/such/file"}).at(str(tmp_path), "node 7") == {"absent": "/no/such/file"}
+    assert PortableConfig.pack({"absent": "/no/such/file"}).relocate(str(tmp_path), "node 7") == {
+        "absent": "/no/such/file"
+    }
 
 
 def test_a_job_brings_along_what_it_says(project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    plain = runtime_env()
+    plain = build_runtime_env()
     assert plain["working_dir"] == str(project)
     assert [Path(module).name for module in plain["py_modules"]] == ["simdist"]
     assert "/runs/*" in plain["excludes"]
     # the variable by which Ray tells a submitted job's driver
     monkeypatch.setenv("RAY_JOB_CONFIG_JSON_ENV_VAR", '{"runtime_env": {"working_dir": "gcs://_ray_pkg_1.zip"}}')
-    assert runtime_env().keys() == {"py_modules", "excludes"}
+    assert build_runtime_env().keys() == {"py_modules", "excludes"}
     monkeypatch.setenv("RAY_JOB_CONFIG_JSON_ENV_VAR", '{"runtime_env": {"working_dir": "a", "py_modules": ["b"]}}')
-    assert runtime_env() == {}
+    assert build_runtime_env() == {}
 
 
 def test_a_working_directory_that_is_gone_is_refused(project: Path) -> None:
     shutil.rmtree(project)
     with pytest.raises(InputError, match="the working directory is gone"):
-        runtime_env()
+        build_runtime_env()
 
 
 def test_what_would_stop_the_journey_stays(project: Path, tmp_path: Path) -> None:
@@ -104,7 +106,7 @@ def test_what_would_stop_the_journey_stays(project: Path, tmp_path: Path) -> Non
     (project / "null").symlink_to("/dev/null")
     with socket.socket(socket.AF_UNIX) as listening:
         listening.bind("socket")
-    excludes = runtime_env()["excludes"]
+    excludes = build_runtime_env()["excludes"]
     found: list[str] = []
 
     def travel() -> None:
@@ -128,7 +130,7 @@ def test_links_out_of_the_project_are_not_followed_and_told_once(
     (project / "data" / "out").symlink_to(tmp_path / "elsewhere")
     (project / "near.txt").symlink_to("data/text.txt")
     for _ in range(2):
-        excludes = runtime_env()["excludes"]
+        excludes = build_runtime_env()["excludes"]
     packaging.create_package(str(project), tmp_path / "it.zip", include_gitignore=True, excludes=excludes)
     names = zipfile.ZipFile(tmp_path / "it.zip").namelist()
     assert "near.txt" in names
@@ -142,19 +144,19 @@ def test_links_out_of_the_project_are_not_followed_and_told_once(
 def test_much_luggage_is_told_with_what_leaves_it_out(
     project: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(ray_shipping, "HEAVY", 2_000_000)
+    monkeypatch.setattr(ray_shipping, "UPLOAD_WARNING_BYTES", 2_000_000)
     (project / "data" / "corpus.bin").write_bytes(bytes(3_000_000))
     (project / "runs").mkdir()
     (project / "runs" / "old.bin").write_bytes(bytes(9_000_000))  # stays in any case
-    runtime_env()
+    build_runtime_env()
     said = capsys.readouterr().err
     assert said.startswith("simdist: 3 MB of the working directory travel to every node (most: data 3 MB, ")
     assert f"{project}/.rayignore leaves out" in said
     # what it says helps
     (project / ".rayignore").write_text("corpus.bin\n")
-    runtime_env()
+    build_runtime_env()
     assert capsys.readouterr().err == ""
-    assert weights(project, ["/runs"])["data"] == 1
+    assert measure_upload_sizes(project, ["/runs"])["data"] == 1
 
 
 def test_gigabytes_of_results_are_refused_before_ray_reads_them(project: Path) -> None:
@@ -163,6 +165,6 @@ def test_gigabytes_of_results_are_refused_before_ray_reads_them(project: Path) -
         with (project / name).open("wb") as file:
             file.truncate(5_000_000_000)  # sparse: it takes no room
     with pytest.raises(InputError, match=r"got 5000 MB .* \(most: results.bin 5000 MB, .*/.rayignore leaves out what"):
-        runtime_env()
+        build_runtime_env()
     (project / ".rayignore").write_text("results.bin\n")
-    assert runtime_env()["working_dir"] == str(project), "runs/ stays behind by itself"
+    assert build_runtime_env()["working_dir"] == str(project), "runs/ stays behind by itself"

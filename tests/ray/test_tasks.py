@@ -16,9 +16,9 @@ import ray
 from simdist.errors import InputError
 from simdist.ray import file_transfer as ray_travel
 from simdist.ray import tasks as ray_tasks
-from simdist.ray.cluster import kept_alive
-from simdist.ray.file_transfer import Arrival, travelling
-from simdist.ray.tasks import Call, _RunningCall, fill_folders
+from simdist.ray.cluster import keep_connected
+from simdist.ray.file_transfer import FolderReceiver, list_transfer_files
+from simdist.ray.tasks import FolderJob, _RunningCall, run_folder_jobs
 from tests.ray import shared
 
 pytestmark = pytest.mark.usefixtures("cluster")
@@ -29,7 +29,7 @@ def cluster() -> Iterator[None]:
     """An embedded Ray as a shell's background job starts it: with Ctrl-C ignored, by way of which Ray ends tasks."""
     shared.end()
     before = signal.signal(signal.SIGINT, signal.SIG_IGN)
-    with kept_alive(None, 4):
+    with keep_connected(None, 4):
         signal.signal(signal.SIGINT, before)
         yield
 
@@ -68,16 +68,16 @@ def test_tasks_are_as_nice_as_who_wants_them() -> None:
 
 @pytest.mark.parametrize("here", [True, False], ids=["here", "there"])
 def test_folders_end_up_whole_and_earlier_tries_are_gone_on_with(here: bool, tmp_path: Path) -> None:
-    big = os.urandom(2 * ray_travel.PIECE + 5)
+    big = os.urandom(2 * ray_travel.CHUNK_BYTES + 5)
     calls = [
-        Call("a", functools.partial(fill, {"one": b"1", "deep/down/two": b"", "big": big}, "")),
-        Call("b", functools.partial(add, {"one": b"2"}, "loss is nan")),
-        Call("none", functools.partial(fill, {}, "could not begin")),
+        FolderJob("a", functools.partial(fill, {"one": b"1", "deep/down/two": b"", "big": big}, "")),
+        FolderJob("b", functools.partial(add, {"one": b"2"}, "loss is nan")),
+        FolderJob("none", functools.partial(fill, {}, "could not begin")),
     ]
     assert fill({"old": b"1", "big": big}, "", tmp_path / "b") == ""
     (tmp_path / "b" / "link").symlink_to("/nowhere")
     problems = {"a": "", "b": "loss is nan", "none": "could not begin"}
-    found = dict(fill_folders(calls, tmp_path, None, never, here=here))
+    found = dict(run_folder_jobs(calls, tmp_path, None, never, here=here))
     assert found == problems, "a failure of its own is not tried again"
     assert {path.name: files_in(path) for path in tmp_path.iterdir()} == {
         "a": {"one": b"1", "deep/down/two": b"", "big": big},
@@ -87,11 +87,11 @@ def test_folders_end_up_whole_and_earlier_tries_are_gone_on_with(here: bool, tmp
 
 
 def test_what_comes_into_the_place_of_results_meanwhile_stays_and_so_do_these(tmp_path: Path) -> None:
-    arrival = ray_travel.Arrival(tmp_path / "point")
-    arrival.take(("result", b"mine"))
+    arrival = ray_travel.FolderReceiver(tmp_path / "point")
+    arrival.write(("result", b"mine"))
     fill({"notes": b"precious"}, "", tmp_path / "point")
     with pytest.raises(FileExistsError, match=r"came meanwhile; the results are in .*point.arrived"):
-        arrival.settle(frozenset())
+        arrival.commit(frozenset())
     assert {path.name: files_in(path) for path in tmp_path.iterdir()} == {
         "point": {"notes": b"precious"},
         "point.arrived": {"result": b"mine"},
@@ -107,12 +107,12 @@ def fill_and_die(deaths: Path, limit: int, folder: Path) -> str:
         return ""
     (folder / "half").write_text("of a try that died")
 
-    def send_and_die(path: Path, name: str) -> Iterator[ray_travel.Piece]:
+    def send_and_die(path: Path, name: str) -> Iterator[ray_travel.FileChunk]:
         yield name, path.read_bytes()
         time.sleep(0.2)  # so that it has arrived
         os.kill(os.getpid(), signal.SIGKILL)
 
-    ray_travel.pieces_of_file = send_and_die
+    ray_travel.iter_file_chunks = send_and_die
     return ""
 
 
@@ -120,10 +120,10 @@ def test_a_task_that_is_lost_is_tried_again_and_leaves_nothing_behind(tmp_path: 
     news: list[str] = []
     (tmp_path / "deaths").mkdir()
     calls = [
-        Call("unlucky", functools.partial(fill_and_die, tmp_path / "deaths", 1)),
-        Call("other", functools.partial(fill, {"result": b"1"}, "")),
+        FolderJob("unlucky", functools.partial(fill_and_die, tmp_path / "deaths", 1)),
+        FolderJob("other", functools.partial(fill, {"result": b"1"}, "")),
     ]
-    assert dict(fill_folders(calls, tmp_path, None, news.append, here=False)) == {"unlucky": "", "other": ""}
+    assert dict(run_folder_jobs(calls, tmp_path, None, news.append, here=False)) == {"unlucky": "", "other": ""}
     assert news == ["unlucky: its task died: its process was killed, or crashed. Trying again (1 of 3 times)"]
     assert files_in(tmp_path / "unlucky") == {"result": b"whole"}
     assert not list(tmp_path.glob(".*"))
@@ -133,8 +133,8 @@ def test_a_task_that_is_lost_each_time_is_given_up(tmp_path: Path, monkeypatch: 
     monkeypatch.setattr(ray_tasks, "RETRIES", 1)
     news: list[str] = []
     (tmp_path / "deaths").mkdir()
-    call = Call("fatal", functools.partial(fill_and_die, tmp_path / "deaths", 9))
-    ((name, problem),) = fill_folders([call], tmp_path, None, news.append, here=False)
+    call = FolderJob("fatal", functools.partial(fill_and_die, tmp_path / "deaths", 9))
+    ((name, problem),) = run_folder_jobs([call], tmp_path, None, news.append, here=False)
     assert (name, problem) == ("fatal", "its task died: its process was killed, or crashed (1 new tries)")
     assert len(news) == 1
     assert len(list((tmp_path / "deaths").iterdir())) == 2
@@ -185,8 +185,8 @@ def test_no_more_calls_run_at_a_time_than_are_wanted_or_have_room(
     """The cluster has 4 CPUs."""
     (tmp_path / "marks").mkdir()
     slow = functools.partial(fill_together, tmp_path / "marks", most, 4)
-    calls = [Call(str(index), slow, actors=actors) for index in range(4)]
-    assert dict(fill_folders(calls, tmp_path, at_once, never, here=False)) == dict.fromkeys("0123", "")
+    calls = [FolderJob(str(index), slow, actors=actors) for index in range(4)]
+    assert dict(run_folder_jobs(calls, tmp_path, at_once, never, here=False)) == dict.fromkeys("0123", "")
     found = spans(tmp_path / "marks")
     together = [sum(began <= start < ended for began, ended in found) for start, _ in found]
     assert len(found) == 4
@@ -204,9 +204,9 @@ def test_whoever_stops_early_ends_the_tasks_which_tidy_up(
     def begin(folder: Path) -> str:
         return fill_slowly(marks, folder)
 
-    calls = [Call("quick", functools.partial(fill, {"x": b""}, ""))]
-    calls += [Call(f"slow{i}", begin) for i in range(2)]
-    results = fill_folders(calls, tmp_path, None, never, here=here)
+    calls = [FolderJob("quick", functools.partial(fill, {"x": b""}, ""))]
+    calls += [FolderJob(f"slow{i}", begin) for i in range(2)]
+    results = run_folder_jobs(calls, tmp_path, None, never, here=here)
     assert next(results) == ("quick", "")
     while len(list(marks.glob("*-began"))) < 2:
         time.sleep(0.05)
@@ -228,17 +228,17 @@ def test_what_no_node_can_take_is_refused_instead_of_waiting(
 ) -> None:
     nothing: Callable[[Path], str] = functools.partial(fill, {}, "")
     with pytest.raises(InputError, match=message):
-        next(fill_folders([Call("x", nothing, **call)], tmp_path, None, never, here=False))  # type: ignore[arg-type]  # mixed values
+        next(run_folder_jobs([FolderJob("x", nothing, **call)], tmp_path, None, never, here=False))  # type: ignore[arg-type]  # mixed values
 
 
 def test_a_cluster_that_may_grow_is_given_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ray_tasks, "PATIENCE_SECONDS", 0.1)
     monkeypatch.setattr(ray_tasks, "GROW_SECONDS", 0.5)
-    monkeypatch.setattr(ray_tasks.Growth, "most", lambda growth: 2000.0)  # as with an autoscaler
+    monkeypatch.setattr(ray_tasks.ClusterGrowth, "max_cpus", lambda growth: 2000.0)  # as with an autoscaler
     news: list[str] = []
     nothing: Callable[[Path], str] = functools.partial(fill, {}, "")
     with pytest.raises(InputError, match=r"got 1000 for x, .* \(no such node came within 0.5 s\)"):
-        next(fill_folders([Call("x", nothing, cpus=1000)], tmp_path, None, news.append, here=False))
+        next(run_folder_jobs([FolderJob("x", nothing, cpus=1000)], tmp_path, None, news.append, here=False))
     assert len(news) == 1
     assert news[0].startswith("Waiting for the cluster to grow: engine.threads: got 1000 for x")
 
@@ -246,7 +246,7 @@ def test_a_cluster_that_may_grow_is_given_time(tmp_path: Path, monkeypatch: pyte
 def test_half_a_folder_does_not_replace_the_one_that_is_there(tmp_path: Path) -> None:
     (folder := tmp_path / "point").mkdir()
     (folder / "checkpoint").write_text("good")
-    flight = _RunningCall(Call("point", str), 0, Arrival(folder), travelling(folder))
+    flight = _RunningCall(FolderJob("point", str), 0, FolderReceiver(folder), list_transfer_files(folder))
     flight.take(("checkpoint", b"to"))
     flight.settle()
     assert (folder / "checkpoint").read_text() == "good"

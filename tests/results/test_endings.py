@@ -16,7 +16,7 @@ from simdist.results.compare.comparison import compare
 from simdist.results.compare.loss_metrics import smooth
 from simdist.results.reporting import html_report as reports
 from simdist.results.reporting.html_report import report
-from simdist.results.summary_tables.comparison import winners
+from simdist.results.summary_tables.comparison import winners_table
 
 #: how a run ended -> what is written for it, and its losses from the last row backwards (as they are where none)
 ENDINGS: dict[str, tuple[dict[str, Any], list[float]]] = {
@@ -81,7 +81,7 @@ def test_every_mixture_is_reported_as_what_it_is(
         assert (f"method{at} ({status} at step" in text) == (status != "done")
         if comparison.target.exists:
             assert f"({comparison.runs[at].label})" not in comparison.target.rule or at in final
-    for _, ahead, *_ in winners(comparison).texts:
+    for _, ahead, *_ in winners_table(comparison).texts:
         assert ahead in {method.label for method in comparison.shown}
 
 

@@ -8,7 +8,13 @@ from pathlib import Path
 import pytest
 
 from simdist.results.io.recorder import Recorder
-from simdist.results.live_status import EVERY, ROWS, Look, expected, look
+from simdist.results.live_status import (
+    MAX_PROGRESS_ROWS,
+    UPDATE_INTERVAL,
+    RunStatus,
+    count_expected_runs,
+    read_run_statuses,
+)
 
 
 @pytest.fixture
@@ -28,36 +34,36 @@ def go_on(recorder: Recorder, steps: int, pace: float, loss: float = 2.0) -> Non
 
 
 def test_a_run_tells_how_far_it_is_now_and_then(recorder: Recorder, tmp_path: Path) -> None:
-    go_on(recorder, 3, EVERY / 4)
-    [found] = look(tmp_path)
+    go_on(recorder, 3, UPDATE_INTERVAL / 4)
+    [found] = read_run_statuses(tmp_path)
     assert (found.name, found.status, found.step, found.steps) == ("sweep/a", "begins", 0, 1000)
-    go_on(recorder, 400, EVERY / 4)
-    [found] = look(tmp_path / "sweep" / "a")
+    go_on(recorder, 400, UPDATE_INTERVAL / 4)
+    [found] = read_run_statuses(tmp_path / "sweep" / "a")
     assert (found.name, found.status, found.steps) == ("a", "runs", 1000)
     assert 403 - 4 <= found.step <= 403
     assert (found.simulated_seconds, found.sent_bytes) == (0.1 * found.step, 10 * found.step)
-    assert len(found.losses) <= ROWS + 1
-    assert found.step_seconds == pytest.approx(EVERY / 4)
-    assert found.seconds_left(found.heard) == pytest.approx((1000 - found.step) * EVERY / 4)
+    assert len(found.losses) <= MAX_PROGRESS_ROWS + 1
+    assert found.step_seconds == pytest.approx(UPDATE_INTERVAL / 4)
+    assert found.seconds_left(found.heard) == pytest.approx((1000 - found.step) * UPDATE_INTERVAL / 4)
     assert found.seconds_left(found.heard + 7) == pytest.approx(found.seconds_left(found.heard) - 7)
 
 
 def test_a_loss_that_is_no_number_is_left_out(recorder: Recorder, tmp_path: Path) -> None:
-    go_on(recorder, 1, EVERY, math.nan)
-    [found] = look(tmp_path)
+    go_on(recorder, 1, UPDATE_INTERVAL, math.nan)
+    [found] = read_run_statuses(tmp_path)
     assert (found.step, found.losses) == (1, [])
 
 
 def test_a_run_whose_folder_was_moved_writes_into_no_other(recorder: Recorder, tmp_path: Path) -> None:
     recorder.folder.rename(tmp_path / "moved")
     recorder.folder.mkdir()
-    go_on(recorder, 2, EVERY)
+    go_on(recorder, 2, UPDATE_INTERVAL)
     assert [*recorder.folder.iterdir()] == []
 
 
 def test_runs_that_ended_say_what_came_out(write_run, tmp_path: Path) -> None:
     write_run("a", steps=20)
-    [found] = look(tmp_path)
+    [found] = read_run_statuses(tmp_path)
     assert found.ended
     assert (found.name, found.step, found.steps, found.seconds_left(1e9)) == ("a", 20, 20, 0.0)
 
@@ -77,6 +83,6 @@ def test_how_many_runs_there_will_be(files: dict[str, str], runs: float, tmp_pat
     (tmp_path / "runs").mkdir()
     for name, text in files.items():
         (tmp_path / name).write_text(text)
-    assert expected(tmp_path, []) == runs
-    seen = [Look("runs/a", "done"), Look("tuning/a", "done")]
-    assert expected(tmp_path, seen) == runs + ("runs/sweep.yaml" in files)
+    assert count_expected_runs(tmp_path, []) == runs
+    seen = [RunStatus("runs/a", "done"), RunStatus("tuning/a", "done")]
+    assert count_expected_runs(tmp_path, seen) == runs + ("runs/sweep.yaml" in files)

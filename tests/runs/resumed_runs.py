@@ -12,7 +12,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from simdist.commands.cli import app
-from simdist.files.yaml_io import dump
+from simdist.files.yaml_io import dump_yaml
 from simdist.results.reporting import html_report as reports
 from simdist.runs.retime import utilization
 from tests.engines.test_checkpoint_state import scenario
@@ -33,8 +33,8 @@ Call = Callable[..., tuple[int, str, str]]
 def report_quickly(monkeypatch: pytest.MonkeyPatch) -> None:
     """Leave out the slow parts of reports, which other tests hold: pictures, and a fine search of bandwidths."""
     monkeypatch.setattr(reports, "draw_all", lambda *anything: [])
-    monkeypatch.setattr(utilization, "GRID", (1e6, 1e9))
-    monkeypatch.setattr(utilization, "PRECISION", 1e4)
+    monkeypatch.setattr(utilization, "BANDWIDTH_GRID", (1e6, 1e9))
+    monkeypatch.setattr(utilization, "SEARCH_TOLERANCE", 1e4)
 
 
 @pytest.fixture
@@ -60,7 +60,7 @@ def settings(**changes: Any) -> dict[str, Any]:
 
 def prepared(tmp_path: Path, **changes: Any) -> Path:
     file = tmp_path / "scenario.yaml"
-    file.write_text(dump(settings(**changes)))
+    file.write_text(dump_yaml(settings(**changes)))
     return file
 
 

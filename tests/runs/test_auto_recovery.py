@@ -21,7 +21,7 @@ from typing import Any
 
 import pytest
 
-from simdist.files.yaml_io import dump
+from simdist.files.yaml_io import dump_yaml
 from simdist.runs.runner import run
 from simdist.scenario import Scenario
 from tests.ray.several_nodes import cluster_of
@@ -242,7 +242,7 @@ def test_the_driver_is_killed(
 ) -> None:
     engine = draw.choice([{"name": "inline"}, {"name": "ray", "actors": 2}])
     file = tmp_path / "scenario.yaml"
-    file.write_text(dump(scenario(project, engine, draw.randint(1, 4)).to_dict()))
+    file.write_text(dump_yaml(scenario(project, engine, draw.randint(1, 4)).to_dict()))
     process = simdist("run", file, "--trust", "--out", tmp_path / "run")
     plan(project, draw, str(process.pid))
     said = process.communicate(timeout=300)[1]
@@ -259,7 +259,7 @@ def test_the_driver_is_killed_while_it_saves(
     """What was being written is no checkpoint; and should the disk lose part of one, it is refused, and named."""
     file = tmp_path / "scenario.yaml"
     chosen = scenario(project, {"name": "inline"}, 1)
-    file.write_text(dump({**chosen.to_dict(), "checkpoint": {"every": 1, "keep": 9}}))
+    file.write_text(dump_yaml({**chosen.to_dict(), "checkpoint": {"every": 1, "keep": 9}}))
     # a checkpoint takes nine of them; two are whole by then
     process = simdist("run", file, "--trust", "--out", tmp_path / "run", kill_at=draw.randint(19, 60))
     said = process.communicate(timeout=300)[1]

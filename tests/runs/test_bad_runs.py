@@ -19,7 +19,7 @@ import pytest
 import torch
 
 from simdist.commands.cli import app
-from simdist.files.yaml_io import dump
+from simdist.files.yaml_io import dump_yaml
 from tests.runs.resumed_runs import HEARING
 
 Call = Callable[..., tuple[int, str]]
@@ -48,7 +48,7 @@ def call(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tm
 @pytest.fixture
 def scenario(tmp_path: Path) -> Path:
     file = tmp_path / "scenario.yaml"
-    file.write_text(dump(SCENARIO))
+    file.write_text(dump_yaml(SCENARIO))
     return file
 
 

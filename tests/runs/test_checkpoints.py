@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 import torch
 
-from simdist.files.yaml_io import dump
-from simdist.results.io.output_folder import held
+from simdist.files.yaml_io import dump_yaml
+from simdist.results.io.output_folder import lock_folder
 from simdist.runs.runner import run
 from tests.engines.test_checkpoint_state import scenario
 from tests.runs.resumed_runs import STEPS, Call, call, copy_of, cut, prepared, rows, same_run, summary, whole
@@ -154,7 +154,7 @@ def test_what_cannot_be_resumed_is_refused(call: Call, whole: Path, tmp_path: Pa
 
 def test_two_processes_never_share_a_folder(call: Call, whole: Path) -> None:
     folder = cut(whole, "cut", 4)
-    with held(folder):
+    with lock_folder(folder):
         status, _, news = call("resume", folder, "--quiet")
     assert status == 2
     assert "in which another process is at work" in news
@@ -164,7 +164,7 @@ def test_two_processes_never_share_a_folder(call: Call, whole: Path) -> None:
 def test_an_irregular_run_without_checkpoints_begins_again(call: Call, tmp_path: Path) -> None:
     file = tmp_path / "scenario.yaml"
     data = scenario(steps=4, mesh={"replicas": 3, "shards": 1}, schedule={"name": "async_server"}).to_dict()
-    file.write_text(dump(data))
+    file.write_text(dump_yaml(data))
     assert call("run", file, "--quiet", "--out", "whole")[0] == 0
     shutil.copytree(tmp_path / "whole", tmp_path / "killed")
     (tmp_path / "killed" / "summary.json").unlink()

@@ -17,7 +17,7 @@ import pytest
 from simdist.communication.descriptors import CollectiveOp
 from simdist.communication.ledger import Ledger
 from simdist.runs.builders import build_engine, build_job, build_task
-from simdist.runs.clock_builders import build_pricer
+from simdist.runs.clock_builders import build_step_simulator
 from simdist.scenario import Scenario
 
 WIDTH, HIDDEN, DEPTH, VOCABULARY, RANK = 12, 13, 2, 256, 2
@@ -178,7 +178,7 @@ def scenario(optimizer: str, mesh: tuple[int, int], wire: dict[str, str], reshar
 
 def booked(chosen: Scenario) -> Counter[tuple[str, str]]:
     """One real step: what the ledger says, summed by purpose and axis."""
-    ledger = Ledger(chosen.mesh.shape, build_pricer(chosen).plans)
+    ledger = Ledger(chosen.mesh.shape, build_step_simulator(chosen).plans)
     with build_engine(chosen, build_job(chosen, task())) as engine:
         (outcome,) = engine.steps(1, 1)
     count = sum(isinstance(op, CollectiveOp) for wave in outcome.ops for op in wave)

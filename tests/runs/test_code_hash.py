@@ -9,7 +9,7 @@ import pytest
 import simdist
 from simdist.errors import InputError
 from simdist.runs import code_hash as own
-from simdist.runs.sweep.runner import finished
+from simdist.runs.sweep.runner import is_point_finished
 from tests.api.small import scenario
 
 FILE = '''
@@ -39,7 +39,7 @@ def code(folder: Path, text: str, helping: str = HELP) -> dict[str, str]:
     folder.mkdir()
     (folder / "mine.py").write_text(text)
     (folder / "helping.py").write_text(helping)
-    return own.own_code({"wire": {"grads": f"{folder / 'mine.py'}:Mine(levels=2)"}, "steps": 3})
+    return own.hash_user_code({"wire": {"grads": f"{folder / 'mine.py'}:Mine(levels=2)"}, "steps": 3})
 
 
 @pytest.mark.parametrize(
@@ -70,9 +70,9 @@ def test_results_of_other_code_are_never_taken_for_those_of_the_new(tmp_path: Pa
     )
     chosen = scenario(steps=1, wire={"grads": f"{file}:Half"})
     simdist.run(chosen, tmp_path / "run", progress=False)
-    assert finished(tmp_path / "run", chosen.to_dict())
+    assert is_point_finished(tmp_path / "run", chosen.to_dict())
     file.write_text(file.read_text().replace("* 2", "* 3"))
-    assert finished(tmp_path / "run", chosen.to_dict()), "this process has imported the old code, and runs it"
+    assert is_point_finished(tmp_path / "run", chosen.to_dict()), "this process has imported the old code, and runs it"
     own._read_source.cache_clear()  # as a new process begins
     with pytest.raises(InputError, match=r"another scenario \(the code of halving.py:Half has changed\)"):
-        finished(tmp_path / "run", chosen.to_dict())
+        is_point_finished(tmp_path / "run", chosen.to_dict())

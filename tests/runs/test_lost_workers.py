@@ -17,7 +17,7 @@ import pytest
 from simdist.engines.engine import Engine, LocalEngine
 from simdist.engines.lockstep import StepOutcome
 from simdist.errors import WorkersLost
-from simdist.files.yaml_io import dump
+from simdist.files.yaml_io import dump_yaml
 from simdist.results.io import atomic, checkpoints, recorder
 from simdist.runs import builders
 from simdist.runs.event.record import EventRecord
@@ -34,16 +34,16 @@ def test_workers_out_of_step_go_on_from_the_last_checkpoint(
 ) -> None:
     file = tmp_path / "scenario.yaml"
     data = scenario(steps=6, mesh={"replicas": 3, "shards": 1}, schedule={"name": schedule}, checkpoint={"every": 2})
-    file.write_text(dump(data.to_dict()))
+    file.write_text(dump_yaml(data.to_dict()))
     assert call("run", file, "--quiet", "--out", "whole")[0] == 0
-    turn, lost = EventRecord.turn, [5]
+    turn, lost = EventRecord.advance, [5]
 
     def losing(self: Any) -> bool:
         if lost and self.step == lost[-1]:
             raise WorkersLost(f"worker 1 is gone after step {lost.pop()}")
         return turn(self)
 
-    monkeypatch.setattr(EventRecord, "turn", losing)
+    monkeypatch.setattr(EventRecord, "advance", losing)
     status, _, news = call("run", file, "--quiet", "--out", "lost")
     assert status == 0
     assert "worker 1 is gone after step 5. Starting again from the last checkpoint (1 of 3 times)" in news
@@ -184,7 +184,7 @@ def test_a_disk_that_is_full_at_the_end_loses_no_checkpoint(
 )
 def test_a_signal_finishes_the_step_and_saves(tmp_path: Path, name: str) -> None:
     file = tmp_path / "long.yaml"
-    file.write_text(dump({**settings(), "steps": 100_000, "checkpoint": {"every_seconds": 0.5}}))
+    file.write_text(dump_yaml({**settings(), "steps": 100_000, "checkpoint": {"every_seconds": 0.5}}))
     begin = f"{HEARING}from simdist.commands.cli import main; main()"
     command = [sys.executable, "-c", begin, "run", str(file), "--out", "stopped", "--quiet"]
     with subprocess.Popen(command, cwd=tmp_path, stderr=subprocess.PIPE, text=True) as process:

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from simdist.commands.cli import app
-from simdist.files.remote import local_files
-from simdist.files.yaml_io import dump
+from simdist.files.remote import list_local_files
+from simdist.files.yaml_io import dump_yaml
 
 Call = Callable[..., tuple[int, str, str]]
 SCENARIO: dict[str, Any] = {
@@ -30,7 +30,7 @@ def call(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tm
     """Call the command line in this process; return its exit status, stdout and stderr."""
     monkeypatch.setenv("COLUMNS", "200")
     monkeypatch.chdir(tmp_path)
-    (tmp_path / "scenario.yaml").write_text(dump(SCENARIO))
+    (tmp_path / "scenario.yaml").write_text(dump_yaml(SCENARIO))
 
     def called(*arguments: str) -> tuple[int, str, str]:
         with pytest.raises(SystemExit) as ended:
@@ -55,7 +55,7 @@ def test_a_run_at_a_url_is_resumed_retimed_and_reported(call: Call, tmp_path: Pa
     status, printed, errors = call("run", "scenario.yaml", "--out", url)
     assert status == 0, errors
     assert f"Run folder: {url}" in printed
-    assert set(local_files(there)) == set(local_files(tmp_path / "local"))
+    assert set(list_local_files(there)) == set(list_local_files(tmp_path / "local"))
     assert hashes(there) == hashes(tmp_path / "local")
 
     # as if the run had been killed after its first checkpoint
@@ -69,16 +69,16 @@ def test_a_run_at_a_url_is_resumed_retimed_and_reported(call: Call, tmp_path: Pa
     assert hashes(there) == hashes(tmp_path / "local")
     assert call("resume", url, "--quiet") == (0, f"Finished before, nothing to do: {url}\n", "")
 
-    before = set(local_files(there))
+    before = set(list_local_files(there))
     status, printed, _ = call("retime", url, "--over", "network.bandwidth=10Mbit/s")
     assert status == 0
     assert f"Re-timings: {url}/retimed" in printed
     status, printed, errors = call("report", url)
     assert status == 0, errors
     assert f"Report: {url}/report.html" in printed
-    added = set(local_files(there)) - before
+    added = set(list_local_files(there)) - before
     assert {"report.html", "retimed/bandwidth=10Mbit-s/summary.json"} <= added
-    assert before <= set(local_files(there)), "checkpoints were not fetched, and stay"
+    assert before <= set(list_local_files(there)), "checkpoints were not fetched, and stay"
     status, _, message = call("run", "scenario.yaml", "--out", url)
     assert status == 2
     assert f"--out: got '{url}', which already holds a run" in message

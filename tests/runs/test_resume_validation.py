@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from simdist.files.yaml_io import dump, parse
-from simdist.results.config_diff import flat
+from simdist.files.yaml_io import dump_yaml, parse_yaml
+from simdist.results.config_diff import flatten_config
 from simdist.results.io.checkpoints import FORMAT
 from tests.runs.resumed_runs import STEPS, Call, call, copy_of, cut, prepared, same_run, summary, whole
 
@@ -31,7 +31,7 @@ def data():
 def edit(folder: Path, **changes: Any) -> None:
     """Change keys of a run's scenario.yaml by hand; ``__`` stands for a dot."""
     file = folder / "scenario.yaml"
-    data = parse(file.read_text(), "a test")
+    data = parse_yaml(file.read_text(), "a test")
     for key, value in changes.items():
         *outer, last = key.split("__")
         inner = data
@@ -39,7 +39,7 @@ def edit(folder: Path, **changes: Any) -> None:
             inner = inner[part]
         assert last in inner
         inner[last] = value
-    file.write_text(dump(data))
+    file.write_text(dump_yaml(data))
 
 
 def contents(folder: Path) -> dict[str, str]:
@@ -197,14 +197,14 @@ def test_data_and_code_may_move_but_not_change(call: Call, tmp_path: Path) -> No
         "optimizer": {"name": "sgd", "lr": 0.1},
         "steps": 6,
     }
-    (tmp_path / "scenario.yaml").write_text(dump({**scenario, "checkpoint": {"every": 2, "keep": 9}}))
+    (tmp_path / "scenario.yaml").write_text(dump_yaml({**scenario, "checkpoint": {"every": 2, "keep": 9}}))
     status, _, news = call("run", tmp_path / "scenario.yaml", "--quiet", "--out", "whole", "--trust")
     assert status == 0, news
     folder = cut(tmp_path / "whole", "cut", 4)
     as_it_was = cut(tmp_path / "whole", "changed", 4)
     file = folder / "scenario.yaml"
     file.write_text(file.read_text().replace("/old/", "/new/"))
-    assert "/new/" in str(flat(parse(file.read_text(), "a test"))["workload.model"])
+    assert "/new/" in str(flatten_config(parse_yaml(file.read_text(), "a test"))["workload.model"])
     status, _, news = call("resume", folder, "--quiet")
     assert status == 0, news
     assert summary(folder)["params_sha256"] == summary(tmp_path / "whole")["params_sha256"]

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from simdist.files.yaml_io import dump
+from simdist.files.yaml_io import dump_yaml
 from simdist.results.compare.traffic import accumulate_slow_link_bytes
 from simdist.results.io.run_reader import read_run
 from tests.runs.resumed_runs import call
@@ -35,7 +35,7 @@ CASES = {
 @pytest.fixture
 def train(call, tmp_path):
     def run(**changes):
-        (tmp_path / "s.yaml").write_text(dump(BASE | changes))
+        (tmp_path / "s.yaml").write_text(dump_yaml(BASE | changes))
         status, printed, errors = call("run", "s.yaml", "--out", "run")
         assert status == 0, errors
         assert "slow-link bytes" in printed

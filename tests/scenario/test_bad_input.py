@@ -13,9 +13,9 @@ import torch
 
 from simdist.commands.cli import app
 from simdist.errors import InputError
-from simdist.files.yaml_io import dump
+from simdist.files.yaml_io import dump_yaml
 from simdist.scenario import Scenario
-from simdist.workloads.callables import resolve
+from simdist.workloads.callables import resolve_callable
 
 Call = Callable[..., tuple[int, str]]
 
@@ -54,7 +54,7 @@ def scenario(tmp_path: Path) -> str:
         "mesh": {"shards": 4},
     }
     file = tmp_path / "scenario.yaml"
-    file.write_text(dump(data))
+    file.write_text(dump_yaml(data))
     return str(file)
 
 
@@ -277,4 +277,4 @@ def test_a_package_of_an_extra_names_the_extra(monkeypatch: pytest.MonkeyPatch) 
 def test_what_is_expected_is_always_said() -> None:
     """Where nothing is registered, a list of names would be empty."""
     with pytest.raises(InputError, match=r"got unknown model 'abc'; expected module:Name or path/to/file.py:Name"):
-        resolve("abc", "model")
+        resolve_callable("abc", "model")

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from pydantic import BaseModel
 
 from simdist.errors import InputError
-from simdist.files.yaml_io import parse
+from simdist.files.yaml_io import parse_yaml
 from simdist.scenario import Scenario
 from simdist.scenario.loading import load_scenario, override, parse_set
 from simdist.scenario.size_limits import check_size
@@ -96,7 +96,7 @@ def test_yaml_unfolds_within_bounds(call: Call, scenario: str, tmp_path: Path, t
 
 
 def test_what_is_shared_moderately_is_fine() -> None:
-    assert parse("fast: &fast 1Gbit/s\nlinks: [*fast, *fast]", "a test")["links"] == ["1Gbit/s"] * 2
+    assert parse_yaml("fast: &fast 1Gbit/s\nlinks: [*fast, *fast]", "a test")["links"] == ["1Gbit/s"] * 2
 
 
 @pytest.mark.parametrize(

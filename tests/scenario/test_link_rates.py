@@ -15,10 +15,10 @@ from simdist.network import RailOptimised, Star, Topology, TwoLevel, Wan
 from simdist.results.compare.comparison import compare
 from simdist.results.figures.comparison import draw_all
 from simdist.results.io.run_reader import find_runs
-from simdist.runs.retime.utilization import utilisations
+from simdist.runs.retime.utilization import tabulate_utilization
 from simdist.runs.runner import run
 from simdist.scenario import Scenario
-from simdist.scenario.link_rates import other_rates, unmoved, without_unit
+from simdist.scenario.link_rates import explain_bandwidth_plateaus, find_missing_units, get_other_rate_settings
 from simdist.scenario.loading import override
 from simdist.units import parse_rate
 from tests.network.catalogue import SAMPLES, Sample
@@ -81,14 +81,14 @@ def test_the_times_follow_the_bandwidth_or_it_is_said_why_not(
     else:
         assert status == 2
         assert "which no link of this network follows: their rates come from network.bandwidths" in said
-        assert utilisations(find_runs([folder])).rows[0].over == "speed"
+        assert tabulate_utilization(find_runs([folder])).rows[0].over == "speed"
         # what scales every network
         assert retimed(capsys, folder, "--over=network.speed=0.000001,1")[0] == 0
         slow, own = times(folder).values()
         assert slow > 1.5 * own
         # a report shows such a run under its own network, and at no bandwidth that no link has
         comparison = compare([folder])
-        assert comparison.timed.steps == {}
+        assert comparison.timings.steps == {}
         drawn = {each.name: each for each in draw_all(comparison)}
         assert "have rates of their own" in drawn["time_vs_bandwidth"].reason
         assert "have rates of their own" in drawn["loss_vs_time"].caption
@@ -108,9 +108,9 @@ def test_equal_times_come_with_what_decides(name: str, tmp_path: Path, capsys: p
         f"from network.bandwidth=20Mbit/s to 1Gbit/s: {what}"
         in retimed(capsys, folder, "--set=network.bandwidth=20Mbit/s")[1]
     )
-    table = utilisations(find_runs([folder]))
+    table = tabulate_utilization(find_runs([folder]))
     if sample.workers == 1:
-        assert table.rows[0].in_the_way == ""
+        assert table.rows[0].limiting_settings == ""
     else:
         told = table.tables()[0].note
         assert re.fullmatch(f"never, SGD: .*network.bandwidth, {what} limits .*%", told)
@@ -129,7 +129,7 @@ def test_a_recorded_bandwidth_is_what_decides(tmp_path: Path, capsys: pytest.Cap
     status, said = retimed(capsys, folder, "--over=network.bandwidth=10Mbit/s,100Mbit/s")
     assert status == 0
     assert "network.trace decides there" in said
-    table = utilisations(find_runs([folder])).tables()[0]
+    table = tabulate_utilization(find_runs([folder])).tables()[0]
     assert set(table.texts[0][1:-1]) == {"varies"}
     assert "varies, SGD: " in table.note
 
@@ -137,15 +137,15 @@ def test_a_recorded_bandwidth_is_what_decides(tmp_path: Path, capsys: pytest.Cap
 def test_a_file_s_links_are_made_faster_by_the_same_factor(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """No limit on all of them, which would leave the slow ones as they are."""
     folder = recorded(tmp_path / "run", SAMPLES["file"], flops=1e3)  # computes for longer than latencies take
-    table = utilisations(find_runs([folder]))
+    table = tabulate_utilization(find_runs([folder]))
     (row,) = table.rows
     needed = row.within[0.25]
     assert needed is not None
     assert table.tables()[1].texts[0][2] == f"{needed:.3g}×"
     assert retimed(capsys, folder, f"--set=network.speed={needed!r}")[0] == 0
     (seconds,) = times(folder).values()
-    assert seconds == pytest.approx(1.25 * row.free, rel=0.01)
-    assert seconds <= 1.25 * row.free
+    assert seconds == pytest.approx(1.25 * row.ideal_seconds, rel=0.01)
+    assert seconds <= 1.25 * row.ideal_seconds
 
 
 def test_a_run_says_that_its_bandwidth_is_of_no_link(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -168,7 +168,7 @@ def test_speed_is_that_of_every_link(name: str) -> None:
 def test_all_that_gives_links_a_rate_is_known_by_its_type() -> None:
     base = Scenario.from_dict({"workload": "teacher", "optimizer": {"name": "sgd", "lr": 1}})
     network = override(base, {"network": {"topology": "dragonfly", "global_bandwidth": 5e9, "upload": 1e9}}).network
-    assert other_rates(network) == {"upload": 1e9, "global_bandwidth": 5e9}
+    assert get_other_rate_settings(network) == {"upload": 1e9, "global_bandwidth": 5e9}
 
 
 def test_latencies_that_no_link_follows_are_refused(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -214,9 +214,9 @@ def test_a_number_without_its_unit_is_told(tmp_path: Path, capsys: pytest.Captur
         "network.latency: 5 means 5 s, longer than any real link; expected a unit, such as 5ms or 5us": Star(latency=5),
     }
     for line, network in asked.items():
-        (told,) = without_unit(network)
+        (told,) = find_missing_units(network)
         assert told.startswith(line)
-    assert without_unit(Star(bandwidth=1000, latency=1)) == []
+    assert find_missing_units(Star(bandwidth=1000, latency=1)) == []
 
     folder = recorded(tmp_path / "run", Sample(Star(), 2))
     assert "expected a unit, such as 400Gbit/s" in retimed(capsys, folder, "--over=network.bandwidth=400,1Gbit/s")[1]
@@ -227,10 +227,12 @@ def test_windows_and_plans_that_decide_are_named() -> None:
         scenario = Scenario.from_dict({"workload": {"name": "teacher"}, "optimizer": {"name": "sgd", "lr": 0.1}})
         return scenario.model_copy(update={"network": Star(bandwidth=rate, latency="40ms", **network)})
 
-    (line,) = unmoved([(at(1e9), 2.0), (at(1e10), 2.0)], lambda one: 1.0 if one.network.window else 2.0)
+    (line,) = explain_bandwidth_plateaus(
+        [(at(1e9), 2.0), (at(1e10), 2.0)], lambda one: 1.0 if one.network.window else 2.0
+    )
     assert line.startswith("The same seconds from network.bandwidth=1Gbit/s to 10Gbit/s: network.window, ")
     for plan, why in (("nccl(gpu=a100)", "NCCL chooses ring or tree"), ("auto", "another plan is chosen")):
-        (line,) = unmoved(
+        (line,) = explain_bandwidth_plateaus(
             [(at(rate, collectives=plan), seconds) for rate, seconds in ((1e9, 1.0), (1e10, 2.0))], lambda _: 1.0
         )
         assert line.startswith("Slower with more bandwidth, from network.bandwidth=1Gbit/s to 10Gbit/s: ")

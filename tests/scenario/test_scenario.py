@@ -11,7 +11,7 @@ from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
 from simdist.errors import InputError
-from simdist.files.yaml_io import dump, parse
+from simdist.files.yaml_io import dump_yaml, parse_yaml
 from simdist.network import Star
 from simdist.optimizers import AdamW, OrthDion
 from simdist.optimizers.learning_rate import LearningRate
@@ -93,7 +93,7 @@ def scenarios(draw: st.DrawFn) -> Scenario:
 @given(scenarios())
 def test_saved_scenarios_come_back_equal(scenario: Scenario) -> None:
     assert Scenario.from_dict(scenario.to_dict()) == scenario
-    assert Scenario.from_dict(parse(scenario.to_yaml(), "a test")) == scenario
+    assert Scenario.from_dict(parse_yaml(scenario.to_yaml(), "a test")) == scenario
 
 
 yaml_data = st.recursive(
@@ -107,15 +107,15 @@ yaml_data = st.recursive(
 @given(yaml_data)
 @example({"\x85": "a\u2028b\r\n\ufeff"})
 def test_yaml_writes_what_it_reads(data: Any) -> None:
-    assert parse(dump(data), "a test") == data
+    assert parse_yaml(dump_yaml(data), "a test") == data
 
 
 @pytest.mark.parametrize("text", ["1e-3", "no", "010", "1:30", "2020-01-01", "~", "null", "=", "0x1F", "1_000"])
 def test_yaml_quotes_texts_that_look_like_something_else(text: str) -> None:
     import yaml
 
-    written = dump({"name": text})
-    assert parse(written, "a test") == {"name": text}
+    written = dump_yaml({"name": text})
+    assert parse_yaml(written, "a test") == {"name": text}
     assert yaml.safe_load(written) == {"name": text}, "other YAML readers must not misread it either"
 
 

@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 
 from simdist.errors import InputError
-from simdist.runs.estimate.model_scenarios import combinations
-from simdist.runs.sweep.runner import points
+from simdist.runs.estimate.model_scenarios import build_plan_scenarios
+from simdist.runs.sweep.runner import expand_sweep
 from simdist.scenario import Sweep
 from simdist.scenario.loading import load, load_scenario, load_sweep
-from simdist.scenario.validation_errors import checked
+from simdist.scenario.validation_errors import validate_settings
 from tests.scenario.test_bad_input import Call, expect
 from tests.scenario.test_bad_input import call as call
 from tests.scenario.test_bad_input import scenario as scenario
@@ -30,18 +30,18 @@ def test_fixed_and_varied_keys_are_put_in_together(
     scenario: str, tmp_path: Path, fixed: list[str], over: list[str]
 ) -> None:
     sweep = load_sweep(scenario, fixed, over)
-    found = [point.scenario for point in points(sweep)]
+    found = [point.scenario for point in expand_sweep(sweep)]
     assert len(found) == 2
     for one in found:
         assert one.optimizer.lr in (0.1, 0.2) or one.steps == 7
     (tmp_path / "sweep.yaml").write_text(sweep.to_yaml())
     again = load(str(tmp_path / "sweep.yaml"))
     assert isinstance(again, Sweep)
-    assert [point.scenario for point in points(again)] == found
+    assert [point.scenario for point in expand_sweep(again)] == found
 
 
 def test_plans_take_them_together_too() -> None:
-    plans = combinations("gpt2-124m", {"optimizer.name": "sgd"}, {"optimizer.lr": [0.1, 0.2]})
+    plans = build_plan_scenarios("gpt2-124m", {"optimizer.name": "sgd"}, {"optimizer.lr": [0.1, 0.2]})
     assert [(one.optimizer.name, one.optimizer.lr) for one in plans.values()] == [("sgd", 0.1), ("sgd", 0.2)]
 
 
@@ -85,7 +85,7 @@ def test_methods_are_combined_with_what_is_varied(scenario: str, tmp_path: Path)
     """A key inside of a section that a method gives may be varied, or fixed, for all of them."""
     base = load_scenario(scenario, ["mesh.replicas=2"])
     sweep = Sweep(base=base, methods=METHODS, over={"optimizer.lr": [0.1, 0.2]}, fixed={"optimizer.weight_decay": 0.5})
-    found = points(sweep)
+    found = expand_sweep(sweep)
     assert [point.name for point in found] == ["AdamW,lr=0.1", "AdamW,lr=0.2", "top-1,lr=0.1", "top-1,lr=0.2"]
     assert [(one.scenario.label, one.scenario.optimizer.name, one.scenario.optimizer.lr) for one in found] == [
         ("AdamW", "adamw", 0.1),
@@ -97,9 +97,9 @@ def test_methods_are_combined_with_what_is_varied(scenario: str, tmp_path: Path)
     assert [one.scenario.compression.replicas is None for one in found] == [True, True, False, False]
     (tmp_path / "sweep.yaml").write_text(sweep.to_yaml())
     again = load_sweep(str(tmp_path / "sweep.yaml"), ["steps=7"], ["seed=0,1"])
-    assert len(points(again)) == 8
+    assert len(expand_sweep(again)) == 8
     fewer = Sweep(base=base, methods={"top-1 %": METHODS["top-1 %"]}, over={"optimizer.lr": [0.2]})
-    assert points(fewer)[0].name == "top-1,lr=0.2", "a point's name is its own"
+    assert expand_sweep(fewer)[0].name == "top-1,lr=0.2", "a point's name is its own"
 
 
 @pytest.mark.parametrize(
@@ -116,12 +116,12 @@ def test_methods_are_combined_with_what_is_varied(scenario: str, tmp_path: Path)
 )
 def test_methods_that_are_not_clear_are_refused(scenario: str, changes: dict[str, Any], message: str) -> None:
     with pytest.raises(InputError, match=re.escape(message)):
-        points(checked(Sweep, {"base": load_scenario(scenario), "methods": METHODS, **changes}))
+        expand_sweep(validate_settings(Sweep, {"base": load_scenario(scenario), "methods": METHODS, **changes}))
 
 
 def test_a_key_names_a_place_in_a_list(scenario: str) -> None:
     adamw = ["optimizer.name=adamw", "optimizer.lr=0.1"]
-    found = points(load_sweep(scenario, adamw, ["optimizer.betas.0=0.5,0.7"]))
+    found = expand_sweep(load_sweep(scenario, adamw, ["optimizer.betas.0=0.5,0.7"]))
     assert [(one.name, one.scenario.to_dict()["optimizer"]["betas"]) for one in found] == [
         (f"betas.0={first}", [first, 0.95]) for first in (0.5, 0.7)
     ]

@@ -15,7 +15,7 @@ from torch import Tensor
 from simdist.commands.cli import app
 from simdist.engines.engine import LocalEngine
 from simdist.errors import InputError, ProgramError
-from simdist.files.yaml_io import parse
+from simdist.files.yaml_io import parse_yaml
 from simdist.optimizers import AdamW
 from simdist.optimizers.torch_bridge.adapter import TorchOptimizer
 from simdist.runs.builders import build_engine, build_job, build_task
@@ -49,7 +49,7 @@ def test_saved_scenarios_come_back_equal(choice: Any) -> None:
     first = scenario(choice)
     assert isinstance(first.optimizer, TorchOptimizer)
     assert Scenario.from_dict(first.to_dict()) == first
-    assert Scenario.from_dict(parse(first.to_yaml(), "a test")) == first
+    assert Scenario.from_dict(parse_yaml(first.to_yaml(), "a test")) == first
     assert first.to_dict()["optimizer"]["name"] == (choice if isinstance(choice, str) else choice["name"])
 
 

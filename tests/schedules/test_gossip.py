@@ -16,7 +16,7 @@ from simdist.runs.builders import build_job, build_task
 from simdist.runs.runner import run
 from simdist.scenario import Scenario
 from simdist.schedules import Gossip
-from simdist.schedules.gossip import weights_of
+from simdist.schedules.gossip import mixing_weights
 from tests.engines.events import trained
 
 TEACHER = {"name": "teacher", "rows": 5, "columns": 4, "matrices": 2, "batch": 3}
@@ -45,7 +45,7 @@ def matrix(settings: Gossip, replicas: int, step: int) -> Any:
     """Return the mixing matrix of a round."""
     found = np.zeros((replicas, replicas))
     for me in range(replicas):
-        for other, weight in weights_of(settings, replicas, me, step, "from").items():
+        for other, weight in mixing_weights(settings, replicas, me, step, "from").items():
             found[me, other] = weight
         found[me, me] = 1 - found[me].sum()
     return found
@@ -60,8 +60,8 @@ def test_weights_keep_the_mean(graph: Any, replicas: int) -> None:
         assert (mixing >= 0).all()
         np.testing.assert_allclose(mixing.sum(0), 1)
         np.testing.assert_allclose(mixing.sum(1), 1)
-        told = {(j, me) for me in range(replicas) for j in weights_of(settings, replicas, me, step, "to")}
-        assert told == {(me, j) for me in range(replicas) for j in weights_of(settings, replicas, me, step, "from")}
+        told = {(j, me) for me in range(replicas) for j in mixing_weights(settings, replicas, me, step, "to")}
+        assert told == {(me, j) for me in range(replicas) for j in mixing_weights(settings, replicas, me, step, "from")}
 
 
 def test_one_peer_a_round_averages_exactly_in_log2_rounds() -> None:

@@ -12,7 +12,7 @@ from torch import Tensor
 
 import simdist
 from simdist.aggregation.aggregation import Tensors
-from simdist.aggregation.gathered_gradients import Comparing, Members
+from simdist.aggregation.gathered_gradients import FullGradientAggregator, Members
 from simdist.communication.algorithms import Direct
 from simdist.errors import SimdistError
 from simdist.program import Worker
@@ -77,7 +77,7 @@ class Miscounted(Direct):
         return (payload_bytes,) * members
 
 
-class InPlace(Comparing):
+class InPlace(FullGradientAggregator):
     name: str = "in_place"
 
     async def chosen(self, members: Members, last: Tensors) -> Tensors:

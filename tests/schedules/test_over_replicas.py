@@ -17,8 +17,8 @@ import torch
 from simdist.communication.descriptors import CollectiveOp
 from simdist.communication.ledger import Ledger
 from simdist.optimizers import optimizers
-from simdist.optimizers.low_rank.adaptive_rank import AdaptiveRank
-from simdist.runs.clock_builders import build_pricer
+from simdist.optimizers.low_rank.adaptive_rank import AdaptiveRankOptimizer
+from simdist.runs.clock_builders import build_step_simulator
 from simdist.runs.estimate.core import plan
 from simdist.scenario import Scenario
 from tests.engines.needs import NEEDS
@@ -61,7 +61,7 @@ SETTINGS: dict[str, dict[str, Any]] = {
 
 def rows(trained: Trained) -> Counter[tuple[object, ...]]:
     """Bytes that all workers send, by everything that the ledger says of them but the time."""
-    ledger = Ledger(trained.scenario.mesh.shape, build_pricer(trained.scenario).plans)
+    ledger = Ledger(trained.scenario.mesh.shape, build_step_simulator(trained.scenario).plans)
     for step, ops in enumerate(trained.ops, 1):
         ledger.add_step(step, ops, [(0.0, 0.0)] * sum(isinstance(op, CollectiveOp) for wave in ops for op in wave))
     table, found = ledger.columns(), Counter[tuple[object, ...]]()
@@ -120,7 +120,7 @@ def stated() -> dict[str, tuple[str, str]]:
 def crossings(mesh: tuple[int, int], optimizer: str, depth: int, **changes: Any) -> int:
     """Collectives over replicas in the first step of a decoder with so many blocks."""
     rule = {"name": optimizer, **NEEDS.get(optimizer, {})}
-    if issubclass(optimizers.get(optimizer), AdaptiveRank):
+    if issubclass(optimizers.get(optimizer), AdaptiveRankOptimizer):
         # so small that factors replace all matrices' gradients
         rule["rank_max_fraction"] = 0.25
     chosen = scenario(mesh, rule, workload={**GPT, "depth": depth}, steps=1, dtype="float32", **changes)

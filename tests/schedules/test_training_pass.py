@@ -14,7 +14,7 @@ from simdist.communication.descriptors import CollectiveOp, ComputeOp, StepOps
 from simdist.communication.ledger import Ledger
 from simdist.errors import InputError
 from simdist.runs.builders import build_engine, build_job, build_task
-from simdist.runs.clock_builders import build_pricer
+from simdist.runs.clock_builders import build_step_simulator
 from simdist.runs.estimate.core import plan
 from simdist.scenario import Scenario
 from simdist.workloads.workload import Task
@@ -67,7 +67,7 @@ class Trained:
     def seen(self) -> list[Seen]:
         """The last step's collectives."""
         count = sum(isinstance(op, CollectiveOp) for wave in self.ops[-1] for op in wave)
-        ledger = Ledger(self.scenario.mesh.shape, build_pricer(self.scenario).plans)
+        ledger = Ledger(self.scenario.mesh.shape, build_step_simulator(self.scenario).plans)
         ledger.add_step(1, self.ops[-1], [(0.0, 0.0)] * count)
         table = ledger.columns()
         rows = zip(table["op"], table["group_size"], table["payload_bytes"], strict=True)

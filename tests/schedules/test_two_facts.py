@@ -14,9 +14,9 @@ import pandas as pd
 import pytest
 
 import simdist
-from simdist.commands.plan_command import write
+from simdist.commands.plan_command import write_plan
 from simdist.errors import InputError
-from simdist.results.io.step_columns import TIMES
+from simdist.results.io.step_columns import TIME_COLUMNS
 from simdist.runs.estimate.core import plan
 from simdist.scenario import Scenario
 from simdist.schedules import DiLoCo, EveryStep
@@ -71,7 +71,7 @@ def ran(out: str, **changes: Any) -> simdist.Run:
 def test_worker_by_worker_is_as_lock_step(case: str) -> None:
     together, apart = ran("together", **CASES[case]), ran("apart", schedule=Unsaid(), **CASES[case])
     assert apart.summary["params_sha256"] == together.summary["params_sha256"]
-    np.testing.assert_allclose(apart.steps[[*TIMES]], together.steps[[*TIMES]], rtol=1e-9, atol=1e-12)
+    np.testing.assert_allclose(apart.steps[[*TIME_COLUMNS]], together.steps[[*TIME_COLUMNS]], rtol=1e-9, atol=1e-12)
     sent = [run.ledger.groupby(["step", "op", "purpose", "tensor"]).sent_bytes_total.sum() for run in (apart, together)]
     pd.testing.assert_series_equal(*sent)
 
@@ -84,12 +84,14 @@ def test_run_re_timing_and_plan_agree(schedule: Any, case: str) -> None:
     run = ran("run", schedule=schedule, **CASES[case])
     planned = plan(run.scenario)
     assert planned.ledger.sha256() == run.summary["ledger_sha256"]
-    assert [[getattr(one, name) for name in TIMES] for one in planned.times] == run.steps[[*TIMES]].to_numpy().tolist()
+    assert [[getattr(one, name) for name in TIME_COLUMNS] for one in planned.times] == run.steps[
+        [*TIME_COLUMNS]
+    ].to_numpy().tolist()
     plain = {**CASES[case], "overlap": {"policy": "none"}, "compute": DEVICE}
     other = ran("other", schedule=schedule, **plain)
     assert other.summary["simulated_seconds"] != run.summary["simulated_seconds"]
     (again,) = simdist.retime(other, {key: run.scenario.to_dict()[key] for key in ("overlap", "compute")})
-    assert again.steps[[*TIMES]].equals(run.steps[[*TIMES]])
+    assert again.steps[[*TIME_COLUMNS]].equals(run.steps[[*TIME_COLUMNS]])
 
 
 def test_a_plan_of_each_worker_says_what_that_of_one_does() -> None:
@@ -98,7 +100,7 @@ def test_a_plan_of_each_worker_says_what_that_of_one_does() -> None:
         assert getattr(each, name) == pytest.approx(getattr(one, name)), name
     assert each.memory == one.memory
     np.testing.assert_allclose(each.passes, one.passes)
-    write(each, Path("plan"))
+    write_plan(each, Path("plan"))
     (again,) = simdist.retime("plan", {"network.bandwidth": BASE["network"]["bandwidth"]})
     assert again.summary["simulated_seconds"] == each.times[-1].simulated_seconds
 

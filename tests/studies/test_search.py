@@ -11,8 +11,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from simdist.errors import InputError
-from simdist.studies.grid import Grid
-from simdist.studies.search import Ended, Found, Search, Trial
+from simdist.studies.grid import TuningGrid
+from simdist.studies.search import CoordinateSearch, RunLosses, SearchResult, TuningTrial
 
 Loss = Callable[..., float]
 
@@ -27,18 +27,23 @@ def found(
     trials: int = 40,
     seeds: Sequence[int] = (1, 2),
     fits: dict[str, Callable[[Any], bool]] | None = None,
-) -> tuple[Found, list[Trial]]:
+) -> tuple[SearchResult, list[TuningTrial]]:
     """Search with ``loss(seed, values...)``; return what was found, and all trials in the order of their first run."""
-    made = {key: Grid.of(key, values, (fits or {}).get(key, anything)) for key, values in grids.items()}
-    search = Search(made, seeds, trials)
-    assert [len(search.asked) + later for later in search.later] == [*search.size]
+    made = {key: TuningGrid.from_values(key, values, (fits or {}).get(key, anything)) for key, values in grids.items()}
+    search = CoordinateSearch(made, seeds, trials)
+    assert [len(search.asked) + later for later in search.remaining_runs] == [*search.run_count_range]
     while search.asked:
-        done = sum(len(trial.ended) for trial in search.trials)
-        assert 0 <= search.later[0] <= search.later[1] <= search.size[1] - done - len(search.asked)
-        search.answer([Ended(loss(seed, *trial.changes.values()), 10.0) for trial, seed in search.asked])
-    assert search.found is not None
-    assert search.later == (0, 0)
-    return search.found, search.trials
+        done = sum(len(trial.results) for trial in search.trials)
+        assert (
+            0
+            <= search.remaining_runs[0]
+            <= search.remaining_runs[1]
+            <= search.run_count_range[1] - done - len(search.asked)
+        )
+        search.answer([RunLosses(loss(seed, *trial.changes.values()), 10.0) for trial, seed in search.asked])
+    assert search.result is not None
+    assert search.remaining_runs == (0, 0)
+    return search.result, search.trials
 
 
 @given(best=st.floats(1e-5, 10), ratio=st.sampled_from([2, 3, 10**0.5]), count=st.integers(2, 5))
@@ -112,7 +117,7 @@ def test_shares_go_on_by_their_distance_from_one() -> None:
 def test_hopeless_settings_get_one_seed_and_the_chosen_one_all() -> None:
     losses = {0.1: [2.0, 9.0], 0.2: [2.5, 2.5], 0.4: [4.0, 4.0], 0.8: [math.inf, 0.0], 0.05: [5.0, 5.0]}
     result, trials = found(lambda seed, lr: losses[lr][seed - 1], {"lr": [0.1, 0.2, 0.4, 0.8]}, 5)
-    assert {trial.changes["lr"]: len(trial.ended) for trial in trials} == {0.1: 2, 0.2: 2, 0.4: 1, 0.8: 1}
+    assert {trial.changes["lr"]: len(trial.results) for trial in trials} == {0.1: 2, 0.2: 2, 0.4: 1, 0.8: 1}
     assert (result.chosen.changes, result.chosen.loss) == ({"lr": 0.2}, 2.5)
 
 
@@ -124,4 +129,4 @@ def test_what_diverges_leads_to_smaller_values() -> None:
 @pytest.mark.parametrize("values", [[0.1], [0.1, 0.1], [0, 0.1], [-1.0, 1.0, 2.0]])
 def test_grids_that_cannot_go_on_are_refused(values: list[float]) -> None:
     with pytest.raises(InputError, match=r"lr: got .*; expected at least two"):
-        Grid.of("lr", values, anything)
+        TuningGrid.from_values("lr", values, anything)

@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 
 from simdist.errors import InputError
-from simdist.results.io.atomic import discard
-from simdist.studies.loading import home_of
-from simdist.studies.preflight import Outlook
-from simdist.studies.study import carry_out_study
+from simdist.results.io.atomic import remove_path
+from simdist.studies.loading import find_study_folder
+from simdist.studies.preflight import StudyEstimate
+from simdist.studies.study import run_study
 from tests.runs.test_resume_validation import contents
 from tests.studies.test_study import SCENARIO, study
 
@@ -23,7 +23,7 @@ PLAIN: dict[str, Any] = {"methods": {"SGD": {}, "bf16": {"wire.grads": "bf16"}},
 def done(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The folder of a finished study."""
     out = tmp_path_factory.mktemp("studies") / "out"
-    carry_out_study(study(**PLAIN), out)
+    run_study(study(**PLAIN), out)
     return out
 
 
@@ -41,7 +41,7 @@ def test_runs_that_are_no_longer_the_studys_are_named_at_once(
 ) -> None:
     before = contents(done)
     with pytest.raises(InputError, match=message):
-        carry_out_study(study(**{**PLAIN, **changes}), done)
+        run_study(study(**{**PLAIN, **changes}), done)
     assert contents(done) == before
 
 
@@ -51,9 +51,9 @@ def test_a_study_killed_while_a_runs_folder_was_made_goes_on(done: Path, tmp_pat
     run = out / "runs" / "SGD,seed=1"
     for file in run.iterdir():
         if file.name != "scenario.yaml":
-            discard(file)
+            remove_path(file)
     (run / ".simdist-begun").touch()
-    outcomes = carry_out_study(study(**PLAIN), out)
+    outcomes = run_study(study(**PLAIN), out)
     assert [one.status for one in outcomes] == ["skipped", "done", "skipped", "skipped"]
 
 
@@ -62,19 +62,19 @@ def test_a_study_that_ended_while_another_was_rehearsed_stays(
 ) -> None:
     out = tmp_path / "out"
 
-    def meanwhile(*_: Any) -> Outlook:
+    def meanwhile(*_: Any) -> StudyEstimate:
         shutil.copytree(done, out)
-        return Outlook((0, 0), (0.0, 0.0))
+        return StudyEstimate((0, 0), (0.0, 0.0))
 
     monkeypatch.setattr("simdist.studies.study.rehearse", meanwhile)
     with pytest.raises(InputError, match="got a changed study"):
-        carry_out_study(study(**{**PLAIN, "base": {**SCENARIO, "steps": 5}}), out)
+        run_study(study(**{**PLAIN, "base": {**SCENARIO, "steps": 5}}), out)
     assert contents(out) == contents(done)
 
 
 def test_a_study_may_grow(done: Path) -> None:
     methods = {**PLAIN["methods"], "fp16": {"wire.grads": "fp16"}}
-    outcomes = carry_out_study(study(**{**PLAIN, "methods": methods}), done)
+    outcomes = run_study(study(**{**PLAIN, "methods": methods}), done)
     assert [one.status for one in outcomes] == ["skipped"] * 4 + ["done"] * 2
 
 
@@ -83,7 +83,7 @@ def test_a_tuned_place_in_a_list_may_differ_and_its_neighbour_may_not(tmp_path: 
         methods = {"AdamW": {"optimizer": {"name": "adamw", "lr": 0.01, "betas": [0.9, second]}}}
         tuning = {"over": {"optimizer.betas.0": [0.5, 0.75]}, "seeds": [100], "trials": 2}
         wanted = study(**{**PLAIN, "methods": methods, "tuning": tuning})
-        return {one.status for one in carry_out_study(wanted, tmp_path / "out")}
+        return {one.status for one in run_study(wanted, tmp_path / "out")}
 
     assert (statuses(0.95), statuses(0.95)) == ({"done"}, {"skipped"})
     with pytest.raises(InputError, match=r"optimizer\.betas\.1 0\.95, now 0\.99"):
@@ -91,12 +91,12 @@ def test_a_tuned_place_in_a_list_may_differ_and_its_neighbour_may_not(tmp_path: 
 
 
 def test_a_studys_folder_is_where_it_goes_on(done: Path) -> None:
-    assert home_of(str(done)) == done
-    assert home_of(str(done), quick=True) is None
-    assert home_of(str(done / "study.yaml")) is None
+    assert find_study_folder(str(done)) == done
+    assert find_study_folder(str(done), quick=True) is None
+    assert find_study_folder(str(done / "study.yaml")) is None
 
 
 def test_a_method_that_diverges_at_once_is_a_result(tmp_path: Path) -> None:
     methods = {"SGD": {}, "wild": {"optimizer.lr": 1e30}}
-    outcomes = carry_out_study(study(**{**PLAIN, "methods": methods, "seeds": [0]}), tmp_path / "out")
+    outcomes = run_study(study(**{**PLAIN, "methods": methods, "seeds": [0]}), tmp_path / "out")
     assert [one.summary["status"] for one in outcomes] == ["done", "diverged"]

@@ -13,16 +13,16 @@ from torch import Tensor
 
 from simdist.codecs import Codec, Noise, Payload
 from simdist.errors import Diverged, InputError
-from simdist.files.yaml_io import parse
+from simdist.files.yaml_io import parse_yaml
 from simdist.results.io.run_reader import read_run
-from simdist.runs.observers import Board
+from simdist.runs.observers import SweepObserver
 from simdist.runs.sweep.runner import read_summary
 from simdist.scenario import Scenario
-from simdist.scenario.validation_errors import checked
-from simdist.studies.early_stopping import StopDiverged
-from simdist.studies.loading import in_small, load_study
+from simdist.scenario.validation_errors import validate_settings
+from simdist.studies.early_stopping import DivergenceStopper
+from simdist.studies.loading import apply_quick_overrides, load_study
 from simdist.studies.settings import StudySettings
-from simdist.studies.study import carry_out_study
+from simdist.studies.study import run_study
 
 SCENARIO: dict[str, Any] = {
     "steps": 6,
@@ -41,14 +41,14 @@ STUDY: dict[str, Any] = {
 
 
 def study(**changes: Any) -> StudySettings:
-    return checked(StudySettings, {**STUDY, **changes})
+    return validate_settings(StudySettings, {**STUDY, **changes})
 
 
 def tuned(folder: Path) -> Any:
     return json.loads((folder / "tuning" / "tuning.json").read_text())
 
 
-class Listening(Board):
+class Listening(SweepObserver):
     """Remembers which runs have begun, and may interrupt one."""
 
     def __init__(self, until: int = 1000) -> None:
@@ -64,7 +64,7 @@ class Listening(Board):
 
 def test_a_study_tunes_each_method_and_reports_fresh_seeds(tmp_path: Path) -> None:
     board, out = Listening(), tmp_path / "out"
-    outcomes = carry_out_study(study(), out, board=board)
+    outcomes = run_study(study(), out, board=board)
     found = tuned(out)["methods"]
     assert {label: one["bracketed"] for label, one in found.items()} == {"SGD": {"optimizer.lr": True}} | {
         "sign": {"optimizer.lr": True}
@@ -86,20 +86,20 @@ def test_a_study_tunes_each_method_and_reports_fresh_seeds(tmp_path: Path) -> No
     assert found["sign"]["trials"][1]["status"] == "diverged"
 
     again = Listening()
-    assert [one.status for one in carry_out_study(study(), out, board=again)] == ["skipped"] * 4
+    assert [one.status for one in run_study(study(), out, board=again)] == ["skipped"] * 4
     assert again.begun == [], "diverged runs are not tried again either"
-    assert {one.status for one in carry_out_study(study(), out, parallel=2)} == {"skipped"}, "nor is a Ray missed"
+    assert {one.status for one in run_study(study(), out, parallel=2)} == {"skipped"}, "nor is a Ray missed"
     assert len(set(board.begun)) == len(board.begun)
-    assert parse((out / "study.yaml").read_text(), "a test") == parse(study().to_yaml(), "a test")
+    assert parse_yaml((out / "study.yaml").read_text(), "a test") == parse_yaml(study().to_yaml(), "a test")
     assert load_study(str(out)) == study()
 
 
 def test_an_interrupted_study_comes_to_the_same(tmp_path: Path) -> None:
-    whole = carry_out_study(study(), tmp_path / "whole")
+    whole = run_study(study(), tmp_path / "whole")
     for runs in (1, 2, 3):
         with pytest.raises(KeyboardInterrupt):
-            carry_out_study(study(), tmp_path / "cut", board=Listening(until=runs))
-    outcomes = carry_out_study(study(), tmp_path / "cut")
+            run_study(study(), tmp_path / "cut", board=Listening(until=runs))
+    outcomes = run_study(study(), tmp_path / "cut")
     assert tuned(tmp_path / "cut") == tuned(tmp_path / "whole")
     hashes = [[one.summary["params_sha256"] for one in some] for some in (whole, outcomes)]
     assert hashes[0] == hashes[1]
@@ -107,9 +107,9 @@ def test_an_interrupted_study_comes_to_the_same(tmp_path: Path) -> None:
 
 def test_runs_of_settings_that_are_no_longer_chosen_are_named(tmp_path: Path) -> None:
     methods = {"SGD": {}}
-    carry_out_study(study(methods=methods, tuning=None), tmp_path)
+    run_study(study(methods=methods, tuning=None), tmp_path)
     with pytest.raises(InputError, match=r"optimizer.lr 1.0, now .*delete 2 runs.*rm -r \S*SGD,seed=0 \S*SGD,seed=1"):
-        carry_out_study(study(methods=methods, tuning={"over": {"optimizer.lr": [0.1, 0.4]}}), tmp_path)
+        run_study(study(methods=methods, tuning={"over": {"optimizer.lr": [0.1, 0.4]}}), tmp_path)
 
 
 class Empty(Codec):
@@ -154,7 +154,7 @@ def test_what_would_fail_is_refused_before_anything_is_trained(
 ) -> None:
     board = Listening()
     with pytest.raises(InputError) as refused:
-        carry_out_study(study(**changes), tmp_path / "out", board=board)
+        run_study(study(**changes), tmp_path / "out", board=board)
     assert message in str(refused.value)
     assert not (tmp_path / "out").exists()
     assert not board.begun
@@ -162,19 +162,19 @@ def test_what_would_fail_is_refused_before_anything_is_trained(
 
 def test_a_new_study_says_what_it_takes(tmp_path: Path) -> None:
     told = []
-    carry_out_study(study(), tmp_path / "out", begins=told.append)
+    run_study(study(), tmp_path / "out", begins=told.append)
     (outlook,) = told
     assert outlook.runs == (2 * (2 + 2), 2 * (24 + 2))
     assert 0 < outlook.seconds[0] < outlook.seconds[1] < 60
 
 
 def test_the_quick_form_changes_what_it_names() -> None:
-    small = in_small(study())
+    small = apply_quick_overrides(study())
     assert (small.name, small.base.steps, small.seeds) == ("study-quick", 4, (3,))
     assert small.tuning is not None
     assert (small.tuning.trials, small.tuning.seeds) == (5, (7,))
     with pytest.raises(InputError, match="no quick form"):
-        in_small(small)
+        apply_quick_overrides(small)
 
 
 @pytest.mark.parametrize(
@@ -188,7 +188,7 @@ def test_the_quick_form_changes_what_it_names() -> None:
     ],
 )
 def test_only_runs_that_unlearn_are_ended(losses: list[float], ends: int | None) -> None:
-    rule = StopDiverged(Scenario.from_dict({**SCENARIO, "steps": 20}), Board().begin("", 20))
+    rule = DivergenceStopper(Scenario.from_dict({**SCENARIO, "steps": 20}), SweepObserver().begin("", 20))
     ended = None
     for step, loss in enumerate(losses, 1):
         try:

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from simdist.communication.algorithms.base import OPS
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, StepOps, WaveOps
-from simdist.compute_types import Gradient
+from simdist.compute_types import GradientReadiness
 from simdist.runs.builders import build_engine, build_job, build_task
 from simdist.scenario import Scenario
 from simdist.timing.event.types import DIAGNOSTIC
@@ -68,7 +68,7 @@ def recorded(name: str) -> StepOps:
     scenario = Scenario.from_dict(
         {
             "steps": 1,
-            "workload": {**workload, "corpus": f"file:{Path(__file__).with_name('test_overlap.py')}"},
+            "workload": {**workload, "corpus": f"file:{Path(__file__).parent / 'overlap/test_overlap.py'}"},
             "optimizer": optimizer,
             "mesh": {"replicas": setup.mesh[0], "shards": setup.mesh[1]},
             "compression": setup.compression,
@@ -111,7 +111,7 @@ def collective(op: str, axis: str, purpose: str, tensor: str, size: int) -> Coll
 @st.composite
 def in_gradients(draw: st.DrawFn, wave: WaveOps) -> WaveOps:
     """The same collectives, or with gradients that may travel apart, in any order and of any size."""
-    one = st.builds(Gradient, st.integers(1, 9), st.sampled_from([0.0, 0.3, 0.5, 1.0]), st.integers(0, 1))
+    one = st.builds(GradientReadiness, st.integers(1, 9), st.sampled_from([0.0, 0.3, 0.5, 1.0]), st.integers(0, 1))
     gradients = draw(st.lists(one, max_size=4).map(tuple))
     return tuple(replace(op, gradients=gradients, number_bytes=4) for op in wave if isinstance(op, CollectiveOp))
 

@@ -9,9 +9,9 @@ import pytest
 
 from simdist.communication.algorithms import collectives_named
 from simdist.communication.descriptors import CollectiveOp
-from simdist.files.yaml_io import parse
+from simdist.files.yaml_io import parse_yaml
 from simdist.scenario import NETWORK
-from simdist.timing.step_time import StepPricer
+from simdist.timing.step_time import StepSimulator
 from tests.timing.compute_models import model_with_speeds
 
 PAGE = Path(__file__).parents[2] / "docs" / "time.md"
@@ -27,9 +27,9 @@ def test_the_page_has_cases() -> None:
 @pytest.mark.parametrize("case", CASES, ids=[f"{number}-{case[2]}" for number, case in enumerate(CASES)])
 def test_the_case_takes_what_the_page_says(case: tuple[str, ...], exact: bool) -> None:
     network, workers, operation, size, _, seconds = case
-    topology = NETWORK.choose(parse(network, str(PAGE)))
+    topology = NETWORK.instantiate(parse_yaml(network, str(PAGE)))
     count = int(workers)
-    pricer = StepPricer(
+    pricer = StepSimulator(
         topology.network(count),
         (1, count),
         collectives_named(topology.collectives),
@@ -37,4 +37,4 @@ def test_the_case_takes_what_the_page_says(case: tuple[str, ...], exact: bool) -
         exact=exact,
     )
     step = ((CollectiveOp(operation, "shards", "optimizer", "w", "fp32", int(size)),),)
-    assert pricer.price(step).duration == pytest.approx(float(seconds), rel=1e-12)
+    assert pricer.simulate(step).duration == pytest.approx(float(seconds), rel=1e-12)

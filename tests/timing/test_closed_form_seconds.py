@@ -13,7 +13,7 @@ import pytest
 from simdist.communication.algorithms import Plan, collectives, collectives_named
 from simdist.communication.descriptors import CollectiveOp
 from simdist.network import Star
-from simdist.timing.step_time import StepPricer
+from simdist.timing.step_time import StepSimulator
 from tests.timing.compute_models import model_with_speeds
 
 L, B = 3e-4, 1e8
@@ -53,6 +53,6 @@ def test_an_all_reduce_takes_its_closed_form(name: str, members: int, exact: boo
     size = members * 12_000
     rounds, share = FORMS[name](members)
     network, compute = Star(bandwidth=B, latency=L).network(members), model_with_speeds([1e12] * members)
-    pricer = StepPricer(network, (1, members), collectives_named(name), compute, exact=exact)
+    pricer = StepSimulator(network, (1, members), collectives_named(name), compute, exact=exact)
     step = ((CollectiveOp("all_reduce", "shards", "optimizer", "w", "fp32", size),),)
-    assert pricer.price(step).duration == pytest.approx(rounds * 2 * L + share * 8 * size / B, rel=1e-12)
+    assert pricer.simulate(step).duration == pytest.approx(rounds * 2 * L + share * 8 * size / B, rel=1e-12)

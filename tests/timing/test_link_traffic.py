@@ -9,7 +9,7 @@ from simdist.communication.ledger import Ledger
 from simdist.network.bottleneck_links import find_links
 from simdist.network.topology import Topology, add_link, topologies
 from simdist.program import MeshShape
-from simdist.timing.collectives.selection import Planner
+from simdist.timing.collectives.selection import AlgorithmSelector
 from simdist.timing.link_traffic import LinkTraffic
 
 S = 8 * 4096
@@ -33,8 +33,8 @@ def build(name, **settings):
 
 def count(topology, mesh=(1, 8), axis="workers", op="all_reduce", algorithm="ring", payload=S, key="bandwidth"):
     network = topology.network(mesh[0] * mesh[1])
-    plans = Planner(network, mesh, collectives_named(algorithm)).plans(axis, op, payload)
-    entry = Ledger(MeshShape(*mesh), None).entry(CollectiveOp(op, axis, "", "", "", payload), plans)
+    plans = AlgorithmSelector(network, mesh, collectives_named(algorithm)).select_plans(axis, op, payload)
+    entry = Ledger(MeshShape(*mesh), None).make_collective_entry(CollectiveOp(op, axis, "", "", "", payload), plans)
     return LinkTraffic(topology, network, mesh, key).count_per_step([(entry, 6)], 6)
 
 
@@ -99,12 +99,15 @@ def test_large_all_to_all_closed_form():
 )
 def test_matches_routing_every_message(topology, algorithm):
     mesh, payload, network = (2, 6), 1_000_003, topology.network(12)
-    planner, traffic = Planner(network, mesh, collectives_named(algorithm)), LinkTraffic(topology, network, mesh)
+    planner, traffic = (
+        AlgorithmSelector(network, mesh, collectives_named(algorithm)),
+        LinkTraffic(topology, network, mesh),
+    )
     links, ledger = find_links(topology, network), Ledger(MeshShape(*mesh), None)
     for op in OPS:
         root = int(op == "broadcast")
         for axis, groups in planner.groups.by_axis.items():
-            plans = planner.plans(axis, op, payload, root)
+            plans = planner.select_plans(axis, op, payload, root)
             expected = sum(
                 size * repeats
                 for group, plan in zip(groups, plans, strict=True)
@@ -112,5 +115,5 @@ def test_matches_routing_every_message(topology, algorithm):
                 for source, target, size in messages
                 if links.intersection(network.route(group[source], group[target]).links)
             )
-            entry = ledger.entry(CollectiveOp(op, axis, "", "", "", payload, root), plans)
+            entry = ledger.make_collective_entry(CollectiveOp(op, axis, "", "", "", payload, root), plans)
             assert traffic.count_per_step([(entry, 1)], 1) == expected, (op, axis)

@@ -20,9 +20,9 @@ from simdist.network import FullMesh, Network, Ring, Star, Topology, TwoLevel
 from simdist.network.array_types import Floats
 from simdist.program import MeshShape
 from simdist.timing.compute.model import ComputeModel
-from simdist.timing.graph.tasks import StepGraph, Task
+from simdist.timing.graph.tasks import GraphTask, StepGraph
 from simdist.timing.overlap import NoOverlap, Overlap
-from simdist.timing.step_time import StepPricer, StepTiming
+from simdist.timing.step_time import StepSimulator, StepTiming
 from tests.timing.recorded_steps import CASES, POLICIES, SETUPS, recorded, suits
 
 NETWORKS: dict[str, Topology] = {
@@ -54,15 +54,15 @@ def pricer(
     policy: Overlap | None = None,
     plan: str | Collectives = "ring",
     compute: ComputeModel = COMPUTE,
-) -> StepPricer:
+) -> StepSimulator:
     workers = mesh[0] * mesh[1]
     slowness = compute.slowness * workers if compute.workers == 1 else compute.slowness
     chosen = collectives_named(plan) if isinstance(plan, str) else plan
-    return StepPricer(topology.network(workers), mesh, chosen, replace(compute, slowness=slowness), policy)
+    return StepSimulator(topology.network(workers), mesh, chosen, replace(compute, slowness=slowness), policy)
 
 
 def duration(setup: str, policy: str, topology: Topology, step: StepOps | None = None, plan: str = "ring") -> float:
-    price = pricer(SETUPS[setup].mesh, topology, POLICIES[policy], plan).price
+    price = pricer(SETUPS[setup].mesh, topology, POLICIES[policy], plan).simulate
     return price(recorded(setup) if step is None else step).duration
 
 
@@ -104,7 +104,7 @@ def test_fewer_bytes_may_be_slower_where_a_library_changes_its_plan() -> None:
     slow = Star(bandwidth=1e4, latency=0)
     times = [
         pricer((8, 1), slow, plan="mpi")
-        .price(((CollectiveOp("all_reduce", "replicas", "grad_reduce", "w", "fp32", size),),))
+        .simulate(((CollectiveOp("all_reduce", "replicas", "grad_reduce", "w", "fp32", size),),))
         .duration
         for size in (2048, 2056)
     ]
@@ -119,17 +119,17 @@ def test_more_bandwidth_may_be_slower_where_traffic_meets() -> None:
     takes 7 s, D starts at 10 with C, and C ends at 10 + 2 * 2.625 = 15.25. Only C matters: 115 s become 115.25 s.
     """
     tasks = (
-        Task((gathered("E", 16_000),), ((0, 0),), "one", ()),
-        Task((SleepOp(3.0),), ((1, 0),), "waiting", (0,)),
-        Task((SleepOp(10.0),), ((2, 0),), "more waiting", ()),
-        Task((gathered("C", 6_000),), ((3, 0),), "other", (2,)),
-        Task((gathered("D", 16_000),), ((4, 0),), "one", (1,)),
-        Task((SleepOp(100.0),), ((5, 0),), "more waiting", (3,)),
+        GraphTask((gathered("E", 16_000),), ((0, 0),), "one", ()),
+        GraphTask((SleepOp(3.0),), ((1, 0),), "waiting", (0,)),
+        GraphTask((SleepOp(10.0),), ((2, 0),), "more waiting", ()),
+        GraphTask((gathered("C", 6_000),), ((3, 0),), "other", (2,)),
+        GraphTask((gathered("D", 16_000),), ((4, 0),), "one", (1,)),
+        GraphTask((SleepOp(100.0),), ((5, 0),), "more waiting", (3,)),
     )
     step = tuple(task.ops for task in tasks)
     times = [
         pricer((1, 2), Star(bandwidth=rate, latency=0), Given(tasks=tasks), compute=ComputeModel(1.0, (1.0,)))
-        .price(step)
+        .simulate(step)
         .duration
         for rate in (8e3, 8e3 * 8 / 7)
     ]
@@ -181,7 +181,7 @@ def test_permuting_slow_workers_along_with_everything_changes_nothing() -> None:
     times = []
     for turn in range(4):
         compute = replace(COMPUTE, slowness=tuple(np.roll(slowness, turn).tolist()))
-        timing = pricer((2, 2), NETWORKS["star"], NoOverlap(), compute=compute).price(step)
+        timing = pricer((2, 2), NETWORKS["star"], NoOverlap(), compute=compute).simulate(step)
         times.append((timing.duration, timing.compute_seconds))
     assert times == pytest.approx(np.array([times[0]] * 4), rel=1e-11)
 
@@ -203,8 +203,8 @@ def test_time_has_no_unit(setup: str, policy: str) -> None:
         island_latency=topology.island_latency * factor,
     )
     compute = replace(COMPUTE, slowness=(factor,))
-    one = pricer(mesh, topology, POLICIES[policy]).price(step)
-    other = pricer(mesh, slower, POLICIES[policy], compute=compute).price(step)
+    one = pricer(mesh, topology, POLICIES[policy]).simulate(step)
+    other = pricer(mesh, slower, POLICIES[policy], compute=compute).simulate(step)
     assert other.duration == pytest.approx(one.duration * factor, rel=1e-10)
     assert other.hidden_comm_seconds == pytest.approx(one.hidden_comm_seconds * factor, rel=1e-8, abs=1e-12 * factor)
     np.testing.assert_allclose(other.end, one.end * factor, rtol=1e-10)
@@ -213,21 +213,23 @@ def test_time_has_no_unit(setup: str, policy: str) -> None:
 # -- links ------------------------------------------------------------------------------------------------------------
 
 
-def watched(price: StepPricer, step: StepOps, workers: int) -> list[tuple[float, Floats]]:
+def watched(price: StepSimulator, step: StepOps, workers: int) -> list[tuple[float, Floats]]:
     used: list[tuple[float, Floats]] = []
-    price.watched(step, lambda time, rates: used.append((time, rates)), (0.0,) * workers, 1, 0.0)
+    price.replay_link_usage(step, lambda time, rates: used.append((time, rates)), (0.0,) * workers, 1, 0.0)
     return used
 
 
-def carried(price: StepPricer, network: Network, timing: StepTiming) -> Floats:
+def carried(price: StepSimulator, network: Network, timing: StepTiming) -> Floats:
     """The bits that each link has to carry: every message of every task, on every link of its route."""
     bits = np.zeros(len(network.links))
     for task in timing.graph.tasks:
         op = task.collective
-        if op is None or task.free:
+        if op is None or task.is_diagnostic:
             continue
         groups = price.planner.groups.by_axis[op.axis]
-        for group, plan in zip(groups, price.planner.plans(op.axis, op.op, task.payload_bytes, op.root), strict=True):
+        for group, plan in zip(
+            groups, price.planner.select_plans(op.axis, op.op, task.payload_bytes, op.root), strict=True
+        ):
             for transfers, repeat in plan.rounds(op.op, task.payload_bytes, len(group), op.root):
                 for source, target, size in transfers:
                     bits[list(network.route(group[source], group[target]).links)] += 8 * size * repeat
@@ -248,7 +250,7 @@ def test_links_carry_every_byte_once_and_never_more_than_they_can(setup: str, po
             assert (rates <= network.capacities * (1 + 1e-9)).all()
         integral += rates * (end - start)
     assert not used[-1][1].any()
-    expected = carried(price, network, price.price(step))
+    expected = carried(price, network, price.simulate(step))
     np.testing.assert_allclose(integral, expected, rtol=1e-9, atol=1e-3)
     if name == "star":  # every byte leaves a host and arrives at one
         booked = Ledger(MeshShape(*mesh), price.plans).step_bytes(step)
@@ -268,7 +270,7 @@ def test_a_replica_that_shares_no_link_changes_nothing(setup: str, topology: str
     )
     for policy in POLICIES.values():
         if suits(policy, (1, 4)):
-            one, two = (pricer((replicas, 4), network, policy).price(step) for replicas in (1, 2))
+            one, two = (pricer((replicas, 4), network, policy).simulate(step) for replicas in (1, 2))
             np.testing.assert_allclose(two.end, np.hstack([one.end, one.end]), rtol=1e-12)
 
 
@@ -276,7 +278,7 @@ def test_replicas_that_share_an_uplink_do_slow_each_other() -> None:
     """So that the law above can fail."""
     spread = TwoLevel(island_size=4, bandwidth=1e7, island_bandwidth=1e8, placement="spread")
     step = ((CollectiveOp("all_gather", "shards", "param_gather", "w", "fp32", 10**5),),)
-    one, two = (pricer((replicas, 4), spread).price(step).duration for replicas in (1, 2))
+    one, two = (pricer((replicas, 4), spread).simulate(step).duration for replicas in (1, 2))
     assert two > 1.5 * one
 
 
@@ -286,7 +288,7 @@ def test_replicas_that_share_an_uplink_do_slow_each_other() -> None:
 @pytest.mark.parametrize("setup", [name for name, setup in SETUPS.items() if 1 in setup.mesh])
 @each_network
 def test_auto_is_never_slower_than_a_plan_it_chooses_from(setup: str, topology: Topology) -> None:
-    """One group, one collective at a time, as it prices them; see tests/timing/collectives/test_selection.py for what else."""
+    """The cost model prices one collective of one group at a time."""
     auto = duration(setup, "none", topology, plan="auto")
     for plan in ("ring", "two_level", "halving_doubling", "recursive_doubling", "double_binary_tree", "direct"):
         assert auto <= duration(setup, "none", topology, plan=plan) * (1 + 1e-12), plan

@@ -14,8 +14,8 @@ from simdist.network import Star
 from simdist.runs.runner import run
 from simdist.scenario import Scenario
 from simdist.timing.lockstep_clock import LockstepClock
-from simdist.timing.pacing import Pacer, patient
-from simdist.timing.step_time import StepPricer
+from simdist.timing.pacing import Pacer, guard_long_sleeps
+from simdist.timing.step_time import StepSimulator
 from tests.timing.compute_models import model_with_speeds
 
 GATHER = CollectiveOp("all_gather", "shards", "param_gather", "w", "fp32", 10**6)
@@ -51,8 +51,8 @@ class FakeTime:
         return self.now - begin
 
 
-def pricer(speeds: tuple[float, ...] = (1e10, 1e10)) -> StepPricer:
-    return StepPricer(Star(bandwidth=1e8, latency=1e-3).network(2), (1, 2), Ring(), model_with_speeds(speeds))
+def pricer(speeds: tuple[float, ...] = (1e10, 1e10)) -> StepSimulator:
+    return StepSimulator(Star(bandwidth=1e8, latency=1e-3).network(2), (1, 2), Ring(), model_with_speeds(speeds))
 
 
 def simulated(steps: list[StepOps], speeds: tuple[float, ...] = (1e10, 1e10)) -> float:
@@ -114,7 +114,7 @@ def test_a_paced_run_takes_the_time_it_simulates(tmp_path: Path) -> None:
 
 def test_a_long_wait_is_told_once_and_an_absurd_one_refused(capsys: pytest.CaptureFixture[str]) -> None:
     time = FakeTime()
-    wait = patient(time.sleep)
+    wait = guard_long_sleeps(time.sleep)
     wait(5)
     assert capsys.readouterr().err == ""
     wait(60)

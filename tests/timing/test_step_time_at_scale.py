@@ -12,9 +12,9 @@ from simdist.communication.descriptors import CollectiveOp, ComputeOp, StepOps
 from simdist.network import Star, Topology
 from simdist.timing.collectives import route_sets
 from simdist.timing.compute.model import ComputeModel
-from simdist.timing.event.transport import Carrier
+from simdist.timing.event.transport import SimulatedTransport
 from simdist.timing.overlap import FSDP, NoOverlap, Overlap
-from simdist.timing.step_time import StepPricer
+from simdist.timing.step_time import StepSimulator
 
 RATE, LATENCY = 4e11, 2e-6
 #: optimizers send what does not divide: factors, Gram matrices, norms
@@ -36,10 +36,10 @@ def step(mesh: tuple[int, int], units: int = 4) -> StepOps:
     return tuple(waves)
 
 
-def pricer(topology: Topology, mesh: tuple[int, int], overlap: Overlap) -> StepPricer:
+def pricer(topology: Topology, mesh: tuple[int, int], overlap: Overlap) -> StepSimulator:
     workers = mesh[0] * mesh[1]
     compute = ComputeModel(4e14, (1.0,) * workers)
-    return StepPricer(topology.network(workers), mesh, collectives_named("ring"), compute, overlap)
+    return StepSimulator(topology.network(workers), mesh, collectives_named("ring"), compute, overlap)
 
 
 def ring(op: str, size: int, members: int) -> float:
@@ -51,7 +51,7 @@ def ring(op: str, size: int, members: int) -> float:
 @pytest.mark.parametrize("mesh", [(1, 4096), (16, 256), (64, 64)])
 def test_a_step_of_4096_workers_is_its_closed_form(mesh: tuple[int, int]) -> None:
     ops = step(mesh)
-    timing = pricer(Star(bandwidth=RATE, latency=LATENCY), mesh, NoOverlap()).price(ops)
+    timing = pricer(Star(bandwidth=RATE, latency=LATENCY), mesh, NoOverlap()).simulate(ops)
     members = {"shards": mesh[1], "replicas": mesh[0]}
     expected = sum(
         ring(op.op, op.payload_bytes, members[op.axis]) if isinstance(op, CollectiveOp) else 1e12 / 4e14
@@ -70,7 +70,7 @@ def test_equal_work_is_done_once(monkeypatch: pytest.MonkeyPatch) -> None:
     real = route_sets.drain
     monkeypatch.setattr(route_sets, "drain", lambda *what: (drained.append(len(what[1])), real(*what))[1])
     topology = Star(bandwidth=RATE, workers_per_host=8, host_bandwidth_shared=3e12)
-    pricer(topology, (1, 4096), NoOverlap()).price(step((1, 4096), units=40))
+    pricer(topology, (1, 4096), NoOverlap()).simulate(step((1, 4096), units=40))
     assert set(drained) == {7}, "the messages within a host; the eighth has its links to itself"
     assert len(drained) <= (2 + len(PAYLOADS)) * 2 * 7
 
@@ -78,11 +78,11 @@ def test_equal_work_is_done_once(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_an_overlapping_step_is_replayed_on_one_worker_for_all(monkeypatch: pytest.MonkeyPatch) -> None:
     """HSDP's axes meet on every link, but all 1,024 workers are alike: a message stands for 1,024."""
     started: list[int] = []
-    real = Carrier._start
-    monkeypatch.setattr(Carrier, "_start", lambda self, *what: (started.append(1), real(self, *what))[1])
+    real = SimulatedTransport._start
+    monkeypatch.setattr(SimulatedTransport, "_start", lambda self, *what: (started.append(1), real(self, *what))[1])
     mesh, units = (16, 64), 4
-    timing = pricer(Star(bandwidth=RATE, latency=LATENCY), mesh, FSDP()).price(step(mesh, units))
+    timing = pricer(Star(bandwidth=RATE, latency=LATENCY), mesh, FSDP()).simulate(step(mesh, units))
     assert 0 < len(started) <= units * (2 * 63 + 2 * 15)
     assert np.ptp(timing.finish) == 0.0
-    without = pricer(Star(bandwidth=RATE, latency=LATENCY), mesh, NoOverlap()).price(step(mesh, units))
+    without = pricer(Star(bandwidth=RATE, latency=LATENCY), mesh, NoOverlap()).simulate(step(mesh, units))
     assert timing.duration < without.duration

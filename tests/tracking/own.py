@@ -8,7 +8,7 @@ from threading import Event
 from typing import Any, ClassVar
 
 from simdist.tracking import Tracker
-from simdist.tracking.tracker import About
+from simdist.tracking.tracker import RunMetadata
 
 
 class Remembers(Tracker):
@@ -16,7 +16,7 @@ class Remembers(Tracker):
 
     runs: ClassVar[list[Remembers]] = []
 
-    def begin(self, run: About) -> None:
+    def begin(self, run: RunMetadata) -> None:
         self.run, self.steps, self.summary = run, list[int](), dict[str, Any]()
         self.runs.append(self)
 
@@ -28,7 +28,7 @@ class Remembers(Tracker):
 
 
 class NoLogin(Remembers):
-    def begin(self, run: About) -> None:
+    def begin(self, run: RunMetadata) -> None:
         raise PermissionError("wrong key\nand much more")
 
 

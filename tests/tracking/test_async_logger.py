@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 import simdist
-from simdist.errors import InputError, RunError, installing
-from simdist.scenario.validation_errors import checked
+from simdist.errors import InputError, RunError, format_install_command
+from simdist.scenario.validation_errors import validate_settings
 from simdist.studies.settings import StudySettings
 from simdist.tracking import async_logger, chosen, trackers
 from tests.api.small import scenario
@@ -98,7 +98,7 @@ def test_runs_of_a_study_are_brought_with_its_trials_in_one_group(
     base = scenario(steps=2).to_dict()
     tuning = {"over": {"optimizer.lr": [0.01, 0.02]}, "seeds": [7], "trials": 2}
     given = {"name": "mine", "base": base, "methods": {"one": {}}, "tuning": tuning, "seeds": [0]}
-    wanted = checked(StudySettings, given)
+    wanted = validate_settings(StudySettings, given)
     simdist.study(wanted, tmp_path / "mine", track=f"{OWN}:Remembers", progress=False)
     assert {one.run.group for one in runs} == {"mine"}
     *trials, last = [one.run.name for one in runs]
@@ -121,7 +121,7 @@ def test_trials_of_a_tuning_are_brought(
 @pytest.mark.parametrize("name", trackers.names())
 def test_a_missing_package_is_named_with_its_extra(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, name, None)
-    with pytest.raises(InputError, match=re.escape(installing(name))):
+    with pytest.raises(InputError, match=re.escape(format_install_command(name))):
         chosen(name)
 
 

@@ -11,10 +11,10 @@ from typing import Any
 import pytest
 
 import simdist
-from simdist.errors import installing
-from simdist.results.io.recorder import STEPS
+from simdist.errors import format_install_command
+from simdist.results.io.recorder import STEPS_SCHEMA
 from simdist.tracking import trackers
-from simdist.tracking.tracker import NAMES, numbers_of
+from simdist.tracking.tracker import CHART_NAMES, extract_metrics
 from tests.api.small import scenario
 from tests.tracking.readers import READERS
 
@@ -37,17 +37,18 @@ def test_every_tracker_is_read_back_here() -> None:
 
 
 def test_every_column_has_a_usual_name() -> None:
-    assert {*NAMES, "step"} == set(STEPS.names)
+    assert {*CHART_NAMES, "step"} == set(STEPS_SCHEMA.names)
 
 
 @pytest.mark.parametrize("way", ["as it goes", "afterwards"])
 @pytest.mark.parametrize(
-    "name", [name if name == "tensorboard" else pytest.param(name, marks=pytest.mark.slow) for name in READERS]
+    "name",
+    [name if name == "tensorboard" else pytest.param(name, marks=pytest.mark.slow) for name in READERS],
 )
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")  # MLflow's, of what it uses itself
 def test_a_tool_has_what_the_run_folder_has(name: str, way: str, tmp_path: Path) -> None:
     if importlib.util.find_spec(name) is None:
-        pytest.skip(f"needs {name}: {installing(name)}")
+        pytest.skip(f"needs {name}: {format_install_command(name)}")
 
     def on_step(row: dict[str, Any]) -> dict[str, float]:
         return {"double": 2 * row["train_loss"]} if row["step"] != 2 else {}
@@ -63,7 +64,7 @@ def test_a_tool_has_what_the_run_folder_has(name: str, way: str, tmp_path: Path)
         got = dict(seen.steps[row["step"]])
         # TensorBoard has numbers of 32 bits, MLflow milliseconds
         assert got.pop("relative", row["simulated_seconds"]) == pytest.approx(row["simulated_seconds"], abs=1e-3)
-        assert got == pytest.approx(numbers_of(row), rel=1e-6)
+        assert got == pytest.approx(extract_metrics(row), rel=1e-6)
     assert (seen.name, seen.lr, seen.sha256) == ("first", 0.01, run.summary["params_sha256"])
 
 

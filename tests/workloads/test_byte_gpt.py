@@ -13,7 +13,7 @@ from torch.utils.flop_counter import FlopCounterMode
 from simdist.workloads import ByteGPT
 from simdist.workloads.byte_gpt import ByteGPTTask, _attend, _block, _tables
 from simdist.workloads.data.corpus import load_corpus
-from simdist.workloads.decoder_blocks import rotated
+from simdist.workloads.decoder_blocks import apply_rotary
 
 CPU = torch.device("cpu")
 TINY = ByteGPT(width=32, depth=2, heads=2, context=24, batch=4)
@@ -76,7 +76,7 @@ def test_rotary_scores_depend_on_the_distance_alone() -> None:
     """The same query and key at every place: q_i k_j is a function of i - j."""
     tables = _tables(TINY, torch.float64, CPU)
     q, k = torch.randn(2, 1, 16, dtype=torch.float64, generator=torch.Generator().manual_seed(2))
-    scores = rotated(q.expand(TINY.context, -1), tables) @ rotated(k.expand(TINY.context, -1), tables).mT
+    scores = apply_rotary(q.expand(TINY.context, -1), tables) @ apply_rotary(k.expand(TINY.context, -1), tables).mT
     torch.testing.assert_close(scores[1:, 1:], scores[:-1, :-1], rtol=1e-9, atol=1e-12)
     assert scores[0].std() > 0.1
 

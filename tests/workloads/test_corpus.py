@@ -92,10 +92,10 @@ def test_corpus_shorter_than_the_context_is_refused(tmp_path: Path, length: int,
 
 def test_corpus_of_the_stated_least_length_has_a_window_in_both_parts(tmp_path: Path) -> None:
     (tmp_path / "enough").write_bytes(b"x" * 171)
-    load_corpus(f"file:{tmp_path}/enough").need(17)
+    load_corpus(f"file:{tmp_path}/enough").check_length(17)
     (tmp_path / "enough").write_bytes(b"x" * 169)
     with pytest.raises(InputError, match="171 bytes or more"):
-        load_corpus(f"file:{tmp_path}/enough").need(17)
+        load_corpus(f"file:{tmp_path}/enough").check_length(17)
 
 
 # -- vocabularies -----------------------------------------------------------------------------------------------------
@@ -159,11 +159,11 @@ def test_numbers_of_another_width_are_told_from_a_larger_vocabulary(tmp_path: Pa
     (np.arange(4_000) % 50_257).astype("<u2").tofile(tmp_path / "train.bin")
     spec = f"file:{tmp_path}/train.bin"
     with pytest.raises(InputError, match=r"as all are if the numbers are uint16: write workload\.format: uint16"):
-        load_corpus(spec, "uint32").need_vocabulary(50_257, "{}")
+        load_corpus(spec, "uint32").check_vocabulary(50_257, "{}")
     (np.arange(4_000) % 50_257).astype("<u4").tofile(tmp_path / "train.bin")
     with pytest.raises(InputError, match=r"whose bytes are numbers of uint32; expected format: uint32"):
         load_corpus(spec, "uint16")
-    load_corpus(spec, "uint32").need_vocabulary(4_000, "{}")
+    load_corpus(spec, "uint32").check_vocabulary(4_000, "{}")
 
 
 def test_tasks_hand_on_what_was_left_out(tmp_path: Path) -> None:

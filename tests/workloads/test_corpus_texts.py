@@ -141,8 +141,8 @@ def test_a_folder_is_read_whatever_its_encodings(tmp_path: Path) -> None:
 @given(st.sets(st.text("abcxyz/", min_size=1, max_size=6).filter(lambda name: "//" not in f"/{name}/"), min_size=2))
 def test_a_folder_is_read_in_the_order_of_its_names_hashes(names: set[str]) -> None:
     """As the standard library is, so that the last tenth is a mixture and no folder of its own."""
-    members = [file_lists.Member(Path("/root", name), name) for name in names]
-    order = [one.name for one in sorted(members, key=file_lists.mixing)]
+    members = [file_lists.FileEntry(Path("/root", name), name) for name in names]
+    order = [one.name for one in sorted(members, key=file_lists.shuffle_key)]
     assert order == sorted(names, key=lambda name: hashlib.blake2b(name.encode(), digest_size=16).hexdigest())
 
 

@@ -57,7 +57,7 @@ def test_tokens_are_those_that_were_written(tmp_path: Path, data: bytes, format:
     corpus = load_corpus(f"file:{tmp_path}/train.bin", format)
     assert corpus.tokens.long().tolist() == TOKENS.tolist()
     assert len(corpus.validation) == 200
-    assert (corpus.unit, corpus.highest) == ("tokens", TOKENS.max())
+    assert (corpus.unit, corpus.max_token) == ("tokens", TOKENS.max())
 
 
 @pytest.mark.parametrize("dtype", ["u1", "i1", "i2", "<u2", ">u2", "<u4", "i4", "<i8", ">i8", "u8"])
@@ -78,7 +78,7 @@ def test_the_hash_is_that_of_the_numbers_as_they_are_stored(tokens: list[int]) -
             Path(folder, "train.bin").write_bytes(stored.tobytes())
             corpus = load_corpus(f"file:{folder}/train.bin", "uint32")
     assert corpus.sha256 == hashlib.sha256(stored.tobytes()).hexdigest()
-    assert corpus.highest == max(tokens)
+    assert corpus.max_token == max(tokens)
 
 
 def test_a_large_file_is_mapped_and_not_copied(tmp_path: Path) -> None:
@@ -159,7 +159,7 @@ def test_numbers_of_another_kind_are_told_by_their_bytes(tmp_path: Path, data: A
         data.tofile(tmp_path / name)
     for path in (tmp_path / "train.bin", tmp_path):
         if said == instead:
-            assert load_corpus(f"file:{path}", said).highest == data.max()
+            assert load_corpus(f"file:{path}", said).max_token == data.max()
             continue
         with pytest.raises(InputError, match=rf"got workload\.format '{said}'.*; expected .*{instead}"):
             load_corpus(f"file:{path}", said)

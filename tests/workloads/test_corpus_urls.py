@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from simdist.errors import InputError
-from simdist.files.import_trust import reading
+from simdist.files.import_trust import block_scenario_imports
 from simdist.workloads.data.corpus import load_corpus
 
 
@@ -28,5 +28,5 @@ def test_it_is_the_same_corpus(tmp_path: Path, name: str) -> None:
 def test_nothing_there_is_refused_and_readers_fetch_nothing() -> None:
     with pytest.raises(InputError, match="no files"):
         load_corpus("memory://no/such")
-    with reading({}), pytest.raises(InputError, match="does not fetch"):
+    with block_scenario_imports({}), pytest.raises(InputError, match="does not fetch"):
         load_corpus("memory://no/such")

@@ -11,13 +11,13 @@ from torch import Tensor
 from torch.utils.data import default_collate
 
 from simdist.errors import InputError, RunError
-from simdist.workloads.data.datasets import Data
+from simdist.workloads.data.datasets import DatasetBatches
 from tests.workloads import user_datasets as user
 
 CPU = torch.device("cpu")
 
 
-def data(dataset: Any, **changes: Any) -> Data:
+def data(dataset: Any, **changes: Any) -> DatasetBatches:
     settings: dict[str, Any] = {
         "seed": 0,
         "batch": 4,
@@ -28,7 +28,7 @@ def data(dataset: Any, **changes: Any) -> Data:
         "validation_fraction": 0.2,
         "validation_batches": 16,
     }
-    return Data(dataset, "data.py:make", **{**settings, **changes})
+    return DatasetBatches(dataset, "data.py:make", **{**settings, **changes})
 
 
 def same(one: Any, other: Any) -> bool:
@@ -216,7 +216,7 @@ def test_what_is_no_dataset_is_refused(dataset: Any, changes: dict[str, Any], me
 
 
 def test_an_endless_one_must_say_how_much_is_wanted(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("simdist.workloads.data.dataset_items.MOST", 500)
+    monkeypatch.setattr("simdist.workloads.data.dataset_items.MAX_ITERABLE_EXAMPLES", 500)
     with pytest.raises(InputError, match=r"does not end within 500 examples; expected workload.examples"):
         data(user.Endless())
 

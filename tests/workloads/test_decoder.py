@@ -12,8 +12,8 @@ from torch import Tensor, nn
 from torch.utils.flop_counter import FlopCounterMode
 
 from simdist.workloads import Decoder
-from simdist.workloads.activation_memory import Live, footprint_of
-from simdist.workloads.decoder_blocks import fused, rotated, tables, written_out
+from simdist.workloads.activation_memory import LiveMemoryTracker, measure_footprint
+from simdist.workloads.decoder_blocks import apply_rotary, fused_attention, make_position_tables, make_unfused_attention
 from simdist.workloads.flops import cost_of
 from simdist.workloads.presets import presets
 
@@ -24,15 +24,15 @@ GPT2 = {"norm": "layer", "positions": "learned", "mlp": "gelu", "biases": True, 
 
 def test_grouped_attention_is_torchs() -> None:
     q, k, v = torch.randn(2, 2, 3, 5, 4), torch.randn(2, 2, 5, 4), torch.randn(2, 2, 5, 4)
-    mask = tables(5, 4, 10.0, torch.float32, CPU).mask
-    mine = written_out(mask)(q, k, v).flatten(1, 2)
+    mask = make_position_tables(5, 4, 10.0, torch.float32, CPU).mask
+    mine = make_unfused_attention(mask)(q, k, v).flatten(1, 2)
     theirs = F.scaled_dot_product_attention(q.flatten(1, 2), k, v, is_causal=True, enable_gqa=True)
     torch.testing.assert_close(mine, theirs)
 
 
 def test_rotary_products_depend_on_distance_alone() -> None:
-    at = tables(9, 6, 100.0, torch.float64, CPU)
-    q, k = (rotated(torch.randn(6, dtype=torch.float64).expand(9, 6), at) for _ in range(2))
+    at = make_position_tables(9, 6, 100.0, torch.float64, CPU)
+    q, k = (apply_rotary(torch.randn(6, dtype=torch.float64).expand(9, 6), at) for _ in range(2))
     products = q @ k.mT
     for distance in range(9):
         along = products.diagonal(distance)
@@ -88,8 +88,8 @@ def test_fused_attention_keeps_no_scores() -> None:
     q, k, v = (
         torch.empty(shape, device=META, requires_grad=True) for shape in [(1, 2, 3, 64, 8)] + [(1, 2, 64, 8)] * 2
     )
-    with Live([q, k, v]) as live:
-        out = fused(q, k, v)
+    with LiveMemoryTracker([q, k, v]) as live:
+        out = fused_attention(q, k, v)
     assert out.shape == q.shape
     # beside queries, keys and values outputs, and the logarithm of the sum for each query
     assert 4 * (q.numel() + 6 * 64) <= live.now <= 4 * (q.numel() + 6 * 64) + 100
@@ -103,12 +103,12 @@ def test_memory_of_linear_layers_by_hand() -> None:
 
     x = torch.empty(3, 5, device=META, requires_grad=True)
     shapes = {"w": (7, 5), "v": (4, 7)}
-    cost, found = cost_of(mlp, shapes, x), footprint_of(mlp, shapes, x, torch.float32)
+    cost, found = cost_of(mlp, shapes, x), measure_footprint(mlp, shapes, x, torch.float32)
     assert (cost.forward, cost.backward) == (2 * 3 * 5 * 7 + 2 * 3 * 7 * 4, 2 * (2 * 3 * 5 * 7 + 2 * 3 * 7 * 4))
     inner, output, weights = 4 * 3 * 7, 4 * 3 * 4, 4 * (7 * 5 + 4 * 7)
     assert (found.forward, found.kept, found.gradients) == (2 * inner + output, 2 * inner + output, weights)
     # a checkpoint keeps the input alone, which is there anyway
-    again = footprint_of(mlp, shapes, x, torch.float32, checkpointing="full")
+    again = measure_footprint(mlp, shapes, x, torch.float32, checkpointing="full")
     assert (again.kept, again.gradients) == (output, weights)
     assert again.backward > found.backward
 
@@ -116,7 +116,7 @@ def test_memory_of_linear_layers_by_hand() -> None:
 def test_constants_are_nobodys_memory() -> None:
     table = torch.ones(5, device=META)
     x = torch.empty(3, 5, device=META, requires_grad=True)
-    found = footprint_of(lambda params, x: x * table * params["g"], {"g": (5,)}, x, torch.float32, [table])
+    found = measure_footprint(lambda params, x: x * table * params["g"], {"g": (5,)}, x, torch.float32, [table])
     assert found.kept == 2 * 4 * 15
 
 

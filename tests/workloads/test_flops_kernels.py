@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from simdist.workloads.flops import FlopCounter
-from simdist.workloads.flops.attention import AGAIN
+from simdist.workloads.flops.attention import RECOMPUTE_FORMULAS
 from simdist.workloads.flops.counter import FORMULAS
 from simdist.workloads.flops.operation import Operation
 from simdist.workloads.module_adapter.grouped_mm import grouped_mm_in_any_dtype
@@ -64,7 +64,7 @@ def test_sequences_one_after_the_other_cost_as_they_are_long() -> None:
         for kind in ("_flash_attention", "_efficient_attention"):
             assert FORMULAS[f"{kind}_forward"](Operation(given, None)) == 2 * 2 * pairs * 8
             assert FORMULAS[f"{kind}_backward"](Operation(given, None)) == 4 * 2 * pairs * 8
-            assert AGAIN[f"{kind}_backward"](Operation(given, None)) == 2 * pairs * 8
+            assert RECOMPUTE_FORMULAS[f"{kind}_backward"](Operation(given, None)) == 2 * pairs * 8
             assert FORMULAS[f"{kind}_forward"](Operation(on_meta, None)) == 2 * 2 * 4 * 10 * 5 * 8
 
 

@@ -16,7 +16,7 @@ from torch.utils.flop_counter import flop_registry, register_flop_formula
 
 from simdist.workloads.flops import FlopCounter, unknown_work
 from simdist.workloads.flops.counter import FORMULAS
-from simdist.workloads.flops.zero_flop_ops import NAMES, bare, without_matrix_work
+from simdist.workloads.flops.zero_flop_ops import ZERO_FLOP_NAMES, base_op_name, is_zero_flop_op
 from tests.workloads.counting import DEVICES, Counted, counted, on, x
 
 #: 5 rows, each multiplied by a 4 x 4 matrix
@@ -137,12 +137,12 @@ def test_a_formula_that_does_not_fit_is_unknown_work(fused_mlp: Any) -> None:
 
 
 def test_no_name_has_a_formula_and_says_that_it_has_no_work() -> None:
-    assert not {bare(name) for name in FORMULAS if "::" not in name} & NAMES
+    assert not {base_op_name(name) for name in FORMULAS if "::" not in name} & ZERO_FLOP_NAMES
 
 
 def test_every_name_is_an_operation_of_torch() -> None:
     operations = {name.partition("::")[2].partition(".")[0] for name in torch._C._dispatch_get_all_op_names()}
-    assert {bare(name) for name in operations} >= NAMES
+    assert {base_op_name(name) for name in operations} >= ZERO_FLOP_NAMES
 
 
 @pytest.mark.parametrize(
@@ -158,7 +158,7 @@ def test_every_name_is_an_operation_of_torch() -> None:
 )
 def test_matrix_work_is_never_taken_for_none(name: str) -> None:
     packet = getattr(torch.ops.aten, name)
-    assert not any(without_matrix_work(getattr(packet, overload)) for overload in packet.overloads())
+    assert not any(is_zero_flop_op(getattr(packet, overload)) for overload in packet.overloads())
 
 
 @pytest.mark.slow

@@ -11,7 +11,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from simdist.compute_types import Gradient
+from simdist.compute_types import GradientReadiness
 from simdist.workloads import Workload
 from simdist.workloads.workload import Unit
 from tests.workloads.test_invariants import WORKLOADS
@@ -112,4 +112,4 @@ def test_a_parameter_that_is_held_in_parts_has_one_gradient() -> None:
         replace(one, done=0.0) for _, one in whole.gradients
     ]
     assert f"{matrix.name}.0 {matrix.name}.1" in [name for name, *_ in named(unit)]
-    assert sum(isinstance(one, Gradient) for _, one in unit.gradients) == len(unit.params) - 1
+    assert sum(isinstance(one, GradientReadiness) for _, one in unit.gradients) == len(unit.params) - 1

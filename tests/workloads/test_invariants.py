@@ -9,8 +9,8 @@ import torch
 from torch import Tensor
 from torch.utils._pytree import tree_leaves
 
-from simdist.engines.forward_backward import backward
-from simdist.program.objective import Draw, MicroBatch, Objective
+from simdist.engines.forward_backward import compute_gradients
+from simdist.program.objective import MicroBatch, Objective, RngKey
 from simdist.workloads import ByteGPT, Decoder, Digits, ModuleWorkload, Task, Teacher, Transformers, Workload
 
 CPU = torch.device("cpu")
@@ -58,7 +58,8 @@ SLOW = ("transformers",)
 
 
 @pytest.fixture(
-    params=[pytest.param(name, marks=[pytest.mark.slow] if name in SLOW else []) for name in WORKLOADS], scope="module"
+    params=[pytest.param(name, marks=[pytest.mark.slow] if name in SLOW else []) for name in WORKLOADS],
+    scope="module",
 )
 def workload(request: pytest.FixtureRequest) -> Workload:
     return WORKLOADS[request.param]
@@ -168,8 +169,8 @@ def test_loss_of_joined_batches_is_the_mean_of_their_losses(task: Task) -> None:
 
 
 def test_gradient_is_the_slope_of_the_loss(task: Task) -> None:
-    params, micro = task.initial(), MicroBatch(task.batch(0, 0), Draw(0, 0))
-    grads = backward(
+    params, micro = task.initial(), MicroBatch(task.batch(0, 0), RngKey(0, 0))
+    grads = compute_gradients(
         Objective(task.forward, lambda _: [micro], differentiate=task.differentiate), params, {}, 0
     ).gradients
     batch = micro.data

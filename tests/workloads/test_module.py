@@ -14,17 +14,17 @@ from pydantic import ValidationError
 from torch import nn
 
 from simdist.engines.engine import LocalEngine
-from simdist.engines.forward_backward import backward
+from simdist.engines.forward_backward import compute_gradients
 from simdist.errors import InputError, RunError
 from simdist.optimizers import AdamW
 from simdist.program import MeshShape
-from simdist.program.objective import Draw, MicroBatch
+from simdist.program.objective import MicroBatch, RngKey
 from simdist.registry import load_file
 from simdist.schedules import Job, LearningRate
 from simdist.schedules.every_step import EveryStepProgram
 from simdist.workloads import ModuleWorkload, ParamSpec
 from simdist.workloads.module import ModuleTask
-from simdist.workloads.module_adapter.checks import brought
+from simdist.workloads.module_adapter.checks import move_and_cast
 from tests.engines.asked import wired
 
 CPU = torch.device("cpu")
@@ -192,7 +192,7 @@ def test_wrong_shapes_are_reported_with_the_batch() -> None:
 
 
 def loss_of(task: ModuleTask, slot: int = 0, step: int = 1) -> float:
-    draw = Draw(slot, step)
+    draw = RngKey(slot, step)
     with task.around(draw):
         return float(task.forward(task.initial(), task.buffers(), MicroBatch(task.batch(slot, step), draw))[0].detach())
 
@@ -215,8 +215,8 @@ def test_what_a_module_draws_is_keyed_by_slot_and_step(model: str) -> None:
     task = build(model=model)
     batch, seen = task.batch(0, 1), set()
     for slot in range(4):
-        with task.around(Draw(slot, 1)):
-            seen.add(float(task.forward(task.initial(), {}, MicroBatch(batch, Draw(slot, 1)))[0].detach()))
+        with task.around(RngKey(slot, 1)):
+            seen.add(float(task.forward(task.initial(), {}, MicroBatch(batch, RngKey(slot, 1)))[0].detach()))
     assert len(seen) == 4, "the same examples, with other numbers for every slot"
 
 
@@ -235,8 +235,8 @@ def test_buffers_that_training_changes_are_handed_in_and_out() -> None:
     task = build(model="make_batch_norm")
     before = task.buffers()
     assert before.keys() == {"1.running_mean", "1.running_var", "1.num_batches_tracked"}
-    with task.around(Draw(0, 1)):
-        _, after = task.forward(task.initial(), before, MicroBatch(task.batch(0, 1), Draw(0, 1)))
+    with task.around(RngKey(0, 1)):
+        _, after = task.forward(task.initial(), before, MicroBatch(task.batch(0, 1), RngKey(0, 1)))
     assert int(after["1.num_batches_tracked"]) == 1
     assert int(before["1.num_batches_tracked"]) == 0
     assert all(torch.equal(x, task.buffers()[name]) for name, x in before.items()), "the module's own stay"
@@ -291,7 +291,7 @@ def test_a_parameter_that_is_reached_later_fails_the_run_with_what_to_write() ->
 
     def many() -> None:
         for step in range(1, 300):
-            backward(job.objective(step), task.initial(), {}, 0)
+            compute_gradients(job.objective(step), task.initial(), {}, 0)
 
     with pytest.raises(RunError, match=r"'rare.weight' in step \d+.*workload.unreached"):
         many()
@@ -356,7 +356,7 @@ def test_what_layers_share_stays_shared_where_a_module_is_brought(device: str, d
     module["norm"].weight = module["one"].bias_hh_l0 = nn.Parameter(torch.ones(16))
     module["one"].register_buffer("mean", module["norm"].running_mean)
     names = [*dict(module.named_parameters()), *dict(module.named_buffers())]
-    found = brought(module, dtype, torch.device(device))
+    found = move_and_cast(module, dtype, torch.device(device))
     assert [*dict(found.named_parameters()), *dict(found.named_buffers())] == names
     assert found["other"]._flat_weights[1] is found["one"].weight_hh_l0
 

@@ -9,69 +9,89 @@ import torch
 from torch import Tensor, nn
 from torch.func import functional_call
 
-from simdist.workloads.module_adapter.param_roles import Use, used_as
+from simdist.workloads.module_adapter.param_roles import InferredRole, infer_roles
 from tests.workloads import user_roles as user
 
 X = torch.randn(6, user.D)
 TOKENS = torch.randint(0, user.V, (6,))
 IMAGES = torch.randn(2, 1, 8, 8)
 
-CASES: dict[str, tuple[type[nn.Module], Any, dict[str, Use]]] = {
+CASES: dict[str, tuple[type[nn.Module], Any, dict[str, InferredRole]]] = {
     "a head that is registered first": (
         user.HeadFirst,
         X,
-        {"head.weight": Use("head"), "inlet.weight": Use("matrix"), "hidden.weight": Use("matrix")},
+        {
+            "head.weight": InferredRole("head"),
+            "inlet.weight": InferredRole("matrix"),
+            "hidden.weight": InferredRole("matrix"),
+        },
     ),
     "a head that is the embedding": (
         user.TiedByFunction,
         TOKENS,
-        {"wte.weight": Use("embedding"), "up.weight": Use("matrix"), "down.weight": Use("matrix")},
+        {
+            "wte.weight": InferredRole("embedding"),
+            "up.weight": InferredRole("matrix"),
+            "down.weight": InferredRole("matrix"),
+        },
     ),
     "weights of (in, out)": (
         user.Transposed,
         X,
-        {"c_attn.weight": Use("matrix"), "c_proj.weight": Use("matrix"), "score.weight": Use("head")},
+        {
+            "c_attn.weight": InferredRole("matrix"),
+            "c_proj.weight": InferredRole("matrix"),
+            "score.weight": InferredRole("head"),
+        },
     ),
     "two heads, and a table": (
         user.TwoHeads,
         X,
         {
-            "body.weight": Use("matrix"),
-            "policy.weight": Use("head"),
-            "value.weight": Use("head"),
-            "bias_table": Use("embedding"),
+            "body.weight": InferredRole("matrix"),
+            "policy.weight": InferredRole("head"),
+            "value.weight": InferredRole("head"),
+            "bias_table": InferredRole("embedding"),
         },
     ),
     "learned queries, positions and gains": (
         user.Latents,
         X,
         {
-            "latents": Use("embedding"),
-            "q.weight": Use("matrix"),
-            "kv.weight": Use("matrix"),
-            "out.weight": Use("head"),
+            "latents": InferredRole("embedding"),
+            "q.weight": InferredRole("matrix"),
+            "kv.weight": InferredRole("matrix"),
+            "out.weight": InferredRole("head"),
         },
     ),
     "einsum, experts": (
         user.Einsum,
         X,
-        {"w": Use("matrix", stacked=True), "experts": Use("matrix", stacked=True), "head.weight": Use("head")},
+        {
+            "w": InferredRole("matrix", stacked=True),
+            "experts": InferredRole("matrix", stacked=True),
+            "head.weight": InferredRole("head"),
+        },
     ),
     "all kinds of kernels": (
         user.Convolutions,
         IMAGES,
         {
-            "stem.weight": Use("embedding"),
-            "depthwise.weight": Use("matrix"),
-            "down.weight": Use("matrix"),
-            "up.weight": Use("matrix"),
-            "out.weight": Use("head"),
+            "stem.weight": InferredRole("embedding"),
+            "depthwise.weight": InferredRole("matrix"),
+            "down.weight": InferredRole("matrix"),
+            "up.weight": InferredRole("matrix"),
+            "out.weight": InferredRole("head"),
         },
     ),
     "a function of the user's own": (
         user.Custom,
         X,
-        {"inlet.weight": Use("matrix"), "hidden.weight": Use("matrix"), "head.weight": Use("head")},
+        {
+            "inlet.weight": InferredRole("matrix"),
+            "hidden.weight": InferredRole("matrix"),
+            "head.weight": InferredRole("head"),
+        },
     ),
 }
 
@@ -84,6 +104,6 @@ def test_uses(case: str, device: str) -> None:
         module = make()
     leaves: dict[str, Tensor] = {name: p.detach().requires_grad_() for name, p in module.named_parameters()}
     value = functional_call(module, leaves, (x.to(device),)).sum()
-    found = used_as(value, leaves, module)
+    found = infer_roles(value, leaves, module)
     assert {name: use for name, use in found.items() if use.role != "vector"} == expected
     assert found.keys() == leaves.keys()

@@ -17,7 +17,7 @@ from torch.func import functional_call
 from torch.utils.checkpoint import checkpoint
 
 from simdist.workloads.flops import FlopCounter
-from simdist.workloads.module_adapter.fsdp_units import Measured, measured_units
+from simdist.workloads.module_adapter.fsdp_units import MeasuredUnits, measure_units
 from simdist.workloads.module_adapter.layout import unit_of
 from simdist.workloads.workload import ParamSpec
 from tests.workloads.counting import DEVICES, on
@@ -27,24 +27,24 @@ BATCH, WIDTH = 5, 8
 ONE = 2 * BATCH * WIDTH * WIDTH
 
 
-def measured(module: nn.Module, names: Sequence[str], data: Tensor | None = None, device: str = "cpu") -> Measured:
+def measured(module: nn.Module, names: Sequence[str], data: Tensor | None = None, device: str = "cpu") -> MeasuredUnits:
     """Measure a module with the sum of its outputs as the loss."""
     module = on(device, module)
     data = on(device, torch.ones(BATCH, WIDTH) if data is None else data)
     own = dict(module.named_parameters())
     specs = [ParamSpec(name, tuple(p.shape), "vector", p.requires_grad) for name, p in own.items()]
     leaves = {name: p.detach().clone().requires_grad_(p.requires_grad) for name, p in own.items()}
-    found = measured_units(module, [lambda: functional_call(module, leaves, (data,)).sum()], leaves, specs, names)
+    found = measure_units(module, [lambda: functional_call(module, leaves, (data,)).sum()], leaves, specs, names)
     # nothing is left behind
     assert all(x.grad is None for x in [*own.values(), *leaves.values()])
     return found
 
 
-def flops(found: Measured) -> dict[str, tuple[float, float]]:
+def flops(found: MeasuredUnits) -> dict[str, tuple[float, float]]:
     return {unit.name: (unit.forward_flops, unit.backward_flops) for unit in found.units}
 
 
-def members(found: Measured) -> dict[str, list[str]]:
+def members(found: MeasuredUnits) -> dict[str, list[str]]:
     return {unit.name: [spec.name for spec in unit.params] for unit in found.units}
 
 
@@ -339,6 +339,6 @@ assert "torch._dynamo" not in sys.modules
 def test_bytes_that_units_move_are_there() -> None:
     """Forward a Linear reads rows and weights and writes rows; at least twice that backward."""
     found = measured(Net(in_order), NAMES)
-    forward, backward = found.moved["blocks.1"]
+    forward, backward = found.bytes_moved["blocks.1"]
     assert forward == 4 * (2 * BATCH * WIDTH + WIDTH * WIDTH)
     assert backward >= 2 * forward

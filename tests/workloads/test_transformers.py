@@ -17,9 +17,9 @@ from torch import Tensor
 import simdist
 from simdist import EvaluationSettings, MeshSettings, Scenario
 from simdist.engines.settings import EngineSettings
-from simdist.errors import InputError, installing
+from simdist.errors import InputError, format_install_command
 from simdist.optimizers import AdamW
-from simdist.program.objective import Draw
+from simdist.program.objective import RngKey
 from simdist.workloads import Transformers, Unit
 
 CPU, META = torch.device("cpu"), torch.device("meta")
@@ -105,13 +105,13 @@ def test_blocks_are_units_and_a_tied_head_is_one_parameter(corpus: str) -> None:
 def test_dropout_is_drawn_by_seed_step_and_slot(corpus: str) -> None:
     task = small(corpus).build(0, torch.float32, CPU)
 
-    def loss(draw: Draw) -> Tensor:
+    def loss(draw: RngKey) -> Tensor:
         with task.around(draw):
             return task.loss(task.initial(), task.batch(0, 1))
 
-    first = loss(Draw(0, 1))
-    assert torch.equal(first, loss(Draw(0, 1)))
-    assert not torch.equal(first, loss(Draw(1, 1)))
+    first = loss(RngKey(0, 1))
+    assert torch.equal(first, loss(RngKey(0, 1)))
+    assert not torch.equal(first, loss(RngKey(1, 1)))
 
 
 @pytest.mark.slow
@@ -200,5 +200,5 @@ def test_names_that_cannot_be_meant_are_told_at_once(corpus: str, changes: dict[
 
 def test_without_the_library_the_extra_is_named(corpus: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "transformers", None)
-    with pytest.raises(InputError, match=re.escape(installing("transformers"))):
+    with pytest.raises(InputError, match=re.escape(format_install_command("transformers"))):
         small(corpus).build(0, torch.float32, CPU)

@@ -161,7 +161,7 @@ def make_half_head() -> nn.Module:
 
 def make_complex() -> nn.Module:
     net = make_sequential()
-    net.phase = nn.Parameter(torch.zeros(2, dtype=torch.complex64))
+    net.set_phase = nn.Parameter(torch.zeros(2, dtype=torch.complex64))
     return net
 
 

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from analysis.benchmarks.sides.report import report, since_start
-from simdist.engines.engine import Engine, Holder
+from simdist.engines.engine import BaseEngine, Engine
 from simdist.results.io.run_reader import read_run
 from simdist.runs.runner import run
 from simdist.scenario.loading import load_scenario
@@ -31,7 +31,7 @@ class EngineTimes:
 
     def watch(self) -> None:
         """Time every engine that is entered from now on."""
-        enter, times = Holder.__enter__, self
+        enter, times = BaseEngine.__enter__, self
 
         def timed_enter(holder: Any) -> Any:
             began = time.perf_counter()
@@ -43,7 +43,7 @@ class EngineTimes:
                 entered.parameters = times._timed(entered.parameters)  # type: ignore[method-assign]  # the same
             return entered
 
-        Holder.__enter__ = timed_enter  # type: ignore[method-assign]  # the one place that every engine passes
+        BaseEngine.__enter__ = timed_enter  # type: ignore[method-assign]  # the one place that every engine passes
 
     def _timed(self, function: Any) -> Any:
         def timed(*args: Any, **kwargs: Any) -> Any:

@@ -21,7 +21,7 @@ from simdist.network import Star
 from simdist.optimizers import SGD
 from simdist.parallelism.job import Job
 from simdist.program import Worker
-from simdist.program.objective import Draw, MicroBatch
+from simdist.program.objective import MicroBatch, RngKey
 from simdist.program.program import Program, Report
 from simdist.scenario import MeshSettings
 from simdist.schedules import Schedule
@@ -101,7 +101,7 @@ class LocalEpochProgram(Program):
             if index not in drawn:
                 drawn[index] = job.task.batch(index, step)
             own = tuple(x[first : first + data.BATCH] for x in drawn[index])
-            return [MicroBatch(own, Draw(index, step))]
+            return [MicroBatch(own, RngKey(index, step))]
 
         for first in range(0, data.IMAGES, data.BATCH):
             objective = replace(job.objective(step), batches=partial(part, first))

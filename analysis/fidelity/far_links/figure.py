@@ -10,7 +10,7 @@ from matplotlib.lines import Line2D
 
 from analysis.fidelity.far_links.cases import KIB
 from analysis.fidelity.far_links.predict import Prediction
-from simdist.results.figures.style import DPI, GREY, WIDTH, save, with_style
+from simdist.results.figures.style import DPI, GRAY, WIDTH, save_figure, with_style
 
 #: Larger errors are clipped to the edge of the plot.
 EDGE = 0.2
@@ -29,7 +29,7 @@ def draw(parts: Sequence[tuple[str, Sequence[Prediction]]], stem: Path) -> tuple
     panels = figure.subplots(len(parts), 1, sharex=True, squeeze=False)[:, 0]
     for axes, (part, some) in zip(panels, parts, strict=True):
         axes.axhspan(-3, 3, color="#e5e5e5", zorder=0)
-        axes.axhline(0, color=GREY, linewidth=0.8)
+        axes.axhline(0, color=GRAY, linewidth=0.8)
         for place, (op, (marker, colour)) in enumerate(_MARKERS.items()):
             own = [one for one in some if one.measured.case.op == op]
             across = [_SIZES.index(round(one.measured.case.payload_bytes / KIB)) + place * 0.1 - 0.3 for one in own]
@@ -45,4 +45,4 @@ def draw(parts: Sequence[tuple[str, Sequence[Prediction]]], stem: Path) -> tuple
         for op, (marker, colour) in _MARKERS.items()
     ]
     figure.legend(handles=kinds, loc="outside upper center", ncols=4, fontsize=8.5)
-    return save(figure, stem)
+    return save_figure(figure, stem)

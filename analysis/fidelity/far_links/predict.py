@@ -28,9 +28,9 @@ from simdist.communication.algorithms.base import Rounds
 from simdist.communication.descriptors import CollectiveOp, ReceiveOp, SendOp, SleepOp, WaveOps
 from simdist.network.builtin_topologies.star import Star
 from simdist.network.network import Network
-from simdist.timing.collectives.selection import Planner
+from simdist.timing.collectives.selection import AlgorithmSelector
 from simdist.timing.compute.model import ComputeModel
-from simdist.timing.event.clock import Timeline
+from simdist.timing.event.clock import EventClock
 
 #: Processing time of the delaying switch in seconds, as measured by ping.
 SWITCH = 0.0003
@@ -93,8 +93,8 @@ def _rounds(case: Case, network: Network) -> tuple[Rounds, int]:
         return ((((0, 1, case.payload_bytes),), 1),), 1
     if case.op == "exchange":
         return ((((0, 1, case.payload_bytes),), 1), (((1, 0, case.payload_bytes),), 1)), 1
-    planner = Planner(network, (1, case.members), collectives_named(_collectives(case)))
-    plan: Plan = planner.plans("shards", case.op, case.payload_bytes)[0]
+    planner = AlgorithmSelector(network, (1, case.members), collectives_named(_collectives(case)))
+    plan: Plan = planner.select_plans("shards", case.op, case.payload_bytes)[0]
     return plan.rounds(case.op, case.payload_bytes, case.members), plan.in_flight(case.op)
 
 
@@ -105,7 +105,7 @@ def _collectives(case: Case) -> str:
 def simulated(case: Case, network: Network) -> float:
     """Return the simulated seconds from the last host's start until all hosts finish."""
     compute = ComputeModel(1.0, (1.0,) * case.members)
-    timeline = Timeline(network, (1, case.members), collectives_named(_collectives(case)), compute)
+    timeline = EventClock(network, (1, case.members), collectives_named(_collectives(case)), compute)
     late = [max(0.0, case.late if host == 0 else -case.late) for host in range(case.members)]
     programs = [iter(((SleepOp(wait),), *_waves(case, host))) for host, wait in enumerate(late)]
     awake = set(range(case.members))

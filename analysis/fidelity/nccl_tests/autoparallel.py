@@ -19,7 +19,7 @@ from analysis.fidelity.nccl_tests.predict import NVLINK, OPERATIONS, PCIE, machi
 from analysis.fidelity.nccl_tests.published import Table, read
 from simdist.communication.algorithms import collectives_named
 from simdist.network import RailOptimised
-from simdist.timing.collectives.selection import Planner
+from simdist.timing.collectives.selection import AlgorithmSelector
 
 SERVERS = (1, 2, 4, 8, 16, 32)
 SIZES = tuple(2**power for power in range(16, 33))
@@ -85,10 +85,10 @@ def differences(op: str, servers: int) -> Iterator[tuple[int, float]]:
     """Yield each size with simdist's relative difference from autoparallel (1 means twice the time)."""
     topology = RailOptimised(bandwidth=PCIE["H100"] * 8e9, latency=1e-6, server_bandwidth=NVLINK["H100"] * 8e9)
     group = tuple(range(8 * servers))
-    planner = Planner(topology.network(len(group)), (1, len(group)), collectives_named("nccl"))
+    planner = AlgorithmSelector(topology.network(len(group)), (1, len(group)), collectives_named("nccl"))
     for size in SIZES:
-        (plan,) = planner.plans("workers", op, size)
-        yield size, planner.seconds_alone(group, op, size, 0, plan) / seconds(op, size, servers) - 1
+        (plan,) = planner.select_plans("workers", op, size)
+        yield size, planner.uncontended_seconds(group, op, size, 0, plan) / seconds(op, size, servers) - 1
 
 
 def comparable(table: Table) -> bool:

@@ -12,7 +12,7 @@ from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 
 from analysis.fidelity.nccl_tests.predict import Prediction
-from simdist.results.figures.style import DPI, GREY, WIDTH, save, with_style
+from simdist.results.figures.style import DPI, GRAY, WIDTH, save_figure, with_style
 
 #: Larger errors (in percent) are clipped to the edge of the plot.
 EDGE = 90
@@ -47,13 +47,13 @@ def draw(predictions: Sequence[Prediction], stem: Path) -> tuple[Path, Path]:
     handles = [Line2D([], [], color=colour, linestyle=dash, label=name) for name, colour, dash in _LINES.values()]
     handles.append(Line2D([], [], color="#808080", alpha=0.75, linewidth=5, label="median"))
     figure.legend(handles=handles, ncols=5, loc="outside upper left", fontsize=8.5, handlelength=2.4, columnspacing=1.1)
-    return save(figure, stem)
+    return save_figure(figure, stem)
 
 
 def _panel(axes: Axes, predictions: Sequence[Prediction]) -> None:
     for ends, bound in (((64 * KIB, 64 * MIB), 25), ((64 * MIB, 16 * GIB), 10)):
         axes.fill_between(ends, -bound, bound, color="#ececec", linewidth=0, zorder=0)
-    axes.axhline(0, color=GREY, linewidth=0.8, zorder=1)
+    axes.axhline(0, color=GRAY, linewidth=0.8, zorder=1)
     runs: dict[str, list[Prediction]] = {}
     by_size: dict[int, list[float]] = {}
     for one in predictions:

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from analysis.fidelity.nccl_tests.published import BUS_FACTOR, Row, Table
 from simdist.communication.algorithms import collectives_named
 from simdist.network import RailOptimised
-from simdist.timing.collectives.selection import Planner
+from simdist.timing.collectives.selection import AlgorithmSelector
 
 #: GB/s of a GPU's NVLink, each direction: NCCL's own figures (v2.30.7, src/graph/topo.h, times the links of the GPU)
 NVLINK = {"V100": 6 * 20.0, "A100": 12 * 20.0, "H100": 18 * 20.6, "H200": 18 * 20.6, "B200": 18 * 40.1}
@@ -69,14 +69,14 @@ def predictions(tables: Iterable[Table]) -> list[Prediction]:
 def predicted(table: Table) -> list[Prediction]:
     """Predict the rows of one table."""
     workers = table.servers * table.gpus
-    planner = Planner(machine(table).network(workers), (1, workers), collectives_named(profile(table)))
+    planner = AlgorithmSelector(machine(table).network(workers), (1, workers), collectives_named(profile(table)))
     op, group = OPERATIONS.get(table.operation, table.operation), tuple(range(workers))
     found = []
     for row in table.rows[1 if table.facts.get("latency_from") == table.name else 0 :]:
         if (row.out_of_place.seconds or 1.0) < LAUNCHING * table.facts.get("launch_us", 0) * 1e-6:
             continue
-        (plan,) = planner.plans("workers", op, row.size_bytes)
-        seconds = planner.seconds_alone(group, op, row.size_bytes, 0, plan)
+        (plan,) = planner.select_plans("workers", op, row.size_bytes)
+        seconds = planner.uncontended_seconds(group, op, row.size_bytes, 0, plan)
         measured = row.size_bytes * BUS_FACTOR[table.operation](workers) / row.out_of_place.bus_bytes_s
         found.append(Prediction(table, row, seconds, row.out_of_place.seconds or measured))
     return found

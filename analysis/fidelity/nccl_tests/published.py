@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from simdist.errors import InputError
-from simdist.files.yaml_io import parse
+from simdist.files.yaml_io import parse_yaml
 
 DATA = Path(__file__).parent / "data"
 
@@ -100,7 +100,7 @@ def read(folder: Path = DATA) -> list[Table]:
         for line in csv.DictReader(file):
             lines.setdefault(line["table"], []).append(line)
     tables = []
-    for machine in parse((folder / "tables.yaml").read_text(), "tables.yaml"):
+    for machine in parse_yaml((folder / "tables.yaml").read_text(), "tables.yaml"):
         _refuse_unknown(machine, MACHINE_KEYS | SHARED_KEYS | {"tables"}, f"machine {machine.get('machine')!r}")
         common = {key: value for key, value in machine.items() if key not in ("tables", "gpus")}
         for entry in machine["tables"]:

@@ -21,8 +21,8 @@ from analysis.fidelity.published.pricing import codec_seconds, compression_secon
 from simdist.aggregation import compressions
 from simdist.codecs import codec_named, codecs
 from simdist.errors import SimdistError
-from simdist.files.yaml_io import parse
-from simdist.results.formats.markdown import markdown
+from simdist.files.yaml_io import parse_yaml
+from simdist.results.formats.markdown import format_markdown_table
 from simdist.timing.compute.settings import ComputeSettings
 from simdist.units import parse_time
 
@@ -62,7 +62,7 @@ def estimate_kernel(row: Mapping[str, Any]) -> KernelTime:
 
 def published() -> list[KernelTime]:
     """Estimate the time of every published kernel."""
-    return [estimate_kernel(row) for row in parse((HERE / "kernels.yaml").read_text("utf-8"), "kernels.yaml")]
+    return [estimate_kernel(row) for row in parse_yaml((HERE / "kernels.yaml").read_text("utf-8"), "kernels.yaml")]
 
 
 def kernel_table() -> Iterator[Sequence[str]]:
@@ -112,7 +112,7 @@ def shown(seconds: float) -> str:
 def format_table(rows: Iterator[Sequence[str]]) -> str:
     """Return a Markdown table with right-aligned values."""
     header, *others = rows
-    return markdown(header, others, literal=False)
+    return format_markdown_table(header, others, literal=False)
 
 
 TABLES = (kernel_table, hook_table, codec_table, compression_table)

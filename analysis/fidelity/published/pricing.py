@@ -10,11 +10,11 @@ import torch
 
 from simdist.codecs import Messages, codec_named, decoding, encoding, payload_bytes
 from simdist.communication.descriptors import ComputeOp
-from simdist.compute_types import format_of
+from simdist.compute_types import to_matmul_dtype
 from simdist.engines.codec_costs import coding_op
 from simdist.linalg import costs
 from simdist.runs.estimate.core import plan
-from simdist.runs.estimate.model_scenarios import combinations
+from simdist.runs.estimate.model_scenarios import build_plan_scenarios
 from simdist.timing.compute.model import ComputeModel
 from simdist.timing.compute.settings import ComputeSettings
 
@@ -44,14 +44,16 @@ def codec_seconds(codec: str, numbers: int, dtype: torch.dtype, compute: Compute
 def matrix_seconds(name: str, sizes: list[int], dtype: torch.dtype, compute: ComputeSettings) -> float:
     """Return the estimated seconds of an operation in :mod:`simdist.linalg.costs`."""
     cost: costs.Cost = getattr(costs, name)(*sizes)
-    op = ComputeOp(cost.flops, cost.numbers * dtype.itemsize, "", "", name, cost.work, format_of(dtype), cost.kernels)
+    op = ComputeOp(
+        cost.flops, cost.numbers * dtype.itemsize, "", "", name, cost.work, to_matmul_dtype(dtype), cost.kernels
+    )
     return model(compute).roofline(op)
 
 
 def compression_seconds(method: Mapping[str, Any], replicas: int, device: str) -> float:
     """Return the compute time that compression adds to a planned step of the single-matrix model."""
     settings = {"mesh.replicas": replicas, "mesh.shards": 1, "compute.device": device, "overlap.policy": "none"}
-    plans = combinations(
+    plans = build_plan_scenarios(
         f"{Path(__file__).with_name('matrix.py')}:Matrix",
         {**settings, "wire.params": "fp32", "compression.replicas": dict(method)},
         {"compute.codec": ["priced", "free"]},

@@ -15,7 +15,7 @@ from analysis.fidelity.published_runs.figure import BOUND, errors
 from analysis.fidelity.published_runs.pricing import GUESSES, Priced, order, price
 from analysis.fidelity.published_runs.rows import HERE, Table, tables
 from simdist.errors import SimdistError
-from simdist.results.figures.style import save
+from simdist.results.figures.style import save_figure
 
 Found = Sequence[tuple[Table, Sequence[Priced]]]
 KINDS = ("all", "only the number of GPUs differs", "batch, model or optimizer also differ", "network-bound")
@@ -83,7 +83,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         print(*steps(found), sep="\n\n", end="\n\n")
         print(format_table(together(found)), format_table(memory(found)), sep="\n\n")
         if not options.only:
-            save(errors([one for _, priced in found for one in priced if not one.fitted]), HERE / "errors")
+            save_figure(errors([one for _, priced in found for one in priced if not one.fitted]), HERE / "errors")
     except SimdistError as error:
         print(f"error: {error}", file=sys.stderr)
         return error.exit_status

@@ -8,7 +8,7 @@ from matplotlib.figure import Figure
 from matplotlib.ticker import FuncFormatter, LogLocator, NullFormatter
 
 from analysis.fidelity.published_runs.pricing import GUESSES, Priced
-from simdist.results.figures.style import LINE_STYLES, legend_above, new_figure, with_style
+from simdist.results.figures.style import LINE_STYLES, add_line_legend, new_figure, with_style
 
 #: A run is network-bound if exposed communication reaches this fraction of its planned step.
 BOUND = 0.5
@@ -33,5 +33,5 @@ def errors(judges: Sequence[Priced]) -> Figure:
         axes.xaxis.set_minor_formatter(NullFormatter())
         axes.set_xlabel("Published seconds of a step (log)")
     panels[0].set_ylabel("Error (%); below 0: too fast")
-    legend_above(figure, STYLES)
+    add_line_legend(figure, STYLES)
     return figure

@@ -11,8 +11,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from analysis.fidelity.published_runs.rows import Run, Table
-from simdist.runs.clock_builders import build_pricer
-from simdist.runs.estimate.core import Planned, plan
+from simdist.runs.clock_builders import build_step_simulator
+from simdist.runs.estimate.core import RunEstimate, plan
 from simdist.runs.estimate.memory import PeakMemory
 from simdist.scenario.loading import override
 from simdist.timing.lockstep_clock import LockstepClock, StepTimes
@@ -81,12 +81,12 @@ def price(table: Table) -> list[Priced]:
     return found
 
 
-def timed(planned: Planned, changes: Mapping[str, Any]) -> StepTimes:
+def timed(planned: RunEstimate, changes: Mapping[str, Any]) -> StepTimes:
     """Retime a planned step with different timing settings."""
-    return LockstepClock(build_pricer(override(planned.scenario, changes))).advance(planned.ops[0])
+    return LockstepClock(build_step_simulator(override(planned.scenario, changes))).advance(planned.ops[0])
 
 
-def fit(planned: Planned, seconds: float, changes: Mapping[str, Any]) -> float:
+def fit(planned: RunEstimate, seconds: float, changes: Mapping[str, Any]) -> float:
     """Return the MFU at which a planned step takes the given time."""
     mfu = planned.scenario.compute.mfu
     for _ in range(TRIES):
@@ -97,12 +97,12 @@ def fit(planned: Planned, seconds: float, changes: Mapping[str, Any]) -> float:
     return mfu
 
 
-def passes(planned: Planned) -> float:
+def passes(planned: RunEstimate) -> float:
     """Return the forward and backward FLOPs per GPU and step."""
     return planned.flops["forward"] + planned.flops["backward"]
 
 
-def micro_batch(planned: Planned) -> tuple[float, str]:
+def micro_batch(planned: RunEstimate) -> tuple[float, str]:
     """Return the FLOPs of one micro-batch, and the optimizer."""
     return round(passes(planned) / planned.scenario.accumulate), planned.scenario.optimizer.name
 

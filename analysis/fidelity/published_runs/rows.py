@@ -7,8 +7,8 @@ from datetime import date
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from simdist.files.yaml_io import parse
-from simdist.runs.estimate.model_scenarios import combinations
+from simdist.files.yaml_io import parse_yaml
+from simdist.runs.estimate.model_scenarios import build_plan_scenarios
 from simdist.scenario import Scenario
 
 HERE = Path(__file__).parent
@@ -37,7 +37,7 @@ class Run(NamedTuple):
     def scenario(self, mfu: float | None = None) -> Scenario:
         """Return the scenario to plan, with the given MFU."""
         reached = {} if mfu is None else {"compute.mfu": mfu}
-        (found,) = combinations(self.model, {**self.settings, **reached}, {}).values()
+        (found,) = build_plan_scenarios(self.model, {**self.settings, **reached}, {}).values()
         return found
 
 
@@ -69,7 +69,7 @@ UNITS = ("tokens", "seconds", "milliseconds", "tflops")
 def tables() -> Iterator[Table]:
     """Yield the tables of all files."""
     for file in sorted(HERE.glob("*.yaml")):
-        for data in parse(file.read_text("utf-8"), file.name):
+        for data in parse_yaml(file.read_text("utf-8"), file.name):
             yield table_of(data)
 
 

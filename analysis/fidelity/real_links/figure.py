@@ -12,7 +12,7 @@ from matplotlib.lines import Line2D
 
 from analysis.fidelity.real_links.cases import MEMBERS, OPS, PAYLOADS, RATES
 from analysis.fidelity.real_links.predict import Prediction
-from simdist.results.figures.style import DPI, GREY, WIDTH, save, with_style
+from simdist.results.figures.style import DPI, GRAY, WIDTH, save_figure, with_style
 
 #: Larger errors are clipped to the edge of the plot.
 EDGE = 0.2
@@ -34,7 +34,7 @@ def draw(predictions: Sequence[Prediction], stem: Path) -> tuple[Path, Path]:
     panels[-1].set_xlabel("payload (KiB); within each group from 20 Mbit/s (left) to 500 Mbit/s (right)")
     figure.supylabel("error of the simulated seconds (%); grey: 3 %, dashed: 10 %", fontsize=10)
     kinds = [
-        Line2D([], [], linestyle="", marker=marker, color=GREY, markerfacecolor="white", label=f"{members} hosts")
+        Line2D([], [], linestyle="", marker=marker, color=GRAY, markerfacecolor="white", label=f"{members} hosts")
         for members, marker in _MARKERS.items()
     ]
     shades = [
@@ -46,13 +46,13 @@ def draw(predictions: Sequence[Prediction], stem: Path) -> tuple[Path, Path]:
     figure.legend(
         handles=[*kinds, *shades], ncols=5, loc="outside upper left", fontsize=8.5, handlelength=1.2, columnspacing=1.2
     )
-    return save(figure, stem)
+    return save_figure(figure, stem)
 
 
 def _panel(axes: Axes, predictions: Sequence[Prediction]) -> None:
     axes.axhspan(-3, 3, color="#dddddd", zorder=0, linewidth=0)
     for bound in (-10, 10):
-        axes.axhline(bound, color=GREY, linewidth=0.8, linestyle=(0, (4, 3)), zorder=1)
+        axes.axhline(bound, color=GRAY, linewidth=0.8, linestyle=(0, (4, 3)), zorder=1)
     for found in predictions:
         case = found.measured.case
         size = min(range(len(PAYLOADS)), key=lambda place: abs(PAYLOADS[place] - case.payload_bytes))

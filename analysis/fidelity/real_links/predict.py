@@ -24,9 +24,9 @@ from simdist.communication.algorithms.base import Plan, Round, Rounds
 from simdist.errors import InputError
 from simdist.network.builtin_topologies.star import Star
 from simdist.network.flow_simulator import drain
-from simdist.timing.collectives.durations import CollectiveTimes
-from simdist.timing.collectives.segments import cut
-from simdist.timing.collectives.selection import Planner
+from simdist.timing.collectives.durations import CollectiveTimer
+from simdist.timing.collectives.segments import split_round
+from simdist.timing.collectives.selection import AlgorithmSelector
 
 #: Ethernet overhead as Linux counts it, TCP/IP header size and packet size, in bytes.
 FRAME_BYTES, HEADER_BYTES, MTU = 14, 52, 1500
@@ -107,7 +107,7 @@ def bytes_sent(
     sent, frames = [0] * members, [0.0] * members
     for a_round, repeats in rounds:
         pairs = _pairs(a_round)
-        for source, target, size in chain.from_iterable(cut(a_round, in_flight)):
+        for source, target, size in chain.from_iterable(split_round(a_round, in_flight)):
             if size == 0:
                 continue  # a ready notification, which is counted with its message
             sent[source] += size * repeats
@@ -134,8 +134,8 @@ def _seconds(measured: Measurement, overhead: float) -> float:
     if case.op == "send":
         seconds = float(drain(network.sharing, [network.route(0, 1)], [case.payload_bytes])[0])
     else:
-        times = CollectiveTimes(network, Planner(network, (1, case.members), collectives_named("gloo")))
-        found = times.times("shards", case.op, case.payload_bytes, 0, np.zeros(1), 0.0)
+        times = CollectiveTimer(network, AlgorithmSelector(network, (1, case.members), collectives_named("gloo")))
+        found = times.compute_durations("shards", case.op, case.payload_bytes, 0, np.zeros(1), 0.0)
         assert found is not None, "one group alone has a closed form"
         seconds = float(found.seconds[0])
     return seconds - _head_start(measured, overhead)

@@ -15,9 +15,9 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from simdist.errors import SimdistError
-from simdist.files.yaml_io import parse
-from simdist.runs.estimate.core import Planned, plan
-from simdist.runs.estimate.model_scenarios import combinations
+from simdist.files.yaml_io import parse_yaml
+from simdist.runs.estimate.core import RunEstimate, plan
+from simdist.runs.estimate.model_scenarios import build_plan_scenarios
 
 HERE = Path(__file__).parent
 #: MosaicML's models (MPT) are GPT-2 in other sizes, without learned positions
@@ -67,8 +67,8 @@ def judged(series: Mapping[str, Any]) -> list[Judged]:
     return found
 
 
-def _planned(model: str, settings: Mapping[str, Any], gpus: int, mfu: float) -> Planned:
-    (scenario,) = combinations(model, {**settings, "mesh.shards": gpus, "compute.mfu": mfu}, {}).values()
+def _planned(model: str, settings: Mapping[str, Any], gpus: int, mfu: float) -> RunEstimate:
+    (scenario,) = build_plan_scenarios(model, {**settings, "mesh.shards": gpus, "compute.mfu": mfu}, {}).values()
     return plan(scenario)
 
 
@@ -78,7 +78,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--measure", action="store_true", help="no effect; accepted for make fidelity-measure")
     parser.parse_args(arguments)
     try:
-        published = parse((HERE / "published.yaml").read_text("utf-8"), "published.yaml")
+        published = parse_yaml((HERE / "published.yaml").read_text("utf-8"), "published.yaml")
         found = [one for series in published for one in judged(series)]
     except SimdistError as error:
         print(f"error: {error}", file=sys.stderr)

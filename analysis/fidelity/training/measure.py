@@ -19,7 +19,7 @@ from typing import Any
 
 from analysis.fidelity.real_links.links import Hosts
 from simdist.errors import RunError
-from simdist.files.yaml_io import dump
+from simdist.files.yaml_io import dump_yaml
 
 HERE = Path(__file__).parent
 STEPS_FILE = HERE / "data" / "steps.csv"
@@ -189,5 +189,5 @@ def _write_profiles(hosts: Hosts) -> None:
         seconds["backward"] -= hook
         seconds["optimizer"] += hook
         rounded: dict[str, Any] = {part: round(x, 6) for part, x in seconds.items()}
-        text = dump({**rounded, "optimizer": {"adamw": rounded["optimizer"]}})
+        text = dump_yaml({**rounded, "optimizer": {"adamw": rounded["optimizer"]}})
         profile_file(method, hosts.count).write_text(text, "utf-8")

@@ -21,7 +21,7 @@ from analysis.fidelity.training.model import BATCH
 from simdist.communication.descriptors import StepOps
 from simdist.communication.ledger import Ledger
 from simdist.runs.builders import build_engine, build_job, build_task
-from simdist.runs.clock_builders import build_pricer
+from simdist.runs.clock_builders import build_step_simulator
 from simdist.scenario import Scenario
 from simdist.workloads.workload import Task
 
@@ -70,8 +70,8 @@ def predict(case: Measured) -> Prediction:
     """Simulate one step of a case."""
     chosen = scenario(case.method, case.members, network(case.rate, case.members))
     mesh, step = chosen.mesh.shape, recorded(case.method, case.members)
-    pricer = build_pricer(chosen)
-    timing = pricer.price(step)
+    pricer = build_step_simulator(chosen)
+    timing = pricer.simulate(step)
     sent = Ledger(mesh, pricer.plans).step_bytes(step) / case.members
     segment = MTU - HEADER_BYTES
     return Prediction(

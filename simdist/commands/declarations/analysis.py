@@ -18,7 +18,7 @@ from simdist.commands.options import (
     example,
     local_folder,
 )
-from simdist.commands.output import answers
+from simdist.commands.output import handle_output
 from simdist.errors import InputError
 from simdist.machine.terminal import print_notice
 
@@ -26,7 +26,7 @@ app = typer.Typer()
 
 
 @app.command(epilog=example("simdist retime runs/first --over network.bandwidth=10Mbit/s,1Gbit/s"))
-@answers
+@handle_output
 def retime(
     run: Annotated[str, typer.Argument(metavar="RUN", help="Folder or URL of a run, sweep or study.")],
     changes: SET = None,
@@ -36,14 +36,14 @@ def retime(
 ) -> dict[str, Any]:
     """Retime a recorded run under other networks, without training."""
     from simdist.commands.retime_command import retime_command
-    from simdist.results.io.staging import fetched
+    from simdist.results.io.staging import open_results
 
-    with fetched(run, print_notice) as place:
-        return retime_command(place.here, changes or [], over or [], out, place.shown)
+    with open_results(run, print_notice) as place:
+        return retime_command(place.local_folder, changes or [], over or [], out, place.display)
 
 
 @app.command(epilog=example("simdist plan llama3-8b --set mesh.shards=64 --over wire.grads=fp32,bf16"))
-@answers
+@handle_output
 def plan(
     model: Annotated[
         str,
@@ -60,15 +60,15 @@ def plan(
 ) -> dict[str, Any]:
     """Estimate bytes, step time and memory from shapes alone."""
     from simdist.commands.plan_command import plan_command
-    from simdist.files.import_trust import running_from
+    from simdist.files.import_trust import block_bundled_imports
     from simdist.scenario.loading import parse_over, parse_set
 
-    with running_from(model, [parse_set(changes or []), parse_over(over or [])], trust):
+    with block_bundled_imports(model, [parse_set(changes or []), parse_over(over or [])], trust):
         return plan_command(model, collect_overrides(changes, engine), over or [], out)
 
 
 @app.command(epilog=example("simdist report runs/first runs/second"))
-@answers
+@handle_output
 def report(
     paths: Annotated[list[str], typer.Argument(metavar="PATH...", help="Folders or URLs of runs or sweeps.")],
     out: OUT = None,
@@ -94,18 +94,18 @@ def report(
     compute keys, and prints the bandwidth that each method needs under those settings.
     """
     from simdist.commands.report_command import report_command
-    from simdist.results.io.staging import all_fetched
+    from simdist.results.io.staging import open_all_results
 
     if as_json and (latex or table is not None):
         raise InputError(
             f"got both {'--latex' if latex else '--table'} and --json; expected only one (--json includes all tables)"
         )
-    with all_fetched(paths, out, print_notice) as (folders, shown):
+    with open_all_results(paths, out, print_notice) as (folders, shown):
         return report_command(folders, out, changes or [], shown, target, group_by, csv, latex, table, verbose=verbose)
 
 
 @app.command(epilog=example("simdist compare runs/first runs/second"))
-@answers
+@handle_output
 def compare(
     one: Annotated[str, typer.Argument(metavar="A", help="Folder or URL of a run, or of one of its retimings.")],
     other: Annotated[str, typer.Argument(metavar="B", help="The run to compare it with.")],
@@ -113,14 +113,14 @@ def compare(
 ) -> dict[str, Any]:
     """Show how two runs differ in settings, bytes, time and loss."""
     from simdist.commands.compare_command import compare_command
-    from simdist.results.io.staging import fetched
+    from simdist.results.io.staging import open_results
 
-    with fetched(one) as first, fetched(other) as second:
-        return compare_command(first.here, second.here, (one, other))
+    with open_results(one) as first, open_results(other) as second:
+        return compare_command(first.local_folder, second.local_folder, (one, other))
 
 
 @app.command(epilog=example("simdist watch runs/first"))
-@answers
+@handle_output
 def watch(
     path: Annotated[
         Path,
@@ -135,7 +135,7 @@ def watch(
 
 
 @app.command(epilog=example("simdist export runs/first --to tensorboard"))
-@answers
+@handle_output
 def export(
     paths: Annotated[list[str], typer.Argument(metavar="PATH...", help="Folders or URLs of runs, sweeps or studies.")],
     to: Annotated[list[str], typer.Option("--to", metavar="NAME", help="tensorboard, wandb, mlflow or trackio.")],

@@ -14,13 +14,13 @@ from simdist.commands.options import (
     collect_overrides,
     example,
 )
-from simdist.commands.output import answers
+from simdist.commands.output import handle_output
 
 app = typer.Typer()
 
 
 @app.command(epilog=example("simdist init hsdp", "simdist init examples"))
-@answers
+@handle_output
 def init(
     kind: Annotated[
         str, typer.Argument(metavar="KIND", help="ddp, fsdp, hsdp, model (your own nn.Module), examples or docs.")
@@ -36,7 +36,7 @@ def init(
 
 
 @app.command(epilog=example("simdist check scenario.py --set mesh.shards=8"))
-@answers
+@handle_output
 def check(
     scenario: SCENARIO,
     changes: SET = None,
@@ -50,16 +50,16 @@ def check(
     only with --trust; otherwise the saved settings are printed.
     """
     from simdist.commands.check_command import check_command
-    from simdist.files.yaml_io import parse
+    from simdist.files.yaml_io import parse_yaml
 
     text = check_command(scenario, collect_overrides(changes, engine), trust)
     typer.echo(text)
-    found: dict[str, Any] = parse(text, "the scenario")
+    found: dict[str, Any] = parse_yaml(text, "the scenario")
     return found
 
 
 @app.command("list", epilog=example("simdist list optimizers", "simdist list muon"))
-@answers
+@handle_output
 def list_things(
     what: Annotated[
         str | None,
@@ -78,7 +78,7 @@ def list_things(
 
 
 @app.command(epilog=example("simdist doctor"))
-@answers
+@handle_output
 def doctor(as_json: JSON = False) -> dict[str, Any]:
     """Check the installation and train for a few seconds.
 

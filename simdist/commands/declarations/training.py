@@ -24,7 +24,7 @@ from simdist.commands.options import (
     collect_overrides,
     example,
 )
-from simdist.commands.output import answers
+from simdist.commands.output import handle_output
 from simdist.errors import InputError
 from simdist.machine.terminal import print_notice
 
@@ -35,7 +35,7 @@ app = typer.Typer()
 
 
 @app.command(epilog=example("simdist demo", "simdist demo --set steps=20 --out runs/short-demo"))
-@answers
+@handle_output
 def demo(
     out: OUT_OR_URL = None,
     changes: SET = None,
@@ -75,7 +75,7 @@ def demo(
 
 
 @app.command(epilog=example("simdist run scenario.py --set optimizer.lr=0.01 --out runs/first"))
-@answers
+@handle_output
 def run(
     scenario: SCENARIO,
     out: OUT_OR_URL = None,
@@ -88,37 +88,37 @@ def run(
     trust: TRUST = False,
 ) -> dict[str, Any]:
     """Train once, counting bytes and simulating time."""
-    from simdist.files.import_trust import running_from
+    from simdist.files.import_trust import block_bundled_imports
     from simdist.scenario.loading import load_scenario, parse_set
 
     overrides = collect_overrides(changes, engine)
     from simdist.compat.reruns import warn_of_rerun
 
-    with running_from(scenario, [parse_set(overrides), track], trust):
+    with block_bundled_imports(scenario, [parse_set(overrides), track], trust):
         warn_of_rerun(scenario)
         resolved = load_scenario(scenario, overrides)
         _check_ray_address(resolved, ray_address)
-        from simdist.results.io.staging import landing
+        from simdist.results.io.staging import open_output
         from simdist.runs import runner
-        from simdist.runs.callbacks import Hooks
+        from simdist.runs.callbacks import RunCallbacks
 
-        with landing(out, "run", print_notice) as place:
+        with open_output(out, "run", print_notice) as place:
             folder = runner.run(
                 resolved,
                 out=place.folder,
                 progress=not quiet,
                 ray_address=ray_address,
                 publish=place.publish,
-                shown=place.shown,
-                hooks=Hooks(track=track or ()),
+                shown=place.display,
+                hooks=RunCallbacks(track=track or ()),
             )
-            result = _read_result(folder, place.shown(folder))
-    typer.echo(f"Run folder: {place.shown(folder)}")
+            result = _read_result(folder, place.display(folder))
+    typer.echo(f"Run folder: {place.display(folder)}")
     return result
 
 
 @app.command(epilog=example("simdist resume runs/first"))
-@answers
+@handle_output
 def resume(
     run: Annotated[str, typer.Argument(metavar="RUN", help="Folder or URL of an unfinished run.")],
     changes: SET = None,
@@ -133,29 +133,32 @@ def resume(
 
     On the same kind of processor, the result is bitwise identical to an uninterrupted run.
     """
-    from simdist.files.import_trust import running_from
-    from simdist.results.io.staging import fetched
-    from simdist.runs.callbacks import Hooks
+    from simdist.files.import_trust import block_bundled_imports
+    from simdist.results.io.staging import open_results
+    from simdist.runs.callbacks import RunCallbacks
     from simdist.runs.resume import resume as resume_run
     from simdist.scenario.loading import parse_set
 
-    with fetched(run, print_notice, checkpoints=True) as place, running_from(place.here, trusted=trust):
+    with (
+        open_results(run, print_notice, checkpoints=True) as place,
+        block_bundled_imports(place.local_folder, trusted=trust),
+    ):
         resumed = resume_run(
-            place.here,
+            place.local_folder,
             parse_set(collect_overrides(changes, engine)),
             progress=not quiet,
             ray_address=ray_address,
             publish=place.publish,
-            shown=place.shown,
-            hooks=Hooks(track=track or ()),
+            shown=place.display,
+            hooks=RunCallbacks(track=track or ()),
         )
-        result = _read_result(place.here, run)
+        result = _read_result(place.local_folder, run)
     typer.echo(f"Run folder: {run}" if resumed else f"Already finished, nothing to do: {run}")
     return result
 
 
 @app.command(epilog=example("simdist sweep scenario.py --over optimizer.lr=0.01,0.03 --over seed=0,1"))
-@answers
+@handle_output
 def sweep(
     scenario: SCENARIO,
     over: OVER = None,
@@ -179,14 +182,14 @@ def sweep(
 
     Finished points are skipped, so rerunning the command resumes the sweep.
     """
-    from simdist.files.import_trust import running_from
+    from simdist.files.import_trust import block_bundled_imports
     from simdist.scenario.loading import load_sweep, parse_over, parse_set
 
     overrides = collect_overrides(changes, engine)
     networks = parse_over(retime or [], "--retime")
     from simdist.compat.reruns import warn_of_rerun
 
-    with running_from(scenario, [parse_set(overrides), parse_over(over or []), networks, track], trust):
+    with block_bundled_imports(scenario, [parse_set(overrides), parse_over(over or []), networks, track], trust):
         warn_of_rerun(scenario)
         resolved = load_sweep(scenario, overrides, over or [])
         from simdist.commands.sweep_command import sweep_command
@@ -206,7 +209,7 @@ def sweep(
 
 
 @app.command(epilog=example("simdist tune scenario.py --over optimizer.lr=0.003,0.01,0.03"))
-@answers
+@handle_output
 def tune(
     scenario: SCENARIO,
     over: OVER = None,
@@ -231,13 +234,13 @@ def tune(
     trials are kept, and rerunning the command resumes the search.
     """
     from simdist.commands.tune_command import tune_command
-    from simdist.files.import_trust import running_from
+    from simdist.files.import_trust import block_bundled_imports
     from simdist.scenario.loading import load, parse_over, parse_set
 
     overrides = collect_overrides(changes, engine)
     from simdist.compat.reruns import warn_of_rerun
 
-    with running_from(scenario, [parse_set(overrides), parse_over(over or []), track], trust):
+    with block_bundled_imports(scenario, [parse_set(overrides), parse_over(over or []), track], trust):
         warn_of_rerun(scenario)
         return tune_command(
             load(scenario, overrides),
@@ -252,7 +255,7 @@ def tune(
 
 
 @app.command(epilog=example("simdist study scenarios/codecs_study.py --quick"))
-@answers
+@handle_output
 def study(
     file: Annotated[str, typer.Argument(metavar="FILE", help="A Python file with study(), or a study's folder.")],
     out: OUT = None,
@@ -273,18 +276,18 @@ def study(
     the study.
     """
     from simdist.commands.study_command import study_command
-    from simdist.files.import_trust import running_from
+    from simdist.files.import_trust import block_bundled_imports
     from simdist.scenario.loading import parse_set
-    from simdist.studies.loading import home_of, load_study
+    from simdist.studies.loading import find_study_folder, load_study
     from simdist.studies.overrides import override_study
 
     overrides = parse_set(collect_overrides(changes, engine))
     from simdist.compat.reruns import warn_of_rerun
 
-    with running_from(file, [overrides, track], trust):
+    with block_bundled_imports(file, [overrides, track], trust):
         warn_of_rerun(file)
         resolved = override_study(load_study(file, quick=quick), overrides)
-        folder = out or home_of(file, quick=quick)
+        folder = out or find_study_folder(file, quick=quick)
         return study_command(
             resolved,
             folder,

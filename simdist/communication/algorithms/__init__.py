@@ -26,8 +26,8 @@ from simdist.communication.algorithms.scatter_all_gather import ScatterAllGather
 from simdist.communication.algorithms.transfers import Moves, Phase, Round, Rounds, chunk_sizes
 from simdist.communication.algorithms.two_level import TwoLevel
 from simdist.errors import InputError
-from simdist.registry import called
-from simdist.settings import first_problem
+from simdist.registry import parse_call
+from simdist.settings import describe_first_error
 
 __all__ = [
     "OPS",
@@ -70,7 +70,7 @@ def collectives_named(text: str) -> Collectives:
     Raises:
         InputError: if the name or a setting is unknown, or the path is not a concrete :class:`Collectives` subclass.
     """
-    name, settings = called("collectives", text)
+    name, settings = parse_call("collectives", text)
     cls = collectives.get(name)
     if not (isinstance(cls, type) and issubclass(cls, Collectives)) or isabstract(cls):
         raise InputError(
@@ -80,4 +80,4 @@ def collectives_named(text: str) -> Collectives:
     try:
         return cls(**settings)
     except ValidationError as error:
-        raise InputError(f"got collectives {text!r}: {first_problem(error, cls)}") from None
+        raise InputError(f"got collectives {text!r}: {describe_first_error(error, cls)}") from None

@@ -145,7 +145,7 @@ class Plan(Collectives):
 collectives: Registry[type[Collectives]] = Registry("collectives")
 
 
-def check_own(plan: Plan, op: str, payload_bytes: int, members: int, root: int) -> None:
+def validate_custom_plan(plan: Plan, op: str, payload_bytes: int, members: int, root: int) -> None:
     """Raise InputError unless a user-defined algorithm's ``sent`` matches the bytes in its ``phases``.
 
     Built-in algorithms are skipped because the test suite checks this invariant for them.

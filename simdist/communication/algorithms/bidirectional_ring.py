@@ -7,8 +7,8 @@ from typing import ClassVar
 import numpy as np
 
 from simdist.communication.algorithms.base import Plan, check_op, collectives
-from simdist.communication.algorithms.patterns import from_root, ring_all_gather, ring_reduce_scatter
-from simdist.communication.algorithms.transfers import Column, Moves, Phase, cuts
+from simdist.communication.algorithms.patterns import order_from_root, ring_all_gather, ring_reduce_scatter
+from simdist.communication.algorithms.transfers import IntArray, Moves, Phase, chunk_offsets
 
 
 @collectives.register("bidirectional_ring")
@@ -37,11 +37,11 @@ class BidirectionalRing(Plan):
 
     def phases(self, op: str, payload_bytes: int, members: int, root: int) -> tuple[Phase, ...]:
         check_op(op)
-        cut = cuts(payload_bytes, members)
+        cut = chunk_offsets(payload_bytes, members)
         if op == "all_to_all":
             return (_both_ways_exchange(payload_bytes, cut),)
         if op == "broadcast":
-            return (_both_ways_chain(from_root(members, root), cut),)
+            return (_both_ways_chain(order_from_root(members, root), cut),)
         ranks, low, middle, high = np.arange(members), cut[:-1], _chunk_midpoints(cut), cut[1:]
         scatter = _merge_rings(ring_reduce_scatter(ranks, low, middle, 1), ring_reduce_scatter(ranks, middle, high, -1))
         gather = _merge_rings(ring_all_gather(ranks, low, middle, 1), ring_all_gather(ranks, middle, high, -1))
@@ -58,7 +58,7 @@ class BidirectionalRing(Plan):
             sent = [0 if d in ends else payload_bytes for d in range(members)]
             sent[0] = 2 * payload_bytes if both else payload_bytes
             return tuple(sent[(i - root) % members] for i in range(members))
-        cut = cuts(payload_bytes, members)
+        cut = chunk_offsets(payload_bytes, members)
         lower, upper = _chunk_midpoints(cut) - cut[:-1], cut[1:] - _chunk_midpoints(cut)
         scatter = payload_bytes - lower - upper
         gather = payload_bytes - np.roll(lower, -1) - np.roll(upper, 1)
@@ -66,7 +66,7 @@ class BidirectionalRing(Plan):
         return tuple(by_op.get(op, scatter).tolist())
 
 
-def _chunk_midpoints(cut: Column) -> Column:
+def _chunk_midpoints(cut: IntArray) -> IntArray:
     return (cut[:-1] + cut[1:] + 1) // 2
 
 
@@ -91,7 +91,7 @@ def _merge_moves(one: Moves, other: Moves) -> Moves:
     return Moves(source[order], target[order], start[order], stop[order], one.adds)
 
 
-def _both_ways_exchange(payload_bytes: int, cut: Column) -> Phase:
+def _both_ways_exchange(payload_bytes: int, cut: IntArray) -> Phase:
     n = len(cut) - 1
     member = np.arange(n)
     buffer = member * payload_bytes
@@ -108,7 +108,7 @@ def _both_ways_exchange(payload_bytes: int, cut: Column) -> Phase:
     return Phase(n // 2, moves)
 
 
-def _both_ways_chain(ranks: Column, cut: Column) -> Phase:
+def _both_ways_chain(ranks: IntArray, cut: IntArray) -> Phase:
     n, pieces = len(ranks), len(cut) - 1
     up, down = n // 2, n - 1 - n // 2
 

@@ -10,12 +10,12 @@ from simdist.communication.algorithms.base import Plan, check_op, collectives
 from simdist.communication.algorithms.patterns import (
     binomial_broadcast,
     binomial_scatter,
-    child_counts,
-    from_root,
+    count_children,
+    find_subtree_ends,
+    order_from_root,
     pairwise_exchange,
-    subtree_ends,
 )
-from simdist.communication.algorithms.transfers import Phase, cuts
+from simdist.communication.algorithms.transfers import Phase, chunk_offsets
 
 
 @collectives.register("binomial_tree")
@@ -42,11 +42,11 @@ class BinomialTree(Plan):
 
     def phases(self, op: str, payload_bytes: int, members: int, root: int) -> tuple[Phase, ...]:
         check_op(op)
-        cut = cuts(payload_bytes, members)
+        cut = chunk_offsets(payload_bytes, members)
         if op == "all_to_all":
             return (pairwise_exchange(payload_bytes, cut),)
         if op == "broadcast":
-            return (binomial_broadcast(from_root(members, root), payload_bytes),)
+            return (binomial_broadcast(order_from_root(members, root), payload_bytes),)
         ranks = np.arange(members)
         broadcast, scatter = binomial_broadcast(ranks, payload_bytes), binomial_scatter(ranks, cut)
         by_op = {
@@ -58,13 +58,13 @@ class BinomialTree(Plan):
 
     def sent(self, op: str, payload_bytes: int, members: int, root: int = 0) -> tuple[int, ...]:
         check_op(op)
-        cut, children = cuts(payload_bytes, members), child_counts(members)
+        cut, children = chunk_offsets(payload_bytes, members), count_children(members)
         if op == "all_to_all":
             return tuple((payload_bytes - np.diff(cut)).tolist())
         if op == "broadcast":
             return tuple((np.roll(children, root) * payload_bytes).tolist())
         below_root = np.arange(members) > 0
-        end = cut[subtree_ends(members)]
+        end = cut[find_subtree_ends(members)]
         by_op = {
             "all_reduce": below_root * payload_bytes + children * payload_bytes,
             "reduce_scatter": below_root * payload_bytes + end - cut[1:],

@@ -7,8 +7,8 @@ from typing import ClassVar
 import numpy as np
 
 from simdist.communication.algorithms.base import Plan, check_op, collectives
-from simdist.communication.algorithms.patterns import binomial_broadcast, child_counts, from_root, tree_depth
-from simdist.communication.algorithms.transfers import Column, Moves, Phase, cuts
+from simdist.communication.algorithms.patterns import binomial_broadcast, count_children, order_from_root, tree_depth
+from simdist.communication.algorithms.transfers import IntArray, Moves, Phase, chunk_offsets
 
 
 @collectives.register("bruck")
@@ -38,8 +38,8 @@ class Bruck(Plan):
     def phases(self, op: str, payload_bytes: int, members: int, root: int) -> tuple[Phase, ...]:
         check_op(op)
         if op == "broadcast":
-            return (binomial_broadcast(from_root(members, root), payload_bytes),)
-        cut = cuts(payload_bytes, members)
+            return (binomial_broadcast(order_from_root(members, root), payload_bytes),)
+        cut = chunk_offsets(payload_bytes, members)
         if op == "all_to_all":
             return (_exchange(payload_bytes, cut),)
         gather = _gather(cut)
@@ -49,8 +49,8 @@ class Bruck(Plan):
     def sent(self, op: str, payload_bytes: int, members: int, root: int = 0) -> tuple[int, ...]:
         check_op(op)
         if op == "broadcast":
-            return tuple((np.roll(child_counts(members), root) * payload_bytes).tolist())
-        member, own = np.arange(members), np.diff(cuts(payload_bytes, members))
+            return tuple((np.roll(count_children(members), root) * payload_bytes).tolist())
+        member, own = np.arange(members), np.diff(chunk_offsets(payload_bytes, members))
         if op == "all_to_all":
             sent = np.zeros_like(member)
             for bit in range(tree_depth(members)):
@@ -66,7 +66,7 @@ class Bruck(Plan):
         return tuple(by_op.get(op, scatter).tolist())
 
 
-def _gather(cut: Column) -> Phase:
+def _gather(cut: IntArray) -> Phase:
     """Return the all-gather phase: in round k, rank i sends chunks i to i + 2^k - 1 (mod n) to rank i - 2^k."""
     n = len(cut) - 1
     member = np.arange(n)
@@ -83,7 +83,7 @@ def _gather(cut: Column) -> Phase:
     return Phase(tree_depth(n), moves)
 
 
-def _exchange(payload_bytes: int, cut: Column) -> Phase:
+def _exchange(payload_bytes: int, cut: IntArray) -> Phase:
     """Return the all-to-all phase: in round k, chunks whose distance has bit k set move forward by 2^k ranks."""
     n = len(cut) - 1
 

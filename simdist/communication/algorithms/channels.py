@@ -12,11 +12,13 @@ from itertools import pairwise
 
 import numpy as np
 
-from simdist.communication.algorithms.transfers import Column, cuts
+from simdist.communication.algorithms.transfers import IntArray, chunk_offsets
 
 
 @lru_cache(maxsize=64)
-def chains(members: int, servers: tuple[int, ...], cards: tuple[int, ...]) -> tuple[tuple[Column, ...], ...]:
+def build_channel_chains(
+    members: int, servers: tuple[int, ...], cards: tuple[int, ...]
+) -> tuple[tuple[IntArray, ...], ...]:
     """Return the ranks of each server for each channel, rotated to start at the first rank on the channel's NIC.
 
     The server with the fewest NICs determines the number of channels. A group on one server, or with one rank per
@@ -38,7 +40,7 @@ def chains(members: int, servers: tuple[int, ...], cards: tuple[int, ...]) -> tu
 
 
 @lru_cache(maxsize=64)
-def rings(members: int, servers: tuple[int, ...], cards: tuple[int, ...]) -> Column:
+def build_channel_rings(members: int, servers: tuple[int, ...], cards: tuple[int, ...]) -> IntArray:
     """Return the rank order of each channel's ring; shape [channels, members].
 
     A ring traverses consecutive servers in alternating directions. It therefore crosses between NICs with the same
@@ -48,7 +50,7 @@ def rings(members: int, servers: tuple[int, ...], cards: tuple[int, ...]) -> Col
     return np.array(
         [
             np.concatenate([ranks[:: -1 if index % 2 else 1] for index, ranks in enumerate(channel)])
-            for channel in chains(members, servers, cards)
+            for channel in build_channel_chains(members, servers, cards)
         ]
     )
 
@@ -58,10 +60,10 @@ def _first_indices(cards: list[int]) -> list[int]:
     return [cards.index(card) for card in dict.fromkeys(cards)]
 
 
-def shares(cut: Column, channels: int) -> tuple[Column, Column]:
+def split_chunks_by_channel(cut: IntArray, channels: int) -> tuple[IntArray, IntArray]:
     """Split each chunk across channels and return the start and stop offsets; shape [channels, chunks] each.
 
-    >>> low, high = shares(np.array([0, 5, 9]), 2)
+    >>> low, high = split_chunks_by_channel(np.array([0, 5, 9]), 2)
     >>> low.tolist(), high.tolist()
     ([[0, 5], [3, 7]], [[3, 7], [5, 9]])
     """
@@ -71,7 +73,7 @@ def shares(cut: Column, channels: int) -> tuple[Column, Column]:
     return edges[:-1], edges[1:]
 
 
-def slices(payload_bytes: int, channels: int, pieces: int) -> Column:
+def split_payload_by_channel(payload_bytes: int, channels: int, pieces: int) -> IntArray:
     """Return the offsets that split a payload by channel and then into pieces; shape [channels, pieces + 1]."""
-    edges = cuts(payload_bytes, channels)
-    return np.array([low + cuts(high - low, pieces) for low, high in pairwise(edges.tolist())])
+    edges = chunk_offsets(payload_bytes, channels)
+    return np.array([low + chunk_offsets(high - low, pieces) for low, high in pairwise(edges.tolist())])

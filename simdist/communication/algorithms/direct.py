@@ -7,7 +7,7 @@ from typing import ClassVar
 import numpy as np
 
 from simdist.communication.algorithms.base import Plan, check_op, collectives
-from simdist.communication.algorithms.transfers import Moves, Phase, cuts
+from simdist.communication.algorithms.transfers import Moves, Phase, chunk_offsets
 
 
 @collectives.register("direct")
@@ -35,7 +35,7 @@ class Direct(Plan):
             others = np.flatnonzero(np.arange(members) != root)
             zeros = np.zeros_like(others)
             return (Phase(1, lambda _: Moves(zeros + root, others, zeros, zeros + payload_bytes)),)
-        cut = cuts(payload_bytes, members)
+        cut = chunk_offsets(payload_bytes, members)
 
         def exchange(step: int) -> Moves:
             source, target = np.nonzero(~np.eye(members, dtype=bool))
@@ -55,7 +55,7 @@ class Direct(Plan):
         check_op(op)
         if op == "broadcast":
             return tuple((members - 1) * payload_bytes if i == root else 0 for i in range(members))
-        size = np.diff(cuts(payload_bytes, members))
+        size = np.diff(chunk_offsets(payload_bytes, members))
         scatter, gather = payload_bytes - size, (members - 1) * size
         by_op = {"all_gather": gather, "all_reduce": scatter + gather}
         return tuple(by_op.get(op, scatter).tolist())

@@ -8,12 +8,19 @@ from typing import ClassVar
 import numpy as np
 
 from simdist.communication.algorithms.base import GroupShape, Plan, check_op, collectives
-from simdist.communication.algorithms.channels import chains
-from simdist.communication.algorithms.patterns import from_root
+from simdist.communication.algorithms.channels import build_channel_chains
+from simdist.communication.algorithms.patterns import order_from_root
 from simdist.communication.algorithms.ring import Ring
 from simdist.communication.algorithms.streaming import Floats, Stream
-from simdist.communication.algorithms.transfers import Phase, cuts
-from simdist.communication.algorithms.trees import TreeEdges, depths, pipelined, spanned, tree_pair, up_and_down
+from simdist.communication.algorithms.transfers import Phase, chunk_offsets
+from simdist.communication.algorithms.trees import (
+    TreeEdges,
+    build_all_reduce_edges,
+    build_pipeline_phases,
+    build_tree_pair,
+    compute_depths,
+    connect_chains,
+)
 from simdist.compat.keys import TreeAliases
 from simdist.settings import PositiveInt
 from simdist.units import Bytes
@@ -70,14 +77,14 @@ class DoubleBinaryTree(Plan, TreeAliases):
         check_op(op)
         if op not in ("all_reduce", "broadcast"):
             return self._ring(members).phases(op, payload_bytes, members, root)
-        return pipelined(self._tree_edges(op, members, root), payload_bytes, self.chunk)
+        return build_pipeline_phases(self._tree_edges(op, members, root), payload_bytes, self.chunk)
 
     def sent(self, op: str, payload_bytes: int, members: int, root: int = 0) -> tuple[int, ...]:
         check_op(op)
         if members == 1 or op not in ("all_reduce", "broadcast"):
             return self._ring(members).sent(op, payload_bytes, members, root)
         edges = self._tree_edges(op, members, root)
-        part = np.diff(cuts(payload_bytes, edges.trees))
+        part = np.diff(chunk_offsets(payload_bytes, edges.trees))
         sent = np.zeros(members, dtype=np.int64)
         np.add.at(sent, edges.source, part[edges.tree])
         return tuple(sent.tolist())
@@ -95,9 +102,11 @@ class DoubleBinaryTree(Plan, TreeAliases):
             np.maximum.at(level_latency, edges.delay, latency)
             ack_seconds = 2 * float(latency.max()) * (pieces - 1) / self.slots
             # One piece traverses the whole tree; the others follow at the rate of the busiest link.
-            return max(transfer_seconds * (1 + (edges.way - 1) / pieces), ack_seconds) + float(level_latency.sum())
+            return max(transfer_seconds * (1 + (edges.relative_traversal_time - 1) / pieces), ack_seconds) + float(
+                level_latency.sum()
+            )
 
-        return Stream(edges.ends, size, seconds)
+        return Stream(edges.endpoints, size, seconds)
 
     def _ring(self, members: int) -> Plan:
         return Ring().on(GroupShape(members, self.homes, self.homes, self.cards))
@@ -111,25 +120,25 @@ class DoubleBinaryTree(Plan, TreeAliases):
 def _all_reduce(members: int, homes: tuple[int, ...], cards: tuple[int, ...]) -> TreeEdges:
     """Return the reduce and broadcast edges of all trees; channel c uses trees 2c and 2c + 1."""
     rows: list[tuple[int, int, int, bool, int]] = []
-    channels = chains(members, homes, cards)
+    channels = build_channel_chains(members, homes, cards)
     for channel, arrays in enumerate(channels):
         islands = [ranks.tolist() for ranks in arrays]
         # With several NICs, both trees of a channel use its NIC. Otherwise they use opposite ends of each island.
         direction = -1 if len(channels) == 1 else 1
         ends = [islands, [ranks[::direction] for ranks in islands]]
-        for tree, (ranks, parents) in enumerate(zip(ends, tree_pair(len(islands)), strict=True)):
-            rows += up_and_down(2 * channel + tree, spanned(ranks, parents, members))
-    return TreeEdges.of(rows)
+        for tree, (ranks, parents) in enumerate(zip(ends, build_tree_pair(len(islands)), strict=True)):
+            rows += build_all_reduce_edges(2 * channel + tree, connect_chains(ranks, parents, members))
+    return TreeEdges.from_rows(rows)
 
 
 @lru_cache(maxsize=64)
 def _broadcast(members: int, root: int) -> TreeEdges:
-    ranks = from_root(members, root).tolist()
+    ranks = order_from_root(members, root).tolist()
     others = ranks[1:]
     edges = []
-    for tree, parent in enumerate(tree_pair(len(others))):
-        depth = depths(parent)
+    for tree, parent in enumerate(build_tree_pair(len(others))):
+        depth = compute_depths(parent)
         for position, parent_position in enumerate(parent):
             source = root if parent_position == -1 else others[parent_position]
             edges.append((source, others[position], depth[position], False, tree))
-    return TreeEdges.of(edges)
+    return TreeEdges.from_rows(edges)

@@ -21,9 +21,9 @@ import numpy as np
 
 from simdist.communication.algorithms.base import Collectives, GroupShape, Plan, check_op, collectives
 from simdist.communication.algorithms.direct import Direct
-from simdist.communication.algorithms.patterns import from_root, ring_all_gather, ring_reduce_scatter, tree_depth
+from simdist.communication.algorithms.patterns import order_from_root, ring_all_gather, ring_reduce_scatter, tree_depth
 from simdist.communication.algorithms.ring import Ring
-from simdist.communication.algorithms.transfers import Column, Moves, Phase, cuts
+from simdist.communication.algorithms.transfers import IntArray, Moves, Phase, chunk_offsets
 from simdist.units import Seconds
 
 #: gloo rounds chunks to whole elements. The dtype is unknown here, so float32 is assumed.
@@ -69,7 +69,7 @@ class GlooRing(Plan):
             return (_notify_ready(members, -1), *Ring().phases(op, payload_bytes, members, root))
         if op not in ("all_reduce", "reduce_scatter"):
             return Ring().phases(op, payload_bytes, members, root)
-        cut = gloo_cuts(payload_bytes, members)
+        cut = compute_gloo_offsets(payload_bytes, members)
         ranks, low, high = np.arange(members), cut[:-1], cut[1:]
         return (
             _notify_ready(members, 1),
@@ -84,7 +84,7 @@ class GlooRing(Plan):
             return Ring().sent(op, payload_bytes, members, root)
         if members == 1:
             return (0,)
-        size = np.diff(gloo_cuts(payload_bytes, members))
+        size = np.diff(compute_gloo_offsets(payload_bytes, members))
         return tuple((2 * payload_bytes - size - np.roll(size, 1)).tolist())
 
 
@@ -108,7 +108,7 @@ class GlooPair(Plan):
         check_op(op)
         if op != "all_gather" or members != 2:
             return GlooRing().phases(op, payload_bytes, members, root)
-        _, start, end = cuts(payload_bytes, 2)
+        _, start, end = chunk_offsets(payload_bytes, 2)
         middle = start + (end - start) // 2
         # Rank 0's chunk overlaps rank 1's first half; rank 1's second half follows.
         return (
@@ -175,7 +175,7 @@ class GlooTree(Plan):
         if op != "broadcast":
             return GlooRing().phases(op, payload_bytes, members, root)
 
-        ranks = from_root(members, root)
+        ranks = order_from_root(members, root)
         edges = np.array([(d, child) for d in range(members) for child in _children(d, members)])
         level = np.array([d.bit_count() for d in edges[:, 0].tolist()])
 
@@ -254,10 +254,10 @@ class _LatencyProbe(Plan):
         return (0,) * members
 
 
-def gloo_cuts(payload_bytes: int, members: int) -> Column:
+def compute_gloo_offsets(payload_bytes: int, members: int) -> IntArray:
     """Return the offsets that split a payload into one chunk per rank, as ``ring`` in gloo/allreduce.cc does.
 
-    >>> gloo_cuts(1000, 3).tolist()
+    >>> compute_gloo_offsets(1000, 3).tolist()
     [0, 336, 672, 1000]
     """
     longest = _MAX_SEGMENT_BYTES // _ELEMENT_BYTES * _ELEMENT_BYTES

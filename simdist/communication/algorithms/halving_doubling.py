@@ -7,9 +7,20 @@ from typing import ClassVar
 import numpy as np
 
 from simdist.communication.algorithms.base import Plan, check_op, collectives
-from simdist.communication.algorithms.hypercube import Folding, bit_reversed, doubling, doubling_sent, halving
-from simdist.communication.algorithms.patterns import binomial_scatter, from_root, pairwise_exchange, subtree_ends
-from simdist.communication.algorithms.transfers import Column, Moves, Phase, cuts
+from simdist.communication.algorithms.hypercube import (
+    Folding,
+    bit_reversal_order,
+    count_doubling_bytes,
+    doubling_all_gather,
+    halving_reduce_scatter,
+)
+from simdist.communication.algorithms.patterns import (
+    binomial_scatter,
+    find_subtree_ends,
+    order_from_root,
+    pairwise_exchange,
+)
+from simdist.communication.algorithms.transfers import IntArray, Moves, Phase, chunk_offsets
 
 
 @collectives.register("halving_doubling")
@@ -43,43 +54,47 @@ class HalvingDoubling(Plan):
 
     def phases(self, op: str, payload_bytes: int, members: int, root: int) -> tuple[Phase, ...]:
         check_op(op)
-        cut = cuts(payload_bytes, members)
+        cut = chunk_offsets(payload_bytes, members)
         if op == "all_to_all":
             return (pairwise_exchange(payload_bytes, cut),)
         if op == "broadcast":
-            return _broadcast(from_root(members, root), payload_bytes)
-        folding = Folding.of(members)
+            return _broadcast(order_from_root(members, root), payload_bytes)
+        folding = Folding.for_group_size(members)
         core = folding.core
         if op == "all_reduce":
-            block, ranks = cuts(payload_bytes, len(core)), core[bit_reversed(len(core))]
+            block, ranks = chunk_offsets(payload_bytes, len(core)), core[bit_reversal_order(len(core))]
             fold, unfold = folding.fold(payload_bytes), folding.unfold(payload_bytes)
-            return (*fold, halving(ranks, block), doubling(ranks, block), *unfold)
+            return (*fold, halving_reduce_scatter(ranks, block), doubling_all_gather(ranks, block), *unfold)
         block = cut[np.append(folding.first, members)]
         even, odd = folding.even, folding.odd
         if op == "reduce_scatter":
-            return (*folding.fold(payload_bytes), halving(core, block), *_single_step(odd, even, cut[even], cut[odd]))
+            return (
+                *folding.fold(payload_bytes),
+                halving_reduce_scatter(core, block),
+                *_single_step(odd, even, cut[even], cut[odd]),
+            )
         start, stop = np.stack([0 * even, cut[odd]], 1), np.stack([cut[even], 0 * even + payload_bytes], 1)
         all_but_own = _single_step(np.repeat(odd, 2), np.repeat(even, 2), start.ravel(), stop.ravel())
-        return (*_single_step(even, odd, cut[even], cut[odd]), doubling(core, block), *all_but_own)
+        return (*_single_step(even, odd, cut[even], cut[odd]), doubling_all_gather(core, block), *all_but_own)
 
     def sent(self, op: str, payload_bytes: int, members: int, root: int = 0) -> tuple[int, ...]:
         check_op(op)
-        cut = cuts(payload_bytes, members)
+        cut = chunk_offsets(payload_bytes, members)
         sizes = np.diff(cut)
         if op == "all_to_all":
             return tuple((payload_bytes - sizes).tolist())
-        folding = Folding.of(members)
+        folding = Folding.for_group_size(members)
         core, even, odd = folding.core, folding.even, folding.odd
         sent = np.zeros(members, dtype=np.int64)
         if op == "broadcast":
             m = len(core)
-            block = cuts(payload_bytes, m)
-            sent[:m] = block[subtree_ends(m)] - block[1:] + doubling_sent(block)
+            block = chunk_offsets(payload_bytes, m)
+            sent[:m] = block[find_subtree_ends(m)] - block[1:] + count_doubling_bytes(block)
             sent[: members - m] += payload_bytes
             return tuple(np.roll(sent, root).tolist())
         if op == "all_reduce":
-            block, ranks = cuts(payload_bytes, len(core)), core[bit_reversed(len(core))]
-            sent[ranks] = payload_bytes - np.diff(block) + doubling_sent(block)
+            block, ranks = chunk_offsets(payload_bytes, len(core)), core[bit_reversal_order(len(core))]
+            sent[ranks] = payload_bytes - np.diff(block) + count_doubling_bytes(block)
             sent[even] += payload_bytes
             sent[odd] += payload_bytes
             return tuple(sent.tolist())
@@ -89,21 +104,21 @@ class HalvingDoubling(Plan):
             sent[even] += payload_bytes
             sent[odd] += sizes[even]
         else:
-            sent[core] = doubling_sent(block)
+            sent[core] = count_doubling_bytes(block)
             sent[even] += sizes[even]
             sent[odd] += payload_bytes - sizes[even]
         return tuple(sent.tolist())
 
 
-def _broadcast(ranks: Column, payload_bytes: int) -> tuple[Phase, ...]:
+def _broadcast(ranks: IntArray, payload_bytes: int) -> tuple[Phase, ...]:
     core = ranks[: 1 << (len(ranks).bit_length() - 1)]
     extra = ranks[len(core) :]
-    block = cuts(payload_bytes, len(core))
+    block = chunk_offsets(payload_bytes, len(core))
     zeros = np.zeros_like(extra)
     forward = _single_step(core[: len(extra)], extra, zeros, zeros + payload_bytes)
-    return (binomial_scatter(core, block), doubling(core, block), *forward)
+    return (binomial_scatter(core, block), doubling_all_gather(core, block), *forward)
 
 
-def _single_step(source: Column, target: Column, start: Column, stop: Column) -> tuple[Phase, ...]:
+def _single_step(source: IntArray, target: IntArray, start: IntArray, stop: IntArray) -> tuple[Phase, ...]:
     """Return a one-step phase with the given transfers, or no phase if there are none."""
     return (Phase(1, lambda _: Moves(source, target, start, stop)),) if len(source) else ()

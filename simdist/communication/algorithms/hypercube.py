@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from simdist.communication.algorithms.transfers import Column, Moves, Phase
+from simdist.communication.algorithms.transfers import IntArray, Moves, Phase
 
 
 class Folding(NamedTuple):
@@ -22,13 +22,13 @@ class Folding(NamedTuple):
         odd: the core rank that represents each rank in ``even``.
     """
 
-    core: Column
-    first: Column
-    even: Column
-    odd: Column
+    core: IntArray
+    first: IntArray
+    even: IntArray
+    odd: IntArray
 
     @classmethod
-    def of(cls, members: int) -> Folding:
+    def for_group_size(cls, members: int) -> Folding:
         """Fold a group as MPICH does (src/mpi/coll/allreduce/allreduce_intra_reduce_scatter_allgather.c)."""
         size = 1 << (members.bit_length() - 1)
         even = np.arange(0, 2 * (members - size), 2)
@@ -48,15 +48,15 @@ class Folding(NamedTuple):
         return (Phase(1, lambda _: Moves(self.odd, self.even, zeros, zeros + payload_bytes)),)
 
 
-def halving(ranks: Column, cut: Column) -> Phase:
+def halving_reduce_scatter(ranks: IntArray, cut: IntArray) -> Phase:
     """Return a recursive-halving reduce-scatter on 2^k ranks, after which ``ranks[c]`` holds the sum of chunk c.
 
     Each step halves both the distance between partners and the bytes that they exchange.
     """
-    return doubling(ranks, cut).mirrored()
+    return doubling_all_gather(ranks, cut).mirrored()
 
 
-def doubling(ranks: Column, cut: Column) -> Phase:
+def doubling_all_gather(ranks: IntArray, cut: IntArray) -> Phase:
     """Return a recursive-doubling all-gather on 2^k ranks: partners at distance 1, 2, 4, ... swap all their data."""
     position = np.arange(len(ranks))
 
@@ -68,15 +68,15 @@ def doubling(ranks: Column, cut: Column) -> Phase:
     return Phase(len(ranks).bit_length() - 1, moves)
 
 
-def doubling_sent(cut: Column) -> Column:
-    """Return the bytes that each position sends in :func:`doubling`, or equally receives in :func:`halving`."""
+def count_doubling_bytes(cut: IntArray) -> IntArray:
+    """Return the bytes that each position sends when doubling, which equal those it receives when halving."""
     position = np.arange(len(cut) - 1)
     reaches = [1 << step for step in range((len(cut) - 1).bit_length() - 1)]
     windows = [cut[position // reach * reach + reach] - cut[position // reach * reach] for reach in reaches]
     return sum(windows, start=np.zeros_like(position))
 
 
-def bit_reversed(count: int) -> Column:
+def bit_reversal_order(count: int) -> IntArray:
     """Return the bit-reversal permutation of ``range(count)``, where ``count`` is a power of two."""
     order = np.zeros(1, dtype=np.int64)
     while len(order) < count:

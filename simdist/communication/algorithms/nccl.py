@@ -11,15 +11,25 @@ import numpy as np
 
 from simdist.communication.algorithms.base import Collectives, GroupShape, Plan, check_op, collectives
 from simdist.communication.algorithms.bruck import Bruck
-from simdist.communication.algorithms.channels import rings
+from simdist.communication.algorithms.channels import build_channel_rings
 from simdist.communication.algorithms.direct import Direct
 from simdist.communication.algorithms.double_binary_tree import DoubleBinaryTree
-from simdist.communication.algorithms.nccl_model import BUFFER, LL, LL128, NVLS, SIMPLE, Cpu, Gpu, Hops, Servers
+from simdist.communication.algorithms.nccl_model import (
+    LL,
+    LL128,
+    NCCL_BUFFER_BYTES,
+    NVLS_EFFICIENCY,
+    SIMPLE,
+    Cpu,
+    Gpu,
+    HopLatencies,
+    NcclCostModel,
+)
 from simdist.communication.algorithms.nvls import Nvls
 from simdist.communication.algorithms.patterns import tree_depth
-from simdist.communication.algorithms.ring import Ring, Rings
+from simdist.communication.algorithms.ring import MultiChannelRing, Ring
 from simdist.communication.algorithms.streaming import Edges, Floats, Stream
-from simdist.communication.algorithms.transfers import Flags
+from simdist.communication.algorithms.transfers import BoolArray
 from simdist.compat.keys import NcclAliases
 
 #: Number of peers per rank sampled to time an all-to-all, and the golden-ratio increment that spreads them.
@@ -71,7 +81,7 @@ class Nccl(Collectives, NcclAliases):
         if group.members == 1:
             return Ring()
         if op == "all_to_all":
-            return NcclSends(servers=group.servers, cards=group.cards, gpu=self.gpu)
+            return NcclAllToAll(servers=group.servers, cards=group.cards, gpu=self.gpu)
         servers, cards, gpu, cpu = group.servers, group.cards, self.gpu, self.cpu
         protocols = PROTOCOLS.get(self.protocol, (SIMPLE, LL128, LL))
         rings = [NcclRing(servers=servers, cards=cards, protocol=protocol, gpu=gpu, cpu=cpu) for protocol in protocols]
@@ -80,7 +90,7 @@ class Nccl(Collectives, NcclAliases):
             candidates["tree"] = [
                 NcclTree(homes=servers, cards=cards, protocol=protocol, gpu=gpu, cpu=cpu) for protocol in protocols
             ]
-            if self.nvls and gpu in NVLS and _supports_nvls(servers, cards):
+            if self.nvls and gpu in NVLS_EFFICIENCY and _supports_nvls(servers, cards):
                 candidates["nvls"] = [Nvls(servers=servers, gpu=gpu)]
         elif op != "broadcast" and not servers and SIMPLE in protocols:
             candidates["pat"] = [NcclPat(gpu=gpu)]
@@ -90,7 +100,7 @@ class Nccl(Collectives, NcclAliases):
         return plans[cost.index(min(cost))]
 
 
-class NcclRing(Rings):
+class NcclRing(MultiChannelRing):
     """The ring algorithm, timed with NCCL's cost model.
 
     Attributes:
@@ -113,11 +123,13 @@ class NcclRing(Rings):
         )
 
         def seconds(transfer_seconds: float, latency: Floats) -> float:
-            hops = Hops.of(latency, _inter_server_mask(edges, self.servers), known=self.far)
+            hops = HopLatencies.from_edges(latency, _inter_server_mask(edges, self.servers), known=self.far)
             return group.ring_seconds(op, self.protocol, payload_bytes, transfer_seconds, hops)
 
         # NCCL duplicates each ring that its search finds (src/graph/connect.cc).
-        return Stream(edges, self.carried(op, payload_bytes, members), seconds, BUFFER, 2, not self.far)
+        return Stream(
+            edges, self.bytes_per_edge(op, payload_bytes, members), seconds, NCCL_BUFFER_BYTES, 2, not self.far
+        )
 
 
 class NcclTree(DoubleBinaryTree):
@@ -135,10 +147,10 @@ class NcclTree(DoubleBinaryTree):
         edges, group = base.edges, _build_cost_model(members, self.homes, self.cards, self.gpu, self.cpu)
 
         def seconds(transfer_seconds: float, latency: Floats) -> float:
-            hops = Hops.of(latency, _inter_server_mask(edges, self.homes), known=self.far)
+            hops = HopLatencies.from_edges(latency, _inter_server_mask(edges, self.homes), known=self.far)
             return group.tree_seconds(self.protocol, payload_bytes, transfer_seconds, hops, choosing=not self.far)
 
-        return base._replace(seconds=seconds, window=BUFFER, as_known=not self.far)
+        return base._replace(seconds=seconds, window=NCCL_BUFFER_BYTES, as_known=not self.far)
 
 
 class NcclPat(Bruck):
@@ -150,16 +162,18 @@ class NcclPat(Bruck):
     def stream(self, op: str, payload_bytes: int, members: int, root: int) -> Stream | None:
         if op not in ("all_gather", "reduce_scatter"):
             return None
-        edges, group = _pat_edges(members, up=op == "reduce_scatter"), Servers(members, members, 1, self.gpu)
+        edges, group = _pat_edges(members, up=op == "reduce_scatter"), NcclCostModel(members, members, 1, self.gpu)
 
         def seconds(transfer_seconds: float, latency: Floats) -> float:
-            return group.pat_seconds(transfer_seconds, Hops.of(latency, _inter_server_mask(edges, ()), known=self.far))
+            return group.pat_seconds(
+                transfer_seconds, HopLatencies.from_edges(latency, _inter_server_mask(edges, ()), known=self.far)
+            )
 
         size = -(-payload_bytes * (members - 1) // (members * tree_depth(members)))
-        return Stream(edges, size, seconds, BUFFER, 2, not self.far)
+        return Stream(edges, size, seconds, NCCL_BUFFER_BYTES, 2, not self.far)
 
 
-class NcclSends(Direct):
+class NcclAllToAll(Direct):
     """NCCL's all-to-all, which runs grouped sends and receives between all pairs of ranks at once."""
 
     servers: tuple[int, ...]
@@ -173,11 +187,11 @@ class NcclSends(Direct):
         edges, group = _offset_edges(members, shifts), _build_cost_model(members, self.servers, self.cards, self.gpu)
 
         def seconds(transfer_seconds: float, latency: Floats) -> float:
-            return group.sends_seconds(
-                transfer_seconds, Hops.of(latency, _inter_server_mask(edges, self.servers), known=True)
+            return group.all_to_all_seconds(
+                transfer_seconds, HopLatencies.from_edges(latency, _inter_server_mask(edges, self.servers), known=True)
             )
 
-        return Stream(edges, -(-payload_bytes * (members - 1) // (members * len(shifts))), seconds, BUFFER)
+        return Stream(edges, -(-payload_bytes * (members - 1) // (members * len(shifts))), seconds, NCCL_BUFFER_BYTES)
 
 
 def _supports_nvls(servers: tuple[int, ...], cards: tuple[int, ...]) -> bool:
@@ -189,17 +203,19 @@ def _supports_nvls(servers: tuple[int, ...], cards: tuple[int, ...]) -> bool:
 @lru_cache(maxsize=64)
 def _build_cost_model(
     members: int, servers: tuple[int, ...], cards: tuple[int, ...], gpu: Gpu, cpu: Cpu = "intel"
-) -> Servers:
-    return Servers(members, len(set(servers)) or members, len(rings(members, servers, cards)), gpu, cpu)
+) -> NcclCostModel:
+    return NcclCostModel(
+        members, len(set(servers)) or members, len(build_channel_rings(members, servers, cards)), gpu, cpu
+    )
 
 
 @lru_cache(maxsize=64)
-def _inter_server_mask(edges: Edges, servers: tuple[int, ...]) -> Flags:
+def _inter_server_mask(edges: Edges, servers: tuple[int, ...]) -> BoolArray:
     """Return a mask of the edges that connect different servers."""
     if not servers:  # One rank per server.
         return np.ones(len(edges.source), dtype=bool)
     server_of = np.array(servers)
-    crossing: Flags = server_of[edges.source] != server_of[edges.target]
+    crossing: BoolArray = server_of[edges.source] != server_of[edges.target]
     return crossing
 
 

@@ -15,7 +15,7 @@ from typing import Literal, NamedTuple, TypeAlias
 import numpy as np
 
 from simdist.communication.algorithms.streaming import Floats
-from simdist.communication.algorithms.transfers import Flags
+from simdist.communication.algorithms.transfers import BoolArray
 
 Gpu: TypeAlias = Literal["v100", "a100", "h100", "b200"]
 Cpu: TypeAlias = Literal["intel", "amd"]
@@ -23,7 +23,7 @@ Cpu: TypeAlias = Literal["intel", "amd"]
 LL, LL128, SIMPLE = range(3)
 
 #: Maximum bytes in flight per connection (DEFAULT_BUFFSIZE in src/init.cc, divided into NCCL_STEPS slots).
-BUFFER = 4 * 2**20
+NCCL_BUFFER_BYTES = 4 * 2**20
 #: baseLatencies
 _BASE = {"tree": (6.8, 14.0, 8.4), "ring": (6.6, 14.0, 8.4), "pat": (8.0, 8.0, 8.0)}
 #: hwLatencies
@@ -55,7 +55,7 @@ _TREE: dict[Gpu, tuple[float, float, float]] = {
 }
 #: Fraction of the NVLink bandwidth that NVLS reaches on the GPUs that support it: nvlsEfficiency times the searched
 #: bandwidth (eight channels of 40 or 90 GB/s) over the link bandwidth (370.8 or 721.8 GB/s).
-NVLS: dict[Gpu, float] = {"h100": 0.85 * 320 / 370.8, "b200": 0.74 * 720 / 721.8}
+NVLS_EFFICIENCY: dict[Gpu, float] = {"h100": 0.85 * 320 / 370.8, "b200": 0.74 * 720 / 721.8}
 #: perChMaxNVLSTreeBws for two and more servers
 _NVLS_TREE: dict[Gpu, tuple[float, float]] = {"h100": (57.7, 45.5), "b200": (96.0, 80.0)}
 #: hwLatencies of NVLS within a server and of NVLS trees between servers
@@ -82,7 +82,7 @@ _SINGLE_GPU_TREE_FACTOR = 0.85
 _DUPLICATION_RATE = 28.0
 
 
-class Servers(NamedTuple):
+class NcclCostModel(NamedTuple):
     """NCCL's cost model for one process group.
 
     Attributes:
@@ -101,12 +101,12 @@ class Servers(NamedTuple):
     def _table_index(self) -> int:
         return min(self.servers, 3) - 1
 
-    def split(self, rate: float) -> int:
+    def count_channels(self, rate: float) -> int:
         """Return the channel count after NCCL duplicates fast channels, given a server's total NIC rate in GB/s."""
         fast = rate / self.channels >= _DUPLICATION_RATE and not (self.gpu in ("h100", "b200") and self.channels > 4)
         return self.channels * (2 if fast else 1)
 
-    def ring_seconds(self, op: str, protocol: int, payload_bytes: int, carrying: float, hops: Hops) -> float:
+    def ring_seconds(self, op: str, protocol: int, payload_bytes: int, carrying: float, hops: HopLatencies) -> float:
         """Return the duration of a ring collective, given its raw transfer time ``carrying`` in seconds."""
         rounds = 2 if op == "all_reduce" else 1
         steps, between = rounds * (self.members - 1), rounds * (self.servers - 1)
@@ -125,8 +125,10 @@ class Servers(NamedTuple):
         on_plateau = protocol == SIMPLE and self.servers > 1 and op == "all_reduce"
         on_plateau = on_plateau and payload_bytes // (self.channels * self.members) >= 64
         plateau = (1.9 if self.gpu == "v100" else 1.4) if on_plateau else 1.0
-        latency = (steps - between) * hops.within(plateau * _HOP_CORRECTION * within)
-        latency += between * hops.across(plateau * _HOP_CORRECTION * across) + plateau * _BASE["ring"][protocol]
+        latency = (steps - between) * hops.intra_server_hop(plateau * _HOP_CORRECTION * within)
+        latency += (
+            between * hops.inter_server_hop(plateau * _HOP_CORRECTION * across) + plateau * _BASE["ring"][protocol]
+        )
         return seconds + latency * 1e-6
 
     @property
@@ -139,7 +141,9 @@ class Servers(NamedTuple):
         nic_per_gpu = self.servers > 1 and self.channels * self.servers == self.members
         return nic_per_gpu and (self.servers == self.members or self.gpu in ("h100", "b200"))
 
-    def tree_seconds(self, protocol: int, payload_bytes: int, carrying: float, hops: Hops, *, choosing: bool) -> float:
+    def tree_seconds(
+        self, protocol: int, payload_bytes: int, carrying: float, hops: HopLatencies, *, choosing: bool
+    ) -> float:
         """Return the duration of a tree all-reduce or, if ``choosing``, the estimate that NCCL uses for selection."""
         total = 2 * payload_bytes / 1e9
         # With two servers, half of the total crosses in each direction.
@@ -156,42 +160,44 @@ class Servers(NamedTuple):
         if choosing and self._single_gpu_tree:
             seconds /= _SINGLE_GPU_TREE_FACTOR
         depth = self.servers.bit_length() - 1
-        within = (self.members // self.servers - 1) * hops.within(_HOP_CORRECTION * _NVLINK["tree"][protocol])
-        latency = _BASE["tree"][protocol] + 2 * (within + depth * hops.across(_HOP_CORRECTION * _NET["tree"][protocol]))
+        within = (self.members // self.servers - 1) * hops.intra_server_hop(_HOP_CORRECTION * _NVLINK["tree"][protocol])
+        latency = _BASE["tree"][protocol] + 2 * (
+            within + depth * hops.inter_server_hop(_HOP_CORRECTION * _NET["tree"][protocol])
+        )
         return seconds + latency * 1e-6
 
-    def pat_seconds(self, carrying: float, hops: Hops) -> float:
+    def pat_seconds(self, carrying: float, hops: HopLatencies) -> float:
         """Return the duration of a PAT all-gather or reduce-scatter with one rank per server."""
         depth = self.servers.bit_length() - 1
         latency = (
             _BASE["pat"][SIMPLE]
-            + depth * hops.across(_HOP_CORRECTION * _NET["tree"][SIMPLE] / 3.5)
+            + depth * hops.inter_server_hop(_HOP_CORRECTION * _NET["tree"][SIMPLE] / 3.5)
             + self.members * _PAT_RANK_LATENCY
         )
         return carrying / 0.75 + latency * 1e-6
 
-    def sends_seconds(self, carrying: float, hops: Hops) -> float:
+    def all_to_all_seconds(self, carrying: float, hops: HopLatencies) -> float:
         """Return the duration of an all-to-all, which NCCL does not model: transfer, one hop and a per-rank cost."""
         hop = (
-            hops.across(_HOP_CORRECTION * _NET["ring"][SIMPLE])
+            hops.inter_server_hop(_HOP_CORRECTION * _NET["ring"][SIMPLE])
             if self.servers > 1
-            else hops.within(_NVLINK["ring"][SIMPLE])
+            else hops.intra_server_hop(_NVLINK["ring"][SIMPLE])
         )
         return carrying + (_BASE["ring"][SIMPLE] + hop + self.members * _PAT_RANK_LATENCY) * 1e-6
 
     @property
     def nvls_units(self) -> int:
         """The effective NVLS load on each GPU's NVLink, in units of half of one GPU's share of the payload."""
-        efficiency = 2 * NVLS[self.gpu] * (self.channels - 1) / self.channels
+        efficiency = 2 * NVLS_EFFICIENCY[self.gpu] * (self.channels - 1) / self.channels
         return max(1, round(2 * self.channels * 2 * (self.members - 1) / self.members / efficiency))
 
-    def nvls_seconds(self, payload_bytes: int, carrying: float, hops: Hops) -> float:
+    def nvls_seconds(self, payload_bytes: int, carrying: float, hops: HopLatencies) -> float:
         """Return the duration of an NVLS all-reduce, including the trees between servers."""
-        latency, min_seconds = hops.within(_NVLS_WITHIN), 0.0
+        latency, min_seconds = hops.intra_server_hop(_NVLS_WITHIN), 0.0
         if self.servers > 1:
             max_rate = self.channels * _NVLS_TREE[self.gpu][self.servers > 2]
             min_seconds = payload_bytes / 1e9 * 2 * (self.members - 1) / self.members / max_rate
-            latency += 2 * (self.servers.bit_length() - 1) * hops.across(_NVLS_ACROSS)
+            latency += 2 * (self.servers.bit_length() - 1) * hops.inter_server_hop(_NVLS_ACROSS)
         seconds = max(carrying, min_seconds)
         modeled = seconds + latency * 1e-6
         in_flight = min(payload_bytes, self._nvls_bytes_in_flight(payload_bytes))
@@ -218,17 +224,17 @@ class Servers(NamedTuple):
         # Within one server, NVLink provides enough channels that the per-channel limit never applies.
         if self.servers == 1:
             return 64
-        return self.split(total / carrying) if carrying else self.channels
+        return self.count_channels(total / carrying) if carrying else self.channels
 
 
-class Hops(NamedTuple):
+class HopLatencies(NamedTuple):
     """Mean simulated hop latencies within and between servers, in microseconds."""
 
-    inside: float
-    between: float
+    intra_server: float
+    inter_server: float
 
     @classmethod
-    def of(cls, latency: Floats, crossing: Flags, *, known: bool) -> Hops:
+    def from_edges(cls, latency: Floats, crossing: BoolArray, *, known: bool) -> HopLatencies:
         """Average the intra-server and inter-server edge latencies (seconds) separately.
 
         A mean is zero if there are no such edges. Both are zero if ``known`` is false.
@@ -238,10 +244,10 @@ class Hops(NamedTuple):
         kinds = (latency[~crossing], latency[crossing])
         return cls(*(float(np.mean(values)) * 1e6 if values.size else 0.0 for values in kinds))
 
-    def within(self, least: float) -> float:
+    def intra_server_hop(self, least: float) -> float:
         """Return the intra-server hop latency in microseconds, but no less than ``least``."""
-        return max(self.inside, least)
+        return max(self.intra_server, least)
 
-    def across(self, least: float) -> float:
+    def inter_server_hop(self, least: float) -> float:
         """Return the inter-server hop latency in microseconds, but no less than ``least``."""
-        return max(self.between, least)
+        return max(self.inter_server, least)

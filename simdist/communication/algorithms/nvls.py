@@ -8,10 +8,15 @@ from typing import ClassVar
 import numpy as np
 
 from simdist.communication.algorithms.base import Plan
-from simdist.communication.algorithms.nccl_model import Gpu, Hops, Servers
+from simdist.communication.algorithms.nccl_model import Gpu, HopLatencies, NcclCostModel
 from simdist.communication.algorithms.streaming import Edges, Floats, Stream
-from simdist.communication.algorithms.transfers import Column, Flags, Moves, Phase, cuts
-from simdist.communication.algorithms.trees import TreeEdges, pipelined, tree_pair, up_and_down
+from simdist.communication.algorithms.transfers import BoolArray, IntArray, Moves, Phase, chunk_offsets
+from simdist.communication.algorithms.trees import (
+    TreeEdges,
+    build_all_reduce_edges,
+    build_pipeline_phases,
+    build_tree_pair,
+)
 
 #: Size in bytes of a pipelined piece on the inter-server trees (src/enqueue.cc).
 _PIECE = 256 * 1024
@@ -43,7 +48,7 @@ class Nvls(Plan):
 
     def phases(self, op: str, payload_bytes: int, members: int, root: int) -> tuple[Phase, ...]:
         heads, head_of = self._heads(op, members)
-        share = cuts(payload_bytes, 2 * len(heads))[::2]
+        share = chunk_offsets(payload_bytes, 2 * len(heads))[::2]
         # All ordered pairs of ranks within each server.
         own, other = np.nonzero(~np.eye(len(heads), dtype=bool))
         source, target = heads[own].ravel(), heads[other].ravel()
@@ -55,12 +60,12 @@ class Nvls(Plan):
             return Moves(source, target, share[head], share[head + 1], adds=True)
 
         within = Phase(1, gather)
-        across = pipelined(_trees(self.servers), payload_bytes, _PIECE) if heads.shape[1] > 1 else ()
+        across = build_pipeline_phases(_trees(self.servers), payload_bytes, _PIECE) if heads.shape[1] > 1 else ()
         return (within, *across, within.mirrored())
 
     def sent(self, op: str, payload_bytes: int, members: int, root: int = 0) -> tuple[int, ...]:
         heads, head_of = self._heads(op, members)
-        parts = np.diff(cuts(payload_bytes, 2 * len(heads)))
+        parts = np.diff(chunk_offsets(payload_bytes, 2 * len(heads)))
         sent = payload_bytes + (len(heads) - 2) * (parts[::2] + parts[1::2])[head_of]
         if heads.shape[1] > 1:
             edges = _trees(self.servers)
@@ -69,22 +74,24 @@ class Nvls(Plan):
 
     def stream(self, op: str, payload_bytes: int, members: int, root: int) -> Stream | None:
         heads, _ = self._heads(op, members)
-        group = Servers(members, heads.shape[1], len(heads), self.gpu)
+        group = NcclCostModel(members, heads.shape[1], len(heads), self.gpu)
         edges, crossing = _connections(self.servers, group.nvls_units)
 
         def seconds(transfer_seconds: float, latency: Floats) -> float:
-            return group.nvls_seconds(payload_bytes, transfer_seconds, Hops.of(latency, crossing, known=self.far))
+            return group.nvls_seconds(
+                payload_bytes, transfer_seconds, HopLatencies.from_edges(latency, crossing, known=self.far)
+            )
 
         return Stream(edges, -(-payload_bytes // (2 * len(heads))), seconds)
 
-    def _heads(self, op: str, members: int) -> tuple[Column, Column]:
+    def _heads(self, op: str, members: int) -> tuple[IntArray, IntArray]:
         assert op == "all_reduce", "NVLS supports only all_reduce"
         assert len(self.servers) == members, "the algorithm was specialized for a different group size"
         return _heads(self.servers)
 
 
 @lru_cache(maxsize=64)
-def _heads(servers: tuple[int, ...]) -> tuple[Column, Column]:
+def _heads(servers: tuple[int, ...]) -> tuple[IntArray, IntArray]:
     """Return the ranks arranged as [heads, servers], and each rank's head index (its position in its server)."""
     heads = np.argsort(np.array(servers), kind="stable").reshape(len(set(servers)), -1).T
     head_index = np.empty(len(servers), dtype=np.int64)
@@ -99,14 +106,14 @@ def _trees(servers: tuple[int, ...]) -> TreeEdges:
     rows = [
         (int(ranks[source]), int(ranks[target]), delay, adds, 2 * head + tree)
         for head, ranks in enumerate(heads)
-        for tree, parents in enumerate(tree_pair(heads.shape[1]))
-        for source, target, delay, adds, _ in up_and_down(tree, parents)
+        for tree, parents in enumerate(build_tree_pair(heads.shape[1]))
+        for source, target, delay, adds, _ in build_all_reduce_edges(tree, parents)
     ]
-    return TreeEdges.of(rows)
+    return TreeEdges.from_rows(rows)
 
 
 @lru_cache(maxsize=64)
-def _connections(servers: tuple[int, ...], units: int) -> tuple[Edges, Flags]:
+def _connections(servers: tuple[int, ...], units: int) -> tuple[Edges, BoolArray]:
     """Return edges that reproduce the link load of NVLS, and a mask of those between servers.
 
     Every edge carries half of a head's share. Each tree edge appears once, and each GPU has ``units`` edges through its

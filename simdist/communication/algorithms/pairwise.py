@@ -8,8 +8,8 @@ import numpy as np
 
 from simdist.communication.algorithms.base import Plan, check_op, collectives
 from simdist.communication.algorithms.direct import Direct
-from simdist.communication.algorithms.patterns import from_root, pairwise_exchange
-from simdist.communication.algorithms.transfers import Moves, Phase, cuts
+from simdist.communication.algorithms.patterns import order_from_root, pairwise_exchange
+from simdist.communication.algorithms.transfers import Moves, Phase, chunk_offsets
 
 
 @collectives.register("pairwise")
@@ -25,9 +25,9 @@ class Pairwise(Plan):
     def phases(self, op: str, payload_bytes: int, members: int, root: int) -> tuple[Phase, ...]:
         check_op(op)
         if op == "broadcast":
-            ranks, ends = from_root(members, root), np.array([0, payload_bytes])
+            ranks, ends = order_from_root(members, root), np.array([0, payload_bytes])
             return (Phase(members - 1, lambda step: Moves(ranks[:1], ranks[step + 1 : step + 2], ends[:1], ends[1:])),)
-        cut = cuts(payload_bytes, members)
+        cut = chunk_offsets(payload_bytes, members)
         if op == "all_to_all":
             return (pairwise_exchange(payload_bytes, cut),)
         member = np.arange(members)

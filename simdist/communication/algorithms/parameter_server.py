@@ -7,7 +7,7 @@ from typing import ClassVar
 import numpy as np
 
 from simdist.communication.algorithms.base import Plan, check_op, collectives
-from simdist.communication.algorithms.transfers import Column, Moves, Phase, cuts
+from simdist.communication.algorithms.transfers import IntArray, Moves, Phase, chunk_offsets
 
 
 @collectives.register("parameter_server")
@@ -34,7 +34,7 @@ class ParameterServer(Plan):
 
     def phases(self, op: str, payload_bytes: int, members: int, root: int) -> tuple[Phase, ...]:
         check_op(op)
-        cut = cuts(payload_bytes, members)
+        cut = chunk_offsets(payload_bytes, members)
         others = np.flatnonzero(np.arange(members) != root)
         server, zeros = np.full_like(others, root), np.zeros_like(others)
         low, high = cut[others], cut[others + 1]
@@ -56,7 +56,7 @@ class ParameterServer(Plan):
 
     def sent(self, op: str, payload_bytes: int, members: int, root: int = 0) -> tuple[int, ...]:
         check_op(op)
-        own = np.diff(cuts(payload_bytes, members))
+        own = np.diff(chunk_offsets(payload_bytes, members))
         whole = np.full_like(own, payload_bytes)
         by_op = {
             "all_reduce": (whole, (members - 1) * payload_bytes),
@@ -70,13 +70,15 @@ class ParameterServer(Plan):
         return tuple(sent.tolist())
 
 
-def _send_except(source: Column, target: Column, base: Column, low: Column, high: Column, payload_bytes: int) -> Moves:
+def _send_except(
+    source: IntArray, target: IntArray, base: IntArray, low: IntArray, high: IntArray, payload_bytes: int
+) -> Moves:
     """Return transfers of whole buffers except the range ``low`` to ``high``, as two pieces each."""
     start, stop = np.stack([base, base + high], 1), np.stack([base + low, base + payload_bytes], 1)
     return Moves(np.repeat(source, 2), np.repeat(target, 2), start.ravel(), stop.ravel())
 
 
-def _relay_chunks(server: int, others: Column, cut: Column) -> Moves:
+def _relay_chunks(server: int, others: IntArray, cut: IntArray) -> Moves:
     """Return the all-to-all transfers in which the server forwards each client its chunk from every other rank."""
     members = len(cut) - 1
     target, origin = (grid.ravel() for grid in np.meshgrid(others, np.arange(members), indexing="ij"))

@@ -9,20 +9,20 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from simdist.communication.algorithms.transfers import Column, Messages, Moves, Phase, Turn
+from simdist.communication.algorithms.transfers import IntArray, Messages, Moves, Phase, SizeRotation
 
 
-def ring_reduce_scatter(ranks: Column, low: Column, high: Column, hop: int = 1) -> Phase:
+def ring_reduce_scatter(ranks: IntArray, low: IntArray, high: IntArray, hop: int = 1) -> Phase:
     """Return an (n - 1)-step ring reduce-scatter that leaves position c the sum of bytes ``low[c]:high[c]``."""
     return _ring_pass(ranks, low, high, hop, 1)
 
 
-def ring_all_gather(ranks: Column, low: Column, high: Column, hop: int = 1) -> Phase:
+def ring_all_gather(ranks: IntArray, low: IntArray, high: IntArray, hop: int = 1) -> Phase:
     """Return an (n - 1)-step ring all-gather in which position c contributes bytes ``low[c]:high[c]``."""
     return _ring_pass(ranks, low, high, hop, 0)
 
 
-def _ring_pass(ranks: Column, low: Column, high: Column, hop: int, late: int) -> Phase:
+def _ring_pass(ranks: IntArray, low: IntArray, high: IntArray, hop: int, late: int) -> Phase:
     n = len(ranks)
     position = np.arange(n)
     target = ranks[(position + hop) % n]
@@ -36,10 +36,12 @@ def _ring_pass(ranks: Column, low: Column, high: Column, hop: int, late: int) ->
         # Each rank forwards every chunk except the one that an n-th step would send.
         return [(ranks, target, sizes.sum() - sizes[(position - hop * (n - 1 + late)) % n])]
 
-    return Phase(n - 1, moves, alike=bool((sizes == sizes[0]).all()), turn=Turn(sizes, hop, late), totals=totals)
+    return Phase(
+        n - 1, moves, alike=bool((sizes == sizes[0]).all()), turn=SizeRotation(sizes, hop, late), totals=totals
+    )
 
 
-def side_by_side(phases: Sequence[Phase]) -> Phase:
+def merge_concurrent_phases(phases: Sequence[Phase]) -> Phase:
     """Merge phases with equal step counts to run concurrently, with one message per rank pair and step."""
     if len(phases) == 1:
         return phases[0]
@@ -60,7 +62,7 @@ def side_by_side(phases: Sequence[Phase]) -> Phase:
     return Phase(phases[0].steps, moves, alike=all(phase.alike for phase in phases), totals=totals)
 
 
-def pairwise_exchange(payload_bytes: int, cut: Column) -> Phase:
+def pairwise_exchange(payload_bytes: int, cut: IntArray) -> Phase:
     """Return an all-to-all of n - 1 steps, where rank i sends to rank i + 1 + s in step s."""
     n = len(cut) - 1
     member = np.arange(n)
@@ -73,7 +75,7 @@ def pairwise_exchange(payload_bytes: int, cut: Column) -> Phase:
     return Phase(n - 1, moves, exchange=np.diff(cut))
 
 
-def chain_broadcast(ranks: Column, cut: Column) -> Phase:
+def chain_broadcast(ranks: IntArray, cut: IntArray) -> Phase:
     """Return a pipelined broadcast along the chain ``ranks``, with the payload split at the offsets ``cut``.
 
     Each rank forwards a piece one step after receiving it.
@@ -90,7 +92,7 @@ def chain_broadcast(ranks: Column, cut: Column) -> Phase:
     return Phase(pieces + len(ranks) - 2, moves, totals=totals)
 
 
-def binomial_broadcast(ranks: Column, payload_bytes: int) -> Phase:
+def binomial_broadcast(ranks: IntArray, payload_bytes: int) -> Phase:
     """Return a binomial-tree broadcast from ``ranks[0]`` that sends to the farthest rank first."""
 
     def moves(step: int) -> Moves:
@@ -101,7 +103,7 @@ def binomial_broadcast(ranks: Column, payload_bytes: int) -> Phase:
     return Phase(tree_depth(len(ranks)), moves)
 
 
-def binomial_scatter(ranks: Column, cut: Column) -> Phase:
+def binomial_scatter(ranks: IntArray, cut: IntArray) -> Phase:
     """Return a binomial-tree scatter from ``ranks[0]`` that delivers chunk c to position c."""
 
     def moves(step: int) -> Moves:
@@ -116,20 +118,20 @@ def tree_depth(members: int) -> int:
     return (members - 1).bit_length()
 
 
-def subtree_ends(members: int) -> Column:
+def find_subtree_ends(members: int) -> IntArray:
     """Return the exclusive end of each position's binomial subtree, which spans ``position:end``."""
     position = np.arange(members)
     lowest_bit = np.where(position == 0, 1 << tree_depth(members), position & -position)
     return np.minimum(position + lowest_bit, members)
 
 
-def child_counts(members: int) -> Column:
+def count_children(members: int) -> IntArray:
     """Return the number of children of each position in a binomial tree."""
-    descendants = subtree_ends(members) - np.arange(members) - 1
+    descendants = find_subtree_ends(members) - np.arange(members) - 1
     return np.array([int(count).bit_length() for count in descendants], dtype=np.int64)
 
 
-def _branches(members: int, step: int) -> tuple[Column, Column, Column]:
+def _branches(members: int, step: int) -> tuple[IntArray, IntArray, IntArray]:
     """Return the sources, targets and target subtree ends of one step of a binomial tree."""
     reach = 1 << (tree_depth(members) - 1 - step)
     source = np.arange(0, members - reach, 2 * reach)
@@ -137,6 +139,6 @@ def _branches(members: int, step: int) -> tuple[Column, Column, Column]:
     return source, target, np.minimum(target + reach, members)
 
 
-def from_root(members: int, root: int) -> Column:
+def order_from_root(members: int, root: int) -> IntArray:
     """Return all ranks in cyclic order, starting at ``root``."""
     return (root + np.arange(members)) % members

@@ -10,7 +10,7 @@ from simdist.communication.algorithms.base import Plan, check_op, collectives
 from simdist.communication.algorithms.bruck import Bruck
 from simdist.communication.algorithms.halving_doubling import HalvingDoubling
 from simdist.communication.algorithms.hypercube import Folding
-from simdist.communication.algorithms.transfers import Column, Moves, Phase
+from simdist.communication.algorithms.transfers import IntArray, Moves, Phase
 
 
 @collectives.register("recursive_doubling")
@@ -37,7 +37,7 @@ class RecursiveDoubling(Plan):
         check_op(op)
         if op != "all_reduce":
             return _fallback_algorithm(op, members).phases(op, payload_bytes, members, root)
-        folding = Folding.of(members)
+        folding = Folding.for_group_size(members)
         exchange = _exchange(folding.core, payload_bytes)
         return (*folding.fold(payload_bytes), exchange, *folding.unfold(payload_bytes))
 
@@ -45,7 +45,7 @@ class RecursiveDoubling(Plan):
         check_op(op)
         if op != "all_reduce":
             return _fallback_algorithm(op, members).sent(op, payload_bytes, members, root)
-        folding = Folding.of(members)
+        folding = Folding.for_group_size(members)
         copies = np.zeros(members, dtype=np.int64)
         copies[folding.core] = members.bit_length() - 1
         copies[folding.even] += 1
@@ -58,7 +58,7 @@ def _fallback_algorithm(op: str, members: int) -> Plan:
     return Bruck() if op == "all_gather" and not power_of_two else HalvingDoubling()
 
 
-def _exchange(ranks: Column, payload_bytes: int) -> Phase:
+def _exchange(ranks: IntArray, payload_bytes: int) -> Phase:
     position = np.arange(len(ranks))
     zeros = np.zeros_like(position)
 

@@ -9,16 +9,20 @@ from typing import ClassVar
 import numpy as np
 
 from simdist.communication.algorithms.base import GroupShape, Plan, check_op, collectives
-from simdist.communication.algorithms.channels import rings, shares, slices
+from simdist.communication.algorithms.channels import (
+    build_channel_rings,
+    split_chunks_by_channel,
+    split_payload_by_channel,
+)
 from simdist.communication.algorithms.patterns import (
     chain_broadcast,
+    merge_concurrent_phases,
     pairwise_exchange,
     ring_all_gather,
     ring_reduce_scatter,
-    side_by_side,
 )
 from simdist.communication.algorithms.streaming import Edges, Floats, Stream
-from simdist.communication.algorithms.transfers import Column, Phase, cuts
+from simdist.communication.algorithms.transfers import IntArray, Phase, chunk_offsets
 
 
 @collectives.register("ring")
@@ -40,56 +44,57 @@ class Ring(Plan):
     As in NCCL, a broadcast pipelines n chunks along the ring from the root. It sends the minimum of (n - 1) S in total
     and takes about as long as an all-reduce.
 
-    :class:`Rings` is used instead if servers have several NICs or a server's ranks are not consecutive.
+    :class:`MultiChannelRing` is used instead if servers have several NICs or a server's ranks are not consecutive.
     """
 
     name: ClassVar[str] = "ring"
 
     def on(self, group: GroupShape) -> Plan:
-        multi_nic = len(rings(group.members, group.servers, group.cards)) > 1
+        multi_nic = len(build_channel_rings(group.members, group.servers, group.cards)) > 1
         # If ranks are interleaved across servers, a ring in rank order would visit each server repeatedly.
         interleaved = sum(map(ne, group.servers, group.servers[1:])) >= len(set(group.servers)) > 1
-        return Rings(servers=group.servers, cards=group.cards) if multi_nic or interleaved else Ring()
+        return MultiChannelRing(servers=group.servers, cards=group.cards) if multi_nic or interleaved else Ring()
 
     def phases(self, op: str, payload_bytes: int, members: int, root: int) -> tuple[Phase, ...]:
         check_op(op)
-        cut = cuts(payload_bytes, members)
+        cut = chunk_offsets(payload_bytes, members)
         if op == "all_to_all":
             return (pairwise_exchange(payload_bytes, cut),)
         orders = self._orders(members)
         if op == "broadcast":
-            pieces = slices(payload_bytes, len(orders), members)
+            pieces = split_payload_by_channel(payload_bytes, len(orders), members)
             chains = zip(_from_root(orders, root), pieces, strict=True)
-            return (side_by_side([chain_broadcast(ranks, offsets) for ranks, offsets in chains]),)
+            return (merge_concurrent_phases([chain_broadcast(ranks, offsets) for ranks, offsets in chains]),)
         parts = [
-            (ranks, low[ranks], high[ranks]) for ranks, low, high in zip(orders, *shares(cut, len(orders)), strict=True)
+            (ranks, low[ranks], high[ranks])
+            for ranks, low, high in zip(orders, *split_chunks_by_channel(cut, len(orders)), strict=True)
         ]
-        scatter = side_by_side([ring_reduce_scatter(*part) for part in parts])
-        gather = side_by_side([ring_all_gather(*part) for part in parts])
+        scatter = merge_concurrent_phases([ring_reduce_scatter(*part) for part in parts])
+        gather = merge_concurrent_phases([ring_all_gather(*part) for part in parts])
         return {"reduce_scatter": (scatter,), "all_gather": (gather,), "all_reduce": (scatter, gather)}[op]
 
     def sent(self, op: str, payload_bytes: int, members: int, root: int = 0) -> tuple[int, ...]:
         check_op(op)
         if members == 1:
             return (0,)
-        cut, orders = cuts(payload_bytes, members), self._orders(members)
+        cut, orders = chunk_offsets(payload_bytes, members), self._orders(members)
         if op == "broadcast":
             sent = np.full(members, payload_bytes)
-            np.subtract.at(sent, _from_root(orders, root)[:, -1], np.diff(cuts(payload_bytes, len(orders))))
+            np.subtract.at(sent, _from_root(orders, root)[:, -1], np.diff(chunk_offsets(payload_bytes, len(orders))))
             return tuple(sent.tolist())
         gather = np.full(members, payload_bytes)
-        for ranks, low, high in zip(orders, *shares(cut, len(orders)), strict=True):
+        for ranks, low, high in zip(orders, *split_chunks_by_channel(cut, len(orders)), strict=True):
             gather[ranks] -= np.roll((high - low)[ranks], -1)
         scatter = payload_bytes - np.diff(cut)
         by_op = {"all_gather": gather, "all_reduce": scatter + gather}
         return tuple(by_op.get(op, scatter).tolist())
 
-    def _orders(self, members: int) -> Column:
+    def _orders(self, members: int) -> IntArray:
         """Return the rank order of each ring; shape [rings, members]."""
         return np.arange(members)[None]
 
 
-class Rings(Ring):
+class MultiChannelRing(Ring):
     """One ring per NIC of a server, each carrying an equal share of every chunk.
 
     A rank sends as many bytes as in a single ring, with i + 1 meaning its successor in each ring. For payload S, n
@@ -114,31 +119,31 @@ class Rings(Ring):
         def seconds(transfer_seconds: float, latency: Floats) -> float:
             return transfer_seconds * fill_factor + hops * float(latency.mean())
 
-        return Stream(self.edges(op, members, root), self.carried(op, payload_bytes, members), seconds)
+        return Stream(self.edges(op, members, root), self.bytes_per_edge(op, payload_bytes, members), seconds)
 
     def edges(self, op: str, members: int, root: int) -> Edges:
         """Return the connections of all rings."""
         assert len(self.servers) in (0, members), "the algorithm was specialized for a different group size"
         return _edges(members, self.servers, self.cards, root if op == "broadcast" else None)
 
-    def carried(self, op: str, payload_bytes: int, members: int) -> int:
+    def bytes_per_edge(self, op: str, payload_bytes: int, members: int) -> int:
         """Return the bytes that each connection carries, rounded up."""
         parts = len(self._orders(members)) * (1 if op == "broadcast" else members)
         return -(-payload_bytes * {"all_reduce": 2 * (members - 1), "broadcast": 1}.get(op, members - 1) // parts)
 
-    def _orders(self, members: int) -> Column:
+    def _orders(self, members: int) -> IntArray:
         assert len(self.servers) in (0, members), "the algorithm was specialized for a different group size"
-        return rings(members, self.servers, self.cards)
+        return build_channel_rings(members, self.servers, self.cards)
 
 
-def _from_root(orders: Column, root: int) -> Column:
+def _from_root(orders: IntArray, root: int) -> IntArray:
     """Rotate each ring order so that it starts at ``root``."""
     return np.array([np.roll(ranks, -int(np.flatnonzero(ranks == root)[0])) for ranks in orders])
 
 
 @lru_cache(maxsize=64)
 def _edges(members: int, servers: tuple[int, ...], cards: tuple[int, ...], root: int | None) -> Edges:
-    orders = rings(members, servers, cards)
+    orders = build_channel_rings(members, servers, cards)
     if root is None:
         return Edges(orders.ravel(), np.roll(orders, -1, axis=1).ravel())
     chains = _from_root(orders, root)

@@ -7,9 +7,14 @@ from typing import ClassVar
 import numpy as np
 
 from simdist.communication.algorithms.base import Plan, check_op, collectives
-from simdist.communication.algorithms.patterns import binomial_scatter, from_root, ring_all_gather, subtree_ends
+from simdist.communication.algorithms.patterns import (
+    binomial_scatter,
+    find_subtree_ends,
+    order_from_root,
+    ring_all_gather,
+)
 from simdist.communication.algorithms.ring import Ring
-from simdist.communication.algorithms.transfers import Phase, cuts
+from simdist.communication.algorithms.transfers import Phase, chunk_offsets
 
 
 @collectives.register("scatter_all_gather")
@@ -29,14 +34,14 @@ class ScatterAllGather(Plan):
         check_op(op)
         if op != "broadcast":
             return Ring().phases(op, payload_bytes, members, root)
-        ranks, cut = from_root(members, root), cuts(payload_bytes, members)
+        ranks, cut = order_from_root(members, root), chunk_offsets(payload_bytes, members)
         return (binomial_scatter(ranks, cut), ring_all_gather(ranks, cut[:-1], cut[1:]))
 
     def sent(self, op: str, payload_bytes: int, members: int, root: int = 0) -> tuple[int, ...]:
         check_op(op)
         if op != "broadcast" or members == 1:
             return Ring().sent(op, payload_bytes, members, root)
-        cut = cuts(payload_bytes, members)
-        scatter = cut[subtree_ends(members)] - cut[1:]
+        cut = chunk_offsets(payload_bytes, members)
+        scatter = cut[find_subtree_ends(members)] - cut[1:]
         gather = payload_bytes - np.roll(np.diff(cut), -1)
         return tuple(np.roll(scatter + gather, root).tolist())

@@ -15,7 +15,7 @@ from typing import NamedTuple, TypeAlias
 import numpy as np
 import numpy.typing as npt
 
-from simdist.communication.algorithms.transfers import Column
+from simdist.communication.algorithms.transfers import IntArray
 
 Floats: TypeAlias = "npt.NDArray[np.float64]"
 
@@ -28,8 +28,8 @@ class Edges:
         source, target: sending and receiving ranks; shape [edges].
     """
 
-    source: Column
-    target: Column
+    source: IntArray
+    target: IntArray
 
 
 class Stream(NamedTuple):

@@ -2,8 +2,8 @@
 
 Transfers refer to byte addresses, so that any schedule can be checked for correct delivery however it splits the
 payload. An all-reduce, all-gather, reduce-scatter or broadcast of S bytes uses addresses 0 to S, and rank c owns chunk
-c (:func:`cuts`). In an all-to-all each rank has its own buffer: byte x of rank i has address i S + x, and chunk c of
-every buffer goes to rank c.
+c (:func:`chunk_offsets`). In an all-to-all each rank has its own buffer: byte x of rank i has address i S + x, and
+chunk c of every buffer goes to rank c.
 """
 
 from __future__ import annotations
@@ -17,10 +17,10 @@ import numpy as np
 import numpy.typing as npt
 
 #: An integer array with one entry per transfer, chunk or rank.
-Column: TypeAlias = "npt.NDArray[np.int64]"
-Flags: TypeAlias = "npt.NDArray[np.bool_]"
+IntArray: TypeAlias = "npt.NDArray[np.int64]"
+BoolArray: TypeAlias = "npt.NDArray[np.bool_]"
 #: Source ranks, target ranks and byte counts of a batch of messages.
-Messages: TypeAlias = "tuple[Column, Column, Column]"
+Messages: TypeAlias = "tuple[IntArray, IntArray, IntArray]"
 
 #: Messages that start together, each as (source rank, target rank, bytes).
 Round: TypeAlias = "tuple[tuple[int, int, int], ...]"
@@ -35,18 +35,18 @@ class Moves(NamedTuple):
     transfers between the same two ranks form one message.
     """
 
-    source: Column
-    target: Column
-    start: Column
-    stop: Column
-    adds: Flags | bool = False
+    source: IntArray
+    target: IntArray
+    start: IntArray
+    stop: IntArray
+    adds: BoolArray | bool = False
 
-    def where(self, kept: Flags) -> Moves:
+    def where(self, kept: BoolArray) -> Moves:
         """Return the transfers selected by the boolean mask ``kept``."""
         adds = self.adds if isinstance(self.adds, bool) else self.adds[kept]
         return Moves(self.source[kept], self.target[kept], self.start[kept], self.stop[kept], adds)
 
-    def messages(self) -> tuple[Column, Column, Column]:
+    def messages(self) -> tuple[IntArray, IntArray, IntArray]:
         """Merge consecutive transfers between the same ranks and return their sources, targets and byte counts."""
         source, target, size = self.source, self.target, self.stop - self.start
         same = (source[1:] == source[:-1]) & (target[1:] == target[:-1])
@@ -56,15 +56,15 @@ class Moves(NamedTuple):
         return source[first], target[first], np.add.reduceat(size, first)
 
 
-class Turn(NamedTuple):
+class SizeRotation(NamedTuple):
     """A rotation of message sizes around a ring whose senders and receivers stay fixed.
 
     In step s, message i of n has ``sizes[(i - hop * (s + late)) % n]`` bytes.
     """
 
-    sizes: Column
+    sizes: IntArray
     hop: int
-    late: int
+    step_offset: int
 
 
 @dataclass(frozen=True)
@@ -85,9 +85,9 @@ class Phase:
     steps: int
     moves: Callable[[int], Moves]
     alike: bool = False
-    turn: Turn | None = None
+    turn: SizeRotation | None = None
     totals: Callable[[], Iterable[Messages]] | None = None
-    exchange: Column | None = None
+    exchange: IntArray | None = None
 
     def sum_messages(self) -> Iterator[Messages]:
         """Yield batches of messages that add up to the total bytes between each pair of ranks over all steps."""
@@ -120,12 +120,12 @@ class Phase:
         return Phase(self.steps, moves, self.alike)
 
 
-def cuts(payload_bytes: int, parts: int) -> Column:
+def chunk_offsets(payload_bytes: int, parts: int) -> IntArray:
     """Return the ``parts + 1`` byte offsets that split a payload into nearly equal chunks.
 
     Chunk c spans offset c to offset c + 1. The first ``payload_bytes % parts`` chunks are one byte longer.
 
-    >>> cuts(10, 4).tolist()
+    >>> chunk_offsets(10, 4).tolist()
     [0, 3, 6, 8, 10]
     """
     whole, rest = divmod(payload_bytes, parts)
@@ -152,7 +152,7 @@ class _RoundBuilder:
     _MAX_CACHED_SIZES = 8
 
     def __init__(self) -> None:
-        self._endpoints: tuple[Column, Column] | None = None
+        self._endpoints: tuple[IntArray, IntArray] | None = None
         self._by_size: dict[int, npt.NDArray[np.object_]] = {}
 
     def build(self, moves: Moves) -> Round:

@@ -11,13 +11,13 @@ import numpy as np
 import numpy.typing as npt
 
 from simdist.communication.algorithms.streaming import Edges
-from simdist.communication.algorithms.transfers import Column, Flags, Messages, Moves, Phase, cuts
+from simdist.communication.algorithms.transfers import BoolArray, IntArray, Messages, Moves, Phase, chunk_offsets
 
 
-def tree_pair(count: int) -> tuple[list[int], list[int]]:
+def build_tree_pair(count: int) -> tuple[list[int], list[int]]:
     """Return the parent arrays of the two trees that NCCL's ``ncclGetDtree`` builds; a root has parent -1.
 
-    >>> tree_pair(4)
+    >>> build_tree_pair(4)
     ([-1, 2, 0, 2], [1, 3, 1, -1])
     """
     first = [_parent(node, count) for node in range(count)]
@@ -47,26 +47,26 @@ class TreeEdges:
         trees: number of trees.
     """
 
-    source: Column
-    target: Column
-    delay: Column
-    adds: Flags
-    tree: Column
+    source: IntArray
+    target: IntArray
+    delay: IntArray
+    adds: BoolArray
+    tree: IntArray
     trees: int
 
     @classmethod
-    def of(cls, rows: list[tuple[int, int, int, bool, int]]) -> TreeEdges:
+    def from_rows(cls, rows: list[tuple[int, int, int, bool, int]]) -> TreeEdges:
         """Build the arrays from one tuple per edge, sorted so that transfers between the same ranks are adjacent."""
         source, target, delay, adds, tree = np.array(sorted(rows), dtype=np.int64).T
         return cls(source, target, delay, adds.astype(bool), tree, int(tree.max()) + 1)
 
     @cached_property
-    def ends(self) -> Edges:
+    def endpoints(self) -> Edges:
         """The source and target ranks of the edges."""
         return Edges(self.source, self.target)
 
     @cached_property
-    def way(self) -> float:
+    def relative_traversal_time(self) -> float:
         """The time for one piece to traverse the trees, relative to the busiest rank's transfer time per piece.
 
         Only sending and receiving are counted. The ratio exceeds 1 if that rank is idle during part of the traversal.
@@ -78,7 +78,7 @@ class TreeEdges:
         return float(busy.max(axis=(0, 2)).sum() / busy.sum(axis=1).max())
 
 
-def spanned(chains: Sequence[Sequence[int]], parents: Sequence[int], members: int) -> list[int]:
+def connect_chains(chains: Sequence[Sequence[int]], parents: Sequence[int], members: int) -> list[int]:
     """Return each rank's parent in a tree that connects the first ranks of ``chains`` according to ``parents``."""
     parent = [-1] * members
     for chain, above in zip(chains, parents, strict=True):
@@ -88,9 +88,9 @@ def spanned(chains: Sequence[Sequence[int]], parents: Sequence[int], members: in
     return parent
 
 
-def up_and_down(tree: int, parent: Sequence[int]) -> list[tuple[int, int, int, bool, int]]:
-    """Return the edges that reduce up a tree and broadcast back down, as rows for :meth:`TreeEdges.of`."""
-    depth, height = depths(parent), [0] * len(parent)
+def build_all_reduce_edges(tree: int, parent: Sequence[int]) -> list[tuple[int, int, int, bool, int]]:
+    """Return the edges that reduce up a tree and broadcast back down, as rows for :meth:`TreeEdges.from_rows`."""
+    depth, height = compute_depths(parent), [0] * len(parent)
     for member in sorted(range(len(parent)), key=depth.__getitem__, reverse=True):
         if parent[member] >= 0:
             height[parent[member]] = max(height[parent[member]], height[member] + 1)
@@ -102,7 +102,7 @@ def up_and_down(tree: int, parent: Sequence[int]) -> list[tuple[int, int, int, b
     return edges
 
 
-def depths(parent: Sequence[int]) -> list[int]:
+def compute_depths(parent: Sequence[int]) -> list[int]:
     """Return the depth of each node in a tree, given its parent array."""
     depth = [-1] * len(parent)
     for member in range(len(parent)):
@@ -115,12 +115,12 @@ def depths(parent: Sequence[int]) -> list[int]:
     return depth
 
 
-def pipelined(edges: TreeEdges, payload_bytes: int, chunk: int) -> tuple[Phase, ...]:
+def build_pipeline_phases(edges: TreeEdges, payload_bytes: int, chunk: int) -> tuple[Phase, ...]:
     """Return the phases that pipeline a payload over tree edges in pieces of ``chunk`` bytes.
 
     A long enough pipeline has three phases: fill, a steady state of identical rounds, and drain.
     """
-    parts = cuts(payload_bytes, edges.trees)
+    parts = chunk_offsets(payload_bytes, edges.trees)
     pieces = max(1, -(-int(parts[1]) // chunk))  # The first part is the longest.
     ends: npt.NDArray[np.int64] = np.arange(pieces + 1) * chunk
     cut = parts[:-1, None] + np.minimum(ends, np.diff(parts)[:, None])

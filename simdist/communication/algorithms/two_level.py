@@ -9,9 +9,9 @@ import numpy as np
 import numpy.typing as npt
 
 from simdist.communication.algorithms.base import GroupShape, Plan, check_op, collectives
-from simdist.communication.algorithms.patterns import child_counts, tree_depth
+from simdist.communication.algorithms.patterns import count_children, tree_depth
 from simdist.communication.algorithms.ring import Ring
-from simdist.communication.algorithms.transfers import Column, Moves, Phase, cuts
+from simdist.communication.algorithms.transfers import IntArray, Moves, Phase, chunk_offsets
 
 
 @collectives.register("two_level")
@@ -60,7 +60,7 @@ class TwoLevel(Plan):
 
     def phases(self, op: str, payload_bytes: int, members: int, root: int) -> tuple[Phase, ...]:
         check_op(op)
-        shape, cut = self._shape(members), cuts(payload_bytes, members)
+        shape, cut = self._shape(members), chunk_offsets(payload_bytes, members)
         if op == "all_to_all":
             return (_exchange_within(shape, cut), _exchange_between(shape, cut))
         within = _reduce_within(shape, cut)
@@ -72,7 +72,7 @@ class TwoLevel(Plan):
 
     def sent(self, op: str, payload_bytes: int, members: int, root: int = 0) -> tuple[int, ...]:
         check_op(op)
-        shape, own = self._shape(members), np.diff(cuts(payload_bytes, members))
+        shape, own = self._shape(members), np.diff(chunk_offsets(payload_bytes, members))
         part = shape.proxy_mask @ own
         scatter = payload_bytes - own
         if op == "reduce_scatter":
@@ -81,7 +81,7 @@ class TwoLevel(Plan):
             return tuple((payload_bytes - part + shape.size * (part - own)).tolist())
         within = payload_bytes - part[shape.before]
         if op == "broadcast":
-            sent = within + child_counts(shape.count)[(shape.island - shape.island[root]) % shape.count] * part
+            sent = within + count_children(shape.count)[(shape.island - shape.island[root]) % shape.count] * part
             sent[root] += payload_bytes - part[root]
             return tuple(sent.tolist())
         from_before = shape.island[None, :] == ((shape.island - 1) % shape.count)[:, None]
@@ -127,13 +127,13 @@ class _IslandLayout:
         return held
 
 
-def _sort_moves(source: Column, target: Column, start: Column, stop: Column, adds: bool = False) -> Moves:
+def _sort_moves(source: IntArray, target: IntArray, start: IntArray, stop: IntArray, adds: bool = False) -> Moves:
     """Return transfers sorted so that those between the same two ranks form one message."""
     order = np.lexsort((start, target, source))
     return Moves(source[order], target[order], start[order], stop[order], adds)
 
 
-def _reduce_within(shape: _IslandLayout, cut: Column) -> Phase:
+def _reduce_within(shape: _IslandLayout, cut: IntArray) -> Phase:
     """Return the ring reduce-scatter within each island, which leaves each chunk's partial sum on its proxy."""
     size = shape.size[:, None]
     send_step = (shape.place[:, None] - 1 - shape.place[None, :] % size) % size
@@ -146,7 +146,7 @@ def _reduce_within(shape: _IslandLayout, cut: Column) -> Phase:
     return Phase(int(shape.size.max()) - 1, moves)
 
 
-def _reduce_between(shape: _IslandLayout, cut: Column) -> Phase:
+def _reduce_between(shape: _IslandLayout, cut: IntArray) -> Phase:
     """Return the ring reduce-scatter across islands, which passes each chunk through its proxies to its owner."""
     chunk = np.arange(shape.members)
 
@@ -157,7 +157,7 @@ def _reduce_between(shape: _IslandLayout, cut: Column) -> Phase:
     return Phase(shape.count - 1, moves)
 
 
-def _scatter_from(root: int, shape: _IslandLayout, cut: Column) -> Phase:
+def _scatter_from(root: int, shape: _IslandLayout, cut: IntArray) -> Phase:
     """Return the step in which the root sends each chunk to that chunk's proxy on the root's island."""
     target = shape.proxy[shape.island[root]]
     chunk = np.flatnonzero(target != root)
@@ -168,7 +168,7 @@ def _scatter_from(root: int, shape: _IslandLayout, cut: Column) -> Phase:
     return Phase(1 if len(chunk) else 0, moves)
 
 
-def _broadcast_between(root: int, shape: _IslandLayout, cut: Column) -> Phase:
+def _broadcast_between(root: int, shape: _IslandLayout, cut: IntArray) -> Phase:
     """Return the binomial-tree broadcast from the proxies on the root's island to those on all other islands."""
     chunk = np.arange(shape.members)
 
@@ -182,7 +182,7 @@ def _broadcast_between(root: int, shape: _IslandLayout, cut: Column) -> Phase:
     return Phase(tree_depth(shape.count), moves)
 
 
-def _exchange_within(shape: _IslandLayout, cut: Column) -> Phase:
+def _exchange_within(shape: _IslandLayout, cut: IntArray) -> Phase:
     """Return the first all-to-all phase, in which each rank sends its chunk for rank d to d's local proxy."""
     origin, destination = (grid.ravel() for grid in np.indices((shape.members, shape.members)))
     proxy = shape.proxy[shape.island[origin], destination]
@@ -198,7 +198,7 @@ def _exchange_within(shape: _IslandLayout, cut: Column) -> Phase:
     return Phase(int(shape.size.max()) - 1, moves)
 
 
-def _exchange_between(shape: _IslandLayout, cut: Column) -> Phase:
+def _exchange_between(shape: _IslandLayout, cut: IntArray) -> Phase:
     """Return the second all-to-all phase, in which proxies forward chunks to their destinations, island by island."""
     origin, destination = (grid.ravel() for grid in np.indices((shape.members, shape.members)))
     proxy = shape.proxy[shape.island[origin], destination]

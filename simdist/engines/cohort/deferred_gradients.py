@@ -21,23 +21,23 @@ from typing import Any, TypeAlias
 import torch
 from torch import Tensor
 
-from simdist.engines.codec_costs import Sent
-from simdist.engines.cohort.gradients import Chunk, Sizes, WorkerGradients
+from simdist.engines.codec_costs import PayloadSize
+from simdist.engines.cohort.gradients import ChunkSizer, GradientChunk, WorkerGradients
 from simdist.engines.collective_ops import TreeSum
-from simdist.engines.payload_encoding import Coder, Members
+from simdist.engines.payload_encoding import GroupRanks, RequestCodec
 from simdist.program import MeshShape
 from simdist.program.objective import Objective, Params
 from simdist.program.requests import Reduce, ReduceScatter
-from simdist.program.worker import Pack, Use
+from simdist.program.worker import PackFn, UsageHint
 
-Sum: TypeAlias = "Reduce | ReduceScatter"
-#: Returns the :class:`Coder` for a request in the current step.
-CoderFor: TypeAlias = Callable[[Any], Coder]
+SumRequest: TypeAlias = "Reduce | ReduceScatter"
+#: Returns the :class:`RequestCodec` for a request in the current step.
+CoderFor: TypeAlias = Callable[[Any], RequestCodec]
 _LEAD = {"replicas": 0, "shards": 1}
 
 
 @dataclass(eq=False)
-class Deferred:
+class DeferredValue:
     """A lazily computed per-worker value: a packed gradient buffer or the loss. Results are cached on the handle.
 
     Attributes:
@@ -48,9 +48,9 @@ class Deferred:
     """
 
     owner: DeferredGradients
-    pack: Pack | None
-    use: Use
-    sums: dict[tuple[Any, ...], tuple[Tensor, Sent]] = field(default_factory=dict)
+    pack: PackFn | None
+    use: UsageHint
+    sums: dict[tuple[Any, ...], tuple[Tensor, PayloadSize]] = field(default_factory=dict)
     own: Tensor | None = None
 
     @property
@@ -59,18 +59,18 @@ class Deferred:
             return torch.promote_types(self.owner.dtype, torch.float32)
         return self.owner.dtype
 
-    def summed(self, request: Sum, coder_for: CoderFor) -> tuple[Tensor, Sent]:
+    def sum_for(self, request: SumRequest, coder_for: CoderFor) -> tuple[Tensor, PayloadSize]:
         """Return the full sum for ``request`` and the size of one worker's payload.
 
         The reduced axis is kept with size one. The sum has the codec's accumulation dtype.
         """
-        return self.owner.summed(self, request, coder_for)
+        return self.owner.compute_sum(self, request, coder_for)
 
     def realize(self) -> Tensor:
         """Materialize the per-worker values, ``[R, F, ...]``."""
-        return self.owner.realized(self)
+        return self.owner.materialize(self)
 
-    def of(self, chunk: Chunk) -> Tensor:
+    def for_chunk(self, chunk: GradientChunk) -> Tensor:
         """Return this value for one chunk of workers."""
         return chunk.losses if self.pack is None else self.pack(chunk.gradients)
 
@@ -91,7 +91,7 @@ class DeferredGradients:
         objective: Objective,
         params: Params,
         buffers: Params,
-        sizes: Sizes,
+        sizes: ChunkSizer,
         places: dict[str, int] | None = None,
     ) -> None:
         self.mesh = mesh
@@ -99,16 +99,16 @@ class DeferredGradients:
         self._has_buffers = bool(buffers)
         self._places = places or dict.fromkeys(("replicas", "shards", "workers"), 0)
         # Weak references, so that values whose handles were dropped are neither computed nor stored.
-        self._registered: list[weakref.ref[Deferred]] = []
+        self._registered: list[weakref.ref[DeferredValue]] = []
         self._started = False
         self._mean_loss: Tensor | None = None
         self.dtype = self._work.dtype
 
-    def packed(self, pack: Pack, use: Use = None) -> Deferred:
+    def packed(self, pack: PackFn, use: UsageHint = None) -> DeferredValue:
         """Register a linear function of the gradients, which must address dimensions by negative indices."""
         return self._register(pack, use)
 
-    def loss(self) -> Deferred:
+    def loss(self) -> DeferredValue:
         return self._register(None, None)
 
     def buffers(self) -> Params:
@@ -116,37 +116,39 @@ class DeferredGradients:
         if not self._has_buffers:
             return {}
         workers = range(self.mesh.workers)
-        if any(worker not in self._work.after for worker in workers):
+        if any(worker not in self._work.updated_buffers for worker in workers):
             self._pass_over("workers", {}, [])
         grid = (self.mesh.replicas, self.mesh.shards)
-        per_worker = [self._work.after[worker] for worker in workers]
+        per_worker = [self._work.updated_buffers[worker] for worker in workers]
         return {
             name: torch.stack([buffers[name] for buffers in per_worker]).unflatten(0, grid) for name in per_worker[0]
         }
 
-    def _register(self, pack: Pack | None, use: Use) -> Deferred:
+    def _register(self, pack: PackFn | None, use: UsageHint) -> DeferredValue:
         assert not self._started, "all values must be packed before the first one is computed"
-        handle = Deferred(self, pack, use)
+        handle = DeferredValue(self, pack, use)
         self._registered.append(weakref.ref(handle))
         return handle
 
-    def _live_handles(self) -> Iterable[Deferred]:
+    def _live_handles(self) -> Iterable[DeferredValue]:
         return (handle for ref in self._registered if (handle := ref()) is not None)
 
-    def summed(self, handle: Deferred, request: Sum, coder_for: CoderFor) -> tuple[Tensor, Sent]:
-        """See :meth:`Deferred.summed`."""
+    def compute_sum(
+        self, handle: DeferredValue, request: SumRequest, coder_for: CoderFor
+    ) -> tuple[Tensor, PayloadSize]:
+        """See :meth:`DeferredValue.sum_for`."""
         coder = coder_for(request)
         is_diagnostic = coder.codec is None and request.axis.name == "workers"
         if handle.pack is None and is_diagnostic and self._mean_loss is not None:
             # Any earlier pass has already computed the mean loss.
             total = self._mean_loss * self.mesh.workers
-            return total[None, None], Sent.of(total, 0, total.nbytes)
+            return total[None, None], PayloadSize.of(total, 0, total.nbytes)
         if (key := _key(coder)) not in handle.sums:
             served = {handle: coder}
             for other in self._live_handles():
                 if isinstance(other.use, (Reduce, ReduceScatter)):
                     other_coder = coder_for(other.use)
-                elif other.use is None and other.pack is not None and coder.reads_numbers_only:
+                elif other.use is None and other.pack is not None and coder.is_elementwise_deterministic:
                     # No hint was given, so assume the same reduction as this request.
                     other_coder = coder
                 else:
@@ -158,8 +160,8 @@ class DeferredGradients:
             )
         return handle.sums[key]
 
-    def realized(self, handle: Deferred) -> Tensor:
-        """See :meth:`Deferred.realize`."""
+    def materialize(self, handle: DeferredValue) -> Tensor:
+        """See :meth:`DeferredValue.realize`."""
         if handle.own is None:
             self._pass_over(
                 "workers", {}, [h for h in self._live_handles() if h.use in (None, "own") and h.own is None]
@@ -169,35 +171,35 @@ class DeferredGradients:
         assert handle.own is not None
         return handle.own
 
-    def _pass_over(self, axis: str, served: dict[Deferred, Coder], whole: list[Deferred]) -> None:
+    def _pass_over(self, axis: str, served: dict[DeferredValue, RequestCodec], whole: list[DeferredValue]) -> None:
         """Compute all gradients once, summing ``served`` over ``axis`` and materializing ``whole`` per worker."""
         self._started = True
         groups = list(dict.fromkeys(self.mesh.group(axis, worker) for worker in range(self.mesh.workers)))
         lossless = all(coder.codec is None or coder.codec.lossless(self._work.dtype) for coder in served.values())
-        joined = self._work.objective.joins and lossless and not whole and self._work.agree(axis)
+        joined = self._work.objective.joins and lossless and not whole and self._work.params_identical(axis)
         losses = []
-        totals: dict[Deferred, Tensor] = {}
-        sent: dict[Deferred, Sent] = {}
+        totals: dict[DeferredValue, Tensor] = {}
+        sent: dict[DeferredValue, PayloadSize] = {}
         for group_index, group in enumerate(groups):
             if joined:
-                chunk = self._work.joined(group)
+                chunk = self._work.compute_summed(group)
                 losses.append(chunk.losses)
                 for handle, coder in served.items():
-                    value = handle.of(chunk)
+                    value = handle.for_chunk(chunk)
                     _store_sum(totals, handle, group_index, len(groups), value)
-                    _, sent[handle] = coder.contribution(value, Members([0]))
+                    _, sent[handle] = coder.contribution(value, GroupRanks([0]))
                 continue
             trees = {handle: TreeSum(len(group)) for handle in served}
             offset = 0
-            for chunk in self._work.apart(group):
+            for chunk in self._work.iter_per_worker(group):
                 losses.append(chunk.losses.sum(0))
                 positions = range(offset, offset + len(chunk.losses))
                 for handle, coder in served.items():
                     ranks = range(positions.start + self._places[axis], positions.stop + self._places[axis])
-                    value, sent[handle] = coder.contribution(handle.of(chunk), Members(ranks, 1, 0))
+                    value, sent[handle] = coder.contribution(handle.for_chunk(chunk), GroupRanks(ranks, 1, 0))
                     trees[handle].add(value)
                 for handle in whole:
-                    self._store_per_worker(handle, [group[i] for i in positions], handle.of(chunk))
+                    self._store_per_worker(handle, [group[i] for i in positions], handle.for_chunk(chunk))
                 offset = positions.stop
             for handle, tree in trees.items():
                 _store_sum(totals, handle, group_index, len(groups), tree.total())
@@ -205,14 +207,16 @@ class DeferredGradients:
         for handle, coder in served.items():
             handle.sums[_key(coder)] = totals.pop(handle).unsqueeze(_LEAD.get(axis, 1)), sent[handle]
 
-    def _store_per_worker(self, handle: Deferred, workers: list[int], values: Tensor) -> None:
+    def _store_per_worker(self, handle: DeferredValue, workers: list[int], values: Tensor) -> None:
         if handle.own is None:
             grid = (self.mesh.replicas, self.mesh.shards)
             handle.own = values.new_empty((*grid, *values.shape[1:]))
         handle.own.flatten(0, 1)[workers] = values
 
 
-def _store_sum(totals: dict[Deferred, Tensor], handle: Deferred, number: int, groups: int, total: Tensor) -> None:
+def _store_sum(
+    totals: dict[DeferredValue, Tensor], handle: DeferredValue, number: int, groups: int, total: Tensor
+) -> None:
     """Store one group's sum in a preallocated tensor for all groups, which avoids a large concatenation."""
     if groups == 1:
         totals[handle] = total.unsqueeze(0)
@@ -222,10 +226,10 @@ def _store_sum(totals: dict[Deferred, Tensor], handle: Deferred, number: int, gr
     totals[handle][number] = total
 
 
-def _key(coder: Coder) -> tuple[Any, ...]:
+def _key(coder: RequestCodec) -> tuple[Any, ...]:
     """Return the cache key of a sum: everything except the values that affects its result."""
     request = coder.request
     codec = coder.codec.label if coder.codec else ""
-    if coder.reads_numbers_only:
+    if coder.is_elementwise_deterministic:
         return request.axis.name, codec
     return request.axis.name, codec, type(request), getattr(request, "dim", None), request.label

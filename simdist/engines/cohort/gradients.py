@@ -17,19 +17,29 @@ import torch
 from torch import Tensor
 from torch.utils._pytree import tree_leaves, tree_map
 
-from simdist.engines.forward_backward import add, backward, complete, divided, leaves_of, passed, summed, told, wide
+from simdist.engines.forward_backward import (
+    accumulate_gradient,
+    append_usage_flags,
+    compute_gradients,
+    fill_missing_gradients,
+    make_autograd_leaves,
+    run_micro_batch,
+    scale_for_accumulation,
+    sum_losses,
+    upcast_loss,
+)
 from simdist.errors import RunError
 from simdist.program import MeshShape
 from simdist.program.objective import MicroBatch, Objective, Params
 
 #: Activation budget in bytes for one concatenated backward pass. Matmuls reach full speed well below it.
-JOINED_BYTES = 128 * 2**20
+CONCAT_BYTES = 128 * 2**20
 #: Memory budget in bytes for one vmap chunk. For a 1M-parameter decoder with 128 tokens per worker, vmap over 8 workers
 #: took 0.91 times as long as separate passes. With 1,024 tokens it was at least 1/7 slower at every chunk size.
 VMAP_BYTES = 128 * 2**20
 
 
-class Sizes:
+class ChunkSizer:
     """The policy for how many workers' gradients are computed at a time.
 
     Args:
@@ -40,14 +50,14 @@ class Sizes:
         self.chunk = chunk
         self._kept: dict[tuple[Any, ...], int] = {}
 
-    def kept(self, objective: Objective, params: Params, micro: MicroBatch) -> int:
+    def activation_bytes(self, objective: Objective, params: Params, micro: MicroBatch) -> int:
         """Return the bytes that a forward pass saves for backward, excluding parameters.
 
         The result is cached by batch shapes and dtypes, which are the same for all workers of a cohort.
         """
         signature = tuple((x.shape, x.dtype) for x in tree_leaves(micro.data) if isinstance(x, Tensor))
         if signature not in self._kept:
-            leaves = leaves_of(objective, params)
+            leaves = make_autograd_leaves(objective, params)
             param_storages = {x.untyped_storage().data_ptr() for x in leaves.values()}
             saved: dict[int, int] = {}
 
@@ -64,18 +74,18 @@ class Sizes:
             del value
         return self._kept[signature]
 
-    def joined(self, kept: int) -> int:
+    def concat_chunk_size(self, kept: int) -> int:
         """Return the number of workers whose batches are concatenated in one pass."""
-        return self.chunk or max(1, JOINED_BYTES // max(1, kept))
+        return self.chunk or max(1, CONCAT_BYTES // max(1, kept))
 
-    def apart(self, kept: int, params: Params) -> int:
+    def vmap_chunk_size(self, kept: int, params: Params) -> int:
         """Return the number of workers per ``vmap`` call. One means a plain pass without ``vmap``."""
         size = sum(x.numel() * x.element_size() for x in params.values())
         # Three copies: the gradients, their packed buffer and the encoder's output.
         return self.chunk or max(1, VMAP_BYTES // (kept + 3 * size))
 
 
-class Chunk(NamedTuple):
+class GradientChunk(NamedTuple):
     """Gradients and losses for a chunk of workers: either per worker, ``[count, ...]``, or summed over the chunk."""
 
     gradients: Params
@@ -90,12 +100,14 @@ class WorkerGradients:
         buffers: Model buffers, with the same leading axes.
 
     Attributes:
-        after: Updated model buffers of the workers whose passes have run.
+        updated_buffers: Updated model buffers of the workers whose passes have run.
     """
 
-    def __init__(self, mesh: MeshShape, objective: Objective, params: Params, buffers: Params, sizes: Sizes) -> None:
+    def __init__(
+        self, mesh: MeshShape, objective: Objective, params: Params, buffers: Params, sizes: ChunkSizer
+    ) -> None:
         self.objective = objective
-        self.after: dict[int, Params] = {}
+        self.updated_buffers: dict[int, Params] = {}
         self._mesh = mesh
         self._params = params
         self._buffers = buffers
@@ -104,65 +116,68 @@ class WorkerGradients:
     @property
     def dtype(self) -> torch.dtype:
         """The dtype of the gradients."""
-        return self.objective.accumulates or next(iter(self._params.values())).dtype
+        return self.objective.accumulation_dtype or next(iter(self._params.values())).dtype
 
-    def agree(self, axis: str) -> bool:
+    def params_identical(self, axis: str) -> bool:
         """Return whether all ranks of each group along ``axis`` have identical parameters."""
         return all(
             (axis == "replicas" or x.shape[1] == 1) and (axis == "shards" or x.shape[0] == 1)
             for x in self._params.values()
         )
 
-    def joined(self, workers: Sequence[int]) -> Chunk:
+    def compute_summed(self, workers: Sequence[int]) -> GradientChunk:
         """Return the summed gradients and loss of workers with identical parameters, by concatenating batches."""
         assert self.objective.joins
         assert not self._buffers, "batches cannot be concatenated if the model updates buffers"
         params = self._at_worker(self._params, workers[0])
         total: Params = {}
         losses = []
-        for first in range(0, len(workers), step := self._sizes.joined(self._kept(workers[0]))):
+        for first in range(0, len(workers), step := self._sizes.concat_chunk_size(self._kept(workers[0]))):
             members = workers[first : first + step]
             for micro_index, micro in enumerate(self._joined_batches(members)):
-                if self.objective.audited:
+                if self.objective.verify_joins:
                     self._verify_joined_loss(params, members, micro_index, micro)
                 # Each worker's loss is a mean over its examples, and all workers have equal batch sizes.
-                result = passed(self.objective, params, {}, micro, len(members))
-                losses.append(wide(result.loss))
+                result = run_micro_batch(self.objective, params, {}, micro, len(members))
+                losses.append(upcast_loss(result.loss))
                 for name, grad in result.gradients.items():
-                    add(total, name, grad, self.objective)
-        return Chunk(complete(total, self.objective, params), told(summed(losses), total, self.objective))
+                    accumulate_gradient(total, name, grad, self.objective)
+        return GradientChunk(
+            fill_missing_gradients(total, self.objective, params),
+            append_usage_flags(sum_losses(losses), total, self.objective),
+        )
 
-    def apart(self, workers: Sequence[int]) -> Iterator[Chunk]:
+    def iter_per_worker(self, workers: Sequence[int]) -> Iterator[GradientChunk]:
         """Yield per-worker gradients in order, one chunk at a time."""
         step = 1
         if self.objective.vectorises:
             kept = self._kept(workers[0])
-            step = self._sizes.apart(kept, self._at_worker(self._params, workers[0]))
+            step = self._sizes.vmap_chunk_size(kept, self._at_worker(self._params, workers[0]))
         for first in range(0, len(workers), step):
             members = workers[first : first + step]
             yield self._single(members[0]) if len(members) == 1 else self._by_vmap(members)
 
-    def _single(self, worker: int) -> Chunk:
+    def _single(self, worker: int) -> GradientChunk:
         params, buffers = (self._at_worker(values, worker) for values in (self._params, self._buffers))
-        result = backward(self.objective, params, buffers, worker)
-        self.after[worker] = result.buffers
+        result = compute_gradients(self.objective, params, buffers, worker)
+        self.updated_buffers[worker] = result.buffers
         gradients = {name: x.unsqueeze(0) for name, x in result.gradients.items()}
-        return Chunk(gradients, result.loss.unsqueeze(0))
+        return GradientChunk(gradients, result.loss.unsqueeze(0))
 
-    def _by_vmap(self, workers: Sequence[int]) -> Chunk:
+    def _by_vmap(self, workers: Sequence[int]) -> GradientChunk:
         per_worker = {name: x.shape[0] * x.shape[1] > 1 for name, x in self._params.items()}
         params = {
             name: torch.stack([self._at(x, worker) for worker in workers]) if per_worker[name] else x[0, 0]
             for name, x in self._params.items()
         }
-        trainable = {name: x for name, x in params.items() if self.objective.differentiates(name)}
+        trainable = {name: x for name, x in params.items() if self.objective.requires_grad(name)}
         frozen = {name: x for name, x in params.items() if name not in trainable}
         dims = [{name: 0 if per_worker[name] else None for name in part} for part in (trainable, frozen)]
 
         def loss(trainable: Params, frozen: Params, data: tuple[Tensor, ...]) -> Tensor:
             # Vectorized passes use no random numbers, so any worker's RNG key works.
             value, _ = self.objective.run({**trainable, **frozen}, {}, MicroBatch(data, batches[0][0].draw))
-            return divided(value, self.objective)
+            return scale_for_accumulation(value, self.objective)
 
         batches = [self.objective.batches(worker) for worker in workers]
         grad_and_loss = torch.func.vmap(torch.func.grad_and_value(loss), in_dims=(*dims, 0))
@@ -171,10 +186,10 @@ class WorkerGradients:
         for micros in zip(*batches, strict=True):
             data = tuple(torch.stack(parts) for parts in zip(*(micro.data for micro in micros), strict=True))
             gradients, values = grad_and_loss(trainable, frozen, data)
-            losses.append(wide(values))
+            losses.append(upcast_loss(values))
             for name, grad in gradients.items():
-                add(total, name, grad, self.objective)
-        return Chunk(total, summed(losses))
+                accumulate_gradient(total, name, grad, self.objective)
+        return GradientChunk(total, sum_losses(losses))
 
     def _loss(self, params: Params, micro: MicroBatch) -> Tensor:
         with self.objective.around(micro.draw):
@@ -208,7 +223,7 @@ class WorkerGradients:
     def _kept(self, worker: int) -> int:
         if self._sizes.chunk is not None:
             return 0
-        return self._sizes.kept(
+        return self._sizes.activation_bytes(
             self.objective, self._at_worker(self._params, worker), self.objective.batches(worker)[0]
         )
 

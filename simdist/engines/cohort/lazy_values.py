@@ -1,7 +1,7 @@
 """Lazy inputs to a cohort's collectives, materialized a few process groups at a time.
 
 A program issues many requests at once, and the data that all workers send can be several times larger than their state.
-A :class:`Lazy` value is therefore computed in pieces, only when its collective executes.
+A :class:`LazyValue` value is therefore computed in pieces, only when its collective executes.
 """
 
 from __future__ import annotations
@@ -19,17 +19,17 @@ PIECE_BYTES = 64 * 2**20
 
 
 @dataclass(frozen=True, eq=False)
-class Lazy:
+class LazyValue:
     """An unevaluated call ``function(*operands)``. Each operand has shape ``[R or 1, F or 1, ...]``."""
 
     function: Callable[..., Tensor]
     operands: tuple[Tensor, ...]
 
-    def whole(self) -> Tensor:
+    def materialize(self) -> Tensor:
         """Evaluate the whole value, ``[R or 1, F or 1, ...]``."""
         return self.function(*self.operands)
 
-    def by_pieces(self, axis: int, use: Callable[[Tensor], T]) -> list[T]:
+    def map_pieces(self, axis: int, use: Callable[[Tensor], T]) -> list[T]:
         """Evaluate the value in pieces along the leading ``axis`` and return ``use(piece)`` for each, in order.
 
         The first piece covers one index of the axis, and its size in bytes determines the length of later pieces.

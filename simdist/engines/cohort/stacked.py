@@ -15,23 +15,23 @@ from torch import Tensor
 
 from simdist.codecs import payload_bytes
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, SleepOp, StepOps
-from simdist.engines.codec_costs import Sent
-from simdist.engines.codec_selection import COLLECTIVES, Wiring, describe_local
-from simdist.engines.cohort.deferred_gradients import Deferred, DeferredGradients
-from simdist.engines.cohort.gradients import Sizes
-from simdist.engines.cohort.lazy_values import Lazy
+from simdist.engines.codec_costs import PayloadSize
+from simdist.engines.codec_selection import COLLECTIVES, WireCodecs, describe_local
+from simdist.engines.cohort.deferred_gradients import DeferredGradients, DeferredValue
+from simdist.engines.cohort.gradients import ChunkSizer
+from simdist.engines.cohort.lazy_values import LazyValue
 from simdist.engines.collective_ops import (
     stacked_all_to_all,
     stacked_chunks,
     stacked_gather,
     stacked_sum,
 )
-from simdist.engines.forward_backward import judged
-from simdist.engines.lockstep import Resolver, in_phases
-from simdist.engines.payload_encoding import Coder, Members
+from simdist.engines.forward_backward import evaluate_batches
+from simdist.engines.lockstep import Resolver, group_by_phase
+from simdist.engines.payload_encoding import GroupRanks, RequestCodec
 from simdist.errors import ProgramError
 from simdist.program import Axis, Mesh, MeshShape, Worker
-from simdist.program.objective import Judge, Objective, Params
+from simdist.program.objective import Objective, Params, ValidationFn
 from simdist.program.requests import (
     AllGather,
     AllToAll,
@@ -42,13 +42,13 @@ from simdist.program.requests import (
 )
 from simdist.program.worker import WorkerOps
 
-LEAD = {"replicas": 0, "shards": 1}
+LEADING_DIMS = {"replicas": 0, "shards": 1}
 
 
 class StackedResolver(Resolver):
     """A resolver that executes collectives as tensor operations over the leading worker axes."""
 
-    def __init__(self, mesh: MeshShape, wiring: Wiring) -> None:
+    def __init__(self, mesh: MeshShape, wiring: WireCodecs) -> None:
         self.mesh = mesh
         self.wiring = wiring
 
@@ -65,37 +65,37 @@ class StackedResolver(Resolver):
             else:
                 ops.append((describe_local(request),))
                 answers.append(None)
-        return [tuple(answers)], in_phases(ops)
+        return [tuple(answers)], group_by_phase(ops)
 
-    def coder_for(self, request: Collective) -> Coder:
-        """Return the :class:`Coder` for ``request`` in the current step."""
+    def coder_for(self, request: Collective) -> RequestCodec:
+        """Return the :class:`RequestCodec` for ``request`` in the current step."""
         return self.wiring.coder(request, self.step)
 
-    def collective(self, request: Collective, coder: Coder) -> tuple[Tensor, Sent]:
+    def collective(self, request: Collective, coder: RequestCodec) -> tuple[Tensor, PayloadSize]:
         """Execute one collective and return its result and the size of one worker's payload."""
-        if isinstance(request.tensor, Lazy):
+        if isinstance(request.tensor, LazyValue):
             return self._by_pieces(request, request.tensor, coder)
         if request.axis.name == "workers":
             return self._over_workers(request, coder)
-        return self._along(LEAD[request.axis.name], request, coder)
+        return self._along(LEADING_DIMS[request.axis.name], request, coder)
 
-    def _by_pieces(self, request: Collective, x: Lazy, coder: Coder) -> tuple[Tensor, Sent]:
+    def _by_pieces(self, request: Collective, x: LazyValue, coder: RequestCodec) -> tuple[Tensor, PayloadSize]:
         """Execute a collective on a lazy input, a few independent process groups at a time."""
         if request.axis.name == "workers":
-            return self._over_workers(replace(request, tensor=x.whole()), coder)
-        axis = LEAD[request.axis.name]
-        results = x.by_pieces(1 - axis, lambda piece: self._along(axis, replace(request, tensor=piece), coder))
+            return self._over_workers(replace(request, tensor=x.materialize()), coder)
+        axis = LEADING_DIMS[request.axis.name]
+        results = x.map_pieces(1 - axis, lambda piece: self._along(axis, replace(request, tensor=piece), coder))
         answers = [answer for answer, _ in results]
         return answers[0] if len(answers) == 1 else torch.cat(answers, 1 - axis), results[0][1]
 
-    def _along(self, axis: int, request: Collective, coder: Coder) -> tuple[Tensor, Sent]:
+    def _along(self, axis: int, request: Collective, coder: RequestCodec) -> tuple[Tensor, PayloadSize]:
         """Execute a collective over the ranks along one leading worker axis."""
         size = request.axis.size
-        members = Members(range(size), 2, axis)
+        members = GroupRanks(range(size), 2, axis)
         x = request.tensor
-        if isinstance(x, Deferred):
+        if isinstance(x, DeferredValue):
             if isinstance(request, (Reduce, ReduceScatter)) and x.own is None:
-                summed, sent = x.summed(request, self.coder_for)
+                summed, sent = x.sum_for(request, self.coder_for)
                 return self._reduced(request, summed.to(x.dtype), coder, axis), sent
             x = x.realize()
         if isinstance(request, (Reduce, ReduceScatter)):
@@ -108,38 +108,38 @@ class StackedResolver(Resolver):
             arrived = coder.decode(payload, slices.shape[3:], x.dtype, members).movedim(2, request.split_dim - 1)
             arrived = arrived.flatten(request.split_dim - 1, request.split_dim)
             answer = stacked_all_to_all(arrived, request.split_dim, request.concat_dim, size, axis)
-            return answer, Sent.of(x, 2, payload_bytes(payload, copies(payload[0])))
+            return answer, PayloadSize.of(x, 2, payload_bytes(payload, count_stacked_values(payload[0])))
         payload = coder.encode(x, members)
         decoded = coder.decode(payload, x.shape[2:], x.dtype, members)
-        sent = Sent.of(x, 2, payload_bytes(payload, copies(payload[0])))
+        sent = PayloadSize.of(x, 2, payload_bytes(payload, count_stacked_values(payload[0])))
         if isinstance(request, AllGather):
             return stacked_gather(decoded, request.dim, size, axis), sent
         return decoded.narrow(axis, request.root if decoded.shape[axis] > 1 else 0, 1), sent
 
-    def _reduced(self, request: Reduce | ReduceScatter, total: Tensor, coder: Coder, axis: int) -> Tensor:
+    def _reduced(self, request: Reduce | ReduceScatter, total: Tensor, coder: RequestCodec, axis: int) -> Tensor:
         if request.mean:
             total = total / request.axis.size
         if isinstance(request, ReduceScatter):
             return stacked_chunks(total, request.dim, request.axis.size, axis)
-        return coder.total(total, lead=2)
+        return coder.finalize_sum(total, lead=2)
 
-    def _over_workers(self, request: Collective, coder: Coder) -> tuple[Tensor, Sent]:
+    def _over_workers(self, request: Collective, coder: RequestCodec) -> tuple[Tensor, PayloadSize]:
         """Execute a collective over all workers by flattening the two leading axes."""
         x = request.tensor
-        if isinstance(x, Deferred):
+        if isinstance(x, DeferredValue):
             if isinstance(request, Reduce) and x.own is None:
-                summed, sent = x.summed(request, self.coder_for)
+                summed, sent = x.sum_for(request, self.coder_for)
                 return self._reduced(request, summed.to(x.dtype), coder, 1), sent
             x = x.realize()
         flat = x.expand(self.mesh.replicas, self.mesh.shards, *x.shape[2:]).flatten(0, 1).unsqueeze(0)
         inner = replace(request, tensor=flat)
-        answer, sent = self._along(LEAD["shards"], inner, replace(coder, request=inner))
+        answer, sent = self._along(LEADING_DIMS["shards"], inner, replace(coder, request=inner))
         if answer.shape[1] > 1:
             answer = answer.unflatten(1, (self.mesh.replicas, self.mesh.shards)).squeeze(0)
         return answer, sent
 
 
-def copies(x: Tensor) -> int:
+def count_stacked_values(x: Tensor) -> int:
     """Return the number of per-worker values stored in a cohort tensor."""
     return x.shape[0] * x.shape[1]
 
@@ -149,7 +149,7 @@ class StackedOps(WorkerOps):
 
     def __init__(self, mesh: MeshShape, chunk: int | None) -> None:
         self.mesh = mesh
-        self.sizes = Sizes(chunk)
+        self.sizes = ChunkSizer(chunk)
         #: Rank of the cohort's first worker on each axis.
         self.places = dict.fromkeys(("replicas", "shards", "workers"), 0)
 
@@ -163,28 +163,28 @@ class StackedOps(WorkerOps):
 
     def plain(self, params: Params) -> Params:
         for name, x in params.items():
-            if copies(x) != 1:
+            if count_stacked_values(x) != 1:
                 raise ProgramError(f"expected one value of {name!r} for all workers, got leading axes {x.shape[:2]}")
         return {name: x[0, 0] for name, x in params.items()}
 
     def own_bytes(self, x: Tensor) -> int:
         # A tensor without worker axes, such as a step counter, counts in full for every worker.
-        return x.numel() // max(1, copies(x) if x.ndim >= 2 else 1) * x.element_size()
+        return x.numel() // max(1, count_stacked_values(x) if x.ndim >= 2 else 1) * x.element_size()
 
     def gradients(self, objective: Objective, params: Params, buffers: Params) -> DeferredGradients:
         return DeferredGradients(self.mesh, objective, params, buffers, self.sizes, self.places)
 
-    def lazily(self, function: Callable[..., Tensor], *operands: Tensor) -> Lazy:
-        return Lazy(function, operands)
+    def lazily(self, function: Callable[..., Tensor], *operands: Tensor) -> LazyValue:
+        return LazyValue(function, operands)
 
-    def evaluate(self, judge: Judge, params: Params, buffers: Params, batches: Sequence[Any]) -> Tensor:
+    def evaluate(self, judge: ValidationFn, params: Params, buffers: Params, batches: Sequence[Any]) -> Tensor:
         return self._in_the_first(judge, params, buffers, batches, range(len(batches)))
 
     def _in_the_first(
-        self, judge: Judge, params: Params, buffers: Params, batches: Sequence[Any], mine: Iterable[int]
+        self, judge: ValidationFn, params: Params, buffers: Params, batches: Sequence[Any], mine: Iterable[int]
     ) -> Tensor:
         """Evaluate the batches ``mine`` and assign their losses to the first worker, so that the sum is exact."""
-        losses = judged(judge, self.plain(params), self.plain(buffers), batches, mine)
+        losses = evaluate_batches(judge, self.plain(params), self.plain(buffers), batches, mine)
         grid = losses.new_zeros((self.mesh.replicas, self.mesh.shards, len(losses)))
         grid[0, 0] = losses
         return grid
@@ -193,23 +193,23 @@ class StackedOps(WorkerOps):
         raise ProgramError("a stacked cohort has no single workers; run programs that need alone() on engine 'inline'")
 
     def realize(self, x: Any) -> Tensor:
-        return x.realize() if isinstance(x, Deferred) else x
+        return x.realize() if isinstance(x, DeferredValue) else x
 
 
-def cohort(mesh: MeshShape, seed: int, chunk: int | None = None) -> Worker:
+def make_cohort_worker(mesh: MeshShape, seed: int, chunk: int | None = None) -> Worker:
     """Return a :class:`Worker` handle that represents all workers of ``mesh`` at once."""
 
     def axis(name: str) -> Axis:
         size = mesh.size(name)
         if name == "workers":
-            return Axis(name, size, None, refuse_share)
-        lead = LEAD[name]
+            return Axis(name, size, None, reject_share)
+        lead = LEADING_DIMS[name]
         return Axis(name, size, None, lambda x, dim: stacked_chunks(x, dim, size, lead))
 
     axes = Mesh(axis("replicas"), axis("shards"), axis("workers"))
     return Worker(None, mesh.workers, axes, seed, StackedOps(mesh, chunk))
 
 
-def refuse_share(x: Any, dim: int) -> Any:
+def reject_share(x: Any, dim: int) -> Any:
     """Reject ``share`` on the ``workers`` axis, which has no leading dimension of its own."""
     raise ProgramError("share() works on the axes 'replicas' and 'shards'; got axis 'workers'")

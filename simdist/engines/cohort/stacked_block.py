@@ -15,23 +15,23 @@ import torch
 from torch import Tensor
 
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, SleepOp, StepOps
-from simdist.engines.block_collectives import JointRequest, LocalGroups
-from simdist.engines.codec_selection import COLLECTIVES, Wiring, describe_local
-from simdist.engines.cohort.deferred_gradients import Deferred, DeferredGradients
-from simdist.engines.cohort.lazy_values import Lazy
-from simdist.engines.cohort.stacked import LEAD, StackedOps, StackedResolver, refuse_share
+from simdist.engines.block_collectives import BlockCollective, LocalGroups
+from simdist.engines.codec_selection import COLLECTIVES, WireCodecs, describe_local
+from simdist.engines.cohort.deferred_gradients import DeferredGradients, DeferredValue
+from simdist.engines.cohort.lazy_values import LazyValue
+from simdist.engines.cohort.stacked import LEADING_DIMS, StackedOps, StackedResolver, reject_share
 from simdist.engines.collective_ops import stacked_chunks
 from simdist.engines.ipc.base import Exchange
-from simdist.engines.ipc.desync_check import END, Topic
-from simdist.engines.lockstep import Resolver, in_phases, swap_parts
-from simdist.engines.payload_encoding import Coder
+from simdist.engines.ipc.desync_check import END_OF_STEP, WaveHeader
+from simdist.engines.lockstep import Resolver, exchange_collectives, group_by_phase
+from simdist.engines.payload_encoding import RequestCodec
 from simdist.errors import InputError
 from simdist.program import Axis, Mesh, MeshShape, Worker
-from simdist.program.objective import Judge, Objective, Params
+from simdist.program.objective import Objective, Params, ValidationFn
 from simdist.program.requests import AllGather, Broadcast, Collective, Reduce, ReduceScatter, Wave
 
 
-def part_of_mesh(mesh: MeshShape, block: range) -> MeshShape:
+def block_submesh(mesh: MeshShape, block: range) -> MeshShape:
     """Return the shape of the rectangular submesh that ``block`` covers.
 
     Raises:
@@ -53,7 +53,7 @@ def part_of_mesh(mesh: MeshShape, block: range) -> MeshShape:
 class _CrossBlockCollective:
     """A collective that spans several blocks, with the leading shape needed to restack its results."""
 
-    part: JointRequest
+    part: BlockCollective
     request: Collective
     lead: tuple[int, int]
 
@@ -61,11 +61,11 @@ class _CrossBlockCollective:
 class StackedBlockResolver(Resolver):
     """A resolver for one block of stacked workers, which exchanges tensors with the other blocks."""
 
-    def __init__(self, mesh: MeshShape, wiring: Wiring, exchange: Exchange) -> None:
+    def __init__(self, mesh: MeshShape, wiring: WireCodecs, exchange: Exchange) -> None:
         self.exchange = exchange
         self.wiring = wiring
         self.local = exchange.blocks[exchange.me]
-        self.shape = part_of_mesh(mesh, self.local)
+        self.shape = block_submesh(mesh, self.local)
         self.inside = StackedResolver(self.shape, wiring)
         self.groups = LocalGroups(mesh, self.local, exchange.blocks, exchange.me)
 
@@ -89,41 +89,41 @@ class StackedBlockResolver(Resolver):
                 ops.append(crossing.part.ops)
                 results.append(crossing)
         parts = [answer.part for answer in results if isinstance(answer, _CrossBlockCollective)]
-        arrived = swap_parts(self.exchange, parts, self.topic(wave))
+        arrived = exchange_collectives(self.exchange, parts, self.wave_header(wave))
         answers = [self._restack(a, arrived) if isinstance(a, _CrossBlockCollective) else a for a in results]
-        return [tuple(answers)], in_phases(ops)
+        return [tuple(answers)], group_by_phase(ops)
 
     def finish(self) -> None:
-        self.exchange.meet(Topic(self.step, END))
+        self.exchange.barrier(WaveHeader(self.step, END_OF_STEP))
 
-    def _start_cross_block(self, request: Collective, coder: Coder) -> _CrossBlockCollective:
+    def _start_cross_block(self, request: Collective, coder: RequestCodec) -> _CrossBlockCollective:
         x = request.tensor
-        if isinstance(x, Deferred):
-            if isinstance(request, (Reduce, ReduceScatter)) and x.own is None and not coder.order_shows:
+        if isinstance(x, DeferredValue):
+            if isinstance(request, (Reduce, ReduceScatter)) and x.own is None and not coder.sums_in_low_precision:
                 return self._start_cross_block_sum(request, x, coder)
             x = x.realize()
-        if isinstance(x, Lazy):
-            x = x.whole()
+        if isinstance(x, LazyValue):
+            x = x.materialize()
         requests = [replace(request, tensor=self._worker_slice(x, i)) for i in range(len(self.local))]
-        return _CrossBlockCollective(self.groups.part(requests, coder), request, (x.shape[0], x.shape[1]))
+        return _CrossBlockCollective(self.groups.start_collective(requests, coder), request, (x.shape[0], x.shape[1]))
 
     def _start_cross_block_sum(
-        self, request: Reduce | ReduceScatter, x: Deferred, coder: Coder
+        self, request: Reduce | ReduceScatter, x: DeferredValue, coder: RequestCodec
     ) -> _CrossBlockCollective:
         """Start a cross-block reduction in which each group's first local rank contributes the local sum.
 
         The other local ranks contribute zeros. A lossy codec has already been applied to each worker's value.
         """
-        total, sent = x.summed(request, self.inside.coder_for)
+        total, sent = x.sum_for(request, self.inside.coder_for)
         r, f = total.shape[:2]
         zeros = torch.zeros_like(total[0, 0])
         requests = []
         for i in range(len(self.local)):
             row, column = divmod(i, self.shape.shards)
             requests.append(replace(request, tensor=total[row, column] if row < r and column < f else zeros))
-        part = self.groups.part(requests, replace(coder, codec=None))
+        part = self.groups.start_collective(requests, replace(coder, codec=None))
         part.coder = coder
-        part.book(sent)
+        part.record_descriptors(sent)
         return _CrossBlockCollective(part, request, (self.shape.replicas, self.shape.shards))
 
     def _worker_slice(self, x: Tensor, i: int) -> Tensor:
@@ -135,7 +135,9 @@ class StackedBlockResolver(Resolver):
         kept = [self.shape.replicas, self.shape.shards]
         if isinstance(crossing.request, (Reduce, AllGather, Broadcast)):
             # All ranks of a group receive the same result; the other axis keeps its input size.
-            shared = [LEAD[crossing.request.axis.name]] if crossing.request.axis.name in LEAD else [0, 1]
+            shared = (
+                [LEADING_DIMS[crossing.request.axis.name]] if crossing.request.axis.name in LEADING_DIMS else [0, 1]
+            )
             kept = [1 if axis in shared or crossing.lead[axis] == 1 else kept[axis] for axis in (0, 1)]
         rows = [torch.stack([answers[r * self.shape.shards + f] for f in range(kept[1])]) for r in range(kept[0])]
         return torch.stack(rows)
@@ -145,7 +147,7 @@ class StackedBlockOps(StackedOps):
     """Local operations for the stacked workers of one block of a larger mesh."""
 
     def __init__(self, mesh: MeshShape, block: range, chunk: int | None) -> None:
-        super().__init__(part_of_mesh(mesh, block), chunk)
+        super().__init__(block_submesh(mesh, block), chunk)
         self.first = block[0]
         self.count = mesh.workers
         self.places = {axis: mesh.place(axis, self.first) for axis in ("replicas", "shards", "workers")}
@@ -157,25 +159,25 @@ class StackedBlockOps(StackedOps):
         local_objective = replace(objective, batches=lambda worker: objective.batches(self.first + worker))
         return super().gradients(local_objective, params, buffers)
 
-    def evaluate(self, judge: Judge, params: Params, buffers: Params, batches: Sequence[Any]) -> Tensor:
+    def evaluate(self, judge: ValidationFn, params: Params, buffers: Params, batches: Sequence[Any]) -> Tensor:
         local_workers = range(self.first, self.first + self.mesh.workers)
         indices = (i for i in range(len(batches)) if i % self.count in local_workers)
         return self._in_the_first(judge, params, buffers, batches, indices)
 
 
-def block_cohort(mesh: MeshShape, block: range, seed: int, chunk: int | None = None) -> Worker:
+def make_block_cohort_worker(mesh: MeshShape, block: range, seed: int, chunk: int | None = None) -> Worker:
     """Return a :class:`Worker` handle that represents all workers of one block.
 
     Raises:
         InputError: If the block is not a rectangular submesh.
     """
-    shape = part_of_mesh(mesh, block)
+    shape = block_submesh(mesh, block)
 
     def axis(name: str) -> Axis:
         size = mesh.size(name)
         if name == "workers":
-            return Axis(name, size, None, refuse_share)
-        lead, first, local_size = LEAD[name], mesh.place(name, block[0]), shape.size(name)
+            return Axis(name, size, None, reject_share)
+        lead, first, local_size = LEADING_DIMS[name], mesh.place(name, block[0]), shape.size(name)
 
         def take(x: Any, dim: int) -> Any:
             if x.shape[lead] == 1:

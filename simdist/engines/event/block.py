@@ -17,25 +17,25 @@ from torch import Tensor
 
 from simdist.codecs import Codec, Noise, payload_bytes, silent
 from simdist.communication.descriptors import ReceiveOp, WaveOps
-from simdist.communication.event_log import Reported
-from simdist.engines.block_collectives import PARTS, Group, JointRequest
+from simdist.communication.event_log import StepMetrics
+from simdist.engines.block_collectives import BLOCK_COLLECTIVES, BlockCollective, BlockGroup
 from simdist.engines.codec_costs import send_op
-from simdist.engines.codec_selection import COLLECTIVES, Wiring, describe_free, describe_local, words
-from simdist.engines.event.checkpoint_state import Letter, Parcels, SavedEvents, SavedWorker
+from simdist.engines.codec_selection import COLLECTIVES, WireCodecs, describe_diagnostic, describe_local, format_request
+from simdist.engines.event.checkpoint_state import EncodedMessage, PayloadRefs, SavedEventBlock, SavedWorker
 from simdist.engines.inline import inline_worker
-from simdist.engines.lockstep import scalar
-from simdist.engines.payload_encoding import Coder, decode, encode
-from simdist.errors import InputError, ProgramError, SimdistError, contained
+from simdist.engines.lockstep import to_python_scalar
+from simdist.engines.payload_encoding import RequestCodec, decode_messages, encode_messages
+from simdist.errors import InputError, ProgramError, SimdistError, trap_exit
 from simdist.program import MeshShape, Worker
 from simdist.program.program import Program
 from simdist.program.random import stream
 from simdist.program.requests import Message, Receive, Request, Send, Wave
-from simdist.program.state_serialization import copied, from_plain, tensors_of, to_plain
-from simdist.program.transfer_labels import label_of
+from simdist.program.state_serialization import copy_containers, from_plain, iter_tensors, to_plain
+from simdist.program.transfer_labels import cached_label
 
 
 @dataclass(frozen=True)
-class Mail:
+class MessageDelivery:
     """The delivery for a receive request: the sender and a reference to the message."""
 
     source: int
@@ -43,7 +43,7 @@ class Mail:
 
 
 @dataclass(frozen=True)
-class Meeting:
+class CollectiveDelivery:
     """The delivery for a collective request: the inputs of all ranks in the group.
 
     Attributes:
@@ -60,11 +60,11 @@ class Meeting:
     step: int
 
 
-Delivery = Mail | Meeting | None
+Delivery = MessageDelivery | CollectiveDelivery | None
 
 
 @dataclass(frozen=True)
-class Asked:
+class WorkerOutput:
     """The output of a worker between being resumed and suspending again.
 
     Attributes:
@@ -77,15 +77,15 @@ class Asked:
     worker: int
     ops: WaveOps | None
     parcels: tuple[Any, ...] = ()
-    reports: tuple[Reported, ...] = ()
+    reports: tuple[StepMetrics, ...] = ()
     observed: list[dict[str, Any]] = field(default_factory=list)
 
 
-Wrap = Callable[[Any], Any]
+PayloadWrapper = Callable[[Any], Any]
 
 
 @dataclass(frozen=True)
-class Script:
+class ProgramSpec:
     """The specification of the program that an event-driven block runs.
 
     Attributes:
@@ -105,7 +105,7 @@ class _WorkerRunner:
     Replaying these results from that state reconstructs the coroutine exactly.
     """
 
-    def __init__(self, script: Script, worker: Worker) -> None:
+    def __init__(self, script: ProgramSpec, worker: Worker) -> None:
         self.script = script
         self.worker = worker
         self.state: Any = _initial_state(script.program, worker)
@@ -113,7 +113,7 @@ class _WorkerRunner:
         self.step = 0
         self.since: list[tuple[Any, ...]] = []
         self.sent = 0
-        self.reports: list[Reported] = []
+        self.reports: list[StepMetrics] = []
         self.wave: Wave = ()
         #: The final full parameters, if this worker provides them.
         self.params: dict[str, Tensor] | None = None
@@ -124,36 +124,36 @@ class _WorkerRunner:
         program, steps = self.script.program, self.script.steps
         while not program.over(self.worker, self.state, self.step, steps):
             # A checkpoint can be taken mid-step and needs the unmodified state from before the step.
-            self._versions = [x._version for x in tensors_of(self.state)]
-            self.state, report = await program.step(self.worker, copied(self.state), self.step + 1)
+            self._versions = [x._version for x in iter_tensors(self.state)]
+            self.state, report = await program.step(self.worker, copy_containers(self.state), self.step + 1)
             self._versions = []
             self.step += 1
             self.since = []
-            self.reports.append((self.step, {key: scalar(value) for key, value in report.items()}))
+            self.reports.append((self.step, {key: to_python_scalar(value) for key, value in report.items()}))
         self.params = await program.parameters(self.worker, self.state)
 
-    def go_on(self, answers: tuple[Any, ...] | None) -> None:
+    def advance(self, answers: tuple[Any, ...] | None) -> None:
         """Resume the coroutine until it issues its next wave or finishes."""
         if answers is not None:
             self.since.append(answers)
         try:
-            with contained(ProgramError):
+            with trap_exit(ProgramError):
                 self.wave = self.coroutine.send(answers)
         except StopIteration:
             self.wave, self.ended = (), True
 
     def plain_state(self) -> Any:
         """Return the last completed step's state as plain data, checking that it was not modified in place."""
-        if any(x._version != version for x, version in zip(tensors_of(self.state), self._versions, strict=False)):
+        if any(x._version != version for x, version in zip(iter_tensors(self.state), self._versions, strict=False)):
             raise ProgramError("a step modified its state in place; expected new tensors: write x + y, not x += y")
         return to_plain(self.state)
 
-    def go_back_to(self, saved: SavedWorker) -> None:
+    def restore(self, saved: SavedWorker) -> None:
         """Restore a saved worker by replaying its current step up to the point at which it was saved."""
         self.state = from_plain(self.state, saved.state)
         self.step = saved.step
         for answers in (None, *saved.since):
-            self.go_on(answers)
+            self.advance(answers)
         self.sent = saved.sent
         self.worker.observations.clear()
 
@@ -168,20 +168,20 @@ class EventBlock:
 
     def __init__(
         self,
-        script: Script,
+        script: ProgramSpec,
         workers: Sequence[Worker],
-        wiring: Wiring,
-        wrap: Wrap = lambda payload: payload,
-        unwrap: Wrap = lambda parcel: parcel,
+        wiring: WireCodecs,
+        wrap: PayloadWrapper = lambda payload: payload,
+        unwrap: PayloadWrapper = lambda parcel: parcel,
     ) -> None:
         self._wiring = wiring
         self._wrap = wrap
         self._unwrap = unwrap
         self._timeless = script.timeless
         self._runners = {worker.index: _WorkerRunner(script, worker) for worker in workers if worker.index is not None}
-        self._met: dict[tuple[str, int, int], tuple[list[Tensor], int]] = {}
+        self._collective_results: dict[tuple[str, int, int], tuple[list[Tensor], int]] = {}
 
-    def resume(self, deliveries: Mapping[int, tuple[Delivery, ...] | None]) -> list[Asked]:
+    def resume(self, deliveries: Mapping[int, tuple[Delivery, ...] | None]) -> list[WorkerOutput]:
         """Resume workers with their deliveries (None to start a worker) and return their next requests."""
         return [self._resume(worker, answers) for worker, answers in deliveries.items()]
 
@@ -189,14 +189,14 @@ class EventBlock:
         for runner in self._runners.values():
             runner.coroutine.close()
 
-    def _resume(self, index: int, deliveries: tuple[Delivery, ...] | None) -> Asked:
+    def _resume(self, index: int, deliveries: tuple[Delivery, ...] | None) -> WorkerOutput:
         runner = self._runners[index]
         answers = None
         if deliveries is not None:
             pairs = zip(runner.wave, deliveries, strict=True)
             answers = tuple(self._answer(index, request, delivery) for request, delivery in pairs)
         try:
-            runner.go_on(answers)
+            runner.advance(answers)
         except SimdistError:
             raise
         except Exception as error:  # User programs can raise anything.
@@ -204,16 +204,16 @@ class EventBlock:
             raise ProgramError(f"worker {index} raised {type(error).__name__}: {text}") from error
         reports, runner.reports = tuple(runner.reports), []
         if runner.ended:
-            return Asked(index, None, (), reports, self._take_observations(runner.worker))
+            return WorkerOutput(index, None, (), reports, self._take_observations(runner.worker))
         submitted = [self._submit(runner, request) for request in runner.wave]
         ops = tuple(op for op, _ in submitted)
-        return Asked(
+        return WorkerOutput(
             index, ops, tuple(parcel for _, parcel in submitted), reports, self._take_observations(runner.worker)
         )
 
     @staticmethod
     def _take_observations(worker: Worker) -> list[dict[str, Any]]:
-        rows = [{name: scalar(value) for name, value in row.items()} for row in worker.observations]
+        rows = [{name: to_python_scalar(value) for name, value in row.items()} for row in worker.observations]
         worker.observations.clear()
         return rows
 
@@ -225,16 +225,18 @@ class EventBlock:
         assert index is not None
         if isinstance(request, COLLECTIVES):
             joint = _start_collective([request], [index], self._wiring.coder(request, 0), request.axis.size)
-            op, *second = joint.ops or [describe_free(request)]
+            op, *second = joint.ops or [describe_diagnostic(request)]
             return replace(op, then=second[0]) if second else op, self._wrap(request.tensor)
         if isinstance(request, Send):
             codec, x = self._wiring.codec(request.label), request.tensor.detach()
             runner.sent += 1
             key = (index, runner.sent)
             # Copy, because the sender may continue immediately and modify its tensor in place.
-            payload = (x.clone(),) if codec is None else encode(codec, x.clone(), 0, self._noise(codec, *key))
+            payload = (x.clone(),) if codec is None else encode_messages(codec, x.clone(), 0, self._noise(codec, *key))
             label = request.label
-            letter = Letter(payload, label.purpose, label.wire, x.shape, x.dtype, key, request.tag, request.note)
+            letter = EncodedMessage(
+                payload, label.purpose, label.wire, x.shape, x.dtype, key, request.tag, request.note
+            )
             return send_op(request, codec, payload_bytes(payload)), self._wrap(letter)
         if isinstance(request, Receive):
             if self._timeless and (request.source is None or request.tag is None):
@@ -247,30 +249,30 @@ class EventBlock:
         return describe_local(request), None
 
     def _answer(self, worker: int, request: Request, delivery: Delivery) -> Any:
-        if isinstance(delivery, Mail):
-            letter: Letter = self._unwrap(delivery.parcel)
+        if isinstance(delivery, MessageDelivery):
+            letter: EncodedMessage = self._unwrap(delivery.parcel)
             return Message(delivery.source, letter.tag, self._decode_message(letter), letter.note)
-        if isinstance(delivery, Meeting):
+        if isinstance(delivery, CollectiveDelivery):
             assert isinstance(request, COLLECTIVES)
             key = (delivery.axis, delivery.members[0], delivery.turn)
-            if key not in self._met:
+            if key not in self._collective_results:
                 tensors = [self._unwrap(parcel) for parcel in delivery.parcels]
                 members = [replace(request, tensor=tensor) for tensor in tensors]
                 # Key the codec noise by step where possible, to match the lockstep engines.
                 coder = self._wiring.coder(request, delivery.step if self._timeless else delivery.turn)
                 joint = _start_collective(members, delivery.members, coder, request.axis.size)
-                self._met[key] = joint.answers({}), 0
-            values, taken = self._met.pop(key)
+                self._collective_results[key] = joint.answers({}), 0
+            values, taken = self._collective_results.pop(key)
             if taken + 1 < sum(member in self._runners for member in delivery.members):
-                self._met[key] = values, taken + 1
+                self._collective_results[key] = values, taken + 1
             return values[delivery.members.index(worker)]
         return None
 
-    def _decode_message(self, letter: Letter) -> Tensor:
-        codec = self._wiring.codec(label_of(letter.purpose, "", letter.wire))
+    def _decode_message(self, letter: EncodedMessage) -> Tensor:
+        codec = self._wiring.codec(cached_label(letter.purpose, "", letter.wire))
         if codec is None:
             return letter.payload[0]
-        return decode(codec, letter.payload, letter.shape, letter.dtype, self._noise(codec, *letter.key))
+        return decode_messages(codec, letter.payload, letter.shape, letter.dtype, self._noise(codec, *letter.key))
 
     def _noise(self, codec: Codec, worker: int, number: int) -> Noise:
         """Return a fresh noise stream for message ``number`` of ``worker``."""
@@ -289,7 +291,7 @@ class EventBlock:
 
     # -- checkpoints --------------------------------------------------------------------------------------------------
 
-    def save(self, parcels: Parcels) -> bytes:
+    def save(self, parcels: PayloadRefs) -> bytes:
         """Serialize this block's workers and the in-flight payloads that they sent.
 
         Raises:
@@ -300,21 +302,21 @@ class EventBlock:
             for index, runner in self._runners.items()
         ]
         in_flight = {place: self._unwrap(parcel) for place, parcel in parcels.items() if place.worker in self._runners}
-        return SavedEvents(workers, in_flight).to_bytes()
+        return SavedEventBlock(workers, in_flight).to_bytes()
 
-    def restore(self, blocks: Sequence[bytes]) -> Parcels:
+    def restore(self, blocks: Sequence[bytes]) -> PayloadRefs:
         """Restore this block's workers and return references to their in-flight payloads.
 
         Raises:
             InputError: If the checkpoint belongs to different workers or a different program.
         """
-        saved = [SavedEvents.from_bytes(data) for data in blocks]
+        saved = [SavedEventBlock.from_bytes(data) for data in blocks]
         by_index = {worker.worker: worker for block in saved for worker in block.workers}
         for index, runner in self._runners.items():
             if index not in by_index:
                 raise InputError(f"the checkpoint lacks worker {index}: it belongs to a different run")
             try:
-                runner.go_back_to(by_index[index])
+                runner.restore(by_index[index])
             except ProgramError as error:
                 raise InputError(f"the checkpoint does not fit this program: {error}") from error
         letters = {place: x for block in saved for place, x in block.letters.items() if place.worker in self._runners}
@@ -325,26 +327,33 @@ def _initial_state(program: Program, worker: Worker) -> Any:
     """Run ``program.start``, which must not issue requests, and return the worker's initial state."""
     coroutine: Coroutine[Any, Any, Any] = program.start(worker)
     try:
-        with contained(ProgramError):
+        with trap_exit(ProgramError):
             wave = coroutine.send(None)
     except StopIteration as stop:
         return stop.value
     finally:
         coroutine.close()
     raise ProgramError(
-        f"a program's start() requested {'; '.join(map(words, wave))}, which a non-uniform schedule does not allow; "
+        f"a program's start() requested {'; '.join(map(format_request, wave))}, which a non-uniform schedule does not "
+        "allow; "
         "expected the first request in step 1"
     )
 
 
-def _start_collective(requests: Sequence[Any], workers: Sequence[int], coder: Coder, size: int) -> JointRequest:
+def _start_collective(
+    requests: Sequence[Any], workers: Sequence[int], coder: RequestCodec, size: int
+) -> BlockCollective:
     """Start a collective from all ranks' requests, or from a single request to obtain only its descriptors."""
     members = range(len(requests))
-    group = Group(range(size), members, [members], 0)
-    joint: JointRequest = PARTS[type(requests[0])](requests, workers, [group], lambda number, place: place, coder)
+    group = BlockGroup(range(size), members, [members], 0)
+    joint: BlockCollective = BLOCK_COLLECTIVES[type(requests[0])](
+        requests, workers, [group], lambda number, place: place, coder
+    )
     return joint
 
 
-def block_of(script: Script, mesh: MeshShape, workers: range, wiring: Wiring, seed: int, *wrapping: Wrap) -> EventBlock:
+def make_event_block(
+    script: ProgramSpec, mesh: MeshShape, workers: range, wiring: WireCodecs, seed: int, *wrapping: PayloadWrapper
+) -> EventBlock:
     """Create an :class:`EventBlock` for a range of workers of ``mesh``."""
     return EventBlock(script, [inline_worker(mesh, index, seed) for index in workers], wiring, *wrapping)

@@ -16,15 +16,15 @@ import torch
 from torch import Tensor
 
 from simdist.codecs import Payload
-from simdist.engines.checkpoint_state import plain_data
+from simdist.engines.checkpoint_state import load_plain_data
 from simdist.errors import InputError, ProgramError
 from simdist.program.requests import Message
-from simdist.program.state_serialization import Plain
+from simdist.program.state_serialization import PlainData
 from simdist.program.transfer_labels import Wire
-from simdist.timing.event.types import Place
+from simdist.timing.event.types import OpPosition
 
 
-class Letter(NamedTuple):
+class EncodedMessage(NamedTuple):
     """An encoded point-to-point message in flight. ``key`` is (sender, sequence number) and seeds the codec noise."""
 
     payload: Payload
@@ -49,20 +49,20 @@ class SavedWorker(NamedTuple):
 
     worker: int
     step: int
-    state: Plain
+    state: PlainData
     since: list[tuple[Any, ...]]
     sent: int
 
 
 @dataclass(frozen=True)
-class SavedEvents:
+class SavedEventBlock:
     """The checkpoint state of a block of asynchronous workers.
 
     ``letters`` contains their in-flight messages and collective inputs, keyed by the request that sent them.
     """
 
     workers: list[SavedWorker]
-    letters: Mapping[Place, Any]
+    letters: Mapping[OpPosition, Any]
 
     def to_bytes(self) -> bytes:
         """Serialize the block with ``torch.save``.
@@ -79,18 +79,18 @@ class SavedEvents:
         return file.getvalue()
 
     @classmethod
-    def from_bytes(cls, data: bytes) -> SavedEvents:
+    def from_bytes(cls, data: bytes) -> SavedEventBlock:
         """Deserialize a block, loading its tensors onto the CPU.
 
         Raises:
             InputError: If ``data`` was not written by :meth:`to_bytes`.
         """
-        saved = plain_data(data)
+        saved = load_plain_data(data)
         try:
             workers = [SavedWorker(*worker) for worker in saved["events"]]
             return cls(
                 [worker._replace(since=[tuple(map(_unpack, wave)) for wave in worker.since]) for worker in workers],
-                {Place(*place): _unpack(x) for place, x in saved["letters"]},
+                {OpPosition(*place): _unpack(x) for place, x in saved["letters"]},
             )
         except (KeyError, TypeError, ValueError, AttributeError) as error:
             raise InputError(
@@ -99,14 +99,14 @@ class SavedEvents:
 
 
 #: References to in-flight payloads, keyed by the request that sent them.
-Parcels: TypeAlias = Mapping[Place, Any]
+PayloadRefs: TypeAlias = Mapping[OpPosition, Any]
 
-_KINDS: dict[str, type] = {"letter": Letter, "message": Message}
+_KINDS: dict[str, type] = {"letter": EncodedMessage, "message": Message}
 
 
 def _pack(value: Any) -> Any:
     """Convert a request result or an in-flight payload to plain data."""
-    if isinstance(value, Letter):
+    if isinstance(value, EncodedMessage):
         return "letter", *value._replace(note=_validate_note(value.note))
     if isinstance(value, Message):
         return "message", value.source, value.tag, value.tensor.detach(), _validate_note(value.note)

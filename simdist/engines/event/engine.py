@@ -8,24 +8,24 @@ from functools import partial
 
 from torch import Tensor
 
-from simdist.engines.checkpoint_state import SavedPart
-from simdist.engines.codec_selection import Wiring
-from simdist.engines.engine import Holder, peak_rss_bytes
-from simdist.engines.event.block import Asked, Delivery, EventBlock, Script
-from simdist.engines.event.checkpoint_state import Parcels
+from simdist.engines.checkpoint_state import SerializedBlock
+from simdist.engines.codec_selection import WireCodecs
+from simdist.engines.engine import BaseEngine, peak_rss_bytes
+from simdist.engines.event.block import Delivery, EventBlock, ProgramSpec, WorkerOutput
+from simdist.engines.event.checkpoint_state import PayloadRefs
 from simdist.engines.inline import inline_worker
 from simdist.program import MeshShape, Worker
 
 
-class EventEngine(Holder):
+class EventEngine(BaseEngine):
     """An engine that hosts the worker coroutines of an event-driven run."""
 
     @abstractmethod
-    def resume(self, deliveries: Mapping[int, tuple[Delivery, ...] | None]) -> list[Asked]:
+    def resume(self, deliveries: Mapping[int, tuple[Delivery, ...] | None]) -> list[WorkerOutput]:
         """Resume the given workers with their deliveries and return their next requests, in worker order."""
 
     @abstractmethod
-    def save(self, parcels: Parcels) -> Iterator[SavedPart]:
+    def save(self, parcels: PayloadRefs) -> Iterator[SerializedBlock]:
         """Yield the serialized workers and their in-flight payloads, one block at a time.
 
         Raises:
@@ -33,7 +33,7 @@ class EventEngine(Holder):
         """
 
     @abstractmethod
-    def restore(self, parts: Sequence[SavedPart]) -> Parcels:
+    def restore(self, parts: Sequence[SerializedBlock]) -> PayloadRefs:
         """Restore the output of :meth:`save` and return references to the in-flight payloads.
 
         Raises:
@@ -54,9 +54,9 @@ class LocalEventEngine(EventEngine):
 
     def __init__(
         self,
-        script: Script,
+        script: ProgramSpec,
         mesh: MeshShape,
-        wiring: Wiring,
+        wiring: WireCodecs,
         seed: int,
         handle: Callable[[MeshShape, int, int], Worker] = inline_worker,
     ) -> None:
@@ -72,13 +72,13 @@ class LocalEventEngine(EventEngine):
     def start(self) -> None:
         self._block = self._make()
 
-    def resume(self, deliveries: Mapping[int, tuple[Delivery, ...] | None]) -> list[Asked]:
+    def resume(self, deliveries: Mapping[int, tuple[Delivery, ...] | None]) -> list[WorkerOutput]:
         return self.block.resume(deliveries)
 
-    def save(self, parcels: Parcels) -> Iterator[SavedPart]:
-        yield SavedPart(self._all, self.block.save(parcels))
+    def save(self, parcels: PayloadRefs) -> Iterator[SerializedBlock]:
+        yield SerializedBlock(self._all, self.block.save(parcels))
 
-    def restore(self, parts: Sequence[SavedPart]) -> Parcels:
+    def restore(self, parts: Sequence[SerializedBlock]) -> PayloadRefs:
         return self.block.restore([part.data for part in parts])
 
     def parameters(self) -> dict[str, Tensor] | None:

@@ -14,27 +14,27 @@ from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Protocol
 
 from simdist.communication.descriptors import CollectiveOp, SendOp, WaveOps
-from simdist.communication.event_log import Reported, Transcript, Turn
-from simdist.timing.event.clock import Timeline
-from simdist.timing.event.types import Answer, Event, Place, Woken
+from simdist.communication.event_log import EventLog, StepMetrics, WorkerTurn
+from simdist.timing.event.clock import EventClock
+from simdist.timing.event.types import Event, OpPosition, OpResult, Wakeup
 
 if TYPE_CHECKING:
     from simdist.engines.event.engine import EventEngine
 
 
-class Listener(Protocol):
+class EventListener(Protocol):
     """Callbacks for the events of a run, invoked in simulated-time order."""
 
-    def asked(self, worker: int, step: int, ops: WaveOps) -> None:
+    def on_requests(self, worker: int, step: int, ops: WaveOps) -> None:
         """Handle the requests that ``worker`` issued in ``step``."""
 
-    def over(self, event: Event, step: int) -> None:
+    def on_completed(self, event: Event, step: int) -> None:
         """Handle a completed operation. ``step`` is the step in which its first participant issued it."""
 
-    def reported(self, worker: int, report: Reported) -> None:
+    def on_report(self, worker: int, report: StepMetrics) -> None:
         """Handle the report of a step that ``worker`` just completed."""
 
-    def noted(self, worker: int, step: int, row: dict[str, Any]) -> None:
+    def on_diagnostic(self, worker: int, step: int, row: dict[str, Any]) -> None:
         """Handle a diagnostic row that ``worker`` recorded in ``step``."""
 
 
@@ -55,10 +55,10 @@ class EventLoop:
     def __init__(
         self,
         engine: EventEngine,
-        timeline: Timeline,
-        listener: Listener,
-        transcript: Transcript,
-        parcels: Mapping[Place, Any] | None = None,
+        timeline: EventClock,
+        listener: EventListener,
+        transcript: EventLog,
+        parcels: Mapping[OpPosition, Any] | None = None,
         hold: Callable[[float], None] | None = None,
     ) -> None:
         self._engine = engine
@@ -67,17 +67,17 @@ class EventLoop:
         self._transcript = transcript
         self._before = dict(parcels or {})
         self._hold = hold
-        workers = len(transcript.asked)
+        workers = len(transcript.wave_indices)
         self._turns = [0] * workers
         self._steps = [1] * workers
-        self._served: Counter[Place] = Counter()
-        self.parcels: dict[Place, Any] = {}
-        self.awake: dict[int, tuple[Answer, ...] | None] = dict.fromkeys(range(workers))
+        self._served: Counter[OpPosition] = Counter()
+        self.parcels: dict[OpPosition, Any] = {}
+        self.awake: dict[int, tuple[OpResult, ...] | None] = dict.fromkeys(range(workers))
 
     @property
     def replaying(self) -> bool:
         """Whether the next action of any ready worker is already in the log."""
-        return any(self._transcript.turn(worker, self._turns[worker]) is not None for worker in self.awake)
+        return any(self._transcript.get_turn(worker, self._turns[worker]) is not None for worker in self.awake)
 
     def run(self) -> None:
         """Run until all programs have finished."""
@@ -93,57 +93,59 @@ class EventLoop:
         for worker, turn in self._next_turns().items():
             for report in turn.reports:
                 self._steps[worker] = report[0] + 1
-                self._listener.reported(worker, report)
+                self._listener.on_report(worker, report)
             if turn.ops is not None:
-                self._listener.asked(worker, self._steps[worker], turn.ops)
+                self._listener.on_requests(worker, self._steps[worker], turn.ops)
                 self._timeline.submit(worker, turn.ops, self._steps[worker])
-        self.awake = {woken.worker: woken.answers for woken in advanced(self._timeline, self._listener, self._hold)}
+        self.awake = {
+            woken.worker: woken.results for woken in advance_timeline(self._timeline, self._listener, self._hold)
+        }
 
-    def _next_turns(self) -> dict[int, Turn]:
+    def _next_turns(self) -> dict[int, WorkerTurn]:
         """Return the next action of every ready worker, from the log or by resuming the worker."""
         turns, live = {}, {}
         for worker, answers in self.awake.items():
-            turn = self._transcript.turn(worker, self._turns[worker])
+            turn = self._transcript.get_turn(worker, self._turns[worker])
             if turn is None:
                 live[worker] = None if answers is None else tuple(map(self._delivery, answers))
             else:
                 turns[worker] = turn
-                place = Place(worker, self._turns[worker], 0)
+                place = OpPosition(worker, self._turns[worker], 0)
                 parcels = [self._before.get(place._replace(item=item)) for item in range(len(turn.ops or ()))]
                 self._keep(worker, turn, parcels)
             self._release(answers)
         for output in self._engine.resume(live) if live else ():
             for row in output.observed:
-                self._listener.noted(output.worker, self._steps[output.worker], row)
-            turns[output.worker] = turn = Turn(output.reports, output.ops)
+                self._listener.on_diagnostic(output.worker, self._steps[output.worker], row)
+            turns[output.worker] = turn = WorkerTurn(output.reports, output.ops)
             self._transcript.add(output.worker, turn)
             self._keep(output.worker, turn, output.parcels)
         return dict(sorted(turns.items()))
 
     # -- payloads -----------------------------------------------------------------------------------------------------
 
-    def _keep(self, worker: int, turn: Turn, parcels: Any) -> None:
+    def _keep(self, worker: int, turn: WorkerTurn, parcels: Any) -> None:
         """Store a worker's outgoing payloads until they are delivered."""
         for item, op in enumerate(turn.ops or ()):
             if isinstance(op, (CollectiveOp, SendOp)):
-                self.parcels[Place(worker, self._turns[worker], item)] = parcels[item]
+                self.parcels[OpPosition(worker, self._turns[worker], item)] = parcels[item]
         self._turns[worker] += 1
 
-    def _delivery(self, answer: Answer) -> Any:
-        from simdist.engines.event.block import Mail, Meeting  # Imported lazily: it loads torch.
+    def _delivery(self, answer: OpResult) -> Any:
+        from simdist.engines.event.block import CollectiveDelivery, MessageDelivery  # Imported lazily: it loads torch.
 
-        if isinstance(answer, Place):
-            return Mail(answer.worker, self.parcels[answer])
+        if isinstance(answer, OpPosition):
+            return MessageDelivery(answer.worker, self.parcels[answer])
         if answer is None or answer.kind != "collective":
             return None
         assert isinstance(answer.op, CollectiveOp)
         parcels = tuple(self.parcels[place] for place in answer.places)
-        return Meeting(answer.op.axis, answer.turn, parcels, answer.members, answer.step)
+        return CollectiveDelivery(answer.op.axis, answer.turn, parcels, answer.members, answer.step)
 
-    def _release(self, answers: tuple[Answer, ...] | None) -> None:
+    def _release(self, answers: tuple[OpResult, ...] | None) -> None:
         """Drop payloads that have been delivered to their receiver, or to all ranks of their collective."""
         for answer in answers or ():
-            if isinstance(answer, Place):
+            if isinstance(answer, OpPosition):
                 del self.parcels[answer]
             elif answer is not None and answer.kind == "collective":
                 first = answer.places[0]
@@ -154,12 +156,14 @@ class EventLoop:
                         del self.parcels[place]
 
 
-def advanced(timeline: Timeline, listener: Listener, hold: Callable[[float], None] | None) -> list[Woken]:
+def advance_timeline(
+    timeline: EventClock, listener: EventListener, hold: Callable[[float], None] | None
+) -> list[Wakeup]:
     """Advance the clock until a worker is ready, report the completed events, and return the ready workers."""
     try:
         return timeline.advance()
     finally:  # Record the completed events even after a deadlock.
         if hold is not None:
             hold(timeline.now)
-        for event in timeline.take():
-            listener.over(event, event.step)
+        for event in timeline.pop_events():
+            listener.on_completed(event, event.step)

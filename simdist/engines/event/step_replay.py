@@ -11,24 +11,24 @@ from contextlib import suppress
 from typing import NamedTuple, Protocol
 
 from simdist.communication.descriptors import CollectiveOp, StepOps, WaveOps
-from simdist.communication.event_log import Reported, Transcript
-from simdist.engines.event.loop import Listener, advanced
+from simdist.communication.event_log import EventLog, StepMetrics
+from simdist.engines.event.loop import EventListener, advance_timeline
 from simdist.errors import DeadlockError
-from simdist.timing.event.clock import Timeline
+from simdist.timing.event.clock import EventClock
 from simdist.timing.event.types import DIAGNOSTIC
 
 
-class StepListener(Listener, Protocol):
-    """A :class:`Listener` that is also notified when a worker's program finishes."""
+class StepListener(EventListener, Protocol):
+    """A :class:`EventListener` that is also notified when a worker's program finishes."""
 
-    def left(self, worker: int) -> None:
+    def on_worker_finished(self, worker: int) -> None:
         """Handle the end of ``worker``'s program."""
 
 
 class _NextStep(NamedTuple):
     """A worker's completed-step reports, the requests of its next step, and the log position at which it ends."""
 
-    reports: list[Reported]
+    reports: list[StepMetrics]
     waves: StepOps
     turn: int
 
@@ -42,16 +42,16 @@ class StepReplay:
 
     def __init__(
         self,
-        timeline: Timeline,
+        timeline: EventClock,
         listener: StepListener,
-        transcript: Transcript,
+        transcript: EventLog,
         hold: Callable[[float], None] | None = None,
     ) -> None:
         self._timeline = timeline
         self._listener = listener
         self._transcript = transcript
         self._hold = hold
-        self._awake = list(range(len(transcript.asked)))
+        self._awake = list(range(len(transcript.wave_indices)))
         self._turns = [0] * len(self._awake)
         self._steps = [1] * len(self._awake)
         self._cut_off = False
@@ -61,7 +61,7 @@ class StepReplay:
         while self.turn():
             pass
 
-    def run_out(self) -> None:
+    def run_incomplete_steps(self) -> None:
         """Replay incomplete steps as well, so that the preceding steps of an aborted run get their times."""
         self._cut_off = True
         with suppress(DeadlockError):  # The other workers wait for the one that failed.
@@ -80,19 +80,21 @@ class StepReplay:
             reports, waves, self._turns[worker] = self._next(worker)
             for report in reports:
                 self._steps[worker] = report[0] + 1
-                self._listener.reported(worker, report)
+                self._listener.on_report(worker, report)
             for wave in waves:
-                self._listener.asked(worker, self._steps[worker], wave)
+                self._listener.on_requests(worker, self._steps[worker], wave)
             if waves:
                 self._timeline.submit_step(worker, waves, self._steps[worker])
             elif self._turns[worker] in self._transcript.reports[worker]:
                 still_ready.append(worker)  # The step takes no time.
             elif worker in self._transcript.ended:
-                self._listener.left(worker)
-        self._awake = still_ready or [woken.worker for woken in advanced(self._timeline, self._listener, self._hold)]
+                self._listener.on_worker_finished(worker)
+        self._awake = still_ready or [
+            woken.worker for woken in advance_timeline(self._timeline, self._listener, self._hold)
+        ]
         if not self._awake:  # Send messages that were never received, so that their bytes count with every library.
             self._timeline.release()
-            advanced(self._timeline, self._listener, self._hold)
+            advance_timeline(self._timeline, self._listener, self._hold)
         return True
 
     def _step_is_logged(self, worker: int) -> bool:
@@ -101,7 +103,11 @@ class StepReplay:
         return last > self._turns[worker] or worker in self._transcript.ended or self._cut_off
 
     def _next(self, worker: int) -> _NextStep:
-        asked, reports, first = self._transcript.asked[worker], self._transcript.reports[worker], self._turns[worker]
+        asked, reports, first = (
+            self._transcript.wave_indices[worker],
+            self._transcript.reports[worker],
+            self._turns[worker],
+        )
         end = next((turn for turn in range(first + 1, len(asked) + 1) if turn in reports), len(asked) + 1)
         waves = (_without_diagnostics(self._transcript.waves[number]) for number in asked[first:end])
         return _NextStep(reports.get(first, []), tuple(filter(None, waves)), end)

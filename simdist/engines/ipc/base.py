@@ -9,11 +9,11 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from simdist.engines.ipc.desync_check import Topic
+from simdist.engines.ipc.desync_check import WaveHeader
 
 
 @dataclass(frozen=True)
-class Like:
+class TensorSpec:
     """The shape, dtype and device of an incoming tensor, which lockstep blocks know in advance."""
 
     shape: tuple[int, ...]
@@ -21,7 +21,7 @@ class Like:
     device: torch.device
 
     @classmethod
-    def of(cls, x: Tensor) -> Like:
+    def of(cls, x: Tensor) -> TensorSpec:
         return cls(tuple(x.shape), x.dtype, x.device)
 
     @property
@@ -42,7 +42,7 @@ class Exchange(ABC):
 
     @abstractmethod
     def swap(
-        self, outgoing: Mapping[int, Sequence[Tensor]], incoming: Mapping[int, Sequence[Like]], topic: Topic
+        self, outgoing: Mapping[int, Sequence[Tensor]], incoming: Mapping[int, Sequence[TensorSpec]], topic: WaveHeader
     ) -> dict[int, list[Tensor]]:
         """Send ``outgoing[b]`` to each block b and return the tensors received from it, described by ``incoming[b]``.
 
@@ -51,7 +51,7 @@ class Exchange(ABC):
         """
 
     @abstractmethod
-    def meet(self, topic: Topic) -> None:
+    def barrier(self, topic: WaveHeader) -> None:
         """Wait until all other blocks reach this barrier.
 
         Raises:
@@ -59,7 +59,7 @@ class Exchange(ABC):
         """
 
 
-class Alone(Exchange):
+class SingleBlockExchange(Exchange):
     """The no-op transport for a single block that hosts all workers."""
 
     def __init__(self, workers: int) -> None:
@@ -67,11 +67,11 @@ class Alone(Exchange):
         self.me = 0
 
     def swap(
-        self, outgoing: Mapping[int, Sequence[Tensor]], incoming: Mapping[int, Sequence[Like]], topic: Topic
+        self, outgoing: Mapping[int, Sequence[Tensor]], incoming: Mapping[int, Sequence[TensorSpec]], topic: WaveHeader
     ) -> dict[int, list[Tensor]]:
         assert not outgoing, "a single block has no peer to send to"
         assert not incoming, "a single block has no peer to receive from"
         return {}
 
-    def meet(self, topic: Topic) -> None:
+    def barrier(self, topic: WaveHeader) -> None:
         """Return immediately, since there are no other blocks."""

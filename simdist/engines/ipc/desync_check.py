@@ -1,7 +1,8 @@
 """Detection of lockstep blocks that have diverged, using a short header on each message.
 
 Lockstep blocks know each other's tensor shapes, so messages carry no other metadata. If their programs diverged, they
-would deadlock or misinterpret tensors. Each message therefore starts with a :class:`Topic` that the receiver checks.
+would deadlock or misinterpret tensors. Each message therefore starts with a :class:`WaveHeader` that the receiver
+checks.
 """
 
 from __future__ import annotations
@@ -16,14 +17,14 @@ from simdist.errors import ProgramError
 _HEADER = struct.Struct("<iiI")
 
 #: Size of an encoded header in bytes.
-SIZE = _HEADER.size
+HEADER_BYTES = _HEADER.size
 
 #: Wave index that marks the end of a step.
-END = -1
+END_OF_STEP = -1
 
 
 @dataclass(frozen=True)
-class Topic:
+class WaveHeader:
     """A message header that identifies a block's position in the program.
 
     Attributes:
@@ -36,11 +37,11 @@ class Topic:
     wave: int
     asked: Sequence[str] = ()
 
-    def encoded(self) -> bytes:
+    def to_bytes(self) -> bytes:
         """Serialize the header to SIZE bytes, reducing the request descriptions to a checksum."""
         return _HEADER.pack(self.step, self.wave, zlib.crc32("\n".join(self.asked).encode()))
 
-    def compare(self, theirs: bytes, workers: range, others: range) -> None:
+    def check_matches(self, theirs: bytes, workers: range, others: range) -> None:
         """Check that another block's header matches this one.
 
         Args:
@@ -51,17 +52,17 @@ class Topic:
         Raises:
             ProgramError: If the blocks are at different points in the program.
         """
-        if theirs == self.encoded():
+        if theirs == self.to_bytes():
             return
         step, wave, _ = _HEADER.unpack(theirs)
         if (step, wave) == (self.step, self.wave):
             remote = "request something else at that point"
-        elif wave == END:
+        elif wave == END_OF_STEP:
             remote = f"have ended step {step}"
         else:
             remote = f"are at request {wave + 1} of step {step}"
         local = f"have ended step {self.step}"
-        if self.wave != END:
+        if self.wave != END_OF_STEP:
             local = f"issue [{'; '.join(self.asked)}] as request {self.wave + 1} of step {self.step}"
         raise ProgramError(
             f"workers of a lockstep program must issue the same requests: {_named(workers)} {local}, while "

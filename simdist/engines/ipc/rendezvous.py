@@ -20,45 +20,45 @@ from simdist.errors import InputError
 
 #: Timeout for the whole rendezvous. Accepting blocks wait an extra grace period, because a connecting block can report
 #: a more precise error.
-MEET_SECONDS = 60
+RENDEZVOUS_TIMEOUT_SECONDS = 60
 GRACE_SECONDS = 10
 #: Timeout for a connecting peer to identify itself.
 HELLO_SECONDS = 5
 #: Delay before reporting a broken handshake, so that the block that failed first can report the root cause.
-AFTER_SECONDS = 1
+REPORT_DELAY_SECONDS = 1
 
 #: Environment variable, shared with gloo, that overrides the network interface that Ray chose for a node.
 INTERFACE = "GLOO_SOCKET_IFNAME"
 
 #: Length in bytes of the shared secret that authenticates the blocks of a run.
-SECRET = 16
+SECRET_BYTES = 16
 
-_HELLO = struct.Struct(f"<{SECRET}sI")
+_HELLO = struct.Struct(f"<{SECRET_BYTES}sI")
 
 
-class Parted(RuntimeError):
+class PeerDisconnectedError(RuntimeError):
     """The connection to another block was lost because its process exited or the network failed."""
 
 
-class Unreachable(RuntimeError):
+class PeerUnreachableError(RuntimeError):
     """A connection between two blocks could not be established. The message is suitable for users."""
 
 
 @dataclass(frozen=True)
-class Door:
+class PeerEndpoint:
     """The address at which a block accepts connections."""
 
     host: str
     port: int
 
 
-def port_range(text: str) -> range:
+def parse_port_range(text: str) -> range:
     """Parse an inclusive port range of the form ``FIRST-LAST``.
 
     Raises:
         ValueError: If ``text`` is not a valid range.
 
-    >>> port_range("20000-20099")
+    >>> parse_port_range("20000-20099")
     range(20000, 20100)
     """
     first, _, last = text.partition("-")
@@ -67,7 +67,7 @@ def port_range(text: str) -> range:
     raise ValueError(f"got ports {text!r}; expected FIRST-LAST between 1 and 65535, such as '20000-20099'")
 
 
-def open_door(host: str, ports: str | None = None) -> tuple[socket.socket, Door]:
+def open_listener(host: str, ports: str | None = None) -> tuple[socket.socket, PeerEndpoint]:
     """Open a listening socket and return it with its address.
 
     Args:
@@ -78,7 +78,7 @@ def open_door(host: str, ports: str | None = None) -> tuple[socket.socket, Door]
         InputError: If ``host`` cannot be bound, or every port in the range is in use or not permitted.
     """
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    for port in port_range(ports) if ports else [0]:
+    for port in parse_port_range(ports) if ports else [0]:
         try:
             listening = socket.create_server((host, port), family=family, backlog=1024)
         except OSError as error:
@@ -88,14 +88,14 @@ def open_door(host: str, ports: str | None = None) -> tuple[socket.socket, Door]
                 f"got the address {host} for this node, but cannot listen on it ({error.strerror}); expected one of "
                 f"the node's own addresses: set {INTERFACE}=INTERFACE in the environment of its `ray start`"
             ) from error
-        return listening, Door(host, listening.getsockname()[1])
+        return listening, PeerEndpoint(host, listening.getsockname()[1])
     raise InputError(
         f"engine.ports: got {ports!r}, of which none is free on {host}; expected a free port for each actor on that "
         "node"
     )
 
 
-def chosen_address() -> str | None:
+def interface_address() -> str | None:
     """Return the IPv4 address of the interface named by ``GLOO_SOCKET_IFNAME``, or None if it is unset.
 
     Raises:
@@ -119,7 +119,7 @@ def chosen_address() -> str | None:
     return socket.inet_ntoa(result[20:24])
 
 
-def refuse_shared_addresses(doors: Sequence[Door], nodes: Sequence[str]) -> None:
+def reject_shared_addresses(doors: Sequence[PeerEndpoint], nodes: Sequence[str]) -> None:
     """Reject endpoints on different nodes that share an address, since blocks would connect to the wrong peer.
 
     Args:
@@ -128,7 +128,7 @@ def refuse_shared_addresses(doors: Sequence[Door], nodes: Sequence[str]) -> None
     Raises:
         InputError: If two nodes share an address.
 
-    >>> refuse_shared_addresses([Door("127.0.0.1", 1), Door("127.0.0.1", 2)], ["10.0.0.1", "10.0.0.1"])
+    >>> reject_shared_addresses([PeerEndpoint("127.0.0.1", 1), PeerEndpoint("127.0.0.1", 2)], ["10.0.0.1", "10.0.0.1"])
     """
     seen: dict[str, str] = {}
     for endpoint, node in zip(doors, nodes, strict=True):
@@ -140,14 +140,16 @@ def refuse_shared_addresses(doors: Sequence[Door], nodes: Sequence[str]) -> None
             )
 
 
-def meet(listening: socket.socket, doors: Sequence[Door], me: int, secret: bytes) -> dict[int, socket.socket]:
+def connect_peers(
+    listening: socket.socket, doors: Sequence[PeerEndpoint], me: int, secret: bytes
+) -> dict[int, socket.socket]:
     """Connect to every other block and return the sockets by block index.
 
     In each pair, the block with the higher index connects and the other acknowledges. The acknowledgment distinguishes
     a real peer from a proxy that accepts every connection, as service meshes do.
 
     Args:
-        listening: This block's listening socket, from :func:`open_door`.
+        listening: This block's listening socket, from :func:`open_listener`.
         doors: The endpoints of all blocks.
         secret: The run's shared secret of SECRET bytes. Connections that do not present it are dropped.
 
@@ -155,7 +157,7 @@ def meet(listening: socket.socket, doors: Sequence[Door], me: int, secret: bytes
         Unreachable: If a connection is not established within MEET_SECONDS (plus GRACE_SECONDS when accepting). The
             message names both addresses.
     """
-    deadline = time.monotonic() + MEET_SECONDS
+    deadline = time.monotonic() + RENDEZVOUS_TIMEOUT_SECONDS
     hello = _HELLO.pack(secret, me)
     connections = {}
     with ExitStack() as stack:  # Close all sockets on failure, so that peers do not keep waiting.
@@ -168,7 +170,7 @@ def meet(listening: socket.socket, doors: Sequence[Door], me: int, secret: bytes
             try:
                 connection, _ = listening.accept()
             except TimeoutError:
-                raise Unreachable(
+                raise PeerUnreachableError(
                     _unreachable_message(doors[missing[0]].host, doors[me], "no connection arrived")
                 ) from None
             peer = _receive_hello(connection, secret, HELLO_SECONDS)
@@ -179,8 +181,8 @@ def meet(listening: socket.socket, doors: Sequence[Door], me: int, secret: bytes
         listening.close()
         for other in range(me):  # Read acknowledgments last, because every block connects before it accepts.
             if _receive_hello(connections[other], secret, _seconds_left(deadline)) != other:
-                time.sleep(AFTER_SECONDS)
-                raise Unreachable(
+                time.sleep(REPORT_DELAY_SECONDS)
+                raise PeerUnreachableError(
                     _unreachable_message(
                         doors[me].host, doors[other], "the connection was accepted by something other than the actor"
                     )
@@ -193,14 +195,16 @@ def _seconds_left(deadline: float) -> float:
     return max(0.01, deadline - time.monotonic())
 
 
-def _connect(door: Door, from_host: str, hello: bytes, deadline: float) -> socket.socket:
+def _connect(door: PeerEndpoint, from_host: str, hello: bytes, deadline: float) -> socket.socket:
     try:
         connection = socket.create_connection((door.host, door.port), timeout=_seconds_left(deadline))
     except OSError as error:
         reason = (
-            f"no answer within {MEET_SECONDS} s" if isinstance(error, TimeoutError) else str(error.strerror or error)
+            f"no answer within {RENDEZVOUS_TIMEOUT_SECONDS} s"
+            if isinstance(error, TimeoutError)
+            else str(error.strerror or error)
         )
-        raise Unreachable(_unreachable_message(from_host, door, reason)) from error
+        raise PeerUnreachableError(_unreachable_message(from_host, door, reason)) from error
     _send_hello(connection, hello)  # A failure surfaces later as a missing acknowledgment.
     return connection
 
@@ -226,7 +230,7 @@ def _receive_hello(sock: socket.socket, secret: bytes, seconds: float) -> int | 
     return None
 
 
-def _unreachable_message(from_host: str, door: Door, why: str) -> str:
+def _unreachable_message(from_host: str, door: PeerEndpoint, why: str) -> str:
     return (
         f"got a blocked path between two nodes: {from_host} cannot open a TCP connection to {door.host}, port "
         f"{door.port} ({why}). Expected nodes that reach each other: open the ports between them in the firewall "

@@ -11,17 +11,17 @@ from collections.abc import Collection, Mapping, Sequence
 import torch
 from torch import Tensor
 
-from simdist.engines.ipc.base import Exchange, Like
-from simdist.engines.ipc.desync_check import SIZE, Topic
-from simdist.engines.ipc.rendezvous import Parted
+from simdist.engines.ipc.base import Exchange, TensorSpec
+from simdist.engines.ipc.desync_check import HEADER_BYTES, WaveHeader
+from simdist.engines.ipc.rendezvous import PeerDisconnectedError
 
 #: Timeout for waiting on another block. It is long because paced transfers can be slow.
-PATIENCE_SECONDS = 3600
+PEER_TIMEOUT_SECONDS = 3600
 
 #: TCP keep-alive: idle seconds before the first probe, seconds between probes, and failed probes before giving up.
 _KEEPALIVE_OPTIONS = {"TCP_KEEPIDLE": 15, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 6}
 #: Timeout for sent data to be acknowledged, and the interval at which it is checked.
-SILENCE_SECONDS, _POLL_SECONDS = 45, 1
+ACK_TIMEOUT_SECONDS, _POLL_SECONDS = 45, 1
 #: Fields of Linux's ``struct tcp_info``: unanswered retransmissions, unanswered probes and ms since the last ACK.
 _TCP_INFO = struct.Struct("2xBB52xI")
 
@@ -32,10 +32,10 @@ _MAX_BUFFERS = 512
 class SocketExchange(Exchange):
     """A TCP transport that sends one flat message per pair of blocks and wave of requests.
 
-    Each message is a :class:`Topic` header followed by a body whose size both sides know in advance.
+    Each message is a :class:`WaveHeader` header followed by a body whose size both sides know in advance.
 
     Args:
-        connections: A socket to every other block (see :func:`simdist.engines.ipc.rendezvous.meet`).
+        connections: A socket to every other block (see :func:`simdist.engines.ipc.rendezvous.connect_peers`).
     """
 
     def __init__(self, blocks: Sequence[range], me: int, connections: Mapping[int, socket.socket]) -> None:
@@ -52,20 +52,20 @@ class SocketExchange(Exchange):
                     connection.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
 
     def swap(
-        self, outgoing: Mapping[int, Sequence[Tensor]], incoming: Mapping[int, Sequence[Like]], topic: Topic
+        self, outgoing: Mapping[int, Sequence[Tensor]], incoming: Mapping[int, Sequence[TensorSpec]], topic: WaveHeader
     ) -> dict[int, list[Tensor]]:
         sizes = {block: sum(like.nbytes for like in likes) for block, likes in incoming.items()}
         arrived = self._transfer(outgoing, sizes, topic)
         return {block: _unpack(arrived[block], likes) for block, likes in incoming.items()}
 
-    def meet(self, topic: Topic) -> None:
+    def barrier(self, topic: WaveHeader) -> None:
         self._transfer(dict.fromkeys(self._connections, ()), dict.fromkeys(self._connections, 0), topic)
 
     def _transfer(
-        self, outgoing: Mapping[int, Sequence[Tensor]], sizes: Mapping[int, int], topic: Topic
+        self, outgoing: Mapping[int, Sequence[Tensor]], sizes: Mapping[int, int], topic: WaveHeader
     ) -> dict[int, Tensor]:
         """Send and receive concurrently, since sending first on all blocks would deadlock."""
-        header = memoryview(topic.encoded())
+        header = memoryview(topic.to_bytes())
         to_send = {
             block: [header, *(_as_bytes(x) for x in tensors if x.numel())] for block, tensors in outgoing.items()
         }
@@ -99,7 +99,7 @@ class SocketExchange(Exchange):
             parts[0] = parts[0][sent:]
         return True
 
-    def _receive(self, block: int, arrival: _IncomingMessage, topic: Topic) -> bool:
+    def _receive(self, block: int, arrival: _IncomingMessage, topic: WaveHeader) -> bool:
         """Read the available bytes and return whether any progress was made."""
         try:
             nbytes = self._connections[block].recv_into(arrival.left[0])
@@ -115,7 +115,7 @@ class SocketExchange(Exchange):
             if not arrival.header_received:
                 # Check the header before waiting for a body that a diverged peer may never send.
                 arrival.header_received = True
-                topic.compare(bytes(arrival.topic), self.blocks[self.me], self.blocks[block])
+                topic.check_matches(bytes(arrival.topic), self.blocks[self.me], self.blocks[block])
         return True
 
     def _wait(self, to_send: Collection[int], to_receive: Collection[int]) -> None:
@@ -124,16 +124,16 @@ class SocketExchange(Exchange):
         for block in {*to_send, *to_receive}:
             events = (select.POLLOUT if block in to_send else 0) | (select.POLLIN if block in to_receive else 0)
             poller.register(self._connections[block], events)
-        for _ in range(0, PATIENCE_SECONDS, _POLL_SECONDS):
+        for _ in range(0, PEER_TIMEOUT_SECONDS, _POLL_SECONDS):
             if poller.poll(_POLL_SECONDS * 1000):
                 return
             for block, connection in self._connections.items():
                 if _peer_unresponsive(connection):
-                    raise self._disconnect_error(block, f"its machine has not answered for {SILENCE_SECONDS} s")
-        raise self._disconnect_error(min({*to_send, *to_receive}), f"nothing received for {PATIENCE_SECONDS} s")
+                    raise self._disconnect_error(block, f"its machine has not answered for {ACK_TIMEOUT_SECONDS} s")
+        raise self._disconnect_error(min({*to_send, *to_receive}), f"nothing received for {PEER_TIMEOUT_SECONDS} s")
 
-    def _disconnect_error(self, block: int, why: object) -> Parted:
-        return Parted(f"lost connection to actor {block} on {self._hosts[block]} ({why})")
+    def _disconnect_error(self, block: int, why: object) -> PeerDisconnectedError:
+        return PeerDisconnectedError(f"lost connection to actor {block} on {self._hosts[block]} ({why})")
 
 
 def _peer_unresponsive(connection: socket.socket) -> bool:
@@ -146,14 +146,14 @@ def _peer_unresponsive(connection: socket.socket) -> bool:
     if sys.platform != "linux":
         return False
     *tries, since = _TCP_INFO.unpack(connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size))
-    return bool(max(tries) >= 3 and since >= SILENCE_SECONDS * 1000)
+    return bool(max(tries) >= 3 and since >= ACK_TIMEOUT_SECONDS * 1000)
 
 
 def _peer_host(block: int, connection: socket.socket) -> str:
     try:
         return str(connection.getpeername()[0])
     except OSError as error:  # Already disconnected
-        raise Parted(f"lost connection to actor {block} ({error.strerror})") from error
+        raise PeerDisconnectedError(f"lost connection to actor {block} ({error.strerror})") from error
 
 
 class _IncomingMessage:
@@ -165,7 +165,7 @@ class _IncomingMessage:
     """
 
     def __init__(self, nbytes: int) -> None:
-        self.topic = bytearray(SIZE)
+        self.topic = bytearray(HEADER_BYTES)
         self.body = torch.empty(nbytes, dtype=torch.uint8)
         self.header_received = False
         self.left = [memoryview(self.topic)]
@@ -179,7 +179,7 @@ def _as_bytes(x: Tensor) -> memoryview:
     return flat.numpy().data
 
 
-def _unpack(buffer: Tensor, specs: Sequence[Like]) -> list[Tensor]:
+def _unpack(buffer: Tensor, specs: Sequence[TensorSpec]) -> list[Tensor]:
     result, offset = [], 0
     for spec in specs:
         # Clone, because a slice at an arbitrary offset may be misaligned for wider dtypes.

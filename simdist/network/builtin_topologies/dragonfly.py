@@ -7,8 +7,8 @@ from itertools import combinations
 import networkx as nx
 
 from simdist.errors import InputError
-from simdist.machine.limits import LINKS
-from simdist.network.topology import Topology, add_link, runs, topologies
+from simdist.machine.limits import LINK_LIMIT
+from simdist.network.topology import Topology, add_link, group_consecutive_hosts, topologies
 from simdist.settings import PositiveInt
 from simdist.units import Rate, Seconds
 
@@ -50,7 +50,7 @@ class Dragonfly(Topology):
 
     def graph(self, hosts: int) -> nx.DiGraph[str]:
         groups = self._groups(hosts)
-        LINKS.check(2 * hosts + groups * self.routers**2 + groups**2, f"network.routers {self.routers}")
+        LINK_LIMIT.check(2 * hosts + groups * self.routers**2 + groups**2, f"network.routers {self.routers}")
         graph: nx.DiGraph[str] = nx.DiGraph()
         for index, host in enumerate(self.hosts(hosts)):
             group, router = divmod(index // self.hosts_per_router, self.routers)
@@ -73,7 +73,7 @@ class Dragonfly(Topology):
         return graph
 
     def clusters(self, count: int) -> tuple[tuple[str, ...], ...]:
-        return runs(self.hosts(count), self.routers * self.hosts_per_router)
+        return group_consecutive_hosts(self.hosts(count), self.routers * self.hosts_per_router)
 
     def _gateway_router(self, group: int, to: int, groups: int) -> str:
         """Return the router in ``group`` that has the global link to group ``to``."""

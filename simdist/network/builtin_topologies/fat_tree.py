@@ -6,9 +6,9 @@ import networkx as nx
 from pydantic import field_validator
 
 from simdist.errors import InputError
-from simdist.machine.limits import LINKS
+from simdist.machine.limits import LINK_LIMIT
 from simdist.network.routing import RoutingPolicy
-from simdist.network.topology import Topology, add_link, runs, topologies
+from simdist.network.topology import Topology, add_link, group_consecutive_hosts, topologies
 from simdist.settings import PositiveFloat, PositiveInt
 
 
@@ -45,7 +45,7 @@ class FatTree(Topology):
 
     def graph(self, hosts: int) -> nx.DiGraph[str]:
         half = self._ports(hosts) // 2
-        LINKS.check(2 * hosts + 8 * half**3, f"network.ports {2 * half}")
+        LINK_LIMIT.check(2 * hosts + 8 * half**3, f"network.ports {2 * half}")
         rate = self.bandwidth / self.oversubscription
         graph: nx.DiGraph[str] = nx.DiGraph()
         for index, host in enumerate(self.hosts(hosts)):
@@ -60,7 +60,7 @@ class FatTree(Topology):
         return graph
 
     def clusters(self, count: int) -> tuple[tuple[str, ...], ...]:
-        return runs(self.hosts(count), (self._ports(count) // 2) ** 2)
+        return group_consecutive_hosts(self.hosts(count), (self._ports(count) // 2) ** 2)
 
     def _ports(self, hosts: int) -> int:
         min_ports = next(ports for ports in range(2, 2 * hosts + 2, 2) if ports**3 // 4 >= hosts)

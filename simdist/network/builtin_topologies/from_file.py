@@ -9,11 +9,17 @@ import networkx as nx
 from pydantic import BeforeValidator
 
 from simdist.errors import InputError, suggest
-from simdist.files.key_matching import fold
-from simdist.network.graph_link_attributes import Defaults, bandwidth_of, check_plain, latency_of, place_of
+from simdist.files.key_matching import normalize_key
+from simdist.network.graph_link_attributes import (
+    LinkDefaults,
+    check_unitless_values,
+    read_coordinates,
+    read_link_bandwidth,
+    read_link_latency,
+)
 from simdist.network.graph_reader import read_graph
 from simdist.network.topology import Topology, topologies
-from simdist.network.traces.columns import RateUnit, TimeUnit, rate_unit, time_scale
+from simdist.network.traces.columns import RateUnit, TimeUnit, parse_rate_unit, parse_time_unit
 from simdist.settings import AbsolutePath, PositiveFloat
 from simdist.units import Rate, Seconds
 
@@ -96,7 +102,7 @@ class FromFile(Topology):
                     )
                 placed[host] = str(node)
         nodes = {str(node): str(node) for node in graph}
-        folded = {fold(node): node for node in nodes}
+        folded = {normalize_key(node): node for node in nodes}
         for host in range(count):
             names = (f"host{host}", f"worker{host}")
             named = (known[name] for known in (nodes, folded) for name in names if name in known)
@@ -141,16 +147,16 @@ class FromFile(Topology):
 
     def _links(self, file_graph: nx.Graph[Any]) -> dict[tuple[str, str], dict[str, Any]]:
         """Return validated link attributes keyed by endpoint pair, with one entry per pair in an undirected file."""
-        defaults = Defaults(
+        defaults = LinkDefaults(
             self.default_bandwidth,
             self.default_latency,
             self.propagation_speed,
-            None if self.unit is None else rate_unit(self.unit),
-            None if self.time_unit is None else time_scale(self.time_unit),
+            None if self.unit is None else parse_rate_unit(self.unit),
+            None if self.time_unit is None else parse_time_unit(self.time_unit),
         )
         nodes = dict(file_graph.nodes(data=True))
         if defaults.speed is not None and not any(
-            place_of(data, f"of a node of {self.path}") for data in nodes.values()
+            read_coordinates(data, f"of a node of {self.path}") for data in nodes.values()
         ):
             raise InputError(
                 f"got network.propagation_speed with {self.path}, in which no node has Latitude and Longitude; "
@@ -166,8 +172,8 @@ class FromFile(Topology):
                 )
             if data.get("duplex", "full") not in ("full", "half"):
                 raise InputError(f"got duplex {data['duplex']!r} on {where}; expected 'full' or 'half'")
-            bandwidth = bandwidth_of(data, where, defaults)
-            latency = latency_of(data, nodes[one], nodes[other], where, defaults)
+            bandwidth = read_link_bandwidth(data, where, defaults)
+            latency = read_link_latency(data, nodes[one], nodes[other], where, defaults)
             for attribute, value in (("bandwidth", bandwidth), ("latency", latency)):
                 if value is None:
                     label = (
@@ -191,7 +197,7 @@ class FromFile(Topology):
             (f"link {str(one)!r} - {str(other)!r} of {self.path}", data)
             for one, other, data in file_graph.edges(data=True)
         ]
-        check_plain(named, defaults)
+        check_unitless_values(named, defaults)
         return links
 
 

@@ -6,7 +6,7 @@ from itertools import combinations
 
 import networkx as nx
 
-from simdist.machine.limits import LINKS
+from simdist.machine.limits import LINK_LIMIT
 from simdist.network.topology import Topology, add_link, topologies
 
 
@@ -22,7 +22,7 @@ class FullMesh(Topology):
     topology: str = "full-mesh"
 
     def graph(self, hosts: int) -> nx.DiGraph[str]:
-        LINKS.check(hosts * (hosts - 1), f"network.topology {self.topology}")
+        LINK_LIMIT.check(hosts * (hosts - 1), f"network.topology {self.topology}")
         graph: nx.DiGraph[str] = nx.DiGraph()
         graph.add_nodes_from(self.hosts(hosts))
         for one, other in combinations(self.hosts(hosts), 2):

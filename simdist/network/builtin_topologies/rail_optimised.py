@@ -6,7 +6,7 @@ import networkx as nx
 from pydantic import model_validator
 
 from simdist.compat.deprecation import warn_caller
-from simdist.network.topology import Topology, add_link, runs, topologies
+from simdist.network.topology import Topology, add_link, group_consecutive_hosts, topologies
 from simdist.settings import PositiveInt
 from simdist.units import Rate, Seconds
 
@@ -106,4 +106,4 @@ class RailOptimised(Topology):
         return tuple((f"server{server}", gpu // self._gpus_per_card) for server, gpu in slots)
 
     def clusters(self, count: int) -> tuple[tuple[str, ...], ...]:
-        return runs(self.hosts(count), self.server_size)
+        return group_consecutive_hosts(self.hosts(count), self.server_size)

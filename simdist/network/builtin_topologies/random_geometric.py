@@ -9,9 +9,9 @@ from itertools import combinations
 import networkx as nx
 
 from simdist.errors import InputError
-from simdist.machine.limits import LINKS
+from simdist.machine.limits import LINK_LIMIT
 from simdist.network.topology import Topology, add_link, topologies
-from simdist.settings import NaturalInt, PositiveFloat
+from simdist.settings import NonNegativeInt, PositiveFloat
 
 
 @topologies.register("random-geometric")
@@ -30,10 +30,10 @@ class RandomGeometric(Topology):
 
     topology: str = "random-geometric"
     radius: PositiveFloat = 0.5
-    layout_seed: NaturalInt = 0
+    layout_seed: NonNegativeInt = 0
 
     def graph(self, hosts: int) -> nx.DiGraph[str]:
-        LINKS.check(hosts * (hosts - 1), f"network.topology {self.topology}")
+        LINK_LIMIT.check(hosts * (hosts - 1), f"network.topology {self.topology}")
         names = self.hosts(hosts)
         positions = [(self._draw(f"x of {name}"), self._draw(f"y of {name}")) for name in names]
         distances = {(a, b): _distance(positions[a], positions[b]) for a, b in combinations(range(hosts), 2)}

@@ -7,7 +7,7 @@ from typing import Annotated
 import networkx as nx
 from pydantic import AfterValidator
 
-from simdist.network.topology import Topology, runs, topologies
+from simdist.network.topology import Topology, group_consecutive_hosts, topologies
 from simdist.settings import PositiveFloat, PositiveInt
 
 
@@ -50,4 +50,4 @@ class Tree(Topology):
         return graph
 
     def clusters(self, count: int) -> tuple[tuple[str, ...], ...]:
-        return runs(self.hosts(count), self.arity)
+        return group_consecutive_hosts(self.hosts(count), self.arity)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import networkx as nx
 
 from simdist.errors import InputError
-from simdist.network.topology import Topology, add_link, runs, topologies
+from simdist.network.topology import Topology, add_link, group_consecutive_hosts, topologies
 from simdist.settings import PositiveInt
 from simdist.units import Rate, Seconds
 
@@ -48,4 +48,4 @@ class TwoLevel(Topology):
                 f"hosts, such as {min(sizes, key=lambda size: abs(size - self.island_size))}"
             )
         hosts = self.hosts(count)
-        return runs(hosts, self.island_size)
+        return group_consecutive_hosts(hosts, self.island_size)

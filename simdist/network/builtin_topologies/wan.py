@@ -10,11 +10,11 @@ from pydantic import Field, model_validator
 
 from simdist.errors import InputError
 from simdist.network.topology import Topology, add_link, topologies
-from simdist.settings import PositiveInt, Taking
+from simdist.settings import Coerced, PositiveInt
 from simdist.units import Rate, Seconds
 
 T = TypeVar("T")
-Matrix: TypeAlias = Taking[tuple[tuple[T | None, ...], ...]]
+Matrix: TypeAlias = Coerced[tuple[tuple[T | None, ...], ...]]
 
 
 @topologies.register("wan")

@@ -11,13 +11,13 @@ from typing import Annotated, Literal, TypeAlias
 from pydantic import AfterValidator
 
 from simdist.files.csv_reader import digit_patterns
-from simdist.files.key_matching import fold
+from simdist.files.key_matching import normalize_key
 from simdist.units import TIME_UNITS, normalize_characters, parse_rate, parse_time
 
-Kind: TypeAlias = Literal["time", "bandwidth", "factor", "link"]
+ColumnKind: TypeAlias = Literal["time", "bandwidth", "factor", "link"]
 
 #: Accepted column names, without units. Matching ignores case and treats ``_``, ``-`` and spaces alike.
-_NAMES: dict[str, Kind] = {
+_NAMES: dict[str, ColumnKind] = {
     **dict.fromkeys(("time", "timestamp", "time stamp", "elapsed", "elapsed time", "t"), "time"),
     **dict.fromkeys(("bandwidth", "throughput", "bitrate", "data rate", "capacity", "bw"), "bandwidth"),
     "factor": "factor",
@@ -33,15 +33,15 @@ _BINARY = {"ki": 2**10, "mi": 2**20, "gi": 2**30, "ti": 2**40}
 _NUMBER = re.compile(r"[-+]?(?:[0-9]+\.?[0-9]*|\.[0-9]+)(?:[eE][-+]?[0-9]+)?")
 _PERCENT = Decimal("0.01")
 
-UNITS = "bit/s, kbit/s, Mbit/s, Gbit/s, or in bytes: B/s, kB/s, MB/s, GB/s"
+RATE_UNITS_HELP = "bit/s, kbit/s, Mbit/s, Gbit/s, or in bytes: B/s, kB/s, MB/s, GB/s"
 
 
-def rate_unit(unit: str) -> Decimal | None:
+def parse_rate_unit(unit: str) -> Decimal | None:
     """Return the number of bit/s in a rate unit, or None if the unit is unknown or ambiguous.
 
     ``mbps`` means megabits per second and ``MBps`` megabytes per second; ``MBPS`` is ambiguous.
 
-    >>> rate_unit("Mbit/s"), rate_unit("mbps"), rate_unit("MB/s"), rate_unit("MBPS")
+    >>> parse_rate_unit("Mbit/s"), parse_rate_unit("mbps"), parse_rate_unit("MB/s"), parse_rate_unit("MBPS")
     (Decimal('1000000'), Decimal('1000000'), Decimal('8000000'), None)
     """
     if match := _BYTES.fullmatch(unit):
@@ -53,8 +53,8 @@ def rate_unit(unit: str) -> Decimal | None:
 
 
 def _check_rate_unit(unit: str) -> str:
-    if rate_unit(unit) is None:
-        raise ValueError(f"got the unit {unit!r}; expected {UNITS}")
+    if parse_rate_unit(unit) is None:
+        raise ValueError(f"got the unit {unit!r}; expected {RATE_UNITS_HELP}")
     return unit
 
 
@@ -71,7 +71,7 @@ TimeUnit = Annotated[str, AfterValidator(_check_time_unit)]
 
 
 @dataclass(frozen=True)
-class Column:
+class TraceColumn:
     """The meaning and unit of one column of a bandwidth trace.
 
     Attributes:
@@ -81,18 +81,18 @@ class Column:
     """
 
     heading: str
-    kind: Kind
+    kind: ColumnKind
     scale: Decimal | None = None
 
-    def value(self, cell: str) -> Decimal:
+    def parse_cell(self, cell: str) -> Decimal:
         """Parse a cell into an exact decimal in bit/s, in seconds or as a dimensionless factor.
 
         Raises:
             ValueError: if the cell is not a number or has a unit of the wrong kind.
         """
-        if self.kind == "factor" and cell.endswith("%") and is_plain(percent := cell[:-1].rstrip()):
-            return Column(self.heading, self.kind, _PERCENT).value(percent)
-        if not is_plain(cell):
+        if self.kind == "factor" and cell.endswith("%") and is_unitless_number(percent := cell[:-1].rstrip()):
+            return TraceColumn(self.heading, self.kind, _PERCENT).parse_cell(percent)
+        if not is_unitless_number(cell):
             # Reject forms that Python would accept, such as 2_000 and non-ASCII digits.
             if not cell[-1:].isalpha():
                 raise ValueError(f"got {cell!r}; expected a number such as 20 or 0.5")
@@ -102,14 +102,14 @@ class Column:
         except ArithmeticError as error:  # The exponent is out of range.
             raise ValueError(f"got {cell!r}; expected a number with a smaller exponent") from error
 
-    def values(self, cells: Sequence[str], origin: Decimal) -> list[float]:
-        """Return :meth:`value` minus ``origin`` for each cell, converting a uniform column at once.
+    def parse_cells(self, cells: Sequence[str], origin: Decimal) -> list[float]:
+        """Return :meth:`parse_cell` minus ``origin`` for each cell, converting a uniform column at once.
 
         Raises:
             ValueError, ArithmeticError: for an invalid cell.
         """
         patterns = digit_patterns(cells)
-        if all(map(is_plain, patterns)):
+        if all(map(is_unitless_number, patterns)):
             scale = self.scale or Decimal(1)
             if not origin and scale == 1:
                 return list(map(float, cells))
@@ -122,18 +122,18 @@ class Column:
         if (
             uniform
             and not origin
-            and all(pattern.endswith(unit) and is_plain(pattern[: -len(unit)]) for pattern in patterns)
+            and all(pattern.endswith(unit) and is_unitless_number(pattern[: -len(unit)]) for pattern in patterns)
         ):
             numbers = [float(cell[: -len(unit)]) for cell in cells]
             for extreme in (max(numbers), min(filter(None, numbers), default=0)):
-                self.value(f"{extreme}{unit}")  # Checks the range.
-            factor = float(self.value(f"1{unit}"))
+                self.parse_cell(f"{extreme}{unit}")  # Checks the range.
+            factor = float(self.parse_cell(f"1{unit}"))
             return [number * factor for number in numbers]
-        distinct = {cell: float(self.value(cell) - origin) for cell in set(cells)}
+        distinct = {cell: float(self.parse_cell(cell) - origin) for cell in set(cells)}
         return [distinct[cell] for cell in cells]
 
 
-def is_plain(cell: str) -> bool:
+def is_unitless_number(cell: str) -> bool:
     """Return whether a cell is a number without a unit."""
     return _NUMBER.fullmatch(cell) is not None
 
@@ -145,47 +145,54 @@ def _parse_factor(text: str) -> float:
         raise ValueError(f"got {text!r}; expected a number such as 0.5") from error
 
 
-_PARSE: dict[Kind, Callable[[str], float]] = {"time": parse_time, "bandwidth": parse_rate, "factor": _parse_factor}
+_PARSE: dict[ColumnKind, Callable[[str], float]] = {
+    "time": parse_time,
+    "bandwidth": parse_rate,
+    "factor": _parse_factor,
+}
 
 
-def column(heading: str) -> Column | None:
+def parse_heading(heading: str) -> TraceColumn | None:
     """Parse a column heading made of a known name and an optional unit; return None if it is not recognized.
 
-    >>> column("time_ms")
+    >>> parse_heading("time_ms")
     Column(heading='time_ms', kind='time', scale=Decimal('0.001'))
-    >>> column("Throughput (Mbps)").scale
+    >>> parse_heading("Throughput (Mbps)").scale
     Decimal('1000000')
     """
     normalized = re.sub(r"[ _-]+", " ", normalize_characters(heading)).strip()
     # iperf's ``bits_per_second``
     normalized = re.sub(r" per sec(?:ond)?\b", "/s", normalized, flags=re.IGNORECASE)
     if normalized.lower() in _TIMES:
-        return Column(heading, "time", _TIMES[normalized.lower()])
+        return TraceColumn(heading, "time", _TIMES[normalized.lower()])
     # ``Mbits`` alone is an amount of data, not a rate.
-    if (scale := rate_unit(normalized)) is not None and re.search(r"/s|ps", normalized, re.IGNORECASE):
-        return Column(heading, "bandwidth", scale)
+    if (scale := parse_rate_unit(normalized)) is not None and re.search(r"/s|ps", normalized, re.IGNORECASE):
+        return TraceColumn(heading, "bandwidth", scale)
     if normalized.lower() in _NAMES:
-        return Column(heading, _NAMES[normalized.lower()])
+        return TraceColumn(heading, _NAMES[normalized.lower()])
     match = re.fullmatch(r"(.+?) ?[(\[](.+)[)\]]", normalized) or re.fullmatch(r"(.+) (\S+)", normalized)
     if match is None:
         return None
     kind, unit = _NAMES.get(match[1].lower()), match[2].strip()
     if (kind, unit) == ("factor", "%"):
-        return Column(heading, "factor", _PERCENT)
-    scale = {"time": _TIMES.get(unit.lower()), "bandwidth": rate_unit(unit)}.get(kind or "link")
-    return None if kind is None or scale is None else Column(heading, kind, scale)
+        return TraceColumn(heading, "factor", _PERCENT)
+    scale = {"time": _TIMES.get(unit.lower()), "bandwidth": parse_rate_unit(unit)}.get(kind or "link")
+    return None if kind is None or scale is None else TraceColumn(heading, kind, scale)
 
 
 def explain_heading(heading: str) -> str | None:
     """Explain why a heading that starts with a known name is not recognized; None for any other heading."""
     parts = re.fullmatch(r"(.+?)[ _(\[]+([^ _(\[]+?)[)\]]?", normalize_characters(heading))
-    kind = _NAMES.get(fold(parts[1])) if parts else None
-    if parts is None or kind not in ("time", "bandwidth") or column(heading) is not None:
+    kind = _NAMES.get(normalize_key(parts[1])) if parts else None
+    if parts is None or kind not in ("time", "bandwidth") or parse_heading(heading) is not None:
         return None
     problem = "could mean bits or bytes" if kind == "bandwidth" and _BITS.fullmatch(parts[2]) else "is unknown"
-    return f"The unit {parts[2]!r} {problem}: write {UNITS if kind == 'bandwidth' else 's, ms, us, ns, min or h'}"
+    return (
+        f"The unit {parts[2]!r} {problem}: write "
+        f"{RATE_UNITS_HELP if kind == 'bandwidth' else 's, ms, us, ns, min or h'}"
+    )
 
 
-def time_scale(unit: str) -> Decimal:
+def parse_time_unit(unit: str) -> Decimal:
     """Return the number of seconds in a validated time unit."""
     return _TIMES[normalize_characters(unit).lower()]

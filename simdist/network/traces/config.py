@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Literal
 
-from simdist.files.csv_reader import Sign
-from simdist.network.bandwidth_variation import Period, Span
+from simdist.files.csv_reader import DecimalSeparator
+from simdist.network.bandwidth_variation import Period, PositiveSeconds
 from simdist.network.traces.columns import RateUnit, TimeUnit
 from simdist.settings import AbsolutePath, Settings
 
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     pass
 
 
-class Trace(Settings):
+class BandwidthTrace(Settings):
     """A bandwidth trace replayed from a table or a mahimahi file (docs/data.md).
 
     A table has these columns:
@@ -46,5 +46,5 @@ class Trace(Settings):
     unit: RateUnit | None = None
     time_unit: TimeUnit | None = None
     from_first_row: bool = False
-    bin: Span | None = None
-    decimal: Sign | None = None
+    bin: PositiveSeconds | None = None
+    decimal: DecimalSeparator | None = None

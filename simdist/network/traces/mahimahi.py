@@ -15,16 +15,16 @@ import numpy as np
 import numpy.typing as npt
 
 from simdist.errors import InputError
-from simdist.files.csv_reader import Sheet
+from simdist.files.csv_reader import CsvTable
 
 PACKET_BITS = 1500 * 8
 #: Default width in seconds of the bins over which packets are averaged.
-BIN = 0.1
+DEFAULT_BIN_SECONDS = 0.1
 #: Maximum digits in a timestamp; enough for about 300,000 years.
 _MAX_DIGITS = 16
 
 
-class Rates(NamedTuple):
+class PeriodicRates(NamedTuple):
     """A periodic, piecewise-constant rate: start times (s), rates (bit/s) and the period (s)."""
 
     times: list[float]
@@ -32,7 +32,7 @@ class Rates(NamedTuple):
     period: float
 
 
-def rates_of(times: npt.NDArray[np.int64], path: str, width: float) -> Rates:
+def compute_binned_rates(times: npt.NDArray[np.int64], path: str, width: float) -> PeriodicRates:
     """Convert packet times in milliseconds to average rates over bins of ``width`` seconds.
 
     The last bin may be shorter. Packets at the final timestamp count toward the first bin, since that time starts the
@@ -53,7 +53,7 @@ def rates_of(times: npt.NDArray[np.int64], path: str, width: float) -> Rates:
         raise InputError(f"got the mahimahi trace {path}, {got}; expected millisecond timestamps that end above zero")
     bins, counts = np.unique((times % end) // min(int(bin_ms), end), return_counts=True)
     packets = Counter(dict(zip(bins.tolist(), counts.tolist(), strict=True)))
-    rates = Rates([], [], end / 1000)
+    rates = PeriodicRates([], [], end / 1000)
     # The rate can change only at a nonempty bin or the one after it, so long gaps are skipped.
     for index in sorted({0, *packets, *(occupied + 1 for occupied in packets)}):
         start = index * int(bin_ms)
@@ -78,7 +78,7 @@ def parse_bare_times(text: str) -> npt.NDArray[np.int64] | None:
     return times if times[-1] < 10**_MAX_DIGITS and (times[1:] >= times[:-1]).all() else None
 
 
-def parse_times(sheet: Sheet) -> npt.NDArray[np.int64]:
+def parse_times(sheet: CsvTable) -> npt.NDArray[np.int64]:
     """Return the milliseconds in a table of one column.
 
     Raises:
@@ -90,12 +90,13 @@ def parse_times(sheet: Sheet) -> npt.NDArray[np.int64]:
         if more or not (text.isascii() and text.isdigit() and len(text) <= _MAX_DIGITS):
             got = " ".join(cells)
             raise InputError(
-                f"{sheet.where(line)}: got {got!r}; expected a whole number of milliseconds in each line, as in a "
+                f"{sheet.locate_row(line)}: got {got!r}; expected a whole number of milliseconds in each line, as in a "
                 "mahimahi trace"
             )
         if times and int(text) < times[-1]:
             raise InputError(
-                f"{sheet.where(line)}: got {text} ms after {times[-1]}; expected times that do not decrease, as in a "
+                f"{sheet.locate_row(line)}: got {text} ms after {times[-1]}; expected times that do not decrease, as "
+                "in a "
                 "mahimahi trace"
             )
         times.append(int(text))

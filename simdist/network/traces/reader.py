@@ -14,15 +14,22 @@ from typing import TYPE_CHECKING, Literal, NamedTuple, TypeAlias
 import numpy as np
 
 from simdist.errors import InputError
-from simdist.files.csv_reader import Row, Sheet, parse_sheet, read_table_text
+from simdist.files.csv_reader import CsvTable, Row, parse_csv_table, read_table_text
 from simdist.network.array_types import Floats
 from simdist.network.traces import mahimahi
-from simdist.network.traces.columns import Column, column, explain_heading, is_plain, rate_unit, time_scale
+from simdist.network.traces.columns import (
+    TraceColumn,
+    explain_heading,
+    is_unitless_number,
+    parse_heading,
+    parse_rate_unit,
+    parse_time_unit,
+)
 
 if TYPE_CHECKING:
-    from simdist.network.traces.config import Trace
+    from simdist.network.traces.config import BandwidthTrace
 
-Format: TypeAlias = Literal["csv", "columns", "mahimahi"]
+TraceFormat: TypeAlias = Literal["csv", "columns", "mahimahi"]
 
 _EXPECTED = "expected the columns seconds and bandwidth (or factor), and optionally link"
 #: A first time of at least this many seconds (the year 1973) is treated as a Unix timestamp.
@@ -34,35 +41,35 @@ _MAX_FACTOR = 10
 
 
 @dataclass
-class Series:
+class LinkSeries:
     """The piecewise-constant trace values for one link name or pattern.
 
     Attributes:
         link: the link name or pattern.
         absolute: whether values are in bit/s rather than fractions of the nominal bandwidth.
-        assumed: the largest value that had no declared unit and was assumed to be in bit/s.
+        max_unitless_value: the largest value that had no declared unit and was assumed to be in bit/s.
         times: increasing start times in seconds.
         values: the value from each start time on.
-        last: file and line of the last row, for error messages.
+        last_row_location: file and line of the last row, for error messages.
     """
 
     link: str
     absolute: bool
-    assumed: float = 0.0
+    max_unitless_value: float = 0.0
     times: list[float] = field(default_factory=list)
     values: list[float] = field(default_factory=list)
-    last: str = ""
+    last_row_location: str = ""
 
 
-class Recording(NamedTuple):
+class ParsedTrace(NamedTuple):
     """A parsed trace, its period in seconds (None if it does not repeat), and notes on ignored parts of the file."""
 
-    series: list[Series]
+    series: list[LinkSeries]
     period: float | None
     notes: tuple[str, ...] = ()
 
 
-def read_recording(trace: Trace) -> Recording:
+def read_trace_file(trace: BandwidthTrace) -> ParsedTrace:
     """Read and validate a bandwidth trace file.
 
     Raises:
@@ -73,22 +80,24 @@ def read_recording(trace: Trace) -> Recording:
 
 
 @lru_cache(maxsize=1)
-def _parse(trace: Trace, text: str) -> Recording:
+def _parse(trace: BandwidthTrace, text: str) -> ParsedTrace:
     """Parse a trace. The result is cached because validation, the run and each retiming rebuild the network."""
     times = mahimahi.parse_bare_times(text) if trace.format in ("auto", "mahimahi") else None
     if times is None:
         is_header = _is_header if trace.format in ("auto", "csv") else None
-        sheet = parse_sheet(text, Path(trace.path), "network.trace", trace.decimal, is_header)
+        sheet = parse_csv_table(text, Path(trace.path), "network.trace", trace.decimal, is_header)
         format = _detect_format(sheet) if trace.format == "auto" else trace.format
         if format != "mahimahi":
             return _parse_table(trace, sheet, format)
         times = mahimahi.parse_times(sheet)
     _check_settings(trace, "mahimahi")
-    rates = mahimahi.rates_of(times, trace.path, mahimahi.BIN if trace.bin is None else trace.bin)
-    return Recording([Series("*", True, 0.0, rates.times, rates.rates)], rates.period)
+    rates = mahimahi.compute_binned_rates(
+        times, trace.path, mahimahi.DEFAULT_BIN_SECONDS if trace.bin is None else trace.bin
+    )
+    return ParsedTrace([LinkSeries("*", True, 0.0, rates.times, rates.rates)], rates.period)
 
 
-def _parse_table(trace: Trace, sheet: Sheet, format: Format) -> Recording:
+def _parse_table(trace: BandwidthTrace, sheet: CsvTable, format: TraceFormat) -> ParsedTrace:
     _check_settings(trace, format)
     columns = _columns_from_header(sheet) if format == "csv" else dict(enumerate(_columns_without_header(trace, sheet)))
     time, value, *link = (_apply_unit(trace, sheet, one) for one in columns.values())
@@ -98,20 +107,21 @@ def _parse_table(trace: Trace, sheet: Sheet, format: Format) -> Recording:
         comes_up = any(one.values) if trace.period is not None else one.values[-1] > 0
         if not comes_up:
             raise InputError(
-                f"{one.last}: got a trace that leaves {one.link!r} down permanently; expected a last row above zero, "
+                f"{one.last_row_location}: got a trace that leaves {one.link!r} down permanently; expected a last row "
+                "above zero, "
                 "or network.trace.period and some row above zero"
             )
-    return Recording(series, trace.period, sheet.notes)
+    return ParsedTrace(series, trace.period, sheet.notes)
 
 
-def _detect_format(sheet: Sheet) -> Format:
+def _detect_format(sheet: CsvTable) -> TraceFormat:
     """Detect the format from the first row: one number is mahimahi, several are ``columns``, and text is ``csv``."""
     if not sheet.headings or not all(cell[:1] in "+-.0123456789" for cell in sheet.headings):
         return "csv"
     return "mahimahi" if len(sheet.headings) == 1 else "columns"
 
 
-def _check_settings(trace: Trace, format: Format) -> None:
+def _check_settings(trace: BandwidthTrace, format: TraceFormat) -> None:
     table_keys = ("unit", "time_unit", "from_first_row", "period")
     given = next((key for key in table_keys if getattr(trace, key) not in (None, False)), None)
     if format == "mahimahi" and given is not None:
@@ -127,13 +137,13 @@ def _check_settings(trace: Trace, format: Format) -> None:
 
 
 def _is_header(row: Row) -> bool:
-    kinds = {parsed.kind for parsed in map(column, row) if parsed is not None}
+    kinds = {parsed.kind for parsed in map(parse_heading, row) if parsed is not None}
     return "time" in kinds and not kinds.isdisjoint(("bandwidth", "factor"))
 
 
-def _columns_from_header(sheet: Sheet) -> dict[int, Column]:
+def _columns_from_header(sheet: CsvTable) -> dict[int, TraceColumn]:
     """Map column indices to the time, value and optional link columns of a table with a header, in that order."""
-    columns = {index: parsed for index, parsed in enumerate(map(column, sheet.headings)) if parsed is not None}
+    columns = {index: parsed for index, parsed in enumerate(map(parse_heading, sheet.headings)) if parsed is not None}
     roles = ("time", "bandwidth or factor", "link")
     role_of = {index: parsed.kind if parsed.kind in roles else roles[1] for index, parsed in columns.items()}
     counts = Counter(role_of.values())
@@ -142,33 +152,37 @@ def _columns_from_header(sheet: Sheet) -> dict[int, Column]:
             hints = "".join(f". {hint}" for hint in map(explain_heading, sheet.headings) if hint and not counts[role])
             cause = f"{counts[role] or 'no'} {role} column{'s' * bool(counts[role])}" if sheet.rows else "an empty file"
             raise InputError(
-                f"{sheet.where(0)}: got the columns {', '.join(sheet.headings) or 'none'} ({cause}); {_EXPECTED}, or "
+                f"{sheet.locate_row(0)}: got the columns {', '.join(sheet.headings) or 'none'} ({cause}); "
+                f"{_EXPECTED}, or "
                 f"other names for them that docs/data.md lists, such as time_ms and throughput_mbps{hints}"
             )
     return {index: columns[index] for role in roles for index in columns if role_of[index] == role}
 
 
-def _columns_without_header(trace: Trace, sheet: Sheet) -> list[Column]:
+def _columns_without_header(trace: BandwidthTrace, sheet: CsvTable) -> list[TraceColumn]:
     """Validate a table without a header and return its time and bandwidth columns."""
     if len(sheet.headings) != 2:
         raise InputError(
-            f"{sheet.where(0)}: got {len(sheet.headings)} columns without headings; expected two, times and "
+            f"{sheet.locate_row(0)}: got {len(sheet.headings)} columns without headings; expected two, times and "
             "bandwidths, or a line of headings before them"
         )
-    if trace.unit is None and is_plain(sheet.number(sheet.headings[1], sheet.where(0))):
+    if trace.unit is None and is_unitless_number(sheet.normalize_cell(sheet.headings[1], sheet.locate_row(0))):
         raise InputError(
-            f"{sheet.where(0)}: got numbers without headings; expected network.trace.unit for the bandwidths (Mbit/s "
+            f"{sheet.locate_row(0)}: got numbers without headings; expected network.trace.unit for the bandwidths "
+            "(Mbit/s "
             "in Pensieve's traces), or a line of headings before them"
         )
-    return [Column("time", "time"), Column("bandwidth", "bandwidth")]
+    return [TraceColumn("time", "time"), TraceColumn("bandwidth", "bandwidth")]
 
 
-def _group_series(trace: Trace, sheet: Sheet, time: Column, value: Column, by_link: bool) -> list[Series]:
+def _group_series(
+    trace: BandwidthTrace, sheet: CsvTable, time: TraceColumn, value: TraceColumn, by_link: bool
+) -> list[LinkSeries]:
     """Group rows of (time, value) or (time, value, link) by link."""
     if not sheet.rows:
         raise InputError(f"got {sheet.path} without a row; {_EXPECTED}, and a row at 0 seconds")
-    time_cells, value_cells = sheet.numbers(0), sheet.numbers(1)
-    zero = _time_origin(trace, _parse_cell(time, time_cells[0], sheet.where(0)), sheet.where(0))
+    time_cells, value_cells = sheet.normalize_column(0), sheet.normalize_column(1)
+    zero = _time_origin(trace, _parse_cell(time, time_cells[0], sheet.locate_row(0)), sheet.locate_row(0))
     times, values = _parse_column(sheet, time, time_cells, zero), _parse_column(sheet, value, value_cells, Decimal(0))
     assumed = np.zeros_like(values)
     if value.kind == "bandwidth" and value.scale is None:
@@ -180,10 +194,10 @@ def _group_series(trace: Trace, sheet: Sheet, time: Column, value: Column, by_li
     for link, indices in groups.items():
         rows = np.array(indices)
         _check_times(sheet, link, indices, times[rows], trace.period)
-        absolute, highest, last = value.kind == "bandwidth", float(assumed[rows].max()), sheet.where(indices[-1])
-        series.append(Series(link, absolute, highest, times[rows].tolist(), values[rows].tolist(), last))
+        absolute, highest, last = value.kind == "bandwidth", float(assumed[rows].max()), sheet.locate_row(indices[-1])
+        series.append(LinkSeries(link, absolute, highest, times[rows].tolist(), values[rows].tolist(), last))
     for key, spec, cells in (("unit", value, value_cells), ("time_unit", time, time_cells)):
-        if getattr(trace, key) is not None and not any(map(is_plain, cells)):
+        if getattr(trace, key) is not None and not any(map(is_unitless_number, cells)):
             raise InputError(
                 f"got network.trace.{key} {getattr(trace, key)!r} with {sheet.path}, where all values under "
                 f"{spec.heading!r} carry their units; expected no {key}"
@@ -191,17 +205,17 @@ def _group_series(trace: Trace, sheet: Sheet, time: Column, value: Column, by_li
     return series
 
 
-def _parse_column(sheet: Sheet, spec: Column, cells: list[str], origin: Decimal) -> Floats:
+def _parse_column(sheet: CsvTable, spec: TraceColumn, cells: list[str], origin: Decimal) -> Floats:
     """Return a column in bit/s, seconds or factors, minus ``origin``."""
     with suppress(ValueError, ArithmeticError):
-        values = np.array(spec.values(cells, origin))
+        values = np.array(spec.parse_cells(cells, origin))
         if values.min() >= 0 and values.max() < math.inf and (spec.kind != "factor" or values.max() <= _MAX_FACTOR):
             return values
     # Convert cell by cell to name the invalid one.
-    return np.array([float(_parse_cell(spec, cell, sheet.where(row)) - origin) for row, cell in enumerate(cells)])
+    return np.array([float(_parse_cell(spec, cell, sheet.locate_row(row)) - origin) for row, cell in enumerate(cells)])
 
 
-def _apply_unit(trace: Trace, sheet: Sheet, spec: Column) -> Column:
+def _apply_unit(trace: BandwidthTrace, sheet: CsvTable, spec: TraceColumn) -> TraceColumn:
     """Apply the configured ``unit`` or ``time_unit`` to a column, rejecting a conflict with its heading."""
     key, unit = ("time_unit", trace.time_unit) if spec.kind == "time" else ("unit", trace.unit)
     if unit is None or spec.kind == "link":
@@ -214,10 +228,10 @@ def _apply_unit(trace: Trace, sheet: Sheet, spec: Column) -> Column:
             f"got network.trace.{key} {unit!r} with {sheet.path}, whose values under {spec.heading!r} {reason}; "
             f"expected no {key}"
         )
-    return replace(spec, scale=time_scale(unit) if spec.kind == "time" else rate_unit(unit))
+    return replace(spec, scale=parse_time_unit(unit) if spec.kind == "time" else parse_rate_unit(unit))
 
 
-def _time_origin(trace: Trace, first: Decimal, where: str) -> Decimal:
+def _time_origin(trace: BandwidthTrace, first: Decimal, where: str) -> Decimal:
     """Return the trace time that corresponds to the start of the run, given the time of the first row."""
     if first >= _MAX_TIMESTAMP:
         raise InputError(
@@ -227,29 +241,30 @@ def _time_origin(trace: Trace, first: Decimal, where: str) -> Decimal:
     return first if trace.from_first_row or first >= _MIN_TIMESTAMP else Decimal(0)
 
 
-def _check_times(sheet: Sheet, link: str, rows: list[int], times: Floats, period: float | None) -> None:
+def _check_times(sheet: CsvTable, link: str, rows: list[int], times: Floats, period: float | None) -> None:
     """Check that the times of one link start at zero, increase and stay within the period."""
     if times[0] != 0:
         raise InputError(
-            f"{sheet.where(rows[0])}: got {times[0]:g} seconds in the first row for {link!r}, which leaves a gap "
+            f"{sheet.locate_row(rows[0])}: got {times[0]:g} seconds in the first row for {link!r}, which leaves a gap "
             "before it; expected 0, or network.trace.from_first_row: true to count from the first row of the file"
         )
     if (unordered := times[1:] <= times[:-1]).any():
         at = int(unordered.argmax()) + 1
         raise InputError(
-            f"{sheet.where(rows[at])}: got {times[at]:g} seconds after {times[at - 1]:g} for {link!r}; expected "
+            f"{sheet.locate_row(rows[at])}: got {times[at]:g} seconds after {times[at - 1]:g} for {link!r}; expected "
             "increasing times"
         )
     if period is not None and times[-1] >= period:
         at = int(times.searchsorted(period))
         raise InputError(
-            f"{sheet.where(rows[at])}: got {times[at]:g} seconds; expected less than network.trace.period {period:g}"
+            f"{sheet.locate_row(rows[at])}: got {times[at]:g} seconds; expected less than network.trace.period "
+            f"{period:g}"
         )
 
 
-def _parse_cell(spec: Column, cell: str, where: str) -> Decimal:
+def _parse_cell(spec: TraceColumn, cell: str, where: str) -> Decimal:
     try:
-        value = spec.value(cell)
+        value = spec.parse_cell(cell)
     except ValueError as error:
         raise InputError(f"{where}: {spec.heading}: {error}") from error
     if not value.is_finite() or not 0 <= float(value) < math.inf:

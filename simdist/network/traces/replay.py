@@ -10,9 +10,9 @@ import numpy as np
 
 from simdist.errors import InputError
 from simdist.network.array_types import Floats
-from simdist.network.bandwidth_variation import Variation, interval_of, matching
-from simdist.network.traces.config import Trace
-from simdist.network.traces.reader import Recording, Series, read_recording
+from simdist.network.bandwidth_variation import Variation, find_interval_index, match_links
+from simdist.network.traces.config import BandwidthTrace
+from simdist.network.traces.reader import LinkSeries, ParsedTrace, read_trace_file
 from simdist.units import format_rate
 
 #: (rate in bit/s, fraction of the nominal bandwidth) thresholds. Unitless values that are all below both are probably
@@ -20,18 +20,18 @@ from simdist.units import format_rate
 _IMPLAUSIBLE = ((1e6, 1 / 100), (1e7, 1 / 1000))
 
 
-def traced(trace: Trace, links: Sequence[str], bandwidths: Floats) -> Variation:
+def build_trace_variation(trace: BandwidthTrace, links: Sequence[str], bandwidths: Floats) -> Variation:
     """Build the bandwidth variation that replays a trace on links with the given names and nominal bit/s.
 
     Raises:
         InputError: if the file is missing or malformed, leaves a link down permanently, or has unitless values that are
             implausible as bit/s.
     """
-    return _TraceVariation(trace.path, read_recording(trace), links, bandwidths)
+    return _TraceVariation(trace.path, read_trace_file(trace), links, bandwidths)
 
 
 class _TraceVariation(Variation):
-    def __init__(self, path: str, recording: Recording, links: Sequence[str], bandwidths: Floats) -> None:
+    def __init__(self, path: str, recording: ParsedTrace, links: Sequence[str], bandwidths: Floats) -> None:
         series, self._period = recording.series, recording.period
         self._series = series
         self._times = sorted({time for one in series for time in one.times})
@@ -41,7 +41,7 @@ class _TraceVariation(Variation):
         self._divisors: list[Floats] = []
         pattern_of: dict[int, str] = {}
         for one in series:
-            matched = matching(one.link, links, path)
+            matched = match_links(one.link, links, path)
             for link in matched:
                 if link in pattern_of:
                     raise InputError(
@@ -65,11 +65,11 @@ class _TraceVariation(Variation):
         following = self._change_index(now) + 1
         if following < len(self._times):
             return self._period_start(now) + self._times[following]
-        return math.inf if self._period is None else (interval_of(now, self._period) + 1) * self._period
+        return math.inf if self._period is None else (find_interval_index(now, self._period) + 1) * self._period
 
     def _period_start(self, now: float) -> float:
         """Return the start time of the current repetition of the trace."""
-        return 0.0 if self._period is None else interval_of(now, self._period) * self._period
+        return 0.0 if self._period is None else find_interval_index(now, self._period) * self._period
 
     def _change_index(self, now: float) -> int:
         """Return the index of the latest change at or before ``now``, rounding exactly as :meth:`next_change` does."""
@@ -77,12 +77,12 @@ class _TraceVariation(Variation):
         return bisect_right(self._times, now, key=lambda time: start + time) - 1
 
 
-def _check_unit(path: str, series: Series, bandwidths: Floats) -> None:
+def _check_unit(path: str, series: LinkSeries, bandwidths: Floats) -> None:
     """Reject unitless trace values that are so far below the link bandwidth that they must be kbit/s or Mbit/s.
 
     Small values are still accepted for links whose nominal bandwidth is only a few kbit/s.
     """
-    highest, nominal = series.assumed, float(bandwidths.min())
+    highest, nominal = series.max_unitless_value, float(bandwidths.min())
     if highest > 0 and any(highest < rate and highest < share * nominal for rate, share in _IMPLAUSIBLE):
         raise InputError(
             f"{path}: got bandwidths of at most {highest:g}, which mean bit/s, for links of {format_rate(nominal)}; "

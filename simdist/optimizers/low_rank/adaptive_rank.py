@@ -28,21 +28,21 @@ from torch.nn.functional import pad
 
 from simdist.errors import InputError
 from simdist.linalg.control_flow import decide
-from simdist.linalg.costs import Cost, householder_qr
+from simdist.linalg.costs import Cost, householder_qr_cost
 from simdist.linalg.orthonormalize import orthonormalize
 from simdist.optimizers.base import MeshShape, Stack
-from simdist.optimizers.cost_accounting import book
-from simdist.optimizers.low_rank.intermediates import Seen
-from simdist.optimizers.low_rank.power_iteration import LowRank
-from simdist.optimizers.low_rank.rank_controller import RankController, Ranks, active_columns
-from simdist.optimizers.low_rank.sharded_qr import statistic
+from simdist.optimizers.cost_accounting import record_compute
+from simdist.optimizers.low_rank.intermediates import StepIntermediates
+from simdist.optimizers.low_rank.power_iteration import LowRankOptimizer
+from simdist.optimizers.low_rank.rank_controller import RankController, RankState, active_columns
+from simdist.optimizers.low_rank.sharded_qr import to_statistic_dtype
 from simdist.program import Worker
 from simdist.program.random import normal
-from simdist.settings import Share
+from simdist.settings import PositiveFraction
 
 
 class AdaptiveState(NamedTuple):
-    """The fields of :class:`LowRankState` (``basis`` has k columns) and of :class:`Ranks` (``[c]`` each)."""
+    """The fields of :class:`LowRankState` (``basis`` has k columns) and of :class:`RankState` (``[c]`` each)."""
 
     buffer: Tensor
     basis: Tensor
@@ -52,7 +52,7 @@ class AdaptiveState(NamedTuple):
     error: Tensor
 
 
-class Change(NamedTuple):
+class RankChange(NamedTuple):
     """A rank change at the end of a step, to be applied to every per-column tensor in the state.
 
     Attributes:
@@ -67,7 +67,7 @@ class Change(NamedTuple):
     order: Tensor | None
     width: int
 
-    def kept(self, x: Tensor) -> Tensor:
+    def apply(self, x: Tensor) -> Tensor:
         """Reorder and resize ``x`` (``[..., c, rows, k]``) to the new width, zeroing dropped and new columns."""
         if self.order is not None:
             x = x.gather(-1, self.order.unsqueeze(-2).expand(x.shape))
@@ -76,7 +76,7 @@ class Change(NamedTuple):
         return torch.where(kept, x, torch.zeros_like(x))
 
 
-class AdaptiveRank(RankController, LowRank):
+class AdaptiveRankOptimizer(RankController, LowRankOptimizer):
     """Base class for low-rank optimizers that adapt the rank of each matrix at every step.
 
     The initial rank is ``rank``, or ``rank_fraction`` of the shorter side (rounded up), clamped to r_cap.
@@ -93,7 +93,7 @@ class AdaptiveRank(RankController, LowRank):
             (``pad_to_cap``).
     """
 
-    rank_fraction: Share | None = 0.25
+    rank_fraction: PositiveFraction | None = 0.25
     wire_form: Literal["active", "pad_to_cap"] = "active"
     growth: Literal["normalized", "orthonormal"] = "normalized"
     sort_before_drop: bool = False
@@ -159,36 +159,36 @@ class AdaptiveRank(RankController, LowRank):
     def noted(self, stack: Stack, state: Any) -> dict[str, Tensor]:
         return {"rank": state.rank}
 
-    async def adapt(self, stack: Stack, worker: Worker, seen: Seen, state: Any) -> Any:
+    async def adapt(self, stack: Stack, worker: Worker, seen: StepIntermediates, state: Any) -> Any:
         squares = seen.squares
         if squares is None:
             squares = await worker.mesh.shards.sum(
-                statistic(seen.w.double().square().sum(dim=-2, keepdim=True), like=seen.w),
+                to_statistic_dtype(seen.w.double().square().sum(dim=-2, keepdim=True), like=seen.w),
                 part="norms",
                 wire="statistics",
             )
         lengths = squares.squeeze(-2).double().sqrt()
         error = await self._relative_error(stack, worker, seen) if self.quality_control else None
-        before = Ranks(state.rank, state.erank, state.error)
+        before = RankState(state.rank, state.erank, state.error)
         after = self.observed(before, int(state.step), self.rank_cap(stack.shape), lengths, error)
         order = self._order(lengths, before.rank, after.rank) if self.sort_before_drop else None
-        change = Change(before.rank, after.rank, order, self._width(stack, after.rank))
-        basis = change.kept(state.basis) + await self._sample_new_columns(stack, worker, change, state)
+        change = RankChange(before.rank, after.rank, order, self._width(stack, after.rank))
+        basis = change.apply(state.basis) + await self._sample_new_columns(stack, worker, change, state)
         return self.followed(change, state._replace(**after._asdict(), basis=basis))
 
-    def followed(self, change: Change, state: Any) -> Any:
+    def followed(self, change: RankChange, state: Any) -> Any:
         """Apply a rank change to any other per-column state. Subclasses override this; the default is a no-op."""
         return state
 
-    async def _relative_error(self, stack: Stack, worker: Worker, seen: Seen) -> Tensor:
+    async def _relative_error(self, stack: Stack, worker: Worker, seen: StepIntermediates) -> Tensor:
         """Return ``||M - W U^T||_F / ||M||_F``, ``[..., c]``.
 
         If replicas exchange factors, the squared norms are averaged over replicas first.
         """
-        await book(worker, "error", seen.gathered.dtype, norms_cost(stack))
+        await record_compute(worker, "error", seen.gathered.dtype, norms_cost(stack))
         parts = (seen.gathered - seen.captured, seen.gathered)
         squares = torch.stack([x.double().square().sum(dim=(-2, -1)) for x in parts], dim=-1)
-        squares = await joint_squares(self, stack, worker, statistic(squares, like=seen.gathered), "error")
+        squares = await reduce_squares(self, stack, worker, to_statistic_dtype(squares, like=seen.gathered), "error")
         error_norm, matrix_norm = squares.double().sqrt().unbind(-1)
         return error_norm / (matrix_norm + 1e-12)
 
@@ -199,7 +199,7 @@ class AdaptiveRank(RankController, LowRank):
         falling = ranked.argsort(dim=-1, descending=True, stable=True)
         return torch.where((after < before).unsqueeze(-1), falling, torch.arange(width, device=lengths.device))
 
-    async def _sample_new_columns(self, stack: Stack, worker: Worker, change: Change, state: Any) -> Tensor:
+    async def _sample_new_columns(self, stack: Stack, worker: Worker, change: RankChange, state: Any) -> Tensor:
         """Return new columns of V where the rank grows and zeros elsewhere, ``[..., c, rows, width]``."""
         m, like = stack.shape[0], state.basis
         whole = like.new_zeros((stack.count, stack.mesh.shards * stack.rows, change.width))
@@ -212,13 +212,13 @@ class AdaptiveRank(RankController, LowRank):
                 continue
             new = normal((m, after - before), worker.seed, f"V/{name}", step=int(state.step))
             if self.growth == "orthonormal":
-                new, cost = orthonormalize(new), householder_qr(m, after - before)
+                new, cost = orthonormalize(new), householder_qr_cost(m, after - before)
             else:
                 cost = Cost(3.0 * new.numel(), 3.0 * new.numel(), "elementwise")
                 new = new / torch.linalg.vector_norm(new, dim=0)
             whole[i, :m, before:after] = new.to(whole)
             costs.append(cost)
-        await book(worker, "grow", like.dtype, *costs)
+        await record_compute(worker, "grow", like.dtype, *costs)
         whole = whole.reshape((1,) * (like.ndim - 3) + whole.shape)
         columns: Tensor = worker.mesh.shards.share(whole, dim=-2)
         return columns
@@ -229,7 +229,7 @@ def norms_cost(stack: Stack) -> Cost:
     return Cost(5.0 * stack.local_numel, 2.0 * stack.local_numel, "elementwise", kernels=2)
 
 
-async def joint_squares(rule: LowRank, stack: Stack, worker: Worker, squares: Tensor, part: str) -> Tensor:
+async def reduce_squares(rule: LowRankOptimizer, stack: Stack, worker: Worker, squares: Tensor, part: str) -> Tensor:
     """Sum ``squares`` over shards, and average over replicas if each replica has its own residual."""
     squares = await worker.mesh.shards.sum(squares, part=part, wire="statistics")
     if rule.syncs_replicas(stack.shape, stack.mesh):

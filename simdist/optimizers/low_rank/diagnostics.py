@@ -8,16 +8,18 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
-from simdist.linalg.orthonormalize import leading
+from simdist.linalg.orthonormalize import leading_columns_mask
 from simdist.optimizers.base import Stack
 from simdist.program import Worker
-from simdist.program.replica_drift import audit
+from simdist.program.replica_drift import measure_drift
 
 if TYPE_CHECKING:
-    from simdist.optimizers.low_rank.intermediates import Seen
+    from simdist.optimizers.low_rank.intermediates import StepIntermediates
 
 
-async def observe_low_rank(stack: Stack, worker: Worker, seen: Seen, buffer: Tensor, more: dict[str, Tensor]) -> None:
+async def record_low_rank_diagnostics(
+    stack: Stack, worker: Worker, seen: StepIntermediates, buffer: Tensor, more: dict[str, Tensor]
+) -> None:
     """Record one diagnostics row per matrix.
 
     ``buffer`` is the residual R after the step, ``[..., c, rows, n]``, and ``more`` holds optimizer-specific columns.
@@ -37,7 +39,8 @@ async def observe_low_rank(stack: Stack, worker: Worker, seen: Seen, buffer: Ten
     - ``sign_fraction``: fraction of columns with <w_j, vbar_j> < 0, which are ascent directions;
     - ``effective_rank``: exp(entropy of ||w_j|| / sum ||w||), as used by the rank controller;
     - ``column_norm_ratio``: largest over smallest nonzero column norm of W;
-    - ``state_norm``, ``state_drift``: :func:`simdist.program.replica_drift.audit` of the residual over replicas.
+    - ``state_norm``, ``state_drift``: :func:`simdist.program.replica_drift.measure_drift` of the residual over
+      replicas.
 
     M and G are first averaged over replicas; if replicas keep their own residuals, U and W already belong to that
     average. ``residual_ratio``, ``reentry`` and ``tracking_error`` average squared norms instead. A ratio with a zero
@@ -56,7 +59,7 @@ async def observe_low_rank(stack: Stack, worker: Worker, seen: Seen, buffer: Ten
     columns = torch.stack([(w * vbar).sum(dim=-2), w.square().sum(dim=-2)], dim=-1)
     columns = await mesh.replicas.mean(await mesh.shards.sum(columns))
     spectrum = await _spectrum(stack, worker, seen)
-    drift = await audit(worker, buffer)
+    drift = await measure_drift(worker, buffer)
 
     nu = _largest_eigenvalue(gram).sqrt()
     inner, ky_fan = columns[..., 0].sum(dim=-1), spectrum[..., 0]
@@ -86,7 +89,7 @@ async def observe_low_rank(stack: Stack, worker: Worker, seen: Seen, buffer: Ten
         worker.observe(matrix=name, **{key: value[..., i] for key, value in metrics.items()})
 
 
-async def _spectrum(stack: Stack, worker: Worker, seen: Seen) -> Tensor:
+async def _spectrum(stack: Stack, worker: Worker, seen: StepIntermediates) -> Tensor:
     """Return KF_r(M), gap ratio, eps_code and eps_paper of each matrix, ``[..., c, 4]``.
 
     The SVDs are split among the same owners that the optimizer uses.
@@ -94,7 +97,7 @@ async def _spectrum(stack: Stack, worker: Worker, seen: Seen) -> Tensor:
     mesh = worker.mesh.measuring()
     owners = mesh.shards if stack.mesh.shards > 1 else mesh.replicas
     u: Tensor = owners.share(seen.u.double(), dim=-3)
-    active = leading(u)
+    active = leading_columns_mask(u)
 
     async def owned(rows: Tensor) -> tuple[Tensor, Tensor]:
         whole = await mesh.shards.all_gather(await mesh.replicas.mean(rows.double()), dim=-2)

@@ -20,12 +20,12 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
-from simdist.linalg.costs import Cost, singular_vectors
+from simdist.linalg.costs import Cost, svd_cost
 from simdist.linalg.tolerances import find_storage_noise
-from simdist.optimizers.low_rank.sharded_qr import StackShape
+from simdist.optimizers.low_rank.sharded_qr import StackLayout
 
 
-class Pairs(NamedTuple):
+class SingularPairs(NamedTuple):
     """Singular vector pairs, ordered by descending singular value.
 
     Attributes:
@@ -41,14 +41,14 @@ class Pairs(NamedTuple):
     squares: Tensor | None
 
 
-async def exact_svd(matrix: Tensor, low_rank: int, owners: bool, layout: StackShape) -> Pairs:
+async def exact_svd(matrix: Tensor, low_rank: int, owners: bool, layout: StackLayout) -> SingularPairs:
     """Return the top ``low_rank`` singular pairs of each matrix, given this worker's rows ``[..., c, rows, n]``.
 
     Non-finite matrices give NaN, so that the run detects the divergence. LAPACK chooses the signs and, for equal
     singular values, the rotations. They are the same on all workers, which have bitwise identical inputs, and they
     cancel in the update.
     """
-    shards, replicas, noise = layout.shards, layout.worker.mesh.replicas, layout.noise(matrix)
+    shards, replicas, noise = layout.shards, layout.worker.mesh.replicas, layout.noise_floor(matrix)
     if not owners:
         whole = await shards.all_gather(matrix, dim=-2, part="M")
         right, left, squares = _pairs(whole, low_rank, noise, layout.m)
@@ -67,7 +67,7 @@ async def exact_svd(matrix: Tensor, low_rank: int, owners: bool, layout: StackSh
         known_squares = None
     # Dropped pairs are zero in the replicated factor.
     keep = ((left != 0).any(dim=-2, keepdim=True)).expand_as(right)
-    return Pairs(left, right, keep, known_squares)
+    return SingularPairs(left, right, keep, known_squares)
 
 
 def _pairs(whole: Tensor, low_rank: int, noise: float, m: int) -> tuple[Tensor, Tensor, Tensor]:
@@ -83,7 +83,7 @@ def _pairs(whole: Tensor, low_rank: int, noise: float, m: int) -> tuple[Tensor, 
     return pad(right, (0, 0, 0, whole.shape[-2] - m)), left, values.square()
 
 
-def exact_svd_cost(layout: StackShape, owners: bool) -> Cost:
+def exact_svd_cost(layout: StackLayout, owners: bool) -> Cost:
     """Return one worker's SVD cost: for all matrices, or only for its own if ``owners`` is set."""
     num_owners = layout.worker.mesh.shards.size if layout.shards.size > 1 else layout.worker.mesh.replicas.size
-    return singular_vectors(layout.m, layout.n, layout.matrices / (num_owners if owners else 1))
+    return svd_cost(layout.m, layout.n, layout.matrices / (num_owners if owners else 1))

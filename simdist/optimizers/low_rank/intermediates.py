@@ -7,7 +7,7 @@ from typing import NamedTuple
 from torch import Tensor
 
 
-class Seen(NamedTuple):
+class StepIntermediates(NamedTuple):
     """Intermediate tensors of one step, passed to :meth:`LowRank.feed_back` and :meth:`LowRank.adapt`.
 
     Attributes:

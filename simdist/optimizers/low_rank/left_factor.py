@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from simdist.linalg.control_flow import decide
-from simdist.linalg.costs import Cost, cholesky_qr, householder_qr, product, triangular_solve
+from simdist.linalg.costs import Cost, cholesky_qr_cost, householder_qr_cost, matmul_cost, triangular_solve_cost
 from simdist.linalg.orthonormalize import orthonormalize
 from simdist.linalg.sketched_qr import cholesky_q, sketch_rows, sketched_qr
 from simdist.program.random import normal
@@ -47,12 +47,12 @@ def left_factor_cost(
 ) -> tuple[Cost, ...]:
     """Return the cost of orthonormalizing ``matrices`` matrices of shape n x r, excluding fallbacks."""
     if name == "householder" or n <= r:
-        return (householder_qr(n, r, matrices),)
-    cholesky_pass = cholesky_qr(n, r, matrices)
+        return (householder_qr_cost(n, r, matrices),)
+    cholesky_pass = cholesky_qr_cost(n, r, matrices)
     if name == "cqr" and step >= warmup:
         return cholesky_pass
     k = sketch_rows(r)
     # RCQR: the sketch matmul, its R-only QR, a triangular solve, then one pass of Cholesky QR.
-    sketched = householder_qr(k, r, matrices)
+    sketched = householder_qr_cost(k, r, matrices)
     triangle = Cost(sketched.flops / 2, sketched.numbers, "factorisation", sketched.kernels)
-    return product(k, r, n, matrices), triangle, triangular_solve(n, r, matrices), *cholesky_pass
+    return matmul_cost(k, r, n, matrices), triangle, triangular_solve_cost(n, r, matrices), *cholesky_pass

@@ -20,10 +20,10 @@ import torch
 from torch import Tensor
 
 #: Lower bound on norms in a cosine, as in ``torch.nn.functional.cosine_similarity``.
-SHORT = 1e-8
+COSINE_EPS = 1e-8
 
 
-class Modes(NamedTuple):
+class ModeHistory(NamedTuple):
     """Per-mode state of a stack.
 
     Attributes:
@@ -39,25 +39,25 @@ class Modes(NamedTuple):
     known: Tensor
 
 
-class Match(NamedTuple):
+class ModeMatch(NamedTuple):
     """Index and relative sign of the previous step's mode that matches each current mode, ``[..., c, k]`` each."""
 
     source: Tensor
     sign: Tensor
 
-    def columns(self, x: Tensor) -> Tensor:
+    def align_columns(self, x: Tensor) -> Tensor:
         """Permute and sign-flip the previous step's columns ``x`` (``[..., c, rows, k]``) into the current order."""
         index = self.source.unsqueeze(-2).expand(x.shape)
         return x.gather(-1, index) * self.sign.to(x.dtype).unsqueeze(-2)
 
 
-def matched(before: Tensor, now: Tensor, active: Tensor) -> Match:
+def match_modes(before: Tensor, now: Tensor, active: Tensor) -> ModeMatch:
     """Greedily match the columns of two U (``[..., c, n, k]``) one to one, by largest absolute inner product.
 
     Only columns where ``active`` (``[..., c, k]``) is True are matched; the others map to themselves.
 
     >>> turned = torch.tensor([[0.0, 1.0], [-1.0, 0.0]])[None]
-    >>> [x.tolist() for x in matched(torch.eye(2)[None], turned, torch.ones(1, 2, dtype=torch.bool))]
+    >>> [x.tolist() for x in match_modes(torch.eye(2)[None], turned, torch.ones(1, 2, dtype=torch.bool))]
     [[[1, 0]], [[-1.0, 1.0]]]
     """
     overlap = before.double().mT @ now.double()
@@ -75,10 +75,10 @@ def matched(before: Tensor, now: Tensor, active: Tensor) -> Match:
         sign = torch.where(here & negative, -1.0, sign)
         taken = ((columns == old).unsqueeze(-1) | (columns == new).unsqueeze(-2)) & (best >= 0).unsqueeze(-1)
         open_pairs = torch.where(taken, -1.0, open_pairs)
-    return Match(index, sign)
+    return ModeMatch(index, sign)
 
 
-def cleared_shares(persistence: Tensor, active: Tensor, base: float, sharpness: float) -> Tensor:
+def compute_clear_fractions(persistence: Tensor, active: Tensor, base: float, sharpness: float) -> Tensor:
     """Return b, ``[..., c, k]``: the fraction of each mode's component to remove from the residual.
 
     Before clamping, the mean of b over the active columns is ``base``.

@@ -44,19 +44,25 @@ from torch import Tensor
 from torch.nn.functional import pad
 
 from simdist.errors import InputError
-from simdist.linalg.costs import Cost, product
+from simdist.linalg.costs import Cost, matmul_cost
 from simdist.optimizers.base import MeshShape, Stack
-from simdist.optimizers.cost_accounting import book
-from simdist.optimizers.low_rank.diagnostics import observe_low_rank
-from simdist.optimizers.low_rank.intermediates import Seen
+from simdist.optimizers.cost_accounting import record_compute
+from simdist.optimizers.low_rank.diagnostics import record_low_rank_diagnostics
+from simdist.optimizers.low_rank.intermediates import StepIntermediates
 from simdist.optimizers.low_rank.left_factor import LeftFactorName, left_factor_cost, make_left_factor
-from simdist.optimizers.low_rank.right_factor import RIGHT_FACTORS, Factor, Oracle, RightFactorSettings, Setting
-from simdist.optimizers.low_rank.sharded_qr import StackShape
-from simdist.optimizers.spectral import Spectral, update_scale
+from simdist.optimizers.low_rank.right_factor import (
+    RIGHT_FACTORS,
+    ExactFactorMethod,
+    FactorContext,
+    FactorResult,
+    RightFactorSettings,
+)
+from simdist.optimizers.low_rank.sharded_qr import StackLayout
+from simdist.optimizers.spectral import SpectralOptimizer, update_scale
 from simdist.program import Worker
 from simdist.program.random import normal
 from simdist.program.rank_collapse import report_rank_loss
-from simdist.settings import NaturalInt, PositiveInt, Share
+from simdist.settings import NonNegativeInt, PositiveFraction, PositiveInt
 
 #: The matrix dimension that U's columns run along. For a square matrix, ``longer`` and ``shorter`` mean the rows.
 LeftSide = Literal["columns", "rows", "longer", "shorter"]
@@ -65,8 +71,8 @@ LeftSide = Literal["columns", "rows", "longer", "shorter"]
 class LowRankState(NamedTuple):
     """State of a low-rank optimizer.
 
-    A subclass that needs more state defines a NamedTuple with these three fields plus its own. :class:`LowRank` updates
-    only these three, using ``_replace``.
+    A subclass that needs more state defines a NamedTuple with these three fields plus its own.
+    :class:`LowRankOptimizer` updates only these three, using ``_replace``.
 
     Attributes:
         buffer: error-feedback residual R, this worker's rows, ``[c, rows, n]``.
@@ -79,7 +85,7 @@ class LowRankState(NamedTuple):
     step: Tensor
 
 
-class Variant(NamedTuple):
+class LowRankVariant(NamedTuple):
     """An optimizer's right factor and the coefficients of its residual update, ``R <- keep M - clear W U^T``."""
 
     right: RightFactorSettings
@@ -87,7 +93,7 @@ class Variant(NamedTuple):
     clear: float
 
 
-class LowRank(Spectral):
+class LowRankOptimizer(SpectralOptimizer):
     """Base class for Dion and Orth-Dion. Set exactly one of ``rank`` and ``rank_fraction``.
 
     Subclasses implement :meth:`plan` and :meth:`start`, and can add state in :meth:`first_state`. Hooks see the
@@ -124,17 +130,17 @@ class LowRank(Spectral):
     operations: ClassVar[float] = 5.0
 
     rank: PositiveInt | None = None
-    rank_fraction: Share | None = None
+    rank_fraction: PositiveFraction | None = None
     rank_multiple: PositiveInt = 1
     left_factor: LeftFactorName = "householder"
-    cqr_warmup: NaturalInt = 150
+    cqr_warmup: NonNegativeInt = 150
     left_side: LeftSide = "columns"
     state_dtype: Literal["same", "bfloat16"] = "same"
-    average_buffers_every: NaturalInt = 0
+    average_buffers_every: NonNegativeInt = 0
     cleared: Literal["average", "own"] = "average"
 
     @model_validator(mode="after")
-    def _one_rank(self) -> LowRank:
+    def _one_rank(self) -> LowRankOptimizer:
         if (self.rank is None) == (self.rank_fraction is None):
             got = "neither" if self.rank is None else "both"
             raise ValueError(
@@ -152,7 +158,7 @@ class LowRank(Spectral):
         return super().to_plan(given) | rank | left
 
     @abstractmethod
-    def plan(self) -> Variant:
+    def plan(self) -> LowRankVariant:
         """Return this optimizer's right factor and error-feedback coefficients."""
 
     @abstractmethod
@@ -184,7 +190,7 @@ class LowRank(Spectral):
         """Return whether replicas exchange factors: only if strictly smaller than the gradient, as in Dion."""
         m, n = shape
         smaller = (m + n) * self.low_rank(shape) < m * n
-        by_factors = not isinstance(RIGHT_FACTORS[self.plan().right.right_factor], Oracle)
+        by_factors = not isinstance(RIGHT_FACTORS[self.plan().right.right_factor], ExactFactorMethod)
         return mesh.replicas > 1 and smaller and by_factors and (self.rank_fraction is None or self.rank_fraction < 1)
 
     def _needs_transpose(self, stack: Stack) -> bool:
@@ -210,7 +216,7 @@ class LowRank(Spectral):
         basis = worker.mesh.shards.share(whole, dim=-2)
         return LowRankState(torch.zeros_like(x, dtype=dtype), basis.to(dtype), step)
 
-    async def feed_back(self, stack: Stack, worker: Worker, seen: Seen, state: Any) -> Any:
+    async def feed_back(self, stack: Stack, worker: Worker, seen: StepIntermediates, state: Any) -> Any:
         """Return ``state`` with the residual set to ``keep M - clear W U^T`` (see :meth:`plan`).
 
         ``state`` is the state from before the step. Overrides may communicate.
@@ -223,7 +229,7 @@ class LowRank(Spectral):
         kept = plan.keep * seen.gathered
         return state._replace(buffer=torch.sub(kept, cleared, out=kept))
 
-    async def adapt(self, stack: Stack, worker: Worker, seen: Seen, state: Any) -> Any:
+    async def adapt(self, stack: Stack, worker: Worker, seen: StepIntermediates, state: Any) -> Any:
         """Return the state for the next step. The default returns ``state``, which has the new residual and basis.
 
         Called once at the end of each step. Return a basis with a different number of columns to change the rank; all
@@ -269,10 +275,10 @@ class LowRank(Spectral):
         report_rank_loss(worker, stack.names, int(state.step), factor.count_directions(), self.get_rank(state), nonzero)
         # Record the matmuls of steps 6 and 7. Their memory traffic is already counted in the elementwise update.
         matmul = replace(self._matmul_cost(stack, state), numbers=0.0)
-        await book(worker, "factors", self.multiplies_in(x), matmul, matmul)
+        await record_compute(worker, "factors", self.multiplies_in(x), matmul, matmul)
 
         captured = (w if self.cleared == "average" else accumulated @ u) @ u.mT
-        seen = Seen(accumulated, u, w, factor.update, captured, factor.squares, kept_grad)
+        seen = StepIntermediates(accumulated, u, w, factor.update, captured, factor.squares, kept_grad)
         # Step 6: X <- (1 - lr wd) X - lr scale Vbar U^T.
         size = lr * self.update_size(stack, state)
         new = self.decayed(stack, x, lr) - size * (factor.update @ u.mT)
@@ -282,7 +288,7 @@ class LowRank(Spectral):
         if self._should_average_buffers(stack, int(state.step) + 1):
             state = state._replace(buffer=await worker.mesh.replicas.mean(state.buffer, part="buffer"))
         if worker.measures:
-            await observe_low_rank(stack, worker, seen, state.buffer, extra_metrics)
+            await record_low_rank_diagnostics(stack, worker, seen, state.buffer, extra_metrics)
         # Step 8: V <- Vbar. Adaptive-rank optimizers then resize the basis.
         state = await self.adapt(stack, worker, seen, state._replace(basis=factor.basis, step=state.step + 1))
         return new, state._replace(buffer=state.buffer.to(stored_dtypes[0]), basis=state.basis.to(stored_dtypes[1]))
@@ -293,7 +299,7 @@ class LowRank(Spectral):
 
     def _matmul_cost(self, stack: Stack, state: Any) -> Cost:
         """Return the cost of one matmul between this worker's rows and a factor."""
-        return product(stack.rows, state.basis.shape[-1], stack.shape[1], stack.count)
+        return matmul_cost(stack.rows, state.basis.shape[-1], stack.shape[1], stack.count)
 
     def _should_average_buffers(self, stack: Stack, step: int) -> bool:
         every = self.average_buffers_every
@@ -301,28 +307,28 @@ class LowRank(Spectral):
 
     async def _factors(
         self, stack: Stack, accumulated: Tensor, state: Any, worker: Worker
-    ) -> tuple[Tensor, Tensor, Factor]:
+    ) -> tuple[Tensor, Tensor, FactorResult]:
         """Run steps 2 to 5 and return U, W = M U and the right factor."""
         (m, n), low_rank, choice = stack.shape, state.basis.shape[-1], self.plan().right
         compressed = self.syncs_replicas(stack.shape, stack.mesh)
-        setting = Setting(choice, StackShape(m, n, stack.count, worker))
+        setting = FactorContext(choice, StackLayout(m, n, stack.count, worker))
         right = RIGHT_FACTORS[choice.right_factor]
         cost, dtype = right.cost(stack.rows, low_rank, setting), accumulated.dtype
         matmul = self._matmul_cost(stack, state)
-        if isinstance(right, Oracle):
-            await book(worker, "orth", dtype, *cost)
+        if isinstance(right, ExactFactorMethod):
+            await record_compute(worker, "orth", dtype, *cost)
             u, factor = await right.apply(accumulated, state.basis, setting)
-            await book(worker, "W", self.multiplies_in(accumulated), matmul)
+            await record_compute(worker, "W", self.multiplies_in(accumulated), matmul)
             return u, accumulated @ u, factor
-        await book(worker, "P", self.multiplies_in(accumulated), matmul)
+        await record_compute(worker, "P", self.multiplies_in(accumulated), matmul)
         u = await self._left_factor(stack, accumulated, state, compressed, worker)
         # Step 4: W = M U. Rows stay sharded; replicas that exchange factors average W.
-        await book(worker, "W", self.multiplies_in(accumulated), matmul)
+        await record_compute(worker, "W", self.multiplies_in(accumulated), matmul)
         w = accumulated @ u
         if compressed:
             w = await worker.mesh.replicas.mean(w, part="W")
         # Step 5: Vbar from W. Shards all-reduce Gram matrices (Orth-Dion) or column norms (Dion).
-        await book(worker, "right factor", dtype, *cost)
+        await record_compute(worker, "right factor", dtype, *cost)
         return u, w, await right.apply(w, state.basis, setting)
 
     async def _left_factor(self, stack: Stack, m: Tensor, state: Any, compressed: bool, worker: Worker) -> Tensor:
@@ -343,7 +349,7 @@ class LowRank(Spectral):
         # Step 3: each owner orthonormalizes its matrices, then U is all-gathered over the owners.
         step, method, warmup = int(state.step), self.left_factor, self.cqr_warmup
         cost = left_factor_cost(stack.shape[1], p.shape[-1], method, step, warmup, stack.count // owners.size)
-        await book(worker, "orth", p.dtype, *cost)
+        await record_compute(worker, "orth", p.dtype, *cost)
         u: Tensor = await owners.all_gather(make_left_factor(p, method, worker.seed, step, warmup), dim=-3, part="P")
         return u
 

@@ -22,10 +22,10 @@ from pydantic import model_validator
 from torch import Tensor
 
 from simdist.optimizers.base import Decay
-from simdist.settings import Fraction, NaturalFloat, PositiveFloat, PositiveInt, Settings, Share
+from simdist.settings import Fraction, NonNegativeFloat, PositiveFloat, PositiveFraction, PositiveInt, Settings
 
 
-class Ranks(NamedTuple):
+class RankState(NamedTuple):
     """Rank controller state for each matrix in a stack, ``[..., c]`` per field; identical on all workers.
 
     Attributes:
@@ -71,13 +71,13 @@ class RankController(Settings):
     rounding: Literal["nearest", "up"] = "nearest"
     rank_min: PositiveInt = 16
     rank_max: PositiveInt | None = None
-    rank_max_fraction: Share = 0.7
+    rank_max_fraction: PositiveFraction = 0.7
     rank_multiple: PositiveInt = 8
     step_up: PositiveInt | None = 16
     step_down: PositiveInt | None = 8
     adapt_every: PositiveInt = 1
     quality_control: bool = False
-    error_target: NaturalFloat = 0.08
+    error_target: NonNegativeFloat = 0.08
     error_margin: Fraction = 0.15
     error_decay: Decay = 0.95
 
@@ -99,7 +99,9 @@ class RankController(Settings):
         cap = math.ceil(self.rank_max_fraction * min(shape))
         return cap if self.rank_max is None else min(cap, self.rank_max)
 
-    def observed(self, ranks: Ranks, step: int, cap: int, lengths: Tensor, error: Tensor | None = None) -> Ranks:
+    def observed(
+        self, ranks: RankState, step: int, cap: int, lengths: Tensor, error: Tensor | None = None
+    ) -> RankState:
         """Update the controller with one step's column norms and return its state, including the next ranks.
 
         Args:
@@ -118,7 +120,7 @@ class RankController(Settings):
             # Ignore errors whose squares overflowed the wire dtype.
             error = torch.where(error.isfinite(), error, ranks.error)
             mean_error = error if first else self.error_decay * ranks.error + (1.0 - self.error_decay) * error
-        after = Ranks(ranks.rank, erank, mean_error)
+        after = RankState(ranks.rank, erank, mean_error)
         if step % self.adapt_every:
             return after
         target = self._round(self.gamma * erank)

@@ -8,7 +8,7 @@ from typing import Literal
 
 from pydantic import model_validator
 
-from simdist.settings import NaturalInt, PositiveInt, Settings, Share
+from simdist.settings import NonNegativeInt, PositiveFraction, PositiveInt, Settings
 
 
 class RankSchedule(Settings):
@@ -25,10 +25,10 @@ class RankSchedule(Settings):
         steps: length of the annealing in steps; ``cosine`` only.
     """
 
-    start: Share = 1.0
+    start: PositiveFraction = 1.0
     shape: Literal["constant", "piecewise", "cosine"] = "constant"
-    pieces: tuple[tuple[NaturalInt, Share], ...] = ()
-    final: Share | None = None
+    pieces: tuple[tuple[NonNegativeInt, PositiveFraction], ...] = ()
+    final: PositiveFraction | None = None
     steps: PositiveInt | None = None
 
     @model_validator(mode="after")
@@ -68,16 +68,16 @@ class RankSchedule(Settings):
         return rho
 
     @property
-    def rises(self) -> bool:
+    def is_ever_increasing(self) -> bool:
         """Whether the rank fraction ever increases from one step to the next."""
         values = [self.start, *(value for _, value in self.pieces), *([] if self.final is None else [self.final])]
         return any(after > before for before, after in pairwise(values))
 
 
-def pairs_of(rho: float, m: int, n: int) -> int:
+def rank_from_fraction(rho: float, m: int, n: int) -> int:
     """Return the number of singular pairs to keep, ``ceil(rho min(m, n))``.
 
-    >>> pairs_of(0.1, 30, 40), pairs_of(1.0, 7, 5), pairs_of(0.01, 7, 5)
+    >>> rank_from_fraction(0.1, 30, 40), rank_from_fraction(1.0, 7, 5), rank_from_fraction(0.01, 7, 5)
     (3, 5, 1)
     """
     # The tolerance absorbs floating-point error from the cosine schedule.

@@ -24,18 +24,18 @@ from pydantic import model_validator
 from torch import Tensor
 from torch.nn.functional import pad
 
-from simdist.linalg.costs import Cost, cholesky_qr, householder_qr, product, singular_vectors
-from simdist.linalg.orthonormalize import leading, nonzero
-from simdist.linalg.positive_qr import PositiveQR, interpolated, polar_of
+from simdist.linalg.costs import Cost, cholesky_qr_cost, householder_qr_cost, matmul_cost, svd_cost
+from simdist.linalg.orthonormalize import is_nonzero_matrix, leading_columns_mask
+from simdist.linalg.positive_qr import PositiveQR, interpolate_from_r, polar_from_r
 from simdist.linalg.upcast import reduced_q
 from simdist.optimizers.low_rank.exact_svd import exact_svd, exact_svd_cost
-from simdist.optimizers.low_rank.sharded_qr import GramPasses, StackShape, by_owners, gram_qr, statistic
+from simdist.optimizers.low_rank.sharded_qr import GramPasses, StackLayout, all_to_all_qr, gram_qr, to_statistic_dtype
 from simdist.settings import Fraction, PositiveInt, Settings
 
 RightFactorName = Literal["qr_pos", "colnorm", "polar", "interp", "block_qr", "qr_raw", "exact_svd"]
 
 
-class Factor(NamedTuple):
+class FactorResult(NamedTuple):
     """The result of computing a right factor.
 
     Attributes:
@@ -121,56 +121,56 @@ class RightFactorSettings(Settings):
 
 
 @dataclass(frozen=True)
-class Setting:
+class FactorContext:
     """Inputs of a right-factor algorithm other than W: the user's settings and the layout of the stack."""
 
     choice: RightFactorSettings
-    place: StackShape
+    place: StackLayout
 
 
 @dataclass(frozen=True)
-class RightFactor:
+class RightFactorMethod:
     """An algorithm that computes the right factor from W.
 
     Attributes:
-        apply: maps (W, previous V, context) to a :class:`Factor`.
+        apply: maps (W, previous V, context) to a :class:`FactorResult`.
         cost: maps (rows, r, context) to one worker's cost for the whole stack.
         reads: names of the settings that the algorithm uses.
     """
 
-    apply: Callable[[Tensor, Tensor, Setting], Awaitable[Factor]]
-    cost: Callable[[int, int, Setting], tuple[Cost, ...]]
+    apply: Callable[[Tensor, Tensor, FactorContext], Awaitable[FactorResult]]
+    cost: Callable[[int, int, FactorContext], tuple[Cost, ...]]
     reads: frozenset[str] = frozenset()
 
 
 @dataclass(frozen=True)
-class Oracle:
+class ExactFactorMethod:
     """An algorithm that computes both factors directly from M.
 
     Attributes:
-        apply: maps (M, previous V, context) to U and a :class:`Factor`.
+        apply: maps (M, previous V, context) to U and a :class:`FactorResult`.
         cost: maps (rows, r, context) to one worker's cost for the whole stack.
         reads: names of the settings that the algorithm uses.
     """
 
-    apply: Callable[[Tensor, Tensor, Setting], Awaitable[tuple[Tensor, Factor]]]
-    cost: Callable[[int, int, Setting], tuple[Cost, ...]]
+    apply: Callable[[Tensor, Tensor, FactorContext], Awaitable[tuple[Tensor, FactorResult]]]
+    cost: Callable[[int, int, FactorContext], tuple[Cost, ...]]
     reads: frozenset[str] = frozenset()
 
 
-def _get_r_transform(context: Setting) -> Callable[[Tensor], Tensor] | None:
+def _get_r_transform(context: FactorContext) -> Callable[[Tensor], Tensor] | None:
     """Return the function f for which the right factor is ``Q f(R)``, or None if the factor is Q itself."""
     choice = context.choice
     if choice.right_factor == "polar":
-        return polar_of
+        return polar_from_r
     if choice.right_factor == "interp":
         assert choice.tau is not None
         tau = choice.tau
-        return lambda upper: interpolated(upper, tau)
+        return lambda upper: interpolate_from_r(upper, tau)
     return None
 
 
-async def _from_qr(w: Tensor, v: Tensor, context: Setting) -> Factor:
+async def _from_qr(w: Tensor, v: Tensor, context: FactorContext) -> FactorResult:
     """Compute the ``qr_pos``, ``polar`` or ``interp`` factor from W = Q R with positive diag(R).
 
     The signs matter because <M, Q U^T> = trace(R): with Householder's arbitrary signs, half of the columns would be
@@ -183,12 +183,12 @@ async def _from_qr(w: Tensor, v: Tensor, context: Setting) -> Factor:
         return qr.q if core is None else qr.q @ core(qr.upper)
 
     if context.choice.orthonormalization == "all_to_all":
-        update, keep = await by_owners(w, make, context.place)
-        return Factor(update, torch.where(keep, update, v), keep=keep)
+        update, keep = await all_to_all_qr(w, make, context.place)
+        return FactorResult(update, torch.where(keep, update, v), keep=keep)
     result = await gram_qr(w, context.choice.gram_passes, context.place)
     update = make(PositiveQR(result.q, result.upper, result.keep)).to(w.dtype)
     # Columns of W that are only rounding noise update no parameters and keep their previous basis vector.
-    return Factor(
+    return FactorResult(
         torch.where(result.keep, update, torch.zeros_like(update)),
         torch.where(result.keep, update, v),
         result.squares,
@@ -196,26 +196,24 @@ async def _from_qr(w: Tensor, v: Tensor, context: Setting) -> Factor:
     )
 
 
-def _from_qr_cost(rows: int, r: int, context: Setting) -> tuple[Cost, ...]:
+def _from_qr_cost(rows: int, r: int, context: FactorContext) -> tuple[Cost, ...]:
     choice, layout = context.choice, context.place
     owned = choice.orthonormalization == "all_to_all"
     matrices = layout.matrices / layout.shards.size if owned else layout.matrices
     # polar and interp add an SVD of an r x r or 2r x r matrix and a matmul with Q.
     core = {"polar": r, "interp": 2 * r}.get(choice.right_factor)
     extra = (
-        ()
-        if core is None
-        else (singular_vectors(core, r, matrices), product(layout.m if owned else rows, r, r, matrices))
+        () if core is None else (svd_cost(core, r, matrices), matmul_cost(layout.m if owned else rows, r, r, matrices))
     )
     if owned:
-        return (householder_qr(layout.m, r, matrices), *extra)
+        return (householder_qr_cost(layout.m, r, matrices), *extra)
     # With "auto", any work beyond the first pass is recorded when it runs.
-    return (*cholesky_qr(rows, r, matrices, 2 if choice.gram_passes == 2 else 1), *extra)
+    return (*cholesky_qr_cost(rows, r, matrices, 2 if choice.gram_passes == 2 else 1), *extra)
 
 
-async def _colnorm(w: Tensor, v: Tensor, context: Setting) -> Factor:
+async def _colnorm(w: Tensor, v: Tensor, context: FactorContext) -> FactorResult:
     """Normalize each column as in Dion, w_j / (||w_j|| + 1e-8). The columns are not orthogonalized."""
-    shards, local = context.place.shards, statistic(w.double().square().sum(dim=-2, keepdim=True), like=w)
+    shards, local = context.place.shards, to_statistic_dtype(w.double().square().sum(dim=-2, keepdim=True), like=w)
     squares = await shards.sum(local, part="norms", wire="statistics")
     finite = torch.isfinite(squares).all(dim=-1, keepdim=True)
     # A sum that underflowed or saturated in the wire dtype would blow up its column, so extrapolate from this shard.
@@ -223,10 +221,10 @@ async def _colnorm(w: Tensor, v: Tensor, context: Setting) -> Factor:
     usable = torch.where(lost, local * shards.size, squares)
     scaled = torch.where(finite, w / (usable.sqrt() + 1e-8).to(w.dtype), torch.zeros_like(w))
     known = finite & (usable > 0).any(dim=-1, keepdim=True)
-    return Factor(scaled, torch.where(known, scaled, v), squares, finite & (usable > 0))
+    return FactorResult(scaled, torch.where(known, scaled, v), squares, finite & (usable > 0))
 
 
-async def _block_qr(w: Tensor, v: Tensor, context: Setting) -> Factor:
+async def _block_qr(w: Tensor, v: Tensor, context: FactorContext) -> FactorResult:
     """Compute a separate QR for each block of consecutive columns; a narrower last block is sent zero-padded."""
     choice, low_rank = context.choice, w.shape[-1]
     assert choice.block is not None
@@ -245,42 +243,44 @@ async def _block_qr(w: Tensor, v: Tensor, context: Setting) -> Factor:
         return await _householder(w, v, context, blocks, joined)
     result = await gram_qr(blocks(w), choice.gram_passes, context.place, blocks=True)
     update, keep = joined(result.q).to(w.dtype), joined(result.keep)
-    return Factor(update, torch.where(keep, update, v), joined(result.squares), keep)
+    return FactorResult(update, torch.where(keep, update, v), joined(result.squares), keep)
 
 
-async def _qr_raw(w: Tensor, v: Tensor, context: Setting) -> Factor:
+async def _qr_raw(w: Tensor, v: Tensor, context: FactorContext) -> FactorResult:
     """Compute the Householder QR of the gathered W without sign correction, to reproduce the published failure."""
     return await _householder(w, v, context, lambda x: x, lambda x: x)
 
 
 async def _householder(
-    w: Tensor, v: Tensor, context: Setting, split: Callable[[Tensor], Tensor], join: Callable[[Tensor], Tensor]
-) -> Factor:
+    w: Tensor, v: Tensor, context: FactorContext, split: Callable[[Tensor], Tensor], join: Callable[[Tensor], Tensor]
+) -> FactorResult:
     layout = context.place
     whole = await layout.shards.all_gather(w, dim=-2, part="W")
     q = join(reduced_q(split(whole[..., : layout.m, :])))
-    keep = leading(whole)
+    keep = leading_columns_mask(whole)
     q = torch.where(keep, q, torch.zeros_like(q))
     q = layout.shards.share(pad(q, (0, 0, 0, whole.shape[-2] - layout.m)), dim=-2)
-    return Factor(q, torch.where(nonzero(whole), q, v), whole.double().square().sum(dim=-2, keepdim=True))
+    return FactorResult(
+        q, torch.where(is_nonzero_matrix(whole), q, v), whole.double().square().sum(dim=-2, keepdim=True)
+    )
 
 
-async def _exact_svd(m: Tensor, v: Tensor, context: Setting) -> tuple[Tensor, Factor]:
+async def _exact_svd(m: Tensor, v: Tensor, context: FactorContext) -> tuple[Tensor, FactorResult]:
     owners = context.choice.orthonormalization == "all_to_all"
     pairs = await exact_svd(m, v.shape[-1], owners, context.place)
-    return pairs.left, Factor(pairs.right, torch.where(pairs.keep, pairs.right, v), pairs.squares, pairs.keep)
+    return pairs.left, FactorResult(pairs.right, torch.where(pairs.keep, pairs.right, v), pairs.squares, pairs.keep)
 
 
-def _block_cost(rows: int, r: int, context: Setting) -> tuple[Cost, ...]:
+def _block_cost(rows: int, r: int, context: FactorContext) -> tuple[Cost, ...]:
     assert context.choice.block is not None
     k = min(context.choice.block, r)
     blocks = context.place.matrices * -(-r // k)
     if context.choice.signs == "raw":
-        return (householder_qr(context.place.m, k, blocks),)
-    return cholesky_qr(rows, k, blocks, 2 if context.choice.gram_passes == 2 else 1)
+        return (householder_qr_cost(context.place.m, k, blocks),)
+    return cholesky_qr_cost(rows, k, blocks, 2 if context.choice.gram_passes == 2 else 1)
 
 
-def _colnorm_cost(rows: int, r: int, context: Setting) -> tuple[Cost, ...]:
+def _colnorm_cost(rows: int, r: int, context: FactorContext) -> tuple[Cost, ...]:
     # FLOPs: square, add, divide. Memory: one read for the norms, one read and one write for the division.
     numel = float(context.place.matrices * rows * r)
     return (Cost(3.0 * numel, 3.0 * numel, "elementwise", kernels=2),)
@@ -288,19 +288,27 @@ def _colnorm_cost(rows: int, r: int, context: Setting) -> tuple[Cost, ...]:
 
 _BY_QR = frozenset({"orthonormalization", "gram_passes"})
 
-RIGHT_FACTORS: dict[RightFactorName, RightFactor | Oracle] = {
-    "qr_pos": RightFactor(_from_qr, _from_qr_cost, _BY_QR),
-    "colnorm": RightFactor(_colnorm, _colnorm_cost),
-    "polar": RightFactor(_from_qr, _from_qr_cost, _BY_QR),
-    "interp": RightFactor(_from_qr, _from_qr_cost, _BY_QR | {"tau"}),
-    "block_qr": RightFactor(_block_qr, _block_cost, frozenset({"gram_passes", "block", "signs"})),
+RIGHT_FACTORS: dict[RightFactorName, RightFactorMethod | ExactFactorMethod] = {
+    "qr_pos": RightFactorMethod(_from_qr, _from_qr_cost, _BY_QR),
+    "colnorm": RightFactorMethod(_colnorm, _colnorm_cost),
+    "polar": RightFactorMethod(_from_qr, _from_qr_cost, _BY_QR),
+    "interp": RightFactorMethod(_from_qr, _from_qr_cost, _BY_QR | {"tau"}),
+    "block_qr": RightFactorMethod(_block_qr, _block_cost, frozenset({"gram_passes", "block", "signs"})),
     # Every worker factorizes the full W.
-    "qr_raw": RightFactor(_qr_raw, lambda rows, r, s: (householder_qr(s.place.m, r, s.place.matrices),)),
-    "exact_svd": Oracle(
+    "qr_raw": RightFactorMethod(_qr_raw, lambda rows, r, s: (householder_qr_cost(s.place.m, r, s.place.matrices),)),
+    "exact_svd": ExactFactorMethod(
         _exact_svd,
         lambda rows, r, s: (exact_svd_cost(s.place, s.choice.orthonormalization == "all_to_all"),),
         frozenset({"orthonormalization"}),
     ),
 }
 
-__all__ = ["RIGHT_FACTORS", "Factor", "Oracle", "RightFactor", "RightFactorName", "RightFactorSettings", "Setting"]
+__all__ = [
+    "RIGHT_FACTORS",
+    "ExactFactorMethod",
+    "FactorContext",
+    "FactorResult",
+    "RightFactorMethod",
+    "RightFactorName",
+    "RightFactorSettings",
+]

@@ -21,20 +21,20 @@ from torch import Tensor
 from torch.nn.functional import pad
 
 from simdist.linalg.control_flow import decide
-from simdist.linalg.costs import cholesky_qr, householder_qr
-from simdist.linalg.orthonormalize import among, stabilize, triangle
+from simdist.linalg.costs import cholesky_qr_cost, householder_qr_cost
+from simdist.linalg.orthonormalize import factorize_gram, mask_with_identity, stabilize_gram_factor
 from simdist.linalg.positive_qr import PositiveQR, positive_qr
 from simdist.linalg.tolerances import estimate_noise_floor, find_storage_noise
-from simdist.optimizers.cost_accounting import book
+from simdist.optimizers.cost_accounting import record_compute
 from simdist.program import Axis, Worker
 
 GramPasses = Literal[1, 2, "auto"]
 
 #: ``gram_passes="auto"`` runs a second pass if ``|Vbar^T Vbar - I|`` could exceed this after the first.
-ORTHOGONALITY = 1e-5
+ORTHOGONALITY_TOLERANCE = 1e-5
 
 
-class StackShape(NamedTuple):
+class StackLayout(NamedTuple):
     """Layout of a stack: the unsharded matrix shape m x n, the number of matrices, and the worker handle."""
 
     m: int
@@ -46,7 +46,7 @@ class StackShape(NamedTuple):
     def shards(self) -> Axis:
         return self.worker.mesh.shards
 
-    def noise(self, w: Tensor) -> float:
+    def noise_floor(self, w: Tensor) -> float:
         """Return the fraction of the Frobenius norm below which a direction of ``w`` is rounding error."""
         return estimate_noise_floor(self.m, self.n, w.dtype)
 
@@ -60,17 +60,17 @@ class ShardedQR(NamedTuple):
     squares: Tensor
 
 
-def statistic(x: Tensor, like: Tensor) -> Tensor:
+def to_statistic_dtype(x: Tensor, like: Tensor) -> Tensor:
     """Cast ``x`` for reduction as a statistic: to float32, or to the dtype of ``like`` if that is wider."""
     return x.to(torch.promote_types(like.dtype, torch.float32))
 
 
-async def gram_qr(w: Tensor, passes: GramPasses, layout: StackShape, blocks: bool = False) -> ShardedQR:
+async def gram_qr(w: Tensor, passes: GramPasses, layout: StackLayout, blocks: bool = False) -> ShardedQR:
     """Return the QR of a row-sharded W (``[..., rows, r]``) by Cholesky QR in float64.
 
     With ``passes="auto"``, the first Gram matrices of the whole stack, which all workers share, select one of:
 
-    - one pass, if that meets :data:`ORTHOGONALITY`;
+    - one pass, if that meets :data:`ORTHOGONALITY_TOLERANCE`;
     - a second pass (ledger part ``gram again``) otherwise;
     - a QR of the all-gathered W (ledger part ``W``), if columns are dependent within the Gram matrix's rounding error.
 
@@ -78,28 +78,32 @@ async def gram_qr(w: Tensor, passes: GramPasses, layout: StackShape, blocks: boo
 
     With ``blocks``, W is split into column blocks, ``[..., c, blocks, rows, r]``, which are factorized separately.
     """
-    gram, noise = await _reduce_gram(w.double(), w, layout, "gram"), layout.noise(w)
+    gram, noise = await _reduce_gram(w.double(), w, layout, "gram"), layout.noise_floor(w)
     squares = gram.diagonal(dim1=-2, dim2=-1).unsqueeze(-2)
     norm = squares.squeeze(-2).double().sum(dim=(-2, -1) if blocks else -1, keepdim=True).sqrt().nan_to_num(0.0, 0.0)
-    first = triangle(gram, layout.m, noise, blocks)
+    first = factorize_gram(gram, layout.m, noise, blocks)
     if passes == "auto" and decide(first.dependent.any(), planned=False):
         return await _gather_and_factorize(w, squares, layout, blocks)
-    second_pass = decide((first.loss > ORTHOGONALITY).any(), planned=False) if passes == "auto" else passes == 2
-    first = stabilize(first, gram, last=not second_pass)
+    second_pass = (
+        decide((first.orthogonality_error > ORTHOGONALITY_TOLERANCE).any(), planned=False)
+        if passes == "auto"
+        else passes == 2
+    )
+    first = stabilize_gram_factor(first, gram, last=not second_pass)
     q, upper, keep = first.solve(w), first.upper, first.keep
     if second_pass and passes == "auto":
         count = layout.matrices * (w.shape[-3] if blocks else 1)
-        await book(layout.worker, "right factor", w.dtype, *cholesky_qr(w.shape[-2], w.shape[-1], count))
+        await record_compute(layout.worker, "right factor", w.dtype, *cholesky_qr_cost(w.shape[-2], w.shape[-1], count))
     if second_pass:
         part = "gram" if passes == 2 else "gram again"
         # W's noise floor, rescaled to the columns of the first pass's Q.
         floor = noise * norm / upper.diagonal(dim1=-2, dim2=-1)
-        second = triangle(await _reduce_gram(q, w, layout, part), layout.m, noise, blocks, floor)
+        second = factorize_gram(await _reduce_gram(q, w, layout, part), layout.m, noise, blocks, floor)
         q, upper, keep = second.solve(q), second.upper @ upper, keep & second.keep
     return ShardedQR(*_drop_noise(PositiveQR(q, upper, keep), w.dtype, layout, blocks), squares)
 
 
-def _drop_noise(qr: PositiveQR, dtype: torch.dtype, layout: StackShape, blocks: bool = False) -> PositiveQR:
+def _drop_noise(qr: PositiveQR, dtype: torch.dtype, layout: StackLayout, blocks: bool = False) -> PositiveQR:
     """Zero the dropped columns of a QR, and also drop columns that are only noise from storing W in 16 bits."""
     q, upper, keep = qr
     if dtype.itemsize < torch.float32.itemsize:
@@ -107,24 +111,24 @@ def _drop_noise(qr: PositiveQR, dtype: torch.dtype, layout: StackShape, blocks: 
         lengths = kept.diagonal(dim1=-2, dim2=-1).flatten(start + 1)
         norm = kept.flatten(start).norm(dim=-1, keepdim=True)
         keep = keep & ~find_storage_noise(lengths, norm, layout.m, layout.n, dtype).reshape(keep.shape)
-    return PositiveQR(torch.where(keep, q, torch.zeros_like(q)), among(keep, upper), keep)
+    return PositiveQR(torch.where(keep, q, torch.zeros_like(q)), mask_with_identity(keep, upper), keep)
 
 
-async def _reduce_gram(q: Tensor, w: Tensor, layout: StackShape, part: str) -> Tensor:
-    gram: Tensor = await layout.shards.sum(statistic(q.mT @ q, like=w), part=part, wire="statistics")
+async def _reduce_gram(q: Tensor, w: Tensor, layout: StackLayout, part: str) -> Tensor:
+    gram: Tensor = await layout.shards.sum(to_statistic_dtype(q.mT @ q, like=w), part=part, wire="statistics")
     return gram
 
 
-async def _gather_and_factorize(w: Tensor, squares: Tensor, layout: StackShape, blocks: bool) -> ShardedQR:
+async def _gather_and_factorize(w: Tensor, squares: Tensor, layout: StackLayout, blocks: bool) -> ShardedQR:
     count = layout.matrices * (w.shape[-3] if blocks else 1)
-    await book(layout.worker, "right factor", w.dtype, householder_qr(layout.m, w.shape[-1], count))
+    await record_compute(layout.worker, "right factor", w.dtype, householder_qr_cost(layout.m, w.shape[-1], count))
     whole = await layout.shards.all_gather(w, dim=-2, part="W")
-    result = _drop_noise(positive_qr(whole[..., : layout.m, :], layout.noise(w), blocks), w.dtype, layout, blocks)
+    result = _drop_noise(positive_qr(whole[..., : layout.m, :], layout.noise_floor(w), blocks), w.dtype, layout, blocks)
     q = layout.shards.share(pad(result.q, (0, 0, 0, whole.shape[-2] - layout.m)), dim=-2)
     return ShardedQR(q, result.upper, result.keep, squares)
 
 
-async def by_owners(w: Tensor, make: Callable[[PositiveQR], Tensor], layout: StackShape) -> tuple[Tensor, Tensor]:
+async def all_to_all_qr(w: Tensor, make: Callable[[PositiveQR], Tensor], layout: StackLayout) -> tuple[Tensor, Tensor]:
     """Factorize each W on its owner and return this worker's rows of ``make(qr)`` with a mask of kept entries.
 
     Each rank of the shard group owns some full matrices of the stack. Without sharding, every replica factorizes all of
@@ -132,7 +136,7 @@ async def by_owners(w: Tensor, make: Callable[[PositiveQR], Tensor], layout: Sta
     """
     shards, low_rank = layout.shards, w.shape[-1]
     whole = await shards.all_to_all(w, split_dim=-3, concat_dim=-2, part="W")
-    qr = _drop_noise(positive_qr(whole[..., : layout.m, :], layout.noise(w)), w.dtype, layout)
+    qr = _drop_noise(positive_qr(whole[..., : layout.m, :], layout.noise_floor(w)), w.dtype, layout)
     # No entry of a factor exceeds sqrt(r), so a larger sentinel value marks dropped columns without an extra message.
     bound = math.sqrt(low_rank)
     marked = torch.where(qr.keep, make(qr), 2 * bound).to(w.dtype)

@@ -37,20 +37,25 @@ from simdist.optimizers.adamw import AdamW
 from simdist.optimizers.base import MeshShape, Rule, Stack, optimizers
 from simdist.optimizers.torch_bridge.distributed_step import (
     TorchState,
-    evaluated_gathered,
-    evaluated_on_shards,
-    held_bytes,
+    count_state_bytes,
+    eval_params_gathered,
+    eval_params_on_shards,
     run_gathered,
     run_on_shards,
 )
-from simdist.optimizers.torch_bridge.elementwise import ELEMENTWISE, SURVEYED, acts_by_number, path_of
-from simdist.optimizers.torch_bridge.functional_step import has_modes, isolated
-from simdist.optimizers.torch_bridge.probe import difference_on_shards, try_out
-from simdist.optimizers.torch_bridge.signature import Signature, signature_of
+from simdist.optimizers.torch_bridge.elementwise import (
+    ELEMENTWISE,
+    SURVEYED_PACKAGES,
+    is_elementwise,
+    short_import_path,
+)
+from simdist.optimizers.torch_bridge.functional_step import has_modes, isolate_rng
+from simdist.optimizers.torch_bridge.probe import measure_sharding_error, probe_optimizer
+from simdist.optimizers.torch_bridge.signature import Signature, inspect_optimizer
 from simdist.program import Worker
-from simdist.program.state_serialization import Loose
-from simdist.registry import name_of
-from simdist.settings import NaturalFloat, PositiveFloat
+from simdist.program.state_serialization import DynamicState
+from simdist.registry import get_import_path
+from simdist.settings import NonNegativeFloat, PositiveFloat
 
 
 class TorchOptimizer(Rule):
@@ -112,7 +117,7 @@ class TorchOptimizer(Rule):
 
     @model_validator(mode="after")
     def _probe(self) -> TorchOptimizer:
-        try_out(self, 2)
+        probe_optimizer(self, 2)
         if self.gather_parameters and self.on_shards:
             raise InputError(
                 f"got optimizer.gather_parameters true for {self.title}, which runs on shards and gathers "
@@ -137,12 +142,12 @@ class TorchOptimizer(Rule):
         """Whether each worker steps its own rows without communication."""
         if self.runs_on is None:
             plain = self.base is None and not self.group and not self.kwargs
-            return plain and acts_by_number(self.torch_class, self.arguments(self.weight_decay))
+            return plain and is_elementwise(self.torch_class, self.arguments(self.weight_decay))
         return self.runs_on == "shards"
 
     @property
     def matrix_decay(self) -> float:
-        return self.weight_decay or (0.0 if self.base is None else based(self).matrix_decay)
+        return self.weight_decay or (0.0 if self.base is None else build_inner_optimizer(self).matrix_decay)
 
     @property
     def has_modes(self) -> bool:
@@ -154,9 +159,9 @@ class TorchOptimizer(Rule):
 
     def check(self, shape: tuple[int, ...], name: str, mesh: MeshShape) -> None:
         try:
-            with isolated(0, torch.device("cpu")):
+            with isolate_rng(0, torch.device("cpu")):
                 self.make(Parameter(torch.zeros(shape)), self.matrix_decay)
-            try_out(self, len(shape))
+            probe_optimizer(self, len(shape))
         except InputError as error:
             hint = (
                 ""
@@ -195,7 +200,7 @@ class TorchOptimizer(Rule):
             arguments = self.arguments(decay)
         else:
             # The decay goes to whichever of the wrapper and the inner optimizer has a weight decay configured.
-            inner = based(self)
+            inner = build_inner_optimizer(self)
             params = inner.make(p, decay if not self.weight_decay else inner.matrix_decay if decay else 0.0)
             arguments = self.arguments(decay if self.weight_decay else 0.0)
         try:
@@ -207,7 +212,7 @@ class TorchOptimizer(Rule):
             raise InputError(f"{self.title} rejected its arguments: {type(error).__name__}: {error}") from error
 
     def init(self, stack: Stack, x: Tensor, worker: Worker) -> TorchState:
-        return TorchState(0, Loose())
+        return TorchState(0, DynamicState())
 
     async def update(
         self, stack: Stack, x: Tensor, grad: Tensor, state: Any, lr: float, worker: Worker
@@ -218,11 +223,11 @@ class TorchOptimizer(Rule):
     def evaluated(self, stack: Stack, x: Tensor, state: Any, worker: Worker) -> Tensor:
         if not self.has_modes:
             return x
-        get_params = evaluated_on_shards if self.on_shards else evaluated_gathered
+        get_params = eval_params_on_shards if self.on_shards else eval_params_gathered
         return get_params(self, stack, x, state, worker)
 
     def state_bytes(self, state: Any, worker: Worker) -> float:
-        return held_bytes(state)
+        return count_state_bytes(state)
 
     def __reduce__(self) -> Any:
         return _rebuilt, (self.name, {key: getattr(self, key) for key in type(self).model_fields})
@@ -230,13 +235,13 @@ class TorchOptimizer(Rule):
 
 def _check_shards(rule: TorchOptimizer) -> None:
     """Reject ``runs_on: shards`` for a class that is known, or found by a probe, not to be elementwise."""
-    path = path_of(rule.torch_class)
-    if path.partition(":")[0] in SURVEYED and path not in ELEMENTWISE:
+    path = short_import_path(rule.torch_class)
+    if path.partition(":")[0] in SURVEYED_PACKAGES and path not in ELEMENTWISE:
         raise InputError(
             f"got optimizer.runs_on 'shards' for {path}, which is not listed as elementwise in "
             "simdist/optimizers/torch_bridge/elementwise.py; expected 'gathered' or null"
         )
-    difference = difference_on_shards(rule)
+    difference = measure_sharding_error(rule)
     if not difference < 1e-9:
         raise InputError(
             f"got optimizer.runs_on 'shards' for {rule.title}, which is not elementwise: on small test matrices its "
@@ -245,7 +250,7 @@ def _check_shards(rule: TorchOptimizer) -> None:
 
 
 @lru_cache(maxsize=256)
-def based(rule: TorchOptimizer) -> TorchOptimizer:
+def build_inner_optimizer(rule: TorchOptimizer) -> TorchOptimizer:
     """Return the inner optimizer of a wrapper such as Lookahead.
 
     Raises:
@@ -253,7 +258,7 @@ def based(rule: TorchOptimizer) -> TorchOptimizer:
     """
     arguments = dict(rule.base or {})
     base_class = optimizers.get(arguments.pop("name", None))
-    inner = adapted(base_class)
+    inner = wrap_if_torch_optimizer(base_class)
     if inner is None:
         raise InputError(f"got base {rule.base!r}; expected the import path of a torch optimizer as its name")
     if has_modes(inner.torch_class):
@@ -273,22 +278,22 @@ def based(rule: TorchOptimizer) -> TorchOptimizer:
         raise InputError(f"base.{where}: got {first['input']!r}; {first['msg']}") from None
 
 
-def adapted(found: Any) -> type[TorchOptimizer] | None:
+def wrap_if_torch_optimizer(found: Any) -> type[TorchOptimizer] | None:
     """Return the wrapper class if the argument is a torch optimizer class, else None.
 
     Raises:
         InputError: if the torch class is unsupported.
     """
-    return torch_rule(found) if inspect.isclass(found) and issubclass(found, Optimizer) else None
+    return wrap_torch_optimizer(found) if inspect.isclass(found) and issubclass(found, Optimizer) else None
 
 
 _RULES: dict[type[Optimizer], type[TorchOptimizer]] = {}
 
 
-def torch_rule(torch_class: type[Optimizer]) -> type[TorchOptimizer]:
+def wrap_torch_optimizer(torch_class: type[Optimizer]) -> type[TorchOptimizer]:
     """Create a :class:`TorchOptimizer` subclass whose fields are the keyword arguments of ``torch_class``.
 
-    >>> torch_rule(torch.optim.NAdam)(lr=0.002, betas=(0.9, 0.99)).on_shards
+    >>> wrap_torch_optimizer(torch.optim.NAdam)(lr=0.002, betas=(0.9, 0.99)).on_shards
     True
 
     Raises:
@@ -296,7 +301,7 @@ def torch_rule(torch_class: type[Optimizer]) -> type[TorchOptimizer]:
     """
     if torch_class in _RULES:
         return _RULES[torch_class]
-    signature, path = signature_of(torch_class), _path(torch_class)
+    signature, path = inspect_optimizer(torch_class), _path(torch_class)
     fields: dict[str, Any] = {"name": (str, path), "weight_decay": (_NoDecay, 0.0)}
     for key, argument in signature.arguments.items():
         if hasattr(TorchOptimizer, key) or key in TorchOptimizer.model_fields.keys() - {"lr", "weight_decay"}:
@@ -312,7 +317,7 @@ def torch_rule(torch_class: type[Optimizer]) -> type[TorchOptimizer]:
         lr_argument.default if lr_argument and isinstance(lr_argument.default, (int, float)) else ...,
     )
     if "weight_decay" in signature.arguments:
-        fields["weight_decay"] = (NaturalFloat, fields["weight_decay"][1] or 0.0)
+        fields["weight_decay"] = (NonNegativeFloat, fields["weight_decay"][1] or 0.0)
     wrapper = create_model(torch_class.__name__, __base__=TorchOptimizer, __module__=torch_class.__module__, **fields)
     # Give the wrapper the same import path as the torch class.
     wrapper.__module__ = torch_class.__module__ if ".py:" in path else path.rpartition(":")[0]
@@ -325,9 +330,9 @@ def torch_rule(torch_class: type[Optimizer]) -> type[TorchOptimizer]:
 
 def _path(torch_class: type[Optimizer]) -> str:
     """Return the shortest import path of a class, or ``file.py:Name`` for a class from a user's file."""
-    short = path_of(torch_class)
+    short = short_import_path(torch_class)
     package, _, name = short.partition(":")
-    return short if getattr(sys.modules.get(package), name, None) is torch_class else name_of(torch_class)
+    return short if getattr(sys.modules.get(package), name, None) is torch_class else get_import_path(torch_class)
 
 
 def _no_decay(value: float) -> float:
@@ -348,6 +353,6 @@ def _freeze(value: Any) -> Any:
 
 def _rebuilt(name: str, values: dict[str, Any]) -> TorchOptimizer:
     """Rebuild a wrapped optimizer when unpickling."""
-    wrapper = adapted(optimizers.get(name))
+    wrapper = wrap_if_torch_optimizer(optimizers.get(name))
     assert wrapper is not None
     return wrapper.model_construct(**values)

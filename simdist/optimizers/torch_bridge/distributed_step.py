@@ -15,18 +15,22 @@ from torch.nn import Parameter
 from torch.optim import Optimizer
 
 from simdist.errors import ProgramError
-from simdist.linalg.costs import Cost, summed
+from simdist.linalg.costs import Cost, merge_costs
 from simdist.optimizers.base import Stack
-from simdist.optimizers.cost_accounting import book
-from simdist.optimizers.padding import real_rows
-from simdist.optimizers.torch_bridge.functional_step import Stepped, in_eval_mode, stepped
-from simdist.optimizers.torch_bridge.state import Memory, over_tensors
+from simdist.optimizers.cost_accounting import record_compute
+from simdist.optimizers.padding import non_padding_mask
+from simdist.optimizers.torch_bridge.functional_step import (
+    FunctionalStepResult,
+    compute_eval_params,
+    run_functional_step,
+)
+from simdist.optimizers.torch_bridge.state import OptimizerSnapshot, map_snapshot_tensors
 from simdist.program import Worker
 from simdist.program.random import stream
-from simdist.program.state_serialization import Loose, tensors_of
+from simdist.program.state_serialization import DynamicState, iter_tensors
 
 
-class Steps(Protocol):
+class SteppableOptimizer(Protocol):
     """The part of the ``TorchOptimizer`` interface that the distributed step uses."""
 
     @property
@@ -55,17 +59,17 @@ class TorchState(NamedTuple):
     """
 
     steps: int
-    held: Loose
+    held: DynamicState
 
 
-def held_bytes(state: TorchState) -> float:
+def count_state_bytes(state: TorchState) -> float:
     """Return the size in bytes of one worker's optimizer state, excluding scalar counters."""
     copies: int = math.prod(state.held.get("lead", ()))
-    return sum(x.numel() * x.element_size() for x in tensors_of(state.held) if x.ndim) / copies
+    return sum(x.numel() * x.element_size() for x in iter_tensors(state.held) if x.ndim) / copies
 
 
 async def run_on_shards(
-    rule: Steps, stack: Stack, x: Tensor, grad: Tensor, state: TorchState, lr: float, worker: Worker
+    rule: SteppableOptimizer, stack: Stack, x: Tensor, grad: Tensor, state: TorchState, lr: float, worker: Worker
 ) -> tuple[Tensor, TorchState]:
     """Step this worker's rows of the stack as one tensor; see :meth:`simdist.optimizers.base.Rule.update`."""
     lead = _worker_dims(stack, state, x, grad)
@@ -73,25 +77,29 @@ async def run_on_shards(
     snapshot = _get_stack_snapshot(state, len(lead), x.shape) if state.steps else None
     result = _step(rule, stack, stack.title, x, grad, snapshot, state, lr, worker)
     copies = math.prod(lead)
-    await book(worker, rule.title, x.dtype, *(replace(cost, flops=cost.flops / copies) for cost in result.costs))
-    real = real_rows(stack, x, worker)
-    clean = over_tensors(result.memory, lambda t: torch.where(real, t, 0) if t.shape == x.shape else t)
-    held = Loose(lead=list(lead), memories=[clean], whole=None)
+    await record_compute(
+        worker, rule.title, x.dtype, *(replace(cost, flops=cost.flops / copies) for cost in result.costs)
+    )
+    real = non_padding_mask(stack, x, worker)
+    clean = map_snapshot_tensors(result.memory, lambda t: torch.where(real, t, 0) if t.shape == x.shape else t)
+    held = DynamicState(lead=list(lead), memories=[clean], whole=None)
     return torch.where(real, result.x, 0), TorchState(state.steps + 1, held)
 
 
-def evaluated_on_shards(rule: Steps, stack: Stack, x: Tensor, state: TorchState, worker: Worker) -> Tensor:
+def eval_params_on_shards(
+    rule: SteppableOptimizer, stack: Stack, x: Tensor, state: TorchState, worker: Worker
+) -> Tensor:
     """Return this worker's rows of the eval-mode parameters, for an optimizer that runs on shards."""
     if not state.steps:
         return x
     lead = _worker_dims(stack, state, x)
     x = x.expand(*lead, *x.shape[len(lead) :])
     new = _in_eval_mode(rule, stack, stack.title, x, _get_stack_snapshot(state, len(lead), x.shape))
-    return torch.where(real_rows(stack, x, worker), new, 0)
+    return torch.where(non_padding_mask(stack, x, worker), new, 0)
 
 
 async def run_gathered(
-    rule: Steps, stack: Stack, x: Tensor, grad: Tensor, state: TorchState, lr: float, worker: Worker
+    rule: SteppableOptimizer, stack: Stack, x: Tensor, grad: Tensor, state: TorchState, lr: float, worker: Worker
 ) -> tuple[Tensor, TorchState]:
     """All-gather the gradients, step each full parameter separately, and return this worker's rows and state."""
     shards, dim, m = worker.mesh.shards, -len(stack.shape), stack.shape[0]
@@ -110,17 +118,19 @@ async def run_gathered(
             new[index] = result.x
             snapshots.append(result.memory)
             costs += () if copy else result.costs
-    await book(worker, rule.title, x.dtype, *summed(costs))
+    await record_compute(worker, rule.title, x.dtype, *merge_costs(costs))
     rows = shards.share(new, dim)
     keeps = shards.size > 1 and not rule.gather_parameters
     if rule.gather_parameters and shards.size > 1:
         # The codec may have rounded the gathered parameters, so apply only the update to the exact local rows.
         rows = x + shards.share(new - whole, dim)
-    held = Loose(lead=list(lead), memories=snapshots, whole=new if keeps else None)
+    held = DynamicState(lead=list(lead), memories=snapshots, whole=new if keeps else None)
     return rows, TorchState(state.steps + 1, held)
 
 
-def evaluated_gathered(rule: Steps, stack: Stack, x: Tensor, state: TorchState, worker: Worker) -> Tensor:
+def eval_params_gathered(
+    rule: SteppableOptimizer, stack: Stack, x: Tensor, state: TorchState, worker: Worker
+) -> Tensor:
     """Return this worker's rows of the eval-mode parameters, for an optimizer that runs on gathered tensors.
 
     This needs no communication, because without ``gather_parameters`` every worker keeps the full parameters.
@@ -142,7 +152,9 @@ def evaluated_gathered(rule: Steps, stack: Stack, x: Tensor, state: TorchState, 
     return rows
 
 
-def _get_cached_params(rule: Steps, stack: Stack, x: Tensor, state: TorchState, worker: Worker) -> Tensor | None:
+def _get_cached_params(
+    rule: SteppableOptimizer, stack: Stack, x: Tensor, state: TorchState, worker: Worker
+) -> Tensor | None:
     """Return this worker's cached copy of the full parameters, or None if it has none.
 
     Raises:
@@ -162,19 +174,19 @@ def _get_cached_params(rule: Steps, stack: Stack, x: Tensor, state: TorchState, 
 
 
 def _step(
-    rule: Steps,
+    rule: SteppableOptimizer,
     stack: Stack,
     name: str,
     x: Tensor,
     grad: Tensor,
-    memory: Memory | None,
+    memory: OptimizerSnapshot | None,
     state: TorchState,
     lr: float,
     worker: Worker,
-) -> Stepped:
+) -> FunctionalStepResult:
     seed = stream(worker.seed, f"torch/{name}", step=state.steps).initial_seed()
     with _wrap_errors(f"{rule.title} failed on {name!r} in its step {state.steps + 1}"):
-        return stepped(
+        return run_functional_step(
             lambda p: rule.make(p, stack.decay),
             x,
             grad,
@@ -186,9 +198,9 @@ def _step(
         )
 
 
-def _in_eval_mode(rule: Steps, stack: Stack, name: str, x: Tensor, memory: Memory) -> Tensor:
+def _in_eval_mode(rule: SteppableOptimizer, stack: Stack, name: str, x: Tensor, memory: OptimizerSnapshot) -> Tensor:
     with _wrap_errors(f"{rule.title} failed on {name!r} in its eval()"):
-        return in_eval_mode(lambda p: rule.make(p, stack.decay), x, memory)
+        return compute_eval_params(lambda p: rule.make(p, stack.decay), x, memory)
 
 
 @contextmanager
@@ -207,16 +219,16 @@ def _worker_dims(stack: Stack, state: TorchState, *tensors: Tensor) -> tuple[int
     return tuple(torch.broadcast_shapes(*leads, *([state.held["lead"]] if state.steps else [])))
 
 
-def _get_stack_snapshot(state: TorchState, lead: int, shape: tuple[int, ...]) -> Memory:
+def _get_stack_snapshot(state: TorchState, lead: int, shape: tuple[int, ...]) -> OptimizerSnapshot:
     """Return the single snapshot of a stack that is stepped as one tensor, broadcast to ``shape``."""
     (memory,) = state.held["memories"]
-    expanded: Memory = over_tensors(memory, lambda t: _expand_over_workers(t, lead, shape))
+    expanded: OptimizerSnapshot = map_snapshot_tensors(memory, lambda t: _expand_over_workers(t, lead, shape))
     return expanded
 
 
-def _get_matrix_snapshot(state: TorchState, worker_index: tuple[int, ...], i: int, stack: Stack) -> Memory:
+def _get_matrix_snapshot(state: TorchState, worker_index: tuple[int, ...], i: int, stack: Stack) -> OptimizerSnapshot:
     """Return the snapshot of matrix ``i`` for the given worker copy."""
-    snapshot: Memory = state.held["memories"][_snapshot_index(worker_index, state, i, stack)]
+    snapshot: OptimizerSnapshot = state.held["memories"][_snapshot_index(worker_index, state, i, stack)]
     return snapshot
 
 

@@ -71,14 +71,14 @@ ELEMENTWISE: dict[str, dict[str, Any]] = {
 }
 
 #: Packages that the table covers completely: their unlisted classes are, or may be, not elementwise.
-SURVEYED = ("torch.optim", "pytorch_optimizer")
+SURVEYED_PACKAGES = ("torch.optim", "pytorch_optimizer")
 
 
-def path_of(torch_class: type[Optimizer]) -> str:
+def short_import_path(torch_class: type[Optimizer]) -> str:
     """Return ``package:Name`` for a class, omitting the submodule that defines it.
 
     >>> import torch
-    >>> path_of(torch.optim.NAdam)
+    >>> short_import_path(torch.optim.NAdam)
     'torch.optim:NAdam'
     """
     module = torch_class.__module__
@@ -86,11 +86,11 @@ def path_of(torch_class: type[Optimizer]) -> str:
     return f"{package}:{torch_class.__qualname__}"
 
 
-def acts_by_number(torch_class: type[Optimizer], arguments: Mapping[str, Any]) -> bool:
+def is_elementwise(torch_class: type[Optimizer], arguments: Mapping[str, Any]) -> bool:
     """Return whether the class is known to be elementwise with these arguments.
 
     Args:
         arguments: keyword arguments passed to the constructor; omitted ones take the class's defaults.
     """
-    needed = ELEMENTWISE.get(path_of(torch_class))
+    needed = ELEMENTWISE.get(short_import_path(torch_class))
     return needed is not None and all(arguments.get(key, value) == value for key, value in needed.items())

@@ -16,9 +16,9 @@ from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.flop_counter import flop_registry
 
-from simdist.compute_types import format_of
+from simdist.compute_types import to_matmul_dtype
 from simdist.linalg import flops
-from simdist.linalg.costs import Cost, summed
+from simdist.linalg.costs import Cost, merge_costs
 
 #: FLOPs per element of torch's fused optimizer kernels, which run Adam or a simpler update.
 _FUSED = 15
@@ -51,7 +51,7 @@ _DECOMPOSITIONS: dict[Any, tuple[Callable[[int, int, Mapping[str, Any]], float],
 _FLOPS_PER_ELEMENT = {"addcmul": 3, "addcdiv": 3, "lerp": 3}
 
 
-class Operations(TorchDispatchMode):
+class OptimizerFlopCounter(TorchDispatchMode):
     """Context manager that counts the FLOPs of torch ops and accumulates them in ``costs`` by kind of work.
 
     Args:
@@ -71,14 +71,14 @@ class Operations(TorchDispatchMode):
         out = func(*args, **kwargs)
         cost = self._cost(func, args, kwargs, out)
         if cost.flops:
-            self.costs = summed([*self.costs, cost])
+            self.costs = merge_costs([*self.costs, cost])
         return out
 
     def _cost(self, func: Any, args: tuple[Any, ...], kwargs: Mapping[str, Any], out: Any) -> Cost:
         packet = func.overloadpacket
         if packet in flop_registry:
             # An optimizer can run matmuls in a different dtype than its parameters.
-            return Cost(float(flop_registry[packet](*args, **kwargs, out_val=out)), format=format_of(out.dtype))
+            return Cost(float(flop_registry[packet](*args, **kwargs, out_val=out)), format=to_matmul_dtype(out.dtype))
         if packet in _DECOMPOSITIONS:
             (*batch, m, n), (formula, launches) = args[0].shape, _DECOMPOSITIONS[packet]
             count = math.prod(batch)

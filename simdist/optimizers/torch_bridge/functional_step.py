@@ -15,31 +15,31 @@ from torch.nn import Parameter
 from torch.optim import Optimizer
 
 from simdist.linalg.costs import Cost
-from simdist.optimizers.torch_bridge.flop_counter import Operations
-from simdist.optimizers.torch_bridge.state import Memory, recall, remember
+from simdist.optimizers.torch_bridge.flop_counter import OptimizerFlopCounter
+from simdist.optimizers.torch_bridge.state import OptimizerSnapshot, restore_snapshot, take_snapshot
 
-Make = Callable[[Parameter], Optimizer]
+OptimizerFactory = Callable[[Parameter], Optimizer]
 
 
-class Stepped(NamedTuple):
+class FunctionalStepResult(NamedTuple):
     """Result of one step: the new parameter values, the optimizer snapshot and the compute costs."""
 
     x: Tensor
-    memory: Memory
+    memory: OptimizerSnapshot
     costs: tuple[Cost, ...]
 
 
-def stepped(
-    make: Make,
+def run_functional_step(
+    make: OptimizerFactory,
     x: Tensor,
     grad: Tensor,
-    memory: Memory | None,
+    memory: OptimizerSnapshot | None,
     *,
     lr: float,
     made_with: float,
     draws: int,
     by_number: bool = False,
-) -> Stepped:
+) -> FunctionalStepResult:
     """Run one optimizer step on a copy of ``x``.
 
     Args:
@@ -52,14 +52,14 @@ def stepped(
         by_number: whether the optimizer is elementwise, in which case only ops on tensors shaped like ``x`` count.
     """
     p = Parameter(x.detach().clone())
-    with isolated(draws, x.device):
+    with isolate_rng(draws, x.device):
         optimizer: Any = make(p)
         (group,) = optimizer.param_groups
         stored_lr = group.get("lr", made_with)
         if memory is not None:
             # Some constructors modify the parameters (Nero), which should happen only in the first step.
             p.data.copy_(x)
-            recall(optimizer, p, memory)
+            restore_snapshot(optimizer, p, memory)
         elif has_modes(type(optimizer)):
             # Only needed once, because the snapshot preserves the mode.
             optimizer.train()
@@ -67,9 +67,9 @@ def stepped(
         p.grad = grad.detach().clone()
         # Reseed, because the constructor runs at every step here and may have drawn random numbers.
         _seed(draws, x.device)
-        with Operations(x.shape if by_number else None) as count:
+        with OptimizerFlopCounter(x.shape if by_number else None) as count:
             optimizer.step()
-        return Stepped(p.detach(), remember(optimizer, p), tuple(count.costs))
+        return FunctionalStepResult(p.detach(), take_snapshot(optimizer, p), tuple(count.costs))
 
 
 def has_modes(torch_class: type[Optimizer]) -> bool:
@@ -77,7 +77,7 @@ def has_modes(torch_class: type[Optimizer]) -> bool:
     return callable(getattr(torch_class, "train", None)) and callable(getattr(torch_class, "eval", None))
 
 
-def in_eval_mode(make: Make, x: Tensor, memory: Memory) -> Tensor:
+def compute_eval_params(make: OptimizerFactory, x: Tensor, memory: OptimizerSnapshot) -> Tensor:
     """Return the value of parameter ``x`` after calling ``eval()`` on the optimizer restored from ``memory``.
 
     Neither ``x`` nor ``memory`` is modified.
@@ -86,16 +86,16 @@ def in_eval_mode(make: Make, x: Tensor, memory: Memory) -> Tensor:
         make: constructs a new optimizer that has modes (:func:`has_modes`) for a single parameter.
     """
     p = Parameter(x.detach().clone())
-    with isolated(0, x.device):
+    with isolate_rng(0, x.device):
         optimizer: Any = make(p)
         p.data.copy_(x)
-        recall(optimizer, p, memory)
+        restore_snapshot(optimizer, p, memory)
         optimizer.eval()
     return p.detach()
 
 
 @contextmanager
-def isolated(draws: int, device: torch.device) -> Iterator[None]:
+def isolate_rng(draws: int, device: torch.device) -> Iterator[None]:
     """Temporarily seed the global Python, NumPy and torch RNGs and suppress warnings (mostly deprecations)."""
     # Third-party optimizers draw from the global RNGs, including NumPy's legacy one.
     python_state, numpy_state = random.getstate(), numpy.random.get_state()  # noqa: NPY002

@@ -12,12 +12,12 @@ from torch.nn import Parameter
 from torch.optim import Optimizer
 
 from simdist.errors import InputError
-from simdist.optimizers.torch_bridge.functional_step import in_eval_mode, stepped
-from simdist.optimizers.torch_bridge.state import Memory
+from simdist.optimizers.torch_bridge.functional_step import compute_eval_params, run_functional_step
+from simdist.optimizers.torch_bridge.state import OptimizerSnapshot
 from simdist.program.random import normal
 
 
-class Tried(Protocol):
+class ProbeTarget(Protocol):
     """The part of the ``TorchOptimizer`` interface that the probes use; hashable so that results can be cached."""
 
     @property
@@ -42,7 +42,7 @@ _TRIALS = ((8, 6, 3, 2), (320, 288, 3, 2))
 
 
 @lru_cache(maxsize=256)
-def try_out(rule: Tried, dims: int) -> None:
+def probe_optimizer(rule: ProbeTarget, dims: int) -> None:
     """Check that the optimizer can take two steps on a small tensor and, if it has modes, switch to eval mode.
 
     Raises:
@@ -64,7 +64,7 @@ def try_out(rule: Tried, dims: int) -> None:
     ) from problem
 
 
-def difference_on_shards(rule: Tried, steps: int = 40) -> float:
+def measure_sharding_error(rule: ProbeTarget, steps: int = 40) -> float:
     """Return the largest difference between sharded and unsharded optimization of two small matrices.
 
     Both training and evaluation parameters are compared. The result is infinity if a sharded step raises. The test
@@ -86,15 +86,15 @@ def difference_on_shards(rule: Tried, steps: int = 40) -> float:
     return float((torch.cat(sharded, 2) - whole).abs().max())
 
 
-def _steps(rule: Tried, x: Tensor, grads: list[Tensor], dtype: torch.dtype = torch.float64) -> Tensor:
+def _steps(rule: ProbeTarget, x: Tensor, grads: list[Tensor], dtype: torch.dtype = torch.float64) -> Tensor:
     """Step through ``grads`` and return the training and evaluation parameters, stacked as ``[2, ...]``."""
 
     def make(p: Parameter) -> Optimizer:
         return rule.make(p, rule.matrix_decay)
 
-    memory: Memory | None = None
+    memory: OptimizerSnapshot | None = None
     x = x.to(dtype)
     for i, grad in enumerate(grads):
-        x, memory, _ = stepped(make, x, grad.to(dtype), memory, lr=rule.lr, made_with=rule.lr, draws=i)
+        x, memory, _ = run_functional_step(make, x, grad.to(dtype), memory, lr=rule.lr, made_with=rule.lr, draws=i)
     assert memory is not None
-    return torch.stack([x, in_eval_mode(make, x, memory) if rule.has_modes else x])
+    return torch.stack([x, compute_eval_params(make, x, memory) if rule.has_modes else x])

@@ -13,10 +13,10 @@ from pydantic import PydanticUserError, TypeAdapter, ValidationError
 from torch.optim import Optimizer
 
 from simdist.errors import InputError
-from simdist.optimizers.torch_bridge.elementwise import path_of
+from simdist.optimizers.torch_bridge.elementwise import short_import_path
 
 #: Sentinel for a missing default, or for a type that a scenario file cannot express.
-NOTHING = inspect.Parameter.empty
+MISSING = inspect.Parameter.empty
 
 
 @dataclass(frozen=True)
@@ -28,7 +28,7 @@ class Argument:
 
     @property
     def required(self) -> bool:
-        return self.default is NOTHING
+        return self.default is MISSING
 
 
 @dataclass(frozen=True)
@@ -46,7 +46,7 @@ class Signature:
     open: bool
 
 
-def signature_of(torch_class: type[Optimizer]) -> Signature:
+def inspect_optimizer(torch_class: type[Optimizer]) -> Signature:
     """Inspect the constructor of a torch optimizer class.
 
     Raises:
@@ -70,7 +70,7 @@ def signature_of(torch_class: type[Optimizer]) -> Signature:
         argument = _argument(hints.get(parameter.name, parameter.annotation), parameter.default)
         if argument is not None:
             arguments[parameter.name] = argument
-        elif parameter.default is NOTHING:
+        elif parameter.default is MISSING:
             raise InputError(
                 f"got the torch optimizer {name}, which requires the argument {parameter.name!r} of type "
                 f"{parameter.annotation}, a type that a scenario cannot express; {_EXPECTED}"
@@ -105,15 +105,17 @@ _SILENTLY_WRONG = {
 def _reject_other_protocols(torch_class: type[Optimizer]) -> None:
     """Reject classes that need more than one ``step()`` call on one gradient."""
     name = torch_class.__qualname__
-    if path_of(torch_class) in _SILENTLY_WRONG:
-        raise InputError(f"got the torch optimizer {name}, {_SILENTLY_WRONG[path_of(torch_class)]}; {_EXPECTED}")
+    if short_import_path(torch_class) in _SILENTLY_WRONG:
+        raise InputError(
+            f"got the torch optimizer {name}, {_SILENTLY_WRONG[short_import_path(torch_class)]}; {_EXPECTED}"
+        )
     if hasattr(torch_class, "first_step") and hasattr(torch_class, "second_step"):
         raise InputError(
             f"got the torch optimizer {name}, which takes two gradients per step (first_step, second_step), while "
             f"workers compute one; {_EXPECTED}"
         )
     closure = inspect.signature(torch_class.step).parameters.get("closure")
-    if closure is not None and closure.default is NOTHING:
+    if closure is not None and closure.default is MISSING:
         raise InputError(
             f"got the torch optimizer {name}, whose step(closure) can recompute the loss any number of times, while "
             f"workers compute one gradient per step; {_EXPECTED}"
@@ -129,10 +131,10 @@ def _hints(torch_class: type[Optimizer]) -> dict[str, Any]:
 
 def _argument(annotation: Any, default: Any) -> Argument | None:
     """Return the configurable type and default of an argument, or None if a scenario cannot set it."""
-    plain_type = Any if annotation is NOTHING or isinstance(annotation, str) else _narrow_to_plain(annotation)
-    if plain_type is NOTHING or (default is not NOTHING and not _is_plain(default)):
+    plain_type = Any if annotation is MISSING or isinstance(annotation, str) else _narrow_to_plain(annotation)
+    if plain_type is MISSING or (default is not MISSING and not _is_plain(default)):
         return None
-    if default is not NOTHING:
+    if default is not MISSING:
         try:  # annotations can be wrong, so ignore one that rejects the default
             TypeAdapter(plain_type).validate_python(default)
         except (ValidationError, PydanticUserError):
@@ -153,18 +155,18 @@ def _narrow_to_plain(annotation: Any) -> Any:
     if origin is Literal:
         return annotation
     if origin in (typing.Union, types.UnionType):
-        members = [narrowed for each in inner if (narrowed := _narrow_to_plain(each)) is not NOTHING]
+        members = [narrowed for each in inner if (narrowed := _narrow_to_plain(each)) is not MISSING]
         # ``X | Y`` cannot be written for a runtime list of members, and Python 3.10 has no alternative to Union.
-        return typing.Union[tuple(members)] if members and members != [type(None)] else NOTHING  # noqa: UP007
+        return typing.Union[tuple(members)] if members and members != [type(None)] else MISSING  # noqa: UP007
     if origin is tuple:
         members = [each if each is Ellipsis else _narrow_to_plain(each) for each in inner]
-        return NOTHING if NOTHING in members else types.GenericAlias(tuple, tuple(members))
+        return MISSING if MISSING in members else types.GenericAlias(tuple, tuple(members))
     if origin is not None and isinstance(origin, type) and issubclass(origin, Sequence):
         member = _narrow_to_plain(inner[0])
-        return NOTHING if member is NOTHING else types.GenericAlias(tuple, (member, ...))
+        return MISSING if member is MISSING else types.GenericAlias(tuple, (member, ...))
     if annotation is dict or (isinstance(origin, type) and issubclass(origin, Mapping)):
         return dict[str, Any]
-    return NOTHING
+    return MISSING
 
 
 def _is_plain(value: Any) -> bool:

@@ -26,7 +26,7 @@ from simdist.errors import ProgramError
 #: Key that marks a dict as the encoding of a non-plain value.
 KIND = "$kind"
 
-Memory = dict[str, Any]
+OptimizerSnapshot = dict[str, Any]
 
 _SEQUENCES: dict[str, tuple[type[Any], Callable[[list[Any]], Any]]] = {
     "tuple": (tuple, tuple),  # torch.Size too
@@ -44,7 +44,7 @@ def _base_attributes() -> frozenset[str]:
     return frozenset(vars(Optimizer([torch.zeros(1)], {})))
 
 
-def remember(optimizer: Optimizer, p: Tensor) -> Memory:
+def take_snapshot(optimizer: Optimizer, p: Tensor) -> OptimizerSnapshot:
     """Return a snapshot of the state and settings of ``optimizer``, whose only parameter is ``p``."""
     (group,) = optimizer.param_groups
     return {
@@ -57,7 +57,7 @@ def remember(optimizer: Optimizer, p: Tensor) -> Memory:
     }
 
 
-def recall(optimizer: Optimizer, p: Tensor, memory: Memory) -> None:
+def restore_snapshot(optimizer: Optimizer, p: Tensor, memory: OptimizerSnapshot) -> None:
     """Restore a snapshot into a newly constructed optimizer whose only parameter is ``p``."""
     (group,) = optimizer.param_groups
     # Restore attributes first: a wrapped optimizer may share the state and group below, and both copies then agree.
@@ -71,13 +71,13 @@ def recall(optimizer: Optimizer, p: Tensor, memory: Memory) -> None:
     group.update({key: _decode(value, p, group.get(key), key) for key, value in memory["group"].items()})
 
 
-def over_tensors(memory: Any, change: Callable[[Tensor], Tensor]) -> Any:
+def map_snapshot_tensors(memory: Any, change: Callable[[Tensor], Tensor]) -> Any:
     """Return a copy of a snapshot with ``change`` applied to every tensor."""
     if isinstance(memory, Tensor):
         return change(memory)
     if isinstance(memory, dict):
-        return {key: over_tensors(value, change) for key, value in memory.items()}
-    return [over_tensors(item, change) for item in memory] if isinstance(memory, list) else memory
+        return {key: map_snapshot_tensors(value, change) for key, value in memory.items()}
+    return [map_snapshot_tensors(item, change) for item in memory] if isinstance(memory, list) else memory
 
 
 def _encode(value: Any, p: Tensor) -> Any:
@@ -102,7 +102,7 @@ def _encode(value: Any, p: Tensor) -> Any:
     if isinstance(value, torch.Generator):
         return {KIND: "generator", "device": str(value.device), "state": value.get_state()}
     if isinstance(value, Optimizer):
-        return {KIND: "optimizer", **remember(value, p)}
+        return {KIND: "optimizer", **take_snapshot(value, p)}
     if callable(value) or isinstance(value, (type, ModuleType)) or not hasattr(value, "__dict__"):
         return {KIND: "constructed", "class": type(value).__name__}
     cls = type(value)
@@ -138,7 +138,7 @@ def _decode(value: Any, p: Tensor, now: Any, where: str) -> Any:
         generator.set_state(value["state"])
         return generator
     if kind == "optimizer":
-        recall(now, p, value)
+        restore_snapshot(now, p, value)
         return now
     if kind == "object":
         module, _, name = value["class"].partition(":")

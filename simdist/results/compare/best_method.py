@@ -14,35 +14,35 @@ import numpy as np
 
 from simdist.compat.labels import modernize_scenario
 from simdist.results.compare.comparison import Comparison
-from simdist.results.compare.grouping import places
+from simdist.results.compare.grouping import identify_runs
 from simdist.results.compare.loss_metrics import LossKind, Target, choose_target, final_loss, loss_curve
 from simdist.results.compare.methods import Method
-from simdist.results.compare.ranking import Ranking, rank
-from simdist.results.compare.timings import Timings, log_seconds, timings
+from simdist.results.compare.ranking import Ranking, rank_methods
+from simdist.results.compare.timings import Timings, collect_timings, log_seconds_to_targets
 from simdist.results.io.schemas import Column
 
 #: number of bandwidths and number of target losses in a map
-ACROSS, DOWN = 121, 61
+NUM_BANDWIDTHS, NUM_TARGETS = 121, 61
 #: the highest target of a map is the best loss after this fraction of training
-EARLY = 0.25
+EARLY_FRACTION = 0.25
 
 
 @dataclass(frozen=True)
-class Span:
+class BandwidthSpan:
     """A bandwidth range (bit/s) and the methods that may be fastest in it.
 
-    Methods not in ``first`` are significantly slower. ``first`` is empty if no method reaches the target loss, or if no
-    method is significantly slower.
+    Methods not in ``candidates`` are significantly slower. ``candidates`` is empty if no method reaches the target
+    loss, or if no method is significantly slower.
     """
 
     low: float
     high: float
-    first: tuple[str, ...]
+    candidates: tuple[str, ...]
 
     @property
     def method(self) -> str:
         """The single fastest method, or an empty string if there is no significant winner."""
-        return self.first[0] if len(self.first) == 1 else ""
+        return self.candidates[0] if len(self.candidates) == 1 else ""
 
 
 @dataclass(frozen=True)
@@ -73,7 +73,7 @@ class WorkerMap:
     rankings: Mapping[int, tuple[Column, Ranking]]
 
 
-def target_map(comparison: Comparison, targets: Column | None = None) -> TargetMap | None:
+def build_target_map(comparison: Comparison, targets: Column | None = None) -> TargetMap | None:
     """Rank the shown methods for each target loss and bandwidth.
 
     Args:
@@ -83,39 +83,39 @@ def target_map(comparison: Comparison, targets: Column | None = None) -> TargetM
     Returns:
         The map, or None if there are fewer than two methods or common bandwidths.
     """
-    common = comparison.timed.common
+    common = comparison.timings.common
     if len(comparison.shown) < 2 or len(common) < 2:
         return None
     if targets is None:
         targets = _default_targets(comparison)
     rates = _bandwidth_grid(common)
     return TargetMap(
-        rates, targets, _rank_on_grid(comparison.shown, comparison.timed, targets, rates, comparison.target.kind)
+        rates, targets, _rank_on_grid(comparison.shown, comparison.timings, targets, rates, comparison.target.kind)
     )
 
 
 def _default_targets(comparison: Comparison) -> Column:
     """Return ascending targets, from the lowest loss a method reaches with every seed to an early-training loss."""
     kind = comparison.target.kind
-    ends = {method: [final_loss(run, kind) for run in method.curves] for method in comparison.shown}
+    ends = {method: [final_loss(run, kind) for run in method.averaged_runs] for method in comparison.shown}
     least = min(map(max, ends.values()))
     early = []
-    for run in comparison.drawn:
+    for run in comparison.shown_runs:
         rows, losses = loss_curve(run.steps, kind)
         if len(rows):
-            early.append(float(np.interp(EARLY * (len(run.steps["step"]) - 1), rows, losses)))
+            early.append(float(np.interp(EARLY_FRACTION * (len(run.steps["step"]) - 1), rows, losses)))
     highest = max(min(filter(math.isfinite, early), default=-math.inf), comparison.target.loss)
-    return np.linspace(least, highest, DOWN) if highest > least else np.array([least])
+    return np.linspace(least, highest, NUM_TARGETS) if highest > least else np.array([least])
 
 
-def worker_map(comparison: Comparison) -> WorkerMap | None:
+def build_worker_map(comparison: Comparison) -> WorkerMap | None:
     """Rank the methods by time to the target for each worker count; return None unless several counts qualify.
 
     Method labels omit the mesh, so that a method has the same label at every worker count.
     """
     by_workers: dict[int, list[Method]] = {}
     without_mesh = [{**modernize_scenario(method.runs[0].scenario), "mesh": {}} for method in comparison.methods]
-    for method, place in zip(comparison.methods, places(without_mesh), strict=True):
+    for method, place in zip(comparison.methods, identify_runs(without_mesh), strict=True):
         workers = int(method.runs[0].summary.get("workers", 1))
         by_workers.setdefault(workers, []).append(replace(method, label=place.method))
     target = comparison.target
@@ -123,14 +123,14 @@ def worker_map(comparison: Comparison) -> WorkerMap | None:
         target = choose_target([run for method in comparison.methods for run in method.runs])
     rankings = {}
     for workers, methods in sorted(by_workers.items()):
-        timed = timings([run for method in methods for run in method.runs])
+        timed = collect_timings([run for method in methods for run in method.runs])
         if len(methods) > 1 and len(timed.common) > 1 and target.exists:
             rates = _bandwidth_grid(timed.common)
             rankings[workers] = rates, _rank_on_grid(methods, timed, np.array([target.loss]), rates, target.kind)
     return WorkerMap(target, rankings) if len(rankings) > 1 else None
 
 
-def spans(rates: Column, ranking: Ranking, row: int) -> list[Span]:
+def find_bandwidth_spans(rates: Column, ranking: Ranking, row: int) -> list[BandwidthSpan]:
     """Split one row of a map into ascending bandwidth ranges that have the same candidates for fastest method."""
     verdicts = [ranking.at(row, at) for at in range(len(rates))]
     firsts = [
@@ -141,23 +141,23 @@ def spans(rates: Column, ranking: Ranking, row: int) -> list[Span]:
     result, at = [], 0
     for first, group in groupby(firsts):
         width = len(list(group))
-        result.append(Span(float(ends[at]), float(ends[at + width]), first))
+        result.append(BandwidthSpan(float(ends[at]), float(ends[at + width]), first))
         at += width
     return result
 
 
 def _bandwidth_grid(common: Sequence[float]) -> Column:
-    return np.geomspace(common[0], common[-1], ACROSS)
+    return np.geomspace(common[0], common[-1], NUM_BANDWIDTHS)
 
 
 def _rank_on_grid(methods: Sequence[Method], timed: Timings, targets: Column, rates: Column, kind: LossKind) -> Ranking:
-    times = log_seconds(methods, targets, [timed.under(rate) for rate in timed.common], kind)
+    times = log_seconds_to_targets(methods, targets, [timed.at_bandwidth(rate) for rate in timed.common], kind)
     knots, at = np.log(timed.common), np.log(rates)
     finer = {
         label: {seed: _interpolate(logs, knots, at) for seed, logs in by_seed.items()}
         for label, by_seed in times.items()
     }
-    return rank(finer, {method.label: method.settings[0].losses for method in methods})
+    return rank_methods(finer, {method.label: method.settings[0].losses for method in methods})
 
 
 def _interpolate(values: Column, knots: Column, at: Column) -> Column:

@@ -13,18 +13,18 @@ import numpy as np
 
 from simdist.compat.labels import modernize_label
 from simdist.results.compare.labels import rate_label
-from simdist.results.compare.loss_metrics import LossKind, Target, choose_target, reached, sent_per_worker
-from simdist.results.compare.methods import Method, lower_target, methods
-from simdist.results.compare.ranking import Verdict, rank
-from simdist.results.compare.timings import Timings, joined, log_seconds, timings
+from simdist.results.compare.loss_metrics import LossKind, Target, choose_target, sent_per_worker, value_at_targets
+from simdist.results.compare.methods import Method, find_lower_target, group_methods
+from simdist.results.compare.ranking import Verdict, rank_methods
+from simdist.results.compare.timings import Timings, collect_timings, log_seconds_to_targets, merge_repeated_runs
 from simdist.results.compare.traffic import accumulate_slow_link_bytes, measure_traffic
-from simdist.results.compare.warnings import cautions, notices
-from simdist.results.io.run_reader import Run, Steps, find_runs, unfinished
+from simdist.results.compare.warnings import list_caveats, list_warnings
+from simdist.results.io.run_reader import Run, StepColumns, find_runs, find_unfinished
 from simdist.results.io.schemas import Column
-from simdist.results.io.tuning_file import Tuning, tunings
+from simdist.results.io.tuning_file import TuningRecord, read_tunings
 
 #: maximum number of methods in one figure
-MOST = 8
+MAX_SHOWN_METHODS = 8
 #: network name used when the runs have no bandwidth in common
 OWN_NETWORK = "own network"
 
@@ -37,7 +37,7 @@ class Comparison:
         runs: all runs.
         methods: the runs grouped by method.
         shown: the methods drawn in figures: all if they fit, else the baseline and those with the lowest final loss.
-        timed: simulated times by bandwidth, for the best setting of each shown method.
+        timings: simulated times by bandwidth, for the best setting of each shown method.
         target: the loss at which times and bytes are compared.
         unfinished: run folders without results yet.
         tunings: tuning results found alongside the runs.
@@ -47,10 +47,10 @@ class Comparison:
     runs: Sequence[Run]
     methods: Sequence[Method]
     shown: Sequence[Method]
-    timed: Timings
+    timings: Timings
     target: Target
     unfinished: Sequence[Path] = ()
-    tunings: Sequence[Tuning] = ()
+    tunings: Sequence[TuningRecord] = ()
     baseline: Method | None = None
 
     def notices(self, beside: Path | None = None) -> list[str]:
@@ -60,39 +60,41 @@ class Comparison:
             beside: if given, unfinished runs are named relative to this folder.
         """
         names = [str(path if beside is None else os.path.relpath(path, beside)) for path in self.unfinished]
-        return notices(self.runs, names)
+        return list_warnings(self.runs, names)
 
     @cached_property
     def cautions(self) -> list[str]:
         """Caveats on the differences between methods, such as too few seeds."""
-        return cautions(self.methods, self.shown, self.target, self.tunings)
+        return list_caveats(self.methods, self.shown, self.target, self.tunings)
 
     @cached_property
     def well_tuned(self) -> bool:
         """Whether every shown method was tuned on several seeds with a clear, bracketed optimum."""
-        known = {label for one in self.tunings for label, tuned in one.found.methods.items() if tuned.known}
+        known = {label for one in self.tunings for label, tuned in one.data.methods.items() if tuned.is_clear_optimum}
         return {*map(modernize_label, known)} >= {method.label for method in self.shown}
 
     @cached_property
-    def places(self) -> dict[str, Mapping[Run, Steps]]:
+    def panel_networks(self) -> dict[str, Mapping[Run, StepColumns]]:
         """Step columns by network name and run, for up to three common bandwidths or else each run's own network."""
-        rates = self.timed.panels()
+        rates = self.timings.panel_bandwidths()
         if rates:
-            return {rate_label(rate): self.timed.under(rate) for rate in rates}
+            return {rate_label(rate): self.timings.at_bandwidth(rate) for rate in rates}
         return {OWN_NETWORK: {run: run.steps for method in self.shown for run in method.runs}}
 
     @cached_property
-    def networks(self) -> Mapping[str, Mapping[Run, Steps]]:
-        """Like :attr:`places`, but with all common bandwidths."""
-        return {rate_label(rate): self.timed.under(rate) for rate in self.timed.common} or self.places
+    def networks(self) -> Mapping[str, Mapping[Run, StepColumns]]:
+        """Like :attr:`panel_networks`, but with all common bandwidths."""
+        return {
+            rate_label(rate): self.timings.at_bandwidth(rate) for rate in self.timings.common
+        } or self.panel_networks
 
     @property
-    def drawn(self) -> list[Run]:
+    def shown_runs(self) -> list[Run]:
         """The runs of the best setting of each shown method."""
         return [run for method in self.shown for run in method.runs]
 
     @property
-    def first_seeds(self) -> dict[str, Run]:
+    def first_runs(self) -> dict[str, Run]:
         """The first run of each shown method, for data that is seed-independent or cannot be averaged."""
         return {method.label: method.runs[0] for method in self.shown}
 
@@ -102,9 +104,9 @@ class Comparison:
         return max(len(method.runs) for method in self.shown)
 
     @property
-    def takes_time(self) -> bool:
+    def has_simulated_time(self) -> bool:
         """Whether the simulated time of every drawn run is positive."""
-        return all(run.steps["simulated_seconds"][-1] > 0 for run in self.drawn)
+        return all(run.steps["simulated_seconds"][-1] > 0 for run in self.shown_runs)
 
     @property
     def final_kind(self) -> LossKind:
@@ -117,17 +119,17 @@ class Comparison:
         return {method.label: losses for method in self.shown if (losses := method.settings[0].losses)}
 
     @cached_property
-    def least_loss(self) -> Verdict | None:
+    def final_loss_verdict(self) -> Verdict | None:
         """The ranking by final loss, or None if no run has a final loss."""
-        return rank(self.final_losses).at() if self.final_losses else None
+        return rank_methods(self.final_losses).at() if self.final_losses else None
 
     @cached_property
     def low_target(self) -> Target | None:
         """A second target, the lowest loss that two methods reach, if that is below the automatic target."""
-        return None if self.target.by_hand or not self.target.exists else lower_target(self.shown, self.target)
+        return None if self.target.by_hand or not self.target.exists else find_lower_target(self.shown, self.target)
 
     @property
-    def why_these_losses(self) -> str:
+    def target_description(self) -> str:
         """A sentence that states the target losses and how they were chosen."""
         if not self.target.exists:
             return f"No target: {self.target.rule}."
@@ -142,8 +144,10 @@ class Comparison:
         return self.log_times_to(self.target)
 
     def log_times_to(self, target: Target) -> dict[str, dict[int, Column]]:
-        """Return method -> seed -> log simulated seconds to ``target`` (infinity if never), per :attr:`places`."""
-        times = log_seconds(self.shown, np.array([target.loss]), [*self.places.values()], target.kind)
+        """Return method -> seed -> log simulated seconds to ``target`` (infinity if never), for each network."""
+        times = log_seconds_to_targets(
+            self.shown, np.array([target.loss]), [*self.panel_networks.values()], target.kind
+        )
         return {label: {seed: logs[0] for seed, logs in by_seed.items()} for label, by_seed in times.items()}
 
     @cached_property
@@ -154,12 +158,12 @@ class Comparison:
     @cached_property
     def log_slow_link_bytes(self) -> dict[str, dict[int, float]]:
         """Like :attr:`log_bytes`, for the slow-link bytes of all workers; requires :attr:`uses_slow_links`."""
-        return self._log_at_target(lambda run: accumulate_slow_link_bytes(run, self.timed.conditions))
+        return self._log_at_target(lambda run: accumulate_slow_link_bytes(run, self.timings.conditions))
 
     @cached_property
     def traffic(self) -> dict[str, dict[str, float]]:
         """Mean bytes per step of the shown methods, summed over workers: ``slow-link`` (if known), then ``total``."""
-        return measure_traffic(self.shown, self.timed.conditions)
+        return measure_traffic(self.shown, self.timings.conditions)
 
     @property
     def uses_slow_links(self) -> bool:
@@ -171,7 +175,7 @@ class Comparison:
         with np.errstate(divide="ignore"):
             return {
                 method.label: {
-                    run.seed: float(np.log(reached(run.steps, column(run), target, self.target.kind)[0]))
+                    run.seed: float(np.log(value_at_targets(run.steps, column(run), target, self.target.kind)[0]))
                     for run in method.runs
                 }
                 for method in self.shown
@@ -188,22 +192,29 @@ def compare(paths: Sequence[Path], target: float | None = None, by: Sequence[str
     Raises:
         InputError: if a path has no readable run with a recorded step, or no run has a key in ``by``.
     """
-    return replace(compared(find_runs(paths), target, by), unfinished=unfinished(paths), tunings=tunings(paths))
+    return replace(
+        compare_runs(find_runs(paths), target, by), unfinished=find_unfinished(paths), tunings=read_tunings(paths)
+    )
 
 
-def compared(runs: Sequence[Run], target: float | None = None, by: Sequence[str] | None = None) -> Comparison:
+def compare_runs(runs: Sequence[Run], target: float | None = None, by: Sequence[str] | None = None) -> Comparison:
     """Build a comparison from runs that are already read and labeled; see :func:`compare`."""
     runs = [replace(run, label=modernize_label(run.label)) for run in runs]
-    all_methods = methods(joined(runs), by)
+    all_methods = group_methods(merge_repeated_runs(runs), by)
     baseline: Method | None = all_methods[0]
     if len(all_methods) == 1 and len(all_methods[0].settings) > 1 and by is None:
-        all_methods, baseline = all_methods[0].apart(), None  # with a single method, compare its settings
-    best = sorted(all_methods, key=lambda method: method.settings[0].loss)[:MOST]
+        all_methods, baseline = all_methods[0].split_settings(), None  # with a single method, compare its settings
+    best = sorted(all_methods, key=lambda method: method.settings[0].loss)[:MAX_SHOWN_METHODS]
     if baseline is not None and baseline not in best and math.isfinite(baseline.settings[0].loss):
         best[-1] = baseline
     shown = [method for method in all_methods if method in best]
     drawn = [run for method in shown for run in method.runs]
     chosen_target = choose_target(drawn, target)
     return Comparison(
-        runs, all_methods, shown, timings(drawn), chosen_target, baseline=baseline if baseline in shown else None
+        runs,
+        all_methods,
+        shown,
+        collect_timings(drawn),
+        chosen_target,
+        baseline=baseline if baseline in shown else None,
     )

@@ -27,55 +27,55 @@ class Interval(Generic[Number]):
 
     Attributes:
         mean: the sample mean.
-        half: half-width of the interval; NaN for fewer than two values.
+        half_width: half-width of the interval; NaN for fewer than two values.
         count: the number of values.
     """
 
     mean: Number
-    half: Number
+    half_width: Number
     count: int
 
     @property
     def low(self) -> Number:
-        return self.mean - self.half
+        return self.mean - self.half_width
 
     @property
     def high(self) -> Number:
-        return self.mean + self.half
+        return self.mean + self.half_width
 
 
-def interval(values: Sequence[float]) -> Interval[float]:
+def mean_interval(values: Sequence[float]) -> Interval[float]:
     """Return the mean of ``values`` with its confidence interval; the mean is NaN if there are no values.
 
-    >>> interval([1.0, 2.0, 3.0])
+    >>> mean_interval([1.0, 2.0, 3.0])
     Interval(mean=2.0, half=2.48..., count=3)
     """
     if not len(values):
         return Interval(math.nan, math.nan, 0)
-    result = over_first(np.asarray(values, dtype=np.float64))
-    return Interval(float(result.mean), float(result.half), result.count)
+    result = mean_over_seeds(np.asarray(values, dtype=np.float64))
+    return Interval(float(result.mean), float(result.half_width), result.count)
 
 
-def over_first(values: Any) -> Interval[Column]:
+def mean_over_seeds(values: Any) -> Interval[Column]:
     """Return the mean and confidence interval over the first axis of an array of shape [seeds, ...]."""
     count = len(values)
     with np.errstate(invalid="ignore"):
         mean = np.mean(values, axis=0)
         spread = np.std(values, axis=0, ddof=1) if count > 1 else np.full_like(mean, np.nan)
-    return Interval(mean, quantile(count - 1) * spread / math.sqrt(count), count)
+    return Interval(mean, t_critical_value(count - 1) * spread / math.sqrt(count), count)
 
 
-def quantile(degrees_of_freedom: Any) -> Any:
+def t_critical_value(degrees_of_freedom: Any) -> Any:
     """Return the two-sided critical value of Student's t distribution for the given degrees of freedom."""
     from scipy.special import stdtrit  # imported lazily: takes about 0.2 s
 
     return stdtrit(np.maximum(degrees_of_freedom, 1), (1 + CONFIDENCE) / 2)
 
 
-def paired(one: Mapping[int, float], other: Mapping[int, float]) -> Interval[float]:
+def paired_difference(one: Mapping[int, float], other: Mapping[int, float]) -> Interval[float]:
     """Return the mean and confidence interval of ``one - other`` over the seeds that both have.
 
-    >>> paired({0: 1.0, 1: 2.0, 2: 9.0}, {0: 0.5, 1: 1.5}).mean
+    >>> paired_difference({0: 1.0, 1: 2.0, 2: 9.0}, {0: 0.5, 1: 1.5}).mean
     0.5
     """
-    return interval([one[seed] - other[seed] for seed in one if seed in other])
+    return mean_interval([one[seed] - other[seed] for seed in one if seed in other])

@@ -13,10 +13,10 @@ from dataclasses import dataclass
 from typing import Any
 
 from simdist.errors import InputError, suggest
-from simdist.results.compare.labels import codec_words, proper, said
-from simdist.results.config_diff import canonical, flat
+from simdist.results.compare.labels import display_name, format_codec, format_setting
+from simdist.results.config_diff import canonical_json, flatten_config
 
-Settings = Mapping[str, Any]
+FlatSettings = Mapping[str, Any]
 
 #: keys that identify a run or control its execution and logging; ignored when grouping
 _EXECUTION_KEYS = re.compile(
@@ -48,7 +48,7 @@ _NATIVE = {"float32": "fp32", "float64": "fp64", "bfloat16": "bf16"}
 
 
 @dataclass(frozen=True)
-class Place:
+class RunIdentity:
     """The method, hyperparameter setting and seed that identify a run within a comparison.
 
     Attributes:
@@ -58,25 +58,25 @@ class Place:
     """
 
     method: str
-    setting: Settings
+    setting: FlatSettings
     seed: int
 
     @property
-    def words(self) -> str:
+    def setting_label(self) -> str:
         """The setting as a short label; empty if the method has only one setting."""
-        return setting_words(self.setting)
+        return format_hyperparameters(self.setting)
 
 
-def setting_words(setting: Settings) -> str:
+def format_hyperparameters(setting: FlatSettings) -> str:
     """Format tuned hyperparameters as a short label.
 
-    >>> setting_words({"optimizer.lr": 0.01, "optimizer.mu": 0.9})
+    >>> format_hyperparameters({"optimizer.lr": 0.01, "optimizer.mu": 0.9})
     'lr 0.01, momentum 0.9'
     """
-    return ", ".join(filter(None, (said(key, value) for key, value in setting.items())))
+    return ", ".join(filter(None, (format_setting(key, value) for key, value in setting.items())))
 
 
-def places(scenarios: Sequence[Mapping[str, Any]], by: Sequence[str] | None = None) -> list[Place]:
+def identify_runs(scenarios: Sequence[Mapping[str, Any]], by: Sequence[str] | None = None) -> list[RunIdentity]:
     """Return the method, hyperparameter setting and seed of each scenario.
 
     Args:
@@ -97,30 +97,32 @@ def places(scenarios: Sequence[Mapping[str, Any]], by: Sequence[str] | None = No
 
     choices = [{key: value for key, value in one.items() if decides(key)} for one in settings]
     labels = ["" if by is not None else str(scenario.get("label") or "") for scenario in scenarios]
-    keys = [(label, canonical(choice)) for label, choice in zip(labels, choices, strict=True)]
+    keys = [(label, canonical_json(choice)) for label, choice in zip(labels, choices, strict=True)]
     first = {key: at for at, key in reversed(list(enumerate(keys)))}
     order = sorted(first, key=lambda key: first[key])
     names = dict(
         zip(order, _name_methods([label for label, _ in order], [choices[first[key]] for key in order]), strict=True)
     )
-    members: dict[tuple[str, str], list[Settings]] = {}
+    members: dict[tuple[str, str], list[FlatSettings]] = {}
     for key, one in zip(keys, settings, strict=True):
         members.setdefault(key, []).append(one)
     varied = {key: _varying_keys(alike, decides) for key, alike in members.items()}
     return [
-        Place(names[key], {tuned: one.get(tuned) for tuned in varied[key]}, int(scenario.get("seed") or 0))
+        RunIdentity(names[key], {tuned: one.get(tuned) for tuned in varied[key]}, int(scenario.get("seed") or 0))
         for key, one, scenario in zip(keys, settings, scenarios, strict=True)
     ]
 
 
-def labels(scenarios: Sequence[Mapping[str, Any]], folders: Sequence[str]) -> list[str]:
+def label_runs(scenarios: Sequence[Mapping[str, Any]], folders: Sequence[str]) -> list[str]:
     """Label each run by its method, adding the setting, seed and folder name where needed to distinguish runs."""
-    identities = places(scenarios)
+    identities = identify_runs(scenarios)
     seeds: dict[str, set[int]] = {}
     for place in identities:
         seeds.setdefault(place.method, set()).add(place.seed)
     names = [
-        ", ".join(filter(None, [place.method, place.words, f"seed {place.seed}" * (len(seeds[place.method]) > 1)]))
+        ", ".join(
+            filter(None, [place.method, place.setting_label, f"seed {place.seed}" * (len(seeds[place.method]) > 1)])
+        )
         for place in identities
     ]
     return [
@@ -133,12 +135,12 @@ def _flatten_scenario(scenario: Mapping[str, Any]) -> dict[str, Any]:
     native = _NATIVE.get(str(scenario.get("dtype", "float32")))
     return {
         key: value
-        for key, value in flat(scenario).items()
+        for key, value in flatten_config(scenario).items()
         if value is not None and not (key.startswith("wire.") and value == native)
     }
 
 
-def _check_group_keys(by: Sequence[str], settings: Sequence[Settings]) -> None:
+def _check_group_keys(by: Sequence[str], settings: Sequence[FlatSettings]) -> None:
     known = {key for one in settings for key in one}
     known |= {key[:at] for key in known for at, letter in enumerate(key) if letter == "."}
     for key in by or [""]:
@@ -149,16 +151,16 @@ def _check_group_keys(by: Sequence[str], settings: Sequence[Settings]) -> None:
             )
 
 
-def _varying_keys(alike: Sequence[Settings], decides: Callable[[str], bool]) -> list[str]:
+def _varying_keys(alike: Sequence[FlatSettings], decides: Callable[[str], bool]) -> list[str]:
     """Return the keys whose values differ among the runs of one method."""
     keys = dict.fromkeys(key for one in alike for key in one if not (decides(key) or _EXECUTION_KEYS.fullmatch(key)))
-    return [key for key in keys if len({canonical(one.get(key)) for one in alike}) > 1]
+    return [key for key in keys if len({canonical_json(one.get(key)) for one in alike}) > 1]
 
 
 # --- method labels -------------------------------------------------------------------------------------------------
 
 
-def _name_methods(labels: Sequence[str], choices: Sequence[Settings]) -> list[str]:
+def _name_methods(labels: Sequence[str], choices: Sequence[FlatSettings]) -> list[str]:
     """Return a unique name per method, using the settings that differ if its label is missing or shared."""
     names = list(labels)
     for label in dict.fromkeys(labels):
@@ -173,7 +175,7 @@ def _name_methods(labels: Sequence[str], choices: Sequence[Settings]) -> list[st
     ]
 
 
-def _describe_differences(choices: Sequence[Settings], labeled: bool) -> list[str]:
+def _describe_differences(choices: Sequence[FlatSettings], labeled: bool) -> list[str]:
     heads = [_primary_parts(one) for one in choices]
     every = {key: [head.get(key, "") for head in heads] for key in dict.fromkeys(key for head in heads for key in head)}
     chosen = {key: texts for key, texts in every.items() if len(set(texts)) > 1}
@@ -194,13 +196,13 @@ def _describe_differences(choices: Sequence[Settings], labeled: bool) -> list[st
     ]
 
 
-def _join_parts(words: Mapping[str, str], choice: Settings, labeled: bool) -> str:
+def _join_parts(words: Mapping[str, str], choice: FlatSettings, labeled: bool) -> str:
     """Join label parts in order: the optimizer and its options, additions such as compression, then conditions."""
     parts: dict[str, list[str]] = {}
     for key, text in words.items():
         if text:
             parts.setdefault(_section(key), []).append(text)
-    name = proper(str(choice.get("optimizer.name", "")))
+    name = display_name(str(choice.get("optimizer.name", "")))
     if name and not labeled and "optimizer" in parts and "optimizer" not in words:
         parts["optimizer"].insert(0, name)
     method_parts = [" ".join(texts) for key, texts in parts.items() if key.partition(".")[0] not in _CONDITIONS]
@@ -208,19 +210,19 @@ def _join_parts(words: Mapping[str, str], choice: Settings, labeled: bool) -> st
     return ", ".join([" + ".join(method_parts) or name or "run", *condition_parts])
 
 
-def _primary_parts(choice: Settings) -> dict[str, str]:
+def _primary_parts(choice: FlatSettings) -> dict[str, str]:
     """Return the label parts that are always shown if they differ: optimizer, compression, wire codecs, schedule."""
-    parts = {"optimizer": proper(str(choice.get("optimizer.name", "")))}
+    parts = {"optimizer": display_name(str(choice.get("optimizer.name", "")))}
     for section in ("compression.replicas", "compression.shards", "schedule"):
-        name = proper(str(choice.get(f"{section}.name", "")))
-        more = [codec_words(str(choice[f"{section}.codec"]))] if f"{section}.codec" in choice else []
-        more += [said(f"{section}.{key}", choice.get(f"{section}.{key}")) for key in ("rank", "every")]
+        name = display_name(str(choice.get(f"{section}.name", "")))
+        more = [format_codec(str(choice[f"{section}.codec"]))] if f"{section}.codec" in choice else []
+        more += [format_setting(f"{section}.{key}", choice.get(f"{section}.{key}")) for key in ("rank", "every")]
         words = " ".join(filter(None, [name, *more]))
         parts[section] = f"{words} over shards" if words and section.endswith("shards") else words
-    return parts | {key: said(key, value) for key, value in choice.items() if key.startswith("wire.")}
+    return parts | {key: format_setting(key, value) for key, value in choice.items() if key.startswith("wire.")}
 
 
-def _secondary_parts(choices: Sequence[Settings]) -> dict[str, list[str]]:
+def _secondary_parts(choices: Sequence[FlatSettings]) -> dict[str, list[str]]:
     """Return a label part per method for each remaining key that varies.
 
     A part is empty if the key is constant among the methods that select the same implementation.
@@ -233,9 +235,9 @@ def _secondary_parts(choices: Sequence[Settings]) -> dict[str, list[str]]:
             implementations = [""] * len(choices)
         values: dict[str, set[str]] = {}
         for one, choice in zip(implementations, choices, strict=True):
-            values.setdefault(one, set()).add(canonical(choice.get(key)))
+            values.setdefault(one, set()).add(canonical_json(choice.get(key)))
         texts = [
-            said(key, choice.get(key)) if len(values[one]) > 1 else ""
+            format_setting(key, choice.get(key)) if len(values[one]) > 1 else ""
             for one, choice in zip(implementations, choices, strict=True)
         ]
         if len(set(texts)) > 1:

@@ -6,7 +6,7 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from simdist.results.config_diff import canonical, flat
+from simdist.results.config_diff import canonical_json, flatten_config
 from simdist.units import parse_rate
 
 _DISPLAY_NAMES = {
@@ -87,27 +87,27 @@ def join_words(words: Sequence[str], conjunction: str = "and", limit: int | None
     return f" {conjunction} ".join(filter(None, [", ".join(words[:-1]), *words[-1:]]))
 
 
-def proper(name: str) -> str:
+def display_name(name: str) -> str:
     """Return the display name of a registered method, or the class name of a ``FILE.py:Name`` reference.
 
-    >>> proper("orth_dion"), proper("my_rules.py:Mine")
+    >>> display_name("orth_dion"), display_name("my_rules.py:Mine")
     ('Orth-Dion', 'Mine')
     """
     base = name.rpartition(":")[2]
     return _DISPLAY_NAMES.get(base, base.replace("_", " "))
 
 
-def codec_words(codec: str) -> str:
+def format_codec(codec: str) -> str:
     """Return the display name of a codec specification.
 
-    >>> codec_words("topk(fraction=0.01)"), codec_words("int8"), codec_words("codecs.py:Mine(levels=3)")
+    >>> format_codec("topk(fraction=0.01)"), format_codec("int8"), format_codec("codecs.py:Mine(levels=3)")
     ('top-1 %', 'int8', 'Mine levels 3')
     """
     match = _CODEC.fullmatch(codec.strip())
     if match is None:
-        return proper(codec)
+        return display_name(codec)
     name, settings = match[1].strip(), dict(re.findall(r"(\w+)\s*=\s*([^,]+)", match[2] or ""))
-    words = proper(name)
+    words = display_name(name)
     if name in ("topk", "randk"):
         kept = settings.pop("k", None) or _percent(settings.pop("fraction", None))
         words = words.removesuffix("k") + kept if kept else words
@@ -118,10 +118,11 @@ def _percent(share: str | None) -> str:
     return f"{100 * float(share):g} %" if share and re.fullmatch(r"[\d.]+(e-?\d+)?", share.strip()) else ""
 
 
-def said(key: str, value: Any) -> str:
+def format_setting(key: str, value: Any) -> str:
     """Format a setting as a short label; return an empty string if the setting is unset or disabled.
 
-    >>> said("optimizer.rank_fraction", 0.25), said("optimizer.nesterov", True), said("schedule.outer.lr", 0.7)
+    >>> settings = {"optimizer.rank_fraction": 0.25, "optimizer.nesterov": True, "schedule.outer.lr": 0.7}
+    >>> tuple(format_setting(key, value) for key, value in settings.items())
     ('rank d/4', 'nesterov', 'outer lr 0.7')
     """
     if value is None or value is False or value in ("none", "", [], {}):
@@ -145,23 +146,23 @@ def _format_value(key: str, value: Any) -> str:
         except (ValueError, OverflowError):
             return str(value)
     if key.startswith("wire."):
-        return codec_words(str(value))
+        return format_codec(str(value))
     if isinstance(value, list | tuple):
         return ", ".join(_format_value("", item) for item in value)
     if isinstance(value, str):
-        return value if key == "label" else proper(value)
+        return value if key == "label" else display_name(value)
     return f"{value:g}" if isinstance(value, float) else str(value)
 
 
-def settings_that_differ(scenarios: Sequence[Mapping[str, Any]]) -> dict[str, list[Any]]:
+def find_differing_settings(scenarios: Sequence[Mapping[str, Any]]) -> dict[str, list[Any]]:
     """Return the dotted keys whose values differ between scenarios, with one value per scenario (None if absent).
 
     ``name`` and ``label`` are ignored.
     """
-    settings = [flat(scenario) for scenario in scenarios]
+    settings = [flatten_config(scenario) for scenario in scenarios]
     keys = sorted({key for one in settings for key in one} - {"name", "label"})
     values = {key: [one.get(key) for one in settings] for key in keys}
-    return {key: row for key, row in values.items() if len(set(map(canonical, row))) > 1}
+    return {key: row for key, row in values.items() if len(set(map(canonical_json, row))) > 1}
 
 
 def rate_label(bits_per_second: float) -> str:

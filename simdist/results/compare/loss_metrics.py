@@ -10,12 +10,12 @@ from typing import Any, Literal, TypeAlias
 import numpy as np
 
 from simdist.errors import InputError
-from simdist.results.io.run_reader import Run, Steps
+from simdist.results.io.run_reader import Run, StepColumns
 from simdist.results.io.schemas import Column
 
 LossKind: TypeAlias = 'Literal["validation", "training"]'
 #: :attr:`Target.rule` of a user-specified target
-BY_HAND = "set by the user"
+USER_TARGET_RULE = "set by the user"
 
 
 # --- loss curves ---------------------------------------------------------------------------------------------------
@@ -48,13 +48,13 @@ def smoothing_window(steps: int) -> int:
     return max(5, steps // 20)
 
 
-def averaged(runs: Sequence[Run]) -> str:
+def describe_smoothing(runs: Sequence[Run]) -> str:
     """Describe the smoothing windows of the runs' training losses, for example ``mean of 5 to 10 steps``."""
     windows = sorted({smoothing_window(len(run.steps["step"])) for run in runs})
     return f"mean of {' to '.join(map(str, dict.fromkeys((windows[0], windows[-1]))))} steps"
 
 
-def loss_kind(runs: Sequence[Run], points: int = 2) -> LossKind:
+def choose_loss_kind(runs: Sequence[Run], points: int = 2) -> LossKind:
     """Choose the loss to compare: validation if every run evaluated it often enough, else smoothed training loss.
 
     Unfinished runs are ignored unless no run finished.
@@ -67,7 +67,7 @@ def loss_kind(runs: Sequence[Run], points: int = 2) -> LossKind:
     return "validation" if measured else "training"
 
 
-def loss_curve(steps: Steps, kind: LossKind) -> tuple[Any, Column]:
+def loss_curve(steps: StepColumns, kind: LossKind) -> tuple[Any, Column]:
     """Return the row indices and values, each [points], of the validation loss or the smoothed training loss."""
     if kind == "validation":
         rows = np.flatnonzero(np.isfinite(steps["val_loss"]))
@@ -85,12 +85,12 @@ def final_loss(run: Run, kind: LossKind) -> float:
 # --- reaching a target loss ----------------------------------------------------------------------------------------
 
 
-def places_of(losses: Column, targets: Column) -> Column:
+def find_crossings(losses: Column, targets: Column) -> Column:
     """Return the fractional index at which ``losses`` first reaches each target, or infinity if it never does.
 
     The loss is interpolated linearly between points. The result has shape [targets].
 
-    >>> places_of(np.array([4.0, 2.0, 3.0]), np.array([5.0, 3.0, 1.0])).tolist()
+    >>> find_crossings(np.array([4.0, 2.0, 3.0]), np.array([5.0, 3.0, 1.0])).tolist()
     [0.0, 0.5, inf]
     """
     lowest = np.fmin.accumulate(np.where(np.isnan(losses), np.inf, losses))
@@ -102,31 +102,31 @@ def places_of(losses: Column, targets: Column) -> Column:
     return np.where(at == len(losses), np.inf, np.where(exact, at, at - 1 + share))
 
 
-def reached(steps: Steps, x: Column, targets: Column, kind: LossKind) -> Column:
+def value_at_targets(steps: StepColumns, x: Column, targets: Column, kind: LossKind) -> Column:
     """Return column ``x`` interpolated where the loss first reaches each target; infinity if it never does."""
     rows, losses = loss_curve(steps, kind)
     if not len(rows):
         return np.full(len(targets), np.inf)
-    places = places_of(losses, targets)
+    places = find_crossings(losses, targets)
     return np.where(np.isinf(places), np.inf, np.interp(places, np.arange(len(rows)), x[rows]))
 
 
-def time_to_loss(steps: Steps, target: float, kind: LossKind = "validation") -> float | None:
+def time_to_loss(steps: StepColumns, target: float, kind: LossKind = "validation") -> float | None:
     """Return the simulated seconds at which the loss first reaches ``target``, or None if it never does."""
     return _value_at_target(steps, steps["simulated_seconds"], target, kind)
 
 
-def bytes_to_loss(steps: Steps, target: float, kind: LossKind = "validation") -> float | None:
+def bytes_to_loss(steps: StepColumns, target: float, kind: LossKind = "validation") -> float | None:
     """Return the bytes one worker has sent when the loss first reaches ``target``, or None if it never does."""
     return _value_at_target(steps, sent_per_worker(steps), target, kind)
 
 
-def _value_at_target(steps: Steps, x: Column, target: float, kind: LossKind) -> float | None:
-    value = float(reached(steps, x, np.array([target]), kind)[0])
+def _value_at_target(steps: StepColumns, x: Column, target: float, kind: LossKind) -> float | None:
+    value = float(value_at_targets(steps, x, np.array([target]), kind)[0])
     return value if math.isfinite(value) else None
 
 
-def sent_per_worker(steps: Steps) -> Column:
+def sent_per_worker(steps: StepColumns) -> Column:
     """Return the cumulative bytes sent per worker at each step."""
     return np.asarray(np.cumsum(steps["sent_bytes_per_worker"]), dtype=np.float64)
 
@@ -154,7 +154,7 @@ class Target:
 
     @property
     def by_hand(self) -> bool:
-        return self.rule == BY_HAND
+        return self.rule == USER_TARGET_RULE
 
     @property
     def text(self) -> str:
@@ -173,18 +173,18 @@ def choose_target(runs: Sequence[Run], loss: float | None = None) -> Target:
     Raises:
         InputError: if ``loss`` is not finite.
     """
-    kind = loss_kind(runs)
+    kind = choose_loss_kind(runs)
     if loss is not None:
         if not math.isfinite(loss):
             raise InputError(f"--target: got {loss}; expected a loss")
-        return Target(loss, kind, BY_HAND)
+        return Target(loss, kind, USER_TARGET_RULE)
     ended = [run for run in runs if run.finished and math.isfinite(final_loss(run, kind))]
     if not ended:
         why = "the runs recorded no loss" if any(run.finished for run in runs) else "no run finished"
         return Target(math.nan, kind, why)
     learned = [run for run in ended if final_loss(run, kind) < loss_curve(run.steps, kind)[1][0]] or ended
     worst = max(learned, key=lambda run: final_loss(run, kind))
-    final = "final validation loss" if kind == "validation" else f"final training loss ({averaged([worst])})"
+    final = "final validation loss" if kind == "validation" else f"final training loss ({describe_smoothing([worst])})"
     rule = f"the highest {final} among these runs ({worst.label}), so every run reaches it"
     if len(runs) == 1:
         rule = f"the run's {final}"

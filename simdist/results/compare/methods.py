@@ -14,16 +14,16 @@ from typing import Any
 
 from simdist.compat.labels import modernize_scenario
 from simdist.errors import InputError
-from simdist.results.compare.confidence_intervals import Interval, interval, over_first
-from simdist.results.compare.grouping import Place, places, setting_words
-from simdist.results.compare.labels import said
-from simdist.results.compare.loss_metrics import LossKind, Target, final_loss, loss_kind
-from simdist.results.config_diff import canonical
+from simdist.results.compare.confidence_intervals import Interval, mean_interval, mean_over_seeds
+from simdist.results.compare.grouping import RunIdentity, format_hyperparameters, identify_runs
+from simdist.results.compare.labels import format_setting
+from simdist.results.compare.loss_metrics import LossKind, Target, choose_loss_kind, final_loss
+from simdist.results.config_diff import canonical_json
 from simdist.results.io.run_reader import Run
 
 
 @dataclass(frozen=True, eq=False)
-class Setting:
+class HyperparameterSetting:
     """One hyperparameter setting of a method: runs that differ only in their seed.
 
     Attributes:
@@ -39,9 +39,9 @@ class Setting:
     kind: LossKind
 
     @property
-    def words(self) -> str:
+    def label(self) -> str:
         """The values as a short label, for example ``lr 0.01, momentum 0.9``."""
-        return setting_words(self.values)
+        return format_hyperparameters(self.values)
 
     @cached_property
     def losses(self) -> dict[int, float]:
@@ -64,7 +64,7 @@ class Method:
     """
 
     label: str
-    settings: tuple[Setting, ...]
+    settings: tuple[HyperparameterSetting, ...]
 
     @property
     def runs(self) -> tuple[Run, ...]:
@@ -72,7 +72,7 @@ class Method:
         return self.settings[0].runs
 
     @property
-    def curves(self) -> tuple[Run, ...]:
+    def averaged_runs(self) -> tuple[Run, ...]:
         """The runs whose curves are averaged: the finished runs, or all runs if none finished."""
         return tuple(run for run in self.runs if run.finished) or self.runs
 
@@ -88,16 +88,16 @@ class Method:
         """
         if name in self.runs[0].steps:
             columns = [run.steps[name] for run in self.runs]
-            return over_first([column[: min(map(len, columns))] for column in columns])
+            return mean_over_seeds([column[: min(map(len, columns))] for column in columns])
         if not any(name in run.summary for run in self.runs):
             known = sorted({*self.runs[0].summary, *self.runs[0].steps})
             raise InputError(f"got {name!r}; expected a key of summary.json or a column of steps.parquet: {known}")
         # summary.json stores a non-finite loss as null
         values = [math.inf if run.diverged and "loss" in name else run.summary.get(name) for run in self.runs]
-        return interval([float(value) for value in values if isinstance(value, int | float)])
+        return mean_interval([float(value) for value in values if isinstance(value, int | float)])
 
     @property
-    def open_ends(self) -> list[str]:
+    def grid_edges(self) -> list[str]:
         """Descriptions of the best setting's values that lie on the edge of the tuning grid."""
         best = self.settings[0].values
         edges = []
@@ -107,12 +107,14 @@ class Method:
                 continue
             # zero is a natural lower bound, not an open edge
             if value == max(tried) or (value == min(tried) and value != 0):
-                edges.append(f"{said(key, value)} is the {'highest' if value == max(tried) else 'lowest'} tried")
+                edges.append(
+                    f"{format_setting(key, value)} is the {'highest' if value == max(tried) else 'lowest'} tried"
+                )
         return edges
 
     def _tried_values(self, key: str) -> set[float]:
         """Return the values tried for ``key`` with the other keys at their best, or overall if that gives only one."""
-        other_values = [canonical({**setting.values, key: None}) for setting in self.settings]
+        other_values = [canonical_json({**setting.values, key: None}) for setting in self.settings]
         matching = [
             setting
             for setting, others in zip(self.settings, other_values, strict=True)
@@ -121,13 +123,13 @@ class Method:
         tried = matching if len(matching) > 1 else [setting for setting in self.settings if setting.losses]
         return {value for setting in tried if isinstance(value := setting.values.get(key), int | float)}
 
-    def apart(self) -> list[Method]:
+    def split_settings(self) -> list[Method]:
         """Return each setting as a separate method, sorted by hyperparameter values."""
         ordered = sorted(self.settings, key=lambda setting: [_sortable(value) for value in setting.values.values()])
-        return [replace(self, label=setting.words or self.label, settings=(setting,)) for setting in ordered]
+        return [replace(self, label=setting.label or self.label, settings=(setting,)) for setting in ordered]
 
 
-def methods(runs: Sequence[Run], by: Sequence[str] | None = None) -> list[Method]:
+def group_methods(runs: Sequence[Run], by: Sequence[str] | None = None) -> list[Method]:
     """Group runs into methods, in order of first occurrence.
 
     Args:
@@ -137,19 +139,19 @@ def methods(runs: Sequence[Run], by: Sequence[str] | None = None) -> list[Method
     Raises:
         InputError: if no scenario has a key in ``by``.
     """
-    kind = loss_kind(runs, points=1) if runs else "validation"
-    groups: dict[str, dict[str, list[tuple[Place, Run]]]] = {}
-    for place, run in zip(places([modernize_scenario(run.scenario) for run in runs], by), runs, strict=True):
-        groups.setdefault(place.method, {}).setdefault(canonical(place.setting), []).append((place, run))
+    kind = choose_loss_kind(runs, points=1) if runs else "validation"
+    groups: dict[str, dict[str, list[tuple[RunIdentity, Run]]]] = {}
+    for place, run in zip(identify_runs([modernize_scenario(run.scenario) for run in runs], by), runs, strict=True):
+        groups.setdefault(place.method, {}).setdefault(canonical_json(place.setting), []).append((place, run))
     return [
         Method(label, _sort_settings([_build_setting(members, kind) for members in settings.values()]))
         for label, settings in groups.items()
     ]
 
 
-def lower_target(methods: Sequence[Method], target: Target) -> Target | None:
+def find_lower_target(methods: Sequence[Method], target: Target) -> Target | None:
     """Return the lowest loss that two methods reach with every seed, or None if it is not below ``target``."""
-    ends = {method.label: max(final_loss(run, target.kind) for run in method.curves) for method in methods}
+    ends = {method.label: max(final_loss(run, target.kind) for run in method.averaged_runs) for method in methods}
     first, *others = sorted(ends, key=lambda label: ends[label])
     if not others or not ends[others[0]] < target.loss:
         return None
@@ -157,16 +159,16 @@ def lower_target(methods: Sequence[Method], target: Target) -> Target | None:
     return Target(ends[others[0]], target.kind, rule)
 
 
-def _build_setting(members: Sequence[tuple[Place, Run]], kind: LossKind) -> Setting:
+def _build_setting(members: Sequence[tuple[RunIdentity, Run]], kind: LossKind) -> HyperparameterSetting:
     by_seed: dict[int, Run] = {}
     repeats = []
     for _, run in sorted(members, key=lambda member: (member[0].seed, not member[1].finished)):
         if by_seed.setdefault(run.seed, run) is not run:
             repeats.append(run)
-    return Setting(members[0][0].setting, tuple(by_seed.values()), tuple(repeats), kind)
+    return HyperparameterSetting(members[0][0].setting, tuple(by_seed.values()), tuple(repeats), kind)
 
 
-def _sort_settings(settings: Sequence[Setting]) -> tuple[Setting, ...]:
+def _sort_settings(settings: Sequence[HyperparameterSetting]) -> tuple[HyperparameterSetting, ...]:
     """Sort settings by mean final loss; those with fewer seeds come last because their means are noisier."""
     max_seeds = max(len(setting.losses) for setting in settings)
     return tuple(

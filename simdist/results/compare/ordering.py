@@ -7,17 +7,17 @@ from pathlib import Path
 from typing import Any
 
 from simdist.errors import InputError
-from simdist.results.config_diff import as_named, flat
+from simdist.results.config_diff import flatten_config, flatten_with_indices
 from simdist.results.io.schemas import SavedSweep, read_yaml
 
 
-def asked_order(folder: Path) -> Callable[[Mapping[str, Any]], list[int]]:
+def sweep_sort_key(folder: Path) -> Callable[[Mapping[str, Any]], list[int]]:
     """Return a sort key that orders scenarios as in the folder's ``sweep.yaml``; without one, all keys are equal."""
     sweep = _read_sweep(folder)
     labels, over = [*sweep.get("methods", {})], sweep.get("over", {})
 
     def place(scenario: Mapping[str, Any]) -> list[int]:
-        settings, label = as_named(scenario, over), scenario.get("label")
+        settings, label = flatten_with_indices(scenario, over), scenario.get("label")
         indices = [labels.index(label) if label in labels else len(labels)]
         for key, values in over.items():
             fits = (at for at, value in enumerate(values) if _matches(settings, key, value))
@@ -27,7 +27,7 @@ def asked_order(folder: Path) -> Callable[[Mapping[str, Any]], list[int]]:
     return place
 
 
-def asked_place(folder: Path, scenario: Mapping[str, Any]) -> int | None:
+def sweep_method_index(folder: Path, scenario: Mapping[str, Any]) -> int | None:
     """Return the index of a scenario's method in the folder's ``sweep.yaml``, or None if it is not listed."""
     labels = [*_read_sweep(folder).get("methods", {})]
     return labels.index(scenario["label"]) if scenario.get("label") in labels else None
@@ -44,6 +44,6 @@ def _read_sweep(folder: Path) -> dict[str, Any]:
 def _matches(settings: Mapping[str, Any], key: str, value: Any) -> bool:
     """Return whether resolved settings match a swept value, which may name a section or give some of its keys."""
     if isinstance(value, Mapping):
-        return flat({key: value}).items() <= settings.items()
+        return flatten_config({key: value}).items() <= settings.items()
     names = (key, *(f"{key}.{choice}" for choice in ("name", "topology", "policy")))
     return value in [settings[name] for name in names if name in settings]

@@ -15,7 +15,7 @@ from typing import Any
 
 import numpy as np
 
-from simdist.results.compare.confidence_intervals import Interval, over_first, paired
+from simdist.results.compare.confidence_intervals import Interval, mean_over_seeds, paired_difference
 from simdist.results.io.schemas import Column
 
 
@@ -24,23 +24,23 @@ class Verdict:
     """The outcome of ranking methods by one metric, where lower is better.
 
     Attributes:
-        ahead: the method with the lowest mean.
-        second: the runner-up; empty if there is only one method.
-        lead: ``second`` minus ``ahead``, paired by seed.
-        level: the methods that are not significantly worse than ``ahead``.
-        behind: the methods that are significantly worse than ``ahead``.
+        leader: the method with the lowest mean.
+        runner_up: the runner-up; empty if there is only one method.
+        lead: ``runner_up`` minus ``leader``, paired by seed.
+        tied: the methods that are not significantly worse than ``leader``.
+        behind: the methods that are significantly worse than ``leader``.
     """
 
-    ahead: str
-    second: str
+    leader: str
+    runner_up: str
     lead: Interval[float]
-    level: tuple[str, ...]
+    tied: tuple[str, ...]
     behind: tuple[str, ...]
 
     @property
     def winner(self) -> str:
         """The method that is significantly better than all others, or an empty string."""
-        return "" if self.level else self.ahead
+        return "" if self.tied else self.leader
 
 
 @dataclass(frozen=True)
@@ -49,35 +49,37 @@ class Ranking:
 
     Attributes:
         names: the method labels.
-        ahead: index of the method with the lowest mean, shape [...]; -1 where all means are infinite.
-        second: index of the runner-up, shape [...]; -1 where there is none.
+        leader: index of the method with the lowest mean, shape [...]; -1 where all means are infinite.
+        runner_up: index of the runner-up, shape [...]; -1 where there is none.
         lead: the runner-up's value minus the leader's, paired by seed.
-        level: mask of the other methods that are not significantly worse than the leader, shape [names, ...].
+        tied: mask of the other methods that are not significantly worse than the leader, shape [names, ...].
     """
 
     names: Sequence[str]
-    ahead: Any
-    second: Any
+    leader: Any
+    runner_up: Any
     lead: Interval[Column]
-    level: Any
+    tied: Any
 
     @property
-    def decided(self) -> Any:
+    def significant(self) -> Any:
         """Mask [...] of the grid points at which one method is significantly better than all others."""
-        return (self.ahead >= 0) & ~self.level.any(axis=0)
+        return (self.leader >= 0) & ~self.tied.any(axis=0)
 
     def at(self, *place: int) -> Verdict | None:
         """Return the verdict at one grid point, or None if no method has a finite mean there."""
-        if self.ahead[place] < 0:
+        if self.leader[place] < 0:
             return None
-        ahead, second = self.names[self.ahead[place]], int(self.second[place])
-        level = tuple(name for name, one in zip(self.names, self.level, strict=True) if one[place])
+        ahead, second = self.names[self.leader[place]], int(self.runner_up[place])
+        level = tuple(name for name, one in zip(self.names, self.tied, strict=True) if one[place])
         behind = tuple(name for name in self.names if name not in (ahead, *level))
-        lead = Interval(float(self.lead.mean[place]), float(self.lead.half[place]), self.lead.count)
+        lead = Interval(float(self.lead.mean[place]), float(self.lead.half_width[place]), self.lead.count)
         return Verdict(ahead, self.names[second] if second >= 0 else "", lead, level, behind)
 
 
-def rank(values: Mapping[str, Mapping[int, Any]], losses: Mapping[str, Mapping[int, float]] | None = None) -> Ranking:
+def rank_methods(
+    values: Mapping[str, Mapping[int, Any]], losses: Mapping[str, Mapping[int, float]] | None = None
+) -> Ranking:
     """Rank methods by their mean over seeds and test each lead for significance.
 
     Args:
@@ -87,7 +89,7 @@ def rank(values: Mapping[str, Mapping[int, Any]], losses: Mapping[str, Mapping[i
             worse than one that always reaches it only if its final loss is significantly higher too.
     """
     names = list(values)
-    means = np.stack([over_first(np.stack(list(one.values()))).mean for one in values.values()])
+    means = np.stack([mean_over_seeds(np.stack(list(one.values()))).mean for one in values.values()])
     order = np.argsort(means, axis=0, kind="stable")
     ahead = np.where(np.isinf(np.take_along_axis(means, order[:1], 0)[0]), -1, order[0])
     shape = ahead.shape
@@ -96,16 +98,16 @@ def rank(values: Mapping[str, Mapping[int, Any]], losses: Mapping[str, Mapping[i
     lead, half, count = np.full(shape, np.nan), np.full(shape, np.nan), 0
     for first, other in combinations(range(len(names)), 2):
         for one, two in ((first, other), (other, first)):
-            difference, beaten = against(names[two], names[one], values, losses)
+            difference, beaten = compare_pair(names[two], names[one], values, losses)
             here = ahead == one
             level[two] |= here & ~beaten
             lead = np.where(here & (second == two), difference.mean, lead)
-            half = np.where(here & (second == two), difference.half, half)
+            half = np.where(here & (second == two), difference.half_width, half)
             count = max(count, difference.count)
     return Ranking(names, ahead, second, Interval(lead, half, count), level)
 
 
-def against(
+def compare_pair(
     other: str, one: str, values: Mapping[str, Mapping[int, Any]], losses: Mapping[str, Mapping[int, float]] | None
 ) -> tuple[Interval[Column], Any]:
     """Return ``other - one`` paired by seed, and a mask [...] of where it is significantly positive."""
@@ -115,11 +117,11 @@ def against(
         return Interval(np.full(shape, np.nan), np.full(shape, np.nan), 0), np.zeros(shape, dtype=bool)
     one_values, other_values = (np.stack([values[name][seed] for seed in seeds]) for name in (one, other))
     with np.errstate(invalid="ignore"):
-        difference = over_first(other_values - one_values)
+        difference = mean_over_seeds(other_values - one_values)
         beaten = difference.low > 0
         missed = np.isinf(other_values)
         at_least = np.where(missed, np.where(missed, -np.inf, other_values).max(axis=0), other_values)
-        later = over_first(at_least - one_values).low > 0
+        later = mean_over_seeds(at_least - one_values).low > 0
     if len(seeds) > 1 and (losses is None or _ends_higher(losses.get(other, {}), losses.get(one, {}))):
         beaten = beaten | (missed.all(axis=0) & np.isfinite(one_values).all(axis=0))
         # an interrupted run could still reach the target early
@@ -130,14 +132,14 @@ def against(
 
 def _ends_higher(other: Mapping[int, float], one: Mapping[int, float]) -> bool:
     """Return whether ``other`` diverged with every seed or has significantly higher final losses than ``one``."""
-    return all(map(math.isinf, other.values())) or bool(paired(other, one).low > 0)
+    return all(map(math.isinf, other.values())) or bool(paired_difference(other, one).low > 0)
 
 
 # --- crossover bandwidths ------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True)
-class Region:
+class FastestRegion:
     """A bandwidth range (bit/s) in which the method ``label`` is fastest."""
 
     low: float
@@ -145,20 +147,20 @@ class Region:
     label: str
 
 
-def fastest(seconds: Mapping[str, Mapping[float, float]]) -> list[Region]:
+def find_fastest_regions(seconds: Mapping[str, Mapping[float, float]]) -> list[FastestRegion]:
     """Split the bandwidths that all methods share into ascending regions by the fastest method.
 
     Log time is interpolated linearly in log bandwidth. In a tie, the previous region's method (initially the first one
     listed) stays the fastest.
 
-    >>> fastest({"a": {1e6: 1.0, 1e8: 1.0}, "b": {1e6: 10.0, 1e8: 0.1}})
+    >>> find_fastest_regions({"a": {1e6: 1.0, 1e8: 1.0}, "b": {1e6: 10.0, 1e8: 0.1}})
     [Region(low=1000000.0, high=10000000.0, label='a'), Region(low=10000000.0, high=100000000.0, label='b')]
     """
     if not seconds:
         return []
     rates = sorted(set.intersection(*(set(times) for times in seconds.values())))
     heights = {label: [math.log(times[rate]) for rate in rates] for label, times in seconds.items()}
-    regions: list[Region] = []
+    regions: list[FastestRegion] = []
     for at, (low, high) in enumerate(pairwise(rates)):
         cuts = {0.0, 1.0}
         for one, other in combinations(heights.values(), 2):
@@ -172,15 +174,17 @@ def fastest(seconds: Mapping[str, Mapping[float, float]]) -> list[Region]:
             tied = [label for label, value in height.items() if value <= best + 1e-9]
             winner = regions[-1].label if regions and regions[-1].label in tied else tied[0]
             if regions and regions[-1].label == winner:
-                regions[-1] = Region(regions[-1].low, _interpolate_log(low, high, right), winner)
+                regions[-1] = FastestRegion(regions[-1].low, _interpolate_log(low, high, right), winner)
             else:
-                regions.append(Region(_interpolate_log(low, high, left), _interpolate_log(low, high, right), winner))
+                regions.append(
+                    FastestRegion(_interpolate_log(low, high, left), _interpolate_log(low, high, right), winner)
+                )
     return regions
 
 
-def crossovers(seconds: Mapping[str, Mapping[float, float]]) -> list[tuple[float, str, str]]:
+def find_crossovers(seconds: Mapping[str, Mapping[float, float]]) -> list[tuple[float, str, str]]:
     """Return (bandwidth, fastest method below, fastest method above) for each crossover, ascending."""
-    return [(after.low, before.label, after.label) for before, after in pairwise(fastest(seconds))]
+    return [(after.low, before.label, after.label) for before, after in pairwise(find_fastest_regions(seconds))]
 
 
 def _interpolate_log(low: float, high: float, share: float) -> float:

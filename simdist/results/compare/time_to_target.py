@@ -10,7 +10,7 @@ from typing import Any
 
 from simdist.results.compare.comparison import Comparison
 from simdist.results.compare.loss_metrics import bytes_to_loss, time_to_loss
-from simdist.results.compare.ranking import fastest
+from simdist.results.compare.ranking import find_fastest_regions
 from simdist.results.formats.csv_writer import write_csv
 
 
@@ -19,7 +19,7 @@ def measure_time_to_target(comparison: Comparison) -> dict[str, Any]:
     target = comparison.target
     seconds: dict[str, dict[float, float]] = {}
     for method in comparison.shown:
-        timings = [comparison.timed.steps.get(run, {}) for run in method.runs]
+        timings = [comparison.timings.steps.get(run, {}) for run in method.runs]
         for rate in sorted(set(timings[0]).intersection(*timings)):
             if mean := _average([time_to_loss(steps[rate], target.loss, target.kind) for steps in timings]):
                 seconds.setdefault(method.label, {})[rate] = mean
@@ -32,7 +32,9 @@ def measure_time_to_target(comparison: Comparison) -> dict[str, Any]:
             method.label: _average([bytes_to_loss(run.steps, target.loss, target.kind) for run in method.runs])
             for method in comparison.shown
         },
-        "fastest": [{"from": region.low, "to": region.high, "run": region.label} for region in fastest(seconds)],
+        "fastest": [
+            {"from": region.low, "to": region.high, "run": region.label} for region in find_fastest_regions(seconds)
+        ],
     }
 
 

@@ -8,10 +8,10 @@ from typing import Any
 
 import numpy as np
 
-from simdist.results.compare.loss_metrics import LossKind, reached
+from simdist.results.compare.loss_metrics import LossKind, value_at_targets
 from simdist.results.compare.methods import Method
-from simdist.results.config_diff import canonical
-from simdist.results.io.run_reader import Retiming, Run, Steps, bandwidth_of
+from simdist.results.config_diff import canonical_json
+from simdist.results.io.run_reader import Retiming, Run, StepColumns, get_bandwidth
 from simdist.results.io.schemas import Column
 
 #: execution settings, which do not affect training results
@@ -28,22 +28,22 @@ class Timings:
         conditions: the network, compute and overlap settings shared by all runs, or None if they differ.
     """
 
-    steps: Mapping[Run, Mapping[float, Steps]]
+    steps: Mapping[Run, Mapping[float, StepColumns]]
     common: tuple[float, ...]
     conditions: Mapping[str, Any] | None
 
-    def panels(self) -> tuple[float, ...]:
+    def panel_bandwidths(self) -> tuple[float, ...]:
         """Return the lowest, the middle and the highest of the common bandwidths (fewer if there are fewer)."""
         count = len(self.common)
         return tuple(dict.fromkeys(self.common[at] for at in (0, count // 2, count - 1))) if count else ()
 
-    def under(self, rate: float) -> dict[Run, Steps]:
+    def at_bandwidth(self, rate: float) -> dict[Run, StepColumns]:
         """Return the step columns of every run at one of the common bandwidths."""
         return {run: by_rate[rate] for run, by_rate in self.steps.items()}
 
 
-def log_seconds(
-    methods: Sequence[Method], targets: Column, under: Sequence[Mapping[Run, Steps]], kind: LossKind
+def log_seconds_to_targets(
+    methods: Sequence[Method], targets: Column, under: Sequence[Mapping[Run, StepColumns]], kind: LossKind
 ) -> dict[str, dict[int, Column]]:
     """Return method -> seed -> log simulated seconds to each target, of shape [targets, networks].
 
@@ -56,13 +56,13 @@ def log_seconds(
     for method in methods:
         for run in method.runs:
             tables = [network[run] for network in under]
-            seconds = [reached(steps, steps["simulated_seconds"], targets, kind) for steps in tables]
+            seconds = [value_at_targets(steps, steps["simulated_seconds"], targets, kind) for steps in tables]
             with np.errstate(divide="ignore"):
                 times.setdefault(method.label, {})[run.seed] = np.log(np.stack(seconds, axis=-1))
     return times
 
 
-def joined(runs: Sequence[Run]) -> list[Run]:
+def merge_repeated_runs(runs: Sequence[Run]) -> list[Run]:
     """Merge runs that repeat the same training at different bandwidths into one run with retimings.
 
     Runs are merged if their settings differ only in bandwidth and their final parameters are bitwise equal. With
@@ -76,9 +76,9 @@ def joined(runs: Sequence[Run]) -> list[Run]:
             if key not in (*_EXECUTION_KEYS, "network", "compute", "overlap")
         }
         params_hash = run.summary.get("params_sha256") if run.finished else None
-        rate = bandwidth_of(run.conditions)
+        rate = get_bandwidth(run.conditions)
         key = (
-            canonical([training, all_but_bandwidth(run.conditions), params_hash])
+            canonical_json([training, key_without_bandwidth(run.conditions), params_hash])
             if params_hash and rate
             else str(run.path)
         )
@@ -91,26 +91,26 @@ def joined(runs: Sequence[Run]) -> list[Run]:
     return [*merged.values()]
 
 
-def timings(runs: Sequence[Run]) -> Timings:
+def collect_timings(runs: Sequence[Run]) -> Timings:
     """Collect the times of runs and their retimings under conditions that differ only in bandwidth.
 
     If there are several sets of conditions, the one that covers the most runs, then the most bandwidths, is used; ties
     go to the first run's own conditions. A run without times under that set keeps its own network.
     """
-    tables: dict[str, dict[Run, dict[float, Steps]]] = {}
+    tables: dict[str, dict[Run, dict[float, StepColumns]]] = {}
     conditions_by_key: dict[str, Mapping[str, Any]] = {}
     for run in runs:
-        own = bandwidth_of(run.conditions)
+        own = get_bandwidth(run.conditions)
         timed = [] if own is None else [(own, run.conditions, run.steps)]
         timed += [(retiming.bandwidth, retiming.conditions, retiming.steps) for retiming in run.retimed]
         for rate, conditions, steps in timed:
-            key = all_but_bandwidth(conditions)
+            key = key_without_bandwidth(conditions)
             conditions_by_key.setdefault(key, conditions)
             tables.setdefault(key, {}).setdefault(run, {}).setdefault(rate, steps)
     chosen = max(tables, key=lambda key: (len(tables[key]), sum(map(len, tables[key].values()))), default="")
     result = {}
     for run in runs:
-        own_times = tables.get(all_but_bandwidth(run.conditions), {})
+        own_times = tables.get(key_without_bandwidth(run.conditions), {})
         if times := tables.get(chosen, {}).get(run) or own_times.get(run, {}):
             result[run] = dict(sorted(times.items()))
     shared = set.intersection(*(set(times) for times in result.values())) if len(result) == len(runs) else set()
@@ -118,7 +118,7 @@ def timings(runs: Sequence[Run]) -> Timings:
     return Timings(result, tuple(sorted(shared)), conditions_by_key[chosen] if covers_all and chosen else None)
 
 
-def all_but_bandwidth(conditions: Mapping[str, Any]) -> str:
+def key_without_bandwidth(conditions: Mapping[str, Any]) -> str:
     """Return a string key that is equal for conditions that differ only in bandwidth."""
     # Ignore the mode, because a paced run follows the same simulated clock. Ignore null values, because they mark
     # disabled features that other versions may not have.
@@ -127,4 +127,4 @@ def all_but_bandwidth(conditions: Mapping[str, Any]) -> str:
         for key, value in conditions["network"].items()
         if value is not None and key not in ("bandwidth", "mode")
     }
-    return canonical({**conditions, "network": network})
+    return canonical_json({**conditions, "network": network})

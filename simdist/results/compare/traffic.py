@@ -7,7 +7,7 @@ from statistics import fmean
 from typing import Any
 
 from simdist.results.compare.methods import Method
-from simdist.results.compare.timings import all_but_bandwidth
+from simdist.results.compare.timings import key_without_bandwidth
 from simdist.results.io.run_reader import Run
 from simdist.results.io.schemas import Column
 
@@ -21,10 +21,12 @@ def get_slow_link_bytes(run: Run, conditions: Mapping[str, Any] | None) -> float
         conditions: the network that the run is compared on (default: its own). A retiming on another topology has
             other slow links.
     """
-    if conditions is None or (key := all_but_bandwidth(conditions)) == all_but_bandwidth(run.conditions):
+    if conditions is None or (key := key_without_bandwidth(conditions)) == key_without_bandwidth(run.conditions):
         return run.bottleneck_bytes_per_step
     sizes = (
-        retiming.bottleneck_bytes_per_step for retiming in run.retimed if all_but_bandwidth(retiming.conditions) == key
+        retiming.bottleneck_bytes_per_step
+        for retiming in run.retimed
+        if key_without_bandwidth(retiming.conditions) == key
     )
     return next((size for size in sizes if size is not None), None)
 

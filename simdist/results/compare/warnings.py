@@ -11,15 +11,15 @@ import numpy as np
 
 from simdist.compat.labels import modernize_label
 from simdist.compat.numerics import infer_revision, list_corrections
-from simdist.machine.numerics_fingerprint import TITLES
-from simdist.results.compare.loss_metrics import Target, loss_curve, reached
+from simdist.machine.numerics_fingerprint import FINGERPRINT_TITLES
+from simdist.results.compare.loss_metrics import Target, loss_curve, value_at_targets
 from simdist.results.compare.methods import Method
-from simdist.results.io.environment import arithmetic_of
+from simdist.results.io.environment import latest_fingerprint
 from simdist.results.io.run_reader import Run
-from simdist.results.io.tuning_file import Tuning, small_study
+from simdist.results.io.tuning_file import TuningRecord, quick_study_name
 
 #: numerics fingerprint entries to compare; the thread count follows from the engine, which the report shows
-_NUMERICS_KEYS = tuple(key for key in TITLES if key != "threads")
+_NUMERICS_KEYS = tuple(key for key in FINGERPRINT_TITLES if key != "threads")
 #: placeholder for a value that an older version did not record
 _UNKNOWN = "not recorded"
 #: number of runs listed by name before "and N more"
@@ -28,7 +28,7 @@ _MAX_NAMES = 6
 _END_FRACTION = 0.98
 
 
-def notices(runs: Sequence[Run], without_result: Sequence[str] = ()) -> list[str]:
+def list_warnings(runs: Sequence[Run], without_result: Sequence[str] = ()) -> list[str]:
     """Return one warning for each reason why some runs are not comparable with the others.
 
     Args:
@@ -39,7 +39,7 @@ def notices(runs: Sequence[Run], without_result: Sequence[str] = ()) -> list[str
     if split := _by_value(trained, lambda run: str(run.environment.get("data_sha256") or _UNKNOWN)[:12]):
         messages.append(f"Trained on different data (data_sha256 {split}): their losses are not comparable.")
     splits = {key: _by_value(trained, partial(_numerics_value, key)) for key in _NUMERICS_KEYS}
-    differences = [f"{TITLES[key]} {split}" for key, split in splits.items() if split]
+    differences = [f"{FINGERPRINT_TITLES[key]} {split}" for key, split in splits.items() if split]
     if differences:
         messages.append(
             f"Computed with different numerics ({'; '.join(differences)}): rounding changes parameters and losses even "
@@ -57,7 +57,7 @@ def notices(runs: Sequence[Run], without_result: Sequence[str] = ()) -> list[str
             f"Resumed with changed user code (environment.json lists the steps and files): {_labels(mixed)}. "
             "No single version of the code reproduces these results."
         )
-    if edited := [run for run in runs if run.changed_since]:
+    if edited := [run for run in runs if run.scenario_edited]:
         messages.append(
             f"scenario.yaml was changed after the run: {_labels(edited)}. The settings shown may not be those used."
         )
@@ -96,7 +96,7 @@ def describe_revisions(runs: Sequence[Run]) -> list[str]:
 
 
 def _numerics_value(key: str, run: Run) -> str:
-    return str(arithmetic_of(run.environment).get(key, "none" if key == "device" else _UNKNOWN))
+    return str(latest_fingerprint(run.environment).get(key, "none" if key == "device" else _UNKNOWN))
 
 
 def _by_value(runs: Sequence[Run], value: Callable[[Run], str]) -> str:
@@ -116,8 +116,8 @@ def _join_names(names: Sequence[str]) -> str:
     return ", ".join(names) if rest <= 1 else f"{', '.join(names[:_MAX_NAMES])} and {rest} more"
 
 
-def cautions(
-    methods: Sequence[Method], shown: Sequence[Method], target: Target, tunings: Sequence[Tuning] = ()
+def list_caveats(
+    methods: Sequence[Method], shown: Sequence[Method], target: Target, tunings: Sequence[TuningRecord] = ()
 ) -> list[str]:
     """Return caveats on the statistics of a comparison, such as few seeds or an unbracketed tuning grid.
 
@@ -127,14 +127,14 @@ def cautions(
         tunings: the tuning results from which the methods' hyperparameters were chosen.
     """
     caveats = []
-    if small := dict.fromkeys(filter(None, (small_study(run.path) for method in methods for run in method.runs))):
+    if small := dict.fromkeys(filter(None, (quick_study_name(run.path) for method in methods for run in method.runs))):
         caveats.append(f"This is the quick form of a study ({', '.join(small)}); the ranking may change at full size.")
-    if single := [modernize_label(label) for tuning in tunings for label in tuning.on_one_seed]:
+    if single := [modernize_label(label) for tuning in tunings for label in tuning.single_seed_methods]:
         caveats.append(
             f"Settings were chosen on one seed ({', '.join(single)}): the intervals do not include tuning "
             "error. Add seeds with tuning.seeds."
         )
-    if open_ends := [f"{method.label} ({', '.join(method.open_ends)})" for method in methods if method.open_ends]:
+    if open_ends := [f"{method.label} ({', '.join(method.grid_edges)})" for method in methods if method.grid_edges]:
         caveats.append(f"Tuned to the edge of the grid, so a better value may lie outside it: {'; '.join(open_ends)}.")
     if early := [method.label for method in shown if _starts_below_target(method, target)]:
         caveats.append(
@@ -172,7 +172,10 @@ def _reached_during_decay(methods: Sequence[Method], target: Target) -> Mapping[
         return fractions
     for method in methods:
         schedule: Any = method.runs[0].scenario.get("lr_schedule") or {}
-        steps = [reached(run.steps, run.steps["step"], np.array([target.loss]), target.kind)[0] for run in method.runs]
+        steps = [
+            value_at_targets(run.steps, run.steps["step"], np.array([target.loss]), target.kind)[0]
+            for run in method.runs
+        ]
         share = float(np.mean(steps)) / int(method.runs[0].scenario.get("steps", 1))
         decays = schedule.get("shape", "constant") != "constant" and schedule.get("final", 0) < 1
         # the first step after the warm-up still uses the full rate

@@ -14,18 +14,18 @@ from matplotlib.colors import to_rgb
 from matplotlib.figure import Figure
 from matplotlib.patches import Patch
 
-from simdist.results.compare.best_method import TargetMap, spans
+from simdist.results.compare.best_method import TargetMap, find_bandwidth_spans
 from simdist.results.compare.comparison import Comparison
 from simdist.results.compare.ranking import Ranking
 from simdist.results.figures.style import (
-    GREY,
+    GRAY,
     LINE_STYLES,
     REFERENCE_LINE,
-    bandwidth_axis,
+    add_legend_above,
+    assign_styles,
     loss_label,
     new_figure,
-    put_above,
-    styles_of,
+    set_bandwidth_axis,
     with_style,
 )
 from simdist.results.io.schemas import Column
@@ -39,26 +39,26 @@ BOX: Any = {"facecolor": "white", "alpha": 0.8, "edgecolor": "none", "pad": 1.5}
 
 
 @with_style
-def best_by_target(comparison: Comparison, found: TargetMap) -> Figure:
+def plot_best_by_target(comparison: Comparison, found: TargetMap) -> Figure:
     """Draw the fastest method by target loss and bandwidth, pale where its lead is not significant."""
     figure, [axes] = new_figure(4.4)
     ranking = found.ranking
-    bandwidth_axis(axes, [found.rates[0], found.rates[-1]])
+    set_bandwidth_axis(axes, [found.rates[0], found.rates[-1]])
     axes.set_xlim(found.rates[0], found.rates[-1])
-    styles = styles_of(comparison)
+    styles = assign_styles(comparison)
     entries = []
     for at, name in enumerate(ranking.names):
-        ahead = ranking.ahead == at
+        ahead = ranking.leader == at
         if not ahead.any():
             continue
-        won, color, hatch = ahead & ranking.decided, styles[name].color, HATCHES[at % len(HATCHES)]
+        won, color, hatch = ahead & ranking.significant, styles[name].color, HATCHES[at % len(HATCHES)]
         _fill_region(axes, found, ahead, _lighten(color, PALE), hatch, FAINT)
-        _fill_region(axes, found, won, _lighten(color, 0.5), hatch, GREY)
+        _fill_region(axes, found, won, _lighten(color, 0.5), hatch, GRAY)
         _label_region(axes, found, ahead, name)
-        shade, edge = (_lighten(color, 0.5), GREY) if won.any() else (_lighten(color, PALE), FAINT)
+        shade, edge = (_lighten(color, 0.5), GRAY) if won.any() else (_lighten(color, PALE), FAINT)
         entries.append((Patch(facecolor=shade, hatch=hatch, edgecolor=edge), name))
     axes.axhline(comparison.target.loss, gid="target", **REFERENCE_LINE)
-    label_style: Any = {"xytext": (4, 0), "textcoords": "offset points", "va": "center", "fontsize": 9, "color": GREY}
+    label_style: Any = {"xytext": (4, 0), "textcoords": "offset points", "va": "center", "fontsize": 9, "color": GRAY}
     axes.annotate(
         f"target\n{comparison.target.text}",
         (1, comparison.target.loss),
@@ -69,37 +69,39 @@ def best_by_target(comparison: Comparison, found: TargetMap) -> Figure:
     axes.set_ylim(found.targets[0], found.targets[-1])
     axes.set_ylabel(f"Target {loss_label(comparison.runs, comparison.target.kind).lower()}")
     entries.append((Patch(facecolor="#f0f0f0", edgecolor=FAINT), "pale: lead not significant"))
-    put_above(figure, entries, handlelength=2.2, handleheight=1.1)
+    add_legend_above(figure, entries, handlelength=2.2, handleheight=1.1)
     return figure
 
 
 @with_style
-def best_by_workers(found: Mapping[int, tuple[Column, Ranking]]) -> Figure:
+def plot_best_by_workers(found: Mapping[int, tuple[Column, Ranking]]) -> Figure:
     """Draw the fastest method by bandwidth, with a row for each worker count."""
     figure, [axes] = new_figure(1.6 + 0.45 * len(found))
     names = dict.fromkeys(name for _, ranking in found.values() for name in ranking.names)
     styles = dict(zip(names, itertools.cycle(zip(LINE_STYLES, HATCHES, strict=True)), strict=False))
-    bandwidth_axis(axes, [float(rate) for rates, _ in found.values() for rate in rates])
+    set_bandwidth_axis(axes, [float(rate) for rates, _ in found.values() for rate in rates])
     left, right = axes.get_xlim()
     for row, (rates, ranking) in enumerate(found.values()):
-        for span in spans(rates, ranking, 0):
+        for span in find_bandwidth_spans(rates, ranking, 0):
             style, hatch = styles.get(span.method, (None, ""))
-            color = _lighten(style.color, 0.5) if style else _lighten(GREY, 0.9)
-            bar_style: Any = {"facecolor": color, "hatch": hatch, "edgecolor": GREY, "linewidth": 0.7}
+            color = _lighten(style.color, 0.5) if style else _lighten(GRAY, 0.9)
+            bar_style: Any = {"facecolor": color, "hatch": hatch, "edgecolor": GRAY, "linewidth": 0.7}
             axes.barh(row, span.high - span.low, left=span.low, height=0.8, **bar_style)
             text = span.method or "no clear winner"
             if len(text) * 0.0145 <= math.log(span.high / span.low) / math.log(right / left):
                 axes.text(math.sqrt(span.low * span.high), row, text, ha="center", va="center", fontsize=9, bbox=BOX)
     axes.set_yticks(range(len(found)), [f"{workers:,} workers" for workers in found])
     axes.grid(False)
-    winners = {span.method for rates, ranking in found.values() for span in spans(rates, ranking, 0)} - {""}
+    winners = {span.method for rates, ranking in found.values() for span in find_bandwidth_spans(rates, ranking, 0)} - {
+        ""
+    }
     entries = [
-        (Patch(facecolor=_lighten(style.color, 0.5), hatch=hatch, edgecolor=GREY), name)
+        (Patch(facecolor=_lighten(style.color, 0.5), hatch=hatch, edgecolor=GRAY), name)
         for name, (style, hatch) in styles.items()
         if name in winners
     ]
     if entries:
-        put_above(figure, entries, handlelength=2.2, handleheight=1.1)
+        add_legend_above(figure, entries, handlelength=2.2, handleheight=1.1)
     return figure
 
 

@@ -10,7 +10,7 @@ from matplotlib.figure import Figure
 
 from simdist.results.compare.comparison import Comparison
 from simdist.results.compare.traffic import get_slow_link_bytes
-from simdist.results.figures.style import bar_names, new_figure, size_label, size_scale, stacked_bars, with_style
+from simdist.results.figures.style import draw_stacked_bars, label_bars, new_figure, size_label, size_scale, with_style
 from simdist.results.io.run_reader import Run
 
 _WORDS = {
@@ -35,17 +35,17 @@ def slow_link_shares(comparison: Comparison, runs: Sequence[Run]) -> dict[Run, f
 
     The result is empty if any fraction is unknown or zero, in which case a logarithmic axis shows totals instead.
     """
-    sizes = {run: get_slow_link_bytes(run, comparison.timed.conditions) for run in runs}
+    sizes = {run: get_slow_link_bytes(run, comparison.timings.conditions) for run in runs}
     shares = {run: size / run.total_bytes_per_step for run, size in sizes.items() if size}
     return shares if len(shares) == len(runs) else {}
 
 
 @with_style
-def bytes_by_purpose(comparison: Comparison) -> Figure:
+def plot_bytes_by_purpose(comparison: Comparison) -> Figure:
     """Draw each method's slow-link bytes above its total, which is stacked by purpose and mesh axis (first seed)."""
     tables = [
         {key: size * run.summary.get("workers", 1) for key, size in run.bytes_by_purpose.items()}
-        for run in comparison.first_seeds.values()
+        for run in comparison.first_runs.values()
     ]
     total = {key: sum(table.get(key, 0.0) for table in tables) for table in tables for key in table}
     keys = sorted((key for key in total if total[key] > 0), key=lambda key: (-total[key], key))
@@ -59,8 +59,8 @@ def bytes_by_purpose(comparison: Comparison) -> Figure:
     if separate:
         bars = axes.barh(np.arange(len(slow)) - 0.19, slow / scale, height=0.36, color="#222222", label="slow links")
         axes.bar_label(bars, [size_label(size) for size in slow], padding=5, fontsize=9, fontweight="bold")
-    stacked_bars(axes, parts, lambda end: size_label(end * scale), **layout)
-    bar_names(axes, [method.label for method in comparison.shown])
+    draw_stacked_bars(axes, parts, lambda end: size_label(end * scale), **layout)
+    label_bars(axes, [method.label for method in comparison.shown])
     key = "\nupper bar: slow links; lower bar: all links" if separate else ""
     axes.set_xlabel(f"Bytes per step, all workers ({unit}){key}")
     figure.legend(loc="outside upper center", ncols=2, handlelength=2.2, handleheight=1.1)

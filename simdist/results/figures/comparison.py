@@ -8,33 +8,33 @@ from dataclasses import dataclass
 
 from matplotlib.figure import Figure
 
-from simdist.results.compare.best_method import target_map, worker_map
-from simdist.results.compare.comparison import MOST, OWN_NETWORK, Comparison
+from simdist.results.compare.best_method import build_target_map, build_worker_map
+from simdist.results.compare.comparison import MAX_SHOWN_METHODS, OWN_NETWORK, Comparison
 from simdist.results.compare.labels import rate_label
-from simdist.results.compare.loss_metrics import averaged
-from simdist.results.figures.best_method import best_by_target, best_by_workers
-from simdist.results.figures.bytes import bytes_by_purpose
-from simdist.results.figures.diagnostics import drift_vs_steps, drifts, has_nu, nu_vs_steps
-from simdist.results.figures.loss import loss_vs_bytes, loss_vs_steps, loss_vs_time
+from simdist.results.compare.loss_metrics import describe_smoothing
+from simdist.results.figures.best_method import plot_best_by_target, plot_best_by_workers
+from simdist.results.figures.bytes import plot_bytes_by_purpose
+from simdist.results.figures.diagnostics import find_drift_columns, has_nu, plot_drift_vs_steps, plot_nu_vs_steps
+from simdist.results.figures.loss import plot_loss_vs_bytes, plot_loss_vs_steps, plot_loss_vs_time
 from simdist.results.figures.network import (
-    seconds_over_bandwidth,
-    time_split,
-    time_vs_bandwidth,
-    utilisation_vs_bandwidth,
+    log_times_by_bandwidth,
+    plot_time_split,
+    plot_time_vs_bandwidth,
+    plot_utilization_vs_bandwidth,
 )
-from simdist.results.figures.pareto import pareto
+from simdist.results.figures.pareto import plot_pareto
 from simdist.results.figures.rank import (
     collect_nu,
     find_rank_sweep,
     has_loss_and_traffic,
-    loss_by_rank,
     nu_bounds,
-    nu_vs_rank,
+    plot_loss_by_rank,
+    plot_nu_vs_rank,
 )
-from simdist.results.figures.style import save
-from simdist.results.summary_tables.utilization import UtilisationTable
+from simdist.results.figures.style import save_figure
+from simdist.results.summary_tables.utilization import UtilizationTable
 
-__all__ = ["DRAWN", "Drawn", "draw_all", "save"]
+__all__ = ["FIGURE_BUILDERS", "ReportFigure", "draw_all", "save_figure"]
 
 _RETIME = "add bandwidths without retraining: simdist retime RUN --over network.bandwidth=10Mbit/s,1Gbit/s"
 _PER_LINK_RATES = "the links have individual rates instead of a single bandwidth"
@@ -43,7 +43,7 @@ _NO_RANKS = "no method was run at several ranks (sweep optimizer.rank or optimiz
 
 
 @dataclass(frozen=True)
-class Drawn:
+class ReportFigure:
     """One figure of a report, or the reason it was omitted. All strings are plain text.
 
     Attributes:
@@ -63,13 +63,13 @@ class Drawn:
     applicable: bool = True
 
 
-def draw_all(comparison: Comparison, used: UtilisationTable | None = None) -> list[Drawn]:
+def draw_all(comparison: Comparison, used: UtilizationTable | None = None) -> list[ReportFigure]:
     """Draw every figure for which the shown methods have data, and give a reason for each omitted one.
 
     Args:
         used: the methods' compute utilization by bandwidth, if computed.
     """
-    *compared, nu, drift = [draw(comparison) for draw in DRAWN.values()]
+    *compared, nu, drift = [draw(comparison) for draw in FIGURE_BUILDERS.values()]
     return [*compared, _utilization(comparison, used), nu, drift]
 
 
@@ -77,23 +77,25 @@ def _describe_curves(comparison: Comparison) -> str:
     several = " Lines are means over seeds; bands are 95% confidence intervals." if comparison.seeds > 1 else ""
     if comparison.target.kind == "validation":
         return f"Validation loss at each evaluation.{several}"
-    return f"Training loss, {averaged(comparison.drawn)} (not every run has a validation curve).{several}"
+    return (
+        f"Training loss, {describe_smoothing(comparison.shown_runs)} (not every run has a validation curve).{several}"
+    )
 
 
-def _loss_vs_steps(comparison: Comparison) -> Drawn:
+def _loss_vs_steps(comparison: Comparison) -> ReportFigure:
     validated = comparison.target.kind == "validation"
-    thin = f"training loss, {averaged(comparison.drawn)}" if validated else "the loss of each step"
-    thin = f" Thin lines: {thin}." if len(comparison.drawn) <= MOST else ""
+    thin = f"training loss, {describe_smoothing(comparison.shown_runs)}" if validated else "the loss of each step"
+    thin = f" Thin lines: {thin}." if len(comparison.shown_runs) <= MAX_SHOWN_METHODS else ""
     caption = f"{_describe_curves(comparison)}{thin} The loss axis may cut off the first 10% of training."
-    return Drawn("loss_vs_steps", "Loss by step", caption, loss_vs_steps(comparison))
+    return ReportFigure("loss_vs_steps", "Loss by step", caption, plot_loss_vs_steps(comparison))
 
 
-def _loss_vs_bytes(comparison: Comparison) -> Drawn:
+def _loss_vs_bytes(comparison: Comparison) -> ReportFigure:
     title = "Loss by bytes sent"
     if silent := _no_traffic_reason(comparison):
-        return Drawn("loss_vs_bytes", title, "", None, silent)
+        return ReportFigure("loss_vs_bytes", title, "", None, silent)
     caption = "Cumulative parameter, gradient and optimizer traffic."
-    return Drawn("loss_vs_bytes", title, caption, loss_vs_bytes(comparison))
+    return ReportFigure("loss_vs_bytes", title, caption, plot_loss_vs_bytes(comparison))
 
 
 def _no_traffic_reason(comparison: Comparison) -> str:
@@ -106,22 +108,22 @@ def _no_traffic_reason(comparison: Comparison) -> str:
     return f"{', '.join(silent)} sent no bytes (one worker?)" if silent else ""
 
 
-def _loss_vs_time(comparison: Comparison) -> Drawn:
-    title, timed = "Loss by simulated time", comparison.timed
-    if not comparison.takes_time:
-        return Drawn("loss_vs_time", title, "", None, "a run took no simulated time")
+def _loss_vs_time(comparison: Comparison) -> ReportFigure:
+    title, timed = "Loss by simulated time", comparison.timings
+    if not comparison.has_simulated_time:
+        return ReportFigure("loss_vs_time", title, "", None, "a run took no simulated time")
     caption = "The same runs, retimed at each bandwidth. Each panel has its own time axis."
     if not timed.steps:
         caption = f"Each run under its own network: {_PER_LINK_RATES}."
-    elif OWN_NETWORK in comparison.places:
+    elif OWN_NETWORK in comparison.panel_networks:
         caption = f"No bandwidth is common to these runs, so each is shown under its own network; {_RETIME}."
-    elif len(comparison.places) == 1:
+    elif len(comparison.panel_networks) == 1:
         caption = f"Only one bandwidth is common to these runs; {_RETIME}."
-    return Drawn("loss_vs_time", title, caption, loss_vs_time(comparison))
+    return ReportFigure("loss_vs_time", title, caption, plot_loss_vs_time(comparison))
 
 
 def _no_bandwidths_reason(comparison: Comparison) -> str:
-    steps = comparison.timed.steps
+    steps = comparison.timings.steps
     if any(len(times) > 1 for times in steps.values()):
         return ""
     if not steps:
@@ -130,16 +132,16 @@ def _no_bandwidths_reason(comparison: Comparison) -> str:
     return f"every run was timed at one bandwidth only ({', '.join(rates)}); {_RETIME}"
 
 
-def _time_vs_bandwidth(comparison: Comparison) -> Drawn:
+def _time_vs_bandwidth(comparison: Comparison) -> ReportFigure:
     target = comparison.target
     title = f"Time to {target.kind} loss {target.text} by bandwidth" if target.exists else "Time to a loss"
-    reached = seconds_over_bandwidth(comparison)
+    reached = log_times_by_bandwidth(comparison)
     reason = _no_bandwidths_reason(comparison)
-    if comparison.timed.steps and not reached:
+    if comparison.timings.steps and not reached:
         aim = f"{target.kind} loss {target.text}"
         reason = f"no method reaches {aim}" if target.exists else f"there is no target loss: {target.rule}"
     if reason:
-        return Drawn("time_vs_bandwidth", title, "", None, reason)
+        return ReportFigure("time_vs_bandwidth", title, "", None, reason)
     caption = "Lower is faster. Vertical gray lines, if any, mark where the fastest method changes (interpolated)."
     if comparison.seeds > 1:
         caption += (
@@ -149,29 +151,29 @@ def _time_vs_bandwidth(comparison: Comparison) -> Drawn:
     missed = [method.label for method in comparison.shown if method.label not in reached]
     if missed:
         caption += f" Not reached by every seed of: {', '.join(missed)}."
-    return Drawn("time_vs_bandwidth", title, caption, time_vs_bandwidth(comparison))
+    return ReportFigure("time_vs_bandwidth", title, caption, plot_time_vs_bandwidth(comparison))
 
 
-def _best_by_target(comparison: Comparison) -> Drawn:
+def _best_by_target(comparison: Comparison) -> ReportFigure:
     title = "Fastest method by target loss and bandwidth"
     if len(comparison.shown) < 2:
-        return Drawn("best_method", title, "", None, "there is only one method", applicable=False)
-    found = target_map(comparison) if comparison.target.exists else None
+        return ReportFigure("best_method", title, "", None, "there is only one method", applicable=False)
+    found = build_target_map(comparison) if comparison.target.exists else None
     if found is None or len(found.targets) < 2:
         why = _no_bandwidths_reason(comparison) or "no loss is reached by all seeds of a method at several bandwidths"
-        return Drawn("best_method", title, "", None, why)
+        return ReportFigure("best_method", title, "", None, why)
     caption = (
         "The crossover bandwidth depends on the target loss. Saturated colors mark a significant lead over every "
         "other method (95%, paired by seed, pointwise); pale colors mark a lead that is not significant."
     )
-    return Drawn("best_method", title, caption, best_by_target(comparison, found))
+    return ReportFigure("best_method", title, caption, plot_best_by_target(comparison, found))
 
 
-def _best_by_workers(comparison: Comparison) -> Drawn:
+def _best_by_workers(comparison: Comparison) -> ReportFigure:
     title = "Fastest method by worker count"
-    found = worker_map(comparison)
+    found = build_worker_map(comparison)
     if found is None:
-        return Drawn(
+        return ReportFigure(
             "best_by_workers",
             title,
             "",
@@ -180,110 +182,114 @@ def _best_by_workers(comparison: Comparison) -> Drawn:
             applicable=False,
         )
     caption = f"Time to {found.target.kind} loss {found.target.text}. A method is named where its lead is significant."
-    return Drawn("best_by_workers", title, caption, best_by_workers(found.rankings))
+    return ReportFigure("best_by_workers", title, caption, plot_best_by_workers(found.rankings))
 
 
-def _pareto(comparison: Comparison) -> Drawn:
+def _pareto(comparison: Comparison) -> ReportFigure:
     title = "Final loss against bytes and time"
     if len(comparison.shown) < 2:
-        return Drawn("pareto", title, "", None, "there is only one method", applicable=False)
-    if reason := _no_traffic_reason(comparison) or ("" if comparison.takes_time else "a run took no simulated time"):
-        return Drawn("pareto", title, "", None, reason)
+        return ReportFigure("pareto", title, "", None, "there is only one method", applicable=False)
+    if reason := _no_traffic_reason(comparison) or (
+        "" if comparison.has_simulated_time else "a run took no simulated time"
+    ):
+        return ReportFigure("pareto", title, "", None, reason)
     if not any(math.isfinite(sum(losses.values())) for losses in comparison.final_losses.values()):
-        return Drawn("pareto", title, "", None, "no method has a final loss")
+        return ReportFigure("pareto", title, "", None, "no method has a final loss")
     caption = "Costs cover the whole run; lower left is better. The gray line is the Pareto front."
-    return Drawn("pareto", title, caption, pareto(comparison))
+    return ReportFigure("pareto", title, caption, plot_pareto(comparison))
 
 
-def _bytes(comparison: Comparison) -> Drawn:
+def _bytes(comparison: Comparison) -> ReportFigure:
     title = "Bytes per step by purpose"
-    runs = [*comparison.first_seeds.values()]
+    runs = [*comparison.first_runs.values()]
     if not all((run.path / "ledger.parquet").exists() for run in runs):
-        return Drawn("bytes_by_purpose", title, "", None, "a run has no ledger.parquet")
+        return ReportFigure("bytes_by_purpose", title, "", None, "a run has no ledger.parquet")
     if not any(sum(run.bytes_by_purpose.values()) > 0 for run in runs):
-        return Drawn("bytes_by_purpose", title, "", None, "no run sent any bytes (one worker?)")
+        return ReportFigure("bytes_by_purpose", title, "", None, "no run sent any bytes (one worker?)")
     caption = "Mean over steps, summed over workers. The mesh axis that carries the traffic is in parentheses."
-    return Drawn("bytes_by_purpose", title, caption, bytes_by_purpose(comparison))
+    return ReportFigure("bytes_by_purpose", title, caption, plot_bytes_by_purpose(comparison))
 
 
-def _time_split(comparison: Comparison) -> Drawn:
+def _time_split(comparison: Comparison) -> ReportFigure:
     title = "Step time breakdown"
-    if not comparison.takes_time:
-        return Drawn("time_split", title, "", None, "a run took no simulated time")
+    if not comparison.has_simulated_time:
+        return ReportFigure("time_split", title, "", None, "a run took no simulated time")
     caption = "Mean over steps and workers. Overlapped time is compute that hides communication."
-    shown = comparison.first_seeds
+    shown = comparison.first_runs
     if unknown := [label for label, run in shown.items() if math.isnan(run.mean_seconds("hidden_comm_seconds"))]:
         caption += f" Overlap was not measured for {', '.join(unknown)}."
-    return Drawn("time_split", title, caption, time_split(comparison))
+    return ReportFigure("time_split", title, caption, plot_time_split(comparison))
 
 
-def _utilization(comparison: Comparison, used: UtilisationTable | None) -> Drawn:
+def _utilization(comparison: Comparison, used: UtilizationTable | None) -> ReportFigure:
     title = "Compute utilization: share of time in forward and backward passes"
-    if used is None or not used.over_bandwidth:
+    if used is None or not used.bandwidth_rows:
         reason = "utilization was not computed; simdist report does so for synchronous runs with a single bandwidth"
-        return Drawn("computing_vs_bandwidth", title, "", None, reason, applicable=used is not None)
+        return ReportFigure("computing_vs_bandwidth", title, "", None, reason, applicable=used is not None)
     caption = (
         "The remaining time is exposed communication, optimizer compute and compression. "
         "Only the bandwidth varies; each method keeps its other network settings."
     )
-    curves = {row.label: row.shares for row in used.over_bandwidth}
-    return Drawn("computing_vs_bandwidth", title, caption, utilisation_vs_bandwidth(comparison, curves))
+    curves = {row.label: row.shares for row in used.bandwidth_rows}
+    return ReportFigure("computing_vs_bandwidth", title, caption, plot_utilization_vs_bandwidth(comparison, curves))
 
 
-def _nu(comparison: Comparison) -> Drawn:
+def _nu(comparison: Comparison) -> ReportFigure:
     title = "ν: spectral norm of the update direction"
-    if not any(map(has_nu, comparison.first_seeds.values())):
-        low_rank = any("rank_fraction" in run.scenario.get("optimizer", {}) for run in comparison.drawn)
-        return Drawn("nu_vs_steps", title, "", None, _NO_NU, applicable=low_rank)
+    if not any(map(has_nu, comparison.first_runs.values())):
+        low_rank = any("rank_fraction" in run.scenario.get("optimizer", {}) for run in comparison.shown_runs)
+        return ReportFigure("nu_vs_steps", title, "", None, _NO_NU, applicable=low_rank)
     caption = "Orthonormal factors give ν = 1; larger values mean that the update overshoots in some direction."
-    return Drawn("nu_vs_steps", title, caption + _first_seed_note(comparison), nu_vs_steps(comparison))
+    return ReportFigure("nu_vs_steps", title, caption + _first_seed_note(comparison), plot_nu_vs_steps(comparison))
 
 
-def _drift(comparison: Comparison) -> Drawn:
+def _drift(comparison: Comparison) -> ReportFigure:
     title = "Drift of local state between workers"
-    if not any(map(drifts, comparison.first_seeds.values())):
-        return Drawn(
+    if not any(map(find_drift_columns, comparison.first_runs.values())):
+        return ReportFigure(
             "drift_vs_steps", title, "", None, "no run logged state that differs between workers", applicable=False
         )
     caption = (
         "Error-feedback residuals and decoupled momentum differ between workers by design. Lines are means over "
         "matrices; at 1, the deviation equals the norm of the mean. If it keeps growing, periodic averaging may help."
     )
-    return Drawn("drift_vs_steps", title, caption + _first_seed_note(comparison), drift_vs_steps(comparison))
+    return ReportFigure(
+        "drift_vs_steps", title, caption + _first_seed_note(comparison), plot_drift_vs_steps(comparison)
+    )
 
 
-def _nu_vs_rank(comparison: Comparison) -> Drawn:
+def _nu_vs_rank(comparison: Comparison) -> ReportFigure:
     title = "Geometric mismatch ν by rank"
     if (sweep := find_rank_sweep(comparison)) is None:
-        return Drawn("nu_vs_rank", title, "", None, _NO_RANKS, applicable=False)
+        return ReportFigure("nu_vs_rank", title, "", None, _NO_RANKS, applicable=False)
     if not collect_nu(sweep):
-        return Drawn("nu_vs_rank", title, "", None, _NO_NU, applicable=sweep.key.startswith("optimizer."))
+        return ReportFigure("nu_vs_rank", title, "", None, _NO_NU, applicable=sweep.key.startswith("optimizer."))
     caption = (
         "ν is the spectral norm of the update direction, pooled over matrices, logged steps and seeds. It is 1 for an "
         "orthonormal right factor and at most √r for unit-norm columns (arXiv 2605.16341)."
     )
     if not nu_bounds(sweep):
         caption += " The bound is not drawn because these runs did not log the rank of each matrix."
-    return Drawn("nu_vs_rank", title, caption, nu_vs_rank(sweep))
+    return ReportFigure("nu_vs_rank", title, caption, plot_nu_vs_rank(sweep))
 
 
-def _loss_by_rank(comparison: Comparison) -> Drawn:
+def _loss_by_rank(comparison: Comparison) -> ReportFigure:
     title = "Final loss against bytes, by rank"
     if (sweep := find_rank_sweep(comparison)) is None:
-        return Drawn("loss_by_rank", title, "", None, _NO_RANKS, applicable=False)
+        return ReportFigure("loss_by_rank", title, "", None, _NO_RANKS, applicable=False)
     missing = [method.label for method in sweep.methods if not has_loss_and_traffic(method)]
     if len(missing) == len(sweep.methods):
-        return Drawn("loss_by_rank", title, "", None, "no rank has both a final loss and traffic (one worker?)")
+        return ReportFigure("loss_by_rank", title, "", None, "no rank has both a final loss and traffic (one worker?)")
     caption = "Each point is one rank; lower left is better."
     if comparison.seeds > 1:
         caption += " Bars are 95% confidence intervals over seeds."
     if missing:
         caption += f" Omitted for lack of a final loss or traffic: {'; '.join(missing)}."
-    return Drawn("loss_by_rank", title, caption, loss_by_rank(comparison, sweep))
+    return ReportFigure("loss_by_rank", title, caption, plot_loss_by_rank(comparison, sweep))
 
 
 #: the figures that need only the runs, in report order
-DRAWN: dict[str, Callable[[Comparison], Drawn]] = {
+FIGURE_BUILDERS: dict[str, Callable[[Comparison], ReportFigure]] = {
     "time_vs_bandwidth": _time_vs_bandwidth,
     "nu_vs_rank": _nu_vs_rank,
     "loss_by_rank": _loss_by_rank,

@@ -7,11 +7,11 @@ from matplotlib.figure import Figure
 
 from simdist.results.compare.comparison import Comparison
 from simdist.results.figures.style import (
-    legend_above,
+    add_line_legend,
+    assign_styles,
     line_styles,
     marker_spacing,
     new_figure,
-    styles_of,
     with_style,
 )
 from simdist.results.io.run_reader import Run
@@ -24,7 +24,7 @@ def has_nu(run: Run) -> bool:
     return nu is not None and bool(np.isfinite(nu).any())
 
 
-def over_matrices(run: Run, name: str) -> tuple[Column, Column, Column, Column]:
+def aggregate_over_matrices(run: Run, name: str) -> tuple[Column, Column, Column, Column]:
     """Return the logged steps and a diagnostic's mean, minimum and maximum over matrices, each [logged steps]."""
     steps, values = run.diagnostics["step"], run.diagnostics[name]
     keep = np.isfinite(values)
@@ -36,44 +36,44 @@ def over_matrices(run: Run, name: str) -> tuple[Column, Column, Column, Column]:
 
 
 @with_style
-def nu_vs_steps(comparison: Comparison) -> Figure:
+def plot_nu_vs_steps(comparison: Comparison) -> Figure:
     """Draw nu, the spectral norm of the update direction, by step: the mean over matrices with a min-max band."""
-    styles = styles_of(comparison)
+    styles = assign_styles(comparison)
     figure, [axes] = new_figure(3.7)
-    shown = {label: run for label, run in comparison.first_seeds.items() if has_nu(run)}
+    shown = {label: run for label, run in comparison.first_runs.items() if has_nu(run)}
     for label, run in shown.items():
-        at, mean, low, high = over_matrices(run, "nu")
+        at, mean, low, high = aggregate_over_matrices(run, "nu")
         style = styles[label]
         axes.fill_between(at, low, high, color=style.color, alpha=0.18, linewidth=0)
         axes.plot(at, mean, label=label, markevery=marker_spacing(len(at)), **style.keywords())
     axes.set_xlabel("Optimizer steps")
     axes.set_ylabel("ν: spectral norm of the update\n(mean over matrices; band: min to max)")
-    legend_above(figure, {label: styles[label] for label in shown})
+    add_line_legend(figure, {label: styles[label] for label in shown})
     return figure
 
 
-def drifts(run: Run) -> list[str]:
+def find_drift_columns(run: Run) -> list[str]:
     """Return the names of the drift columns that have a finite, nonzero value."""
     found = {name: values for name, values in run.diagnostics.items() if name.endswith("_drift")}
     return [name for name, values in found.items() if bool((np.isfinite(values) & (values > 0)).any())]
 
 
 @with_style
-def drift_vs_steps(comparison: Comparison) -> Figure:
+def plot_drift_vs_steps(comparison: Comparison) -> Figure:
     """Draw the relative deviation of local state (error feedback, decoupled momentum) from its mean over workers."""
-    found = [(label, run, name) for label, run in comparison.first_seeds.items() for name in drifts(run)]
+    found = [(label, run, name) for label, run in comparison.first_runs.items() for name in find_drift_columns(run)]
     several = len({label for label, _, _ in found}) < len(found)
     shown = {
         f"{label}: {name.removesuffix('_drift').replace('_', ' ')}" if several else label: (run, name)
         for label, run, name in found
     }
-    styles = line_styles([*shown]) if several else styles_of(comparison)
+    styles = line_styles([*shown]) if several else assign_styles(comparison)
     figure, [axes] = new_figure(3.7)
     for label, (run, name) in shown.items():
-        at, mean, _, _ = over_matrices(run, name)
+        at, mean, _, _ = aggregate_over_matrices(run, name)
         axes.plot(at, mean, label=label, markevery=marker_spacing(len(at)), **styles[label].keywords())
     axes.set_xlabel("Optimizer steps")
     axes.set_ylabel("Relative deviation of local state\nfrom the mean over workers")
     axes.set_ylim(bottom=0)
-    legend_above(figure, {label: styles[label] for label in shown})
+    add_line_legend(figure, {label: styles[label] for label in shown})
     return figure

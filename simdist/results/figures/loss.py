@@ -12,68 +12,67 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 
-from simdist.results.compare.comparison import MOST, OWN_NETWORK, Comparison
-from simdist.results.compare.confidence_intervals import Interval, over_first
-from simdist.results.compare.loss_metrics import LossKind, averaged, loss_curve, smooth
-from simdist.results.compare.loss_metrics import smoothing_window as window_of
+from simdist.results.compare.comparison import MAX_SHOWN_METHODS, OWN_NETWORK, Comparison
+from simdist.results.compare.confidence_intervals import Interval, mean_over_seeds
+from simdist.results.compare.loss_metrics import LossKind, describe_smoothing, loss_curve, smooth, smoothing_window
 from simdist.results.compare.methods import Method
 from simdist.results.compare.traffic import accumulate_slow_link_bytes
 from simdist.results.figures.bytes import slow_link_shares
 from simdist.results.figures.style import (
-    GREY,
-    faintness,
-    legend_above,
-    linear_ticks,
-    log_ticks,
+    GRAY,
+    add_line_legend,
+    assign_styles,
+    band_opacity,
     loss_label,
     marker_spacing,
     new_figure,
     plain_number,
+    set_linear_ticks,
+    set_log_ticks,
     size_label,
-    styles_of,
     with_style,
 )
-from simdist.results.io.run_reader import Run, Steps
+from simdist.results.io.run_reader import Run, StepColumns
 from simdist.results.io.schemas import Column
 
 #: extracts a curve's x values from the step columns
-Over = Callable[[Steps], Column]
+XValuesFn = Callable[[StepColumns], Column]
 
 
 @with_style
-def loss_vs_steps(comparison: Comparison) -> Figure:
+def plot_loss_vs_steps(comparison: Comparison) -> Figure:
     """Draw the compared loss against steps as bold lines, with each run's training loss as a faint line."""
     kind = comparison.target.kind
     figure, [axes] = new_figure(3.9)
-    styles = styles_of(comparison)
+    styles = assign_styles(comparison)
     # with many runs, the faint lines would obscure the bold ones
-    thin_ones = comparison.drawn if len(comparison.drawn) <= MOST else []
+    thin_ones = comparison.shown_runs if len(comparison.shown_runs) <= MAX_SHOWN_METHODS else []
     for method in comparison.shown:
-        for run in (run for run in method.curves if run in thin_ones):
+        for run in (run for run in method.averaged_runs if run in thin_ones):
             train = run.steps["train_loss"]
             # smooth the faint line too, or its noise would obscure the validation curve
-            faint = smooth(train, window_of(len(train))) if kind == "validation" else train
+            faint = smooth(train, smoothing_window(len(train))) if kind == "validation" else train
             axes.plot(run.steps["step"], faint, color=styles[method.label].color, linewidth=0.7, alpha=0.3, zorder=1)
-    own = {run: run.steps for run in comparison.drawn}
+    own = {run: run.steps for run in comparison.shown_runs}
     _draw_curves(axes, comparison, own, lambda steps: steps["step"])
     axes.set_ylim(*loss_limits([*own.values()], kind))
     axes.set_xlim(left=0)
     axes.set_xlabel("Optimizer steps")
     axes.set_ylabel(loss_label(comparison.runs, kind))
-    thin = Line2D([], [], color=GREY, linewidth=0.8, alpha=0.7)
-    averages = averaged(comparison.drawn)
+    thin = Line2D([], [], color=GRAY, linewidth=0.8, alpha=0.7)
+    averages = describe_smoothing(comparison.shown_runs)
     meaning = f"thin: training loss, {averages}" if kind == "validation" else f"thin: each step, bold: {averages}"
-    legend_above(figure, styles, [(thin, meaning)] if thin_ones else [])
+    add_line_legend(figure, styles, [(thin, meaning)] if thin_ones else [])
     return figure
 
 
 @with_style
-def loss_vs_bytes(comparison: Comparison) -> Figure:
+def plot_loss_vs_bytes(comparison: Comparison) -> Figure:
     """Draw loss against cumulative slow-link bytes, or against total bytes if those are unknown."""
     kind = comparison.target.kind
-    shares = slow_link_shares(comparison, comparison.drawn)
-    slow = {run: accumulate_slow_link_bytes(run, comparison.timed.conditions) for run in shares}
-    own = {run: {**run.steps, "sent": slow.get(run, run.steps["sent_bytes_total"])} for run in comparison.drawn}
+    shares = slow_link_shares(comparison, comparison.shown_runs)
+    slow = {run: accumulate_slow_link_bytes(run, comparison.timings.conditions) for run in shares}
+    own = {run: {**run.steps, "sent": slow.get(run, run.steps["sent_bytes_total"])} for run in comparison.shown_runs}
     figure, [axes] = new_figure(3.9)
     _draw_curves(axes, comparison, own, itemgetter("sent"))
     limits = loss_limits([*own.values()], kind)
@@ -81,25 +80,25 @@ def loss_vs_bytes(comparison: Comparison) -> Figure:
     low, high = _x_limits([*own.values()], kind, itemgetter("sent"), limits[1])
     axes.set_xscale("log")
     axes.set_xlim(low, high)
-    log_ticks(axes.xaxis, low, high, size_label)
+    set_log_ticks(axes.xaxis, low, high, size_label)
     axes.set_xlabel(f"{'Slow-link' if shares else 'Total'} bytes sent, all workers (log scale)")
     axes.set_ylabel(loss_label(comparison.runs, kind))
-    legend_above(figure, styles_of(comparison))
+    add_line_legend(figure, assign_styles(comparison))
     return figure
 
 
 @with_style
-def loss_vs_time(comparison: Comparison) -> Figure:
+def plot_loss_vs_time(comparison: Comparison) -> Figure:
     """Draw the compared loss against simulated time, with panels for the lowest, middle and highest bandwidth.
 
     If the runs share no bandwidth, a single panel shows each run on its own network. The time axes are logarithmic if
     the slowest run takes more than four times as long as the fastest.
     """
-    kind, panels = comparison.target.kind, comparison.places
+    kind, panels = comparison.target.kind, comparison.panel_networks
     figure, all_axes = new_figure(3.5 if len(panels) > 1 else 3.9, len(panels))
     ends = [[steps["simulated_seconds"][-1] for steps in panel.values()] for panel in panels.values()]
     logarithmic = any(min(panel) > 0 and max(panel) > 4 * min(panel) for panel in ends)
-    limits = loss_limits([run.steps for run in comparison.drawn], kind)
+    limits = loss_limits([run.steps for run in comparison.shown_runs], kind)
     for axes, (title, panel) in zip(all_axes, panels.items(), strict=True):
         _draw_curves(axes, comparison, panel, _seconds)
         axes.set_title("Each run under its own network" if title == OWN_NETWORK else title, fontsize=10)
@@ -107,18 +106,18 @@ def loss_vs_time(comparison: Comparison) -> Figure:
         if logarithmic:
             axes.set_xscale("log")
             axes.set_xlim(low, high)
-            log_ticks(axes.xaxis, low, high, plain_number, most=9 // len(panels) + 1)
+            set_log_ticks(axes.xaxis, low, high, plain_number, most=9 // len(panels) + 1)
         else:
             axes.set_xlim(0, high)
-            linear_ticks(axes.xaxis, 9 // len(panels) + 1)
+            set_linear_ticks(axes.xaxis, 9 // len(panels) + 1)
     all_axes[0].set_ylim(*limits)
     all_axes[0].set_ylabel(loss_label(comparison.runs, kind))
     figure.supxlabel("Simulated time (seconds, log scale)" if logarithmic else "Simulated time (seconds)", fontsize=10)
-    legend_above(figure, styles_of(comparison))
+    add_line_legend(figure, assign_styles(comparison))
     return figure
 
 
-def loss_limits(steps: Sequence[Steps], kind: LossKind) -> tuple[float, float]:
+def loss_limits(steps: Sequence[StepColumns], kind: LossKind) -> tuple[float, float]:
     """Return y-axis limits that focus on the loss range in which the runs differ.
 
     The first 10% of training may be cut off, and so may a diverging run, which would flatten all other curves.
@@ -142,30 +141,32 @@ def loss_limits(steps: Sequence[Steps], kind: LossKind) -> tuple[float, float]:
     return lowest - 0.05 * extent, top + 0.05 * extent
 
 
-def curve(method: Method, tables: Mapping[Run, Steps], kind: LossKind, x: Over) -> tuple[Column, Interval[Column]]:
+def mean_loss_curve(
+    method: Method, tables: Mapping[Run, StepColumns], kind: LossKind, x: XValuesFn
+) -> tuple[Column, Interval[Column]]:
     """Return a method's x values and losses, each [points], averaged over seeds at the steps that all measured."""
     per_seed = []
-    for run in method.curves:
+    for run in method.averaged_runs:
         rows, losses = loss_curve(tables[run], kind)
         per_seed.append((tables[run]["step"][rows], x(tables[run])[rows], losses))
     common = reduce(np.intersect1d, [steps for steps, _, _ in per_seed])
     masks = [np.isin(steps, common) for steps, _, _ in per_seed]
     xs = np.mean([values[keep] for keep, (_, values, _) in zip(masks, per_seed, strict=True)], axis=0)
-    return xs, over_first([losses[keep] for keep, (_, _, losses) in zip(masks, per_seed, strict=True)])
+    return xs, mean_over_seeds([losses[keep] for keep, (_, _, losses) in zip(masks, per_seed, strict=True)])
 
 
-def _seconds(steps: Steps) -> Column:
+def _seconds(steps: StepColumns) -> Column:
     return steps["simulated_seconds"]
 
 
-def _draw_curves(axes: Axes, comparison: Comparison, tables: Mapping[Run, Steps], x: Over) -> None:
-    for label, style in styles_of(comparison).items():
+def _draw_curves(axes: Axes, comparison: Comparison, tables: Mapping[Run, StepColumns], x: XValuesFn) -> None:
+    for label, style in assign_styles(comparison).items():
         method = next(method for method in comparison.shown if method.label == label)
-        xs, losses = curve(method, tables, comparison.target.kind, x)
+        xs, losses = mean_loss_curve(method, tables, comparison.target.kind, x)
         if losses.count > 1:
             band_style: Any = {
                 "color": style.color,
-                "alpha": faintness(len(comparison.shown)),
+                "alpha": band_opacity(len(comparison.shown)),
                 "linewidth": 0,
                 "zorder": 2,
             }
@@ -174,7 +175,7 @@ def _draw_curves(axes: Axes, comparison: Comparison, tables: Mapping[Run, Steps]
         axes.plot(xs, losses.mean, label=label, markevery=spacing, zorder=3, **style.keywords())
 
 
-def _x_limits(tables: Sequence[Steps], kind: LossKind, x: Over, top: float) -> tuple[float, float]:
+def _x_limits(tables: Sequence[StepColumns], kind: LossKind, x: XValuesFn, top: float) -> tuple[float, float]:
     """Return limits for a log x-axis, from the first point with a loss below ``top`` to the longest curve's end."""
     starts, ends = [], []
     for steps in tables:

@@ -7,11 +7,11 @@ from typing import NamedTuple
 
 from matplotlib.figure import Figure
 
-from simdist.results.figures.style import BAR_STYLES, GREY, new_figure, with_style
+from simdist.results.figures.style import BAR_STYLES, GRAY, new_figure, with_style
 from simdist.units import format_size
 
 
-class Fullness(NamedTuple):
+class MemoryInterval(NamedTuple):
     """The memory in use during one time interval of a step.
 
     Attributes:
@@ -25,7 +25,7 @@ class Fullness(NamedTuple):
 
 
 @with_style
-def memory_over_step(course: Sequence[Fullness], reserved: float, device: float | None, name: str) -> Figure:
+def plot_memory_over_step(course: Sequence[MemoryInterval], reserved: float, device: float | None, name: str) -> Figure:
     """Draw memory use over one step as a stacked area chart by category.
 
     Args:
@@ -40,7 +40,7 @@ def memory_over_step(course: Sequence[Fullness], reserved: float, device: float 
     kinds = [kind for kind in styles if any(interval.sizes[kind] for interval in course)]
     layers = [[interval.sizes[kind] / 1e9 for interval in course for _ in (0, 1)] for kind in kinds]
     figure, (axes,) = new_figure(3.4)
-    areas = axes.stackplot(seconds, layers, edgecolor=GREY, linewidth=0.4)
+    areas = axes.stackplot(seconds, layers, edgecolor=GRAY, linewidth=0.4)
     for area, kind in zip(areas, kinds, strict=True):
         area.set(facecolor=styles[kind][0], hatch=styles[kind][1])
     peak = max(course, key=lambda interval: sum(interval.sizes.values()))

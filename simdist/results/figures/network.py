@@ -11,37 +11,37 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.ticker import FuncFormatter
 
-from simdist.results.compare.best_method import Span, spans, target_map
+from simdist.results.compare.best_method import BandwidthSpan, build_target_map, find_bandwidth_spans
 from simdist.results.compare.comparison import Comparison
-from simdist.results.compare.confidence_intervals import Interval, over_first
+from simdist.results.compare.confidence_intervals import Interval, mean_over_seeds
 from simdist.results.compare.labels import rate_label
-from simdist.results.compare.ranking import crossovers
-from simdist.results.compare.timings import log_seconds
+from simdist.results.compare.ranking import find_crossovers
+from simdist.results.compare.timings import log_seconds_to_targets
 from simdist.results.figures.style import (
     REFERENCE_LINE,
     LineStyle,
-    bandwidth_axis,
-    bar_names,
-    legend_above,
-    log_ticks,
+    add_line_legend,
+    assign_styles,
+    draw_stacked_bars,
+    label_bars,
     new_figure,
     plain_number,
-    stacked_bars,
-    styles_of,
+    set_bandwidth_axis,
+    set_log_ticks,
     with_style,
 )
-from simdist.results.io.run_reader import Run, bandwidth_of
+from simdist.results.io.run_reader import Run, get_bandwidth
 from simdist.results.io.schemas import Column
 
 #: width of a marker and minimum spacing of vertical labels, as fractions of the axes' width
-MARK, APART = 0.022, 0.04
+MARKER_WIDTH, LABEL_SPACING = 0.022, 0.04
 
 
 @with_style
-def time_vs_bandwidth(comparison: Comparison) -> Figure:
+def plot_time_vs_bandwidth(comparison: Comparison) -> Figure:
     """Draw the simulated time to the target loss against bandwidth (log-log), and mark the fastest methods."""
-    times = seconds_over_bandwidth(comparison)
-    styles = {label: style for label, style in styles_of(comparison).items() if label in times}
+    times = log_times_by_bandwidth(comparison)
+    styles = {label: style for label, style in assign_styles(comparison).items() if label in times}
     figure, [axes] = new_figure(4.3)
     for at, (label, (rates, logs)) in enumerate(times.items()):
         axes.plot(rates, np.exp(logs.mean), label=label, **styles[label].keywords())
@@ -49,7 +49,7 @@ def time_vs_bandwidth(comparison: Comparison) -> Figure:
             offset = (max(rates) / min(rates)) ** (0.006 * (at - (len(times) - 1) / 2))
             bar: Any = {"color": styles[label].color, "linewidth": 1.1, "alpha": 0.8, "zorder": 1.5}
             axes.vlines(rates * offset, np.exp(logs.low), np.exp(logs.high), **bar)
-    bandwidth_axis(axes, [rate for rates, _ in times.values() for rate in rates])
+    set_bandwidth_axis(axes, [rate for rates, _ in times.values() for rate in rates])
     means = np.concatenate([logs.mean for _, logs in times.values()])
     ends = np.concatenate([end for _, logs in times.values() for end in (logs.low, logs.high)])
     # very long error bars may be clipped
@@ -58,38 +58,38 @@ def time_vs_bandwidth(comparison: Comparison) -> Figure:
     low, high = float(every.min() / margin), float(every.max() * margin)
     axes.set_yscale("log")
     axes.set_ylim(low, high)
-    log_ticks(axes.yaxis, low, high, plain_number)
+    set_log_ticks(axes.yaxis, low, high, plain_number)
     axes.set_ylabel(f"Simulated seconds to {comparison.target.kind} loss {comparison.target.text}\n(log scale)")
-    if (found := target_map(comparison, np.array([comparison.target.loss]))) is not None:
+    if (found := build_target_map(comparison, np.array([comparison.target.loss]))) is not None:
         if comparison.seeds > 1:  # significance needs several seeds
-            _label_fastest(axes, spans(found.rates, found.ranking, 0), styles_of(comparison))
+            _label_fastest(axes, find_bandwidth_spans(found.rates, found.ranking, 0), assign_styles(comparison))
         _mark_crossovers(axes, times)
-    legend_above(figure, styles)
+    add_line_legend(figure, styles)
     return figure
 
 
-def seconds_over_bandwidth(comparison: Comparison) -> dict[str, tuple[Column, Interval[Column]]]:
+def log_times_by_bandwidth(comparison: Comparison) -> dict[str, tuple[Column, Interval[Column]]]:
     """Return (bandwidths, log seconds to the target) for each method that reaches the target with every seed."""
     times = {}
     for method in comparison.shown:
-        tables = [comparison.timed.steps.get(run, {}) for run in method.runs]
+        tables = [comparison.timings.steps.get(run, {}) for run in method.runs]
         rates = sorted(set.intersection(*map(set, tables)))
         if not (rates and comparison.target.exists):
             continue
         under = [{run: table[rate] for run, table in zip(method.runs, tables, strict=True)} for rate in rates]
         target = np.array([comparison.target.loss])
-        [by_seed] = log_seconds([method], target, under, comparison.target.kind).values()
-        logs = over_first([one[0] for one in by_seed.values()])
+        [by_seed] = log_seconds_to_targets([method], target, under, comparison.target.kind).values()
+        logs = mean_over_seeds([one[0] for one in by_seed.values()])
         if np.isfinite(logs.mean).all():
             times[method.label] = np.array(rates), logs
     return times
 
 
-def _label_fastest(axes: Axes, found: Sequence[Span], styles: Mapping[str, LineStyle]) -> None:
+def _label_fastest(axes: Axes, found: Sequence[BandwidthSpan], styles: Mapping[str, LineStyle]) -> None:
     """Label each bandwidth range with its fastest methods, using markers where the names do not fit."""
     left, right = axes.get_xlim()
     for span in found:
-        shade = "#d0d0d0" if span.method else "#e6e6e6" if span.first else "#f6f6f6"
+        shade = "#d0d0d0" if span.method else "#e6e6e6" if span.candidates else "#f6f6f6"
         place = {"ymin": 1.015, "ymax": 1.085}
         strip = axes.axvspan(span.low, span.high, **place, facecolor=shade, edgecolor="white", gid="winner")
         strip.set_clip_on(False)
@@ -97,17 +97,17 @@ def _label_fastest(axes: Axes, found: Sequence[Span], styles: Mapping[str, LineS
         texts = (
             (f"{span.method} is fastest", span.method)
             if span.method
-            else (" or ".join(span.first) or "no clear winner",)
+            else (" or ".join(span.candidates) or "no clear winner",)
         )
         # a character is about 1/70 of the axes' width
         text = next((text for text in texts if len(text) * 0.0145 <= width), "")
         middle = math.sqrt(span.low * span.high)
         look: Any = {"ha": "center", "va": "center", "fontsize": 9, "style": "normal" if span.method else "italic"}
         axes.text(middle, 1.047, text, transform=axes.get_xaxis_transform(), **look)
-        if text or len(span.first) * MARK > width:
+        if text or len(span.candidates) * MARKER_WIDTH > width:
             continue
-        for at, label in enumerate(span.first):
-            rate = middle * (right / left) ** (MARK * (at - (len(span.first) - 1) / 2))
+        for at, label in enumerate(span.candidates):
+            rate = middle * (right / left) ** (MARKER_WIDTH * (at - (len(span.candidates) - 1) / 2))
             mark: Any = {**styles[label].keywords(), "linestyle": "none", "clip_on": False, "gid": "first"}
             axes.plot([rate], [1.047], transform=axes.get_xaxis_transform(), **mark)
 
@@ -120,9 +120,9 @@ def _mark_crossovers(axes: Axes, times: Mapping[str, tuple[Column, Interval[Colu
         for label, (rates, logs) in times.items()
     }
     close: list[list[float]] = []
-    for rate, _, _ in crossovers(means):
+    for rate, _, _ in find_crossovers(means):
         axes.axvline(rate, zorder=0, gid="crossover", **REFERENCE_LINE)
-        if close and _axis_fraction(rate, left, right) - _axis_fraction(close[-1][-1], left, right) < APART:
+        if close and _axis_fraction(rate, left, right) - _axis_fraction(close[-1][-1], left, right) < LABEL_SPACING:
             close[-1].append(rate)
         else:
             close.append([rate])
@@ -148,24 +148,24 @@ def _axis_fraction(rate: float, left: float, right: float) -> float:
 
 
 @with_style
-def utilisation_vs_bandwidth(comparison: Comparison, curves: Mapping[str, Mapping[float, float]]) -> Figure:
+def plot_utilization_vs_bandwidth(comparison: Comparison, curves: Mapping[str, Mapping[float, float]]) -> Figure:
     """Draw compute utilization, the share of time in forward and backward passes, against bandwidth.
 
     Args:
         curves: method label -> bandwidth in bit/s (ascending) -> utilization.
     """
-    styles = styles_of(comparison)
+    styles = assign_styles(comparison)
     figure, [axes] = new_figure(3.7)
     shown = {label: _trim_flat_ends(curve) for label, curve in curves.items()}
     for label, curve in shown.items():
         marks: Any = _marker_indices(list(curve), 10)
         look: Any = {"label": label, "clip_on": False, "markevery": marks, **styles[label].keywords()}
         axes.plot(list(curve), list(curve.values()), **look)
-    bandwidth_axis(axes, [rate for curve in shown.values() for rate in curve])
+    set_bandwidth_axis(axes, [rate for curve in shown.values() for rate in curve])
     axes.set_ylim(0, 1)
     axes.yaxis.set_major_formatter(FuncFormatter(lambda value, _: f"{value:.0%}"))
     axes.set_ylabel("Share of time in forward and backward")
-    legend_above(figure, {label: styles[label] for label in shown})
+    add_line_legend(figure, {label: styles[label] for label in shown})
     return figure
 
 
@@ -186,7 +186,7 @@ def _trim_flat_ends(curve: Mapping[float, float]) -> dict[float, float]:
 
 
 @with_style
-def time_split(comparison: Comparison) -> Figure:
+def plot_time_split(comparison: Comparison) -> Figure:
     """Draw each method's mean step time on its own network, split into compute, overlap and exposed communication."""
     figure, [axes] = new_figure(1.5 + 0.42 * len(comparison.shown))
     busy, exposed, hidden = (
@@ -202,15 +202,17 @@ def time_split(comparison: Comparison) -> Figure:
         "overlapped": hidden,
         "exposed communication": exposed,
     }
-    stacked_bars(axes, {title: values / scale for title, values in parts.items()}, lambda end: f"{end:.3g} {unit}")
-    networks = {label: _describe_bandwidth(run) for label, run in comparison.first_seeds.items()}
+    draw_stacked_bars(axes, {title: values / scale for title, values in parts.items()}, lambda end: f"{end:.3g} {unit}")
+    networks = {label: _describe_bandwidth(run) for label, run in comparison.first_runs.items()}
     first, *others = dict.fromkeys(networks.values())
-    bar_names(axes, [f"{label}, {rate}" if others and rate not in label else label for label, rate in networks.items()])
+    label_bars(
+        axes, [f"{label}, {rate}" if others and rate not in label else label for label, rate in networks.items()]
+    )
     axes.set_xlabel(f"Simulated time per step ({unit})" + ("" if others else f" at {first}"))
     figure.legend(loc="outside upper center", ncols=3, handlelength=2.2, handleheight=1.1)
     return figure
 
 
 def _describe_bandwidth(run: Run) -> str:
-    rate = bandwidth_of(run.conditions)
+    rate = get_bandwidth(run.conditions)
     return "per-link bandwidths" if rate is None else rate_label(rate)

@@ -9,18 +9,18 @@ import numpy as np
 from matplotlib.figure import Figure
 
 from simdist.results.compare.comparison import Comparison
-from simdist.results.compare.confidence_intervals import interval
+from simdist.results.compare.confidence_intervals import mean_interval
 from simdist.results.compare.methods import Method
 from simdist.results.figures.bytes import slow_link_shares
 from simdist.results.figures.diagnostics import has_nu
 from simdist.results.figures.series import OrderedSweep, find_sweep
 from simdist.results.figures.style import (
     REFERENCE_LINE,
-    legend_above,
+    add_line_legend,
     line_styles,
-    log_ticks,
     loss_label,
     new_figure,
+    set_log_ticks,
     size_label,
     with_style,
 )
@@ -37,7 +37,7 @@ def collect_nu(sweep: OrderedSweep) -> dict[str, dict[float, Column]]:
     found: dict[str, dict[float, Column]] = {}
     for name, points in sweep.series.items():
         for rank, method in points.items():
-            if logged := [run.diagnostics["nu"] for run in method.curves if has_nu(run)]:
+            if logged := [run.diagnostics["nu"] for run in method.averaged_runs if has_nu(run)]:
                 values = np.concatenate(logged)
                 found.setdefault(name, {})[rank] = values[np.isfinite(values)]
     return found
@@ -48,7 +48,7 @@ def nu_bounds(sweep: OrderedSweep) -> dict[float, float]:
     bounds: dict[float, float] = {}
     for points in sweep.series.values():
         for value, method in points.items():
-            for run in filter(has_nu, method.curves):
+            for run in filter(has_nu, method.averaged_runs):
                 configured = [run.scenario["optimizer"].get("rank") or 0]
                 if rank := np.nanmax(run.diagnostics.get("rank", configured)):
                     bounds[value] = max(bounds.get(value, 0.0), math.sqrt(rank))
@@ -56,7 +56,7 @@ def nu_bounds(sweep: OrderedSweep) -> dict[float, float]:
 
 
 @with_style
-def nu_vs_rank(sweep: OrderedSweep) -> Figure:
+def plot_nu_vs_rank(sweep: OrderedSweep) -> Figure:
     """Draw the mean and range of nu against rank, with the sqrt(r) bound for unit-norm columns."""
     figure, [axes] = new_figure(3.7)
     styles, measured = line_styles([*sweep.series]), collect_nu(sweep)
@@ -71,17 +71,17 @@ def nu_vs_rank(sweep: OrderedSweep) -> Figure:
     axes.minorticks_off()
     axes.set_xlabel("Rank r (log scale)")
     axes.set_ylabel("Geometric mismatch ν\n(mean; band: min to max)")
-    legend_above(figure, {name: styles[name] for name in measured}, [(line, "upper bound √r") for line in lines])
+    add_line_legend(figure, {name: styles[name] for name in measured}, [(line, "upper bound √r") for line in lines])
     return figure
 
 
 def has_loss_and_traffic(method: Method) -> bool:
     """Return whether a method has a finite final loss and can be placed on a logarithmic byte axis."""
-    return math.isfinite(method.settings[0].loss) and all(run.total_bytes_per_step > 0 for run in method.curves)
+    return math.isfinite(method.settings[0].loss) and all(run.total_bytes_per_step > 0 for run in method.averaged_runs)
 
 
 @with_style
-def loss_by_rank(comparison: Comparison, sweep: OrderedSweep) -> Figure:
+def plot_loss_by_rank(comparison: Comparison, sweep: OrderedSweep) -> Figure:
     """Draw final loss against slow-link bytes per step: a line per series, and a point per method outside the sweep."""
     figure, [axes] = new_figure(3.9)
     lines = {
@@ -97,15 +97,15 @@ def loss_by_rank(comparison: Comparison, sweep: OrderedSweep) -> Figure:
     }
     lines = {name: line for name, line in lines.items() if line}
     shares = slow_link_shares(
-        comparison, [run for line in lines.values() for method in line.values() for run in method.curves]
+        comparison, [run for line in lines.values() for method in line.values() for run in method.averaged_runs]
     )
     heights: dict[tuple[str, float], float] = {}
     for name, line in lines.items():
         sizes = [
-            float(np.mean([run.total_bytes_per_step * shares.get(run, 1.0) for run in method.curves]))
+            float(np.mean([run.total_bytes_per_step * shares.get(run, 1.0) for run in method.averaged_runs]))
             for method in line.values()
         ]
-        losses = [interval([*method.settings[0].losses.values()]) for method in line.values()]
+        losses = [mean_interval([*method.settings[0].losses.values()]) for method in line.values()]
         axes.plot(sizes, [loss.mean for loss in losses], label=name, **styles[name].keywords())
         for text, size, loss in zip(line, sizes, losses, strict=True):
             if loss.count > 1:
@@ -120,10 +120,10 @@ def loss_by_rank(comparison: Comparison, sweep: OrderedSweep) -> Figure:
         axes.annotate(text, (size, height), **offset)
     axes.set_xscale("log")
     axes.margins(0.12)
-    log_ticks(axes.xaxis, *axes.get_xlim(), size_label)
+    set_log_ticks(axes.xaxis, *axes.get_xlim(), size_label)
     axes.set_xlabel(f"{'Slow-link' if shares else 'Total'} bytes per step, all workers (log scale)")
     axes.set_ylabel(f"Final {loss_label(comparison.runs, comparison.final_kind).lower()}")
-    legend_above(figure, {name: styles[name] for name in lines})
+    add_line_legend(figure, {name: styles[name] for name in lines})
     return figure
 
 

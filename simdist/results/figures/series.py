@@ -7,10 +7,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from simdist.results.compare.grouping import places
-from simdist.results.compare.labels import said, settings_that_differ
+from simdist.results.compare.grouping import identify_runs
+from simdist.results.compare.labels import find_differing_settings, format_setting
 from simdist.results.compare.methods import Method
-from simdist.results.config_diff import flat
+from simdist.results.config_diff import flatten_config
 
 #: a numeric codec argument, as in ``topk(fraction=0.01)``
 _ARGUMENT = re.compile(r"(?<==)\d*\.?\d+(e-?\d+)?")
@@ -41,7 +41,7 @@ class OrderedSweep:
 
 def find_sweep(methods: Sequence[Method], suffixes: tuple[str, ...] = ("",)) -> OrderedSweep | None:
     """Return the sweep that covers the most methods, among keys ending in one of ``suffixes``, or None."""
-    varied = settings_that_differ([method.runs[0].scenario for method in methods])
+    varied = find_differing_settings([method.runs[0].scenario for method in methods])
     keys = [key for key in varied if key.endswith(suffixes) and key != "seed"]
     # A user's label names either a whole series ("Dion") or one point of it ("Dion r=8").
     sweeps = [_group(methods, key, by_label) for key in keys for by_label in (True, False)]
@@ -51,18 +51,20 @@ def find_sweep(methods: Sequence[Method], suffixes: tuple[str, ...] = ("",)) -> 
 def _group(methods: Sequence[Method], key: str, by_label: bool) -> OrderedSweep:
     points, scenarios = [], []
     for method in methods:
-        settings = flat(method.runs[0].scenario)
+        settings = flatten_config(method.runs[0].scenario)
         if (parsed := _split_number(settings.get(key))) is not None:
             points.append((parsed[0], method))
             scenarios.append({**settings, key: parsed[1], "label": settings.get("label") if by_label else None})
     groups: dict[str, list[tuple[float, Method]]] = {}
-    for place, point in zip(places(scenarios), points, strict=True):
+    for place, point in zip(identify_runs(scenarios), points, strict=True):
         groups.setdefault(place.method, []).append(point)
     series = {}
     for fallback, members in groups.items():
         if len(dict(members)) == len(members) > 1:
             # prefer the methods' labels, because the fallback names only what differs between the series
-            first, *others = {method.label.replace(said(key, value), "").strip(" ,") for value, method in members}
+            first, *others = {
+                method.label.replace(format_setting(key, value), "").strip(" ,") for value, method in members
+            }
             name = first if first and not (others or "," in first or first in groups or first in series) else fallback
             series[name] = dict(sorted(members, key=lambda member: member[0]))
     return OrderedSweep(key, series)

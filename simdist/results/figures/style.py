@@ -30,7 +30,7 @@ from matplotlib.ticker import FixedLocator, FuncFormatter, LogLocator, MaxNLocat
 from simdist.errors import InputError
 from simdist.results.compare.comparison import Comparison
 from simdist.results.compare.labels import rate_label
-from simdist.results.compare.ordering import asked_place
+from simdist.results.compare.ordering import sweep_method_index
 from simdist.results.figures.series import OrderedSweep, find_sweep
 from simdist.results.io.run_reader import Run
 
@@ -39,8 +39,8 @@ R = TypeVar("R")
 
 WIDTH = 6.2  # inches; about 800 pixels at DPI
 DPI = 130
-GREY = "#555555"
-LINE = 0.17  # height of a text line in inches
+GRAY = "#555555"
+LINE_HEIGHT = 0.17  # height of a text line in inches
 #: for targets, bounds and crossovers: no method is drawn thin, solid and gray
 REFERENCE_LINE: Any = {"color": "#777777", "linewidth": 0.9, "linestyle": "-"}
 
@@ -50,7 +50,7 @@ _RC: Any = {
     "axes.labelsize": 10,
     "axes.spines.top": False,
     "axes.spines.right": False,
-    "axes.edgecolor": GREY,
+    "axes.edgecolor": GRAY,
     "axes.grid": True,
     "axes.axisbelow": True,
     "grid.color": "#dddddd",
@@ -135,9 +135,9 @@ def line_styles(labels: Sequence[str], places: Sequence[int] = ()) -> dict[str, 
     return {label: LINE_STYLES[at % len(LINE_STYLES)] for label, at in zip(labels, places or count(), strict=False)}
 
 
-def styles_of(comparison: Comparison) -> dict[str, LineStyle]:
+def assign_styles(comparison: Comparison) -> dict[str, LineStyle]:
     """Assign styles by position in the sweep or study file, or by value if the methods sweep a numeric setting."""
-    listed = [asked_place(method.runs[0].path.parent, method.runs[0].scenario) for method in comparison.shown]
+    listed = [sweep_method_index(method.runs[0].path.parent, method.runs[0].scenario) for method in comparison.shown]
     indices = [place for place in listed if place is not None]
     distinct = len({place % len(LINE_STYLES) for place in indices}) == len(listed)
     styles = line_styles([method.label for method in comparison.shown], indices if distinct else ())
@@ -186,7 +186,7 @@ class _AxesFigure:
 
 
 @contextmanager
-def drawing_on(axes: Axes | None) -> Iterator[None]:
+def use_axes(axes: Axes | None) -> Iterator[None]:
     """Redirect figures to the given axes (single-panel figures only), or to new pyplot figures if it is None.
 
     Notebooks display pyplot figures automatically.
@@ -213,32 +213,32 @@ def new_figure(height: float, panels: int = 1) -> tuple[Figure, list[Axes]]:
     return figure, list(axes[0])
 
 
-def legend_above(figure: Figure, styles: Mapping[str, LineStyle], extra: Sequence[tuple[Any, str]] = ()) -> None:
+def add_line_legend(figure: Figure, styles: Mapping[str, LineStyle], extra: Sequence[tuple[Any, str]] = ()) -> None:
     """Add a legend for the given line styles and ``extra`` (handle, label) entries above the axes."""
     entries: list[tuple[Any, str]] = [(Line2D([], [], **style.keywords()), label) for label, style in styles.items()]
-    put_above(figure, [*entries, *extra])
+    add_legend_above(figure, [*entries, *extra])
 
 
-def put_above(figure: Figure, entries: Sequence[tuple[Any, str]], **look: Any) -> None:
+def add_legend_above(figure: Figure, entries: Sequence[tuple[Any, str]], **look: Any) -> None:
     """Add a legend of (handle, label) entries above the axes, enlarging the figure if it needs several lines."""
-    texts = [wrapped(text, 64) for _, text in entries]
+    texts = [wrap_label(text, 64) for _, text in entries]
     widest = max(len(line) for text in texts for line in text.split("\n"))
     columns = max(1, min(len(entries), int(92 / (widest + 10))))
     rows = math.ceil(len(entries) / columns)
     lines = max(rows, sum(text.count("\n") + 1 for text in texts) / columns)
-    figure.set_figheight(figure.get_figheight() + LINE * (lines - 1))
+    figure.set_figheight(figure.get_figheight() + LINE_HEIGHT * (lines - 1))
     place: Any = {"loc": "outside upper center", "ncols": math.ceil(len(entries) / rows), **look}
     figure.legend([handle for handle, _ in entries], texts, **place)
 
 
-def wrapped(text: str, width: int) -> str:
+def wrap_label(text: str, width: int) -> str:
     """Wrap text to ``width`` characters, breaking long words."""
     return textwrap.fill(text, width, break_on_hyphens=False) or text
 
 
-def bar_names(axes: Axes, names: Sequence[str]) -> None:
+def label_bars(axes: Axes, names: Sequence[str]) -> None:
     """Label horizontal bars from top to bottom, enlarging the figure if names wrap over several lines."""
-    texts = [wrapped(name, 26) for name in names]
+    texts = [wrap_label(name, 26) for name in names]
     axes.set_yticks(range(len(texts)), texts)
     axes.invert_yaxis()
     axes.grid(False, axis="y")
@@ -246,19 +246,19 @@ def bar_names(axes: Axes, names: Sequence[str]) -> None:
     figure = axes.get_figure(root=True)
     assert figure is not None
     most = max(text.count("\n") for text in texts)
-    figure.set_figheight(figure.get_figheight() + LINE * len(texts) * max(0, most - 1))
+    figure.set_figheight(figure.get_figheight() + LINE_HEIGHT * len(texts) * max(0, most - 1))
 
 
-def faintness(bands: int) -> float:
+def band_opacity(bands: int) -> float:
     """Return a band opacity that keeps lines visible under ``bands`` overlapping bands.
 
-    >>> faintness(2), faintness(8)
+    >>> band_opacity(2), band_opacity(8)
     (0.2, 0.07)
     """
     return round(min(0.2, max(0.07, 0.5 / bands)), 3)
 
 
-def stacked_bars(
+def draw_stacked_bars(
     axes: Axes, parts: Mapping[str, Any], total: Callable[[float], str], offset: float = 0.0, height: float = 0.62
 ) -> None:
     """Draw stacked horizontal bars, each labeled with its total.
@@ -286,7 +286,7 @@ def loss_label(runs: Sequence[Run], kind: str) -> str:
     return f"{kind.capitalize()} loss" + (f" ({units.pop()})" if len(units) == 1 and units != {"loss"} else "")
 
 
-def bandwidth_axis(axes: Axes, rates: Sequence[float]) -> None:
+def set_bandwidth_axis(axes: Axes, rates: Sequence[float]) -> None:
     """Configure the x-axis as a logarithmic bandwidth axis with ticks such as ``10 Mbit/s``."""
     low, high = min(rates), max(rates)
     axes.set_xscale("log")
@@ -302,7 +302,7 @@ def bandwidth_axis(axes: Axes, rates: Sequence[float]) -> None:
     axes.set_xlabel("Bandwidth per link (log scale)")
 
 
-def log_ticks(axis: Axis, low: float, high: float, text: Callable[[float], str], most: int = 9) -> None:
+def set_log_ticks(axis: Axis, low: float, high: float, text: Callable[[float], str], most: int = 9) -> None:
     """Place up to ``most`` ticks, formatted by ``text``, on a log axis that may span less than a decade."""
     choices = [(1, 2, 3, 5, 7), (1, 2, 5), (1, 3), (1,)]
     powers = range(math.floor(math.log10(low)) - 1, math.ceil(math.log10(high)) + 1)
@@ -321,7 +321,7 @@ def log_ticks(axis: Axis, low: float, high: float, text: Callable[[float], str],
     axis.set_minor_formatter(NullFormatter())
 
 
-def linear_ticks(axis: Axis, count: int) -> None:
+def set_linear_ticks(axis: Axis, count: int) -> None:
     """Label a linear axis with at most ``count`` round numbers."""
     axis.set_major_locator(MaxNLocator(count))
 
@@ -360,7 +360,7 @@ def marker_spacing(points: int) -> tuple[int, int]:
 
 
 @with_style
-def save(figure: Figure, stem: Path, metadata: Mapping[str, Any] | None = None) -> tuple[Path, Path]:
+def save_figure(figure: Figure, stem: Path, metadata: Mapping[str, Any] | None = None) -> tuple[Path, Path]:
     """Write ``stem.png``, ``stem.svg`` and ``stem.pdf`` without timestamps, so that the files are reproducible.
 
     Returns:

@@ -22,7 +22,7 @@ def escape_markdown(text: str) -> str:
     return _SPECIAL.sub(r"\\\g<0>", html.escape(redact(text), quote=False))
 
 
-def markdown(
+def format_markdown_table(
     header: Sequence[object], rows: Iterable[Sequence[object]], *, align: str = "l", literal: bool = True
 ) -> str:
     r"""Return a Markdown table.
@@ -31,7 +31,7 @@ def markdown(
         align: ``l`` or ``r`` for each leading column; the remaining columns are right-aligned.
         literal: whether cells are plain text. Pass False for cells that are already Markdown.
 
-    >>> print(markdown(["run", "time"], [["a|b", "2 s"]]))
+    >>> print(format_markdown_table(["run", "time"], [["a|b", "2 s"]]))
     | run | time |
     | --- | ---: |
     | a\|b | 2 s |

@@ -10,12 +10,12 @@ from contextlib import contextmanager
 from pathlib import Path
 
 #: suffix of hidden temporary files; those left by a killed process are deleted by the next writer
-WRITING = ".writing"
+TEMP_SUFFIX = ".writing"
 #: no space left, quota exceeded, file larger than allowed
 _DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 
 
-def is_full(error: BaseException) -> bool:
+def is_disk_full(error: BaseException) -> bool:
     """Return whether ``error`` means that the disk is full; pyarrow's errors also carry an errno."""
     return isinstance(error, OSError) and error.errno in _DISK_FULL_ERRNOS
 
@@ -37,7 +37,7 @@ def sync(path: Path) -> None:
         os.close(descriptor)
 
 
-def discard(path: Path) -> None:
+def remove_path(path: Path) -> None:
     """Delete a file, folder or symlink (without following it), if it exists."""
     if path.is_dir() and not path.is_symlink():
         shutil.rmtree(path)
@@ -46,10 +46,10 @@ def discard(path: Path) -> None:
 
 
 @contextmanager
-def aside(path: Path) -> Iterator[Path]:
+def atomic_file(path: Path) -> Iterator[Path]:
     """Yield a temporary path that atomically replaces ``path`` on success and is deleted on failure."""
-    draft = path.with_name(f".{path.name}{WRITING}")
-    discard(draft)
+    draft = path.with_name(f".{path.name}{TEMP_SUFFIX}")
+    remove_path(draft)
     try:
         yield draft
         os.replace(draft, path)
@@ -59,11 +59,11 @@ def aside(path: Path) -> Iterator[Path]:
 
 
 @contextmanager
-def folder_aside(path: Path) -> Iterator[Path]:
+def atomic_folder(path: Path) -> Iterator[Path]:
     """Yield an empty temporary folder that replaces ``path`` on success and is deleted on failure."""
-    draft, old = (path.with_name(f".{path.name}{end}{WRITING}") for end in ("", ".old"))
+    draft, old = (path.with_name(f".{path.name}{end}{TEMP_SUFFIX}") for end in ("", ".old"))
     for stale in (draft, old):
-        discard(stale)
+        remove_path(stale)
     draft.mkdir(parents=True)
     try:
         yield draft
@@ -77,7 +77,7 @@ def folder_aside(path: Path) -> Iterator[Path]:
 
 
 @contextmanager
-def together(folder: Path, last: str) -> Iterator[Path]:
+def atomic_file_set(folder: Path, last: str) -> Iterator[Path]:
     """Yield an empty temporary folder whose files are moved into ``folder`` on success.
 
     If the block raises, no file in ``folder`` is replaced.
@@ -85,8 +85,8 @@ def together(folder: Path, last: str) -> Iterator[Path]:
     Args:
         last: the file that marks the set as complete. It is deleted first and moved into place last.
     """
-    draft = folder / WRITING
-    discard(draft)
+    draft = folder / TEMP_SUFFIX
+    remove_path(draft)
     draft.mkdir()
     try:
         yield draft

@@ -26,7 +26,7 @@ from typing import Any
 from simdist.compat.checkpoint_manifests import OLD_FORMATS, upgrade_manifest
 from simdist.credentials import redact_data
 from simdist.errors import InputError
-from simdist.results.io.atomic import WRITING, discard, folder_aside, sync, write_whole
+from simdist.results.io.atomic import TEMP_SUFFIX, atomic_folder, remove_path, sync, write_whole
 from simdist.results.io.program_file import Recording, read_program, write_program
 from simdist.results.io.recorder import read_rows, write_diagnostics, write_steps
 
@@ -37,12 +37,12 @@ _MANIFEST = "manifest.json"
 _BLOCK = "block-{}.pt"
 
 
-class Torn(InputError):
+class CorruptCheckpointError(InputError):
     """A checkpoint is incomplete or corrupt."""
 
 
 @dataclass(frozen=True)
-class Recorded:
+class RunHistory:
     """The metrics and operations that a run has recorded up to a step.
 
     Attributes:
@@ -76,10 +76,10 @@ class Checkpoint:
     clock: dict[str, Any]
     wall_seconds: float
     blocks: list[tuple[range, bytes]]
-    recorded: Recorded
+    recorded: RunHistory
     format: int = FORMAT
 
-    def priced_otherwise(self) -> InputError:
+    def timing_mismatch_error(self) -> InputError:
         """Build the error for a checkpoint whose steps no longer give the same simulated times."""
         return InputError(
             f"checkpoint {self.folder}: the simulated times of its {self.step} steps have changed since it was "
@@ -88,7 +88,7 @@ class Checkpoint:
         )
 
 
-class Checkpoints:
+class CheckpointManager:
     """Reads, writes and prunes the checkpoints of one run.
 
     Args:
@@ -127,7 +127,7 @@ class Checkpoints:
         clock: dict[str, Any],
         wall_seconds: float,
         blocks: Iterable[tuple[range, bytes]],
-        recorded: Recorded,
+        recorded: RunHistory,
     ) -> None:
         """Write a checkpoint, then delete those beyond ``keep`` and any later ones left by an abandoned attempt.
 
@@ -138,10 +138,10 @@ class Checkpoints:
             OSError: if writing fails, for example on a full disk. Earlier checkpoints are left untouched.
         """
         self.folder.mkdir(parents=True, exist_ok=True)
-        for stale in self.folder.glob(f".step-*{WRITING}"):
-            discard(stale)
+        for stale in self.folder.glob(f".step-*{TEMP_SUFFIX}"):
+            remove_path(stale)
         target = self.folder / f"step-{step:08d}"
-        with folder_aside(target) as draft:
+        with atomic_folder(target) as draft:
             workers = []
             for number, (block, data) in enumerate(blocks):
                 write_whole(draft / _BLOCK.format(number), data)
@@ -183,7 +183,7 @@ class Checkpoints:
         for folder in reversed(self._list_folders()):
             try:
                 return self._read(folder)
-            except (Torn, OSError) as error:
+            except (CorruptCheckpointError, OSError) as error:
                 tell(f"skipping checkpoint {folder}: {error}")
         if folder is not None:
             tell("no usable checkpoint is left: restarting from step 1")
@@ -201,13 +201,13 @@ class Checkpoints:
             got = _size_and_sha256(path) if path.is_file() else None
             if got != [size, digest]:
                 problem = "is missing" if got is None else f"has {got[0]} bytes and a different hash"
-                raise Torn(f"it is corrupt: {name} {problem}; expected {size} bytes")
+                raise CorruptCheckpointError(f"it is corrupt: {name} {problem}; expected {size} bytes")
         blocks = [
             (range(first, end), (folder / _BLOCK.format(number)).read_bytes())
             for number, (first, end) in enumerate(manifest["workers"])
         ]
         try:
-            recorded = Recorded(
+            recorded = RunHistory(
                 read_rows(folder / "steps.parquet"),
                 read_rows(folder / "diagnostics.parquet"),
                 read_program(folder / "program.json"),
@@ -215,7 +215,7 @@ class Checkpoints:
             for _, data in blocks:
                 self._readable(data)
         except InputError as error:
-            raise Torn(f"its files are intact, but {error}") from error
+            raise CorruptCheckpointError(f"its files are intact, but {error}") from error
         fields = {key: manifest[key] for key in ("step", "scenario", "code", "clock", "wall_seconds", "format")}
         return Checkpoint(folder, blocks=blocks, recorded=recorded, **fields)
 
@@ -224,12 +224,12 @@ def _read_manifest(folder: Path) -> dict[str, Any]:
     """Read and validate a manifest, upgrading older formats.
 
     Raises:
-        Torn: if the manifest is missing or damaged.
+        CorruptCheckpointError: if the manifest is missing or damaged.
         InputError: if its format is unknown to this version.
     """
     path = folder / _MANIFEST
     if not path.is_file():
-        raise Torn(f"it is corrupt: {_MANIFEST} is missing")
+        raise CorruptCheckpointError(f"it is corrupt: {_MANIFEST} is missing")
     try:
         manifest: Any = json.loads(path.read_text(encoding="utf-8"))
         if (format := manifest["format"]) in (*OLD_FORMATS, FORMAT):
@@ -240,7 +240,9 @@ def _read_manifest(folder: Path) -> dict[str, Any]:
     except InputError:
         raise
     except (ValueError, KeyError, TypeError) as error:
-        raise Torn(f"it is corrupt: {_MANIFEST} is damaged ({type(error).__name__}: {error})") from error
+        raise CorruptCheckpointError(
+            f"it is corrupt: {_MANIFEST} is damaged ({type(error).__name__}: {error})"
+        ) from error
     if format not in (*OLD_FORMATS, FORMAT):
         raise InputError(
             f"got the checkpoint {str(folder)!r} of format {format!r}, expected {FORMAT}: another version of simdist "

@@ -36,7 +36,14 @@ from pathlib import Path
 from typing import Any
 
 from simdist import __version__
-from simdist.machine.numerics_fingerprint import TITLES, Arithmetic, Node, differences, merged, told_apart
+from simdist.machine.numerics_fingerprint import (
+    FINGERPRINT_TITLES,
+    NodeInfo,
+    NumericsFingerprint,
+    describe_mismatches,
+    diff_fingerprints,
+    merge_fingerprints,
+)
 
 #: packages whose versions a result may depend on
 PACKAGES = ("torch", "numpy", "ray", "pyarrow", "networkx", "pydantic")
@@ -44,16 +51,16 @@ PACKAGES = ("torch", "numpy", "ray", "pyarrow", "networkx", "pydantic")
 _UNAFFECTED = "the ledger and simulated times are unaffected, unless the method's messages depend on tensor values"
 
 
-def arithmetic_of(environment: Mapping[str, Any]) -> Arithmetic:
+def latest_fingerprint(environment: Mapping[str, Any]) -> NumericsFingerprint:
     """Return the numerics fingerprint of a run's latest steps; empty if an older version did not record it."""
-    fingerprint: Arithmetic = environment.get("arithmetic") or {}
+    fingerprint: NumericsFingerprint = environment.get("arithmetic") or {}
     for change in environment.get("arithmetic_changes") or []:
         fingerprint = change["arithmetic"]
     return fingerprint
 
 
-def computing(
-    environment: Mapping[str, Any], nodes: Sequence[Node], after_step: int
+def record_nodes(
+    environment: Mapping[str, Any], nodes: Sequence[NodeInfo], after_step: int
 ) -> tuple[dict[str, Any], list[str]]:
     """Record which nodes compute the steps after ``after_step``, and check that their numerics match.
 
@@ -65,7 +72,7 @@ def computing(
     Returns:
         The updated environment, and warnings about differing numerics.
     """
-    current = merged([node.arithmetic for node in nodes])
+    current = merge_fingerprints([node.arithmetic for node in nodes])
     kept = [change for change in environment.get("arithmetic_changes") or [] if change["after_step"] < after_step]
     updated = {key: value for key, value in environment.items() if key != "arithmetic_changes"}
     updated["nodes"] = _merge_nodes(environment.get("nodes") or [], nodes, after_step)
@@ -73,8 +80,8 @@ def computing(
     if after_step == 0:
         updated["arithmetic"] = current
     else:
-        previous = arithmetic_of({**updated, "arithmetic_changes": kept})
-        if changes := differences(previous, current):
+        previous = latest_fingerprint({**updated, "arithmetic_changes": kept})
+        if changes := diff_fingerprints(previous, current):
             kept.append({"after_step": after_step, "arithmetic": current})
             details = "; ".join(changes) if previous else "the earlier numerics were not recorded"
             warnings.append(
@@ -83,7 +90,7 @@ def computing(
             )
     if kept:
         updated["arithmetic_changes"] = kept
-    if mixed := told_apart([(node.name, node.arithmetic) for node in nodes], TITLES):
+    if mixed := describe_mismatches([(node.name, node.arithmetic) for node in nodes], FINGERPRINT_TITLES):
         warnings.append(
             f"the nodes of this run have different numerics ({mixed}): parameters will not be bitwise equal to those "
             f"of a run on one processor type ({_UNAFFECTED})"
@@ -91,7 +98,7 @@ def computing(
     return updated, warnings
 
 
-def _merge_nodes(known: Sequence[Mapping[str, Any]], nodes: Sequence[Node], after_step: int) -> list[Any]:
+def _merge_nodes(known: Sequence[Mapping[str, Any]], nodes: Sequence[NodeInfo], after_step: int) -> list[Any]:
     """Return the ``nodes`` entry: the machines of earlier steps, plus the current ones if they differ."""
     before = [node for node in known if node["after_step"] < after_step]
     now: list[dict[str, Any]] = []

@@ -1,8 +1,8 @@
 """Identification and locking of output folders, so that existing files are never overwritten.
 
 A folder has a single writer: the process that holds a ``flock`` on the folder itself. The lock is released when that
-process exits for any reason and leaves no file behind. Marker files (:data:`MARKS`) identify a folder's kind. Until
-they are all written, a hidden file flags the folder as incomplete, so it can be reused if the writer is killed.
+process exits for any reason and leaves no file behind. Marker files (:data:`MARKER_FILES`) identify a folder's kind.
+Until they are all written, a hidden file flags the folder as incomplete, so it can be reused if the writer is killed.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ from typing import Literal
 
 from simdist.compat.folder_format import check_folder
 from simdist.errors import InputError, RunError
-from simdist.results.io.atomic import WRITING, discard
+from simdist.results.io.atomic import TEMP_SUFFIX, remove_path
 
-Kind = Literal["plan", "run", "sweep", "study", "tuning"]
+FolderKind = Literal["plan", "run", "sweep", "study", "tuning"]
 
 #: marker files for each kind of folder; the first set that is fully present determines the kind
-MARKS: tuple[tuple[Kind, frozenset[str]], ...] = (
+MARKER_FILES: tuple[tuple[FolderKind, frozenset[str]], ...] = (
     ("plan", frozenset({"plan.json", "scenario.yaml", "environment.json"})),
     ("plan", frozenset({"plan.json", "sweep.yaml"})),
     ("run", frozenset({"scenario.yaml", "environment.json"})),
@@ -46,32 +46,32 @@ _IGNORED = frozenset({"lost+found", ".DS_Store"})
 _RETRY_SECONDS = 0.05
 
 
-def kind_of(path: Path) -> Kind | None:
+def detect_folder_kind(path: Path) -> FolderKind | None:
     """Return the kind of a simdist output folder, or None if ``path`` is not one or is incomplete."""
     try:
         names = {entry.name for entry in path.iterdir()}
     except OSError:
         return None
-    return None if _INCOMPLETE in names else next((kind for kind, marks in MARKS if marks <= names), None)
+    return None if _INCOMPLETE in names else next((kind for kind, marks in MARKER_FILES if marks <= names), None)
 
 
 @dataclass(frozen=True)
-class Claim:
+class FolderClaim:
     """An output folder that this process has locked for writing.
 
     Attributes:
         path: the folder.
-        made: whether the folder was created for this command.
-        goes_on: whether the folder already holds results of the same kind, which are being resumed.
+        created: whether the folder was created for this command.
+        resuming: whether the folder already holds results of the same kind, which are being resumed.
         descriptor: the open file descriptor that holds the lock.
     """
 
     path: Path
-    made: bool
-    goes_on: bool
+    created: bool
+    resuming: bool
     descriptor: int
 
-    def check_place(self) -> None:
+    def check_not_moved(self) -> None:
         """Check that ``path`` still refers to the locked folder.
 
         Raises:
@@ -84,37 +84,37 @@ class Claim:
             )
 
     @contextmanager
-    def beginning(self) -> Iterator[None]:
+    def initializing(self) -> Iterator[None]:
         """Flag the folder as incomplete while the block writes its marker files; roll back on any error.
 
         Raises:
             InputError: if the files could not be written.
         """
         try:
-            if not self.goes_on:
+            if not self.resuming:
                 (self.path / _INCOMPLETE).touch()
             yield
             (self.path / _INCOMPLETE).unlink(missing_ok=True)
         except OSError as error:
-            self.give_back()
-            raise unusable(self.path, error) from error
+            self.roll_back()
+            raise unwritable_error(self.path, error) from error
         except BaseException:
-            self.give_back()
+            self.roll_back()
             raise
 
-    def give_back(self) -> None:
+    def roll_back(self) -> None:
         """Roll back a new claim: delete the written files, and the folder too if it was created for this claim."""
-        if not self.goes_on:
+        if not self.resuming:
             _clear(self.path)
-            if self.made:
+            if self.created:
                 self.path.rmdir()
 
 
 @contextmanager
-def claimed(path: Path, kind: Kind, *, several: bool = False, made: bool = False) -> Iterator[Claim]:
+def claim_folder(path: Path, kind: FolderKind, *, several: bool = False, made: bool = False) -> Iterator[FolderClaim]:
     """Create and lock an output folder for the duration of the block, without overwriting any results.
 
-    An existing folder is accepted if it is :func:`vacant`.
+    An existing folder is accepted if it is :func:`is_vacant`.
 
     Args:
         several: also accept an existing multi-run folder of the same kind, in order to resume it.
@@ -129,37 +129,37 @@ def claimed(path: Path, kind: Kind, *, several: bool = False, made: bool = False
             path.mkdir(parents=True, exist_ok=True)
             made = True
     except OSError as error:
-        raise unusable(path, error) from None
+        raise unwritable_error(path, error) from None
     if not path.is_dir():
         raise InputError(f"--out: got {str(path)!r}, which is a file; expected a folder: {advice}")
-    with held(path) as descriptor:
+    with lock_folder(path) as descriptor:
         try:
-            if vacant(path):
+            if is_vacant(path):
                 _clear(path)
-                claim = Claim(path, made, False, descriptor)
+                claim = FolderClaim(path, made, False, descriptor)
             else:
                 _check_resumable(path, kind, several, advice)
-                claim = Claim(path, False, True, descriptor)
+                claim = FolderClaim(path, False, True, descriptor)
         except OSError as error:
             if made and not any(path.iterdir()):
                 path.rmdir()
-            raise unusable(path, error) from None
+            raise unwritable_error(path, error) from None
         yield claim
 
 
-def vacant(path: Path) -> bool:
+def is_vacant(path: Path) -> bool:
     """Return whether a folder is free for new results: missing, empty, or left incomplete by simdist."""
     if not path.exists():
         return True
     names = {entry.name for entry in path.iterdir()} - _IGNORED
     return not names or (
-        _INCOMPLETE in names and all(name in _INITIAL_FILES or name.endswith(WRITING) for name in names)
+        _INCOMPLETE in names and all(name in _INITIAL_FILES or name.endswith(TEMP_SUFFIX) for name in names)
     )
 
 
-def _check_resumable(path: Path, kind: Kind, several: bool, advice: str) -> None:
+def _check_resumable(path: Path, kind: FolderKind, several: bool, advice: str) -> None:
     """Reject a nonempty folder unless it holds multi-run results of the same kind that may be resumed."""
-    existing = kind_of(path)
+    existing = detect_folder_kind(path)
     if existing is None:
         raise InputError(
             f"--out: got {str(path)!r}, which exists and is not a folder that simdist made; "
@@ -170,7 +170,7 @@ def _check_resumable(path: Path, kind: Kind, several: bool, advice: str) -> None
         raise InputError(f"--out: got {str(path)!r}, which already holds a {existing}; expected a new folder: {advice}")
 
 
-def unusable(path: Path, error: OSError) -> InputError:
+def unwritable_error(path: Path, error: OSError) -> InputError:
     """Build the error for an output folder that cannot be written."""
     why = error.strerror or str(error)
     return InputError(
@@ -178,7 +178,7 @@ def unusable(path: Path, error: OSError) -> InputError:
     )
 
 
-def new_folder(base: Path) -> Path:
+def create_unique_folder(base: Path) -> Path:
     """Create and return ``base``, or the first of ``base-2``, ``base-3``, ... that does not exist.
 
     Raises:
@@ -192,13 +192,13 @@ def new_folder(base: Path) -> Path:
         except FileExistsError:
             number += 1
         except OSError as error:
-            raise unusable(path, error) from None
+            raise unwritable_error(path, error) from None
         else:
             return path
 
 
 @contextmanager
-def held(path: Path, patience: float = 0.0) -> Iterator[int]:
+def lock_folder(path: Path, patience: float = 0.0) -> Iterator[int]:
     """Lock a folder for the duration of the block and yield its file descriptor.
 
     Args:
@@ -220,7 +220,7 @@ def _acquire_lock(path: Path, deadline: float) -> int:
         try:
             descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
         except OSError as error:
-            raise unusable(path, error) from None
+            raise unwritable_error(path, error) from None
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
@@ -245,4 +245,4 @@ def _acquire_lock(path: Path, deadline: float) -> int:
 def _clear(path: Path) -> None:
     for entry in path.iterdir():
         if entry.name not in _IGNORED:
-            discard(entry)
+            remove_path(entry)

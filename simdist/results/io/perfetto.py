@@ -19,19 +19,19 @@ from simdist.timing.graph.tasks import COMPUTE
 from simdist.timing.lockstep_clock import StepTimes
 
 #: number of steps traced; longer traces add little and are too large to load
-STEPS = 5
+MAX_TRACE_STEPS = 5
 #: maximum numbers of workers and links traced, to keep the timeline readable
-WORKERS = 64
-LINKS = 32
+MAX_TRACE_WORKERS = 64
+MAX_TRACE_LINKS = 32
 #: name of the row that shows a worker waiting for messages
-WAITS = "waits for messages"
+WAIT_ROW = "waits for messages"
 #: key in ``otherData`` for each link's mean load over the traced steps, in percent of its capacity
-LOAD = "load of links"
+LINK_LOAD_KEY = "load of links"
 
 Op: TypeAlias = "CollectiveOp | ComputeOp | SleepOp | SendOp | ReceiveOp"
 
 
-class LinkUse(NamedTuple):
+class LinkUtilization(NamedTuple):
     """Link utilization as a piecewise constant function of simulated time.
 
     Attributes:
@@ -57,18 +57,18 @@ class PerfettoTrace:
 
     def __init__(self, workers: int) -> None:
         self._workers = workers
-        self._drawn = range(min(workers, WORKERS))
+        self._drawn = range(min(workers, MAX_TRACE_WORKERS))
         self._spans: list[_Span] = []
         self._steps = 0
         self._busy_until: dict[tuple[int, str], float] = {}
         self._links: Sequence[str] = ()
-        self._uses: list[LinkUse] = []
+        self._uses: list[LinkUtilization] = []
         self._no_links = "not drawn"
 
     @property
     def full(self) -> bool:
         """Whether the trace already holds the maximum number of steps."""
-        return self._steps >= STEPS
+        return self._steps >= MAX_TRACE_STEPS
 
     def add_step(self, step: int, times: StepTimes) -> None:
         """Add each worker's tasks in one lockstep step, unless the trace is full."""
@@ -78,7 +78,7 @@ class PerfettoTrace:
         timing = times.timing
         begins, ends = (times.start + timing.begin).tolist(), (times.start + timing.end).tolist()
         for task, begin, end in zip(timing.graph.tasks, begins, ends, strict=True):
-            if task.free:
+            if task.is_diagnostic:
                 continue
             title, args = _title(task.ops), {"step": step, **_args(task.ops)}
             self._spans += [
@@ -102,12 +102,12 @@ class PerfettoTrace:
             self._busy_until[worker, row] = end
             self._spans.append(_Span(worker, row, title, start, end, args))
 
-    def add_link_use(self, links: Sequence[str], use: LinkUse) -> None:
+    def add_link_use(self, links: Sequence[str], use: LinkUtilization) -> None:
         """Add the link utilization of one step; consecutive steps may overlap if workers differ in speed."""
         self._links = links
         self._uses.append(use)
 
-    def leave_out_links(self, reason: str) -> None:
+    def omit_links(self, reason: str) -> None:
         """Record why the trace has no link counters."""
         self._no_links = reason
 
@@ -119,10 +119,10 @@ class PerfettoTrace:
             "displayTimeUnit": "ms",
             "otherData": {
                 "times": "simulated microseconds",
-                "steps": f"the first {STEPS} at most",
+                "steps": f"the first {MAX_TRACE_STEPS} at most",
                 "workers": f"{len(self._drawn)} of {self._workers}",
                 "links": links,
-                LOAD: load,
+                LINK_LOAD_KEY: load,
             },
         }
         path.write_text(json.dumps(trace), encoding="utf-8")
@@ -170,7 +170,7 @@ class PerfettoTrace:
         # where two steps overlap, show the higher utilization
         percent = np.max([_sample_utilization(use, seconds) for use in self._uses], axis=0)
         carried = np.diff(seconds) @ percent[:-1]
-        busiest: list[int] = np.argsort(-carried, kind="stable")[:LINKS].tolist()
+        busiest: list[int] = np.argsort(-carried, kind="stable")[:MAX_TRACE_LINKS].tolist()
         chosen = sorted(link for link in busiest if carried[link] > 0)
         events = []
         for link in chosen:
@@ -192,7 +192,7 @@ class PerfettoTrace:
         return events, description, dict(zip(self._links, load.tolist(), strict=True))
 
 
-def _sample_utilization(use: LinkUse, seconds: NDArray[np.float64]) -> NDArray[np.float64]:
+def _sample_utilization(use: LinkUtilization, seconds: NDArray[np.float64]) -> NDArray[np.float64]:
     """Sample link utilization at the given times, shape [times, links]; zero before the first change."""
     at = np.searchsorted(use.seconds, seconds, side="right") - 1
     values: NDArray[np.float64] = np.where(at[:, None] >= 0, use.percent[at], 0.0)
@@ -215,7 +215,7 @@ def _stream(op: Op) -> str:
         return COMPUTE
     if isinstance(op, SendOp):
         return f"to worker {op.to}"
-    return "sleep" if isinstance(op, SleepOp) else WAITS
+    return "sleep" if isinstance(op, SleepOp) else WAIT_ROW
 
 
 def _title(ops: Sequence[Op]) -> str:

@@ -14,10 +14,10 @@ from typing import Any, TypeAlias, get_type_hints
 
 from simdist.communication.algorithms.base import OPS
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, ReceiveOp, SendOp, SleepOp, StepOps, WaveOps
-from simdist.communication.event_log import Transcript, Turn
-from simdist.compute_types import Gradient
-from simdist.errors import InputError, command
-from simdist.results.io.atomic import aside
+from simdist.communication.event_log import EventLog, WorkerTurn
+from simdist.compute_types import GradientReadiness
+from simdist.errors import InputError, format_command
+from simdist.results.io.atomic import atomic_file
 
 Op: TypeAlias = "CollectiveOp | ComputeOp | SleepOp | SendOp | ReceiveOp"
 
@@ -29,7 +29,7 @@ _KINDS: dict[str, type[Op]] = {
     "receive": ReceiveOp,
 }
 _NAMES = {kind: name for name, kind in _KINDS.items()}
-_TYPES = {kind: get_type_hints(kind) for kind in (*_NAMES, Gradient)}
+_TYPES = {kind: get_type_hints(kind) for kind in (*_NAMES, GradientReadiness)}
 _AXES = ("replicas", "shards", "workers")
 
 
@@ -65,13 +65,13 @@ class ProgramFile:
 
 
 #: a run's recorded operations: per step for lockstep runs, per worker for asynchronous ones
-Recording: TypeAlias = "ProgramFile | Transcript"
+Recording: TypeAlias = "ProgramFile | EventLog"
 
 
 def write_program(path: Path, recording: Recording) -> None:
     """Write ``program.json``."""
     data = recording.to_plain() if isinstance(recording, ProgramFile) else _serialize_transcript(recording)
-    with aside(path) as draft:
+    with atomic_file(path) as draft:
         draft.write_text(json.dumps(data), encoding="utf-8")
 
 
@@ -82,7 +82,7 @@ def read_program(path: Path) -> Recording:
         InputError: if the file is missing or damaged.
     """
     if not path.is_file():
-        again = f"{command('run', path.with_name('scenario.yaml'))} --set network.KEY=VALUE"
+        again = f"{format_command('run', path.with_name('scenario.yaml'))} --set network.KEY=VALUE"
         raise InputError(
             f"got {str(path.parent)!r}, which has no {path.name}: either the run did not finish, or its results "
             "depend on message arrival order and so on the network. Expected a finished run with a "
@@ -95,29 +95,29 @@ def read_program(path: Path) -> Recording:
         raise InputError(f"{path} is damaged ({type(error).__name__}: {error}); run the scenario again") from error
 
 
-def _serialize_transcript(transcript: Transcript) -> dict[str, Any]:
+def _serialize_transcript(transcript: EventLog) -> dict[str, Any]:
     workers = [
         {"asked": asked.tolist(), "reports": list(reports.items()), "ended": worker in transcript.ended}
-        for worker, (asked, reports) in enumerate(zip(transcript.asked, transcript.reports, strict=True))
+        for worker, (asked, reports) in enumerate(zip(transcript.wave_indices, transcript.reports, strict=True))
     ]
     return {"waves": list(map(_serialize_wave, transcript.waves)), "workers": workers}
 
 
-def _parse_transcript(data: Any) -> Transcript:
+def _parse_transcript(data: Any) -> EventLog:
     waves, workers = list(map(_parse_wave, data["waves"])), data["workers"]
     for op in (op for wave in waves for op in wave):
         other = op.to if isinstance(op, SendOp) else op.source if isinstance(op, ReceiveOp) else None
         if other is not None:
             _check_index(other, len(workers), "messages")
-    transcript = Transcript(len(workers))
+    transcript = EventLog(len(workers))
     for wave in waves:
-        transcript.number(wave)
+        transcript.intern_wave(wave)
     for worker, entry in enumerate(workers):
         reports = {turn: [(int(step), dict(numbers)) for step, numbers in ended] for turn, ended in entry["reports"]}
         for turn, number in enumerate(entry["asked"]):
-            transcript.add(worker, Turn(reports.get(turn, ()), waves[_check_index(number, len(waves), "asked")]))
+            transcript.add(worker, WorkerTurn(reports.get(turn, ()), waves[_check_index(number, len(waves), "asked")]))
         if entry["ended"]:
-            transcript.add(worker, Turn(reports.get(len(entry["asked"]), ()), None))
+            transcript.add(worker, WorkerTurn(reports.get(len(entry["asked"]), ()), None))
     return transcript
 
 
@@ -152,7 +152,7 @@ def _parse_op(fields: dict[str, Any]) -> Op:
     if "then" in fields:
         fields["then"] = _parse_op({**fields["then"], "kind": "collective"})
     if "gradients" in fields:
-        fields["gradients"] = tuple(Gradient(**gradient) for gradient in fields["gradients"])
+        fields["gradients"] = tuple(GradientReadiness(**gradient) for gradient in fields["gradients"])
         if fields["gradients"] and not fields.get("number_bytes"):
             raise ValueError(
                 "number_bytes: got none although gradients are listed; expected the bytes per gradient element"
@@ -170,7 +170,7 @@ def _parse_op(fields: dict[str, Any]) -> Op:
     return op
 
 
-def _check_types(op: Op | Gradient) -> None:
+def _check_types(op: Op | GradientReadiness) -> None:
     for name, kind in _TYPES[type(op)].items():
         value = getattr(op, name)
         if kind is str:

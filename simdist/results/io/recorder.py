@@ -20,21 +20,21 @@ from simdist.compat.folder_format import FORMAT_VERSION
 from simdist.compat.numerics import NUMERICS_REVISION, record_revision
 from simdist.credentials import redact_data
 from simdist.errors import InputError, RunError
-from simdist.files.yaml_io import parse
-from simdist.machine.numerics_fingerprint import Node
+from simdist.files.yaml_io import parse_yaml
+from simdist.machine.numerics_fingerprint import NodeInfo
 from simdist.results import live_status
-from simdist.results.io.atomic import aside, together
-from simdist.results.io.environment import computing, describe_machine
-from simdist.results.io.schemas import sha256_of
-from simdist.results.io.step_columns import COLUMNS, SPLIT
+from simdist.results.io.atomic import atomic_file, atomic_file_set
+from simdist.results.io.environment import describe_machine, record_nodes
+from simdist.results.io.schemas import hash_scenario
+from simdist.results.io.step_columns import COLUMNS, STEP_TIME_COLUMNS
 
 if TYPE_CHECKING:
     import torch
 
     from simdist.results.io.perfetto import PerfettoTrace
 
-STEPS = pa.schema([(name, column.type) for name, column in COLUMNS.items()])
-LEDGER = pa.schema(
+STEPS_SCHEMA = pa.schema([(name, column.type) for name, column in COLUMNS.items()])
+LEDGER_SCHEMA = pa.schema(
     [
         ("step", pa.int64()),
         ("op", pa.string()),
@@ -52,7 +52,7 @@ LEDGER = pa.schema(
         ("end_seconds", pa.float64()),
     ]
 )
-_BUILTIN_COLUMNS = frozenset(STEPS.names)
+_BUILTIN_COLUMNS = frozenset(STEPS_SCHEMA.names)
 
 
 class Recorder:
@@ -66,7 +66,7 @@ class Recorder:
         self._steps: list[dict[str, Any]] = []
         self._diagnostics: list[dict[str, Any]] = []
         #: wall-clock time of the run at which the progress file is next updated
-        self._next_progress_at = live_status.EVERY
+        self._next_progress_at = live_status.UPDATE_INTERVAL
 
     def begin(self, scenario_yaml: str, environment: Mapping[str, Any]) -> None:
         """Write ``scenario.yaml`` and ``environment.json`` for a new run.
@@ -95,8 +95,8 @@ class Recorder:
         self._scenario = scenario_yaml
         self._write_metadata()
 
-    def begin_again(self, scenario_yaml: str, environment: Mapping[str, Any], *, further: bool = False) -> None:
-        """Prepare to resume a run by adding a ``resumed`` entry; :meth:`computing` writes it to disk.
+    def prepare_resume(self, scenario_yaml: str, environment: Mapping[str, Any], *, further: bool = False) -> None:
+        """Prepare to resume a run by adding a ``resumed`` entry; :meth:`record_nodes` writes it to disk.
 
         Args:
             scenario_yaml: the resolved scenario for the remaining steps.
@@ -108,17 +108,17 @@ class Recorder:
         self._scenario = scenario_yaml
         self._folder_stat = self.folder.stat()
 
-    def computing(self, nodes: Sequence[Node], after_step: int, *, refuse: bool) -> list[str]:
+    def record_nodes(self, nodes: Sequence[NodeInfo], after_step: int, *, refuse: bool) -> list[str]:
         """Write the nodes that compute the steps after ``after_step`` to ``environment.json``; return any warnings.
 
         Args:
-            nodes, after_step: see :func:`simdist.results.io.environment.computing`.
+            nodes, after_step: see :func:`simdist.results.io.environment.record_nodes`.
             refuse: treat differing numerics as an error.
 
         Raises:
             InputError: if ``refuse`` is set and the numerics differ. Nothing is written in that case.
         """
-        environment, warnings = computing(self._environment, nodes, after_step)
+        environment, warnings = record_nodes(self._environment, nodes, after_step)
         if warnings and refuse:
             raise InputError(
                 f"engine.other_arithmetic: got 'refuse', and {'; '.join(warnings)}. Expected nodes with equal "
@@ -131,14 +131,14 @@ class Recorder:
         self._write_metadata()
         return revised + warnings
 
-    def code_changed(self, after_step: int, files: Sequence[str]) -> None:
-        """Record the user files that changed after ``after_step``; :meth:`computing` writes them to disk."""
+    def record_code_changes(self, after_step: int, files: Sequence[str]) -> None:
+        """Record the user files that changed after ``after_step``; :meth:`record_nodes` writes them to disk."""
         changes = [change for change in self._environment.get("code_changes", []) if change["after_step"] < after_step]
         changes += [{"after_step": after_step, "files": list(files)}] if files else []
         self._environment.pop("code_changes", None)
         self._environment |= {"code_changes": changes} if changes else {}
 
-    def check_place(self) -> None:
+    def check_not_moved(self) -> None:
         """Check that the run folder is still the one in which the run started.
 
         Raises:
@@ -164,9 +164,9 @@ class Recorder:
 
     def _write_metadata(self) -> None:
         """Write ``scenario.yaml``, then ``environment.json`` with the scenario's hash so that edits can be detected."""
-        with aside(self.folder / "scenario.yaml") as draft:
+        with atomic_file(self.folder / "scenario.yaml") as draft:
             draft.write_text(self._scenario, encoding="utf-8")
-        self._environment["scenario_sha256"] = sha256_of(_parse_scenario(self._scenario))
+        self._environment["scenario_sha256"] = hash_scenario(_parse_scenario(self._scenario))
         write_json(self.folder / "environment.json", self._environment)
 
     @property
@@ -177,7 +177,7 @@ class Recorder:
     def diagnostic_rows(self) -> list[dict[str, Any]]:
         return self._diagnostics
 
-    def refill(self, steps: Iterable[Mapping[str, Any]], diagnostics: Iterable[Mapping[str, Any]]) -> None:
+    def replace_rows(self, steps: Iterable[Mapping[str, Any]], diagnostics: Iterable[Mapping[str, Any]]) -> None:
         """Replace all recorded step and diagnostic rows."""
         self._steps = [dict(row) for row in steps]
         self._diagnostics = [dict(row) for row in diagnostics]
@@ -187,13 +187,13 @@ class Recorder:
         extra = {
             name: float(x) for name, x in row.items() if name not in _BUILTIN_COLUMNS and isinstance(x, int | float)
         }
-        self._steps.append({name: row.get(name) for name in STEPS.names} | extra)
+        self._steps.append({name: row.get(name) for name in STEPS_SCHEMA.names} | extra)
         wall = self._steps[-1]["wall_seconds"]
         if wall is not None and wall >= self._next_progress_at:
-            self._next_progress_at = wall + live_status.EVERY
+            self._next_progress_at = wall + live_status.UPDATE_INTERVAL
             with suppress(OSError, RunError):  # a failed progress update must not stop the run
-                self.check_place()
-                live_status.note(self.folder, self._steps)
+                self.check_not_moved()
+                live_status.write_progress(self.folder, self._steps)
 
     def add_columns(self, numbers: Mapping[str, float]) -> None:
         """Add extra columns to the latest ``steps.parquet`` row."""
@@ -210,27 +210,27 @@ class Recorder:
         Raises:
             RunError: if the folder was moved or deleted.
         """
-        self.check_place()
-        with together(self.folder, last="summary.json") as draft:
+        self.check_not_moved()
+        with atomic_file_set(self.folder, last="summary.json") as draft:
             write_steps(draft / "steps.parquet", self._steps)
             write_ledger(draft / "ledger.parquet", ledger)
             write_diagnostics(draft / "diagnostics.parquet", self._diagnostics)
             if trace is not None:
                 trace.write(draft / "trace.json")
             write_json(draft / "summary.json", summary)
-        live_status.end_notes(self.folder)
+        live_status.delete_progress(self.folder)
 
 
 @lru_cache(maxsize=1)
 def _parse_scenario(scenario_yaml: str) -> Any:
     """Parse a scenario; cached because each run writes its metadata twice."""
-    return parse(scenario_yaml, "the scenario")
+    return parse_yaml(scenario_yaml, "the scenario")
 
 
 def write_steps(path: Path, rows: list[dict[str, Any]]) -> None:
     """Write ``steps.parquet``, with user-added columns last."""
     added = dict.fromkeys(name for row in rows for name in row if name not in _BUILTIN_COLUMNS)
-    schema = pa.schema([*STEPS, *((name, pa.float64()) for name in added)])
+    schema = pa.schema([*STEPS_SCHEMA, *((name, pa.float64()) for name in added)])
     pq.write_table(pa.Table.from_pylist(rows, schema=schema), path)
 
 
@@ -256,7 +256,7 @@ def read_rows(path: Path) -> list[dict[str, Any]]:
 
 def write_ledger(path: Path, ledger: Ledger) -> None:
     """Write ``ledger.parquet``."""
-    pq.write_table(pa.table(ledger.columns(), schema=LEDGER), path)
+    pq.write_table(pa.table(ledger.columns(), schema=LEDGER_SCHEMA), path)
 
 
 def mean_times(columns: Mapping[str, Sequence[float | None]]) -> dict[str, float | None]:
@@ -264,7 +264,7 @@ def mean_times(columns: Mapping[str, Sequence[float | None]]) -> dict[str, float
 
     A mean is None unless its ``steps.parquet`` column was measured in every step.
     """
-    return {f"{name}_per_step": _mean(columns[name]) for name in SPLIT}
+    return {f"{name}_per_step": _mean(columns[name]) for name in STEP_TIME_COLUMNS}
 
 
 def _mean(values: Sequence[float | None]) -> float | None:
@@ -276,7 +276,7 @@ def _mean(values: Sequence[float | None]) -> float | None:
 
 def write_json(path: Path, data: Mapping[str, Any]) -> None:
     """Write a JSON file atomically, with credentials redacted."""
-    with aside(path) as draft:
+    with atomic_file(path) as draft:
         draft.write_text(json.dumps(redact_data(data), indent=1) + "\n", encoding="utf-8")
 
 

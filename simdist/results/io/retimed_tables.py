@@ -11,8 +11,8 @@ import pyarrow.parquet as pq
 from numpy.typing import NDArray
 
 from simdist.communication.ledger import Ledger
-from simdist.results.io.recorder import LEDGER, STEPS
-from simdist.results.io.schemas import damaged, read_steps, read_table
+from simdist.results.io.recorder import LEDGER_SCHEMA, STEPS_SCHEMA
+from simdist.results.io.schemas import damaged_file_error, read_steps, read_table
 
 
 class StepsTable:
@@ -21,21 +21,21 @@ class StepsTable:
     Columns that are missing from runs of older versions are filled with nulls.
 
     Attributes:
-        numbers: the recorded step numbers.
+        step_numbers: the recorded step numbers.
 
     Raises:
         InputError: if the file is missing or damaged.
     """
 
     def __init__(self, path: Path) -> None:
-        self.numbers: list[int] = read_steps(path)["step"].astype(int).tolist()
+        self.step_numbers: list[int] = read_steps(path)["step"].astype(int).tolist()
         table = read_table(path)
         none = pa.nulls(table.num_rows)
-        columns = {name: table[name] if name in table.column_names else none for name in STEPS.names}
+        columns = {name: table[name] if name in table.column_names else none for name in STEPS_SCHEMA.names}
         try:
-            self._table = pa.table(columns).cast(STEPS)
+            self._table = pa.table(columns).cast(STEPS_SCHEMA)
         except pa.ArrowException as error:
-            raise damaged(path, error) from error
+            raise damaged_file_error(path, error) from error
         for name in table.column_names:
             if name not in columns:
                 self._table = self._table.append_column(name, table[name])
@@ -44,8 +44,8 @@ class StepsTable:
         """Write the table with some columns replaced."""
         table = self._table
         for name, values in columns.items():
-            index = STEPS.get_field_index(name)
-            table = table.set_column(index, STEPS.field(index), pa.array(values, STEPS.field(index).type))
+            index = STEPS_SCHEMA.get_field_index(name)
+            table = table.set_column(index, STEPS_SCHEMA.field(index), pa.array(values, STEPS_SCHEMA.field(index).type))
         pq.write_table(table, path)
 
 
@@ -54,12 +54,12 @@ class LedgerTable:
 
     def __init__(self, ledger: Ledger) -> None:
         columns: dict[str, Any] = ledger.columns()
-        self._table = pa.table(columns, schema=LEDGER)
+        self._table = pa.table(columns, schema=LEDGER_SCHEMA)
 
     def write(self, path: Path, start: NDArray[Any], end: NDArray[Any]) -> None:
         """Write the table with the given start and end times in seconds, each of shape [rows]."""
         table = self._table
         for name, values in (("start_seconds", start), ("end_seconds", end)):
-            index = LEDGER.get_field_index(name)
-            table = table.set_column(index, LEDGER.field(index), pa.array(values))
+            index = LEDGER_SCHEMA.get_field_index(name)
+            table = table.set_column(index, LEDGER_SCHEMA.field(index), pa.array(values))
         pq.write_table(table, path)

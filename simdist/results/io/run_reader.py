@@ -21,26 +21,26 @@ from simdist.compat.folder_format import check_folder
 from simdist.compat.scenarios import upgrade_stored_scenario
 from simdist.compat.stored_scenarios import align_conditions, align_scenario, upgrade_scenario
 from simdist.errors import InputError
-from simdist.results.compare.grouping import labels
-from simdist.results.compare.ordering import asked_order
+from simdist.results.compare.grouping import label_runs
+from simdist.results.compare.ordering import sweep_sort_key
 from simdist.results.io.schemas import (
     Column,
     Environment,
     Summary,
-    damaged,
-    is_number,
-    numbers,
+    damaged_file_error,
+    hash_scenario,
+    is_numeric_type,
     read_json,
+    read_numeric_column,
     read_steps,
     read_table,
     read_yaml,
-    sha256_of,
 )
 from simdist.units import parse_rate
 
-Steps: TypeAlias = "Mapping[str, Column]"
+StepColumns: TypeAlias = "Mapping[str, Column]"
 #: marks a folder of tuning trials (:mod:`simdist.results.io.tuning_file`)
-TUNING = "tuning.json"
+TUNING_FILE = "tuning.json"
 
 
 @dataclass(frozen=True, eq=False)
@@ -58,7 +58,7 @@ class Retiming:
     path: Path
     bandwidth: float
     conditions: Mapping[str, Any]
-    steps: Steps
+    steps: StepColumns
     bottleneck_bytes_per_step: float | None = None
 
 
@@ -80,7 +80,7 @@ class Run:
     path: Path
     scenario: Mapping[str, Any]
     summary: Mapping[str, Any]
-    steps: Steps
+    steps: StepColumns
     retimed: tuple[Retiming, ...] = ()
     outdated: tuple[Path, ...] = ()
     label: str = ""
@@ -93,8 +93,8 @@ class Run:
 
     @property
     def conditions(self) -> Mapping[str, Any]:
-        """The run's own network, compute and overlap settings; see :func:`conditions_of`."""
-        return conditions_of(self.scenario)
+        """The run's own network, compute and overlap settings; see :func:`get_conditions`."""
+        return get_conditions(self.scenario)
 
     @cached_property
     def bottleneck_bytes_per_step(self) -> float | None:
@@ -174,9 +174,9 @@ class Run:
         return read_json(path, Environment) if retimed else self.environment
 
     @property
-    def changed_since(self) -> bool:
+    def scenario_edited(self) -> bool:
         """Whether ``scenario.yaml`` was edited after the run; False for older runs that recorded no hash."""
-        return self.environment.get("scenario_sha256") not in (None, sha256_of(self.saved))
+        return self.environment.get("scenario_sha256") not in (None, hash_scenario(self.saved))
 
     @cached_property
     def diagnostics(self) -> dict[str, Column]:
@@ -184,12 +184,12 @@ class Run:
         path = self.path / "diagnostics.parquet"
         table = read_table(path) if path.exists() else pyarrow.table({})
         columns = {
-            name: numbers(path, table, name, whole=name == "step")
+            name: read_numeric_column(path, table, name, whole=name == "step")
             for name in table.column_names
-            if is_number(table.schema.field(name).type)
+            if is_numeric_type(table.schema.field(name).type)
         }
         if columns and "step" not in columns:
-            raise damaged(path, "step: got no numeric column; expected the step of each row")
+            raise damaged_file_error(path, "step: got no numeric column; expected the step of each row")
         return columns
 
     def mean_seconds(self, column: str) -> float:
@@ -211,7 +211,7 @@ class Run:
         Totals are divided by the worker count, so a message from a single worker is averaged over all workers too.
         """
         table = self.ledger([*columns, "sent_bytes_total"])
-        sent = numbers(self.path / "ledger.parquet", table, "sent_bytes_total", whole=True)
+        sent = read_numeric_column(self.path / "ledger.parquet", table, "sent_bytes_total", whole=True)
         share = pyarrow.array(sent / self.summary.get("workers", 1))
         keys = pyarrow.table({**{name: table[name] for name in columns}, "sent": share})
         sums = keys.group_by([*columns]).aggregate([("sent", "sum")]).to_pylist()
@@ -234,17 +234,17 @@ def find_runs(paths: Sequence[Path]) -> list[Run]:
     """
     folders: dict[Path, tuple[int, Path]] = {}
     for at, path in enumerate(paths):
-        found = [folder for folder, kind in folders_below(path) if kind == "finished"]
+        found = [folder for folder, kind in find_result_folders(path) if kind == "finished"]
         if not found:
             raise InputError(_explain_missing_run(path))
         for folder in found:
             folders.setdefault(folder.resolve(), (at, folder))
     runs: list[Run] = []
     for (_, parent), siblings in groupby(folders.values(), key=lambda one: (one[0], one[1].parent)):
-        sort_key = asked_order(parent)
+        sort_key = sweep_sort_key(parent)
         runs += sorted([read_run(folder) for _, folder in siblings], key=lambda run: sort_key(run.scenario))
     runs = align_runs(runs)
-    names = labels([run.scenario for run in runs], [run.path.resolve().name for run in runs])
+    names = label_runs([run.scenario for run in runs], [run.path.resolve().name for run in runs])
     return [
         replace(run, label=label if run.finished else f"{label} ({run.status})")
         for run, label in zip(runs, names, strict=True)
@@ -281,9 +281,9 @@ def read_retimed_run(run: Run, folder: Path) -> Run:
     )
 
 
-def unfinished(paths: Sequence[Path]) -> list[Path]:
+def find_unfinished(paths: Sequence[Path]) -> list[Path]:
     """Return the run folders below ``paths`` that have no results: stopped, failed or still running."""
-    return [folder for path in paths for folder, kind in folders_below(path) if kind == "unfinished"]
+    return [folder for path in paths for folder, kind in find_result_folders(path) if kind == "unfinished"]
 
 
 def read_run(folder: Path) -> Run:
@@ -295,7 +295,7 @@ def read_run(folder: Path) -> Run:
     steps = read_steps(folder / "steps.parquet")
     if summary.get("steps", steps["step"][-1]) != steps["step"][-1]:
         problem = f"steps: got {summary['steps']}, but the last row of steps.parquet is step {steps['step'][-1]:.0f}"
-        raise damaged(folder / "summary.json", problem)
+        raise damaged_file_error(folder / "summary.json", problem)
     found = [_read_retiming(path.parent) for path in sorted(folder.glob("retimed/[!.]*/network.yaml"))]
     retimed = [retiming for retiming in found if retiming is not None]
     retimed.sort(key=lambda retiming: (retiming.bandwidth, retiming.path.name))
@@ -307,8 +307,8 @@ def read_run(folder: Path) -> Run:
 def _read_retiming(folder: Path) -> Retiming | None:
     """Load a retiming; return None if its network has no single bandwidth."""
     saved = read_yaml(folder / "network.yaml")
-    conditions = conditions_of(saved)
-    bandwidth = bandwidth_of(conditions)
+    conditions = get_conditions(saved)
+    bandwidth = get_bandwidth(conditions)
     if bandwidth is None and "bandwidth" in conditions["network"]:
         return None
     if bandwidth is None:
@@ -320,7 +320,7 @@ def _read_retiming(folder: Path) -> Retiming | None:
     return Retiming(folder, bandwidth, conditions, steps, summary.get("bottleneck_bytes_per_step"))
 
 
-def _is_current(retiming: Retiming, summary: Mapping[str, Any], steps: Steps) -> bool:
+def _is_current(retiming: Retiming, summary: Mapping[str, Any], steps: StepColumns) -> bool:
     """Return whether a retiming still matches its run, which may have been resumed since."""
     if not np.array_equal(retiming.steps["step"], steps["step"]):
         return False
@@ -329,7 +329,7 @@ def _is_current(retiming: Retiming, summary: Mapping[str, Any], steps: Steps) ->
     return params_hash is None or params_hash == summary.get("params_sha256", params_hash)
 
 
-def conditions_of(scenario: Mapping[str, Any]) -> dict[str, Any]:
+def get_conditions(scenario: Mapping[str, Any]) -> dict[str, Any]:
     """Return the scenario sections that determine simulated time: network, compute and overlap.
 
     Runs of older versions have no overlap section and get the policy ``none``.
@@ -338,7 +338,7 @@ def conditions_of(scenario: Mapping[str, Any]) -> dict[str, Any]:
     return {**sections, "overlap": scenario.get("overlap") or {"policy": "none"}}
 
 
-def bandwidth_of(conditions: Mapping[str, Any]) -> float | None:
+def get_bandwidth(conditions: Mapping[str, Any]) -> float | None:
     """Return ``network.bandwidth`` in bit/s, or None if it is invalid or links have individual rates.
 
     Links have individual rates if the matrix ``network.bandwidths`` is set, or if the bandwidth is 1e30, which leaves
@@ -353,7 +353,7 @@ def bandwidth_of(conditions: Mapping[str, Any]) -> float | None:
     return rate if 0 < rate < 1e30 else None
 
 
-def folders_below(path: Path) -> list[tuple[Path, Literal["finished", "unfinished", "tuning"]]]:
+def find_result_folders(path: Path) -> list[tuple[Path, Literal["finished", "unfinished", "tuning"]]]:
     """Return (folder, kind) for each run folder and tuning folder at or below ``path``.
 
     The search does not descend into run folders. It descends into a tuning folder only if that is ``path`` itself,
@@ -367,7 +367,7 @@ def folders_below(path: Path) -> list[tuple[Path, Literal["finished", "unfinishe
             finished = "summary.json" in files and _has_steps(folder / "summary.json")
             found.append((folder, "finished" if finished else "unfinished"))
             subfolders.clear()
-        elif TUNING in files:
+        elif TUNING_FILE in files:
             found.append((folder, "tuning"))
             if folder != path:
                 subfolders.clear()
@@ -390,9 +390,9 @@ def _explain_missing_run(path: Path) -> str:
         return f"{path} is a file; {expected}" + (
             f": use {str(path.parent)!r}" if (path.parent / "summary.json").exists() else ""
         )
-    if open_runs := unfinished([path]):
+    if open_runs := find_unfinished([path]):
         return f"{path} holds no finished run: {open_runs[0]} has no summary.json with a step yet; {expected}"
-    if trials := [folder for folder, kind in folders_below(path) if kind == "tuning"]:
+    if trials := [folder for folder, kind in find_result_folders(path) if kind == "tuning"]:
         return f"{path} holds only tuning trials; to compare them, use {str(trials[0])!r}"
     if path.parent.name == "retimed":
         return f"{path} is a retiming of a run; {expected}: use {str(path.parent.parent)!r}"

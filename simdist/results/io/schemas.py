@@ -23,14 +23,14 @@ from pydantic import ConfigDict, Field, ValidationError
 
 from simdist.compat.folder_format import check_format
 from simdist.errors import InputError
-from simdist.files.yaml_io import parse
+from simdist.files.yaml_io import parse_yaml
 from simdist.results.io.step_columns import COLUMNS
 from simdist.settings import Settings
 
 Column: TypeAlias = "NDArray[np.float64]"
 
 #: columns with a value in every row; the others may be unmeasured
-WHOLE_COLUMNS = tuple(name for name, column in COLUMNS.items() if column.needed == "every row")
+NON_NULL_COLUMNS = tuple(name for name, column in COLUMNS.items() if column.needed == "every row")
 
 #: largest int64
 _INT64_MAX = 2**63 - 1
@@ -38,13 +38,13 @@ Count: TypeAlias = Annotated[int, Field(ge=0, le=_INT64_MAX)]
 Amount: TypeAlias = Annotated[float, Field(ge=0, le=1e30)]
 
 
-class Saved(Settings):
+class FileSchema(Settings):
     """Base schema for stored files; unknown keys are allowed, and keys that older versions lack have defaults."""
 
     model_config = ConfigDict(extra="allow", strict=True)
 
 
-class Summary(Saved):
+class Summary(FileSchema):
     """Schema of ``summary.json``."""
 
     status: str = ""
@@ -62,28 +62,28 @@ class Summary(Saved):
     hidden_comm_seconds_per_step: Amount | None = None
 
 
-class ArithmeticChange(Saved):
+class ArithmeticChange(FileSchema):
     """A change of numerics fingerprint on resume; an item of ``arithmetic_changes`` in ``environment.json``."""
 
     after_step: Count
     arithmetic: dict[str, Any]
 
 
-class CodeChange(Saved):
+class CodeChange(FileSchema):
     """A change of user code on resume; an item of ``code_changes`` in ``environment.json``."""
 
     after_step: Count
     files: list[str]
 
 
-class NumericsChange(Saved):
+class NumericsChange(FileSchema):
     """A change of numerics revision on resume; an item of ``numerics_changes`` in ``environment.json``."""
 
     after_step: Count
     revision: Count
 
 
-class Environment(Saved):
+class Environment(FileSchema):
     """Schema of ``environment.json``."""
 
     format_version: Count = 0
@@ -97,39 +97,39 @@ class Environment(Saved):
     code_changes: list[CodeChange] = Field(default_factory=list)
 
 
-class Section(Saved):
+class SavedSection(FileSchema):
     """Schema of a ``scenario.yaml`` section that selects an implementation by name."""
 
     name: str = ""
 
 
-class SavedScenario(Saved):
+class SavedScenario(FileSchema):
     """Schema of ``scenario.yaml`` and ``network.yaml`` that loads none of the code or files they refer to."""
 
     seed: Count = 0
     label: str | None = None
     steps: Count = 1
     accumulate: Count = 1
-    optimizer: Section = Field(default_factory=Section)
-    workload: Section = Field(default_factory=Section)
+    optimizer: SavedSection = Field(default_factory=SavedSection)
+    workload: SavedSection = Field(default_factory=SavedSection)
     network: dict[str, Any] = Field(default_factory=dict)
     compute: dict[str, Any] = Field(default_factory=dict)
     overlap: dict[str, Any] = Field(default_factory=dict)
 
 
-class SavedSweep(Saved):
+class SavedSweep(FileSchema):
     """Schema of ``sweep.yaml``: the methods and the values that are swept."""
 
     methods: dict[str, Any] = Field(default_factory=dict)
     over: dict[str, list[Any]] = Field(default_factory=dict)
 
 
-def damaged(path: Path, why: object) -> InputError:
+def damaged_file_error(path: Path, why: object) -> InputError:
     """Build the error for a result file that cannot be read."""
     return InputError(f"cannot read {path}: {why}; run it again, or leave this folder out")
 
 
-def read_json(path: Path, model: type[Saved]) -> dict[str, Any]:
+def read_json(path: Path, model: type[FileSchema]) -> dict[str, Any]:
     """Read a JSON object, validate it against ``model``, and return it unchanged.
 
     Raises:
@@ -139,13 +139,13 @@ def read_json(path: Path, model: type[Saved]) -> dict[str, Any]:
     try:
         data = json.loads(text)
     except (ValueError, RecursionError) as error:
-        raise damaged(path, error) from error
+        raise damaged_file_error(path, error) from error
     if isinstance(data, dict):
         check_format(path, data)
     return _validate(path, data, model)
 
 
-def read_yaml(path: Path, model: type[Saved] = SavedScenario) -> dict[str, Any]:
+def read_yaml(path: Path, model: type[FileSchema] = SavedScenario) -> dict[str, Any]:
     """Read a YAML mapping, validate it against ``model``, and return it unchanged.
 
     Raises:
@@ -155,39 +155,39 @@ def read_yaml(path: Path, model: type[Saved] = SavedScenario) -> dict[str, Any]:
     try:
         data = copy.deepcopy(_parse_yaml(text))
     except (ValueError, RecursionError) as error:
-        raise damaged(path, error) from error
+        raise damaged_file_error(path, error) from error
     return _validate(path, data, model)
 
 
 @lru_cache(maxsize=64)
 def _parse_yaml(text: str) -> Any:
     """Parse YAML; cached because parsing dominates loading and a sweep's runs share their network files."""
-    return parse(text, "its text")
+    return parse_yaml(text, "its text")
 
 
 def _read_text(path: Path) -> str:
     if not path.is_file():  # reading a named pipe would block
-        raise damaged(path, "there is no such file")
+        raise damaged_file_error(path, "there is no such file")
     try:
         return path.read_text(encoding="utf-8")
     except (OSError, UnicodeDecodeError) as error:
-        raise damaged(path, error) from error
+        raise damaged_file_error(path, error) from error
 
 
-def _validate(path: Path, found: Any, model: type[Saved]) -> dict[str, Any]:
+def _validate(path: Path, found: Any, model: type[FileSchema]) -> dict[str, Any]:
     if not isinstance(found, dict):
-        raise damaged(path, f"expected keys and values, got {type(found).__name__}")
+        raise damaged_file_error(path, f"expected keys and values, got {type(found).__name__}")
     try:
         model.model_validate(found)
     except ValidationError as error:
         problem = error.errors(include_url=False)[0]
         key, got = ".".join(map(str, problem["loc"])), repr(problem["input"])
         expected = problem["msg"].removeprefix("Input should be ")
-        raise damaged(path, f"{key}: got {got[:60]}; expected {expected}") from error
+        raise damaged_file_error(path, f"{key}: got {got[:60]}; expected {expected}") from error
     return found
 
 
-def sha256_of(data: Any) -> str:
+def hash_scenario(data: Any) -> str:
     """Hash a scenario given as plain data, independently of key order and YAML formatting.
 
     ``label`` is excluded, so that a method can be renamed after its runs are done.
@@ -213,18 +213,18 @@ def read_table(path: Path, columns: Sequence[str] | None = None) -> Any:
         InputError: if the file is missing or damaged, or lacks a requested column.
     """
     if not path.is_file():
-        raise damaged(path, "there is no such file")
+        raise damaged_file_error(path, "there is no such file")
     try:
         # One file, not a dataset: folder names such as ``lr=0.1`` must not turn into partition columns.
         with pyarrow.parquet.ParquetFile(path) as file:
             if missing := set(columns or ()) - set(file.schema_arrow.names):
-                raise damaged(path, f"it lacks the columns {', '.join(sorted(missing))}")
+                raise damaged_file_error(path, f"it lacks the columns {', '.join(sorted(missing))}")
             return file.read(columns=None if columns is None else list(columns))
     except (OSError, pyarrow.ArrowException) as error:
-        raise damaged(path, error) from error
+        raise damaged_file_error(path, error) from error
 
 
-def numbers(path: Path, table: Any, name: str, whole: bool = False) -> Column:
+def read_numeric_column(path: Path, table: Any, name: str, whole: bool = False) -> Column:
     """Return a table column as a float64 array, with NaN for nulls.
 
     Args:
@@ -235,18 +235,18 @@ def numbers(path: Path, table: Any, name: str, whole: bool = False) -> Column:
         InputError: if the column is not numeric or violates ``whole``.
     """
     column = table[name]
-    if not (is_number(column.type) or pyarrow.types.is_null(column.type)):
-        raise damaged(path, f"{name}: got a column of {column.type}; expected numbers")
+    if not (is_numeric_type(column.type) or pyarrow.types.is_null(column.type)):
+        raise damaged_file_error(path, f"{name}: got a column of {column.type}; expected numbers")
     values = np.asarray(
         pyarrow.compute.cast(column, pyarrow.float64(), safe=False).to_numpy(zero_copy_only=False), dtype=np.float64
     )
     if whole and not bool(np.all((values >= 0) & (values <= 1e30))):
         wrong = values[~((values >= 0) & (values <= 1e30))][0]
-        raise damaged(path, f"{name}: got {wrong}; expected a finite number of zero or more in every row")
+        raise damaged_file_error(path, f"{name}: got {wrong}; expected a finite number of zero or more in every row")
     return values
 
 
-def is_number(kind: Any) -> bool:
+def is_numeric_type(kind: Any) -> bool:
     """Return whether an Arrow type is an integer or floating-point type."""
     return bool(pyarrow.types.is_integer(kind) or pyarrow.types.is_floating(kind))
 
@@ -259,15 +259,17 @@ def read_steps(path: Path) -> dict[str, Column]:
     """
     table = read_table(path)
     if missing := {name for name, column in COLUMNS.items() if column.needed != "nothing"} - set(table.column_names):
-        raise damaged(path, f"it lacks the columns {', '.join(sorted(missing))}")
+        raise damaged_file_error(path, f"it lacks the columns {', '.join(sorted(missing))}")
     if table.num_rows == 0:
-        raise damaged(path, "it has no steps")
+        raise damaged_file_error(path, "it has no steps")
     unmeasured = np.full(table.num_rows, np.nan)
     columns = {
-        name: numbers(path, table, name, whole=name in WHOLE_COLUMNS) if name in table.column_names else unmeasured
+        name: read_numeric_column(path, table, name, whole=name in NON_NULL_COLUMNS)
+        if name in table.column_names
+        else unmeasured
         for name in COLUMNS
     }
     for name in ("step", "simulated_seconds", "sent_bytes_total"):
         if np.any(np.diff(columns[name]) < 0):
-            raise damaged(path, f"{name}: got rows out of order; expected values that never decrease")
+            raise damaged_file_error(path, f"{name}: got rows out of order; expected values that never decrease")
     return columns

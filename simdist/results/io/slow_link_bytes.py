@@ -10,21 +10,21 @@ from typing import Any
 import numpy as np
 
 from simdist.communication.algorithms import collectives_named
-from simdist.communication.descriptors import CollectiveOp, SendOp, phases_of
-from simdist.communication.event_log import Transcript
-from simdist.communication.ledger import Entry, Ledger
-from simdist.files.import_trust import reading
-from simdist.machine.limits import WORKERS
+from simdist.communication.descriptors import CollectiveOp, SendOp, split_wave_stages
+from simdist.communication.event_log import EventLog
+from simdist.communication.ledger import Ledger, LedgerEntry
+from simdist.files.import_trust import block_scenario_imports
+from simdist.machine.limits import WORKER_LIMIT
 from simdist.network.topology import topologies
 from simdist.program import MeshShape
 from simdist.results.io.program_file import ProgramFile, read_program
 from simdist.results.io.schemas import Column, read_table
-from simdist.timing.collectives.selection import Planner
+from simdist.timing.collectives.selection import AlgorithmSelector
 from simdist.timing.compute.model import ComputeModel
 from simdist.timing.event.types import DIAGNOSTIC
 from simdist.timing.link_traffic import LinkTraffic
 from simdist.timing.overlap import overlaps
-from simdist.timing.step_time import StepPricer
+from simdist.timing.step_time import StepSimulator
 
 
 def recover_slow_link_bytes(folder: Path, scenario: Mapping[str, Any], steps: int) -> Column | None:
@@ -38,7 +38,7 @@ def recover_slow_link_bytes(folder: Path, scenario: Mapping[str, Any], steps: in
         scenario: the saved settings, with those of the retiming applied.
     """
     try:
-        with reading():
+        with block_scenario_imports():
             return _recover(folder, scenario, steps)
     except (ValueError, LookupError, TypeError, ArithmeticError):  # the rest of the run can still be reported
         return None
@@ -48,14 +48,14 @@ def _recover(folder: Path, scenario: Mapping[str, Any], steps: int) -> Column | 
     recording = read_program((folder.parents[1] if (folder / "network.yaml").is_file() else folder) / "program.json")
     shape = scenario["mesh"]["replicas"], scenario["mesh"]["shards"]
     mesh = MeshShape(*shape)
-    WORKERS.check(mesh.workers, "mesh")
+    WORKER_LIMIT.check(mesh.workers, "mesh")
     topology = topologies.get(scenario["network"]["topology"]).model_validate(scenario["network"])
     network = topology.network(mesh.workers)
     # Overlap determines which collectives are fused, and so which algorithm is selected. Compute speed is irrelevant.
     section = scenario.get("overlap") or {"policy": "none"}
     overlap = overlaps.get(section["policy"]).model_validate(section)
     compute = ComputeModel(1.0, (1.0,) * mesh.workers)
-    pricer = StepPricer(network, shape, collectives_named(topology.collectives), compute, overlap)
+    pricer = StepSimulator(network, shape, collectives_named(topology.collectives), compute, overlap)
     ledger, traffic = Ledger(mesh, pricer.plans), LinkTraffic(topology, network, shape)
     if not traffic.has_links:
         return None
@@ -73,23 +73,30 @@ def _recover(folder: Path, scenario: Mapping[str, Any], steps: int) -> Column | 
     return slow if sent == Counter({row["plan"]: row["sent_bytes_total_sum"] for row in stored}) else None
 
 
-def _list_step_entries(program: ProgramFile, ledger: Ledger) -> Iterator[tuple[int, Entry]]:
+def _list_step_entries(program: ProgramFile, ledger: Ledger) -> Iterator[tuple[int, LedgerEntry]]:
     for step, ops in enumerate(program.ops(), 1):
         yield from ((step, entry) for entry in ledger.list_entries(ops))
 
 
-def _list_worker_entries(transcript: Transcript, ledger: Ledger, planner: Planner) -> Iterator[tuple[int, Entry]]:
+def _list_worker_entries(
+    transcript: EventLog, ledger: Ledger, planner: AlgorithmSelector
+) -> Iterator[tuple[int, LedgerEntry]]:
     """Yield (step, ledger entry) per transfer, using the step of the sender or of the collective's group rank 0."""
-    for worker, waves in enumerate(transcript.asked):
+    for worker, waves in enumerate(transcript.wave_indices):
         step = 1
         for turn, wave in enumerate(waves):
             if ended := transcript.reports[worker].get(turn):
                 step = ended[-1][0] + 1
-            for op in (op for phase in phases_of(transcript.waves[wave]) for op in phase):
+            for op in (op for phase in split_wave_stages(transcript.waves[wave]) for op in phase):
                 if isinstance(op, SendOp):
-                    yield step, ledger.message(op, worker)
+                    yield step, ledger.make_send_entry(op, worker)
                 elif isinstance(op, CollectiveOp) and op.purpose != DIAGNOSTIC:
-                    group = planner.groups.of(op.axis, worker)
+                    group = planner.groups.group_of(op.axis, worker)
                     if worker == group[0]:
-                        plans = planner.plans(op.axis, op.op, op.payload_bytes, op.root)
-                        yield step, ledger.entry(op, [plans[planner.groups.by_axis[op.axis].index(group)]], group)
+                        plans = planner.select_plans(op.axis, op.op, op.payload_bytes, op.root)
+                        yield (
+                            step,
+                            ledger.make_collective_entry(
+                                op, [plans[planner.groups.by_axis[op.axis].index(group)]], group
+                            ),
+                        )

@@ -15,19 +15,19 @@ from typing import Literal
 
 from simdist.credentials import redact
 from simdist.errors import InputError, RunError, SimdistError
-from simdist.files.remote import check_taken, claim_url, get_basename, is_url, pull, push, push_file, take
-from simdist.machine.tempdirs import keep, own_folder
-from simdist.results.io.output_folder import kind_of
+from simdist.files.remote import check_ownership, claim_url, get_basename, is_url, pull, push, push_file, take_ownership
+from simdist.machine.tempdirs import keep_tempdir, locked_tempdir
+from simdist.results.io.output_folder import detect_folder_kind
 from simdist.results.io.schemas import Summary, read_json
 
 #: the files needed to determine which runs of a sweep are finished
 _STATUS_FILES = ("sweep.yaml", "scenario.yaml", "environment.json", "summary.json")
 
 
-class Landing:
+class OutputLocation:
     """A local results folder and the optional URL that it is uploaded to.
 
-    Created by :func:`landing` and :func:`fetched`.
+    Created by :func:`open_output` and :func:`open_results`.
 
     Attributes:
         folder: the local folder to write to; None lets the command choose.
@@ -44,12 +44,12 @@ class Landing:
         self._pending: set[str] = set()
 
     @property
-    def here(self) -> Path:
+    def local_folder(self) -> Path:
         """The local folder, which must be set; it always is for fetched results or an explicit location."""
         assert self.folder is not None
         return self.folder
 
-    def shown(self, text: str | Path) -> str:
+    def display(self, text: str | Path) -> str:
         """Return ``text`` with paths in the staging folder replaced by their URLs, with credentials redacted."""
         if self.url is None:
             return str(text)
@@ -65,12 +65,12 @@ class Landing:
         """
         if self.url is None or self.folder is None:
             return
-        whole = kind_of(self.folder) != "sweep"
+        whole = detect_folder_kind(self.folder) != "sweep"
         self._pending.add("." if whole else changed.relative_to(self.folder).parts[0])
         try:
             self.push()
         except SimdistError as error:
-            keep(self.folder.parent)  # the staging folder holds the only copy
+            keep_tempdir(self.folder.parent)  # the staging folder holds the only copy
             self._tell(f"{error}. Continuing; the upload is retried with the next results and at the end")
 
     def push(self, *, mirror: bool = True) -> None:
@@ -85,7 +85,7 @@ class Landing:
         if self.url is None or self.folder is None:
             return
         if self._pending:
-            check_taken(self.url)
+            check_ownership(self.url)
         for name in sorted(self._pending):
             here = self.folder / name
             if here.is_dir():
@@ -94,20 +94,20 @@ class Landing:
                 push_file(here, self.url, below=name)
             self._pending.discard(name)
 
-    def everything(self) -> None:
+    def mark_all_pending(self) -> None:
         """Mark the whole folder as pending upload."""
         if self.folder is None or not self.folder.is_dir():
             return
-        if kind_of(self.folder) == "run":
+        if detect_folder_kind(self.folder) == "run":
             self._pending = {"."}
         else:
             self._pending = {path.name for path in self.folder.iterdir() if not path.name.startswith(".")}
 
 
 @contextmanager
-def landing(
+def open_output(
     out: str | None, kind: Literal["run", "sweep"], tell: Callable[[str], None] = lambda text: None
-) -> Iterator[Landing]:
+) -> Iterator[OutputLocation]:
     """Yield the output location for new results, and upload them on exit if ``out`` is a URL.
 
     Args:
@@ -119,7 +119,7 @@ def landing(
         RunError: if the upload fails; the results are then kept locally.
     """
     if out is None or not is_url(out):
-        yield Landing(None if out is None else Path(out))
+        yield OutputLocation(None if out is None else Path(out))
         return
     if out.startswith("memory:"):
         raise InputError(
@@ -148,9 +148,9 @@ def _is_finished(run: Path) -> bool:
 
 
 @contextmanager
-def fetched(
+def open_results(
     where: str, tell: Callable[[str], None] = lambda text: None, *, checkpoints: bool = False
-) -> Iterator[Landing]:
+) -> Iterator[OutputLocation]:
     """Yield a local copy of existing results at a URL, and upload changes on exit; a folder is used in place.
 
     Args:
@@ -163,72 +163,72 @@ def fetched(
         RunError: if the upload fails; the changes are then kept locally.
     """
     if not is_url(where):
-        yield Landing(Path(where))
+        yield OutputLocation(Path(where))
         return
 
     def prepare(folder: Path) -> None:
         pull(where, folder, lambda name: checkpoints or "checkpoints" not in name.split("/"))
         if checkpoints:  # the run will be resumed, so become the URL's writer
-            take(where)
+            take_ownership(where)
 
     with _staged(where, tell, prepare, mirror=checkpoints, wholly=True) as location:
         yield location
 
 
 @contextmanager
-def all_fetched(
+def open_all_results(
     where: Sequence[str], out: Path | None, tell: Callable[[str], None] = lambda text: None
 ) -> Iterator[tuple[list[Path], Callable[[str | Path], str]]]:
-    """Apply :func:`fetched` to several locations; yield their local folders and a function mapping paths to URLs.
+    """Apply :func:`open_results` to several locations; yield their local folders and a function mapping paths to URLs.
 
     Args:
         out: the output folder; required if there are several locations and any is a URL.
 
     Raises:
-        InputError: as :func:`fetched`, or if ``out`` is required but missing.
-        RunError: as :func:`fetched`.
+        InputError: as :func:`open_results`, or if ``out`` is required but missing.
+        RunError: as :func:`open_results`.
     """
     if len(where) > 1 and out is None and any(map(is_url, where)):
         raise InputError(f"got {len(where)} locations, some of them URLs, without --out; expected --out DIR")
     with ExitStack() as stack:
-        locations = [stack.enter_context(fetched(each, tell)) for each in where]
+        locations = [stack.enter_context(open_results(each, tell)) for each in where]
 
         def shown(text: str | Path) -> str:
             for location in locations:
-                text = location.shown(text)
+                text = location.display(text)
             return str(text)
 
-        yield [location.here for location in locations], shown
+        yield [location.local_folder for location in locations], shown
 
 
 @contextmanager
 def _staged(
     url: str, tell: Callable[[str], None], prepare: Callable[[Path], None], *, mirror: bool, wholly: bool
-) -> Iterator[Landing]:
+) -> Iterator[OutputLocation]:
     """Yield a temporary staging folder for a URL and upload it on exit; keep the folder if the upload fails."""
-    with own_folder() as temp_dir:
+    with locked_tempdir() as temp_dir:
         # keep the URL's base name, because tables name runs by their folder
-        location = Landing(temp_dir / (get_basename(url) or "results"), url, tell)
+        location = OutputLocation(temp_dir / (get_basename(url) or "results"), url, tell)
 
         def land() -> str:
             """Upload the results; return an error message, or an empty string on success."""
             if wholly:
-                location.everything()
+                location.mark_all_pending()
             try:
                 location.push(mirror=mirror)
             except SimdistError as error:
-                keep(temp_dir)
-                return f"{error}. The results are kept in {location.here}"
+                keep_tempdir(temp_dir)
+                return f"{error}. The results are kept in {location.local_folder}"
             shutil.rmtree(temp_dir, ignore_errors=True)  # explicitly, because an earlier failure may have called keep()
             return ""
 
-        prepare(location.here)
+        prepare(location.local_folder)
         try:
             yield location
         except BaseException as error:
             failure = land()
             if isinstance(error, (SimdistError, KeyboardInterrupt)):
-                raise type(error)("\n".join(filter(None, [location.shown(str(error)), failure]))) from error
+                raise type(error)("\n".join(filter(None, [location.display(str(error)), failure]))) from error
             if failure:
                 tell(failure)
             raise

@@ -38,6 +38,6 @@ COLUMNS = {
     "wall_seconds": StepColumn("time/wall_seconds", "column"),
 }
 #: step time breakdown: the first two sum to the step time, and the third is part of the first
-SPLIT = ("compute_seconds", "exposed_comm_seconds", "hidden_comm_seconds")
+STEP_TIME_COLUMNS = ("compute_seconds", "exposed_comm_seconds", "hidden_comm_seconds")
 #: the columns that clocks provide under the same names and that a retiming replaces
-TIMES = ("simulated_seconds", *SPLIT)
+TIME_COLUMNS = ("simulated_seconds", *STEP_TIME_COLUMNS)

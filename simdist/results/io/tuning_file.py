@@ -15,17 +15,17 @@ from typing import Any, Literal
 from pydantic import Field
 
 from simdist.errors import InputError
-from simdist.results.compare.confidence_intervals import interval
-from simdist.results.compare.grouping import setting_words
-from simdist.results.config_diff import canonical
-from simdist.results.io.run_reader import TUNING, folders_below
-from simdist.results.io.schemas import Saved, read_json, read_yaml
+from simdist.results.compare.confidence_intervals import mean_interval
+from simdist.results.compare.grouping import format_hyperparameters
+from simdist.results.config_diff import canonical_json
+from simdist.results.io.run_reader import TUNING_FILE, find_result_folders
+from simdist.results.io.schemas import FileSchema, read_json, read_yaml
 
 #: name suffix of a study's reduced (quick) version
-SMALL = "-quick"
+QUICK_SUFFIX = "-quick"
 
 
-class Trial(Saved):
+class SavedTrial(FileSchema):
     """One hyperparameter setting that was tried, with its final loss per seed (None if diverged)."""
 
     changes: dict[str, Any]
@@ -35,94 +35,96 @@ class Trial(Saved):
     folder: str = ""
 
 
-class Tuned(Saved):
+class MethodTuning(FileSchema):
     """The tuning result of one method: its trials, the chosen values, and whether the grid brackets each value."""
 
     chosen: dict[str, Any]
     bracketed: dict[str, bool] = Field(default_factory=dict)
-    trials: list[Trial] = Field(default_factory=list)
+    trials: list[SavedTrial] = Field(default_factory=list)
 
     @property
-    def best(self) -> Trial | None:
+    def best(self) -> SavedTrial | None:
         """The trial with the chosen values; None while tuning is in progress."""
-        return next((one for one in self.trials if canonical(one.changes) == canonical(self.chosen)), None)
+        return next((one for one in self.trials if canonical_json(one.changes) == canonical_json(self.chosen)), None)
 
     @property
-    def level(self) -> list[Trial]:
+    def tied_trials(self) -> list[SavedTrial]:
         """The other trials that trail the best by at most one standard deviation of the per-seed differences."""
         return [
             one for one in self.trials if self.best is not None and one is not self.best and _is_tied(self.best, one)
         ]
 
     @property
-    def known(self) -> bool:
+    def is_clear_optimum(self) -> bool:
         """Whether the optimum is clear: tried on several seeds, bracketed on all sides, and not tied with any trial."""
         tried = self.best is not None and len(self.best.seeds) > 1
-        return tried and all(self.bracketed.values()) and not self.level
+        return tried and all(self.bracketed.values()) and not self.tied_trials
 
 
-class TuningFile(Saved):
+class TuningFile(FileSchema):
     """Schema of ``tuning.json``."""
 
     metric: str = "final_val_loss"
-    methods: dict[str, Tuned] = Field(default_factory=dict)
+    methods: dict[str, MethodTuning] = Field(default_factory=dict)
 
 
 @dataclass(frozen=True)
-class Tuning:
+class TuningRecord:
     """A loaded ``tuning.json`` file.
 
     Attributes:
         path: the file.
-        found: its parsed contents.
+        data: its parsed contents.
     """
 
     path: Path
-    found: TuningFile
+    data: TuningFile
 
     @property
-    def on_one_seed(self) -> list[str]:
+    def single_seed_methods(self) -> list[str]:
         """The methods whose chosen values were tried on one seed."""
-        return [label for label, one in self.found.methods.items() if one.best is not None and len(one.best.seeds) < 2]
+        return [label for label, one in self.data.methods.items() if one.best is not None and len(one.best.seeds) < 2]
 
-    def rows(self) -> Iterator[tuple[str, Trial, bool, float]]:
+    def rows(self) -> Iterator[tuple[str, SavedTrial, bool, float]]:
         """Yield (method, trial, whether it was chosen, its mean loss), each method's best trial first."""
-        for label, tuned in self.found.methods.items():
+        for label, tuned in self.data.methods.items():
             for trial in sorted(tuned.trials, key=_mean_loss):
                 yield label, trial, trial is tuned.best, _mean_loss(trial)
 
     @property
-    def open_ends(self) -> list[str]:
+    def grid_edges(self) -> list[str]:
         """Descriptions of the chosen values that lie on the edge of the tuning grid."""
         return [
-            f"{label} ({setting_words({key: tuned.chosen.get(key)})})"
-            for label, tuned in self.found.methods.items()
+            f"{label} ({format_hyperparameters({key: tuned.chosen.get(key)})})"
+            for label, tuned in self.data.methods.items()
             for key, bracketed in tuned.bracketed.items()
             if not bracketed
         ]
 
 
-def tunings(paths: Sequence[Path]) -> list[Tuning]:
+def read_tunings(paths: Sequence[Path]) -> list[TuningRecord]:
     """Load every ``tuning.json`` at or below ``paths``.
 
     Raises:
         InputError: if a file is damaged.
     """
-    files = dict.fromkeys(folder / TUNING for path in paths for folder, kind in folders_below(path) if kind == "tuning")
-    return [Tuning(file, TuningFile.model_validate(read_json(file, TuningFile))) for file in files]
+    files = dict.fromkeys(
+        folder / TUNING_FILE for path in paths for folder, kind in find_result_folders(path) if kind == "tuning"
+    )
+    return [TuningRecord(file, TuningFile.model_validate(read_json(file, TuningFile))) for file in files]
 
 
-def small_study(run: Path) -> str:
+def quick_study_name(run: Path) -> str:
     """Return the name of the run's study if that is a quick version, else an empty string."""
     file = run.parent.parent / "study.yaml"
     try:
         name = str(read_yaml(file).get("name")) if file.exists() else ""
     except InputError:  # only a caveat depends on this file, so do not fail the report
         return ""
-    return name if name.endswith(SMALL) else ""
+    return name if name.endswith(QUICK_SUFFIX) else ""
 
 
-def _is_tied(best: Trial, other: Trial) -> bool:
+def _is_tied(best: SavedTrial, other: SavedTrial) -> bool:
     losses = dict(zip(best.seeds, best.losses, strict=False))
     both = [(losses.get(seed), loss) for seed, loss in zip(other.seeds, other.losses, strict=False)]
     leads = [second - first for first, second in both if first is not None and second is not None]
@@ -130,6 +132,6 @@ def _is_tied(best: Trial, other: Trial) -> bool:
     return len(leads) > 1 and statistics.fmean(leads) <= statistics.stdev(leads)
 
 
-def _mean_loss(trial: Trial) -> float:
+def _mean_loss(trial: SavedTrial) -> float:
     losses = [math.inf if loss is None else loss for loss in trial.losses]
-    return interval(losses).mean if losses and trial.status == "done" else math.inf
+    return mean_interval(losses).mean if losses and trial.status == "done" else math.inf

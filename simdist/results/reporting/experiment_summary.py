@@ -7,9 +7,9 @@ from pathlib import PurePath
 from typing import Any
 
 from simdist.results.compare.comparison import Comparison
-from simdist.results.compare.labels import LABEL_DEFINITIONS, join_words, rate_label, said
-from simdist.results.config_diff import flat
-from simdist.results.io.run_reader import bandwidth_of
+from simdist.results.compare.labels import LABEL_DEFINITIONS, format_setting, join_words, rate_label
+from simdist.results.config_diff import flatten_config
+from simdist.results.io.run_reader import get_bandwidth
 from simdist.units import format_time
 
 _MODEL_SIZES = ("width", "hidden", "depth", "context", "rows", "columns")
@@ -19,7 +19,7 @@ _CORPORA = {"stdlib": "Python standard library sources", "torch": "PyTorch sourc
 
 def describe_experiment(comparison: Comparison) -> dict[str, str]:
     """Describe the model, data, mesh, network and rank, by heading; headings that do not apply are omitted."""
-    settings = [flat(run.scenario) for run in comparison.drawn]
+    settings = [flatten_config(run.scenario) for run in comparison.shown_runs]
     steps = _list_values(f"{count:,}" for count in sorted({one.get("steps", 1) for one in settings}))
     seeds = _list_values(map(str, sorted({len(method.runs) for method in comparison.shown})))
     data = [_list_values(map(_describe_data, settings)), _count(steps, "step"), _count(seeds, "seed")]
@@ -83,21 +83,25 @@ def _describe_meshes(settings: Iterable[Mapping[str, Any]]) -> str:
 
 def _describe_network(comparison: Comparison) -> str:
     """Describe the network that the reported times belong to, which may come from a retiming."""
-    timed = comparison.timed
-    conditions = [timed.conditions] if timed.common and timed.conditions else [r.conditions for r in comparison.drawn]
+    timed = comparison.timings
+    conditions = (
+        [timed.conditions] if timed.common and timed.conditions else [r.conditions for r in comparison.shown_runs]
+    )
     networks = [one["network"] for one in conditions]
     parts = [_list_values(PurePath(str(one.get("topology", ""))).name for one in networks)]
-    if rates := timed.common or sorted(filter(None, map(bandwidth_of, conditions))):
+    if rates := timed.common or sorted(filter(None, map(get_bandwidth, conditions))):
         parts.append(" to ".join(dict.fromkeys(map(rate_label, (rates[0], rates[-1])))))
     latencies = [one.get("latency") for one in networks if rates and one.get("latencies") is None]
     if latency := _list_values(format_time(one) if isinstance(one, float) else str(one) for one in latencies if one):
         parts.append(f"latency {latency}")
-    if inner := _list_values(said("network.bandwidth", one.get("island_bandwidth")) for one in networks):
+    if inner := _list_values(format_setting("network.bandwidth", one.get("island_bandwidth")) for one in networks):
         parts.append(f"{inner} within islands")
     return ", ".join(filter(None, parts))
 
 
 def _describe_ranks(settings: list[dict[str, Any]]) -> str:
-    text = _list_values(said(key, one.get(key)).removeprefix("rank ") for key in _RANK_KEYS for one in settings)
+    text = _list_values(
+        format_setting(key, one.get(key)).removeprefix("rank ") for key in _RANK_KEYS for one in settings
+    )
     relative = any(one.get("optimizer.rank_fraction") for one in settings)
     return f"{text} (d: the shorter side of a matrix)" if relative else text

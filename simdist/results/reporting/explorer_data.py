@@ -16,51 +16,52 @@ from simdist.results.compare.labels import rate_label
 from simdist.results.compare.methods import Method
 from simdist.results.compare.traffic import accumulate_slow_link_bytes
 from simdist.results.figures.bytes import traffic_name
-from simdist.results.figures.loss import curve, loss_limits
-from simdist.results.figures.style import loss_label, styles_of
-from simdist.results.io.run_reader import Run, bandwidth_of
+from simdist.results.figures.loss import loss_limits, mean_loss_curve
+from simdist.results.figures.style import assign_styles, loss_label
+from simdist.results.io.run_reader import Run, get_bandwidth
 from simdist.results.io.schemas import Column
-from simdist.results.reporting.step_timeline import inside_step
+from simdist.results.reporting.step_timeline import summarize_trace
 
 #: static figures that the interactive curves replace on screen
-REPLACED = ("loss_vs_steps", "loss_vs_bytes", "loss_vs_time")
+REPLACED_FIGURES = ("loss_vs_steps", "loss_vs_bytes", "loss_vs_time")
 #: maximum numbers of points per curve and of ledger rows
-POINTS, ROWS = 300, 400
-LEDGER = ("purpose", "axis", "tensor", "codec")
+MAX_POINTS, MAX_LEDGER_ROWS = 300, 400
+LEDGER_KEYS = ("purpose", "axis", "tensor", "codec")
 
 
-def explorer(comparison: Comparison) -> dict[str, Any]:
+def build_explorer_data(comparison: Comparison) -> dict[str, Any]:
     """Return JSON data for the interactive charts: loss ``curves``, and a step breakdown per method in ``steps``."""
     return {
         "curves": _curves(comparison),
-        "steps": [{"name": label, **_step_breakdown(run)} for label, run in comparison.first_seeds.items()],
+        "steps": [{"name": label, **_step_breakdown(run)} for label, run in comparison.first_runs.items()],
     }
 
 
 def _curves(comparison: Comparison) -> dict[str, Any]:
     kind = comparison.target.kind
     networks = comparison.networks
-    own = {run: run.steps for run in comparison.drawn}
+    own = {run: run.steps for run in comparison.shown_runs}
     slow_links = {
-        run: {**run.steps, "slow_link_bytes": accumulate_slow_link_bytes(run, comparison.timed.conditions)}
-        for run in comparison.drawn
+        run: {**run.steps, "slow_link_bytes": accumulate_slow_link_bytes(run, comparison.timings.conditions)}
+        for run in comparison.shown_runs
     }
-    styles = styles_of(comparison)
+    styles = assign_styles(comparison)
 
     def line(method: Method) -> dict[str, Any]:
-        steps, losses = curve(method, own, kind, lambda columns: columns["step"])
-        sent, _ = curve(method, own, kind, lambda columns: columns["sent_bytes_total"])
+        steps, losses = mean_loss_curve(method, own, kind, lambda columns: columns["step"])
+        sent, _ = mean_loss_curve(method, own, kind, lambda columns: columns["sent_bytes_total"])
         seconds = [
-            curve(method, tables, kind, lambda columns: columns["simulated_seconds"])[0] for tables in networks.values()
+            mean_loss_curve(method, tables, kind, lambda columns: columns["simulated_seconds"])[0]
+            for tables in networks.values()
         ]
-        slow = curve(method, slow_links, kind, lambda columns: columns["slow_link_bytes"])[0]
-        keep = np.unique(np.linspace(0, len(steps) - 1, min(POINTS, len(steps))).astype(int))
+        slow = mean_loss_curve(method, slow_links, kind, lambda columns: columns["slow_link_bytes"])[0]
+        keep = np.unique(np.linspace(0, len(steps) - 1, min(MAX_POINTS, len(steps))).astype(int))
         return {
             "name": method.label,
             "color": styles[method.label].color,
             "dashes": _svg_dashes(styles[method.label].dashes),
             "loss": _to_json(losses.mean[keep]),
-            "half": _to_json(losses.half[keep]) if losses.count > 1 else None,
+            "half": _to_json(losses.half_width[keep]) if losses.count > 1 else None,
             "steps": _to_json(steps[keep]),
             "bytes": _to_json(sent[keep]),
             "slowLinkBytes": _to_json(slow[keep]) if comparison.uses_slow_links else None,
@@ -89,13 +90,13 @@ def _to_json(values: Column) -> list[float | None]:
 def _step_breakdown(run: Run) -> dict[str, Any]:
     rows: list[list[Any]] = []
     if (run.path / "ledger.parquet").exists():
-        by = run.bytes_by(*LEDGER).items()
+        by = run.bytes_by(*LEDGER_KEYS).items()
         entries: list[list[Any]] = [
             [traffic_name(purpose, ""), *names, round(size, 1)] for (purpose, *names), size in by
         ]
-        rows, rest = entries[:ROWS], entries[ROWS:]
+        rows, rest = entries[:MAX_LEDGER_ROWS], entries[MAX_LEDGER_ROWS:]
         if rest:
-            rows.append([*("(other)" for _ in LEDGER), round(math.fsum(row[-1] for row in rest), 1)])
-    rate = bandwidth_of(run.conditions)
+            rows.append([*("(other)" for _ in LEDGER_KEYS), round(math.fsum(row[-1] for row in rest), 1)])
+    rate = get_bandwidth(run.conditions)
     bandwidth = rate_label(rate) if rate else "the configured link rates"
-    return {"ledger": rows, "bandwidth": bandwidth, **inside_step(run.path / "trace.json")}
+    return {"ledger": rows, "bandwidth": bandwidth, **summarize_trace(run.path / "trace.json")}

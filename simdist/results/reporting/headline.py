@@ -9,14 +9,24 @@ from itertools import groupby
 import numpy as np
 
 from simdist.results.compare.comparison import OWN_NETWORK, Comparison
-from simdist.results.compare.confidence_intervals import interval, paired
+from simdist.results.compare.confidence_intervals import mean_interval, paired_difference
 from simdist.results.compare.labels import join_words
-from simdist.results.compare.ranking import Verdict, rank
-from simdist.results.compare.timings import log_seconds
+from simdist.results.compare.ranking import Verdict, rank_methods
+from simdist.results.compare.timings import log_seconds_to_targets
 from simdist.results.compare.traffic import BYTES_NOTE
 from simdist.results.compare.warnings import describe_revisions
-from simdist.results.summary_tables.base import RATIO, TIE, TIMES, Cell, Table, log_cell, mean_cell, one_unit, size
-from simdist.results.summary_tables.comparison import Row, until
+from simdist.results.summary_tables.base import (
+    RATIO_SCALES,
+    TIE_TOLERANCE,
+    TIME_SCALES,
+    Cell,
+    Table,
+    choose_common_unit,
+    geomean_cell,
+    mean_cell,
+    size_text,
+)
+from simdist.results.summary_tables.comparison import Row, to_target_cell
 
 _GAP = "  "
 #: method names are wrapped rather than squeezed below this many columns
@@ -39,21 +49,21 @@ def build_headline_table(comparison: Comparison) -> Table:
     rows: list[Row] = [
         [
             method.label,
-            mean_cell(interval([*method.settings[0].losses.values()])),
-            *(Cell(size(sizes[method.label]), sizes[method.label]) for sizes in traffic.values()),
+            mean_cell(mean_interval([*method.settings[0].losses.values()])),
+            *(Cell(size_text(sizes[method.label]), sizes[method.label]) for sizes in traffic.values()),
         ]
         for method in comparison.shown
     ]
     title = f"Final {comparison.final_kind} loss and bytes per step"
-    if target.exists and comparison.takes_time:
+    if target.exists and comparison.has_simulated_time:
         title = f"Final loss, bytes per step and simulated time to loss {target.text}"
-        for at, place in enumerate(comparison.places):
+        for at, place in enumerate(comparison.panel_networks):
             header.append("time" if place == OWN_NETWORK else place)
             logs = [[one[at] for one in comparison.log_times[method.label].values()] for method in comparison.shown]
-            unit = one_unit(logs, TIMES)
+            unit = choose_common_unit(logs, TIME_SCALES)
             for row, method, by_seed in zip(rows, comparison.shown, logs, strict=True):
                 reached, count = sum(map(math.isfinite, by_seed)), len(by_seed)
-                mean = until(method, [sum(by_seed) / count], unit)
+                mean = to_target_cell(method, [sum(by_seed) / count], unit)
                 row.append(Cell(f"{reached}/{count} seeds") if 0 < reached < count else mean)
     note = BYTES_NOTE if "slow-link" in traffic else "Bytes are summed over all workers."
     return Table("headline", title, header, rows, note)
@@ -77,10 +87,12 @@ def _describe_times(comparison: Comparison) -> str:
     target = comparison.target
     if not target.exists:
         return f"There is no target loss, because {target.rule}"
-    if not comparison.takes_time:
+    if not comparison.has_simulated_time:
         return "Times are not compared, because a run took no simulated time"
     goal, networks = f"{target.kind} loss {target.text}", [*comparison.networks]
-    found = log_seconds(comparison.shown, np.array([target.loss]), [*comparison.networks.values()], target.kind)
+    found = log_seconds_to_targets(
+        comparison.shown, np.array([target.loss]), [*comparison.networks.values()], target.kind
+    )
     logs = {label: {seed: one[0] for seed, one in by_seed.items()} for label, by_seed in found.items()}
     means = {label: np.mean([*by_seed.values()], axis=0) for label, by_seed in logs.items()}
     reaching = [label for label, mean in means.items() if np.isfinite(mean).all()]
@@ -89,17 +101,17 @@ def _describe_times(comparison: Comparison) -> str:
         return f"No method reaches {goal}{every_seed}"
     if len(reaching) == 1:
         times = [
-            log_cell(interval([means[reaching[0]][at]]), TIMES).text + _describe_span([networks[at]])
+            geomean_cell(mean_interval([means[reaching[0]][at]]), TIME_SCALES).text + _describe_span([networks[at]])
             for at in dict.fromkeys((0, len(networks) - 1))
         ]
         who = f"Only {reaching[0]} reaches {goal}{every_seed}," if len(logs) > 1 else f"{reaching[0]} reaches {goal}"
         return f"{who} in a simulated {join_words(times)}"
 
-    ranking = rank(logs, comparison.final_losses)
+    ranking = rank_methods(logs, comparison.final_losses)
 
     def find_leaders(at: int) -> list[str]:
         best = min(means[label][at] for label in reaching)
-        return [label for label in reaching if means[label][at] - best < TIE]
+        return [label for label in reaching if means[label][at] - best < TIE_TOLERANCE]
 
     regimes = [
         (leaders, [networks[at] for at in span]) for leaders, span in groupby(range(len(networks)), find_leaders)
@@ -109,10 +121,12 @@ def _describe_times(comparison: Comparison) -> str:
     text = f"{_name_methods(comparison, leaders, True)} {verb} {goal}{_describe_span(span)}"
     if others := {label: means[label][0] for label in reaching if label not in leaders}:
         other = _choose_reference(comparison, others)
-        gain = paired(*({seed: one[0] for seed, one in logs[label].items()} for label in (other, leaders[0]))).mean
-        if gain >= TIE:
+        gain = paired_difference(
+            *({seed: one[0] for seed, one in logs[label].items()} for label in (other, leaders[0]))
+        ).mean
+        if gain >= TIE_TOLERANCE:
             where = f" at {span[0]}" if len(span) > 1 else ""
-            text += f" ({log_cell(interval([gain]), RATIO).text} as fast as {other}{where})"
+            text += f" ({geomean_cell(mean_interval([gain]), RATIO_SCALES).text} as fast as {other}{where})"
     if len(regimes) > 1:  # only the two ends are named; the figure shows the bandwidths between them
         leaders, span = regimes[-1]
         text += (
@@ -125,11 +139,13 @@ def _describe_times(comparison: Comparison) -> str:
 
 
 def _describe_losses(comparison: Comparison) -> str:
-    verdict, loss = comparison.least_loss, f"final {comparison.final_kind} loss"
+    verdict, loss = comparison.final_loss_verdict, f"final {comparison.final_kind} loss"
     if verdict is None:
-        return "Training diverged" if any(run.diverged for run in comparison.drawn) else "No final loss was recorded"
-    cells = {label: mean_cell(interval([*one.values()])) for label, one in comparison.final_losses.items()}
-    value = cells[verdict.ahead].text
+        return (
+            "Training diverged" if any(run.diverged for run in comparison.shown_runs) else "No final loss was recorded"
+        )
+    cells = {label: mean_cell(mean_interval([*one.values()])) for label, one in comparison.final_losses.items()}
+    value = cells[verdict.leader].text
     if len(comparison.shown) == 1:
         return f"The {loss} is {value}"
     leaders = [label for label, cell in cells.items() if cell.text == value]
@@ -147,14 +163,14 @@ def _describe_bytes(comparison: Comparison) -> str:
         return "no bytes are sent"
     kind, sizes = used[0]
     fewest = min(sizes.values())
-    others = {label: value for label, value in sizes.items() if value > fewest * (1 + TIE)}
+    others = {label: value for label, value in sizes.items() if value > fewest * (1 + TIE_TOLERANCE)}
     if not others:
         where = "in total" if kind == "total" else "over the slow links"
-        return f"{'training' if len(sizes) == 1 else 'each method'} sends {size(fewest)} per step {where}"
+        return f"{'training' if len(sizes) == 1 else 'each method'} sends {size_text(fewest)} per step {where}"
     leaders, other = [label for label in sizes if label not in others], _choose_reference(comparison, others)
     return (
         f"{_name_methods(comparison, leaders)} send{'s' if len(leaders) == 1 else ''} the fewest {kind} bytes "
-        f"({size(fewest)} per step, against {size(sizes[other])} for {other})"
+        f"({size_text(fewest)} per step, against {size_text(sizes[other])} for {other})"
     )
 
 
@@ -166,7 +182,7 @@ def _choose_reference(comparison: Comparison, others: dict[str, float]) -> str:
 
 def _is_doubtful(comparison: Comparison, verdict: Verdict | None, leaders: list[str]) -> bool:
     """Whether another method is not significantly behind; false for a single seed, which has its own caveat."""
-    return verdict is not None and comparison.seeds > 1 and not {*verdict.level} <= {*leaders}
+    return verdict is not None and comparison.seeds > 1 and not {*verdict.tied} <= {*leaders}
 
 
 def _name_methods(comparison: Comparison, labels: list[str], starts_sentence: bool = False) -> str:

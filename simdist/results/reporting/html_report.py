@@ -13,25 +13,39 @@ from typing import Any
 import jinja2
 
 from simdist.credentials import redact_data
-from simdist.errors import InputError, command
+from simdist.errors import InputError, format_command
 from simdist.results.compare.comparison import Comparison, compare
-from simdist.results.compare.labels import join_words, settings_that_differ
-from simdist.results.compare.timings import all_but_bandwidth
-from simdist.results.figures.comparison import Drawn, draw_all, save
+from simdist.results.compare.labels import find_differing_settings, join_words
+from simdist.results.compare.timings import key_without_bandwidth
+from simdist.results.figures.comparison import ReportFigure, draw_all, save_figure
 from simdist.results.formats.markdown import escape_markdown
-from simdist.results.io.atomic import aside
-from simdist.results.io.run_reader import Run, bandwidth_of
+from simdist.results.io.atomic import atomic_file
+from simdist.results.io.run_reader import Run, get_bandwidth
 from simdist.results.reporting.experiment_summary import define_labels, describe_experiment
-from simdist.results.reporting.explorer_data import REPLACED, explorer
+from simdist.results.reporting.explorer_data import REPLACED_FIGURES, build_explorer_data
 from simdist.results.reporting.headline import build_headline_table, state_conclusion
 from simdist.results.summary_tables.base import Table
 from simdist.results.summary_tables.baseline import baseline_table
-from simdist.results.summary_tables.comparison import method_table, setting_table, time_tables, tuning_table, winners
+from simdist.results.summary_tables.comparison import (
+    method_table,
+    setting_table,
+    time_tables,
+    tuning_table,
+    winners_table,
+)
 from simdist.results.summary_tables.runs import run_table
-from simdist.results.summary_tables.utilization import UtilisationTable
+from simdist.results.summary_tables.utilization import UtilizationTable
 from simdist.units import format_rate, parse_rate
 
-__all__ = ["Comparison", "compare", "data", "folder_for", "report", "tables", "write_report"]
+__all__ = [
+    "Comparison",
+    "build_report_data",
+    "build_tables",
+    "choose_report_folder",
+    "compare",
+    "report",
+    "write_report",
+]
 
 #: the first of these figures that can be drawn goes on the first screen
 _LEAD_FIGURES = ("time_vs_bandwidth", "nu_vs_rank", "loss_by_rank", "loss_vs_time", "loss_vs_steps")
@@ -44,16 +58,16 @@ def report(
     """Compare the runs at or below ``paths``, write the HTML report and return its path.
 
     Args:
-        out: the output folder; see :func:`folder_for` for the default.
+        out: the output folder; see :func:`choose_report_folder` for the default.
         target, by: see :func:`simdist.results.compare.comparison.compare`.
 
     Raises:
         InputError: if a path has no runs, or the report would overwrite a file that simdist did not write.
     """
-    return write_report(compare(paths, target, by), folder_for(paths, out))
+    return write_report(compare(paths, target, by), choose_report_folder(paths, out))
 
 
-def write_report(comparison: Comparison, folder: Path, used: UtilisationTable | None = None) -> Path:
+def write_report(comparison: Comparison, folder: Path, used: UtilizationTable | None = None) -> Path:
     """Write ``report.html`` and ``figures/`` (including ``tables.md``) to a folder; return the report's path.
 
     Args:
@@ -62,7 +76,7 @@ def write_report(comparison: Comparison, folder: Path, used: UtilisationTable | 
     Raises:
         InputError: if the folder cannot be written.
     """
-    used = used or UtilisationTable([], {})
+    used = used or UtilizationTable([], {})
     figures = draw_all(comparison, used)
     page = folder / "report.html"
     try:
@@ -72,17 +86,17 @@ def write_report(comparison: Comparison, folder: Path, used: UtilisationTable | 
         if used.rows:
             used.write(folder / "figures")
         images = {drawn.name: _embedded(drawn, folder / "figures") for drawn in figures if drawn.figure is not None}
-        texts = [f"{escape_markdown(table.title)}:\n\n{table.markdown()}\n" for table in tables(comparison, used)]
+        texts = [f"{escape_markdown(table.title)}:\n\n{table.markdown()}\n" for table in build_tables(comparison, used)]
         (folder / "figures").mkdir(exist_ok=True)
         (folder / "figures" / "tables.md").write_text("\n".join(texts), encoding="utf-8")
-        with aside(page) as draft:
+        with atomic_file(page) as draft:
             draft.write_text(_render(comparison, used, figures, images, folder), encoding="utf-8")
     except OSError as error:
         raise InputError(f"cannot write the report to {folder}: {error}; choose another folder with --out") from error
     return page
 
 
-def folder_for(paths: Sequence[Path], out: Path | None) -> Path:
+def choose_report_folder(paths: Sequence[Path], out: Path | None) -> Path:
     """Return the report's folder: ``out`` if given, else the only path, else the paths' nearest common parent.
 
     Raises:
@@ -107,23 +121,23 @@ def folder_for(paths: Sequence[Path], out: Path | None) -> Path:
     return folder
 
 
-def tables(comparison: Comparison, used: UtilisationTable | None = None) -> list[Table]:
+def build_tables(comparison: Comparison, used: UtilizationTable | None = None) -> list[Table]:
     """Return all nonempty tables of the report, the most important first."""
-    candidates = [winners(comparison), baseline_table(comparison), method_table(comparison)]
+    candidates = [winners_table(comparison), baseline_table(comparison), method_table(comparison)]
     candidates += [*time_tables(comparison), setting_table(comparison)]
     candidates += [*map(tuning_table, comparison.tunings), *(used.tables() if used else []), run_table(comparison)]
     return [table for table in candidates if table.rows]
 
 
-def shortened(table: Table, comparison: Comparison) -> Table:
+def shorten_table(table: Table, comparison: Comparison) -> Table:
     """Drop all but three of a table's bandwidth columns, so that it fits on a line."""
-    return table.only({*table.header} - ({*comparison.networks} - {*comparison.places}))
+    return table.select_columns({*table.header} - ({*comparison.networks} - {*comparison.panel_networks}))
 
 
-def data(comparison: Comparison, used: UtilisationTable | None = None) -> dict[str, Any]:
+def build_report_data(comparison: Comparison, used: UtilizationTable | None = None) -> dict[str, Any]:
     """Return the report as JSON data: the experiment, conclusion, warnings, target and all tables by name."""
     target = comparison.target
-    records = {table.name: table.records() for table in tables(comparison, used)}
+    records = {table.name: table.records() for table in build_tables(comparison, used)}
     return {
         "experiment": describe_experiment(comparison),
         "conclusion": state_conclusion(comparison),
@@ -141,23 +155,23 @@ def _to_json(value: Any) -> Any:
     return str(value) if isinstance(value, float) and not math.isfinite(value) else value
 
 
-def _embedded(drawn: Drawn, folder: Path) -> str:
+def _embedded(drawn: ReportFigure, folder: Path) -> str:
     """Save a figure and return its SVG as a data URL, so that the page is self-contained."""
     assert drawn.figure is not None
-    _, svg = save(drawn.figure, folder / drawn.name)
+    _, svg = save_figure(drawn.figure, folder / drawn.name)
     return "data:image/svg+xml;base64," + base64.b64encode(svg.read_bytes()).decode("ascii")
 
 
 def _render(
     comparison: Comparison,
-    used: UtilisationTable,
-    figures: Sequence[Drawn],
+    used: UtilizationTable,
+    figures: Sequence[ReportFigure],
     images: Mapping[str, str],
     folder: Path,
 ) -> str:
-    details = tables(comparison, used)
+    details = build_tables(comparison, used)
     if comparison.seeds == 1:  # one caveat replaces a column that would repeat it in every row
-        details = [table.only({*table.header} - {"decided"}) for table in details]
+        details = [table.select_columns({*table.header} - {"decided"}) for table in details]
     return _template().render(
         title=_title(comparison),
         experiment=describe_experiment(comparison),
@@ -169,7 +183,7 @@ def _render(
         figures=figures,
         images=images,
         comparison=comparison,
-        conditions=_flat_text(comparison.timed.conditions or {}),
+        conditions=_flat_text(comparison.timings.conditions or {}),
         used=used,
         differ=_differences_table(comparison.runs),
         commands=_commands(comparison, folder),
@@ -177,8 +191,8 @@ def _render(
         notices=comparison.notices(folder),
         cautions=comparison.cautions,
         losses=_loss_definitions(comparison.runs),
-        explorer=explorer(comparison),
-        replaced=REPLACED,
+        explorer=build_explorer_data(comparison),
+        replaced=REPLACED_FIGURES,
     )
 
 
@@ -205,7 +219,7 @@ def _title(comparison: Comparison) -> str:
 
 def _differences_table(runs: Sequence[Run]) -> Table:
     """Tabulate the settings that differ, with one row per run because runs usually outnumber settings."""
-    differ = settings_that_differ([run.scenario for run in runs])
+    differ = find_differing_settings([run.scenario for run in runs])
     rows = [
         [run.label, *("–" if values[at] is None else str(values[at]) for values in differ.values())]
         for at, run in enumerate(runs)
@@ -227,19 +241,19 @@ def _commands(comparison: Comparison, folder: Path) -> list[str]:
     lines = []
     for run in comparison.runs:
         rerun = Path("again", _slug(run.label))
-        lines.append(command("run", Path(os.path.relpath(run.path, folder), "scenario.yaml"), "--out", rerun))
+        lines.append(format_command("run", Path(os.path.relpath(run.path, folder), "scenario.yaml"), "--out", rerun))
         retimings = [
             retiming
             for retiming in run.retimed
-            if all_but_bandwidth(retiming.conditions) == all_but_bandwidth(run.conditions)
+            if key_without_bandwidth(retiming.conditions) == key_without_bandwidth(run.conditions)
         ]
         rates = dict.fromkeys(
             _exact_rate(retiming.bandwidth)
             for retiming in retimings
-            if retiming.bandwidth != bandwidth_of(run.conditions)
+            if retiming.bandwidth != get_bandwidth(run.conditions)
         )
         if rates:
-            lines.append(command("retime", rerun, "--over", f"network.bandwidth={','.join(rates)}"))
+            lines.append(format_command("retime", rerun, "--over", f"network.bandwidth={','.join(rates)}"))
     return [*lines, "simdist report again"]
 
 

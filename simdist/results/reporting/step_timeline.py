@@ -13,16 +13,16 @@ from typing_extensions import TypedDict
 
 from simdist.errors import InputError
 from simdist.results.figures.bytes import traffic_name
-from simdist.results.io.perfetto import LOAD, WAITS
-from simdist.results.io.schemas import Amount, Count, Saved, damaged, read_json
+from simdist.results.io.perfetto import LINK_LOAD_KEY, WAIT_ROW
+from simdist.results.io.schemas import Amount, Count, FileSchema, damaged_file_error, read_json
 
 #: maximum numbers of workers and of spans (over all workers) in the timeline
-WORKERS, SPANS = 8, 3000
+MAX_WORKERS, MAX_SPANS = 8, 3000
 #: size in bytes above which a trace is not loaded
-LARGEST = 50_000_000
+MAX_TRACE_BYTES = 50_000_000
 
 
-class Event(TypedDict, total=False):
+class TraceEvent(TypedDict, total=False):
     """An event in Chrome's trace format; a TypedDict because a trace may hold 100,000 of them."""
 
     ph: str
@@ -34,51 +34,51 @@ class Event(TypedDict, total=False):
     args: dict[str, Any]
 
 
-class Other(Saved):
+class TraceMetadata(FileSchema):
     """Schema of the ``otherData`` section of ``trace.json``."""
 
     links: str = ""
-    load: dict[str, Annotated[float, Field(ge=0, le=1e9)]] | None = Field(None, alias=LOAD)
+    load: dict[str, Annotated[float, Field(ge=0, le=1e9)]] | None = Field(None, alias=LINK_LOAD_KEY)
 
 
-class Trace(Saved):
+class TraceSchema(FileSchema):
     """Schema of ``trace.json``."""
 
-    traceEvents: list[Event] = Field(default_factory=list)
-    otherData: Other = Field(default_factory=Other)
+    traceEvents: list[TraceEvent] = Field(default_factory=list)
+    otherData: TraceMetadata = Field(default_factory=TraceMetadata)
 
 
-def inside_step(path: Path) -> dict[str, Any]:
+def summarize_trace(path: Path) -> dict[str, Any]:
     """Summarize a trace file as JSON data with the keys ``timeline``, ``network`` and ``missing``.
 
     ``missing`` explains any part that is unavailable, so an unreadable trace does not fail the report.
     """
     try:
-        if path.is_file() and path.stat().st_size > LARGEST:
+        if path.is_file() and path.stat().st_size > MAX_TRACE_BYTES:
             return {"missing": "trace.json is too large for a page; open it in Perfetto"}
-        trace = Trace.model_validate(read_json(path, Saved))
+        trace = TraceSchema.model_validate(read_json(path, FileSchema))
         load, why = trace.otherData.load, trace.otherData.links or "not recorded"
         if load is None:
             why = "an earlier version of simdist did not record their load"
         return {
-            "timeline": timeline(trace.traceEvents),
-            "network": network(load or {}),
+            "timeline": extract_timeline(trace.traceEvents),
+            "network": build_link_graph(load or {}),
             "missing": "" if load else f"Links: {why}.",
         }
     except InputError as error:
         return {"missing": str(error)}
     except (ValidationError, KeyError):
-        return {"missing": str(damaged(path, "it is not a simdist trace"))}
+        return {"missing": str(damaged_file_error(path, "it is not a simdist trace"))}
 
 
-def timeline(events: Sequence[Event]) -> dict[str, Any] | None:
+def extract_timeline(events: Sequence[TraceEvent]) -> dict[str, Any] | None:
     """Extract one step's timeline from trace events as JSON data; return None if there are no spans.
 
     Each span is ``[worker, row, name, kind, begin, length]``. Times are in microseconds, and row, name and kind are
     indices into the lists ``rows``, ``names`` and ``kinds``.
     """
     titles = {event["tid"]: str(event["args"].get("name")) for event in events if event.get("name") == "thread_name"}
-    spans = [event for event in events if event.get("ph") == "X" and titles.get(event["tid"]) != WAITS]
+    spans = [event for event in events if event.get("ph") == "X" and titles.get(event["tid"]) != WAIT_ROW]
     in_step = Counter(step for event in spans if isinstance(step := event["args"].get("step"), int))
     # pick the step with the most spans: with periodic synchronization, that is a synchronizing step
     step = max(in_step, key=lambda step: (in_step[step], step), default=None)
@@ -86,9 +86,9 @@ def timeline(events: Sequence[Event]) -> dict[str, Any] | None:
     if not spans:
         return None
     workers = sorted({event["pid"] for event in spans})
-    count = max(1, min(WORKERS, SPANS * len(workers) // len(spans)))
+    count = max(1, min(MAX_WORKERS, MAX_SPANS * len(workers) // len(spans)))
     shown = workers[:: -(-len(workers) // count)]
-    spans = sorted((event for event in spans if event["pid"] in shown), key=lambda event: event["ts"])[:SPANS]
+    spans = sorted((event for event in spans if event["pid"] in shown), key=lambda event: event["ts"])[:MAX_SPANS]
     begin = spans[0]["ts"]
     rows, names, kinds = (_Indexer() for _ in range(3))
     for tid in sorted({event["tid"] for event in spans}):
@@ -121,7 +121,7 @@ class _Indexer(dict[str, int]):
 _LINK_NAME = re.compile(r"(.+?)(<?->)(.+)")
 
 
-def network(load: Mapping[str, float]) -> dict[str, Any] | None:
+def build_link_graph(load: Mapping[str, float]) -> dict[str, Any] | None:
     """Reconstruct the network graph from link names and loads, omitting idle nodes.
 
     Returns:

@@ -10,7 +10,7 @@ from typing import Any
 from simdist.results.compare.confidence_intervals import Interval
 from simdist.results.formats.csv_writer import format_csv
 from simdist.results.formats.latex import escape_latex, format_latex_row, format_latex_table
-from simdist.results.formats.markdown import markdown
+from simdist.results.formats.markdown import format_markdown_table
 
 #: headings for columns whose names in JSON and CSV are fixed
 _HEADINGS = {
@@ -76,7 +76,7 @@ class Table:
         """The display text of every cell, by row."""
         return [[cell if isinstance(cell, str) else cell.text for cell in row] for row in self.rows]
 
-    def only(self, titles: Container[str]) -> Table:
+    def select_columns(self, titles: Container[str]) -> Table:
         """Return a copy of the table with only the columns named in ``titles``."""
         keep = [at for at, title in enumerate(self.header) if title in titles]
         rows = [[row[at] for at in keep] for row in self.rows]
@@ -94,7 +94,7 @@ class Table:
 
     def markdown(self) -> str:
         """Format the table as Markdown."""
-        return markdown(self.headings, self.texts)
+        return format_markdown_table(self.headings, self.texts)
 
     def csv(self) -> str:
         """Format the table's values as CSV, with interval bounds in separate columns."""
@@ -125,10 +125,10 @@ def _record(cells: Iterable[tuple[str, Cell | str]], intervals: set[str]) -> dic
 # --- cells -------------------------------------------------------------------------------------------------------
 
 
-def spread(mean: float, half: float) -> str:
+def format_interval(mean: float, half: float) -> str:
     """Format ``mean ± half``, rounding both to two significant digits of ``half``.
 
-    >>> spread(1.96812, 0.0123), spread(1.96812, float("nan"))
+    >>> format_interval(1.96812, 0.0123), format_interval(1.96812, float("nan"))
     ('1.968 ± 0.012', '1.968')
     """
     if not math.isfinite(half) or half <= 0:
@@ -143,71 +143,73 @@ def mean_cell(found: Interval[float]) -> Cell:
         return Cell("–")
     if math.isinf(found.mean):
         return Cell("diverged", math.inf)
-    ends = (found.low, found.high) if math.isfinite(found.half) else (None, None)
-    return Cell(spread(found.mean, found.half), found.mean, *ends)
+    ends = (found.low, found.high) if math.isfinite(found.half_width) else (None, None)
+    return Cell(format_interval(found.mean, found.half_width), found.mean, *ends)
 
 
 #: (scale, name) of each unit, largest first
-TIMES = ((1.0, "s"), (1e-3, "ms"), (1e-6, "µs"))
-SIZES = ((1e12, "TB"), (1e9, "GB"), (1e6, "MB"), (1e3, "kB"), (1.0, "B"))
-RATIO = ((1.0, "×"),)
+TIME_SCALES = ((1.0, "s"), (1e-3, "ms"), (1e-6, "µs"))
+SIZE_SCALES = ((1e12, "TB"), (1e9, "GB"), (1e6, "MB"), (1e3, "kB"), (1.0, "B"))
+RATIO_SCALES = ((1.0, "×"),)
 #: relative differences below this round to a ratio of 1.00 and are reported as ties
-TIE = 0.005
+TIE_TOLERANCE = 0.005
 
 
-def log_cell(found: Interval[float], units: Sequence[tuple[float, str]]) -> Cell:
+def geomean_cell(found: Interval[float], units: Sequence[tuple[float, str]]) -> Cell:
     """Return a cell for a geometric mean and its confidence interval, given the interval of the logarithms.
 
-    >>> log_cell(Interval(0.0, math.log(2), 3), TIMES).text
+    >>> geomean_cell(Interval(0.0, math.log(2), 3), TIME_SCALES).text
     '1 s (0.5 to 2)'
     """
     mean = math.exp(found.mean)
     scale, unit = next((one for one in units if mean >= one[0]), units[-1])
-    text = f"{short(mean / scale)}{'' if unit == '×' else ' '}{unit}"
-    if not math.isfinite(found.half):
+    text = f"{format_short(mean / scale)}{'' if unit == '×' else ' '}{unit}"
+    if not math.isfinite(found.half_width):
         return Cell(text, mean)
     low, high = math.exp(found.low), math.exp(found.high)
     if high > low * 1.001:
-        text += f" ({short(low / scale)} to {short(high / scale)})"
+        text += f" ({format_short(low / scale)} to {format_short(high / scale)})"
     return Cell(text, mean, low, high)
 
 
-def one_unit(columns: Iterable[Sequence[float]], units: Sequence[tuple[float, str]]) -> Sequence[tuple[float, str]]:
+def choose_common_unit(
+    columns: Iterable[Sequence[float]], units: Sequence[tuple[float, str]]
+) -> Sequence[tuple[float, str]]:
     """Choose a common unit that suits the largest geometric mean; ``columns`` holds the logarithms of the values.
 
-    >>> one_unit([[0.0, 1.0], [-3.0]], TIMES), one_unit([[-3.0], [math.inf]], TIMES)
+    >>> choose_common_unit([[0.0, 1.0], [-3.0]], TIME_SCALES), choose_common_unit([[-3.0], [math.inf]], TIME_SCALES)
     ([(1.0, 's')], [(0.001, 'ms')])
     """
     means = [math.exp(math.fsum(logs) / len(logs)) for logs in columns if all(map(math.isfinite, logs))]
     return [next((one for one in units if max(means, default=0) >= one[0]), units[-1])]
 
 
-def short(value: float) -> str:
+def format_short(value: float) -> str:
     """Format a number to three significant digits, or as an integer from 1,000 up."""
     return f"{value:,.0f}" if value >= 1000 else f"{value:.3g}"
 
 
-def number(value: Any) -> str:
+def number_text(value: Any) -> str:
     """Format a number to four significant digits, or as a dash if it is missing or not finite."""
     return f"{value:.4g}" if isinstance(value, int | float) and math.isfinite(value) else "–"
 
 
-def size(value: Any) -> str:
+def size_text(value: Any) -> str:
     """Format a byte count with a decimal unit, or as a dash if it is missing.
 
-    >>> size(2_390_000), size(None)
+    >>> size_text(2_390_000), size_text(None)
     ('2.39 MB', '–')
     """
     if not isinstance(value, int | float) or not math.isfinite(value):
         return "–"
-    scale, unit = next((one for one in SIZES if value >= one[0]), SIZES[-1])
+    scale, unit = next((one for one in SIZE_SCALES if value >= one[0]), SIZE_SCALES[-1])
     return f"{value / scale:.4g} {unit}"
 
 
-def seconds(value: float) -> str:
+def seconds_text(value: float) -> str:
     """Format a duration in seconds, or as a dash if it was not measured.
 
-    >>> seconds(0.0123), seconds(1234.5), seconds(float("nan"))
+    >>> seconds_text(0.0123), seconds_text(1234.5), seconds_text(float("nan"))
     ('0.0123 s', '1,234 s', '–')
     """
-    return f"{short(value)} s" if math.isfinite(value) else "–"
+    return f"{format_short(value)} s" if math.isfinite(value) else "–"

@@ -11,10 +11,10 @@ import numpy as np
 from simdist.results.compare.comparison import Comparison
 from simdist.results.compare.confidence_intervals import Interval
 from simdist.results.compare.methods import Method
-from simdist.results.compare.ranking import against
-from simdist.results.compare.timings import log_seconds
-from simdist.results.summary_tables.base import RATIO, TIMES, Cell, Table, log_cell, spread
-from simdist.results.summary_tables.comparison import Row, until
+from simdist.results.compare.ranking import compare_pair
+from simdist.results.compare.timings import log_seconds_to_targets
+from simdist.results.summary_tables.base import RATIO_SCALES, TIME_SCALES, Cell, Table, format_interval, geomean_cell
+from simdist.results.summary_tables.comparison import Row, to_target_cell
 
 
 def baseline_table(comparison: Comparison) -> Table:
@@ -29,7 +29,7 @@ def baseline_table(comparison: Comparison) -> Table:
     if target.exists:
         title += f", and speedup to loss {target.text}"
         header += networks
-        found = log_seconds(comparison.shown, np.array([target.loss]), [*networks.values()], target.kind)
+        found = log_seconds_to_targets(comparison.shown, np.array([target.loss]), [*networks.values()], target.kind)
         times = {label: {seed: one[0] for seed, one in by_seed.items()} for label, by_seed in found.items()}
     rows: list[Row] = []
     for method in others:
@@ -48,8 +48,12 @@ def _loss_cell(losses: Mapping[str, Mapping[int, float]], method: str, baseline:
         return Cell(
             f"{' and '.join(diverged)} diverged" if diverged else "no seed in common", decided=bool(significant)
         )
-    low, high = (float(difference.low), float(difference.high)) if math.isfinite(difference.half) else (None, None)
-    text = f"{'+' if difference.mean > 0 else ''}{spread(float(difference.mean), float(difference.half))}"
+    low, high = (
+        (float(difference.low), float(difference.high)) if math.isfinite(difference.half_width) else (None, None)
+    )
+    text = (
+        f"{'+' if difference.mean > 0 else ''}{format_interval(float(difference.mean), float(difference.half_width))}"
+    )
     return Cell(_mark_significant(text, significant), float(difference.mean), low, high, bool(significant))
 
 
@@ -59,14 +63,14 @@ def _speedup_cells(
     difference, significant = _difference(times, losses, baseline.label, method.label)
     cells = []
     for at, decided in enumerate(significant.tolist()):
-        gain = Interval(float(difference.mean[at]), float(difference.half[at]), difference.count)
+        gain = Interval(float(difference.mean[at]), float(difference.half_width[at]), difference.count)
         if math.isfinite(gain.mean):
-            cell = log_cell(gain, RATIO)
+            cell = geomean_cell(gain, RATIO_SCALES)
         else:
             logs = {one: [by_seed[at] for by_seed in times[one.label].values()] for one in (method, baseline)}
             not_reaching = [one for one in logs if not all(map(math.isfinite, logs[one]))]
             names = {method: "", baseline: f"{baseline.label}: "}
-            texts = [f"{names[one]}{until(one, logs[one], TIMES).text}" for one in not_reaching]
+            texts = [f"{names[one]}{to_target_cell(one, logs[one], TIME_SCALES).text}" for one in not_reaching]
             cell = Cell("; ".join(texts) or "no seed in common")
         cells.append(Cell(_mark_significant(cell.text, decided), cell.value, cell.low, cell.high, decided))
     return cells
@@ -74,8 +78,8 @@ def _speedup_cells(
 
 def _difference(values: Any, losses: Any, one: str, other: str) -> tuple[Interval[Any], Any]:
     """Return ``one - other`` paired by seed, and whether the difference is significant in either direction."""
-    difference, above = against(one, other, values, losses)
-    return difference, above | against(other, one, values, losses)[1]
+    difference, above = compare_pair(one, other, values, losses)
+    return difference, above | compare_pair(other, one, values, losses)[1]
 
 
 def _mark_significant(text: str, decided: bool) -> str:

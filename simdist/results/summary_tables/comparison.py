@@ -10,38 +10,38 @@ import numpy as np
 
 from simdist.compat.labels import modernize_label
 from simdist.results.compare.comparison import OWN_NETWORK, Comparison
-from simdist.results.compare.confidence_intervals import Interval, interval
-from simdist.results.compare.grouping import setting_words
+from simdist.results.compare.confidence_intervals import Interval, mean_interval
+from simdist.results.compare.grouping import format_hyperparameters
 from simdist.results.compare.labels import join_words, rate_label
-from simdist.results.compare.loss_metrics import Target, averaged, final_loss
+from simdist.results.compare.loss_metrics import Target, describe_smoothing, final_loss
 from simdist.results.compare.methods import Method
-from simdist.results.compare.ranking import Verdict, rank
-from simdist.results.compare.timings import log_seconds
-from simdist.results.io.tuning_file import Tuning
+from simdist.results.compare.ranking import Verdict, rank_methods
+from simdist.results.compare.timings import log_seconds_to_targets
+from simdist.results.io.tuning_file import TuningRecord
 from simdist.results.summary_tables.base import (
-    RATIO,
-    SIZES,
-    TIE,
-    TIMES,
+    RATIO_SCALES,
+    SIZE_SCALES,
+    TIE_TOLERANCE,
+    TIME_SCALES,
     Cell,
     Table,
-    log_cell,
+    choose_common_unit,
+    format_interval,
+    geomean_cell,
     mean_cell,
-    one_unit,
-    seconds,
-    size,
-    spread,
+    seconds_text,
+    size_text,
 )
 
 Row = list[Cell | str]
 
 
-def winners(comparison: Comparison) -> Table:
+def winners_table(comparison: Comparison) -> Table:
     """Return the best method, its lead and its significance for each criterion; empty for a single method."""
     rows: list[Row] = [
         [
             question,
-            verdict.ahead,
+            verdict.leader,
             value,
             _lead_cell(verdict, value, better),
             _describe_significance(verdict, comparison.well_tuned),
@@ -55,21 +55,26 @@ def winners(comparison: Comparison) -> Table:
 
 def _criteria(comparison: Comparison) -> Iterator[tuple[Cell | str, Verdict, Cell, str]]:
     """Yield (criterion, verdict, best value, comparative); the comparative is empty if the lead is a difference."""
-    if verdict := comparison.least_loss:
-        losses = comparison.final_losses[verdict.ahead]
+    if verdict := comparison.final_loss_verdict:
+        losses = comparison.final_losses[verdict.leader]
         kind = comparison.final_kind
         criterion = Cell(f"lowest final {kind} loss", exported=f"least {kind} loss at the end")
-        yield criterion, verdict, mean_cell(interval([*losses.values()])), ""
+        yield criterion, verdict, mean_cell(mean_interval([*losses.values()])), ""
     if not comparison.target.exists:
         return
     for target in filter(None, [comparison.target, comparison.low_target]):
         times = comparison.log_times_to(target)
-        ranking = rank(times, comparison.final_losses)
-        for at, place in enumerate(comparison.places):
+        ranking = rank_methods(times, comparison.final_losses)
+        for at, place in enumerate(comparison.panel_networks):
             if verdict := ranking.at(at):
-                logs = [one[at] for one in times[verdict.ahead].values()]
+                logs = [one[at] for one in times[verdict.leader].values()]
                 where = "each under its own network" if place == OWN_NETWORK else f"at {place}"
-                yield f"first to {_goal(target)}, {where}", verdict, log_cell(interval(logs), TIMES), "faster"
+                yield (
+                    f"first to {_goal(target)}, {where}",
+                    verdict,
+                    geomean_cell(mean_interval(logs), TIME_SCALES),
+                    "faster",
+                )
     goal = _goal(comparison.target)
     total = Cell(f"fewest total bytes per worker to {goal}", exported=f"fewest bytes to {goal}")
     counts = [(total, comparison.log_bytes)]
@@ -81,9 +86,14 @@ def _criteria(comparison: Comparison) -> Iterator[tuple[Cell | str, Verdict, Cel
             others = tuple(label for label in sent if label not in silent)
             lead = Interval(0.0 if silent[1:] else math.inf, math.nan, len(sent[silent[0]]))
             verdict = Verdict(silent[0], [*silent, *others][1], lead, tuple(silent[1:]), others)
-            yield criterion, verdict, Cell(size(0), 0.0), "fewer"
-        elif verdict := rank(sent, comparison.final_losses).at():
-            yield criterion, verdict, log_cell(interval([*sent[verdict.ahead].values()]), SIZES), "fewer"
+            yield criterion, verdict, Cell(size_text(0), 0.0), "fewer"
+        elif verdict := rank_methods(sent, comparison.final_losses).at():
+            yield (
+                criterion,
+                verdict,
+                geomean_cell(mean_interval([*sent[verdict.leader].values()]), SIZE_SCALES),
+                "fewer",
+            )
 
 
 def _goal(target: Target) -> str:
@@ -91,16 +101,20 @@ def _goal(target: Target) -> str:
 
 
 def _lead_cell(verdict: Verdict, value: Cell, better: str) -> Cell:
-    lead, second = verdict.lead, verdict.second
+    lead, second = verdict.lead, verdict.runner_up
     if not second or math.isinf(lead.mean):
         return Cell("no other method sends zero bytes" if value.value == 0 else "no other method reaches it")
     if math.isnan(lead.mean):
         return Cell(f"no seed in common with {second}")
     if not better:
-        text = f"{spread(lead.mean, lead.half)} below {second}" if lead.mean else f"tied with {second}"
+        text = f"{format_interval(lead.mean, lead.half_width)} below {second}" if lead.mean else f"tied with {second}"
         return Cell(text, lead.mean, lead.low, lead.high)
-    ratio = log_cell(lead, RATIO)
-    text = f"within {TIE:.1%} of {second}" if abs(lead.mean) < TIE else f"{ratio.text} {better} than {second}"
+    ratio = geomean_cell(lead, RATIO_SCALES)
+    text = (
+        f"within {TIE_TOLERANCE:.1%} of {second}"
+        if abs(lead.mean) < TIE_TOLERANCE
+        else f"{ratio.text} {better} than {second}"
+    )
     return Cell(text if lead.mean else f"tied with {second}", ratio.value, ratio.low, ratio.high)
 
 
@@ -111,10 +125,10 @@ def _describe_significance(verdict: Verdict, well_tuned: bool) -> str:
         # the interval covers seed variance, but not the chance that other hyperparameters are better
         return f"yes, {'' if well_tuned else 'for these settings, '}{verdict.lead.count} seeds"
     if not verdict.behind:
-        others = verdict.level[0] if len(verdict.level) == 1 else f"{len(verdict.level)} others"
+        others = verdict.tied[0] if len(verdict.tied) == 1 else f"{len(verdict.tied)} others"
         return f"no, {others} may be as good"
     behind = join_words(verdict.behind) if len(verdict.behind) < 4 else f"the {len(verdict.behind)} others"
-    return f"no, {join_words(verdict.level, 'or')} may be as good; ahead of {behind}"
+    return f"no, {join_words(verdict.tied, 'or')} may be as good; ahead of {behind}"
 
 
 # --- results by method ---------------------------------------------------------------------------------------------
@@ -122,12 +136,12 @@ def _describe_significance(verdict: Verdict, well_tuned: bool) -> str:
 
 def method_table(comparison: Comparison) -> Table:
     """Return a row for each shown method: final losses, bytes, and times to the target."""
-    target, places = comparison.target, list(comparison.places)
+    target, places = comparison.target, list(comparison.panel_networks)
     tuned = any(len(method.settings) > 1 for method in comparison.shown)
     # if the target uses a different kind of loss than the final values, add a column for that kind
     curves = target.kind != comparison.final_kind
     header = ["method", *(["setting"] if tuned else []), "seeds", f"final {comparison.final_kind} loss"]
-    header += [f"final {target.kind} loss ({averaged(comparison.drawn)})"] if curves else []
+    header += [f"final {target.kind} loss ({describe_smoothing(comparison.shown_runs)})"] if curves else []
     header += [*(f"{kind} bytes per step" for kind in comparison.traffic), "sent per worker and step"]
     if target.exists:
         header += [f"time to {target.text}, {place}" for place in places]
@@ -135,24 +149,27 @@ def method_table(comparison: Comparison) -> Table:
         header += [f"sent per worker to {target.text}"]
         times = comparison.log_times.values()
         units = [
-            one_unit([[one[at] for one in by_seed.values()] for by_seed in times], TIMES) for at in range(len(places))
+            choose_common_unit([[one[at] for one in by_seed.values()] for by_seed in times], TIME_SCALES)
+            for at in range(len(places))
         ]
     rows: list[Row] = []
     for method in comparison.shown:
         best = method.settings[0]
-        row: Row = [method.label, *([best.words or "–"] if tuned else []), _seeds_cell(method)]
-        row.append(mean_cell(interval([*best.losses.values()])))
+        row: Row = [method.label, *([best.label or "–"] if tuned else []), _seeds_cell(method)]
+        row.append(mean_cell(mean_interval([*best.losses.values()])))
         if curves:
-            row.append(mean_cell(interval([final_loss(run, target.kind) for run in method.runs if run.finished])))
-        row += [Cell(size(sizes[method.label]), sizes[method.label]) for sizes in comparison.traffic.values()]
+            row.append(mean_cell(mean_interval([final_loss(run, target.kind) for run in method.runs if run.finished])))
+        row += [Cell(size_text(sizes[method.label]), sizes[method.label]) for sizes in comparison.traffic.values()]
         sent = method.mean("sent_bytes_per_worker_per_step").mean
-        row.append(Cell(size(sent), sent))
+        row.append(Cell(size_text(sent), sent))
         if target.exists:
             logs = comparison.log_times[method.label].values()
-            row += [until(method, [one[at] for one in logs], unit) for at, unit in enumerate(units)]
+            row += [to_target_cell(method, [one[at] for one in logs], unit) for at, unit in enumerate(units)]
             if comparison.uses_slow_links:
-                row.append(until(method, [*comparison.log_slow_link_bytes[method.label].values()], SIZES))
-            row.append(until(method, [*comparison.log_bytes[method.label].values()], SIZES))
+                row.append(
+                    to_target_cell(method, [*comparison.log_slow_link_bytes[method.label].values()], SIZE_SCALES)
+                )
+            row.append(to_target_cell(method, [*comparison.log_bytes[method.label].values()], SIZE_SCALES))
         rows.append(row)
     return Table("methods", "Methods", header, rows)
 
@@ -162,7 +179,7 @@ def _seeds_cell(method: Method) -> Cell:
     return Cell(f"{count}" if ended == count else f"{ended} of {count} ended", count)
 
 
-def until(method: Method, logs: Sequence[float], units: Sequence[tuple[float, str]]) -> Cell:
+def to_target_cell(method: Method, logs: Sequence[float], units: Sequence[tuple[float, str]]) -> Cell:
     """Return a cell with the geometric mean cost to the target, or the number of seeds reaching it if not all do.
 
     Args:
@@ -170,7 +187,7 @@ def until(method: Method, logs: Sequence[float], units: Sequence[tuple[float, st
     """
     reached_count = sum(value < math.inf for value in logs)  # minus infinity: reached at no cost
     if reached_count == len(logs):
-        return log_cell(interval(logs), units)
+        return geomean_cell(mean_interval(logs), units)
     if reached_count:
         return Cell(f"{reached_count} of {len(logs)} seeds reach it")
     return Cell("never" if all(run.finished or run.diverged for run in method.runs) else "not so far")
@@ -178,19 +195,19 @@ def until(method: Method, logs: Sequence[float], units: Sequence[tuple[float, st
 
 def time_tables(comparison: Comparison) -> list[Table]:
     """Return two tables of simulated time by method and common bandwidth: to the target, and for the whole run."""
-    rates, target = comparison.timed.common, comparison.target
-    under = [comparison.timed.under(rate) for rate in rates]
+    rates, target = comparison.timings.common, comparison.target
+    under = [comparison.timings.at_bandwidth(rate) for rate in rates]
     header, reached, whole = ["method", *map(rate_label, rates)], list[Row](), list[Row]()
     if rates and target.exists:
-        times = log_seconds(comparison.shown, np.array([target.loss]), under, target.kind)
+        times = log_seconds_to_targets(comparison.shown, np.array([target.loss]), under, target.kind)
         logs = {label: np.stack([one[0] for one in by_seed.values()], axis=-1) for label, by_seed in times.items()}
-        units = [one_unit([one[at] for one in logs.values()], TIMES) for at in range(len(rates))]
+        units = [choose_common_unit([one[at] for one in logs.values()], TIME_SCALES) for at in range(len(rates))]
         for method in comparison.shown:
             cells = zip(logs[method.label].tolist(), units, strict=True)
-            reached.append([method.label, *(until(method, by_seed, unit) for by_seed, unit in cells)])
+            reached.append([method.label, *(to_target_cell(method, by_seed, unit) for by_seed, unit in cells)])
     for method in comparison.shown if rates else ():
-        ends = [[float(table[run]["simulated_seconds"][-1]) for run in method.curves] for table in under]
-        whole.append([method.label, *(Cell(seconds(mean), mean) for mean in map(statistics.fmean, ends))])
+        ends = [[float(table[run]["simulated_seconds"][-1]) for run in method.averaged_runs] for table in under]
+        whole.append([method.label, *(Cell(seconds_text(mean), mean) for mean in map(statistics.fmean, ends))])
     return [
         Table("times", f"Simulated time to {target.kind} loss {target.text}", header, reached),
         Table("whole_runs", "Simulated time of whole runs", header, whole),
@@ -204,8 +221,8 @@ def setting_table(comparison: Comparison) -> Table:
     """Tabulate the hyperparameter settings, best first, of each method that has several."""
     chosen = Cell("chosen", exported="stands for it")
     rows: list[Row] = [
-        [method.label, one.words or "–", Cell(str(len(one.runs)), len(one.runs)),
-         mean_cell(interval([*one.losses.values()])), chosen if one is method.settings[0] else ""]
+        [method.label, one.label or "–", Cell(str(len(one.runs)), len(one.runs)),
+         mean_cell(mean_interval([*one.losses.values()])), chosen if one is method.settings[0] else ""]
         for method in comparison.methods
         for one in method.settings
         if len(method.settings) > 1
@@ -214,19 +231,21 @@ def setting_table(comparison: Comparison) -> Table:
     return Table("settings", "Settings tried", header, rows)
 
 
-def tuning_table(tuning: Tuning) -> Table:
+def tuning_table(tuning: TuningRecord) -> Table:
     """Tabulate the tuning trials from which a study chose its hyperparameters."""
     rows: list[Row] = []
-    tied = [id(trial) for tuned in tuning.found.methods.values() for trial in tuned.level]
+    tied = [id(trial) for tuned in tuning.data.methods.values() for trial in tuned.tied_trials]
     for label, trial, chosen, loss in tuning.rows():
         seeds = ", ".join(map(str, trial.seeds))
         value = Cell(f"{loss:.4g}", loss) if math.isfinite(loss) else Cell(trial.status.replace("done", "–"))
         remark = "chosen" if chosen else "may be as good" if id(trial) in tied else ""
-        rows.append([modernize_label(label), setting_words(trial.changes) or "unchanged", seeds, value, remark])
-    header = ["method", "trial", "seeds", tuning.found.metric.replace("_", " "), ""]
+        rows.append(
+            [modernize_label(label), format_hyperparameters(trial.changes) or "unchanged", seeds, value, remark]
+        )
+    header = ["method", "trial", "seeds", tuning.data.metric.replace("_", " "), ""]
     notes = []
-    if tuning.open_ends:
-        notes.append(f"Not bracketed, so a better value may lie outside the grid: {'; '.join(tuning.open_ends)}.")
+    if tuning.grid_edges:
+        notes.append(f"Not bracketed, so a better value may lie outside the grid: {'; '.join(tuning.grid_edges)}.")
     if tied:
         notes.append("May be as good: the chosen setting's lead is within one standard deviation across seeds.")
     return Table("tuning", "Tuning trials", header, rows, modernize_label(" ".join(notes)))

@@ -6,10 +6,10 @@ import math
 from collections.abc import Sequence
 
 from simdist.results.compare.comparison import Comparison
-from simdist.results.compare.confidence_intervals import interval
-from simdist.results.compare.ranking import Verdict, rank
+from simdist.results.compare.confidence_intervals import mean_interval
+from simdist.results.compare.ranking import Verdict, rank_methods
 from simdist.results.formats.latex import escape_latex, format_latex_row, format_latex_table
-from simdist.results.summary_tables.base import SIZES, TIMES, mean_cell, one_unit, short
+from simdist.results.summary_tables.base import SIZE_SCALES, TIME_SCALES, choose_common_unit, format_short, mean_cell
 
 
 def paper_table(comparison: Comparison) -> str:
@@ -19,14 +19,14 @@ def paper_table(comparison: Comparison) -> str:
     """
     target, shown, seeds = comparison.target, comparison.shown, comparison.seeds
     sent = [size for sizes in comparison.traffic.values() for size in sizes.values()]
-    [(scale, unit)] = one_unit([[math.log(size)] for size in sent if size > 0], SIZES)
-    losses = [mean_cell(interval([*method.settings[0].losses.values()])).text for method in shown]
+    [(scale, unit)] = choose_common_unit([[math.log(size)] for size in sent if size > 0], SIZE_SCALES)
+    losses = [mean_cell(mean_interval([*method.settings[0].losses.values()])).text for method in shown]
     # per column: two-line heading, cell texts, and ranking
     columns: list[tuple[tuple[str, str], Sequence[str], Verdict | None]] = [
         (("", "method"), [method.label for method in shown], None),
-        (("final", "loss"), losses, comparison.least_loss),
+        (("final", "loss"), losses, comparison.final_loss_verdict),
         *(
-            ((kind, unit), [short(size / scale) for size in sizes.values()], None)
+            ((kind, unit), [format_short(size / scale) for size in sizes.values()], None)
             for kind, sizes in comparison.traffic.items()
         ),
     ]
@@ -34,11 +34,11 @@ def paper_table(comparison: Comparison) -> str:
     first_time = len(columns)
     if target.exists:
         logs = [[*comparison.log_times[method.label].values()] for method in shown]
-        [(scale, unit)] = one_unit([column for one in logs for column in zip(*one, strict=True)], TIMES)
-        ranking = rank(comparison.log_times, comparison.final_losses)
-        for at, place in enumerate(comparison.places):
+        [(scale, unit)] = choose_common_unit([column for one in logs for column in zip(*one, strict=True)], TIME_SCALES)
+        ranking = rank_methods(comparison.log_times, comparison.final_losses)
+        for at, place in enumerate(comparison.panel_networks):
             means = [math.exp(math.fsum(each[at] for each in one) / len(one)) for one in logs]
-            texts = [short(mean / scale) if math.isfinite(mean) else "–" for mean in means]
+            texts = [format_short(mean / scale) if math.isfinite(mean) else "–" for mean in means]
             columns.append(((f"{unit} to loss {target.text} at", place), texts, ranking.at(at)))
         caption += f", and simulated time to {target.kind} loss {target.text}"
     if seeds > 1:

@@ -9,7 +9,7 @@ from simdist.results.compare.comparison import Comparison
 from simdist.results.compare.loss_metrics import bytes_to_loss, time_to_loss
 from simdist.results.compare.traffic import get_slow_link_bytes
 from simdist.results.io.run_reader import Run
-from simdist.results.summary_tables.base import Cell, Table, number, seconds, size
+from simdist.results.summary_tables.base import Cell, Table, number_text, seconds_text, size_text
 
 #: step time breakdown; hidden communication is included in the compute time
 SPLIT = ("compute_seconds", "hidden_comm_seconds", "exposed_comm_seconds")
@@ -17,7 +17,7 @@ SPLIT = ("compute_seconds", "hidden_comm_seconds", "exposed_comm_seconds")
 
 def run_table(comparison: Comparison) -> Table:
     """Return a table with one row per run; simulated times are given only for the runs drawn in figures."""
-    target, places = comparison.target, comparison.places
+    target, places = comparison.target, comparison.panel_networks
     header = ["run", "learning rate", "training loss of the last step", "final validation loss",
               "slow-link bytes per step", "total bytes per step",
               "sent per worker and step", "sent in total", "computing per step, own network", "hidden traffic",
@@ -33,25 +33,25 @@ def _row(comparison: Comparison, run: Run) -> list[Cell | str]:
     computing, *traffic = (run.mean_seconds(name) for name in SPLIT)
     row: list[Cell | str] = [
         run.label,
-        _cell((run.scenario.get("optimizer") or {}).get("lr"), number),
-        _cell(summary.get("final_train_loss"), number, so_far),
-        _cell(summary.get("final_val_loss"), number, so_far),
-        _cell(get_slow_link_bytes(run, comparison.timed.conditions), size),
-        _cell(run.total_bytes_per_step, size),
-        _cell(summary.get("sent_bytes_per_worker_per_step"), size),
-        _cell(summary.get("sent_bytes_total"), size, so_far),
-        _cell(computing, seconds, ", excluding compression" if run.compresses_free else ""),
-        *(_cell(value, seconds) for value in traffic),
+        _cell((run.scenario.get("optimizer") or {}).get("lr"), number_text),
+        _cell(summary.get("final_train_loss"), number_text, so_far),
+        _cell(summary.get("final_val_loss"), number_text, so_far),
+        _cell(get_slow_link_bytes(run, comparison.timings.conditions), size_text),
+        _cell(run.total_bytes_per_step, size_text),
+        _cell(summary.get("sent_bytes_per_worker_per_step"), size_text),
+        _cell(summary.get("sent_bytes_total"), size_text, so_far),
+        _cell(computing, seconds_text, ", excluding compression" if run.compresses_free else ""),
+        *(_cell(value, seconds_text) for value in traffic),
     ]
-    tables = [place.get(run) for place in comparison.places.values()]
-    row += [_cell(one["simulated_seconds"][-1] if one else None, seconds, so_far) for one in tables]
+    tables = [place.get(run) for place in comparison.panel_networks.values()]
+    row += [_cell(one["simulated_seconds"][-1] if one else None, seconds_text, so_far) for one in tables]
     if target.exists:
         never = Cell("never" if run.finished else "not so far")
         for one in tables:
             time = time_to_loss(one, target.loss, target.kind) if one else math.nan
-            row.append(never if time is None else _cell(time, seconds))
+            row.append(never if time is None else _cell(time, seconds_text))
         sent = bytes_to_loss(run.steps, target.loss, target.kind)
-        row.append(never if sent is None else _cell(sent, size))
+        row.append(never if sent is None else _cell(sent, size_text))
     return row
 
 

@@ -11,13 +11,13 @@ if TYPE_CHECKING:
 #: spaces between columns; without borders, two keys and six numbers fit in 80 characters
 GAP = 2
 #: maximum column width; longer values wrap
-LONGEST = 40
+MAX_COLUMN_WIDTH = 40
 
 #: column title -> cell text
-Texts = Mapping[str, str]
+RowTexts = Mapping[str, str]
 
 
-def varied_tables(rows: Sequence[tuple[Texts, Texts]], width: int) -> list[Table]:
+def build_sweep_tables(rows: Sequence[tuple[RowTexts, RowTexts]], width: int) -> list[Table]:
     """Return a table of swept values and results, split into several tables if the terminal is too narrow.
 
     Args:
@@ -51,4 +51,4 @@ def varied_tables(rows: Sequence[tuple[Texts, Texts]], width: int) -> list[Table
 
 
 def _width(title: str, texts: Sequence[str]) -> int:
-    return min(LONGEST, max(len(title), *map(len, texts)))
+    return min(MAX_COLUMN_WIDTH, max(len(title), *map(len, texts)))

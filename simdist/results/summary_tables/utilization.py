@@ -10,18 +10,18 @@ from typing import Literal
 
 from simdist.results.compare.labels import rate_label
 from simdist.results.formats.csv_writer import write_csv
-from simdist.results.formats.markdown import escape_markdown, markdown
+from simdist.results.formats.markdown import escape_markdown, format_markdown_table
 from simdist.results.summary_tables.base import Table
 from simdist.units import format_time
 
 #: compute utilization targets of the first table
-TARGETS = (0.5, 0.75, 0.9, 0.95, 0.99)
+UTILIZATION_TARGETS = (0.5, 0.75, 0.9, 0.95, 0.99)
 #: tolerated slowdowns relative to an ideal network, for the second table
-LONGER = (0.5, 0.25, 0.1, 0.05)
+SLOWDOWN_TARGETS = (0.5, 0.25, 0.1, 0.05)
 
 
 @dataclass(frozen=True)
-class Utilisation:
+class UtilizationCurve:
     """One run's mean step time and compute utilization as a function of bandwidth.
 
     Other network settings keep the run's own values. If links have individual rates (for example from a file), a speed
@@ -29,75 +29,75 @@ class Utilisation:
 
     Attributes:
         label: the run's label.
-        useful: seconds per step that a worker spends in the model's forward and backward passes.
-        free: step time in seconds on an ideal network, where communication takes no time.
+        model_seconds: seconds per step that a worker spends in the model's forward and backward passes.
+        ideal_seconds: step time in seconds on an ideal network, where communication takes no time.
         curve: bandwidth in bit/s (ascending) -> step time in seconds.
         needed: utilization (0 to 1) -> minimum bandwidth in bit/s that achieves it; None if unreachable.
-        within: relative slowdown over ``free`` -> minimum bandwidth that stays within it.
-        in_the_way: a description of other link settings that make a target unreachable; empty if there are none.
+        within: relative slowdown over ``ideal_seconds`` -> minimum bandwidth that stays within it.
+        limiting_settings: a description of other link settings that make a target unreachable; empty if there are none.
         samples: training samples per step, in a unit shared by all runs of a table.
         over: whether ``curve``, ``needed`` and ``within`` use bandwidths or speed factors.
-        own: step time in seconds on the run's own network, if its rates vary over time.
+        own_network_seconds: step time in seconds on the run's own network, if its rates vary over time.
     """
 
     label: str
-    useful: float
-    free: float
+    model_seconds: float
+    ideal_seconds: float
     curve: Mapping[float, float]
     needed: Mapping[float, float | None]
     within: Mapping[float, float | None]
-    in_the_way: str = ""
+    limiting_settings: str = ""
     samples: float = 1.0
     over: Literal["bandwidth", "speed"] = "bandwidth"
-    own: float = math.nan
+    own_network_seconds: float = math.nan
 
     @property
     def shares(self) -> dict[float, float]:
         """Compute utilization by bandwidth: the share of step time spent in forward and backward passes."""
-        return {rate: self.useful / seconds for rate, seconds in self.curve.items()}
+        return {rate: self.model_seconds / seconds for rate, seconds in self.curve.items()}
 
     @property
-    def most(self) -> float:
+    def max_utilization(self) -> float:
         """Utilization at the highest bandwidth, or on an ideal network if link rates vary over time."""
-        return self.useful / (self.curve[max(self.curve)] if self.curve else self.free)
+        return self.model_seconds / (self.curve[max(self.curve)] if self.curve else self.ideal_seconds)
 
 
 @dataclass(frozen=True)
-class UtilisationTable:
+class UtilizationTable:
     """Compute utilization against bandwidth for several runs.
 
     Attributes:
         rows: one entry per run that could be retimed.
         left_out: label -> reason, for each omitted run.
-        under: overrides applied to the runs' settings, as ``key=value``.
-        alike: whether all runs train the same model on the same kind of samples, so throughput is comparable.
-        earlier: labels of runs recorded by versions that did not simulate compression time.
+        overrides: overrides applied to the runs' settings, as ``key=value``.
+        comparable: whether all runs train the same model on the same kind of samples, so throughput is comparable.
+        without_compression_time: labels of runs recorded by versions that did not simulate compression time.
         unit: the name of the training samples: tokens, images or examples.
     """
 
-    rows: Sequence[Utilisation]
+    rows: Sequence[UtilizationCurve]
     left_out: Mapping[str, str]
-    under: Sequence[str] = ()
-    alike: bool = True
-    earlier: Sequence[str] = ()
+    overrides: Sequence[str] = ()
+    comparable: bool = True
+    without_compression_time: Sequence[str] = ()
     unit: str = "examples"
 
     def tables(self) -> list[Table]:
         """Return the required-bandwidth tables and, if the runs are comparable, the throughput table."""
         if not self.rows:
             return []
-        speeds = [self._throughput_table()] if self.alike and len(self.over_bandwidth) > 1 else []
+        speeds = [self._throughput_table()] if self.comparable and len(self.bandwidth_rows) > 1 else []
         return [self._needed_table(), self._slowdown_table(), *speeds]
 
     @property
-    def over_bandwidth(self) -> list[Utilisation]:
+    def bandwidth_rows(self) -> list[UtilizationCurve]:
         """The rows with a curve over ``network.bandwidth``."""
         return [row for row in self.rows if row.over == "bandwidth" and row.curve]
 
     def _needed_table(self) -> Table:
         header = ["run", *(f"{target:.0%}" for target in self.rows[0].needed), "at most"]
         rows = [
-            [row.label, *(_format_requirement(row, rate) for rate in row.needed.values()), f"{row.most:.1%}"]
+            [row.label, *(_format_requirement(row, rate) for rate in row.needed.values()), f"{row.max_utilization:.1%}"]
             for row in self.rows
         ]
         return Table(
@@ -120,7 +120,7 @@ class UtilisationTable:
             [
                 row.label,
                 *(_format_requirement(row, rate) for rate in row.within.values()),
-                format_time(row.free),
+                format_time(row.ideal_seconds),
                 _format_ideal_share(row),
             ]
             for row in self.rows
@@ -130,8 +130,8 @@ class UtilisationTable:
 
     def _throughput_table(self) -> Table:
         """Tabulate throughput relative to the fastest run, dropping repeated columns at both ends of the range."""
-        shown = self.over_bandwidth
-        columns = {"free network": _relative_throughput(shown, [row.free for row in shown])}
+        shown = self.bandwidth_rows
+        columns = {"free network": _relative_throughput(shown, [row.ideal_seconds for row in shown])}
         for rate in sorted(set.intersection(*(set(row.curve) for row in shown)), reverse=True):
             if rate == float(f"1e{round(math.log10(rate))}"):
                 columns[rate_label(rate)] = _relative_throughput(shown, [row.curve[rate] for row in shown])
@@ -146,22 +146,24 @@ class UtilisationTable:
 
     @property
     def _overrides_suffix(self) -> str:
-        return f", with {', '.join(self.under)}" if self.under else ""
+        return f", with {', '.join(self.overrides)}" if self.overrides else ""
 
     def _footnotes(self) -> str:
         """Return footnotes that explain the cells showing ``never``, ``varies`` or a speed factor."""
         own = [row.label for row in self.rows if row.over == "speed"]
         other = [f"×: a multiple of the configured link rates: {', '.join(own)}"] if own else []
         other += [
-            f"varies, {row.label}: link rates change over time; utilization is {row.useful / row.own:.1%}"
+            f"varies, {row.label}: link rates change over time; utilization is "
+            f"{row.model_seconds / row.own_network_seconds:.1%}"
             for row in self.rows
             if not row.curve
         ]
         missed = [row for row in self.rows if None in row.needed.values()]
         lines = [
-            f"never, {row.label}: at any network.bandwidth, {row.in_the_way} limits utilization to {row.most:.1%}"
+            f"never, {row.label}: at any network.bandwidth, {row.limiting_settings} limits utilization to "
+            f"{row.max_utilization:.1%}"
             for row in missed
-            if row.in_the_way
+            if row.limiting_settings
         ]
         if len(lines) < len(missed):
             lines.append(
@@ -175,32 +177,37 @@ class UtilisationTable:
         folder.mkdir(parents=True, exist_ok=True)
         needed = [
             [row.label, target, "" if rate is None else f"{rate:.4g}"]
-            for row in self.over_bandwidth
+            for row in self.bandwidth_rows
             for target, rate in row.needed.items()
         ]
         write_csv(folder / "utilisation.csv", ["run", "compute_utilisation", "bandwidth_bit_per_second"], needed)
         steps = [
-            [row.label, "inf" if math.isinf(rate) else f"{rate:.6g}", f"{seconds:.6g}", f"{row.useful / seconds:.6g}"]
-            for row in self.over_bandwidth
-            for rate, seconds in {**row.curve, math.inf: row.free}.items()
+            [
+                row.label,
+                "inf" if math.isinf(rate) else f"{rate:.6g}",
+                f"{seconds:.6g}",
+                f"{row.model_seconds / seconds:.6g}",
+            ]
+            for row in self.bandwidth_rows
+            for rate, seconds in {**row.curve, math.inf: row.ideal_seconds}.items()
         ]
         header = ["run", "bandwidth_bit_per_second", "step_seconds", "compute_utilisation"]
         write_csv(folder / "step_vs_bandwidth.csv", header, steps)
         # repeat the overrides in each row, so that rows from several reports can be combined
-        under = "".join(f", {each}" for each in self.under)
+        under = "".join(f", {each}" for each in self.overrides)
         texts = []
         for table in self.tables():
             rows = [[name + under, *cells] for name, *cells in table.texts]
-            texts.append(f"{escape_markdown(table.title)}:\n\n{markdown(table.headings, rows)}\n")
+            texts.append(f"{escape_markdown(table.title)}:\n\n{format_markdown_table(table.headings, rows)}\n")
         (folder / "bandwidths.md").write_text("\n".join(texts), encoding="utf-8")
 
 
-def _relative_throughput(rows: Sequence[Utilisation], seconds: Sequence[float]) -> list[str]:
+def _relative_throughput(rows: Sequence[UtilizationCurve], seconds: Sequence[float]) -> list[str]:
     speeds = [row.samples / taken for row, taken in zip(rows, seconds, strict=True)]
     return [f"{speed / max(speeds):.0%}" for speed in speeds]
 
 
-def _format_requirement(row: Utilisation, rate: float | None) -> str:
+def _format_requirement(row: UtilizationCurve, rate: float | None) -> str:
     if rate is None or math.isnan(rate):
         return "never" if rate is None else "varies"
     if rate == min(row.curve):
@@ -208,5 +215,5 @@ def _format_requirement(row: Utilisation, rate: float | None) -> str:
     return rate_label(rate) if row.over == "bandwidth" else f"{rate:.3g}×"
 
 
-def _format_ideal_share(row: Utilisation) -> str:
-    return f"{row.useful / row.free:.1%}"
+def _format_ideal_share(row: UtilizationCurve) -> str:
+    return f"{row.model_seconds / row.ideal_seconds:.1%}"

@@ -19,11 +19,16 @@ from simdist.communication.ledger import Ledger
 from simdist.engines.meta import META
 from simdist.errors import InputError
 from simdist.results.io.program_file import Recording
-from simdist.results.io.step_columns import SPLIT
-from simdist.runs.builders import build_job, fitted
+from simdist.results.io.step_columns import STEP_TIME_COLUMNS
+from simdist.runs.builders import build_job, configure_task
 from simdist.runs.clock_builders import build_compute
-from simdist.runs.estimate.memory import PeakMemory, memory_of
-from simdist.runs.estimate.steps import StepSeconds, of_each, of_one_for_all, shapes_suffice
+from simdist.runs.estimate.memory import PeakMemory, estimate_memory
+from simdist.runs.estimate.steps import (
+    StepSeconds,
+    estimate_per_worker_steps,
+    estimate_uniform_steps,
+    translate_meta_errors,
+)
 from simdist.scenario import Scenario
 from simdist.scenario.size_limits import check_size
 from simdist.timing.compute.model import OPTIMIZER, PASSES
@@ -31,11 +36,11 @@ from simdist.timing.compute.useful_work import useful_seconds
 from simdist.units import format_size, format_time
 
 #: Ledger purposes under which gradient compressors record their computation.
-COMPRESSED = ("grad_reduce", "outer_sync")
+COMPRESSION_PURPOSES = ("grad_reduce", "outer_sync")
 
 
 @dataclass(frozen=True, eq=False)
-class Planned:
+class RunEstimate:
     """Estimated communication, time and memory for the first steps of a scenario.
 
     Attributes:
@@ -87,7 +92,9 @@ class Planned:
     @cached_property
     def split(self) -> dict[str, float]:
         """Mean seconds per step of compute, exposed communication and hidden communication."""
-        return {name: math.fsum(getattr(timing, name) for timing in self.times) / self.steps for name in SPLIT}
+        return {
+            name: math.fsum(getattr(timing, name) for timing in self.times) / self.steps for name in STEP_TIME_COLUMNS
+        }
 
     @cached_property
     def phases(self) -> dict[str, float]:
@@ -107,7 +114,7 @@ class Planned:
 
     @cached_property
     def flops(self) -> dict[str, float]:
-        """Mean FLOPs per worker and step, by purpose. The purposes in :data:`COMPRESSED` are compression work."""
+        """Mean FLOPs per worker and step, by purpose, including :data:`COMPRESSION_PURPOSES`."""
         totals: dict[str, float] = defaultdict(float)
         for op in self._computing:
             totals[op.purpose] += op.flops / self.steps
@@ -136,7 +143,9 @@ class Planned:
             for work in (op.encode, op.decode)
             if work is not None
         )
-        return math.fsum(self.busy.get(purpose, 0.0) for purpose in COMPRESSED) + math.fsum(coding) / self.steps
+        return (
+            math.fsum(self.busy.get(purpose, 0.0) for purpose in COMPRESSION_PURPOSES) + math.fsum(coding) / self.steps
+        )
 
     @cached_property
     def sent(self) -> dict[tuple[str, str], float]:
@@ -191,7 +200,7 @@ class Planned:
         }
 
 
-def plan(scenario: Scenario) -> Planned:
+def plan(scenario: Scenario) -> RunEstimate:
     """Estimate the first ``scenario.steps`` steps without training, allocating tensors or drawing random numbers.
 
     Raises:
@@ -204,16 +213,16 @@ def plan(scenario: Scenario) -> Planned:
             "model instead"
         )
     check_size(scenario, planned=True)
-    with shapes_suffice(scenario):
+    with translate_meta_errors(scenario):
         task = scenario.workload.build(scenario.seed, scenario.torch_dtype, META)
-    job = build_job(scenario, fitted(scenario, task), planned=True)
-    estimate_steps = of_one_for_all if scenario.schedule.uniform else of_each
+    job = build_job(scenario, configure_task(scenario, task), planned=True)
+    estimate_steps = estimate_uniform_steps if scenario.schedule.uniform else estimate_per_worker_steps
     recording, ops, times, ledger, passes, held, slow_link_bytes, notes = estimate_steps(scenario, job)
-    memory = memory_of(scenario, task, job.layout(), held, ops)
+    memory = estimate_memory(scenario, task, job.layout(), held, ops)
     parameters = sum(math.prod(param.shape) for unit in task.units for param in unit.params)
     sizes = parameters, task.samples_per_step, task.counted
     notes = (*job.notes, *notes)
-    return Planned(
+    return RunEstimate(
         scenario,
         *sizes,
         recording,

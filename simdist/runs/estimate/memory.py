@@ -1,7 +1,7 @@
 """Estimate of one worker's peak memory, and whether it fits on the device.
 
 Memory that persists between steps is measured from the program's state on meta tensors (:meth:`Program.held`).
-Transient memory within a step is modeled by :class:`simdist.parallelism.memory_model.Residence`. A GPU's caching
+Transient memory within a step is modeled by :class:`simdist.parallelism.memory_model.MemoryTracker`. A GPU's caching
 allocator *reserves* more than is in use, because each stream has its own pool. FSDP2 runs all-gather and reduce-scatter
 on separate streams, so their buffers add to the peak of the forward and backward passes.
 
@@ -23,7 +23,7 @@ from simdist.codecs import Cast, codec_named
 from simdist.communication.descriptors import CollectiveOp, StepOps
 from simdist.compat.plan_fields import summarize_memory
 from simdist.compute_types import Checkpointing
-from simdist.parallelism.memory_model import Moment, Residence, Widths
+from simdist.parallelism.memory_model import ElementSizes, MemorySnapshot, MemoryTracker
 from simdist.scenario import torch_dtype
 from simdist.timing.compute.model import OPTIMIZER
 
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from simdist.workloads.workload import Task
 
 #: Display labels for the components of peak memory.
-AT_PEAK = {
+PEAK_COMPONENT_LABELS = {
     "parameters": "gathered parameters",
     "buffers": "all-gather buffers",
     "unreduced": "gradients and buffers",
@@ -42,8 +42,8 @@ AT_PEAK = {
     "working": "working tensors",
 }
 #: Safety margin: published FSDP2 runs reserved up to this multiple of the estimate (pytorch/torchtitan#165: 28.9 GiB).
-SPARE = 1.16
-WAYS: tuple[Checkpointing, ...] = get_args(Checkpointing)
+SAFETY_MARGIN = 1.16
+CHECKPOINTING_MODES: tuple[Checkpointing, ...] = get_args(Checkpointing)
 
 
 @dataclass(frozen=True)
@@ -59,12 +59,12 @@ class PeakMemory:
     """
 
     held: Mapping[str, float]
-    moments: Mapping[Checkpointing, Sequence[Moment]]
+    moments: Mapping[Checkpointing, Sequence[MemorySnapshot]]
     chosen: Checkpointing
     device: float | None
     known: bool = True
 
-    def peak(self, way: Checkpointing | None = None) -> Moment:
+    def peak(self, way: Checkpointing | None = None) -> MemorySnapshot:
         """Return the snapshot with the highest memory use in a step."""
         return max(self.moments[way or self.chosen], key=lambda moment: moment.total)
 
@@ -84,12 +84,12 @@ class PeakMemory:
         if self.device is None:
             return "size of the device's memory not known"
         unknown = "" if self.known else " without activations, which are not known"
-        if SPARE * self.reserved() <= self.device:
+        if SAFETY_MARGIN * self.reserved() <= self.device:
             return f"fits{unknown}"
         if self.reserved() <= self.device:
             return f"fits with little to spare{unknown}"
-        more = [way for way in WAYS[WAYS.index(self.chosen) + 1 :] if way in self.moments]
-        way = next((way for way in more if self.known and SPARE * self.reserved(way) <= self.device), None)
+        more = [way for way in CHECKPOINTING_MODES[CHECKPOINTING_MODES.index(self.chosen) + 1 :] if way in self.moments]
+        way = next((way for way in more if self.known and SAFETY_MARGIN * self.reserved(way) <= self.device), None)
         if way is not None:
             return f"fits with activation_checkpointing: {way}"
         return f"too tight{unknown}" if self.in_use() <= self.device else "does not fit"
@@ -109,7 +109,7 @@ class PeakMemory:
         }
 
 
-def memory_of(
+def estimate_memory(
     scenario: Scenario, task: Task, layout: Layout, held: Mapping[str, float], ops: Sequence[StepOps]
 ) -> PeakMemory:
     """Estimate the peak memory of one worker.
@@ -119,15 +119,15 @@ def memory_of(
         held: bytes that persist between steps, by category.
         ops: the operation descriptors of each step.
     """
-    working = working_format(scenario)
-    widths = Widths(scenario.torch_dtype.itemsize, working.itemsize, reduced_format(scenario).itemsize)
-    moments, known = dict[Checkpointing, Sequence[Moment]](), True
-    for mode in WAYS:
+    working = resolve_compute_dtype(scenario)
+    widths = ElementSizes(scenario.torch_dtype.itemsize, working.itemsize, resolve_reduce_dtype(scenario).itemsize)
+    moments, known = dict[Checkpointing, Sequence[MemorySnapshot]](), True
+    for mode in CHECKPOINTING_MODES:
         footprints = task.footprints(working, mode)
         if footprints is None and mode != scenario.activation_checkpointing:
             continue
         known = known and footprints is not None
-        residence = Residence(
+        residence = MemoryTracker(
             layout,
             footprints,
             widths,
@@ -136,18 +136,18 @@ def memory_of(
             reduces_last=scenario.accumulate_sync == "last",
             update=_peak_optimizer_bytes(ops),
         )
-        moments[mode] = residence.moments()
+        moments[mode] = residence.snapshots()
     return PeakMemory(dict(held), moments, scenario.activation_checkpointing, scenario.compute.memory_bytes, known)
 
 
-def working_format(scenario: Scenario) -> torch.dtype:
+def resolve_compute_dtype(scenario: Scenario) -> torch.dtype:
     """Return the compute dtype of the forward and backward passes, as defined in the module docstring."""
     if scenario.precision.param_dtype is not None:
         return torch_dtype(scenario.precision.param_dtype)
     return _wire_dtype(scenario, "params")
 
 
-def reduced_format(scenario: Scenario) -> torch.dtype:
+def resolve_reduce_dtype(scenario: Scenario) -> torch.dtype:
     """Return the dtype in which gradients are reduced."""
     if scenario.precision.reduce_dtype is not None:
         return torch_dtype(scenario.precision.reduce_dtype)

@@ -10,18 +10,18 @@ from pathlib import Path
 from typing import Any
 
 from simdist.errors import InputError, suggest
-from simdist.machine.limits import POINTS
-from simdist.runs.sweep.naming import LABEL, short_keys, value_label
+from simdist.machine.limits import SWEEP_POINT_LIMIT
+from simdist.runs.sweep.naming import LABEL, shorten_keys, value_label
 from simdist.scenario import OPTIMIZER, Scenario, Sweep
-from simdist.scenario.dotted_keys import check_apart, check_methods
+from simdist.scenario.dotted_keys import check_disjoint_keys, check_method_keys
 from simdist.scenario.loading import load
-from simdist.scenario.overrides import INNER, override
+from simdist.scenario.overrides import INTRA_SERVER_KEYS, override
 from simdist.workloads.module_adapter.meta_module import ModuleShapes
 from simdist.workloads.presets import presets
 
 #: Defaults for a model given without a scenario: mixed-precision FSDP2 on one server of 8 H100s connected by NVLink.
 #: Additional workers add servers, with one 400 Gbit/s NIC per GPU.
-BASE: dict[str, Any] = {
+DEFAULT_SCENARIO: dict[str, Any] = {
     "steps": 1,
     "mesh": {"replicas": 1, "shards": 8},
     "optimizer": {"name": "adamw", "lr": 1e-3},
@@ -34,12 +34,12 @@ BASE: dict[str, Any] = {
 #: Keys whose values are shown without a ``key=`` prefix.
 _UNTITLED_KEYS = (LABEL, "optimizer", "optimizer.name")
 #: Intra-server settings that NCCL assumes for other GPUs (docs/collectives.md).
-SERVERS: dict[str, dict[str, Any]] = {
+SERVER_DEFAULTS: dict[str, dict[str, Any]] = {
     "a100": {"network.server_bandwidth": "1920Gbit/s", "network.collectives": "nccl(gpu=a100)"},
 }
 
 
-def combinations(
+def build_plan_scenarios(
     model: str | Scenario | Sweep, fixed: Mapping[str, Any], varied: Mapping[str, list[Any]]
 ) -> dict[str, Scenario]:
     """Return one scenario per combination of values, keyed by a name suitable for tables and folders.
@@ -55,10 +55,10 @@ def combinations(
     uses_defaults = isinstance(model, str) and not Path(model).exists()  # a bare model specifies no network
     fixed = {**sweep.fixed, **fixed}
     over = {**{key: values for key, values in sweep.over.items() if key != "seed"}, **varied}
-    check_apart(fixed, over)
-    check_methods(sweep.methods, fixed, over)
-    POINTS.check(max(1, len(sweep.methods)) * math.prod(map(len, over.values())), " x ".join(over))
-    titles = short_keys(list(over))
+    check_disjoint_keys(fixed, over)
+    check_method_keys(sweep.methods, fixed, over)
+    SWEEP_POINT_LIMIT.check(max(1, len(sweep.methods)) * math.prod(map(len, over.values())), " x ".join(over))
+    titles = shorten_keys(list(over))
     scenarios: dict[str, Scenario] = {}
     named = [({LABEL: label}, keys) for label, keys in sweep.methods.items()] or [({}, {})]
     for (label, keys), *values in itertools.product(named, *over.values()):
@@ -81,11 +81,11 @@ def combinations(
 
 def _server_defaults(overrides: Mapping[str, Any]) -> dict[str, Any]:
     """Return the default intra-server link settings for the selected device and topology."""
-    defaults = SERVERS.get(str(overrides.get("compute.device")), {})
-    topology = str(overrides.get("network.topology", BASE["network"]["topology"]))
-    if topology == BASE["network"]["topology"]:
+    defaults = SERVER_DEFAULTS.get(str(overrides.get("compute.device")), {})
+    topology = str(overrides.get("network.topology", DEFAULT_SCENARIO["network"]["topology"]))
+    if topology == DEFAULT_SCENARIO["network"]["topology"]:
         return defaults
-    given = {key: defaults.get(f"network.{source}") for key, source in INNER.get(topology, {}).items()}
+    given = {key: defaults.get(f"network.{source}") for key, source in INTRA_SERVER_KEYS.get(topology, {}).items()}
     return {f"network.{key}": value for key, value in given.items() if value}
 
 
@@ -96,10 +96,10 @@ def _as_sweep(model: str | Scenario | Sweep) -> Sweep:
     if isinstance(model, Scenario):
         return Sweep(base=model)
     if model in presets.names():
-        return Sweep(base=Scenario.from_dict({**BASE, "name": model, "workload": presets.get(model).model}))
+        return Sweep(base=Scenario.from_dict({**DEFAULT_SCENARIO, "name": model, "workload": presets.get(model).model}))
     if ".py:" in model:
         name = model.rpartition(":")[2] or "module"
-        return Sweep(base=Scenario.from_dict({**BASE, "name": name, "workload": ModuleShapes(model=model)}))
+        return Sweep(base=Scenario.from_dict({**DEFAULT_SCENARIO, "name": name, "workload": ModuleShapes(model=model)}))
     if not Path(model).exists() and Path(model).suffix.lower() not in (".py", ".yaml", ".yml"):
         raise InputError(
             f"got the model {model!r}; expected one of {', '.join(presets.names())}, a scenario file, or "
@@ -119,5 +119,5 @@ def _expand_optimizer(changes: Mapping[str, Any], base: Scenario) -> dict[str, A
         return dict(changes)
     rest = {key: value for key, value in changes.items() if key not in ("optimizer", "optimizer.name")}
     given = {*section, *(key.split(".")[1] for key in rest if key.startswith("optimizer."))}
-    optimizer_class: Any = OPTIMIZER.class_of(section["name"])
+    optimizer_class: Any = OPTIMIZER.resolve_class(section["name"])
     return {**rest, "optimizer": {**section, **optimizer_class.to_plan(given)}}

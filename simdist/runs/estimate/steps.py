@@ -16,21 +16,21 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from torch import Tensor
 
-from simdist.communication.descriptors import CollectiveOp, ComputeOp, StepOps, WaveOps, phases_of
-from simdist.communication.event_log import Transcript
+from simdist.communication.descriptors import CollectiveOp, ComputeOp, StepOps, WaveOps, split_wave_stages
+from simdist.communication.event_log import EventLog
 from simdist.communication.ledger import Ledger
 from simdist.engines.event.engine import LocalEventEngine
 from simdist.engines.event.loop import EventLoop
 from simdist.engines.event.step_replay import StepReplay
-from simdist.engines.meta import nothing_drawn, shape_engine, shape_worker
+from simdist.engines.meta import make_meta_engine, make_meta_worker, meta_random_mode
 from simdist.errors import InputError, ProgramError, SimdistError
-from simdist.machine.limits import FOLLOWED_STEPS
+from simdist.machine.limits import PLANNED_WORKER_PASS_LIMIT
 from simdist.results.io.program_file import ProgramFile, Recording
-from simdist.results.io.step_columns import TIMES
+from simdist.results.io.step_columns import TIME_COLUMNS
 from simdist.runs.builders import build_script, build_wiring
-from simdist.runs.clock_builders import build_link_traffic, build_pricer, build_timeline
-from simdist.runs.event.accounting import ByStep
-from simdist.runs.event.record import Unpriced, free_timeline
+from simdist.runs.clock_builders import build_link_traffic, build_step_simulator, build_timeline
+from simdist.runs.event.accounting import StepAccounting
+from simdist.runs.event.record import DiagnosticsListener, build_instant_timeline
 from simdist.schedules.schedule import schedules
 from simdist.timing.compute.model import OPTIMIZER, PASSES
 from simdist.timing.event.types import Event, Op
@@ -68,8 +68,8 @@ class StepSeconds:
     sent: int
 
 
-class PlannedSteps(NamedTuple):
-    """The per-step results from which :class:`simdist.runs.estimate.core.Planned` is built.
+class StepEstimates(NamedTuple):
+    """The per-step results from which :class:`simdist.runs.estimate.core.RunEstimate` is built.
 
     Attributes:
         held: bytes that one worker holds after the last step, by category.
@@ -85,9 +85,9 @@ class PlannedSteps(NamedTuple):
     notes: tuple[str, ...] = ()
 
 
-def of_one_for_all(scenario: Scenario, job: Job) -> PlannedSteps:
+def estimate_uniform_steps(scenario: Scenario, job: Job) -> StepEstimates:
     """Estimate the steps of a uniform schedule by running one representative worker."""
-    pricer = build_pricer(scenario)
+    pricer = build_step_simulator(scenario)
     ops, held = _record_steps(scenario, job)
     # Keep only the chosen algorithms, so that the ledger does not keep the step-time model's large caches alive.
     algorithms = {step_ops: pricer.plans(step_ops) for step_ops in set(ops)}
@@ -99,15 +99,17 @@ def of_one_for_all(scenario: Scenario, job: Job) -> PlannedSteps:
         spans = [
             _Span(w, op, *timing.waves[w][item]) for w, wave in enumerate(step_ops) for item, op in enumerate(wave)
         ]
-        axes = Counter(task.collective.axis for task in timing.graph.tasks if task.collective and not task.free)
-        seconds = {name: getattr(step_times, name) for name in TIMES}
+        axes = Counter(
+            task.collective.axis for task in timing.graph.tasks if task.collective and not task.is_diagnostic
+        )
+        seconds = {name: getattr(step_times, name) for name in TIME_COLUMNS}
         phases = _phases(spans, timing.duration)
         times.append(StepSeconds(**seconds, phases=phases, collectives=axes, sent=ledger.step_bytes(step_ops)))
         passes = passes or _passes(spans)
         ledger.add_step(step, step_ops, collective_times(step_ops, step_times))
         recording.add(step_ops)
     slow_link_bytes = build_link_traffic(scenario, pricer.network).count_per_step(ledger.count_transfers(), len(ops))
-    return PlannedSteps(recording, ops, times, ledger, passes, held, slow_link_bytes)
+    return StepEstimates(recording, ops, times, ledger, passes, held, slow_link_bytes)
 
 
 def _record_steps(scenario: Scenario, job: Job) -> tuple[list[StepOps], dict[str, float]]:
@@ -115,7 +117,11 @@ def _record_steps(scenario: Scenario, job: Job) -> tuple[list[StepOps], dict[str
     program, wiring = scenario.schedule.program(job), build_wiring(scenario)
     mesh, seed, last = scenario.mesh.shape, scenario.seed, scenario.steps
     ops: list[StepOps] = []
-    with shapes_suffice(scenario), nothing_drawn() as watched, shape_engine(program, mesh, wiring, seed) as engine:
+    with (
+        translate_meta_errors(scenario),
+        meta_random_mode() as watched,
+        make_meta_engine(program, mesh, wiring, seed) as engine,
+    ):
         structure = _state_structure(engine.states)
         # Step kind -> an earlier step that can be reused: it kept the state's structure and read no tensor values.
         reusable: dict[Hashable, int] = {}
@@ -141,7 +147,7 @@ def _record_steps(scenario: Scenario, job: Job) -> tuple[list[StepOps], dict[str
             elif not watched.read:
                 reusable[kind] = step
         (state,) = engine.states
-        return ops, program.held(shape_worker(mesh, 0, seed), state)
+        return ops, program.held(make_meta_worker(mesh, 0, seed), state)
 
 
 def _state_structure(state: Any) -> Hashable:
@@ -153,7 +159,7 @@ def _state_structure(state: Any) -> Hashable:
     return tuple(map(_state_structure, state)) if isinstance(state, (tuple, list)) else state
 
 
-class _WorkerAccounting(ByStep):
+class _WorkerAccounting(StepAccounting):
     """Accounting that also records one selected worker's operations and their times, by step."""
 
     def follow(self, worker: int) -> None:
@@ -163,38 +169,44 @@ class _WorkerAccounting(ByStep):
         #: Start time of each of the worker's steps, followed by the end time of the last.
         self.starts = [0.0]
 
-    def asked(self, worker: int, step: int, ops: WaveOps) -> None:
-        super().asked(worker, step, ops)
+    def on_requests(self, worker: int, step: int, ops: WaveOps) -> None:
+        super().on_requests(worker, step, ops)
         if worker == self._followed:
-            self.waves[step] += phases_of(ops)
+            self.waves[step] += split_wave_stages(ops)
 
-    def over(self, event: Event, step: int) -> None:
-        super().over(event, step)
+    def on_completed(self, event: Event, step: int) -> None:
+        super().on_completed(event, step)
         start = self.starts[-1]
         for place in event.places:
             if place.worker == self._followed and isinstance(event.op, CollectiveOp | ComputeOp):
                 self.spans[len(self.starts)].append(_Span(place.wave, event.op, event.start - start, event.end - start))
 
-    def reported(self, worker: int, report: tuple[int, dict[str, Any]]) -> None:
-        super().reported(worker, report)
+    def on_report(self, worker: int, report: tuple[int, dict[str, Any]]) -> None:
+        super().on_report(worker, report)
         if worker == self._followed:
             self.starts.append(self.timeline.clock(worker))
 
 
-def of_each(scenario: Scenario, job: Job) -> PlannedSteps:
+def estimate_per_worker_steps(scenario: Scenario, job: Job) -> StepEstimates:
     """Estimate the steps of a timing-independent, non-uniform schedule by running every worker."""
     mesh, seed, workers = scenario.mesh.shape, scenario.seed, range(scenario.workers)
-    FOLLOWED_STEPS.check(mesh.workers * scenario.steps * scenario.accumulate, "mesh, steps")
-    script, recording, timeline = build_script(scenario, job), Transcript(mesh.workers), build_timeline(scenario)
-    pricer = build_pricer(scenario)
+    PLANNED_WORKER_PASS_LIMIT.check(mesh.workers * scenario.steps * scenario.accumulate, "mesh, steps")
+    script, recording, timeline = build_script(scenario, job), EventLog(mesh.workers), build_timeline(scenario)
+    pricer = build_step_simulator(scenario)
     ledger, rows = Ledger(mesh, pricer.plans), list[tuple[int, dict[str, Any]]]()
     accounting = _WorkerAccounting(ledger, timeline, mesh.workers, lambda sent, row: rows.append((sent, row)))
-    engine = LocalEventEngine(script, mesh, build_wiring(scenario), seed, shape_worker)
-    with shapes_suffice(scenario), nothing_drawn(), engine:
-        EventLoop(engine, free_timeline(mesh.replicas, mesh.shards), Unpriced(accounting), recording).run()
-        held = [script.program.held(shape_worker(mesh, worker, seed), engine.block.state(worker)) for worker in workers]
+    engine = LocalEventEngine(script, mesh, build_wiring(scenario), seed, make_meta_worker)
+    with translate_meta_errors(scenario), meta_random_mode(), engine:
+        EventLoop(
+            engine, build_instant_timeline(mesh.replicas, mesh.shards), DiagnosticsListener(accounting), recording
+        ).run()
+        held = [
+            script.program.held(make_meta_worker(mesh, worker, seed), engine.block.state(worker)) for worker in workers
+        ]
     flops = [sum(op.flops for op in wave if isinstance(op, ComputeOp)) for wave in recording.waves]
-    accounting.follow(busiest := max(workers, key=lambda worker: sum(flops[wave] for wave in recording.asked[worker])))
+    accounting.follow(
+        busiest := max(workers, key=lambda worker: sum(flops[wave] for wave in recording.wave_indices[worker]))
+    )
     StepReplay(timeline, accounting, recording).run()
     accounting.finish(None)
     accounting.starts += [accounting.starts[-1]] * len(rows)  # the selected worker may have finished before the others
@@ -207,7 +219,9 @@ def of_each(scenario: Scenario, job: Job) -> PlannedSteps:
             _phases(spans, accounting.starts[step] - accounting.starts[step - 1]),
             Counter(axis for axis, *_ in fused),
         )
-        times.append(StepSeconds(**{name: row[name] for name in TIMES}, phases=phases, collectives=axes, sent=sent))
+        times.append(
+            StepSeconds(**{name: row[name] for name in TIME_COLUMNS}, phases=phases, collectives=axes, sent=sent)
+        )
         ops.append(accounting.waves[step])
     note = (
         f"workers differ: bytes are the mean over workers; phases, FLOPs and utilization are for worker {busiest}, "
@@ -215,7 +229,9 @@ def of_each(scenario: Scenario, job: Job) -> PlannedSteps:
     )
     max_held = max(held, key=lambda worker: sum(worker.values()))
     slow_link_bytes = build_link_traffic(scenario, pricer.network).count_per_step(ledger.count_transfers(), len(ops))
-    return PlannedSteps(recording, ops, times, ledger, _passes(accounting.spans[1]), max_held, slow_link_bytes, (note,))
+    return StepEstimates(
+        recording, ops, times, ledger, _passes(accounting.spans[1]), max_held, slow_link_bytes, (note,)
+    )
 
 
 def _passes(spans: Sequence[_Span]) -> list[tuple[float, float]]:
@@ -247,7 +263,7 @@ def _phases(spans: Sequence[_Span], duration: float) -> dict[str, float]:
 
 
 @contextmanager
-def shapes_suffice(scenario: Scenario) -> Iterator[None]:
+def translate_meta_errors(scenario: Scenario) -> Iterator[None]:
     """Convert errors from running on meta tensors, such as reading their values, into user-facing errors."""
     try:
         yield

@@ -9,23 +9,22 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from simdist.communication.descriptors import CollectiveOp, SendOp, WaveOps
-from simdist.communication.event_log import Reported
-from simdist.communication.ledger import Entry, Ledger
-from simdist.results.io.perfetto import STEPS as DRAWN_STEPS
-from simdist.results.io.perfetto import PerfettoTrace
-from simdist.timing.event.clock import Timeline
+from simdist.communication.event_log import StepMetrics
+from simdist.communication.ledger import Ledger, LedgerEntry
+from simdist.results.io.perfetto import MAX_TRACE_STEPS, PerfettoTrace
+from simdist.timing.event.clock import EventClock
 from simdist.timing.event.types import DIAGNOSTIC, Event
-from simdist.timing.lockstep_clock import Exposure
+from simdist.timing.lockstep_clock import ExposedTimeTracker
 
 #: Callback that receives the bytes sent by all workers in a step, and the step's other columns.
 AddRow = Callable[[int, dict[str, Any]], None]
 
 
-class EventBooks(ABC):
+class EventAccounting(ABC):
     """Base class for listeners that record the transfers and step times of an event loop.
 
     Args:
-        note: callback that receives a step number and a diagnostics row.
+        add_diagnostics: callback that receives a step number and a diagnostics row.
 
     Attributes:
         step: the last step for which a row was added.
@@ -34,7 +33,7 @@ class EventBooks(ABC):
     def __init__(
         self,
         ledger: Ledger,
-        timeline: Timeline,
+        timeline: EventClock,
         workers: int,
         add_row: AddRow,
         note: Callable[[int, dict[str, Any]], None] = lambda step, row: None,
@@ -43,36 +42,36 @@ class EventBooks(ABC):
         self.timeline = timeline
         self.workers = workers
         self.add_row = add_row
-        self.note = note
+        self.add_diagnostics = note
         self.step = 0
         self._seconds = 0.0
         self._busy = 0.0
-        self._exposure = Exposure()
+        self._exposure = ExposedTimeTracker()
         self._traced: list[Event] = []
         self._trace_until = math.inf
 
     @abstractmethod
-    def asked(self, worker: int, step: int, ops: WaveOps) -> None: ...
+    def on_requests(self, worker: int, step: int, ops: WaveOps) -> None: ...
 
-    def noted(self, worker: int, step: int, row: dict[str, Any]) -> None:
-        self.note(row.get("step", step), {key: value for key, value in row.items() if key != "step"})
+    def on_diagnostic(self, worker: int, step: int, row: dict[str, Any]) -> None:
+        self.add_diagnostics(row.get("step", step), {key: value for key, value in row.items() if key != "step"})
 
-    def over(self, event: Event, step: int) -> None:
+    def on_completed(self, event: Event, step: int) -> None:
         if event.start < self._trace_until:
             self._traced.append(event)
         op = event.op
         if isinstance(op, CollectiveOp) and op.purpose != DIAGNOSTIC:
             assert event.plan is not None
-            self.transferred(event, step, self.ledger.entry(op, [event.plan], event.members))
+            self.record_transfer(event, step, self.ledger.make_collective_entry(op, [event.plan], event.members))
         elif isinstance(op, SendOp):
-            self.transferred(event, step, self.ledger.message(op, event.members[0]))
+            self.record_transfer(event, step, self.ledger.make_send_entry(op, event.members[0]))
 
     @abstractmethod
-    def transferred(self, event: Event, step: int, entry: Entry) -> None:
+    def record_transfer(self, event: Event, step: int, entry: LedgerEntry) -> None:
         """Record a completed transfer."""
 
     @abstractmethod
-    def reported(self, worker: int, report: Reported) -> None: ...
+    def on_report(self, worker: int, report: StepMetrics) -> None: ...
 
     def finish(self, trace: PerfettoTrace | None) -> dict[str, Any]:
         """Add the events of the traced steps to ``trace``, and return the byte counts for the summary.
@@ -92,19 +91,19 @@ class EventBooks(ABC):
     def _row(self, step: int, seconds: float, busy: float, sent: int, report: dict[str, Any]) -> None:
         """Add the row for ``step``. ``seconds`` and ``busy`` (mean compute time per worker) are cumulative."""
         self.step = step
-        if step == DRAWN_STEPS:
+        if step == MAX_TRACE_STEPS:
             self._trace_until = seconds
         elapsed, computed = seconds - self._seconds, busy - self._busy
         self._seconds, self._busy = seconds, busy
         times = {
             "simulated_seconds": seconds,
             "compute_seconds": computed,
-            "exposed_comm_seconds": self._exposure.of(elapsed, computed),
+            "exposed_comm_seconds": self._exposure.add_step(elapsed, computed),
         }
         self.add_row(sent, {"step": step, **report, **times})
 
 
-class ByArrival(EventBooks):
+class ArrivalAccounting(EventAccounting):
     """Accounting for timing-dependent programs, in which the reporting worker defines the steps.
 
     A transfer is attributed to the step in progress when it completes, which is the last reported step plus one.
@@ -112,13 +111,13 @@ class ByArrival(EventBooks):
 
     _sent = 0
 
-    def asked(self, worker: int, step: int, ops: WaveOps) -> None: ...
+    def on_requests(self, worker: int, step: int, ops: WaveOps) -> None: ...
 
-    def transferred(self, event: Event, step: int, entry: Entry) -> None:
+    def record_transfer(self, event: Event, step: int, entry: LedgerEntry) -> None:
         self.ledger.add(self.step + 1, entry, event.start, event.end)
         self._sent += entry.sent_bytes_total
 
-    def reported(self, worker: int, report: Reported) -> None:
+    def on_report(self, worker: int, report: StepMetrics) -> None:
         step, metrics = report
         if metrics:
             busy = sum(map(self.timeline.compute_seconds, range(self.workers))) / self.workers
@@ -135,7 +134,7 @@ class _StepEnd(NamedTuple):
     numbers: dict[str, Any]
 
 
-class ByStep(EventBooks):
+class StepAccounting(EventAccounting):
     """Accounting for timing-independent programs, in which each worker steps at its own pace.
 
     A transfer is attributed to the step in which its sender (or a collective's first rank) requested it. A step's row
@@ -143,30 +142,30 @@ class ByStep(EventBooks):
     bytes and ledger order are therefore independent of the network.
 
     Attributes:
-        last: the last step to record. In a stopped run, some workers may have advanced beyond it.
+        last_step: the last step to record. In a stopped run, some workers may have advanced beyond it.
     """
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        self.last = math.inf
+        self.last_step = math.inf
         self._exited: dict[int, _StepEnd] = {}
         self._in_flight: Counter[int] = Counter()
         self._sent: Counter[int] = Counter()
         self._reports: dict[int, dict[int, _StepEnd]] = defaultdict(dict)
         self._hidden = [0.0] * self.workers
-        self._transfers: list[tuple[int, Event, Entry]] = []
+        self._transfers: list[tuple[int, Event, LedgerEntry]] = []
 
-    def asked(self, worker: int, step: int, ops: WaveOps) -> None:
+    def on_requests(self, worker: int, step: int, ops: WaveOps) -> None:
         self._in_flight[step] += sum(isinstance(op, SendOp) for op in ops)
 
-    def transferred(self, event: Event, step: int, entry: Entry) -> None:
+    def record_transfer(self, event: Event, step: int, entry: LedgerEntry) -> None:
         self._transfers.append((step, event, entry))
         self._sent[step] += entry.sent_bytes_total
         if isinstance(event.op, SendOp):
             self._in_flight[step] -= 1
             self._end_steps()
 
-    def reported(self, worker: int, report: Reported) -> None:
+    def on_report(self, worker: int, report: StepMetrics) -> None:
         step, metrics = report
         timeline = self.timeline
         before, self._hidden[worker] = self._hidden[worker], timeline.hidden_seconds(worker)
@@ -176,7 +175,7 @@ class ByStep(EventBooks):
         )
         self._end_steps()
 
-    def left(self, worker: int) -> None:
+    def on_worker_finished(self, worker: int) -> None:
         """Record that a worker's program has exited."""
         self._exited[worker] = _StepEnd(self.timeline.clock(worker), self.timeline.compute_seconds(worker), 0.0, {})
         self._end_steps()
@@ -189,7 +188,7 @@ class ByStep(EventBooks):
 
     def _end_steps(self) -> None:
         step = self.step + 1
-        while step <= self.last and self._is_complete(step):
+        while step <= self.last_step and self._is_complete(step):
             ends = [end for _, end in sorted({**self._exited, **self._reports.pop(step)}.items())]
             del self._in_flight[step]
             seconds = max(self._seconds, *(end.seconds for end in ends))

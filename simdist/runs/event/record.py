@@ -7,25 +7,25 @@ from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
 from simdist.communication.algorithms import Ring
-from simdist.communication.event_log import Reported, Transcript
+from simdist.communication.event_log import EventLog, StepMetrics
 from simdist.engines.event.loop import EventLoop
 from simdist.engines.event.step_replay import StepReplay
 from simdist.errors import DeadlockError, ProgramError
-from simdist.results.io.recorder import STEPS
+from simdist.results.io.recorder import STEPS_SCHEMA
 from simdist.runs.clock_builders import build_timeline
-from simdist.runs.event.accounting import ByArrival, ByStep, EventBooks
+from simdist.runs.event.accounting import ArrivalAccounting, EventAccounting, StepAccounting
 from simdist.runs.rank_monitor import RankMonitor
 from simdist.scenario import NETWORK
 from simdist.timing.compute.model import ComputeModel
-from simdist.timing.event.clock import Timeline
-from simdist.timing.event.transport import FreeCarrier
+from simdist.timing.event.clock import EventClock
+from simdist.timing.event.transport import InstantTransport
 
 if TYPE_CHECKING:
     from simdist.communication.descriptors import WaveOps
     from simdist.engines.event.engine import EventEngine
     from simdist.results.io.checkpoints import Checkpoint
     from simdist.runs.session import Session
-    from simdist.timing.event.types import Event, Place
+    from simdist.timing.event.types import Event, OpPosition
 
 
 class EventRecord:
@@ -47,38 +47,38 @@ class EventRecord:
         session: Session,
         engine: EventEngine,
         checkpoint: Checkpoint | None,
-        parcels: Mapping[Place, Any],
+        parcels: Mapping[OpPosition, Any],
         hold: Callable[[float], None] | None = None,
     ) -> None:
         self.session = session
         session.clear()
-        self._ranks = RankMonitor(session.tell)
+        self._ranks = RankMonitor(session.log)
         scenario = session.scenario
-        self.program = Transcript(scenario.workers)
+        self.program = EventLog(scenario.workers)
         if checkpoint is not None:
-            assert isinstance(checkpoint.recorded.program, Transcript)
+            assert isinstance(checkpoint.recorded.program, EventLog)
             self.program = checkpoint.recorded.program
         #: Rows rebuilt while replaying a checkpoint, or None when not replaying.
         self._replayed_rows: list[dict[str, Any]] | None = None
         self._timeline = build_timeline(scenario)
-        books = ByStep if scenario.schedule.timeless else ByArrival
-        self.books: EventBooks = books(
+        books = StepAccounting if scenario.schedule.timeless else ArrivalAccounting
+        self.accounting: EventAccounting = books(
             session.ledger, self._timeline, scenario.workers, self._add_row, self._add_diagnostics
         )
         self._timing_loop: StepReplay | None = None
-        if isinstance(self.books, ByStep):
-            free = free_timeline(scenario.mesh.replicas, scenario.mesh.shards)
-            self._value_loop = EventLoop(engine, free, Unpriced(self.books), self.program, parcels)
-            self._timing_loop = StepReplay(self._timeline, self.books, self.program, hold)
+        if isinstance(self.accounting, StepAccounting):
+            free = build_instant_timeline(scenario.mesh.replicas, scenario.mesh.shards)
+            self._value_loop = EventLoop(engine, free, DiagnosticsListener(self.accounting), self.program, parcels)
+            self._timing_loop = StepReplay(self._timeline, self.accounting, self.program, hold)
         else:
-            self._value_loop = EventLoop(engine, self._timeline, self.books, self.program, parcels, hold)
+            self._value_loop = EventLoop(engine, self._timeline, self.accounting, self.program, parcels, hold)
         if checkpoint is not None:
             self._restore(checkpoint)
 
     @property
     def step(self) -> int:
         """The last recorded step."""
-        return self.books.step
+        return self.accounting.step
 
     @property
     def clock_state(self) -> dict[str, Any]:
@@ -86,11 +86,11 @@ class EventRecord:
         return {"now": self._timeline.now}
 
     @property
-    def parcels(self) -> Mapping[Place, Any]:
+    def parcels(self) -> Mapping[OpPosition, Any]:
         """References to the payloads in flight."""
         return self._value_loop.parcels
 
-    def turn(self) -> bool:
+    def advance(self) -> bool:
         """Simulate the time of one more step, or else advance the workers once. Return False when all have finished."""
         if self._simulate_step():
             return True
@@ -100,7 +100,7 @@ class EventRecord:
             self._value_loop.turn()
         except (ProgramError, DeadlockError):
             if self._timing_loop is not None:
-                self._timing_loop.run_out()
+                self._timing_loop.run_incomplete_steps()
             raise
         self._simulate_step()
         return True
@@ -120,7 +120,7 @@ class EventRecord:
         if self._replayed_rows is None:
             self.session.add_row(sent, row)
         else:
-            self._replayed_rows.append({**row, **self.session.sent(sent)})
+            self._replayed_rows.append({**row, **self.session.count_sent_bytes(sent)})
 
     def _add_diagnostics(self, step: int, row: dict[str, Any]) -> None:
         self.session.recorder.diagnostics(step, self._ranks.consume_reports([row]))
@@ -140,34 +140,34 @@ class EventRecord:
         recorded = checkpoint.recorded.steps
         seconds = [row["wall_seconds"] for row in recorded]
         seconds += [checkpoint.wall_seconds] * len(self._replayed_rows)
-        added = {row["step"]: {name: row[name] for name in row.keys() - set(STEPS.names)} for row in recorded}
+        added = {row["step"]: {name: row[name] for name in row.keys() - set(STEPS_SCHEMA.names)} for row in recorded}
         rows = [
-            {**dict.fromkeys(STEPS.names), **added.get(row["step"], {}), **row, "wall_seconds": wall}
+            {**dict.fromkeys(STEPS_SCHEMA.names), **added.get(row["step"], {}), **row, "wall_seconds": wall}
             for row, wall in zip(self._replayed_rows, seconds, strict=False)
         ]
         self._replayed_rows = None
-        self.session.refill(rows, checkpoint.recorded.diagnostics)
+        self.session.restore_rows(rows, checkpoint.recorded.diagnostics)
 
 
-class Unpriced:
+class DiagnosticsListener:
     """An event-loop listener that forwards only diagnostics, for use when a second loop simulates time."""
 
-    def __init__(self, books: EventBooks) -> None:
+    def __init__(self, books: EventAccounting) -> None:
         self._accounting = books
 
-    def asked(self, worker: int, step: int, ops: WaveOps) -> None: ...
+    def on_requests(self, worker: int, step: int, ops: WaveOps) -> None: ...
 
-    def over(self, event: Event, step: int) -> None: ...
+    def on_completed(self, event: Event, step: int) -> None: ...
 
-    def reported(self, worker: int, report: Reported) -> None: ...
+    def on_report(self, worker: int, report: StepMetrics) -> None: ...
 
-    def noted(self, worker: int, step: int, row: dict[str, Any]) -> None:
-        self._accounting.noted(worker, step, row)
+    def on_diagnostic(self, worker: int, step: int, row: dict[str, Any]) -> None:
+        self._accounting.on_diagnostic(worker, step, row)
 
 
-def free_timeline(replicas: int, shards: int) -> Timeline:
+def build_instant_timeline(replicas: int, shards: int) -> EventClock:
     """Return a clock on which all operations are instantaneous, so that it only tracks which workers can proceed."""
     workers = replicas * shards
     compute = ComputeModel(math.inf, (1.0,) * workers)
-    network = NETWORK.choose("star").network(workers)
-    return Timeline(network, (replicas, shards), Ring(), compute, carrier=FreeCarrier(network))
+    network = NETWORK.instantiate("star").network(workers)
+    return EventClock(network, (replicas, shards), Ring(), compute, carrier=InstantTransport(network))

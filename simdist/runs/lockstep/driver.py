@@ -9,11 +9,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from simdist.errors import SimdistError
-from simdist.machine.signals import Interruption
+from simdist.machine.signals import DeferredInterrupt
 from simdist.results.io.program_file import write_program
-from simdist.runs.auto_recovery import recovering
+from simdist.runs.auto_recovery import retry_on_worker_loss
 from simdist.runs.builders import build_engine
-from simdist.runs.checkpointing import Saver
+from simdist.runs.checkpointing import RunCheckpointer
 from simdist.runs.lockstep.record import LockstepRecord
 from simdist.runs.rank_monitor import RankMonitor
 
@@ -34,54 +34,58 @@ def run_lockstep(session: Session, ray_address: str | None) -> tuple[dict[str, t
         KeyboardInterrupt: if the run is interrupted, after its progress has been saved.
     """
     folder, scenario = session.recorder.folder, session.scenario
-    saver = Saver(folder, scenario, session.tell, session.publish)
+    saver = RunCheckpointer(folder, scenario, session.log, session.publish)
     session.last_saved = lambda: saver.step
-    interruption = Interruption(session.tell)
+    interruption = DeferredInterrupt(session.log)
 
     def attempt() -> tuple[dict[str, torch.Tensor] | None, int]:
         record = LockstepRecord(session)
         try:
             return _train(session, record, saver, interruption, ray_address)
         finally:
-            if session.stepped:
-                session.recorder.check_place()
+            if session.has_stepped:
+                session.recorder.check_not_moved()
                 write_program(folder / "program.json", record.program)
 
-    return recovering(session, attempt, "the last checkpoint")
+    return retry_on_worker_loss(session, attempt, "the last checkpoint")
 
 
 def _train(
-    session: Session, record: LockstepRecord, saver: Saver, interruption: Interruption, ray_address: str | None
+    session: Session,
+    record: LockstepRecord,
+    saver: RunCheckpointer,
+    interruption: DeferredInterrupt,
+    ray_address: str | None,
 ) -> tuple[dict[str, torch.Tensor] | None, int]:
     """Run all steps after the last checkpoint."""
     last = session.scenario.steps
-    checkpoint = saver.latest()
-    ranks = RankMonitor(session.tell)
+    checkpoint = saver.load_latest()
+    ranks = RankMonitor(session.log)
     # After a failure the cluster may have fewer CPUs, but stacked states need the same number of actors.
     squeeze = bool(session.extra.get("recoveries"))
 
     def may_begin(step: int) -> bool:
         # Engines run ahead of the recorded step, but ``on_step`` must be able to stop the run before the next step.
         callback_done = session.hooks.on_step is None or (record.step == step - 1 and not session.stopped)
-        return callback_done and interruption.wanted is None and not saver.due(step - 1)
+        return callback_done and interruption.signal_name is None and not saver.is_due(step - 1)
 
     with build_engine(session.scenario, session.job, ray_address, squeeze) as engine:
         if checkpoint is not None:
             saver.restore(checkpoint, engine, record)
-            session.tell(f"resuming after step {record.step} from {checkpoint.folder.name}")
-        session.recorder.code_changed(record.step, saver.other_code)
-        session.computing(engine, record.step)
-        session.warn_of_the_head(ray_address)
-        with interruption.awaited():
+            session.log(f"resuming after step {record.step} from {checkpoint.folder.name}")
+        session.recorder.record_code_changes(record.step, saver.changed_files)
+        session.record_nodes(engine, record.step)
+        session.warn_about_head_loss(ray_address)
+        with interruption.defer_signals():
             try:
                 while record.step < last and not session.stopped:
                     for outcome in engine.steps(record.step + 1, last, may_begin):
                         outcome.observations = ranks.consume_reports(outcome.observations)
                         record.add(outcome)
-                    stopping = interruption.wanted or session.stopped
-                    if saver.due(record.step) or (stopping and 0 < record.step != saver.step):
+                    stopping = interruption.signal_name or session.stopped
+                    if saver.is_due(record.step) or (stopping and 0 < record.step != saver.step):
                         saver.save(engine.save(), record)
-                    if interruption.wanted and record.step < last:
+                    if interruption.signal_name and record.step < last:
                         raise KeyboardInterrupt
             except SimdistError:
                 raise
@@ -91,7 +95,7 @@ def _train(
         return engine.parameters(), engine.peak_rss_bytes()
 
 
-def _save_if_intact(engine: Engine, record: LockstepRecord, saver: Saver) -> None:
+def _save_if_intact(engine: Engine, record: LockstepRecord, saver: RunCheckpointer) -> None:
     """Checkpoint the last completed step after a failure or interruption, if the engine's state is still intact."""
     if 0 < record.step != saver.step and engine.intact_after == record.step:
         saver.save(engine.save(), record)

@@ -6,13 +6,13 @@ from typing import TYPE_CHECKING, Any
 
 from simdist.communication.descriptors import StepOps
 from simdist.results.io.program_file import ProgramFile
-from simdist.results.io.step_columns import TIMES
-from simdist.runs.lockstep.trace_export import TraceDrawing
+from simdist.results.io.step_columns import TIME_COLUMNS
+from simdist.runs.lockstep.trace_export import StepTracer
 from simdist.timing.lockstep_clock import LockstepClock, collective_times
 
 if TYPE_CHECKING:
     from simdist.engines.lockstep import StepOutcome
-    from simdist.results.io.checkpoints import Recorded
+    from simdist.results.io.checkpoints import RunHistory
     from simdist.runs.session import Session
 
 
@@ -26,9 +26,9 @@ class LockstepRecord:
     def __init__(self, session: Session) -> None:
         self.session = session
         session.clear()
-        self.clock = LockstepClock(session.pricer)
+        self.clock = LockstepClock(session.step_simulator)
         self.program = ProgramFile()
-        self._tracer = TraceDrawing(session.trace, session.pricer)
+        self._tracer = StepTracer(session.trace, session.step_simulator)
         self.step = 0
 
     @property
@@ -43,14 +43,14 @@ class LockstepRecord:
         sent = self.session.ledger.step_bytes(outcome.ops)
         self.session.add_row(sent, {"step": outcome.step, **outcome.report, **times})
 
-    def refill(self, recorded: Recorded) -> None:
+    def restore(self, recorded: RunHistory) -> None:
         """Rebuild the rows, ledger, clock and trace by replaying a checkpoint's recorded operations."""
         rows = []
         assert isinstance(recorded.program, ProgramFile)
         for row, ops in zip(recorded.steps, recorded.program.ops(), strict=True):
             times = self._record_step(row["step"], ops)
-            rows.append({**row, **times, **self.session.sent(self.session.ledger.step_bytes(ops))})
-        self.session.refill(rows, recorded.diagnostics)
+            rows.append({**row, **times, **self.session.count_sent_bytes(self.session.ledger.step_bytes(ops))})
+        self.session.restore_rows(rows, recorded.diagnostics)
 
     def _record_step(self, step: int, ops: StepOps) -> dict[str, float]:
         """Simulate a step, add it to the ledger and trace, and return its time columns."""
@@ -59,4 +59,4 @@ class LockstepRecord:
         self.session.ledger.add_step(step, ops, collective_times(ops, times))
         self._tracer.add(step, ops, times)
         self.step = step
-        return {name: getattr(times, name) for name in TIMES}
+        return {name: getattr(times, name) for name in TIME_COLUMNS}

@@ -6,27 +6,27 @@ import numpy as np
 
 from simdist.communication.descriptors import CollectiveOp, StepOps
 from simdist.network.array_types import Floats
-from simdist.results.io.perfetto import WORKERS, LinkUse, PerfettoTrace
-from simdist.timing.collectives.streaming import messages
+from simdist.results.io.perfetto import MAX_TRACE_WORKERS, LinkUtilization, PerfettoTrace
+from simdist.timing.collectives.streaming import build_timed_rounds
 from simdist.timing.lockstep_clock import StepTimes
-from simdist.timing.step_time import StepPricer, StepTiming
+from simdist.timing.step_time import StepSimulator, StepTiming
 
 #: Maximum messages in a step for which link utilization is traced. Replaying this many takes well under a second.
-MESSAGES = 20_000
+MAX_TRACED_MESSAGES = 20_000
 
 
-class TraceDrawing:
+class StepTracer:
     """A writer that appends the steps of a run to a Perfetto trace, in order.
 
     Most steps are timed in closed form, but link utilization needs an event-level simulation. A traced step is
     therefore replayed, unless its timing is identical to that of the previous step.
     """
 
-    def __init__(self, trace: PerfettoTrace, pricer: StepPricer) -> None:
+    def __init__(self, trace: PerfettoTrace, pricer: StepSimulator) -> None:
         self._trace = trace
         self._pricer = pricer
         self._lag = (0.0,) * pricer.network.workers
-        self._last: tuple[StepTiming, LinkUse] | None = None
+        self._last: tuple[StepTiming, LinkUtilization] | None = None
 
     def add(self, step: int, ops: StepOps, times: StepTimes) -> None:
         """Add a step to the trace, unless the trace is full."""
@@ -34,7 +34,9 @@ class TraceDrawing:
             return
         self._trace.add_step(step, times)
         if not self._is_small(ops):
-            self._trace.leave_out_links(f"not drawn: more than {WORKERS} workers, or {MESSAGES} messages in a step")
+            self._trace.omit_links(
+                f"not drawn: more than {MAX_TRACE_WORKERS} workers, or {MAX_TRACED_MESSAGES} messages in a step"
+            )
             return
         # The step-time model returns the same object for an unchanged step.
         if self._last is None or self._last[0] is not times.timing:
@@ -44,29 +46,29 @@ class TraceDrawing:
         self._trace.add_link_use(self._pricer.network.links, use._replace(seconds=times.start + use.seconds))
 
     def _is_small(self, ops: StepOps) -> bool:
-        if self._pricer.network.workers > WORKERS:
+        if self._pricer.network.workers > MAX_TRACE_WORKERS:
             return False
         collectives = [op for wave in ops for op in wave if isinstance(op, CollectiveOp)]
         count = 0
         for op, plans in zip(collectives, self._pricer.plans(ops), strict=True):
             members = self._pricer.network.workers // len(plans)
             for plan in plans:
-                rounds = messages(plan, op.op, op.payload_bytes, members, op.root)
+                rounds = build_timed_rounds(plan, op.op, op.payload_bytes, members, op.root)
                 count += sum(len(transfers) * repeat for transfers, repeat in rounds)
-        return count <= MESSAGES
+        return count <= MAX_TRACED_MESSAGES
 
-    def _link_utilization(self, ops: StepOps, step: int, start: float) -> LinkUse:
+    def _link_utilization(self, ops: StepOps, step: int, start: float) -> LinkUtilization:
         """Return the link utilization during a step, with times in seconds from the start of the step."""
         samples: dict[float, Floats] = {0.0: np.zeros(len(self._pricer.network.links))}
 
         def watch(time: float, used: Floats) -> None:
             samples[time] = used  # the last update at a given time wins
 
-        self._pricer.watched(ops, watch, self._lag, step, start)
+        self._pricer.replay_link_usage(ops, watch, self._lag, step, start)
         sharing = self._pricer.network.sharing
         # Sample slightly later, because rounding can place a time just before a capacity change.
         capacities = np.array([sharing.capacities_at((start + time) * (1 + 1e-12)) for time in samples])
         used = np.array(list(samples.values()))
         percent = np.zeros_like(used)
         np.divide(100.0 * used, capacities, out=percent, where=capacities > 0)  # a link that is down carries nothing
-        return LinkUse(np.array(list(samples)), percent)
+        return LinkUtilization(np.array(list(samples)), percent)

@@ -13,16 +13,16 @@ from typing import Any
 from simdist.communication.descriptors import CollectiveOp, StepOps
 from simdist.compat.scenarios import upgrade_stored_scenario
 from simdist.errors import InputError
-from simdist.registry import absolute
+from simdist.registry import to_absolute_import_path
 from simdist.results.io.program_file import ProgramFile, read_program
-from simdist.results.io.schemas import Environment, read_json, read_yaml, sha256_of
-from simdist.runs.resume_validation import SECONDS
-from simdist.scenario.dotted_keys import CHOICES
+from simdist.results.io.schemas import Environment, hash_scenario, read_json, read_yaml
+from simdist.runs.resume_validation import TIMING_SECTIONS
+from simdist.scenario.dotted_keys import SECTION_SELECTORS
 from simdist.scenario.timing_config import Conditions
-from simdist.scenario.validation_errors import checked
+from simdist.scenario.validation_errors import validate_settings
 
 
-def conditions_of(run: Path, given: Mapping[str, Iterable[Any]] | None = None) -> Conditions:
+def read_timing_config(run: Path, given: Mapping[str, Iterable[Any]] | None = None) -> Conditions:
     """Return the mesh, network, compute and overlap settings of a saved run.
 
     Args:
@@ -36,22 +36,22 @@ def conditions_of(run: Path, given: Mapping[str, Iterable[Any]] | None = None) -
     file = run / "scenario.yaml"
     saved_hash = read_json(run / "environment.json", Environment).get("scenario_sha256")
     data = read_yaml(file)
-    if saved_hash not in (None, sha256_of(data)):
+    if saved_hash not in (None, hash_scenario(data)):
         raise InputError(
             f"{file} was changed after the run (it does not match scenario_sha256 in environment.json), so it no "
             "longer describes the recorded steps; expected the file as the run wrote it. Restore it and change "
             "settings with `simdist retime --set network.KEY=VALUE`, or run the changed scenario in a new folder"
         )
     data = upgrade_stored_scenario(data, warn=True)
-    sections = {key: data[key] for key in ("mesh", *SECONDS) if key in data}
+    sections = {key: data[key] for key in ("mesh", *TIMING_SECTIONS) if key in data}
     for key, values in (given or {}).items():
         _drop_replaced_section(sections, key, values)
-    return checked(Conditions, sections, str(file))
+    return validate_settings(Conditions, sections, str(file))
 
 
 def _drop_replaced_section(data: dict[str, Any], key: str, values: Iterable[Any]) -> None:
     """Remove a section that references user code if ``key`` replaces it, keeping the keys common to all choices."""
-    for section, (choice, shared) in CHOICES.items():
+    for section, (choice, shared) in SECTION_SELECTORS.items():
         *outer, last = section.split(".")
         inside: Any = data
         for part in outer:
@@ -60,13 +60,13 @@ def _drop_replaced_section(data: dict[str, Any], key: str, values: Iterable[Any]
         if key not in (section, f"{section}.{choice}") or not isinstance(old, Mapping):
             continue
         name = str(old.get(choice))
-        if ":" in name and name not in [absolute(value) for value in values if isinstance(value, str)]:
+        if ":" in name and name not in [to_absolute_import_path(value) for value in values if isinstance(value, str)]:
             del inside[last]
             inside |= {last: left} if (left := {key: old[key] for key in shared if key in old}) else {}
 
 
 @contextmanager
-def finite(run: Path) -> Iterator[None]:
+def reject_time_overflow(run: Path) -> Iterator[None]:
     """Convert arithmetic errors caused by extreme timing settings into InputError."""
     try:
         yield
@@ -77,7 +77,7 @@ def finite(run: Path) -> Iterator[None]:
         ) from error
 
 
-def recorded_steps(run: Path, conditions: Conditions) -> list[StepOps]:
+def read_recorded_steps(run: Path, conditions: Conditions) -> list[StepOps]:
     """Return the operation descriptors of each step of a lockstep run.
 
     Raises:

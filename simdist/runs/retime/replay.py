@@ -17,8 +17,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from simdist.communication.descriptors import CollectiveOp, StepOps
-from simdist.communication.event_log import Transcript
-from simdist.communication.ledger import Entry, Ledger
+from simdist.communication.event_log import EventLog
+from simdist.communication.ledger import Ledger, LedgerEntry
 from simdist.compat.recordings import lacks_costs
 from simdist.engines.event.step_replay import StepReplay
 from simdist.errors import InputError
@@ -28,18 +28,18 @@ from simdist.results.io.program_file import ProgramFile, read_program
 from simdist.results.io.recorder import mean_times
 from simdist.results.io.retimed_tables import LedgerTable, StepsTable
 from simdist.results.io.schemas import Summary, read_json
-from simdist.results.io.step_columns import TIMES
-from simdist.runs.clock_builders import build_link_traffic, build_pricer, build_timeline
-from simdist.runs.event.accounting import ByStep
-from simdist.runs.lockstep.trace_export import TraceDrawing
-from simdist.runs.retime.inputs import recorded_steps
+from simdist.results.io.step_columns import TIME_COLUMNS
+from simdist.runs.clock_builders import build_link_traffic, build_step_simulator, build_timeline
+from simdist.runs.event.accounting import StepAccounting
+from simdist.runs.lockstep.trace_export import StepTracer
+from simdist.runs.retime.inputs import read_recorded_steps
 from simdist.scenario.timing_config import Conditions
 from simdist.timing.lockstep_clock import LockstepClock, StepTimes, collective_times
-from simdist.timing.step_time import StepPricer
+from simdist.timing.step_time import StepSimulator
 
 
 @dataclass(frozen=True)
-class Priced:
+class ReplayResult:
     """The result of replaying a run under one set of timing settings.
 
     Attributes:
@@ -59,7 +59,7 @@ class Priced:
     trace: PerfettoTrace | None
     conditions: Conditions
     network: Network
-    transfers: Sequence[tuple[Entry, int]]
+    transfers: Sequence[tuple[LedgerEntry, int]]
 
     def count_link_bytes(self, key: str = "bandwidth") -> float | None:
         """Return the bytes per step that cross the links of ``network.<key>``; None if it controls no link."""
@@ -73,25 +73,25 @@ class RecordedRun(ABC):
     Attributes:
         steps: the run's ``steps.parquet``.
         summary: the run's ``summary.json``.
-        without_prices: whether the recording lacks compute costs; see :func:`simdist.compat.recordings.lacks_costs`.
+        missing_costs: whether the recording lacks compute costs; see :func:`simdist.compat.recordings.lacks_costs`.
     """
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.steps = StepsTable(folder / "steps.parquet")
-        self.summary = {"steps": len(self.steps.numbers), **read_json(folder / "summary.json", Summary)}
-        self.without_prices = False
+        self.summary = {"steps": len(self.steps.step_numbers), **read_json(folder / "summary.json", Summary)}
+        self.missing_costs = False
 
-    def check(self, steps: int) -> None:
+    def check_step_count(self, steps: int) -> None:
         """Raise InputError unless ``steps.parquet`` has exactly ``steps`` rows."""
-        if steps != len(self.steps.numbers):
+        if steps != len(self.steps.step_numbers):
             raise InputError(
                 f"{self.folder} is damaged: program.json has {steps} steps, but steps.parquet has "
-                f"{len(self.steps.numbers)}; run the scenario again"
+                f"{len(self.steps.step_numbers)}; run the scenario again"
             )
 
     @abstractmethod
-    def price(self, conditions: Conditions, traced: bool) -> Priced:
+    def replay(self, conditions: Conditions, traced: bool) -> ReplayResult:
         """Replay the run under the network, compute and overlap settings in ``conditions``.
 
         Raises:
@@ -99,15 +99,15 @@ class RecordedRun(ABC):
         """
 
     @property
-    def own_seconds(self) -> float:
+    def original_seconds(self) -> float:
         """The simulated duration of the original run, in seconds."""
         return float(self.summary["simulated_seconds"])
 
     @abstractmethod
-    def seconds(self, conditions: Conditions) -> float:
+    def simulate_seconds(self, conditions: Conditions) -> float:
         """Return the run's simulated duration under ``conditions``, in seconds."""
 
-    def summary_of(self, priced: Priced) -> dict[str, Any]:
+    def summarize(self, priced: ReplayResult) -> dict[str, Any]:
         """Return the contents of ``summary.json`` for a retimed run."""
         seconds, sent = priced.columns["simulated_seconds"], priced.columns["sent_bytes_per_worker"]
         return {
@@ -121,19 +121,19 @@ class RecordedRun(ABC):
         }
 
 
-def read_recorded(folder: Path, conditions: Conditions) -> RecordedRun:
+def load_recorded_run(folder: Path, conditions: Conditions) -> RecordedRun:
     """Load a finished run for retiming.
 
     Args:
-        conditions: the run's timing settings, from :func:`simdist.runs.retime.inputs.conditions_of`.
+        conditions: the run's timing settings, from :func:`simdist.runs.retime.inputs.read_timing_config`.
 
     Raises:
         InputError: if ``folder`` does not contain a run that can be retimed.
     """
     recording = read_program(folder / "program.json")
     if isinstance(recording, ProgramFile):
-        return RecordedSteps(folder, conditions)
-    return RecordedTurns(folder, recording)
+        return RecordedLockstepRun(folder, conditions)
+    return RecordedEventRun(folder, recording)
 
 
 @dataclass(frozen=True)
@@ -143,49 +143,51 @@ class _CachedLedger:
     table: LedgerTable
     sha256: str
     sent: list[int]
-    transfers: Sequence[tuple[Entry, int]]
+    transfers: Sequence[tuple[LedgerEntry, int]]
 
 
-class RecordedSteps(RecordedRun):
+class RecordedLockstepRun(RecordedRun):
     """A recorded lockstep run, in which all workers made the same requests."""
 
     def __init__(self, folder: Path, conditions: Conditions) -> None:
         super().__init__(folder)
-        self._program = recorded_steps(folder, conditions)
+        self._program = read_recorded_steps(folder, conditions)
         self._structures = list(dict.fromkeys(self._program))
-        self.without_prices = lacks_costs(self._structures)
+        self.missing_costs = lacks_costs(self._structures)
         self._ledgers: dict[tuple[object, ...], _CachedLedger] = {}
-        self.check(len(self._program))
+        self.check_step_count(len(self._program))
 
-    def price(self, conditions: Conditions, traced: bool) -> Priced:
-        pricer = build_pricer(conditions)
+    def replay(self, conditions: Conditions, traced: bool) -> ReplayResult:
+        pricer = build_step_simulator(conditions)
         clock = LockstepClock(pricer)
         times = [clock.advance(ops) for ops in self._program]
         cached = self._build_ledger(conditions, pricer)
-        columns: dict[str, list[Any]] = {name: [getattr(timing, name) for timing in times] for name in TIMES}
+        columns: dict[str, list[Any]] = {name: [getattr(timing, name) for timing in times] for name in TIME_COLUMNS}
         columns["sent_bytes_total"] = list(accumulate(cached.sent))
         columns["sent_bytes_per_worker"] = [size / conditions.workers for size in cached.sent]
         trace = self._build_trace(pricer, times) if traced else None
         spans = self._ledger_times(times)
-        return Priced(columns, cached.table, spans, cached.sha256, trace, conditions, pricer.network, cached.transfers)
+        return ReplayResult(
+            columns, cached.table, spans, cached.sha256, trace, conditions, pricer.network, cached.transfers
+        )
 
-    def seconds(self, conditions: Conditions) -> float:
-        clock = LockstepClock(build_pricer(conditions))
+    def simulate_seconds(self, conditions: Conditions) -> float:
+        clock = LockstepClock(build_step_simulator(conditions))
         return [0.0, *(clock.advance(ops).simulated_seconds for ops in self._program)][-1]
 
-    def _build_trace(self, pricer: StepPricer, times: Sequence[StepTimes]) -> PerfettoTrace:
+    def _build_trace(self, pricer: StepSimulator, times: Sequence[StepTimes]) -> PerfettoTrace:
         trace = PerfettoTrace(pricer.network.workers)
-        tracer = TraceDrawing(trace, pricer)
-        for step, ops, timing in zip(self.steps.numbers, self._program, times, strict=True):
+        tracer = StepTracer(trace, pricer)
+        for step, ops, timing in zip(self.steps.step_numbers, self._program, times, strict=True):
             tracer.add(step, ops, timing)
         return trace
 
-    def _build_ledger(self, conditions: Conditions, pricer: StepPricer) -> _CachedLedger:
+    def _build_ledger(self, conditions: Conditions, pricer: StepSimulator) -> _CachedLedger:
         """Build the ledger for the algorithms that ``pricer`` selects, cached because they rarely vary."""
         plans = tuple(pricer.plans(ops) for ops in self._structures)
         if plans not in self._ledgers:
             ledger = Ledger(conditions.mesh.shape, pricer.plans)
-            for step, ops in zip(self.steps.numbers, self._program, strict=True):
+            for step, ops in zip(self.steps.step_numbers, self._program, strict=True):
                 ledger.add_step(step, ops, repeat((0.0, 0.0), _count_collectives(ops)))
             sent = [ledger.step_bytes(ops) for ops in self._program]
             if sum(sent) >= 2**63:
@@ -211,37 +213,39 @@ def _count_collectives(ops: StepOps) -> int:
     return sum(isinstance(op, CollectiveOp) for wave in ops for op in wave)
 
 
-class RecordedTurns(RecordedRun):
+class RecordedEventRun(RecordedRun):
     """A recorded event-driven run whose values do not depend on timing."""
 
-    def __init__(self, folder: Path, transcript: Transcript) -> None:
+    def __init__(self, folder: Path, transcript: EventLog) -> None:
         super().__init__(folder)
         self._transcript = transcript
 
-    def price(self, conditions: Conditions, traced: bool) -> Priced:
-        columns: dict[str, list[Any]] = {name: [] for name in (*TIMES, "sent_bytes_total", "sent_bytes_per_worker")}
+    def replay(self, conditions: Conditions, traced: bool) -> ReplayResult:
+        columns: dict[str, list[Any]] = {
+            name: [] for name in (*TIME_COLUMNS, "sent_bytes_total", "sent_bytes_per_worker")
+        }
 
         def add_row(sent: int, row: dict[str, Any]) -> None:
-            for name in TIMES:
+            for name in TIME_COLUMNS:
                 columns[name].append(row.get(name))
             columns["sent_bytes_total"].append(sent + ([0] + columns["sent_bytes_total"])[-1])
             columns["sent_bytes_per_worker"].append(sent / conditions.workers)
 
-        timeline, pricer = build_timeline(conditions), build_pricer(conditions)
+        timeline, pricer = build_timeline(conditions), build_step_simulator(conditions)
         ledger = Ledger(conditions.mesh.shape, pricer.plans)
-        accounting = ByStep(ledger, timeline, conditions.workers, add_row)
+        accounting = StepAccounting(ledger, timeline, conditions.workers, add_row)
         replay = StepReplay(timeline, accounting, self._transcript)
         if self.summary.get("status") == "stopped":
-            accounting.last = len(self.steps.numbers)
-            replay.run_out()
+            accounting.last_step = len(self.steps.step_numbers)
+            replay.run_incomplete_steps()
         else:
             replay.run()
         trace = PerfettoTrace(conditions.workers) if traced else None
         accounting.finish(trace)
-        self.check(accounting.step)
+        self.check_step_count(accounting.step)
         table = ledger.columns()
         times = np.array([table["start_seconds"], table["end_seconds"]], dtype=np.float64)
-        return Priced(
+        return ReplayResult(
             columns,
             LedgerTable(ledger),
             times,
@@ -252,5 +256,5 @@ class RecordedTurns(RecordedRun):
             ledger.count_transfers(),
         )
 
-    def seconds(self, conditions: Conditions) -> float:
-        return float(self.price(conditions, traced=False).columns["simulated_seconds"][-1])
+    def simulate_seconds(self, conditions: Conditions) -> float:
+        return float(self.replay(conditions, traced=False).columns["simulated_seconds"][-1])

@@ -10,39 +10,45 @@ from typing import Any
 
 from simdist.compat.recordings import MISSING_COSTS_NOTE
 from simdist.errors import InputError
-from simdist.files.yaml_io import dump
-from simdist.results.io.atomic import WRITING, folder_aside
-from simdist.results.io.output_folder import held, kind_of, unusable, vacant
+from simdist.files.yaml_io import dump_yaml
+from simdist.results.io.atomic import TEMP_SUFFIX, atomic_folder
+from simdist.results.io.output_folder import detect_folder_kind, is_vacant, lock_folder, unwritable_error
 from simdist.results.io.recorder import write_json
 from simdist.results.io.schemas import Summary, read_json
-from simdist.runs.resume_validation import SECONDS, check_keys
-from simdist.runs.retime.inputs import conditions_of, finite
-from simdist.runs.retime.replay import Priced, RecordedRun, read_recorded
-from simdist.runs.sweep.grid import combined, in_place
-from simdist.scenario.link_rates import check_delays, check_followed, other_rates, unmoved, without_unit
+from simdist.runs.resume_validation import TIMING_SECTIONS, check_timing_keys
+from simdist.runs.retime.inputs import read_timing_config, reject_time_overflow
+from simdist.runs.retime.replay import RecordedRun, ReplayResult, load_recorded_run
+from simdist.runs.sweep.grid import expand_grid, use_existing_folder_names
+from simdist.scenario.link_rates import (
+    check_bandwidth_used,
+    check_latency_used,
+    explain_bandwidth_plateaus,
+    find_missing_units,
+    get_other_rate_settings,
+)
 
 #: Traces are written only for up to this many networks, because tracing takes longer than retiming.
-TRACED = 10
+MAX_TRACED_NETWORKS = 10
 #: Files that retiming writes. Any other file in the folder belongs to the user.
 _WRITTEN = frozenset({"network.yaml", "steps.parquet", "ledger.parquet", "trace.json", "summary.json"})
 #: Seconds to wait for another command that is writing to the same parent folder.
-PATIENCE = 60.0
+LOCK_TIMEOUT_SECONDS = 60.0
 
 
-def _write_retimed(recorded: RecordedRun, priced: Priced, folder: Path) -> dict[str, Any]:
+def _write_retimed(recorded: RecordedRun, priced: ReplayResult, folder: Path) -> dict[str, Any]:
     """Write a retimed run to ``folder`` and return its summary.
 
     Raises:
         InputError: if ``folder`` contains something other than a retimed run.
     """
-    summary = recorded.summary_of(priced)
+    summary = recorded.summarize(priced)
     resolved = priced.conditions.to_dict()
     try:
         folder.parent.mkdir(parents=True, exist_ok=True)
-        with held(folder.parent, PATIENCE):  # concurrent commands may write the same folder
+        with lock_folder(folder.parent, LOCK_TIMEOUT_SECONDS):  # concurrent commands may write the same folder
             _check_output_folder(folder)
-            with folder_aside(folder) as draft:
-                network = dump({key: resolved[key] for key in SECONDS})
+            with atomic_folder(folder) as draft:
+                network = dump_yaml({key: resolved[key] for key in TIMING_SECTIONS})
                 (draft / "network.yaml").write_text(network, encoding="utf-8")
                 recorded.steps.write(draft / "steps.parquet", priced.columns)
                 priced.table.write(draft / "ledger.parquet", *priced.times)
@@ -51,12 +57,12 @@ def _write_retimed(recorded: RecordedRun, priced: Priced, folder: Path) -> dict[
                 write_json(draft / "summary.json", summary)
                 _copy_user_files(folder, draft)
     except OSError as error:
-        raise unusable(folder, error) from error
+        raise unwritable_error(folder, error) from error
     return summary
 
 
 @dataclass(frozen=True)
-class Repriced:
+class RetimingResults:
     """The results of retiming one run under several networks.
 
     Attributes:
@@ -74,36 +80,36 @@ class Repriced:
     link_bytes: Sequence[Mapping[str, float | None]] = ()
 
 
-def reprice(
+def retime_run(
     run: Path, over: Mapping[str, list[Any]], target: Path | None = None, *, explained: bool = False
-) -> Repriced:
+) -> RetimingResults:
     """Retime a finished run for every combination of values in ``over``, writing one folder per combination.
 
     Args:
-        over: lists of values by dotted timing key (:data:`simdist.runs.resume_validation.SECONDS`).
+        over: lists of values by dotted timing key (:data:`simdist.runs.resume_validation.TIMING_SECTIONS`).
         target: the parent of the output folders. Defaults to ``RUN/retimed``.
         explained: whether to add notes on why more bandwidth does not help. This costs a few extra simulations.
 
     Raises:
         InputError: if an override affects more than time or has no effect, or if ``run`` is not a finished run.
     """
-    check_keys(over)
-    with finite(run):
-        saved = conditions_of(run, over)
-        recorded = read_recorded(run, saved)
+    check_timing_keys(over)
+    with reject_time_overflow(run):
+        saved = read_timing_config(run, over)
+        recorded = load_recorded_run(run, saved)
         target = target or run / "retimed"
-        points = in_place(combined(saved, over), target)
+        points = use_existing_folder_names(expand_grid(saved, over), target)
         varies_bandwidth = "network.bandwidth" in over
         if varies_bandwidth:
-            check_followed([point.scenario for point in points], saved.network.bandwidth)
+            check_bandwidth_used([point.scenario for point in points], saved.network.bandwidth)
         if "network.latency" in over:
-            check_delays([point.scenario for point in points], saved.network.latency)
-        traced = len(points) <= TRACED
+            check_latency_used([point.scenario for point in points], saved.network.latency)
+        traced = len(points) <= MAX_TRACED_NETWORKS
         rows, link_bytes = [], []
         for point in points:
-            priced = recorded.price(point.scenario, traced)
+            priced = recorded.replay(point.scenario, traced)
             rows.append((point.changes, _write_retimed(recorded, priced, target / point.name)))
-            rates = other_rates(point.scenario.network)
+            rates = get_other_rate_settings(point.scenario.network)
             changed = [key for key, rate in rates.items() if isinstance(rate, float) and f"network.{key}" in over]
             link_bytes.append({f"network.{key}": priced.count_link_bytes(key) for key in changed})
         notes = []
@@ -111,24 +117,31 @@ def reprice(
             durations = [
                 (point.scenario, row["simulated_seconds"]) for point, (_, row) in zip(points, rows, strict=True)
             ]
-            notes += unmoved([(saved, recorded.own_seconds), *durations], recorded.seconds)
-    notes += [line for point in points for line in without_unit(point.scenario.network)]
+            notes += explain_bandwidth_plateaus(
+                [(saved, recorded.original_seconds), *durations], recorded.simulate_seconds
+            )
+    notes += [line for point in points for line in find_missing_units(point.scenario.network)]
     if saved.compute.compresses_free and "compute.codec" not in over:
         notes.append("Encoding, decoding and compression are assumed to take no time (compute.codec)")
-    if recorded.without_prices:
+    if recorded.missing_costs:
         notes.append(f"{run.name}: {MISSING_COSTS_NOTE}")
     if not traced:
-        notes.append(f"No trace.json was written: got {len(points)} networks; traces are written for at most {TRACED}")
-    return Repriced(run, rows, [target / point.name for point in points], tuple(dict.fromkeys(notes)), link_bytes)
+        notes.append(
+            f"No trace.json was written: got {len(points)} networks; traces are written for at most "
+            f"{MAX_TRACED_NETWORKS}"
+        )
+    return RetimingResults(
+        run, rows, [target / point.name for point in points], tuple(dict.fromkeys(notes)), link_bytes
+    )
 
 
-def finished_runs(path: Path) -> list[Path]:
+def find_finished_runs(path: Path) -> list[Path]:
     """Return the finished run folders in ``path``, which may be a run, sweep or study folder.
 
     Raises:
         InputError: if there are no runs, or a run is unfinished.
     """
-    kind = kind_of(path)
+    kind = detect_folder_kind(path)
     if kind == "study":
         path = path / "runs"
     if kind is None:
@@ -158,15 +171,15 @@ def finished_runs(path: Path) -> list[Path]:
 
 def _check_output_folder(folder: Path) -> None:
     """Raise InputError if ``folder`` or its parent contains anything other than retimed runs."""
-    if folder.parent.is_symlink() and kind_of(folder.parent.parent) is not None:
+    if folder.parent.is_symlink() and detect_folder_kind(folder.parent.parent) is not None:
         raise InputError(
             f"got {str(folder.parent)!r}, a symlink inside a run folder; expected a real folder, or --out DIR"
         )
     for path, is_ours in ((folder.parent, _holds_retimings), (folder, _is_retiming)):
         try:
-            foreign = path.exists() and not vacant(path) and not is_ours(path)
+            foreign = path.exists() and not is_vacant(path) and not is_ours(path)
         except OSError as error:
-            raise unusable(path, error) from None
+            raise unwritable_error(path, error) from None
         if foreign:
             raise InputError(
                 f"--out: got {str(path)!r}, which contains other files; expected a new folder, or the output of an "
@@ -176,7 +189,7 @@ def _check_output_folder(folder: Path) -> None:
 
 def _copy_user_files(folder: Path, draft: Path) -> None:
     """Copy the files that users added to ``folder`` into its replacement, ``draft``."""
-    for entry in () if vacant(folder) else folder.iterdir():
+    for entry in () if is_vacant(folder) else folder.iterdir():
         if entry.name in _WRITTEN:
             continue
         if entry.is_dir() and not entry.is_symlink():
@@ -186,9 +199,9 @@ def _copy_user_files(folder: Path, draft: Path) -> None:
 
 
 def _is_retiming(path: Path) -> bool:
-    return kind_of(path) is None and (path / "network.yaml").is_file()
+    return detect_folder_kind(path) is None and (path / "network.yaml").is_file()
 
 
 def _holds_retimings(path: Path) -> bool:
-    inside = (entry for entry in path.iterdir() if not entry.name.endswith(WRITING))
-    return kind_of(path) is None and all(map(_is_retiming, inside))
+    inside = (entry for entry in path.iterdir() if not entry.name.endswith(TEMP_SUFFIX))
+    return detect_folder_kind(path) is None and all(map(_is_retiming, inside))

@@ -15,40 +15,45 @@ from typing import Any
 from simdist.communication.descriptors import StepOps
 from simdist.compat.recordings import lacks_costs
 from simdist.errors import InputError
-from simdist.files.import_trust import reading
+from simdist.files.import_trust import block_scenario_imports
 from simdist.results.compare.comparison import Comparison
 from simdist.results.io.run_reader import Run
-from simdist.results.summary_tables.utilization import LONGER, TARGETS, Utilisation, UtilisationTable
-from simdist.runs.clock_builders import build_compute, build_pricer
-from simdist.runs.resume_validation import check_keys
-from simdist.runs.retime.inputs import conditions_of, finite, recorded_steps
-from simdist.scenario.link_rates import deciding, followed
+from simdist.results.summary_tables.utilization import (
+    SLOWDOWN_TARGETS,
+    UTILIZATION_TARGETS,
+    UtilizationCurve,
+    UtilizationTable,
+)
+from simdist.runs.clock_builders import build_compute, build_step_simulator
+from simdist.runs.resume_validation import check_timing_keys
+from simdist.runs.retime.inputs import read_recorded_steps, read_timing_config, reject_time_overflow
+from simdist.scenario.link_rates import depends_on_bandwidth, find_limiting_settings
 from simdist.scenario.overrides import override
 from simdist.scenario.timing_config import Conditions
 from simdist.timing.compute.useful_work import useful_seconds
 from simdist.timing.lockstep_clock import LockstepClock
 
 #: Bandwidths in bit/s at which every run is simulated, two per decade. At the highest, only latency matters.
-GRID = tuple(10.0 ** (half / 2) for half in range(6, 31))
+BANDWIDTH_GRID = tuple(10.0 ** (half / 2) for half in range(6, 31))
 #: The corresponding speed multipliers, for networks whose links have individual rates.
-SPEEDS = tuple(10.0 ** (half / 2) for half in range(-8, 11))
+SPEED_GRID = tuple(10.0 ** (half / 2) for half in range(-8, 11))
 #: A speed multiplier at which a link's transfer time is negligible.
-UNLIMITED = 1e6
+UNLIMITED_SPEED = 1e6
 #: A network on which all communication is instantaneous.
-FREE = {"topology": "star", "bandwidth": 1e24, "latency": 0.0}
+INSTANT_NETWORK = {"topology": "star", "bandwidth": 1e24, "latency": 0.0}
 #: Other links are reported as a bottleneck if removing their limit would raise utilization by this factor.
-FELT = 1.05
+BOTTLENECK_FACTOR = 1.05
 #: The bisection finds bandwidths to within 1%.
-PRECISION = 1.01
+SEARCH_TOLERANCE = 1.01
 
 
-def utilisations_of(comparison: Comparison, changes: Mapping[str, Any] | None = None) -> UtilisationTable:
+def tabulate_method_utilization(comparison: Comparison, changes: Mapping[str, Any] | None = None) -> UtilizationTable:
     """Return the utilization table for the first seed of each method in ``comparison``."""
-    runs = [replace(run, label=label) for label, run in comparison.first_seeds.items()]
-    return utilisations(runs, changes)
+    runs = [replace(run, label=label) for label, run in comparison.first_runs.items()]
+    return tabulate_utilization(runs, changes)
 
 
-def utilisations(runs: Sequence[Run], changes: Mapping[str, Any] | None = None) -> UtilisationTable:
+def tabulate_utilization(runs: Sequence[Run], changes: Mapping[str, Any] | None = None) -> UtilizationTable:
     """Return step time and compute utilization as a function of bandwidth for each finished run.
 
     Runs with identical operations and timing settings are simulated once.
@@ -60,18 +65,18 @@ def utilisations(runs: Sequence[Run], changes: Mapping[str, Any] | None = None) 
         InputError: if ``changes`` has other keys or invalid values.
     """
     changes = changes or {}
-    check_keys(changes)
-    rows: list[Utilisation] = []
+    check_timing_keys(changes)
+    rows: list[UtilizationCurve] = []
     left_out: dict[str, str] = {}
     workloads, without_costs = set[str](), list[str]()
-    cache: dict[tuple[tuple[StepOps, ...], str], Utilisation] = {}
+    cache: dict[tuple[tuple[StepOps, ...], str], UtilizationCurve] = {}
     given = {key: [value] for key, value in changes.items()}
-    with reading(changes):
+    with block_scenario_imports(changes):
         for run in runs:
             try:
-                with finite(run.path):
-                    scenario = override(conditions_of(run.path, given), changes)
-                    program = tuple(recorded_steps(run.path, scenario))
+                with reject_time_overflow(run.path):
+                    scenario = override(read_timing_config(run.path, given), changes)
+                    program = tuple(read_recorded_steps(run.path, scenario))
                     checkpointed = run.scenario.get("activation_checkpointing") == "full"
                     # Use repr() because settings may contain unhashable lists.
                     sections = (scenario.mesh, scenario.network, scenario.compute, scenario.overlap, checkpointed)
@@ -94,7 +99,7 @@ def utilisations(runs: Sequence[Run], changes: Mapping[str, Any] | None = None) 
     unit = (
         f"{units.pop().removeprefix('nats per ')}s" if units in ({"nats per token"}, {"nats per byte"}) else "examples"
     )
-    return UtilisationTable(rows, left_out, overrides, len(workloads) <= 1, without_costs, unit)
+    return UtilizationTable(rows, left_out, overrides, len(workloads) <= 1, without_costs, unit)
 
 
 def _describe_workload(scenario: Mapping[str, Any], workers: int) -> tuple[str, float]:
@@ -106,7 +111,7 @@ def _describe_workload(scenario: Mapping[str, Any], workers: int) -> tuple[str, 
     return repr(sorted(workload.items())), float(batch * workers * scenario.get("accumulate", 1))
 
 
-def _analyze_run(scenario: Conditions, program: Sequence[StepOps], checkpointed: bool) -> Utilisation:
+def _analyze_run(scenario: Conditions, program: Sequence[StepOps], checkpointed: bool) -> UtilizationCurve:
     """Return a run's mean step time by bandwidth, naming any other bottleneck if a target cannot be reached.
 
     Raises:
@@ -121,40 +126,44 @@ def _analyze_run(scenario: Conditions, program: Sequence[StepOps], checkpointed:
 
     def seconds(under: Conditions) -> float:
         """Return the mean step time under the given timing settings."""
-        clock = LockstepClock(build_pricer(under))
+        clock = LockstepClock(build_step_simulator(under))
         return [clock.advance(ops).simulated_seconds for ops in program][-1] / len(program)
 
-    free = seconds(override(scenario, {"network": FREE}))
-    if build_pricer(scenario).network.varies:
-        needed, within = (dict.fromkeys(levels, math.nan) for levels in (TARGETS, LONGER))
-        return Utilisation("", useful, free, {}, needed, within, own=seconds(scenario))
+    free = seconds(override(scenario, {"network": INSTANT_NETWORK}))
+    if build_step_simulator(scenario).network.varies:
+        needed, within = (dict.fromkeys(levels, math.nan) for levels in (UTILIZATION_TARGETS, SLOWDOWN_TARGETS))
+        return UtilizationCurve("", useful, free, {}, needed, within, own_network_seconds=seconds(scenario))
     network = scenario.network
-    if network.has_own_links or not followed(network, scenario.workers, (GRID[0], GRID[-1])):
+    if network.has_own_links or not depends_on_bandwidth(
+        network, scenario.workers, (BANDWIDTH_GRID[0], BANDWIDTH_GRID[-1])
+    ):
         own = network.speed or 1.0
-        result = search(
-            lambda times: seconds(override(scenario, {"network.speed": own * times})), useful, free, grid=SPEEDS
+        result = search_bandwidths(
+            lambda times: seconds(override(scenario, {"network.speed": own * times})), useful, free, grid=SPEED_GRID
         )
         return replace(result, over="speed")
 
     def at(bandwidth: float) -> Conditions:
         return override(scenario, {"network.bandwidth": bandwidth})
 
-    result = search(lambda bandwidth: seconds(at(bandwidth)), useful, free)
+    result = search_bandwidths(lambda bandwidth: seconds(at(bandwidth)), useful, free)
     if None not in result.needed.values():
         return result
-    fastest = result.curve[GRID[-1]]
-    bottleneck = deciding(at(GRID[-1]), lambda faster: seconds(faster) * FELT < fastest, UNLIMITED)
-    return replace(result, in_the_way=bottleneck or "")
+    fastest = result.curve[BANDWIDTH_GRID[-1]]
+    bottleneck = find_limiting_settings(
+        at(BANDWIDTH_GRID[-1]), lambda faster: seconds(faster) * BOTTLENECK_FACTOR < fastest, UNLIMITED_SPEED
+    )
+    return replace(result, limiting_settings=bottleneck or "")
 
 
-def search(
+def search_bandwidths(
     seconds: Callable[[float], float],
     useful: float,
     free: float,
-    targets: Sequence[float] = TARGETS,
-    longer: Sequence[float] = LONGER,
+    targets: Sequence[float] = UTILIZATION_TARGETS,
+    longer: Sequence[float] = SLOWDOWN_TARGETS,
     grid: Sequence[float] | None = None,
-) -> Utilisation:
+) -> UtilizationCurve:
     """Find the lowest bandwidth at which the step time meets each target.
 
     Step time is not monotonic in bandwidth, because algorithm selection changes and collectives can contend. A target
@@ -162,15 +171,15 @@ def search(
 
     Args:
         seconds: function from a bandwidth in bit/s to the step time.
-        useful, free: see :class:`Utilisation`.
+        useful, free: see :class:`UtilizationCurve`.
         targets: compute utilizations to reach.
         longer: allowed slowdowns, as fractions of the step time with instantaneous communication.
-        grid: bandwidths that are always tried. Defaults to :data:`GRID`.
+        grid: bandwidths that are always tried. Defaults to :data:`BANDWIDTH_GRID`.
     """
-    curve = {bandwidth: seconds(bandwidth) for bandwidth in grid or GRID}
+    curve = {bandwidth: seconds(bandwidth) for bandwidth in grid or BANDWIDTH_GRID}
     needed = {target: _find_min_bandwidth(seconds, curve, useful / target) for target in targets}
     within = {share: _find_min_bandwidth(seconds, curve, free * (1 + share)) for share in longer}
-    return Utilisation("", useful, free, dict(sorted(curve.items())), needed, within)
+    return UtilizationCurve("", useful, free, dict(sorted(curve.items())), needed, within)
 
 
 def _find_min_bandwidth(seconds: Callable[[float], float], curve: dict[float, float], most: float) -> float | None:
@@ -183,7 +192,7 @@ def _find_min_bandwidth(seconds: Callable[[float], float], curve: dict[float, fl
         return min(curve)
     low = max(missed)
     high = min((bandwidth for bandwidth in curve if bandwidth > low), default=None)
-    while high is not None and high > low * PRECISION:
+    while high is not None and high > low * SEARCH_TOLERANCE:
         middle = math.sqrt(low * high)
         curve[middle] = seconds(middle)
         low, high = (low, middle) if curve[middle] <= most else (middle, high)

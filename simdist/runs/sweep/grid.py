@@ -10,13 +10,13 @@ from pathlib import Path
 from typing import Any, Generic
 
 from simdist.errors import InputError
-from simdist.machine.limits import POINTS
+from simdist.machine.limits import SWEEP_POINT_LIMIT
 from simdist.runs.sweep.naming import LABEL, folder_name, former_folder_name
 from simdist.scenario.overrides import S, override
 
 
 @dataclass(frozen=True)
-class Point(Generic[S]):
+class GridPoint(Generic[S]):
     """One point of a parameter grid: its folder name, its overrides and the resulting settings."""
 
     name: str
@@ -24,12 +24,12 @@ class Point(Generic[S]):
     scenario: S
 
 
-def combined(
+def expand_grid(
     base: S,
     over: Mapping[str, Sequence[Any]],
     fixed: Mapping[str, Any] = {},
     methods: Mapping[str, Mapping[str, Any]] = {},
-) -> list[Point[S]]:
+) -> list[GridPoint[S]]:
     """Return all points of a parameter grid in order, with the last key varying fastest.
 
     Args:
@@ -40,14 +40,14 @@ def combined(
     Raises:
         InputError: if a combination is invalid or there are too many.
     """
-    POINTS.check(math.prod(map(len, over.values())), " x ".join(over))
-    points: dict[str, Point[S]] = {}
+    SWEEP_POINT_LIMIT.check(math.prod(map(len, over.values())), " x ".join(over))
+    points: dict[str, GridPoint[S]] = {}
     named = [({LABEL: label}, keys) for label, keys in methods.items()] or [({}, {})]
     for (label, keys), *values in itertools.product(named, *over.values()):
         changes = {**label, **dict(zip(over, values, strict=True))}
         name = folder_name(changes)
         try:
-            point = Point(name, changes, override(base, {**keys, **fixed, **changes}))
+            point = GridPoint(name, changes, override(base, {**keys, **fixed, **changes}))
         except InputError as error:
             raise InputError(f"sweep point {name}: {error}") from None
         if name in points:
@@ -59,7 +59,7 @@ def combined(
     return list(points.values())
 
 
-def in_place(points: Sequence[Point[S]], out: Path) -> list[Point[S]]:
+def use_existing_folder_names(points: Sequence[GridPoint[S]], out: Path) -> list[GridPoint[S]]:
     """Rename the points whose folders already exist in ``out`` under the longer names of version 0.1."""
     former = [former_folder_name(point.changes) for point in points]
     return [

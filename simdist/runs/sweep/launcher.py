@@ -8,25 +8,25 @@ from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from simdist.machine.signals import unless_stopped
-from simdist.runs.observers import Board
-from simdist.runs.sweep.parallel import cpus_of, side_by_side
-from simdist.runs.sweep.runner import CarryOut, Point, Rule, one_by_one
+from simdist.machine.signals import abort_if_interrupted
+from simdist.runs.observers import SweepObserver
+from simdist.runs.sweep.parallel import count_required_cpus, make_parallel_launcher
+from simdist.runs.sweep.runner import EarlyStoppingRule, Launcher, Point, make_sequential_launcher
 
 if TYPE_CHECKING:
-    from simdist.runs.session import Publish
+    from simdist.runs.session import PublishFn
     from simdist.scenario import Scenario
 
 
 @contextmanager
-def carrying_out(
+def open_launcher(
     scenarios: Sequence[Scenario],
     *,
     parallel: int | None = None,
     ray_address: str | None = None,
-    publish: Publish = lambda folder: None,
-    rule: Rule | None = None,
-) -> Iterator[CarryOut]:
+    publish: PublishFn = lambda folder: None,
+    rule: EarlyStoppingRule | None = None,
+) -> Iterator[Launcher]:
     """Yield a function that runs sweep points, and keep one Ray connection open for all points that need it.
 
     Args:
@@ -40,31 +40,35 @@ def carrying_out(
         InputError: if the cluster cannot be used.
     """
     # Imported here so that tests can substitute these modules.
-    from simdist.ray.cluster import given, kept_alive
+    from simdist.ray.cluster import keep_connected, normalize_address
     from simdist.runs import resume, runner
 
-    ray_address = given(ray_address)
+    ray_address = normalize_address(ray_address)
     at_once = ray_address is not None or (parallel or 1) > 1
     on_ray = scenarios if at_once else [scenario for scenario in scenarios if scenario.engine.name == "ray"]
     if at_once:
-        launch = side_by_side(runner.run, resume.go_on, at_once=parallel, ray_address=ray_address, rule=rule)
+        launch = make_parallel_launcher(
+            runner.run, resume.resume_locked, at_once=parallel, ray_address=ray_address, rule=rule
+        )
     else:
-        run = unless_stopped(partial(runner.run, publish=publish))
-        launch = one_by_one(run, unless_stopped(partial(resume.go_on, publish=publish)), rule=rule)
+        run = abort_if_interrupted(partial(runner.run, publish=publish))
+        launch = make_sequential_launcher(
+            run, abort_if_interrupted(partial(resume.resume_locked, publish=publish)), rule=rule
+        )
     with ExitStack() as stack:
 
         @cache
         def open_ray() -> None:
-            cpus = (parallel or 1 if at_once else 1) * max(cpus_of(scenario) for scenario in on_ray)
-            stack.enter_context(kept_alive(ray_address, cpus))
+            cpus = (parallel or 1 if at_once else 1) * max(count_required_cpus(scenario) for scenario in on_ray)
+            stack.enter_context(keep_connected(ray_address, cpus))
 
-        def carry_out(todo: Sequence[Point], out: Path, board: Board) -> Iterator[tuple[Point, str]]:
+        def carry_out(todo: Sequence[Point], out: Path, board: SweepObserver) -> Iterator[tuple[Point, str]]:
             if not todo:  # do not start Ray if every point is already finished
                 return iter(())
             if on_ray and not open_ray.cache_info().currsize:
-                board.phase("starting Ray")
+                board.set_phase("starting Ray")
                 open_ray()
-                board.phase("")
+                board.set_phase("")
             return launch(todo, out, board)
 
         if ray_address is not None and on_ray:

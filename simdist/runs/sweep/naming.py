@@ -15,7 +15,7 @@ from pydantic import BaseModel
 
 from simdist.credentials import redact_data
 from simdist.errors import InputError
-from simdist.named_config import plain
+from simdist.named_config import to_plain_data
 
 #: The key whose values are used as names verbatim.
 LABEL = "label"
@@ -25,7 +25,7 @@ _CHOICES = ("name", "topology")
 _MAX_VALUE_LENGTH, _MAX_NAME_LENGTH = 32, 100
 
 
-def short_keys(keys: Sequence[str]) -> dict[str, str]:
+def shorten_keys(keys: Sequence[str]) -> dict[str, str]:
     """Return the shortest unambiguous title of each dotted key: ``optimizer.name`` is ``optimizer``."""
     # A list index is meaningless alone, so keep the list's name: betas.0
     short = {key: re.split(r"\.(?!\d+$)", re.sub(r"\.(name|topology)$", "", key))[-1] for key in keys}
@@ -45,10 +45,11 @@ def value_label(value: Any) -> str:
     return f"{value:g}" if isinstance(value, float) and float(f"{value:g}") == value else str(value)
 
 
-def told_apart(values: Sequence[Any]) -> list[str]:
+def label_differences(values: Sequence[Any]) -> list[str]:
     """Return a label for each value, omitting settings that all sections of the same name share.
 
-    >>> told_apart([{"name": "sgd", "lr": 1.0, "momentum": 0.9}, {"name": "sgd", "lr": 2.0, "momentum": 0.9}, "muon"])
+    >>> sgd = {"name": "sgd", "lr": 1.0, "momentum": 0.9}
+    >>> label_differences([sgd, {**sgd, "lr": 2.0}, "muon"])
     ['sgd-lr1', 'sgd-lr2', 'muon']
     """
     given = [_explicit_fields(value) for value in values]
@@ -74,7 +75,7 @@ def folder_name(changes: Mapping[str, Any]) -> str:
         InputError: if the label has no characters that are valid in a folder name.
     """
     parts = []
-    for key, title in short_keys(list(changes)).items():
+    for key, title in shorten_keys(list(changes)).items():
         whole = value_label(changes[key])
         if key == LABEL:
             parts.append(_sanitize(whole))
@@ -94,7 +95,7 @@ def folder_name(changes: Mapping[str, Any]) -> str:
 
 def former_folder_name(changes: Mapping[str, Any]) -> str:
     """Return the longer folder name that version 0.1 used for a sweep point."""
-    whole = ",".join(f"{title}={value_label(changes[key])}" for key, title in short_keys(list(changes)).items())
+    whole = ",".join(f"{title}={value_label(changes[key])}" for key, title in shorten_keys(list(changes)).items())
     return _with_hash(whole or "all", whole or "all", changes, digits=8)
 
 
@@ -123,10 +124,10 @@ def _explicit_fields(value: Any) -> Any:
 def _plain(value: Any) -> Any:
     """Convert a value to plain data, importing PyTorch only if the value contains settings objects."""
     if not _has_settings(value):
-        return plain(value, ())
+        return to_plain_data(value, ())
     from simdist.scenario import KINDS
 
-    return plain(value, KINDS)
+    return to_plain_data(value, KINDS)
 
 
 def _has_settings(value: Any) -> bool:

@@ -16,29 +16,37 @@ from typing import TYPE_CHECKING
 
 import torch
 
-from simdist.errors import InputError, contained
-from simdist.machine.numerics_fingerprint import OF_MACHINE, Arithmetic, told_apart
-from simdist.ray.node_checks import survey
-from simdist.results.io.output_folder import kind_of
+from simdist.errors import InputError, trap_exit
+from simdist.machine.numerics_fingerprint import MACHINE_TITLES, NumericsFingerprint, describe_mismatches
+from simdist.ray.node_checks import survey_nodes
+from simdist.results.io.output_folder import detect_folder_kind
 from simdist.results.io.recorder import Recorder
 from simdist.results.io.schemas import Environment, read_json
-from simdist.runs.builders import blocks_of, build_task
-from simdist.runs.input_consistency import Inputs
-from simdist.runs.observers import Board
-from simdist.runs.sweep.runner import CarryOut, GoOn, Point, Rule, Runner, fill, message_of
+from simdist.runs.builders import assign_actor_blocks, build_task
+from simdist.runs.input_consistency import DriverInputs
+from simdist.runs.observers import SweepObserver
+from simdist.runs.sweep.runner import (
+    EarlyStoppingRule,
+    Launcher,
+    Point,
+    ResumeFn,
+    RunFn,
+    format_point_error,
+    run_or_resume_point,
+)
 
 if TYPE_CHECKING:
     from simdist.scenario import Scenario
 
 
-def side_by_side(
-    run: Runner,
-    go_on: GoOn,
+def make_parallel_launcher(
+    run: RunFn,
+    go_on: ResumeFn,
     *,
     at_once: int | None = None,
     ray_address: str | None = None,
-    rule: Rule | None = None,
-) -> CarryOut:
+    rule: EarlyStoppingRule | None = None,
+) -> Launcher:
     """Return a function that runs sweep points in parallel on the connected Ray cluster.
 
     Args:
@@ -51,27 +59,27 @@ def side_by_side(
     numerics = _NumericsCheck()
     hashes: dict[str, str | None] = {}
 
-    def inputs(scenario: Scenario) -> Inputs:
+    def inputs(scenario: Scenario) -> DriverInputs:
         # Local tasks read the driver's own files; the sweep checks at the end whether the data changed.
         key = repr((scenario.to_dict()["workload"], scenario.seed, scenario.dtype))
         if ray_address is not None and key not in hashes:
             hashes[key] = _data_hash(scenario)
-        return Inputs.of(scenario, hashes.get(key))
+        return DriverInputs.from_scenario(scenario, hashes.get(key))
 
-    def carry_out(todo: Sequence[Point], out: Path, board: Board) -> Iterator[tuple[Point, str]]:
-        from simdist.ray.tasks import Call, fill_folders
+    def carry_out(todo: Sequence[Point], out: Path, board: SweepObserver) -> Iterator[tuple[Point, str]]:
+        from simdist.ray.tasks import FolderJob, run_folder_jobs
 
-        for text in advice([point.scenario for point in todo]):
-            board.say(text)
+        for text in collect_parallel_warnings([point.scenario for point in todo]):
+            board.print_line(text)
         refuse = any(point.scenario.engine.other_arithmetic == "refuse" for point in todo)
         if refuse and ray_address is not None:
-            numerics.add([(node.name, node.arithmetic) for node in survey()], board, refuse)
+            numerics.add([(node.name, node.arithmetic) for node in survey_nodes()], board, refuse)
         by_name = {point.name: point for point in todo}
         # Actors attach to the cluster that their task runs on.
         attach = "auto" if ray_address else None
         fill_one = functools.partial(_run_in_task, run, go_on, rule, attach, sys.argv)
         calls = [
-            Call(
+            FolderJob(
                 name=point.name,
                 fill=functools.partial(fill_one, inputs(point.scenario), str(out / point.name)),
                 cpus=point.scenario.engine.threads or 1,
@@ -80,9 +88,9 @@ def side_by_side(
             )
             for point in todo
         ]
-        for name, message in fill_folders(calls, out, at_once, board.say, here=ray_address is None):
+        for name, message in run_folder_jobs(calls, out, at_once, board.print_line, here=ray_address is None):
             point, folder = by_name[name], out / name
-            if ray_address is not None and kind_of(folder) == "run":
+            if ray_address is not None and detect_folder_kind(folder) == "run":
                 # Store this machine's paths instead of the paths of the node's copies.
                 Recorder(folder).write_scenario(point.scenario.to_yaml())
                 nodes = read_json(folder / "environment.json", Environment).get("nodes") or []
@@ -96,13 +104,13 @@ class _NumericsCheck:
     """A check that all sweep points run on nodes with the same floating-point behavior."""
 
     def __init__(self) -> None:
-        self._seen: list[tuple[str, Arithmetic]] = []
+        self._seen: list[tuple[str, NumericsFingerprint]] = []
         self._warned = False
 
-    def add(self, nodes: Sequence[tuple[str, Arithmetic]], board: Board, refuse: bool) -> None:
+    def add(self, nodes: Sequence[tuple[str, NumericsFingerprint]], board: SweepObserver, refuse: bool) -> None:
         """Register more nodes. If their numerics differ, warn once, or raise InputError if ``refuse`` is set."""
         self._seen += [node for node in nodes if node not in self._seen]
-        if self._warned or not (mixed := told_apart(self._seen, OF_MACHINE)):
+        if self._warned or not (mixed := describe_mismatches(self._seen, MACHINE_TITLES)):
             return
         message = f"nodes have different floating-point behavior ({mixed}), so losses of points also differ by rounding"
         if refuse:
@@ -110,25 +118,25 @@ class _NumericsCheck:
                 f"engine.other_arithmetic: got 'refuse', and {message}; expected identical nodes, or 'warn'"
             )
         self._warned = True
-        board.say(f"warning: {message}")
+        board.print_line(f"warning: {message}")
 
 
 def _data_hash(scenario: Scenario) -> str | None:
     """Return the hash of a point's data on this machine, or None if the data cannot be read here."""
     try:
-        with contained(InputError):
+        with trap_exit(InputError):
             return scenario.workload.build(scenario.seed, scenario.torch_dtype, torch.device("cpu")).data_hash
     except Exception:  # the data may exist only on the nodes; if not, the point reports the error there
         return None
 
 
-def cpus_of(scenario: Scenario) -> int:
+def count_required_cpus(scenario: Scenario) -> int:
     """Return the number of CPUs that a sweep point needs for its task or its Ray actors."""
-    actors = len(blocks_of(scenario)) if scenario.engine.name == "ray" else 0
+    actors = len(assign_actor_blocks(scenario)) if scenario.engine.name == "ray" else 0
     return (scenario.engine.threads or 1) * max(1, actors)
 
 
-def advice(scenarios: Sequence[Scenario]) -> list[str]:
+def collect_parallel_warnings(scenarios: Sequence[Scenario]) -> list[str]:
     """Return warnings to show before running ``scenarios`` in parallel."""
     # Ray sets OMP_NUM_THREADS to the number of CPUs of a task.
     stacked = [
@@ -147,26 +155,28 @@ def _actor_cpus(scenario: Scenario) -> float:
     if scenario.engine.name != "ray":
         return 0
     # CUDA actors divide all of the cluster's GPUs among themselves.
-    return math.inf if scenario.engine.device == "cuda" else cpus_of(scenario)
+    return math.inf if scenario.engine.device == "cuda" else count_required_cpus(scenario)
 
 
 def _run_in_task(
-    run: Runner,
-    go_on: GoOn,
-    rule: Rule | None,
+    run: RunFn,
+    go_on: ResumeFn,
+    rule: EarlyStoppingRule | None,
     attach: str | None,
     command: list[str],
-    inputs: Inputs,
+    inputs: DriverInputs,
     shown: str,
     folder: Path,
 ) -> str:
     """Run one point inside a Ray task and return its error message, or an empty string on success."""
     sys.argv = list(command)  # so that environment.json records the user's command
     try:
-        scenario = inputs.scenario()
+        scenario = inputs.load_scenario()
         inputs.check(scenario, None if inputs.data is None else build_task(scenario))
         address = attach if scenario.engine.name == "ray" else None
-        fill(scenario, folder, run, go_on, progress=False, ray_address=address, saved=inputs.luggage.data, rule=rule)
+        run_or_resume_point(
+            scenario, folder, run, go_on, progress=False, ray_address=address, saved=inputs.config.data, rule=rule
+        )
     except Exception as error:  # a failed point must not abort the others
-        return message_of(error).replace(str(folder), shown)
+        return format_point_error(error).replace(str(folder), shown)
     return ""

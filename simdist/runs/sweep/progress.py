@@ -12,13 +12,13 @@ from rich.table import Column
 from rich.text import Text
 
 from simdist.machine.terminal import wrap
-from simdist.runs.observers import Board, Watch
+from simdist.runs.observers import RunObserver, SweepObserver
 
 #: Without bars, brief output reports progress after this many runs.
 _RUNS_PER_LINE = 10
 
 
-class LiveBoard(Board):
+class SweepProgress(SweepObserver):
     """Print progress lines to stdout, with live bars on stderr if it is a terminal.
 
     Args:
@@ -63,13 +63,13 @@ class LiveBoard(Board):
         least, most = (self._known + later for later in self._later)
         self._bars.update(self._all, total=least, most=most, visible=True, description=f"{self._counted} runs")
 
-    def foresee(self, least: int, most: int) -> None:
+    def set_future_steps(self, least: int, most: int) -> None:
         self._later = (least, most)
 
-    def phase(self, what: str) -> None:
+    def set_phase(self, what: str) -> None:
         self._bars.update(self._all, note=what, refresh=True)
 
-    def begin(self, name: str, steps: int) -> Watch:
+    def begin(self, name: str, steps: int) -> RunObserver:
         self._bars.reset(self._one, total=steps, description=name, visible=True, note="", whole=False)
         return super().begin(name, steps)
 
@@ -83,14 +83,14 @@ class LiveBoard(Board):
         if self._brief:
             self._ended += 1
             if steps and self._bars.disable and self._ended % _RUNS_PER_LINE == 0:
-                self.say(f"{self._counted} runs finished")
+                self.print_line(f"{self._counted} runs finished")
         else:
             super().end(name, steps, told)
         self._steps += steps
         self._bars.update(self._one, visible=False)
         self._bars.update(self._all, completed=self._steps, description=f"{self._counted} runs")
 
-    def __enter__(self) -> LiveBoard:
+    def __enter__(self) -> SweepProgress:
         self._bars.start()
         return self
 
@@ -107,14 +107,14 @@ class _TimeLeft(ProgressColumn):
         if not task.fields["whole"] or not task.completed or not task.elapsed:
             return Text()
         totals = (task.total or 0, task.fields["most"])
-        least, most = (time_left(task.elapsed * (steps / task.completed - 1)) for steps in totals)
+        least, most = (format_time_left(task.elapsed * (steps / task.completed - 1)) for steps in totals)
         return Text(f"about {least} left" if least == most else f"about {least} to {most} left")
 
 
-def time_left(seconds: float) -> str:
+def format_time_left(seconds: float) -> str:
     """Format a duration in at most two units.
 
-    >>> time_left(8), time_left(75), time_left(7500)
+    >>> format_time_left(8), format_time_left(75), format_time_left(7500)
     ('8 s', '1 min 15 s', '2 h 5 min')
     """
     whole = round(seconds)

@@ -14,46 +14,48 @@ from simdist.compat.resumed_inputs import align_point
 from simdist.compat.stored_scenarios import align_scenario
 from simdist.credentials import redact_data
 from simdist.errors import InputError, SimdistError
-from simdist.files.yaml_io import dump
-from simdist.results.config_diff import as_named
-from simdist.results.io.atomic import aside
-from simdist.results.io.output_folder import claimed, held, kind_of, vacant
-from simdist.results.io.schemas import Environment, Summary, read_json, read_yaml, sha256_of
-from simdist.runs.code_hash import own_code
-from simdist.runs.observers import Board, Watch
-from simdist.runs.resume_validation import HOW
+from simdist.files.yaml_io import dump_yaml
+from simdist.results.config_diff import flatten_with_indices
+from simdist.results.io.atomic import atomic_file
+from simdist.results.io.output_folder import claim_folder, detect_folder_kind, is_vacant, lock_folder
+from simdist.results.io.schemas import Environment, Summary, hash_scenario, read_json, read_yaml
+from simdist.runs.code_hash import hash_user_code
+from simdist.runs.observers import RunObserver, SweepObserver
+from simdist.runs.resume_validation import EXECUTION_SECTIONS
 from simdist.runs.sweep import grid as combinations
 from simdist.runs.sweep.naming import LABEL
 from simdist.scenario import Scenario, Sweep
-from simdist.scenario.validation_errors import checked
+from simdist.scenario.validation_errors import validate_settings
 from simdist.units import format_time
 
 #: One point of a sweep.
-Point = combinations.Point[Scenario]
+Point = combinations.GridPoint[Scenario]
 
 
-class Runner(Protocol):
+class RunFn(Protocol):
     """A function that runs one sweep point, such as :func:`simdist.runs.runner.run`."""
 
-    def __call__(self, scenario: Scenario, *, out: Path, progress: bool | Watch, ray_address: str | None) -> Path: ...
+    def __call__(
+        self, scenario: Scenario, *, out: Path, progress: bool | RunObserver, ray_address: str | None
+    ) -> Path: ...
 
 
-class GoOn(Protocol):
-    """A function that resumes an unfinished point in a locked folder, such as :func:`simdist.runs.resume.go_on`."""
+class ResumeFn(Protocol):
+    """A function that resumes an unfinished sweep point in a locked folder."""
 
     def __call__(
-        self, folder: Path, scenario: Scenario, *, progress: bool | Watch, ray_address: str | None
+        self, folder: Path, scenario: Scenario, *, progress: bool | RunObserver, ray_address: str | None
     ) -> bool: ...
 
 
-class Rule(Protocol):
+class EarlyStoppingRule(Protocol):
     """An early-stopping rule, which wraps a run's progress observer in one that can end the run."""
 
-    def __call__(self, scenario: Scenario, progress: bool | Watch) -> Watch: ...
+    def __call__(self, scenario: Scenario, progress: bool | RunObserver) -> RunObserver: ...
 
 
 @dataclass(frozen=True)
-class Outcome:
+class PointOutcome:
     """The result of one sweep point: its status, its run's ``summary.json`` and any error message."""
 
     point: Point
@@ -69,13 +71,13 @@ class Outcome:
         return ", ".join(["done", *details, *([f"{format_time(seconds)} wall"] if seconds is not None else [])])
 
 
-def points(sweep: Sweep) -> list[Point]:
+def expand_sweep(sweep: Sweep) -> list[Point]:
     """Return all points of a sweep in order, with the last key varying fastest.
 
     Raises:
         InputError: if a combination is not a valid scenario.
     """
-    return combinations.combined(sweep.base, sweep.over, sweep.fixed, sweep.methods)
+    return combinations.expand_grid(sweep.base, sweep.over, sweep.fixed, sweep.methods)
 
 
 def read_summary(folder: Path) -> dict[str, Any]:
@@ -86,7 +88,7 @@ def read_summary(folder: Path) -> dict[str, Any]:
         return {}
 
 
-def finished(folder: Path, wanted: Mapping[str, Any], *, or_diverged: bool = False) -> bool:
+def is_point_finished(folder: Path, wanted: Mapping[str, Any], *, or_diverged: bool = False) -> bool:
     """Return whether ``folder`` contains the finished run of a sweep point. If not, the point can be run or resumed.
 
     Args:
@@ -96,9 +98,9 @@ def finished(folder: Path, wanted: Mapping[str, Any], *, or_diverged: bool = Fal
     Raises:
         InputError: if the folder contains anything other than this point's run.
     """
-    if vacant(folder):
+    if is_vacant(folder):
         return _reject_symlink(folder)
-    if (kind := kind_of(folder)) != "run":
+    if (kind := detect_folder_kind(folder)) != "run":
         contents = f"a {kind}" if kind else "files that simdist did not create"
         raise InputError(
             f"--out: got {str(folder)!r}, which contains {contents}; expected a run of this sweep, or an empty folder"
@@ -106,7 +108,7 @@ def finished(folder: Path, wanted: Mapping[str, Any], *, or_diverged: bool = Fal
     summary = read_summary(folder)
     done = summary.get("status") == "done" and summary.get("steps", wanted["steps"]) >= wanted["steps"]
     done = done or (or_diverged and summary.get("status") == "diverged")
-    if differences := unlike_saved(folder, wanted):
+    if differences := diff_saved_scenario(folder, wanted):
         raise InputError(
             f"--out: got {str(folder)!r}, which holds {'the finished' if done else 'an unfinished'} run of another "
             f"scenario ({differences}); expected a new folder: choose another --out, or delete this one: "
@@ -129,7 +131,7 @@ def _reject_symlink(folder: Path) -> Literal[False]:
     return False
 
 
-def unlike_saved(folder: Path, wanted: Mapping[str, Any], free: Collection[str] = ()) -> str:
+def diff_saved_scenario(folder: Path, wanted: Mapping[str, Any], free: Collection[str] = ()) -> str:
     """Describe how the run saved in ``folder`` differs from the scenario ``wanted``, or return an empty string.
 
     Execution settings are ignored.
@@ -143,18 +145,19 @@ def unlike_saved(folder: Path, wanted: Mapping[str, Any], free: Collection[str] 
     except InputError as error:
         return str(error)
     saved_hash, code = environment.get("scenario_sha256"), environment.get("own_code", {})
-    was, now = as_named(align_point(folder, saved, wanted), free), as_named(wanted, free)
+    was, now = flatten_with_indices(align_point(folder, saved, wanted), free), flatten_with_indices(wanted, free)
     # If the file is unedited, keys that it lacks were added in a later version of simdist.
-    keys = was if saved_hash in (None, sha256_of(saved)) else dict.fromkeys([*was, *now])
+    keys = was if saved_hash in (None, hash_scenario(saved)) else dict.fromkeys([*was, *now])
     # A section that was null or empty has no keys in the saved scenario, so setting it would go unnoticed.
     enabled = [key for key in now if key not in keys and _is_in_unset_section(saved, key)]
     differences = [
         f"{key} {was.get(key)!r}, now {now.get(key)!r}"
         for key in (*keys, *enabled)
-        if was.get(key) != now.get(key) and not any(f"{key}.".startswith(f"{ignored}.") for ignored in (*HOW, *free))
+        if was.get(key) != now.get(key)
+        and not any(f"{key}.".startswith(f"{ignored}.") for ignored in (*EXECUTION_SECTIONS, *free))
     ]
     differences += [
-        f"the code of {name} has changed" for name, sha in own_code(wanted).items() if code.get(name, sha) != sha
+        f"the code of {name} has changed" for name, sha in hash_user_code(wanted).items() if code.get(name, sha) != sha
     ]
     if not differences and keys is not was:
         return (
@@ -178,18 +181,18 @@ def match_renamed(wanted: Sequence[Point], sweep: Sweep, out: Path) -> dict[str,
     Returns:
         each renamed point, keyed by its default folder name, with the name of its existing folder.
     """
-    missing = [point for point in wanted if LABEL in point.changes and vacant(out / point.name)]
+    missing = [point for point in wanted if LABEL in point.changes and is_vacant(out / point.name)]
     # Execution settings identify a run only if the sweep varies them.
     varied = {key.partition(".")[0] for keys in (sweep.over, *sweep.methods.values()) for key in keys}
-    ignored = {*HOW} - varied | {LABEL}
+    ignored = {*EXECUTION_SECTIONS} - varied | {LABEL}
     taken, labels = {point.name for point in wanted}, {point.scenario.label for point in wanted}
     renamed: dict[str, Point] = {}
     for folder in sorted(file.parent for file in out.glob("[!.]*/scenario.yaml")):
-        if folder.name in taken or folder.is_symlink() or kind_of(folder) != "run":
+        if folder.name in taken or folder.is_symlink() or detect_folder_kind(folder) != "run":
             continue
         for point in missing:
             settings = point.scenario.to_dict()
-            if point.name in renamed or unlike_saved(folder, settings):
+            if point.name in renamed or diff_saved_scenario(folder, settings):
                 continue
             saved = read_yaml(folder / "scenario.yaml")
             if saved.get(LABEL) in labels - {point.scenario.label}:
@@ -197,7 +200,7 @@ def match_renamed(wanted: Sequence[Point], sweep: Sweep, out: Path) -> dict[str,
             # unlike_saved() skips keys that the file lacks, which may be all that distinguishes two methods.
             shared = {key: settings[key] for key in ignored & settings.keys()}
             with suppress(InputError):
-                stored = checked(Scenario, {**align_scenario(saved, settings), **shared}).to_dict()
+                stored = validate_settings(Scenario, {**align_scenario(saved, settings), **shared}).to_dict()
                 if redact_data(stored) == redact_data(settings):
                     renamed[point.name] = replace(point, name=folder.name)
                     break
@@ -209,29 +212,29 @@ def relabel(folder: Path, label: str | None) -> None:
     file = folder / "scenario.yaml"
     saved = read_yaml(file)
     if saved.get(LABEL) != label:
-        with held(folder), aside(file) as draft:
-            draft.write_text(dump({**saved, LABEL: label}), encoding="utf-8")
+        with lock_folder(folder), atomic_file(file) as draft:
+            draft.write_text(dump_yaml({**saved, LABEL: label}), encoding="utf-8")
 
 
 def run_sweep(
     sweep: Sweep,
     out: Path,
-    carry_out: CarryOut,
+    carry_out: Launcher,
     *,
-    board: Board | None = None,
+    board: SweepObserver | None = None,
     publish: Callable[[Path], None] = lambda path: None,
     or_diverged: bool = False,
-) -> list[Outcome]:
+) -> list[PointOutcome]:
     """Run each unfinished point of a sweep in its own folder under ``out``. A failed point does not stop the rest.
 
     Args:
         sweep: the sweep. All points are validated before the first one starts.
         out: a new folder, or the folder of a sweep to resume.
-        carry_out: runs the points sequentially (:func:`one_by_one`) or in parallel
+        carry_out: runs the points sequentially (:func:`make_sequential_launcher`) or in parallel
             (:mod:`simdist.runs.sweep.parallel`).
         board: the progress observer.
         publish: called with ``sweep.yaml`` once it is written, and with each point's folder after its run.
-        or_diverged: see :func:`finished`.
+        or_diverged: see :func:`is_point_finished`.
 
     Returns:
         the outcome of each point, in order.
@@ -239,30 +242,30 @@ def run_sweep(
     Raises:
         InputError: if a combination is invalid, or ``out`` contains something other than this sweep.
     """
-    board = board or Board()
-    all_points = combinations.in_place(points(sweep), out)
-    with claimed(out, "sweep", several=True) as claim:
+    board = board or SweepObserver()
+    all_points = combinations.use_existing_folder_names(expand_sweep(sweep), out)
+    with claim_folder(out, "sweep", several=True) as claim:
         renamed = match_renamed(all_points, sweep, out)
         all_points = [renamed.get(point.name, point) for point in all_points]
         ready = {
             point.name
             for point in all_points
-            if finished(out / point.name, point.scenario.to_dict(), or_diverged=or_diverged)
+            if is_point_finished(out / point.name, point.scenario.to_dict(), or_diverged=or_diverged)
         }
         warn_of_reuse(out)
-        with claim.beginning(), aside(out / "sweep.yaml") as draft:
+        with claim.initializing(), atomic_file(out / "sweep.yaml") as draft:
             draft.write_text(sweep.to_yaml(), encoding="utf-8")
         publish(out / "sweep.yaml")
         for point in renamed.values():
             relabel(out / point.name, point.scenario.label)
 
         def ended(folder: Path) -> None:
-            claim.check_place()
+            claim.check_not_moved()
             if folder.is_dir():
                 publish(folder)
 
         outcomes = run_points(all_points, ready, out, carry_out, board, ended)
-        _warn_of_mixed_data(all_points, out, board.say)
+        _warn_of_mixed_data(all_points, out, board.print_line)
         return outcomes
 
 
@@ -270,10 +273,10 @@ def run_points(
     all_points: Sequence[Point],
     ready: Collection[str],
     out: Path,
-    carry_out: CarryOut,
-    board: Board,
+    carry_out: Launcher,
+    board: SweepObserver,
     ended: Callable[[Path], None] = lambda folder: None,
-) -> list[Outcome]:
+) -> list[PointOutcome]:
     """Run the points that are not listed in ``ready``. The caller must hold the lock on ``out``.
 
     Args:
@@ -283,9 +286,9 @@ def run_points(
     Returns:
         the outcome of each point, in order.
     """
-    outcomes: dict[str, Outcome] = {}
+    outcomes: dict[str, PointOutcome] = {}
 
-    def note(outcome: Outcome) -> None:
+    def note(outcome: PointOutcome) -> None:
         outcomes[outcome.point.name] = outcome
         point = outcome.point
         board.end(_get_title(point), 0 if outcome.status == "skipped" else point.scenario.steps, str(outcome))
@@ -294,15 +297,15 @@ def run_points(
     board.expect(len(all_points), sum(point.scenario.steps for point in todo))
     for point in all_points:
         if point.name in ready:
-            note(Outcome(point, "skipped", read_summary(out / point.name)))
+            note(PointOutcome(point, "skipped", read_summary(out / point.name)))
     try:
         for point, message in carry_out(todo, out, board):
             folder = out / point.name
-            note(Outcome(point, "failed" if message else "done", read_summary(folder), message))
+            note(PointOutcome(point, "failed" if message else "done", read_summary(folder), message))
             ended(folder)
     except KeyboardInterrupt as error:
         for point in todo:
-            if point.name not in outcomes and kind_of(out / point.name) == "run":
+            if point.name not in outcomes and detect_folder_kind(out / point.name) == "run":
                 ended(out / point.name)  # the interrupted point, which can be resumed
         details = f"{len(outcomes)} of {len(all_points)} points are saved in {out}; repeat the command to run the rest"
         raise KeyboardInterrupt("\n".join(filter(None, [str(error) or "interrupted", details]))) from None
@@ -327,16 +330,16 @@ def _warn_of_mixed_data(all_points: Sequence[Point], out: Path, say: Callable[[s
         say(f"warning: the data changed between points ({mixed}), so their losses are not comparable")
 
 
-class CarryOut(Protocol):
+class Launcher(Protocol):
     """A function that runs sweep points in folders under ``out``.
 
     It yields ``(point, error message)`` as each point ends. The message is empty on success.
     """
 
-    def __call__(self, todo: Sequence[Point], out: Path, board: Board) -> Iterator[tuple[Point, str]]: ...
+    def __call__(self, todo: Sequence[Point], out: Path, board: SweepObserver) -> Iterator[tuple[Point, str]]: ...
 
 
-def one_by_one(run: Runner, go_on: GoOn, rule: Rule | None = None) -> CarryOut:
+def make_sequential_launcher(run: RunFn, go_on: ResumeFn, rule: EarlyStoppingRule | None = None) -> Launcher:
     """Return a function that runs sweep points sequentially in this process.
 
     Args:
@@ -345,28 +348,28 @@ def one_by_one(run: Runner, go_on: GoOn, rule: Rule | None = None) -> CarryOut:
         rule: an early-stopping rule.
     """
 
-    def carry_out(todo: Sequence[Point], out: Path, board: Board) -> Iterator[tuple[Point, str]]:
+    def carry_out(todo: Sequence[Point], out: Path, board: SweepObserver) -> Iterator[tuple[Point, str]]:
         for point in todo:
             watch, message = board.begin(_get_title(point), point.scenario.steps), ""
             try:
-                fill(point.scenario, out / point.name, run, go_on, progress=watch, rule=rule)
+                run_or_resume_point(point.scenario, out / point.name, run, go_on, progress=watch, rule=rule)
             except Exception as error:  # a failed point is reported in the table and must not abort the others
-                message = message_of(error)
+                message = format_point_error(error)
             yield point, message
 
     return carry_out
 
 
-def fill(
+def run_or_resume_point(
     scenario: Scenario,
     folder: Path,
-    run: Runner,
-    go_on: GoOn,
+    run: RunFn,
+    go_on: ResumeFn,
     *,
-    progress: bool | Watch,
+    progress: bool | RunObserver,
     ray_address: str | None = None,
     saved: Mapping[str, Any] | None = None,
-    rule: Rule | None = None,
+    rule: EarlyStoppingRule | None = None,
 ) -> None:
     """Run one sweep point in ``folder``, resuming it if it is unfinished.
 
@@ -378,14 +381,14 @@ def fill(
         InputError: if another run or other files have appeared in the folder since the sweep started.
     """
     progress = progress if rule is None else rule(scenario, progress)
-    if vacant(folder):
+    if is_vacant(folder):
         run(scenario, out=folder, progress=progress, ray_address=ray_address)
         return
-    with held(folder):
-        if not finished(folder, scenario.to_dict() if saved is None else saved):
+    with lock_folder(folder):
+        if not is_point_finished(folder, scenario.to_dict() if saved is None else saved):
             go_on(folder, scenario, progress=progress, ray_address=ray_address)
 
 
-def message_of(error: Exception) -> str:
+def format_point_error(error: Exception) -> str:
     """Format an exception as a user-facing message, adding the type name unless it is a simdist error."""
     return str(error) if isinstance(error, SimdistError) else f"{type(error).__name__}: {error}"

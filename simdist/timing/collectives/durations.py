@@ -12,39 +12,38 @@ from simdist.network.array_types import Floats
 from simdist.network.flow_simulator import drain
 from simdist.network.network import Network
 from simdist.timing.collectives.route_sets import Index
-from simdist.timing.collectives.segments import segments
-from simdist.timing.collectives.selection import Planner
-from simdist.timing.collectives.streaming import messages
-from simdist.timing.collectives.uncontended import TOGETHER as TOGETHER
-from simdist.timing.collectives.uncontended import Course, drained, run_phases
+from simdist.timing.collectives.segments import iter_segments
+from simdist.timing.collectives.selection import AlgorithmSelector
+from simdist.timing.collectives.streaming import build_timed_rounds
+from simdist.timing.collectives.uncontended import TIME_RTOL, CollectiveProgress, run_phases, simulate_round
 
 _LinkMask: TypeAlias = "npt.NDArray[np.bool_]"
 
 
 @dataclass(frozen=True, eq=False)
-class GroupTimes:
+class GroupDurations:
     """Duration and link usage of one collective, for each group of a mesh axis.
 
     Attributes:
         seconds: duration for each group.
-        apart: whether no two groups share a link. If so, the durations hold for any start times; otherwise they hold
+        disjoint: whether no two groups share a link. If so, the durations hold for any start times; otherwise they hold
             only if all groups start together.
         links: sorted indices of the links that each group uses.
         all_links: sorted indices of the links that any group uses.
     """
 
     seconds: Floats
-    apart: bool
+    disjoint: bool
     links: tuple[Index, ...]
     all_links: Index
 
     @classmethod
-    def of(cls, seconds: Floats, used: _LinkMask) -> GroupTimes:
+    def from_link_mask(cls, seconds: Floats, used: _LinkMask) -> GroupDurations:
         """Build an instance from durations (shape [groups]) and a link-usage mask (shape [groups, links])."""
         return cls(seconds, _are_disjoint(used), tuple(map(np.flatnonzero, used)), np.flatnonzero(used.any(axis=0)))
 
 
-class CollectiveTimes:
+class CollectiveTimer:
     """Calculator of closed-form collective durations, cached if link capacities are constant.
 
     Attributes:
@@ -56,19 +55,19 @@ class CollectiveTimes:
 
     _MAX_CACHED = 16384
 
-    def __init__(self, network: Network, planner: Planner) -> None:
+    def __init__(self, network: Network, planner: AlgorithmSelector) -> None:
         self._network = network
         self.planner = planner
-        self._times: dict[tuple[str, str, int, int], GroupTimes | None] = {}
+        self._times: dict[tuple[str, str, int, int], GroupDurations | None] = {}
 
     @property
-    def links(self) -> int:
+    def num_links(self) -> int:
         """Number of links in the network."""
         return len(self._network.links)
 
-    def times(
+    def compute_durations(
         self, axis: str, op: str, payload_bytes: int, root: int, starts: Floats, clock: float
-    ) -> GroupTimes | None:
+    ) -> GroupDurations | None:
         """Return the per-group durations of one collective, or None if they have no closed form.
 
         Args:
@@ -84,9 +83,9 @@ class CollectiveTimes:
             self._times[key] = self._on_constant_links(axis, op, payload_bytes, root)
         return self._times[key]
 
-    def _on_constant_links(self, axis: str, op: str, payload_bytes: int, root: int) -> GroupTimes | None:
+    def _on_constant_links(self, axis: str, op: str, payload_bytes: int, root: int) -> GroupDurations | None:
         groups = self.planner.groups.index[axis]
-        plans = self.planner.plans(axis, op, payload_bytes, root)
+        plans = self.planner.select_plans(axis, op, payload_bytes, root)
         used = np.zeros((len(groups), len(self._network.links)), dtype=bool)
         seconds = np.zeros(len(groups))
         together = True
@@ -94,30 +93,30 @@ class CollectiveTimes:
             selected = np.array([chosen == plan for chosen in plans])
             stream = plan.stream(op, payload_bytes, groups.shape[1], root) if groups.shape[1] > 1 else None
             if stream is not None:
-                loads = self.planner.loads.loads(groups[selected], stream.edges)
-                seconds[selected], used[selected] = loads.over(stream), loads.used
-                together = together and bool(np.ptp(loads.together) <= TOGETHER * loads.together.max())
+                loads = self.planner.load_cache.get_loads(groups[selected], stream.edges)
+                seconds[selected], used[selected] = loads.concurrent_seconds(stream), loads.used
+                together = together and bool(np.ptp(loads.together) <= TIME_RTOL * loads.together.max())
                 continue
-            course = Course(int(selected.sum()), plan.in_flight(op), asks=plan.asks(op))
+            course = CollectiveProgress(int(selected.sum()), plan.in_flight(op), asks=plan.asks(op))
             seen, marked = set[int](), used[selected]
             phases = plan.phases(op, payload_bytes, groups.shape[1], root) if groups.shape[1] > 1 else ()
-            for lanes in run_phases(phases, self.planner.lanes, groups[selected], course):
+            for lanes in run_phases(phases, self.planner.route_cache, groups[selected], course):
                 if id(lanes) not in seen:  # the same route set recurs across rounds
                     seen.add(id(lanes))
-                    lanes.mark(marked)
-            seconds[selected], used[selected] = course.over, marked
-            together = together and course.together
-        times = GroupTimes.of(seconds, used)
-        return times if times.apart or (together and len(set(plans)) == 1) else None
+                    lanes.mark_used_links(marked)
+            seconds[selected], used[selected] = course.end_times, marked
+            together = together and course.in_sync
+        times = GroupDurations.from_link_mask(seconds, used)
+        return times if times.disjoint or (together and len(set(plans)) == 1) else None
 
     def _on_varying_links(
         self, axis: str, op: str, payload_bytes: int, root: int, starts: Floats, clock: float
-    ) -> GroupTimes | None:
+    ) -> GroupDurations | None:
         """Time a collective segment by segment, starting at ``clock``, on links whose capacities vary over time."""
         groups = self.planner.groups.by_axis[axis]
-        plans = self.planner.plans(axis, op, payload_bytes, root)
-        rounds = [messages(plan, op, payload_bytes, len(groups[0]), root) for plan in plans]
-        tails = self.planner.tails(axis, op, payload_bytes, root)
+        plans = self.planner.select_plans(axis, op, payload_bytes, root)
+        rounds = [build_timed_rounds(plan, op, payload_bytes, len(groups[0]), root) for plan in plans]
+        tails = self.planner.stream_tails(axis, op, payload_bytes, root)
         used = np.zeros((len(groups), len(self._network.links)), dtype=bool)
         for number, (group, own) in enumerate(zip(groups, rounds, strict=True)):
             for source, target in {message[:2] for transfers, _ in own for message in transfers}:
@@ -133,13 +132,13 @@ class CollectiveTimes:
                 sizes = [size for *_, size in transfers]
                 seconds[number] = drain(self._network.sharing, routes, sizes, clock + float(starts[number])).max()
                 continue
-            course = Course(1, plan.in_flight(op), asks=plan.asks(op))
-            for part in segments(own, course.in_flight):
-                start = course.start(empty=not any(size for *_, size in part))
+            course = CollectiveProgress(1, plan.in_flight(op), asks=plan.asks(op))
+            for part in iter_segments(own, course.in_flight):
+                start = course.next_start(empty=not any(size for *_, size in part))
                 now = clock + float(starts[number]) + float(start[0])
-                course.add(drained(self._network, (group,), part, now))
-            seconds[number] = course.over[0]
-        return GroupTimes.of(seconds, used)
+                course.add_segment(simulate_round(self._network, (group,), part, now))
+            seconds[number] = course.end_times[0]
+        return GroupDurations.from_link_mask(seconds, used)
 
 
 def _are_disjoint(used: _LinkMask) -> bool:

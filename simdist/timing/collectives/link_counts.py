@@ -15,24 +15,24 @@ from typing import NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from simdist.communication.algorithms.transfers import Column, Turn
+from simdist.communication.algorithms.transfers import IntArray, SizeRotation
 from simdist.network.array_types import Floats
-from simdist.network.flow_simulator import Window, held
-from simdist.network.network import Ends, Network
-from simdist.timing.collectives.route_sets import Index, Lanes, Spans
+from simdist.network.flow_simulator import WindowLimit, compute_window_seconds
+from simdist.network.network import AccessPoints, Network
+from simdist.timing.collectives.route_sets import Index, RouteSet, SegmentTimes
 
 #: Messages counted per batch, which bounds the size of temporary arrays.
 _BATCH_SIZE = 2**20
 
 
-class CountedLanes:
-    """Drop-in replacement for :class:`simdist.timing.collectives.route_sets.Lanes` that uses per-link counts.
+class CountedRouteSet:
+    """Drop-in replacement for :class:`simdist.timing.collectives.route_sets.RouteSet` that uses per-link counts.
 
     The times are equal up to rounding. It falls back to per-message routes if message sizes differ or the counts do not
     determine the result.
     """
 
-    def __init__(self, network: Network, groups: Index, source: Column, target: Column) -> None:
+    def __init__(self, network: Network, groups: Index, source: IntArray, target: IntArray) -> None:
         self._network, self._groups = network, groups
         # int32 halves the memory; there may be millions of messages.
         self._source, self._target = source.astype(np.int32), target.astype(np.int32)
@@ -40,41 +40,43 @@ class CountedLanes:
         self._counts = None if ends is None else _Counts.of(network, ends, groups, source, target)
 
     @cached_property
-    def exact(self) -> Lanes:
+    def exact(self) -> RouteSet:
         """The equivalent per-message route set, built on first use."""
         source, target = self._source.astype(np.int64), self._target.astype(np.int64)
-        return Lanes(self._network, self._groups, source, target)
+        return RouteSet(self._network, self._groups, source, target)
 
     @property
-    def held_bytes(self) -> int:
+    def memory_bytes(self) -> int:
         """Approximate memory footprint in bytes."""
         own = 0 if self._counts is None else self._counts.crossings.nbytes
-        return own + self._source.nbytes + self._target.nbytes + (self.exact.held_bytes if "exact" in vars(self) else 0)
+        return (
+            own + self._source.nbytes + self._target.nbytes + (self.exact.memory_bytes if "exact" in vars(self) else 0)
+        )
 
-    def mark(self, used: npt.NDArray[np.bool_]) -> None:
+    def mark_used_links(self, used: npt.NDArray[np.bool_]) -> None:
         """Set the entries of ``used`` (shape [groups, links]) for the links that each group uses."""
         if self._counts is None:
-            self.exact.mark(used)
+            self.exact.mark_used_links(used)
         else:
             used |= self._counts.crossings > 0
 
-    def spans(self, size: Column) -> Spans:
+    def time_segment(self, size: IntArray) -> SegmentTimes:
         """Return each group's departure and arrival times for messages of the given sizes in bytes."""
         counts = self._counts
         if counts is None or not counts.decide or size.min() != size.max():
-            return self.exact.spans(size)
-        left = np.maximum(float(size[0]) * 8 / counts.rate, held(counts.windows, size[:1]))
+            return self.exact.time_segment(size)
+        left = np.maximum(float(size[0]) * 8 / counts.rate, compute_window_seconds(counts.windows, size[:1]))
         arrived = left + counts.latency
-        return Spans(left, arrived, arrived + counts.word, empty=not size[0])
+        return SegmentTimes(left, arrived, arrived + counts.word, empty=not size[0])
 
-    def turned(self, turn: Turn, steps: int) -> Spans:
-        """Return :meth:`spans` for every step of a rotating size pattern; shapes [steps, groups]."""
+    def time_rotation(self, turn: SizeRotation, steps: int) -> SegmentTimes:
+        """Return :meth:`time_segment` for every step of a rotating size pattern; shapes [steps, groups]."""
         if np.all(turn.sizes == turn.sizes[0]) and self._counts is not None and self._counts.decide:
-            left, arrived, acknowledged, empty = self.spans(turn.sizes)
-            return Spans(
+            left, arrived, acknowledged, empty = self.time_segment(turn.sizes)
+            return SegmentTimes(
                 np.tile(left, (steps, 1)), np.tile(arrived, (steps, 1)), np.tile(acknowledged, (steps, 1)), empty
             )
-        return self.exact.turned(turn, steps)
+        return self.exact.time_rotation(turn, steps)
 
 
 @dataclass(frozen=True)
@@ -95,11 +97,11 @@ class _Counts:
     rate: float
     latency: Floats
     word: Floats
-    windows: tuple[Window, ...]
+    windows: tuple[WindowLimit, ...]
     decide: bool
 
     @classmethod
-    def of(cls, network: Network, ends: Ends, groups: Index, source: Column, target: Column) -> _Counts:
+    def of(cls, network: Network, ends: AccessPoints, groups: Index, source: IntArray, target: IntArray) -> _Counts:
         crossings = np.zeros((len(groups), len(network.links)), dtype=np.int32)
         seen: dict[int, _Sample] = {}
         step = max(1, _BATCH_SIZE // len(groups))
@@ -113,7 +115,7 @@ class _Counts:
         slowest = share == share.min(initial=np.inf)
         latency, word, round_trip = np.zeros((3, len(groups)))
         latest_is_slowest = np.zeros(len(groups), dtype=bool)
-        windows = [Window()] * len(groups)
+        windows = [WindowLimit()] * len(groups)
         for sample in seen.values():
             route, index = network.route(sample.one, sample.other), sample.group
             if route.latency >= latency[index]:
@@ -139,7 +141,7 @@ class _Sample(NamedTuple):
 
 def _count(
     network: Network,
-    ends: Ends,
+    ends: AccessPoints,
     group: Index,
     one: Index,
     other: Index,

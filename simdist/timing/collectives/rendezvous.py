@@ -10,9 +10,9 @@ from typing import TypeAlias
 
 from simdist.communication.descriptors import ReceiveOp, SendOp
 from simdist.network.network import Network
-from simdist.timing.event.transport import Carrier
+from simdist.timing.event.transport import SimulatedTransport
 
-Send: TypeAlias = "Callable[[int, int, int, Callable[[], None]], None]"
+SendFn: TypeAlias = "Callable[[int, int, int, Callable[[], None]], None]"
 
 
 @dataclass(slots=True, eq=False)
@@ -39,7 +39,7 @@ class Rendezvous:
             lower latency is treated as already delivered when the second worker starts.
     """
 
-    def __init__(self, network: Network, carrier: Carrier, send: Send, apart: float) -> None:
+    def __init__(self, network: Network, carrier: SimulatedTransport, send: SendFn, apart: float) -> None:
         self._network = network
         self._carrier = carrier
         self._send = send
@@ -50,14 +50,14 @@ class Rendezvous:
         #: The most recently started message between two workers, until it arrives.
         self._in_flight: dict[tuple[int, int], _Offer] = {}
 
-    def offer(self, source: int, op: SendOp, arrived: Callable[[], None]) -> None:
+    def post_send(self, source: int, op: SendOp, arrived: Callable[[], None]) -> None:
         """Post a send, which starts once the receiver has posted a matching receive."""
         offer = _Offer(source, op, arrived)
         notification = next(
             (
                 notification
                 for notification in self._notifications[op.to]
-                if notification.takes(offer.source, offer.op.tag)
+                if notification.matches(offer.source, offer.op.tag)
             ),
             None,
         )
@@ -67,13 +67,13 @@ class Rendezvous:
         self._notifications[op.to].remove(notification)
         if notification.source is None:  # a wildcard receiver must first be notified of the sender, and then replies
             latency = self._network.route(source, op.to).word
-            self._carrier.at(self._carrier.now + latency, partial(self._accept, op.to, offer))
+            self._carrier.call_at(self._carrier.now + latency, partial(self._accept, op.to, offer))
         else:
             self._start(offer)
 
-    def ask(self, receiver: int, op: ReceiveOp) -> None:
+    def post_receive(self, receiver: int, op: ReceiveOp) -> None:
         """Post a receive and notify the sender."""
-        offer = next((offer for offer in self._offers[receiver] if op.takes(offer.source, offer.op.tag)), None)
+        offer = next((offer for offer in self._offers[receiver] if op.matches(offer.source, offer.op.tag)), None)
         if offer is not None:
             self._offers[receiver].remove(offer)
             self._accept(receiver, offer)
@@ -99,7 +99,7 @@ class Rendezvous:
         self._notify(receiver, offer.source, partial(self._start, offer))
 
     def _on_notification(self, receiver: int, op: ReceiveOp) -> None:
-        offer = next((offer for offer in self._offers[receiver] if op.takes(offer.source, offer.op.tag)), None)
+        offer = next((offer for offer in self._offers[receiver] if op.matches(offer.source, offer.op.tag)), None)
         if offer is None:
             self._notifications[receiver].append(op)
         else:
@@ -109,7 +109,7 @@ class Rendezvous:
     def _notify(self, sender: int, recipient: int, on_delivery: Callable[[], None]) -> None:
         blocking = self._in_flight.get((sender, recipient))
         if blocking is None:
-            self._carrier.at(self._carrier.now + self._network.route(sender, recipient).word, on_delivery)
+            self._carrier.call_at(self._carrier.now + self._network.route(sender, recipient).word, on_delivery)
         else:
             blocking.behind.append(on_delivery)
 

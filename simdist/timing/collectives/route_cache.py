@@ -7,20 +7,20 @@ from typing import TypeAlias
 
 import numpy as np
 
-from simdist.communication.algorithms.transfers import Column
+from simdist.communication.algorithms.transfers import IntArray
 from simdist.network.network import Network
-from simdist.timing.collectives.link_counts import CountedLanes
-from simdist.timing.collectives.route_sets import Index, Lanes
+from simdist.timing.collectives.link_counts import CountedRouteSet
+from simdist.timing.collectives.route_sets import Index, RouteSet
 
 #: Route sets with at least this many messages are timed from per-link counts.
-MANY = 2**10
+MIN_COUNTED_MESSAGES = 2**10
 
-Laid: TypeAlias = "Lanes | CountedLanes"
+AnyRouteSet: TypeAlias = "RouteSet | CountedRouteSet"
 
 _Key: TypeAlias = "tuple[object, ...]"
 
 
-class LaneBook:
+class RouteCache:
     """Size-bounded cache of route sets that evicts the oldest entries first.
 
     Args:
@@ -32,20 +32,22 @@ class LaneBook:
 
     def __init__(self, network: Network) -> None:
         self._network = network
-        self._known: dict[_Key, Laid] = {}
+        self._known: dict[_Key, AnyRouteSet] = {}
         #: Size of each entry at its last lookup, in bytes; ``_held`` is their sum.
         self._sizes: dict[_Key, int] = {}
         self._held = 0
         self._last: _Key = ()
 
-    def lanes(self, groups: Index, source: Column, target: Column) -> Laid:
+    def get_routes(self, groups: Index, source: IntArray, target: IntArray) -> AnyRouteSet:
         """Return the route set for messages from the ``source`` to the ``target`` group ranks in each group."""
         key = _key(groups, source, target)
         self._update_size(self._last)  # the last entry may have grown by building its per-message routes
         routes = self._known.get(key)
         if routes is None:
-            is_large = len(groups) * len(source) >= MANY
-            routes = self._known[key] = (CountedLanes if is_large else Lanes)(self._network, groups, source, target)
+            is_large = len(groups) * len(source) >= MIN_COUNTED_MESSAGES
+            routes = self._known[key] = (CountedRouteSet if is_large else RouteSet)(
+                self._network, groups, source, target
+            )
             self._update_size(key)
             while self._held > self._REMEMBERED and len(self._known) > 1:
                 oldest = next(iter(self._known))
@@ -56,12 +58,12 @@ class LaneBook:
 
     def _update_size(self, key: _Key) -> None:
         if key in self._known:
-            size = self._known[key].held_bytes
+            size = self._known[key].memory_bytes
             self._held += size - self._sizes.get(key, 0)
             self._sizes[key] = size
 
 
-def _key(groups: Index, source: Column, target: Column) -> _Key:
+def _key(groups: Index, source: IntArray, target: IntArray) -> _Key:
     """Return a cache key made of digests, because a route set may have millions of messages."""
     digests = (hashlib.blake2b(np.ascontiguousarray(column).data).digest() for column in (groups, source, target))
     # The shape distinguishes two groups of two from one group of four with the same workers.

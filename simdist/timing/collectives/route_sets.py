@@ -14,28 +14,28 @@ from typing import NamedTuple, TypeAlias
 import numpy as np
 import numpy.typing as npt
 
-from simdist.communication.algorithms.transfers import Column, Turn
+from simdist.communication.algorithms.transfers import IntArray, SizeRotation
 from simdist.network.array_types import Floats
-from simdist.network.flow_simulator import Route, drain, held
+from simdist.network.flow_simulator import Route, compute_window_seconds, drain
 from simdist.network.network import Network
 
 Index: TypeAlias = "npt.NDArray[np.intp]"
 
 
-class Spans(NamedTuple):
+class SegmentTimes(NamedTuple):
     """Completion times of a segment's messages for each group, in seconds from the start of the segment.
 
     Attributes:
-        left: time at which the last message has left its links; shape [groups], or [steps, groups] for a sequence of
-            segments.
+        departed: time at which the last message has left its links; shape [groups], or [steps, groups] for a sequence
+            of segments.
         arrived: time at which all messages have arrived.
-        told: time at which all senders can have received an acknowledgment.
+        acknowledged: time at which all senders can have received an acknowledgment.
         empty: whether all messages have zero bytes.
     """
 
-    left: Floats
+    departed: Floats
     arrived: Floats
-    told: Floats
+    acknowledged: Floats
     empty: bool
 
 
@@ -66,10 +66,10 @@ class _ClusterClass:
         capacities = network.sharing.capacities
         self._rate = min((float(capacities[link]) for link in self.routes[0].links), default=math.inf)
 
-    def left(self, sizes: Column) -> Floats:
+    def left(self, sizes: IntArray) -> Floats:
         """Return the time at which each message has left its links; shapes [rows, messages per cluster]."""
         if len(self.routes) == 1:
-            alone: Floats = np.maximum(sizes * 8.0 / self._rate, held([self.routes[0].window], sizes))
+            alone: Floats = np.maximum(sizes * 8.0 / self._rate, compute_window_seconds([self.routes[0].window], sizes))
             return alone
         rows = [row.tobytes() for row in sizes]
         known = {row: self._row(row) for row in dict.fromkeys(rows)}
@@ -79,7 +79,7 @@ class _ClusterClass:
         if row not in self._cache:
             if len(self._cache) * len(self.routes) >= self._MAX_CACHED and self._cache:
                 del self._cache[next(iter(self._cache))]
-            sizes: Column = np.frombuffer(row, dtype=np.int64)
+            sizes: IntArray = np.frombuffer(row, dtype=np.int64)
             self._cache[row] = drain(self._sharing, self.routes, sizes.tolist()) - self.latency
         return self._cache[row]
 
@@ -91,7 +91,7 @@ class _Cluster(NamedTuple):
     offsets: tuple[int, ...]
 
 
-class Lanes:
+class RouteSet:
     """The routes of one message pattern in several groups that start together.
 
     Args:
@@ -99,7 +99,7 @@ class Lanes:
         source, target: group ranks of each message's sender and receiver; shape [messages].
     """
 
-    def __init__(self, network: Network, groups: Index, source: Column, target: Column) -> None:
+    def __init__(self, network: Network, groups: Index, source: IntArray, target: IntArray) -> None:
         self._shape = groups.shape[0], len(source)
         routes = [
             network.route(sender, receiver)
@@ -120,31 +120,31 @@ class Lanes:
         self._classes = [_ClusterClass(network, clusters, len(source)) for clusters in by_kind.values()]
 
     @property
-    def held_bytes(self) -> int:
+    def memory_bytes(self) -> int:
         """Approximate memory footprint in bytes, assuming a few Python objects per message."""
         return 1024 * len(self._latency)
 
-    def mark(self, used: npt.NDArray[np.bool_]) -> None:
+    def mark_used_links(self, used: npt.NDArray[np.bool_]) -> None:
         """Set the entries of ``used`` (shape [groups, links]) for the links that each group uses."""
         used[self._crossing_group, self._crossed] = True
 
-    def spans(self, size: Column) -> Spans:
+    def time_segment(self, size: IntArray) -> SegmentTimes:
         """Return each group's departure and arrival times for messages of the given sizes in bytes."""
         left = np.zeros(len(self._latency))
         for cluster_class in self._classes:
             left[cluster_class.messages] = cluster_class.left(size[cluster_class.messages % len(size)])
         arrived = left + self._latency
         last = np.stack((left, arrived, arrived + self._ack_latency)).reshape(3, *self._shape).max(axis=2, initial=0.0)
-        return Spans(last[0], last[1], last[2], empty=not size.any())
+        return SegmentTimes(last[0], last[1], last[2], empty=not size.any())
 
-    def turned(self, turn: Turn, steps: int) -> Spans:
-        """Return :meth:`spans` for every step of a rotating size pattern; shapes [steps, groups].
+    def time_rotation(self, turn: SizeRotation, steps: int) -> SegmentTimes:
+        """Return :meth:`time_segment` for every step of a rotating size pattern; shapes [steps, groups].
 
         As the sizes rotate, a cluster's row of sizes changes only when one of its messages reaches a different size,
         which is rare. Each cluster class is therefore simulated once per distinct row, and a step takes as long as the
         slowest row that any cluster has in that step.
         """
-        shift = turn.hop * (np.arange(steps) + turn.late) % len(turn.sizes)
+        shift = turn.hop * (np.arange(steps) + turn.step_offset) % len(turn.sizes)
         #: Shape [3, steps, groups]: departure, arrival and acknowledgment times.
         times = np.zeros((3, steps, self._shape[0]))
         same: dict[object, Floats] = {}
@@ -157,9 +157,9 @@ class Lanes:
                     [(starts, *views[number][1:]) for number, starts in own], shift, len(turn.sizes)
                 )
             times[:, :, group] = same[key]
-        return Spans(times[0], times[1], times[2], empty=not turn.sizes.any())
+        return SegmentTimes(times[0], times[1], times[2], empty=not turn.sizes.any())
 
-    def _views(self, turn: Turn) -> Iterator[tuple[dict[int, Index], Index, Floats]]:
+    def _views(self, turn: SizeRotation) -> Iterator[tuple[dict[int, Index], Index, Floats]]:
         """Yield timing data for each cluster class, split into the parts that belong to a single group.
 
         Yields:

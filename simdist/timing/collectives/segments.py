@@ -16,10 +16,10 @@ from simdist.communication.algorithms.base import Round, Rounds
 from simdist.network.flow_simulator import Route
 
 
-def cut(transfers: Round, in_flight: int) -> tuple[Round, ...]:
+def split_round(transfers: Round, in_flight: int) -> tuple[Round, ...]:
     """Split a round into ``in_flight`` segments whose sizes differ by at most one byte per message.
 
-    >>> cut(((0, 1, 5), (1, 0, 4)), 2)
+    >>> split_round(((0, 1, 5), (1, 0, 4)), 2)
     (((0, 1, 3), (1, 0, 2)), ((0, 1, 2), (1, 0, 2)))
     """
     if in_flight == 1:
@@ -30,10 +30,10 @@ def cut(transfers: Round, in_flight: int) -> tuple[Round, ...]:
     )
 
 
-def segments(rounds: Rounds, in_flight: int) -> Iterator[Round]:
+def iter_segments(rounds: Rounds, in_flight: int) -> Iterator[Round]:
     """Yield the segments of all rounds, in order."""
     for transfers, repeat in rounds:
-        parts = cut(transfers, in_flight)
+        parts = split_round(transfers, in_flight)
         for _ in range(repeat):
             yield from parts
 
@@ -67,7 +67,7 @@ class _PendingCounts:
             self._oldest += 1
 
 
-class Segments:
+class SegmentPipeline:
     """State machine that releases the segments of a collective as earlier messages leave and arrive.
 
     Attributes:
@@ -80,7 +80,7 @@ class Segments:
         self.in_flight = in_flight
         self.tail = tail
         self.asks = asks
-        self._remaining = segments(rounds, in_flight)
+        self._remaining = iter_segments(rounds, in_flight)
         self._next = next(self._remaining, None)
         #: Messages of the latest segment that have not yet left their links.
         self._leaving = 0
@@ -98,19 +98,19 @@ class Segments:
         self._arriving.add(len(started))
         return self._unacknowledged.add(len(started)), started
 
-    def left(self) -> None:
+    def mark_departed(self) -> None:
         """Record that a message of the latest segment has left its links."""
         self._leaving -= 1
 
-    def arrived(self, number: int) -> None:
+    def mark_arrived(self, number: int) -> None:
         """Record that a message of segment ``number`` has arrived."""
         self._arriving.happened(number)
 
-    def told(self, number: int) -> None:
+    def mark_acknowledged(self, number: int) -> None:
         """Record that a message of segment ``number`` has been acknowledged."""
         self._unacknowledged.happened(number)
 
     @property
-    def over(self) -> bool:
+    def is_finished(self) -> bool:
         """Whether all messages of all segments have arrived."""
         return self._next is None and not self._arriving

@@ -8,26 +8,26 @@ from functools import partial
 import numpy as np
 
 from simdist.communication.algorithms import Collectives, GroupShape, Plan
-from simdist.communication.algorithms.base import check_own
+from simdist.communication.algorithms.base import validate_custom_plan
 from simdist.network.array_types import Floats
 from simdist.network.flow_simulator import Route
 from simdist.network.network import Network
 from simdist.timing.collectives import tcp_slow_start
-from simdist.timing.collectives.route_cache import LaneBook
-from simdist.timing.collectives.segments import Segments
-from simdist.timing.collectives.streaming import LoadBook, messages
-from simdist.timing.collectives.uncontended import Course, run_phases, seconds_alone
-from simdist.timing.event.types import Groups
-from simdist.timing.graph.tasks import Task
+from simdist.timing.collectives.route_cache import RouteCache
+from simdist.timing.collectives.segments import SegmentPipeline
+from simdist.timing.collectives.streaming import StreamLoadCache, build_timed_rounds
+from simdist.timing.collectives.uncontended import CollectiveProgress, run_phases, simulate_uncontended
+from simdist.timing.event.types import MeshGroups
+from simdist.timing.graph.tasks import GraphTask
 
 
-class Planner:
+class AlgorithmSelector:
     """Selector that chooses and caches the collective algorithm for each group of workers.
 
     Attributes:
         groups: the groups of workers along each mesh axis.
-        lanes: cached routes of collectives that are timed round by round.
-        loads: cached link loads of streamed collectives.
+        route_cache: cached routes of collectives that are timed round by round.
+        load_cache: cached link loads of streamed collectives.
 
     Args:
         network: provides the worker placement, which topology-aware algorithms use.
@@ -36,9 +36,9 @@ class Planner:
     """
 
     def __init__(self, network: Network, mesh: tuple[int, int], collectives: Collectives) -> None:
-        self.groups = Groups(mesh)
-        self.lanes = LaneBook(network)
-        self.loads = LoadBook(network)
+        self.groups = MeshGroups(mesh)
+        self.route_cache = RouteCache(network)
+        self.load_cache = StreamLoadCache(network)
         self._network = network
         self._collectives = collectives
         self._shapes = {
@@ -47,7 +47,7 @@ class Planner:
         self._chosen: dict[tuple[str, str, int, int], tuple[Plan, ...]] = {}
         self._slow_start_delays: dict[tuple[str, str, int, int], Floats] = {}
 
-    def plans(self, axis: str, op: str, payload_bytes: int, root: int = 0) -> tuple[Plan, ...]:
+    def select_plans(self, axis: str, op: str, payload_bytes: int, root: int = 0) -> tuple[Plan, ...]:
         """Return the collective algorithm of each group of an axis, in group order."""
         key = (axis, op, payload_bytes, root)
         plans = self._chosen.get(key)
@@ -55,71 +55,71 @@ class Planner:
             by_shape: dict[GroupShape, Plan] = {}
             for group, shape in zip(self.groups.by_axis[axis], self._shapes[axis], strict=True):
                 if shape not in by_shape:
-                    estimate_seconds = partial(self.seconds_alone, group, op, payload_bytes, root)
+                    estimate_seconds = partial(self.uncontended_seconds, group, op, payload_bytes, root)
                     by_shape[shape] = self._collectives.choose(op, payload_bytes, shape, root, estimate_seconds)
-                    check_own(by_shape[shape], op, payload_bytes, len(group), root)
+                    validate_custom_plan(by_shape[shape], op, payload_bytes, len(group), root)
             plans = self._chosen[key] = tuple(by_shape[shape] for shape in self._shapes[axis])
         return plans
 
-    def waits(self, task: Task) -> Floats | None:
+    def task_delays(self, task: GraphTask) -> Floats | None:
         """Return each group's TCP slow-start delay for a collective task in seconds, or None if none applies."""
         op = task.collective
         if op is None or not task.first or self._network.first_window == np.inf:
             return None
-        return self.windows(op.axis, op.op, task.payload_bytes, op.root)
+        return self.slow_start_delays(op.axis, op.op, task.payload_bytes, op.root)
 
-    def windows(self, axis: str, op: str, payload_bytes: int, root: int = 0) -> Floats:
+    def slow_start_delays(self, axis: str, op: str, payload_bytes: int, root: int = 0) -> Floats:
         """Return each group's TCP slow-start delay in seconds, assuming that its connections were idle."""
         key = (axis, op, payload_bytes, root)
         if key not in self._slow_start_delays:
-            groups, plans = self.groups.index[axis], self.plans(*key)
+            groups, plans = self.groups.index[axis], self.select_plans(*key)
             seconds = np.zeros(len(groups))
             for plan in dict.fromkeys(plans) if self._network.first_window < np.inf and groups.shape[1] > 1 else ():
                 selected = np.array([chosen == plan for chosen in plans])
                 phases = plan.phases(op, payload_bytes, groups.shape[1], root)
-                seconds[selected] = tcp_slow_start.of_collective(
-                    self._network.first_window, phases, self.lanes, groups[selected]
+                seconds[selected] = tcp_slow_start.compute_collective_delays(
+                    self._network.first_window, phases, self.route_cache, groups[selected]
                 )
             self._slow_start_delays[key] = seconds
         return self._slow_start_delays[key]
 
-    def segments(self, axis: str, op: str, payload_bytes: int, root: int, number: int) -> Segments:
+    def build_pipeline(self, axis: str, op: str, payload_bytes: int, root: int, number: int) -> SegmentPipeline:
         """Return the segment schedule of a collective for group ``number`` of an axis."""
-        plan = self.plans(axis, op, payload_bytes, root)[number]
+        plan = self.select_plans(axis, op, payload_bytes, root)[number]
         members = len(self.groups.by_axis[axis][number])
-        rounds = messages(plan, op, payload_bytes, members, root)
-        tails = self.tails(axis, op, payload_bytes, root)
-        return Segments(rounds, plan.in_flight(op), tails[number], asks=plan.asks(op))
+        rounds = build_timed_rounds(plan, op, payload_bytes, members, root)
+        tails = self.stream_tails(axis, op, payload_bytes, root)
+        return SegmentPipeline(rounds, plan.in_flight(op), tails[number], asks=plan.asks(op))
 
-    def tails(self, axis: str, op: str, payload_bytes: int, root: int) -> tuple[Route | None, ...]:
+    def stream_tails(self, axis: str, op: str, payload_bytes: int, root: int) -> tuple[Route | None, ...]:
         """Return each group's tail: the extra latency and window of a streamed collective, as a route without links.
 
         The entry is None for a group whose algorithm is timed round by round.
         """
-        plans = self.plans(axis, op, payload_bytes, root)
+        plans = self.select_plans(axis, op, payload_bytes, root)
         tails: list[Route | None] = [None] * len(plans)
         for plan in dict.fromkeys(plans):
             groups = [group for group, chosen in zip(self.groups.by_axis[axis], plans, strict=True) if chosen == plan]
             stream = plan.stream(op, payload_bytes, len(groups[0]), root) if len(groups[0]) > 1 else None
             if stream is not None:
-                plan_tails = iter(self.loads.loads(groups, stream.edges).tails(stream))
+                plan_tails = iter(self.load_cache.get_loads(groups, stream.edges).tails(stream))
                 tails = [
                     next(plan_tails) if chosen == plan else tail for chosen, tail in zip(plans, tails, strict=True)
                 ]
         return tuple(tails)
 
-    def seconds_alone(self, group: tuple[int, ...], op: str, payload_bytes: int, root: int, plan: Plan) -> float:
+    def uncontended_seconds(self, group: tuple[int, ...], op: str, payload_bytes: int, root: int, plan: Plan) -> float:
         """Return the duration of a collective algorithm for one group on an otherwise idle network."""
         stream = plan.stream(op, payload_bytes, len(group), root) if len(group) > 1 else None
         if stream is not None:
-            return float(self.loads.loads([group], stream.edges).seconds(stream)[0])
-        course = Course(1, plan.in_flight(op), asks=plan.asks(op))
+            return float(self.load_cache.get_loads([group], stream.edges).seconds(stream)[0])
+        course = CollectiveProgress(1, plan.in_flight(op), asks=plan.asks(op))
         if self._network.varies:
-            return seconds_alone(self._network, group, plan.rounds(op, payload_bytes, len(group), root), course)
+            return simulate_uncontended(self._network, group, plan.rounds(op, payload_bytes, len(group), root), course)
         phases = plan.phases(op, payload_bytes, len(group), root) if len(group) > 1 else ()
-        for _ in run_phases(phases, self.lanes, np.array([group], dtype=np.intp), course):
+        for _ in run_phases(phases, self.route_cache, np.array([group], dtype=np.intp), course):
             pass
-        return float(course.over[0])
+        return float(course.end_times[0])
 
 
 def _shape(network: Network, group: Sequence[int]) -> GroupShape:

@@ -18,12 +18,12 @@ import numpy.typing as npt
 from simdist.communication.algorithms.base import Plan, Rounds
 from simdist.communication.algorithms.streaming import Edges, Stream
 from simdist.network.array_types import Floats
-from simdist.network.flow_simulator import Route, Window
+from simdist.network.flow_simulator import Route, WindowLimit
 from simdist.network.network import Network
 from simdist.timing.collectives.route_sets import Index
 
 
-def messages(plan: Plan, op: str, payload_bytes: int, members: int, root: int = 0) -> Rounds:
+def build_timed_rounds(plan: Plan, op: str, payload_bytes: int, members: int, root: int = 0) -> Rounds:
     """Return the rounds of messages used to time a collective; a streamed collective is a single round."""
     stream = plan.stream(op, payload_bytes, members, root) if members > 1 else None
     if stream is None:
@@ -32,7 +32,7 @@ def messages(plan: Plan, op: str, payload_bytes: int, members: int, root: int = 
     return ((tuple(zip(edges.source.tolist(), edges.target.tolist(), repeat(stream.size))), 1),)
 
 
-class Loads:
+class StreamLoads:
     """Link loads caused by the connections of a streamed collective, for groups that start together.
 
     Attributes:
@@ -57,7 +57,7 @@ class Loads:
         self.used = crossings > 0
         seconds = 8 / network.capacities
         self.alone: Floats = (crossings * seconds).max(axis=1, initial=0.0)
-        self._near: Floats = (crossings * np.where(network.beyond, 0.0, seconds)).max(axis=1, initial=0.0)
+        self._near: Floats = (crossings * np.where(network.long_distance_mask, 0.0, seconds)).max(axis=1, initial=0.0)
         load = crossings.sum(axis=0) * seconds
         self.together: Floats = np.where(self.used, load, 0.0).max(axis=1, initial=0.0)
         self._latency, self._pace, self._ahead = latency, pace, ahead
@@ -74,7 +74,7 @@ class Loads:
         )
         return first, kind.reshape(-1)
 
-    def over(self, stream: Stream) -> Floats:
+    def concurrent_seconds(self, stream: Stream) -> Floats:
         """Return each group's duration in seconds if all groups start together; shape [groups]."""
         return np.maximum(self.together * stream.size + self._tails(stream), self.seconds(stream))
 
@@ -86,7 +86,7 @@ class Loads:
         minimum.
         """
         times = zip(self._tails(stream).tolist(), self.seconds(stream).tolist(), strict=True)
-        return [Route((), tail, window=Window(0.0, tail - least)) for tail, least in times]
+        return [Route((), tail, window=WindowLimit(0.0, tail - least)) for tail, least in times]
 
     def seconds(self, stream: Stream) -> Floats:
         """Return each group's duration in seconds if no other group is active; shape [groups]."""
@@ -112,21 +112,21 @@ class Loads:
         return float((pace * stream.size - ahead).max())
 
 
-class LoadBook:
+class StreamLoadCache:
     """Cache of link loads, which streamed collectives of all payload sizes share."""
 
     _MAX_CACHED = 64
 
     def __init__(self, network: Network) -> None:
         self._network = network
-        self._cache: dict[tuple[Edges, bytes], Loads] = {}
+        self._cache: dict[tuple[Edges, bytes], StreamLoads] = {}
 
-    def loads(self, groups: Index | Sequence[Sequence[int]], edges: Edges) -> Loads:
+    def get_loads(self, groups: Index | Sequence[Sequence[int]], edges: Edges) -> StreamLoads:
         """Return the link loads of the connections ``edges`` in ``groups`` (shape [groups, members])."""
         index: npt.NDArray[np.intp] = np.asarray(groups, dtype=np.intp)
         key = edges, index.tobytes()
         if key not in self._cache:
             if len(self._cache) >= self._MAX_CACHED:
                 del self._cache[next(iter(self._cache))]
-            self._cache[key] = Loads(self._network, index, edges)
+            self._cache[key] = StreamLoads(self._network, index, edges)
         return self._cache[key]

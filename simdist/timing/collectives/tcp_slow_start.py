@@ -17,16 +17,16 @@ import numpy as np
 from simdist.communication.algorithms.transfers import Phase
 from simdist.network.array_types import Floats
 from simdist.network.network import Network
-from simdist.timing.collectives.route_cache import LaneBook
+from simdist.timing.collectives.route_cache import RouteCache
 from simdist.timing.collectives.route_sets import Index
 
 #: Idle seconds after which slow start restarts: Linux's minimum retransmission timeout (TCP_RTO_MIN).
-REST = 0.2
+IDLE_RESTART_SECONDS = 0.2
 #: Steps of a phase after which the window no longer matters, since each step at least doubles the bytes sent.
 _MAX_STEPS = 40
 
 
-def waited(size: float, before: float, first: float, wire: float, way: float) -> float:
+def compute_delay(size: float, before: float, first: float, wire: float, way: float) -> float:
     """Return the seconds by which slow start delays a message.
 
     Args:
@@ -36,7 +36,7 @@ def waited(size: float, before: float, first: float, wire: float, way: float) ->
         wire: transmission time of the message in seconds.
         way: round-trip time in seconds.
 
-    >>> waited(30_000, 0, 10_000, wire=0.003, way=0.020)
+    >>> compute_delay(30_000, 0, 10_000, wire=0.003, way=0.020)
     0.019
     """
     seconds, window, sent = 0.0, first + before, 0.0
@@ -47,16 +47,16 @@ def waited(size: float, before: float, first: float, wire: float, way: float) ->
     return seconds
 
 
-def of_message(network: Network, source: int, target: int, size: int) -> float:
+def compute_message_delay(network: Network, source: int, target: int, size: int) -> float:
     """Return the slow-start delay, in seconds, of a point-to-point message on a connection that was idle."""
     if math.isinf(network.first_window):
         return 0.0
     links, latency, ack_latency, window = network.route(source, target)
-    wire = max(window.held(size), *(size * 8 / float(network.capacities[link]) for link in links))
-    return waited(size, 0.0, network.first_window, wire, latency + ack_latency)
+    wire = max(window.min_send_seconds(size), *(size * 8 / float(network.capacities[link]) for link in links))
+    return compute_delay(size, 0.0, network.first_window, wire, latency + ack_latency)
 
 
-def of_collective(first: float, phases: Sequence[Phase], book: LaneBook, groups: Index) -> Floats:
+def compute_collective_delays(first: float, phases: Sequence[Phase], book: RouteCache, groups: Index) -> Floats:
     """Return each group's slow-start delay, in seconds, for a collective whose connections were all idle.
 
     Each round is delayed according to its largest message, sent at the rate of the round as a whole.
@@ -75,9 +75,9 @@ def of_collective(first: float, phases: Sequence[Phase], book: LaneBook, groups:
             largest = float(size.max(initial=0))
             if not largest:
                 continue
-            lanes = book.lanes(groups, source, target)
-            spans, before = lanes.spans(size), sent.get(id(lanes), 0.0)
-            timings = zip(spans.left.tolist(), (spans.told - spans.left).tolist(), strict=True)
-            seconds += [waited(largest, before, first, wire, round_trip) for wire, round_trip in timings]
+            lanes = book.get_routes(groups, source, target)
+            spans, before = lanes.time_segment(size), sent.get(id(lanes), 0.0)
+            timings = zip(spans.departed.tolist(), (spans.acknowledged - spans.departed).tolist(), strict=True)
+            seconds += [compute_delay(largest, before, first, wire, round_trip) for wire, round_trip in timings]
             sent[id(lanes)] = before + largest
     return seconds

@@ -9,22 +9,22 @@ from typing import TypeAlias
 import numpy as np
 
 from simdist.communication.algorithms.base import Round, Rounds
-from simdist.communication.algorithms.transfers import Column, Phase
+from simdist.communication.algorithms.transfers import IntArray, Phase
 from simdist.network.array_types import Floats
 from simdist.network.flow_simulator import drain
 from simdist.network.network import Network
-from simdist.timing.collectives.route_cache import Laid, LaneBook
-from simdist.timing.collectives.route_sets import Index, Spans
-from simdist.timing.collectives.segments import cut
+from simdist.timing.collectives.route_cache import AnyRouteSet, RouteCache
+from simdist.timing.collectives.route_sets import Index, SegmentTimes
+from simdist.timing.collectives.segments import split_round
 
 #: The workers of each group, in group rank order.
-Members: TypeAlias = "tuple[tuple[int, ...], ...]"
+GroupWorkers: TypeAlias = "tuple[tuple[int, ...], ...]"
 
 #: Relative tolerance below which two times count as simultaneous; it only absorbs rounding errors.
-TOGETHER = 1e-13
+TIME_RTOL = 1e-13
 
 
-class Course:
+class CollectiveProgress:
     """Per-group progress of a collective through its segments.
 
     See :mod:`simdist.timing.collectives.segments` for the conditions under which a segment may start.
@@ -32,38 +32,38 @@ class Course:
     Attributes:
         in_flight: maximum number of segments in flight.
         asks: whether senders wait for the acknowledgment of earlier segments.
-        over: time at which all segments so far have arrived, per group.
-        apart_by: largest relative difference between the groups' times in any segment; zero if they stay in sync.
+        end_times: time at which all segments so far have arrived, per group.
+        max_spread: largest relative difference between the groups' times in any segment; zero if they stay in sync.
     """
 
     def __init__(self, groups: int, in_flight: int, *, asks: bool = False) -> None:
         self.in_flight = in_flight
         self.asks = asks
-        self.over = np.zeros(groups)
-        self.apart_by = 0.0
+        self.end_times = np.zeros(groups)
+        self.max_spread = 0.0
         self._free = np.zeros(groups)
         #: Per in-flight segment, oldest first: when it and all earlier ones have arrived, and when they are
         #: acknowledged.
         self._arrivals: deque[Floats] = deque(maxlen=in_flight)
         self._acknowledgments: deque[Floats] = deque(maxlen=in_flight)
 
-    def start(self, *, empty: bool = False) -> Floats:
+    def next_start(self, *, empty: bool = False) -> Floats:
         """Return each group's start time for the next segment; an empty segment needs no acknowledgment."""
         before = self._arrivals if empty else self._acknowledgments
         return self._free if len(before) < self.in_flight else np.maximum(self._free, before[0])
 
-    def add(self, spans: Spans) -> None:
+    def add_segment(self, spans: SegmentTimes) -> None:
         """Advance by one segment."""
-        start = self.start(empty=spans.empty)
-        self._free = start + spans.left
-        self.over = np.maximum(self.over, start + spans.arrived)
-        acknowledged = start + spans.told if self.asks and not spans.empty else self.over
+        start = self.next_start(empty=spans.empty)
+        self._free = start + spans.departed
+        self.end_times = np.maximum(self.end_times, start + spans.arrived)
+        acknowledged = start + spans.acknowledged if self.asks and not spans.empty else self.end_times
         self._acknowledgments.append(
             np.maximum(acknowledged, self._acknowledgments[-1]) if self._acknowledgments else acknowledged
         )
-        self._arrivals.append(self.over)
+        self._arrivals.append(self.end_times)
 
-    def run(self, parts: Sequence[Spans], repeat: int) -> None:
+    def repeat_round(self, parts: Sequence[SegmentTimes], repeat: int) -> None:
         """Advance by ``repeat`` repetitions of one round, given as its segments."""
         self._update_spread(parts)
         if self.in_flight == 1:  # rounds are barriers, so all repetitions take the same time
@@ -71,37 +71,41 @@ class Course:
             return
         for _ in range(repeat):
             for spans in parts:
-                self.add(spans)
+                self.add_segment(spans)
 
-    def run_through(self, parts: Sequence[Spans]) -> None:
+    def add_rounds(self, parts: Sequence[SegmentTimes]) -> None:
         """Advance by several rounds, given as segments whose times have shape [rounds, groups]."""
         self._update_spread(parts)
         if self.in_flight == 1:
             self._advance(parts[0].arrived.sum(axis=0))
             return
-        for step in range(len(parts[0].left)):
+        for step in range(len(parts[0].departed)):
             for spans in parts:
-                self.add(Spans(spans.left[step], spans.arrived[step], spans.told[step], spans.empty))
+                self.add_segment(
+                    SegmentTimes(spans.departed[step], spans.arrived[step], spans.acknowledged[step], spans.empty)
+                )
 
     def _advance(self, seconds: Floats) -> None:
-        self.over = self.over + seconds
-        self._free = self.over
-        self._arrivals.append(self.over)
-        self._acknowledgments.append(self.over)
+        self.end_times = self.end_times + seconds
+        self._free = self.end_times
+        self._arrivals.append(self.end_times)
+        self._acknowledgments.append(self.end_times)
 
-    def _update_spread(self, parts: Sequence[Spans]) -> None:
+    def _update_spread(self, parts: Sequence[SegmentTimes]) -> None:
         for times in (times for spans in parts for times in spans[:3]):
             most, least = times.max(axis=-1, initial=0.0), times.min(axis=-1, initial=np.inf)
             spread = np.divide(most - least, most, out=np.zeros_like(most), where=most > 0)
-            self.apart_by = max(self.apart_by, float(spread.max(initial=0.0)))
+            self.max_spread = max(self.max_spread, float(spread.max(initial=0.0)))
 
     @property
-    def together(self) -> bool:
+    def in_sync(self) -> bool:
         """Whether the groups have had the same times in every segment, up to rounding."""
-        return self.apart_by <= TOGETHER
+        return self.max_spread <= TIME_RTOL
 
 
-def run_phases(phases: Sequence[Phase], book: LaneBook, groups: Index, course: Course) -> Iterator[Laid]:
+def run_phases(
+    phases: Sequence[Phase], book: RouteCache, groups: Index, course: CollectiveProgress
+) -> Iterator[AnyRouteSet]:
     """Advance ``course`` through an algorithm's phases, for groups that start together on idle, constant links.
 
     Args:
@@ -115,25 +119,27 @@ def run_phases(phases: Sequence[Phase], book: LaneBook, groups: Index, course: C
             continue
         if phase.turn is not None and not phase.alike:
             source, target, size = phase.moves(0).messages()
-            lanes = book.lanes(groups, source, target)
+            lanes = book.get_routes(groups, source, target)
             turns = [phase.turn._replace(sizes=part) for part in _split_sizes(phase.turn.sizes, course.in_flight)]
-            course.run_through([lanes.turned(turn, phase.steps) for turn in turns])
+            course.add_rounds([lanes.time_rotation(turn, phase.steps) for turn in turns])
             yield lanes
             continue
         for step in range(1 if phase.alike else phase.steps):
             source, target, size = phase.moves(step).messages()
-            lanes = book.lanes(groups, source, target)
-            parts = [lanes.spans(part) for part in _split_sizes(size, course.in_flight)]
-            course.run(parts, phase.steps if phase.alike else 1)
+            lanes = book.get_routes(groups, source, target)
+            parts = [lanes.time_segment(part) for part in _split_sizes(size, course.in_flight)]
+            course.repeat_round(parts, phase.steps if phase.alike else 1)
             yield lanes
 
 
-def _split_sizes(size: Column, in_flight: int) -> list[Column]:
-    """Split message sizes into segments, like :func:`simdist.timing.collectives.segments.cut`."""
+def _split_sizes(size: IntArray, in_flight: int) -> list[IntArray]:
+    """Split message sizes into segments, like :func:`simdist.timing.collectives.segments.split_round`."""
     return [size // in_flight + (part < size % in_flight) for part in range(in_flight)]
 
 
-def drained(network: Network, groups: Sequence[Sequence[int]], transfers: Round, clock: float = 0.0) -> Spans:
+def simulate_round(
+    network: Network, groups: Sequence[Sequence[int]], transfers: Round, clock: float = 0.0
+) -> SegmentTimes:
     """Simulate one round for groups that start together on idle links, and return its completion times."""
     flows = [(group[source], group[target], size) for group in groups for source, target, size in transfers]
     routes = [network.route(source, target) for source, target, _ in flows]
@@ -141,11 +147,13 @@ def drained(network: Network, groups: Sequence[Sequence[int]], transfers: Round,
     left = arrived - np.array([route.latency for route in routes])
     acknowledged = arrived + np.array([route.word for route in routes])
     last = np.stack((left, arrived, acknowledged)).reshape(3, len(groups), -1).max(axis=2, initial=0.0)
-    return Spans(last[0], last[1], last[2], empty=not any(size for *_, size in flows))
+    return SegmentTimes(last[0], last[1], last[2], empty=not any(size for *_, size in flows))
 
 
-def seconds_alone(network: Network, group: Sequence[int], rounds: Rounds, course: Course) -> float:
+def simulate_uncontended(network: Network, group: Sequence[int], rounds: Rounds, course: CollectiveProgress) -> float:
     """Return one group's duration for ``rounds`` on an otherwise idle network; ``course`` must be unused."""
     for transfers, repeat in rounds:
-        course.run([drained(network, [group], part) for part in cut(transfers, course.in_flight)], repeat)
-    return float(course.over[0])
+        course.repeat_round(
+            [simulate_round(network, [group], part) for part in split_round(transfers, course.in_flight)], repeat
+        )
+    return float(course.end_times[0])

@@ -19,39 +19,39 @@ from pathlib import Path
 from typing import Any
 
 from simdist.errors import InputError, suggest
-from simdist.files.key_matching import drop_remarks, respell_keys
+from simdist.files.key_matching import canonicalize_keys, drop_remarks
 from simdist.files.text_reader import read_text
-from simdist.files.yaml_io import parse
-from simdist.timing.compute.codec_times import FREE, CodecTimes, Points
+from simdist.files.yaml_io import parse_yaml
+from simdist.timing.compute.codec_times import FREE_CODEC_TIMES, CodecTimes, Measurements
 from simdist.units import parse_time
 
-PRICED = "priced"
+CODEC_ESTIMATED = "priced"
 #: Also shown in tables, next to results that assume free compression.
-FREE_OF_CHARGE = "free"
-WORDS = (PRICED, FREE_OF_CHARGE)
+CODEC_FREE = "free"
+CODEC_KEYWORDS = (CODEC_ESTIMATED, CODEC_FREE)
 #: Similarity to a built-in codec name above which an unknown name is treated as a typo.
 _TYPO_CUTOFF = 0.8
 _DIRECTIONS = ("encode", "decode")
 _EXPECTED = "expected codecs with encode and decode, such as topk: {encode: {1e6: 0.3ms, 1e8: 8ms}}"
 
 
-def codec_times(chosen: str) -> CodecTimes | None:
+def load_codec_times(chosen: str) -> CodecTimes | None:
     """Return the codec times selected by ``compute.codec``, or None to estimate them from the device.
 
     Raises:
         InputError: if the file is unreadable or malformed; the message names the file and key.
     """
-    if chosen in WORDS:
-        return FREE if chosen == FREE_OF_CHARGE else None
-    data = parse(read_text(Path(chosen), "compute.codec", "YAML or JSON file, or the word priced or free"), chosen)
+    if chosen in CODEC_KEYWORDS:
+        return FREE_CODEC_TIMES if chosen == CODEC_FREE else None
+    data = parse_yaml(read_text(Path(chosen), "compute.codec", "YAML or JSON file, or the word priced or free"), chosen)
     if not isinstance(data, Mapping) or not drop_remarks(data):
         raise InputError(f"{chosen}: got {data!r}; {_EXPECTED}")
-    measured: dict[tuple[str, str], Points] = {}
+    measured: dict[tuple[str, str], Measurements] = {}
     for codec, directions in drop_remarks(data).items():
         name = _normalize_name(str(codec), chosen)
         if not isinstance(directions, Mapping) or not directions:
             raise InputError(f"{chosen}, {codec}: got {directions!r}; {_EXPECTED}")
-        for direction, times in respell_keys(drop_remarks(directions), _DIRECTIONS).items():
+        for direction, times in canonicalize_keys(drop_remarks(directions), _DIRECTIONS).items():
             if direction not in _DIRECTIONS:
                 raise InputError(
                     f"{chosen}, {codec}: got an unknown key {direction!r}; {_EXPECTED}."
@@ -86,7 +86,7 @@ def _normalize_name(codec: str, chosen: str) -> str:
     return f"{label}()" if "(" in codec and "(" not in label else label
 
 
-def _parse_points(times: Any, where: str) -> Points:
+def _parse_points(times: Any, where: str) -> Measurements:
     if not isinstance(times, Mapping) or not times:
         raise InputError(
             f"{where}: got {times!r}; expected element counts with durations, such as {{1e6: 0.3ms, 1e8: 8ms}}"

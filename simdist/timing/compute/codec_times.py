@@ -10,7 +10,7 @@ from typing import TypeAlias
 from simdist.communication.descriptors import ComputeOp
 
 #: Sorted (total elements, seconds) measurements.
-Points: TypeAlias = "tuple[tuple[float, float], ...]"
+Measurements: TypeAlias = "tuple[tuple[float, float], ...]"
 
 
 @dataclass(frozen=True)
@@ -24,7 +24,7 @@ class CodecTimes:
             the device.
     """
 
-    measured: Mapping[tuple[str, str], Points]
+    measured: Mapping[tuple[str, str], Measurements]
     free: bool = False
 
     def seconds(self, op: ComputeOp) -> float | None:
@@ -35,21 +35,21 @@ class CodecTimes:
         for name in (exact, op.what.partition("(")[0]):
             points = self.measured.get((name, op.purpose))
             if points is not None:
-                return between(points, op.numbers)
+                return interpolate_seconds(points, op.numbers)
         return 0.0 if self.free else None
 
 
 #: Codec times under which all compression takes no time.
-FREE = CodecTimes({}, free=True)
+FREE_CODEC_TIMES = CodecTimes({}, free=True)
 
 
-def between(points: Points, numbers: float) -> float:
+def interpolate_seconds(points: Measurements, numbers: float) -> float:
     """Return the seconds for ``numbers`` elements, interpolated linearly between measurements.
 
     Below the smallest measurement the time is constant, as kernel launches dominate. Above the largest it grows
     proportionally.
 
-    >>> [between(((10, 1.0), (20, 3.0)), numbers) for numbers in (5, 15, 40)]
+    >>> [interpolate_seconds(((10, 1.0), (20, 3.0)), numbers) for numbers in (5, 15, 40)]
     [1.0, 2.0, 6.0]
     """
     index = bisect_left(points, (numbers, 0.0))

@@ -14,10 +14,10 @@ from dataclasses import replace
 
 from simdist.communication.descriptors import ComputeOp
 from simdist.network.network import Network
-from simdist.timing.collectives.selection import Planner
+from simdist.timing.collectives.selection import AlgorithmSelector
 from simdist.timing.compute.model import ComputeModel
-from simdist.timing.graph.sections import sections
-from simdist.timing.graph.tasks import StepGraph, Task, own_stream
+from simdist.timing.graph.sections import split_at_barriers
+from simdist.timing.graph.tasks import GraphTask, StepGraph, private_stream
 
 #: Each rank moves factor * payload * (ranks - 1) / ranks bytes, where the factor defaults to 1: the "bus bandwidth" of
 #: nccl-tests (NVIDIA/nccl-tests, doc/PERFORMANCE.md).
@@ -26,7 +26,7 @@ _BUS_FACTORS: Mapping[str, int] = {"all_reduce": 2}
 _PROBE_BYTES = 2**34
 
 
-class Contention:
+class ContentionModel:
     """Estimator of the compute time that workers lose to the kernels of collectives.
 
     Args:
@@ -35,13 +35,13 @@ class Contention:
         compute: provides the lost fraction and the link rate at which that fraction applies.
     """
 
-    def __init__(self, network: Network, planner: Planner, compute: ComputeModel) -> None:
+    def __init__(self, network: Network, planner: AlgorithmSelector, compute: ComputeModel) -> None:
         self._varies = network.varies
         self._planner = planner
         self._compute = compute
         self._durations: dict[tuple[str, str, int, int], float] = {}
 
-    def kernel_seconds(self, task: Task) -> float:
+    def kernel_seconds(self, task: GraphTask) -> float:
         """Return the seconds of compute time that a collective task takes from each of its workers."""
         op = task.collective
         assert op is not None
@@ -64,15 +64,15 @@ class Contention:
         """Return a collective's shortest duration on an idle network, trying one group per algorithm."""
         key = (axis, op, payload_bytes, root)
         if key not in self._durations:
-            groups, plans = self._planner.groups.by_axis[axis], self._planner.plans(*key)
+            groups, plans = self._planner.groups.by_axis[axis], self._planner.select_plans(*key)
             first = dict(zip(reversed(plans), reversed(groups), strict=True))
             self._durations[key] = min(
-                self._planner.seconds_alone(group, op, payload_bytes, root, plan) for plan, group in first.items()
+                self._planner.uncontended_seconds(group, op, payload_bytes, root, plan) for plan, group in first.items()
             )
         return self._durations[key]
 
 
-def with_kernels(graph: StepGraph, seconds: Callable[[Task], float]) -> tuple[StepGraph, dict[int, float]]:
+def add_kernel_tasks(graph: StepGraph, seconds: Callable[[GraphTask], float]) -> tuple[StepGraph, dict[int, float]]:
     """Add a kernel task for each collective that overlaps with a forward or backward pass.
 
     A kernel task becomes ready together with its collective. Tasks that wait for all outstanding work also wait for
@@ -84,22 +84,22 @@ def with_kernels(graph: StepGraph, seconds: Callable[[Task], float]) -> tuple[St
     Returns:
         The new graph, and the duration of each kernel task by task index.
     """
-    tasks: list[Task] = []
+    tasks: list[GraphTask] = []
     kernel_seconds: dict[int, float] = {}
     new_indices: list[int] = []  # new index of each original task
     previous_kernels: tuple[int, ...] = ()
-    for part, _ in sections(graph):
+    for part, _ in split_at_barriers(graph):
         section_kernels: list[int] = []
-        for task, earlier in zip(graph.tasks[part], graph.earlier[part], strict=True):
+        for task, earlier in zip(graph.tasks[part], graph.dependencies[part], strict=True):
             barrier = previous_kernels if all(number < part.start for number in earlier) else ()
             new_indices.append(len(tasks))
             tasks.append(replace(task, after=(*(new_indices[number] for number in task.after), *barrier)))
-            duration = seconds(task) if task.beside else 0.0
+            duration = seconds(task) if task.overlaps_passes else 0.0
             if duration:
                 work = ComputeOp(0.0, purpose="communication", what=f"kernels of {task.row}")
                 after = (*(new_indices[number] for number in sorted(earlier)), *barrier)
                 section_kernels.append(len(tasks))
                 kernel_seconds[len(tasks)] = duration
-                tasks.append(Task((work,), (), own_stream("kernels", len(tasks)), after))
+                tasks.append(GraphTask((work,), (), private_stream("kernels", len(tasks)), after))
         previous_kernels = tuple(section_kernels)
     return StepGraph(graph.step, tuple(tasks)), kernel_seconds

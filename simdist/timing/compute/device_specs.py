@@ -9,11 +9,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from simdist.compute_types import NumberFormat
+from simdist.compute_types import MatmulDtype
 from simdist.registry import Registry
 
 #: Fallback dtype for matmuls if a device has no hardware support for a dtype.
-_FALLBACK_DTYPES: Mapping[NumberFormat, NumberFormat] = {
+_FALLBACK_DTYPES: Mapping[MatmulDtype, MatmulDtype] = {
     "float8": "bfloat16",
     "bfloat16": "float32",
     "float16": "float32",
@@ -23,7 +23,7 @@ _FALLBACK_DTYPES: Mapping[NumberFormat, NumberFormat] = {
 
 
 @dataclass(frozen=True)
-class Known:
+class SourcedValue:
     """A value that is not in any data sheet, together with its source."""
 
     value: float
@@ -31,7 +31,7 @@ class Known:
 
 
 @dataclass(frozen=True)
-class Device:
+class DeviceSpec:
     """Performance characteristics of a compute device.
 
     ``memory_bytes`` is the data sheet's figure in decimal gigabytes. Real boards have a few percent more ("80 GB" is 80
@@ -42,25 +42,26 @@ class Device:
         memory_bytes_per_second: peak memory bandwidth, or None if memory is never the bottleneck.
         memory_bytes: memory size, or None if it depends on the host machine.
         source: source of the three values above.
-        products: fraction of the peak that large matmuls reach, such as those of Newton-Schulz.
-        factorisation: float32 FLOP/s of QR, Cholesky and similar factorizations when per-column overhead is negligible.
+        matmul_efficiency: fraction of the peak that large matmuls reach, such as those of Newton-Schulz.
+        factorization_rate: float32 FLOP/s of QR, Cholesky and similar factorizations when per-column overhead is
+            negligible.
         launch: minimum seconds per kernel in a sequence of small kernels.
         contention: fraction of a collective's duration that concurrent passes lose if the collective runs at the rate
             ``links``.
         links: bytes per second per direction that collectives move through one device of a server, or None if unknown.
     """
 
-    peaks: Mapping[NumberFormat, float]
+    peaks: Mapping[MatmulDtype, float]
     memory_bytes_per_second: float | None
     memory_bytes: float | None
     source: str
-    products: Known
-    factorisation: Known
-    launch: Known
-    contention: Known
+    matmul_efficiency: SourcedValue
+    factorization_rate: SourcedValue
+    launch: SourcedValue
+    contention: SourcedValue
     links: float | None
 
-    def runs(self, format: NumberFormat) -> NumberFormat:
+    def matmul_dtype(self, format: MatmulDtype) -> MatmulDtype:
         """Return the dtype in which matmuls of dtype ``format`` run; ``""`` selects the fastest with 16+ bits."""
         if not format:
             return max((dtype for dtype in self.peaks if dtype != "float8"), key=lambda dtype: self.peaks[dtype])
@@ -68,20 +69,21 @@ class Device:
             format = _FALLBACK_DTYPES[format]
         return format
 
-    def peak(self, format: NumberFormat = "") -> float:
+    def peak(self, format: MatmulDtype = "") -> float:
         """Return the peak matmul FLOP/s for operands of dtype ``format``."""
-        return self.peaks[self.runs(format)]
+        return self.peaks[self.matmul_dtype(format)]
 
     @property
     def summary(self) -> str:
         size = "" if self.memory_bytes is None else f", {self.memory_bytes / 1e9:g} GB"
         rate = "" if self.memory_bytes_per_second is None else f", {self.memory_bytes_per_second / 1e12:g} TB/s"
-        best = self.runs("")
+        best = self.matmul_dtype("")
         others = ", ".join(f"{name} {peak / 1e12:g}" for name, peak in self.peaks.items() if name != best)
         link_rate = "" if self.links is None else f" at {self.links / 1e9:g} GB/s"
         return (
             f"{self.peaks[best] / 1e12:g} TFLOP/s in {best}{f' ({others})' if others else ''}{rate}{size}; "
-            f"large matmuls reach {self.products.value:.0%}, factorizations {self.factorisation.value / 1e12:g} "
+            f"large matmuls reach {self.matmul_efficiency.value:.0%}, factorizations "
+            f"{self.factorization_rate.value / 1e12:g} "
             f"TFLOP/s, a kernel launch takes {self.launch.value * 1e6:g} us; passes lose {self.contention.value:.0%} "
             f"of the duration of overlapping collectives{link_rate}. {self.source}"
         )
@@ -89,36 +91,38 @@ class Device:
 
 CUSTOM = "custom"
 
-devices: Registry[Device] = Registry("device")
+devices: Registry[DeviceSpec] = Registry("device")
 
 # -- large matmuls ----------------------------------------------------------------------------------------------------
 
-_NEWTON_SCHULZ = Known(0.676, "five Newton-Schulz steps on 8 H100: marin-community/marin#6493")
+_NEWTON_SCHULZ = SourcedValue(0.676, "five Newton-Schulz steps on 8 H100: marin-community/marin#6493")
 #: Each GPU's efficiency on its best shapes (Maximum Achievable Matmul FLOPS: stas00/ml-engineering,
 #: compute/accelerator/README.md), scaled by the H100's ratio of Newton-Schulz to best-shape efficiency, 0.676 / 0.803.
 _BEST_SHAPES = "guess: best-shape efficiency ({:.1%}, stas00/ml-engineering), scaled by the Newton-Schulz ratio on H100"
 
 
-def _estimate_matmul_efficiency(best: float) -> Known:
-    return Known(round(best * 0.676 / 0.803, 2), _BEST_SHAPES.format(best))
+def _estimate_matmul_efficiency(best: float) -> SourcedValue:
+    return SourcedValue(round(best * 0.676 / 0.803, 2), _BEST_SHAPES.format(best))
 
 
-_LIKE_H100 = Known(0.68, "guess: as on H100")
+_LIKE_H100 = SourcedValue(0.68, "guess: as on H100")
 
 # -- factorizations ---------------------------------------------------------------------------------------------------
 
 #: 64 factorizations of 2048 x 2048 are 183 GFLOP. The source does not name the GPU; an H100 is assumed.
-_CHOLESKY = Known(8.2e12, "64 Cholesky factors of 2048 x 2048 in 22.2 ms: pytorch/pytorch#173515")
+_CHOLESKY = SourcedValue(8.2e12, "64 Cholesky factors of 2048 x 2048 in 22.2 ms: pytorch/pytorch#173515")
 
 
-def _estimate_factorization_rate(float32: float) -> Known:
+def _estimate_factorization_rate(float32: float) -> SourcedValue:
     """Estimate a cuSOLVER GPU's factorization rate from its float32 peak, using the H100's ratio of 8.2 / 67."""
-    return Known(float(f"{float32 * 8.2 / 67:.2g}"), "guess: the same fraction of the float32 peak as on H100")
+    return SourcedValue(float(f"{float32 * 8.2 / 67:.2g}"), "guess: the same fraction of the float32 peak as on H100")
 
 
 # -- launches ---------------------------------------------------------------------------------------------------------
 
-_LAUNCH = Known(4e-6, "guess: time per column of cuSOLVER's QR on H100 (16 x 16 in 60 us: pytorch/pytorch#173788)")
+_LAUNCH = SourcedValue(
+    4e-6, "guess: time per column of cuSOLVER's QR on H100 (16 x 16 in 60 us: pytorch/pytorch#173788)"
+)
 
 # -- contention between collectives and passes ------------------------------------------------------------------------
 
@@ -127,15 +131,15 @@ _B200_LINKS, _HOPPER_LINKS, _A100_LINKS, _V100_LINKS, _PCIE = 18 * 40.1e9, 18 * 
 
 #: With overlap, GPT and Llama steps on 4 A100, H100, MI250 or MI210 GPUs took 1.189 times as long as their passes
 #: alone, and 1.102 times longer again without overlap. So 0.19 of the 0.31 spent on communication was not hidden.
-_NVLINK = Known(0.6, "guess: average loss of full training steps on 4 GPUs (arXiv 2507.03114)")
+_NVLINK = SourcedValue(0.6, "guess: average loss of full training steps on 4 GPUs (arXiv 2507.03114)")
 
 #: NCCL uses 2 of about 130 multiprocessors (NVIDIA/nccl#689) and memory bandwidth of three times the PCIe rate
 #: (NVIDIA/nccl#1428).
-_NO_NVLINK = Known(0.1, "guess: fraction of multiprocessors and memory bandwidth that NCCL uses at PCIe rates")
+_NO_NVLINK = SourcedValue(0.1, "guess: fraction of multiprocessors and memory bandwidth that NCCL uses at PCIe rates")
 
 
 #: H100 and H200 SXM differ only in memory.
-_HOPPER: Mapping[NumberFormat, float] = {
+_HOPPER: Mapping[MatmulDtype, float] = {
     "float8": 1979e12,
     "bfloat16": 989e12,
     "float16": 989e12,
@@ -145,7 +149,7 @@ _HOPPER: Mapping[NumberFormat, float] = {
 }
 
 for _name, _device in {
-    "b200": Device(
+    "b200": DeviceSpec(
         {
             "float8": 4500e12,
             "bfloat16": 2250e12,
@@ -163,7 +167,7 @@ for _name, _device in {
         _NVLINK,
         _B200_LINKS,
     ),
-    "h200": Device(
+    "h200": DeviceSpec(
         _HOPPER,
         4.8e12,
         141e9,
@@ -174,7 +178,7 @@ for _name, _device in {
         _NVLINK,
         _HOPPER_LINKS,
     ),
-    "h100": Device(
+    "h100": DeviceSpec(
         _HOPPER,
         3.35e12,
         80e9,
@@ -185,7 +189,7 @@ for _name, _device in {
         _NVLINK,
         _HOPPER_LINKS,
     ),
-    "a100": Device(
+    "a100": DeviceSpec(
         {"bfloat16": 312e12, "float16": 312e12, "tf32": 156e12, "float32": 19.5e12, "float64": 19.5e12},
         2.039e12,
         80e9,
@@ -196,7 +200,7 @@ for _name, _device in {
         _NVLINK,
         _A100_LINKS,
     ),
-    "mi300x": Device(
+    "mi300x": DeviceSpec(
         {
             "float8": 2614.9e12,
             "bfloat16": 1307.4e12,
@@ -209,12 +213,12 @@ for _name, _device in {
         192e9,
         "AMD Instinct MI300X data sheet, HBM3",
         _estimate_matmul_efficiency(0.514),
-        Known(2.4e11, "QR of 2048 x 2048 in 94 ms: pytorch/pytorch#151066"),
+        SourcedValue(2.4e11, "QR of 2048 x 2048 in 94 ms: pytorch/pytorch#151066"),
         _LAUNCH,
-        Known(0.79, "fraction of hideable time lost when large matmuls overlap collectives: arXiv 2412.14335"),
+        SourcedValue(0.79, "fraction of hideable time lost when large matmuls overlap collectives: arXiv 2412.14335"),
         7 * 48e9,  # ROCm/rccl#1210
     ),
-    "l40s": Device(
+    "l40s": DeviceSpec(
         {
             "float8": 733e12,
             "bfloat16": 362.05e12,
@@ -232,7 +236,7 @@ for _name, _device in {
         _NO_NVLINK,
         _PCIE,
     ),
-    "a40": Device(
+    "a40": DeviceSpec(
         {"bfloat16": 149.7e12, "float16": 149.7e12, "tf32": 74.8e12, "float32": 37.4e12, "float64": 0.584e12},
         696e9,
         48e9,
@@ -243,7 +247,7 @@ for _name, _device in {
         _NO_NVLINK,
         _PCIE,
     ),
-    "rtx4090": Device(
+    "rtx4090": DeviceSpec(
         {
             "float8": 330.3e12,
             "bfloat16": 165.2e12,
@@ -261,7 +265,7 @@ for _name, _device in {
         _NO_NVLINK,
         _PCIE,
     ),
-    "v100": Device(
+    "v100": DeviceSpec(
         {"float16": 125e12, "float32": 15.7e12, "float64": 7.8e12},
         900e9,
         32e9,
@@ -272,16 +276,16 @@ for _name, _device in {
         _NVLINK,
         _V100_LINKS,
     ),
-    "cpu-core": Device(
+    "cpu-core": DeviceSpec(
         {"float32": 96e9},
         12.8e9,
         None,
         "one AVX2 core: 3 GHz x 2 FMA units x 8 lanes x 2 operations; half a channel of DDR4-3200; all dtypes run at "
         "the float32 rate",
-        Known(0.8, "guess"),
-        Known(38e9, "guess: half the matmul rate, as torch reaches on one EPYC core (docs/costs.md)"),
-        Known(0.0, "nothing to launch on a CPU"),
-        Known(0.0, "nothing was lost in measured steps of DDP over gloo (analysis/fidelity/training)"),
+        SourcedValue(0.8, "guess"),
+        SourcedValue(38e9, "guess: half the matmul rate, as torch reaches on one EPYC core (docs/costs.md)"),
+        SourcedValue(0.0, "nothing to launch on a CPU"),
+        SourcedValue(0.0, "nothing was lost in measured steps of DDP over gloo (analysis/fidelity/training)"),
         None,
     ),
 }.items():

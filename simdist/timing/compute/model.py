@@ -106,7 +106,7 @@ class ComputeModel:
                 seconds[place] = self.profile[key] * share
         return seconds
 
-    def same_passes(self, step: StepOps, known: tuple[ComputeOp, ...]) -> tuple[ComputeOp, ...]:
+    def check_same_passes(self, step: StepOps, known: tuple[ComputeOp, ...]) -> tuple[ComputeOp, ...]:
         """Return a step's forward and backward operations, or ``known`` (from earlier steps) if it has none.
 
         Raises:
@@ -125,7 +125,7 @@ class ComputeModel:
         """Return the total seconds of a wave's encode or decode operations at relative speed 1."""
         return math.fsum(self.roofline(op) for op in ops if isinstance(op, ComputeOp))
 
-    def slowness_in(self, step: int) -> tuple[float, ...]:
+    def slowness_at_step(self, step: int) -> tuple[float, ...]:
         """Return each worker's slowdown factor in a step (counted from 1), including stragglers."""
         if self.stragglers is None:
             return self.slowness

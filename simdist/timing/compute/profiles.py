@@ -21,7 +21,7 @@ from typing import Any
 from simdist.compat.deprecation import warn_deprecated
 from simdist.errors import InputError, suggest
 from simdist.files.text_reader import read_text
-from simdist.files.yaml_io import parse
+from simdist.files.yaml_io import parse_yaml
 from simdist.timing.compute.model import OPTIMIZER, PASSES, Profile, check_units
 from simdist.units import parse_time
 
@@ -39,7 +39,7 @@ class ProfileFile:
         """Raise InputError if the profile names a unit that is not in ``units``."""
         check_units(self.seconds, units, self.path)
 
-    def missing(self, units: Iterable[str], optimizer: str) -> list[str]:
+    def list_unmeasured(self, units: Iterable[str], optimizer: str) -> list[str]:
         """Describe the passes and the optimizer update of a run that the profile does not cover."""
         missing, all_units = [], list(units)
         for purpose in PASSES:
@@ -57,7 +57,7 @@ def read_profile(path: str) -> ProfileFile:
         InputError: if the file is unreadable or empty, or has an unknown key or an invalid or negative time; the
             message names the file and key.
     """
-    data = parse(read_text(Path(path), "compute.profile", "YAML or JSON file"), path)  # JSON is a subset of YAML
+    data = parse_yaml(read_text(Path(path), "compute.profile", "YAML or JSON file"), path)  # JSON is a subset of YAML
     if not isinstance(data, Mapping) or not data:
         raise InputError(f"{path}: got {data!r}; {_EXPECTED}")
     known = (*PASSES, OPTIMIZER)

@@ -14,11 +14,11 @@ from functools import partial
 import numpy as np
 
 from simdist.network.array_types import Floats
-from simdist.timing.collectives.uncontended import TOGETHER
-from simdist.timing.event.transport import Carrier
+from simdist.timing.collectives.uncontended import TIME_RTOL
+from simdist.timing.event.transport import SimulatedTransport
 
 
-class Agenda:
+class VectorizedScheduler:
     """Vectorized compute scheduler for all workers; tasks must be added in graph order."""
 
     def __init__(self, workers: int) -> None:
@@ -47,23 +47,23 @@ class Agenda:
         at, remaining, begin = ready.copy(), seconds.copy(), np.where(seconds > 0, np.nan, ready)
         for busy, free in zip(begins, ends, strict=True):
             idle = busy - at
-            begin = np.where(np.isnan(begin) & (idle > TOGETHER * busy), at, begin)
+            begin = np.where(np.isnan(begin) & (idle > TIME_RTOL * busy), at, begin)
             gap = np.minimum(np.maximum(idle, 0.0), remaining)
             remaining = remaining - gap
             # A finished task keeps its end time; a task that has not started must wait, however short it is.
-            waits = (remaining > TOGETHER * (at + gap)) | np.isnan(begin)
+            waits = (remaining > TIME_RTOL * (at + gap)) | np.isnan(begin)
             at = np.where(waits, np.maximum(at + gap, free), at + gap)
         return np.where(np.isnan(begin), at, begin), at + remaining
 
 
-class Processor:
-    """Event-driven compute scheduler for one worker, equivalent to :class:`Agenda`.
+class DeviceScheduler:
+    """Event-driven compute scheduler for one worker, equivalent to :class:`VectorizedScheduler`.
 
     Args:
         over: callback invoked with a task's index and start time when the task ends.
     """
 
-    def __init__(self, carrier: Carrier, over: Callable[[int, float], None]) -> None:
+    def __init__(self, carrier: SimulatedTransport, over: Callable[[int, float], None]) -> None:
         self._carrier = carrier
         self._on_end = over
         #: Heap of unfinished task indices; ``_left`` holds their remaining seconds.
@@ -77,13 +77,13 @@ class Processor:
         """Queue a task, which runs whenever no task with a lower index is pending."""
         now = self._carrier.now
         if not seconds:
-            self._carrier.at(now, partial(self._on_end, number, now))
+            self._carrier.call_at(now, partial(self._on_end, number, now))
             return
         self._left[number] = seconds
         if self._waiting and number < (running := self._waiting[0]):
             done = now - self._since
-            begun = done > TOGETHER * now
-            if (begun or running in self._begun) and self._left[running] - done <= TOGETHER * now:
+            begun = done > TIME_RTOL * now
+            if (begun or running in self._begun) and self._left[running] - done <= TIME_RTOL * now:
                 self._end(self._generation)  # the running task ends at this instant, up to rounding
             elif begun:
                 self._begun.setdefault(running, self._since)
@@ -95,7 +95,7 @@ class Processor:
     def _run_next(self) -> None:
         self._since = self._carrier.now
         self._generation += 1
-        self._carrier.at(self._since + self._left[self._waiting[0]], partial(self._end, self._generation))
+        self._carrier.call_at(self._since + self._left[self._waiting[0]], partial(self._end, self._generation))
 
     def _end(self, turn: int) -> None:
         if turn != self._generation:  # stale timer of a preempted task

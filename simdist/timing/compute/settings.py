@@ -11,25 +11,34 @@ from typing import Annotated
 
 from pydantic import AfterValidator, BeforeValidator, Field, SerializeAsAny, field_validator, model_validator
 
-from simdist.compute_types import FORMATS, NumberFormat
+from simdist.compute_types import MATMUL_DTYPES, MatmulDtype
 from simdist.errors import suggest
-from simdist.named_config import Kind
-from simdist.settings import AbsolutePath, Fraction, NaturalInt, PositiveFloat, Settings, Share, Taking, whole_path
-from simdist.timing.compute.codec_profiles import FREE_OF_CHARGE, PRICED, WORDS, codec_times
-from simdist.timing.compute.device_specs import CUSTOM, Device, Known, devices
+from simdist.named_config import ComponentKind
+from simdist.settings import (
+    AbsolutePath,
+    Coerced,
+    Fraction,
+    NonNegativeInt,
+    PositiveFloat,
+    PositiveFraction,
+    Settings,
+    resolve_absolute_path,
+)
+from simdist.timing.compute.codec_profiles import CODEC_ESTIMATED, CODEC_FREE, CODEC_KEYWORDS, load_codec_times
+from simdist.timing.compute.device_specs import CUSTOM, DeviceSpec, SourcedValue, devices
 from simdist.timing.compute.profiles import read_profile
 from simdist.timing.compute.stragglers import Stragglers, stragglers
 from simdist.units import Bytes, Seconds
 
-STRAGGLERS = Kind(stragglers, Stragglers, "simdist.timing.compute.stragglers")
+STRAGGLERS = ComponentKind(stragglers, Stragglers, "simdist.timing.compute.stragglers")
 
 
 #: Rate of triangular solves relative to matmuls, which their blocked form is made of; a guess for GPUs.
-SOLVES = 0.5
+SOLVE_EFFICIENCY = 0.5
 
 
 def _keyword_or_path(value: str) -> str:
-    return value if value in WORDS else whole_path(value)
+    return value if value in CODEC_KEYWORDS else resolve_absolute_path(value)
 
 
 class ComputeSettings(Settings):
@@ -71,23 +80,23 @@ class ComputeSettings(Settings):
     """
 
     device: str = "h100"
-    mfu: Share = 0.4
+    mfu: PositiveFraction = 0.4
     peak_flops: PositiveFloat | None = None
-    peaks: dict[NumberFormat, PositiveFloat] = Field(default_factory=dict)
-    mbu: Share = 0.8
+    peaks: dict[MatmulDtype, PositiveFloat] = Field(default_factory=dict)
+    mbu: PositiveFraction = 0.8
     peak_memory: PositiveFloat | None = None
     memory: Bytes | None = None
-    products: Share | None = None
+    products: PositiveFraction | None = None
     factorisation: PositiveFloat | None = None
     launch: Seconds | None = None
     contention: Fraction | None = None
     tf32: bool = False
-    speeds: dict[NaturalInt, PositiveFloat] = Field(default_factory=dict)
+    speeds: dict[NonNegativeInt, PositiveFloat] = Field(default_factory=dict)
     profile: AbsolutePath | None = None
-    codec: Annotated[str, AfterValidator(_keyword_or_path)] = PRICED
+    codec: Annotated[str, AfterValidator(_keyword_or_path)] = CODEC_ESTIMATED
     stragglers: Annotated[
-        Taking[SerializeAsAny[Stragglers] | None],
-        BeforeValidator(lambda value: None if value is None else STRAGGLERS.choose(value)),
+        Coerced[SerializeAsAny[Stragglers] | None],
+        BeforeValidator(lambda value: None if value is None else STRAGGLERS.instantiate(value)),
     ] = None
 
     @field_validator("device")
@@ -137,32 +146,32 @@ class ComputeSettings(Settings):
             read_profile(self.profile).check_units(units)
         if self.stragglers is not None:
             self.stragglers.slowness(workers)
-        codec_times(self.codec)
+        load_codec_times(self.codec)
 
     @property
     def compresses_free(self) -> bool:
         """Whether encoding, decoding and gradient compression are assumed to take no time."""
-        return self.codec == FREE_OF_CHARGE
+        return self.codec == CODEC_FREE
 
     @property
-    def sheet(self) -> Device:
+    def sheet(self) -> DeviceSpec:
         """The device specification: a preset, or one built from the custom settings."""
         if self.device != CUSTOM:
             return devices.get(self.device)
         assert self.peak_flops is not None
-        default_peaks: dict[NumberFormat, float] = {
-            dtype: self.peak_flops for dtype in FORMATS if dtype not in ("", "tf32")
+        default_peaks: dict[MatmulDtype, float] = {
+            dtype: self.peak_flops for dtype in MATMUL_DTYPES if dtype not in ("", "tf32")
         }
         default_source = "compute.mfu, by default"
-        return Device(
+        return DeviceSpec(
             {**default_peaks, **self.peaks},
             self.peak_memory,
             self.memory,
             "scenario",
-            Known(self.mfu, default_source),
-            Known(self.peak_flops * self.mfu, default_source),
-            Known(0.0, "none, by default"),
-            Known(0.0, "none, by default"),
+            SourcedValue(self.mfu, default_source),
+            SourcedValue(self.peak_flops * self.mfu, default_source),
+            SourcedValue(0.0, "none, by default"),
+            SourcedValue(0.0, "none, by default"),
             None,
         )
 
@@ -176,12 +185,12 @@ class ComputeSettings(Settings):
         """FLOP/s at relative speed 1, by kind of work and dtype (see :mod:`simdist.compute_types`)."""
         sheet, rates = self.sheet, dict[tuple[str, str], float]()
         float32_peak = sheet.peak("float32")
-        products = sheet.products.value if self.products is None else self.products
-        factorisation = sheet.factorisation.value if self.factorisation is None else self.factorisation
+        products = sheet.matmul_efficiency.value if self.products is None else self.products
+        factorisation = sheet.factorization_rate.value if self.factorisation is None else self.factorisation
         # Peak rates count a fused multiply-add as two operations, but elementwise work rarely fuses.
         elementwise = float32_peak * self.mfu if self.device == CUSTOM else float32_peak / 2
-        solves = products * (1.0 if self.device == CUSTOM else SOLVES)
-        for dtype in FORMATS:
+        solves = products * (1.0 if self.device == CUSTOM else SOLVE_EFFICIENCY)
+        for dtype in MATMUL_DTYPES:
             peak = sheet.peak("tf32" if self.tf32 and dtype == "float32" else dtype)
             rates["training", dtype] = peak * self.mfu
             rates["products", dtype] = peak * products

@@ -18,14 +18,14 @@ import numpy as np
 from pydantic import AfterValidator
 
 from simdist.errors import InputError
-from simdist.files.csv_reader import Sheet, Sign, read_sheet
-from simdist.files.key_matching import fold
+from simdist.files.csv_reader import CsvTable, DecimalSeparator, read_csv_table
+from simdist.files.key_matching import normalize_key
 from simdist.network.lognormal import lognormal
 from simdist.registry import Registry
-from simdist.settings import AbsolutePath, Fraction, NaturalFloat, NaturalInt, Settings
+from simdist.settings import AbsolutePath, Fraction, NonNegativeFloat, NonNegativeInt, Settings
 
 #: Maps a step (from 1) to each worker's slowdown factor: 1 is normal speed, 2 takes twice as long.
-Slowness: TypeAlias = "Callable[[int], tuple[float, ...]]"
+SlownessFn: TypeAlias = "Callable[[int], tuple[float, ...]]"
 
 
 class Stragglers(Settings, ABC):
@@ -38,7 +38,7 @@ class Stragglers(Settings, ABC):
     name: str
 
     @abstractmethod
-    def slowness(self, workers: int) -> Slowness:
+    def slowness(self, workers: int) -> SlownessFn:
         """Return a function that maps a step to the slowdown factors of ``workers`` workers.
 
         Raises:
@@ -66,10 +66,10 @@ class Lognormal(Stragglers):
     """
 
     name: str = "lognormal"
-    sigma: NaturalFloat
-    seed: NaturalInt = 0
+    sigma: NonNegativeFloat
+    seed: NonNegativeInt = 0
 
-    def slowness(self, workers: int) -> Slowness:
+    def slowness(self, workers: int) -> SlownessFn:
         def at(step: int) -> tuple[float, ...]:
             return tuple(lognormal(np.random.default_rng((self.seed, step)), self.sigma, workers).tolist())
 
@@ -98,10 +98,10 @@ class Occasional(Stragglers):
 
     name: str = "occasional"
     probability: Fraction
-    factor: Annotated[NaturalFloat, AfterValidator(_check_factor)]
-    seed: NaturalInt = 0
+    factor: Annotated[NonNegativeFloat, AfterValidator(_check_factor)]
+    seed: NonNegativeInt = 0
 
-    def slowness(self, workers: int) -> Slowness:
+    def slowness(self, workers: int) -> SlownessFn:
         def at(step: int) -> tuple[float, ...]:
             slow = np.random.default_rng((self.seed, step)).random(workers) < self.probability
             return tuple(np.where(slow, self.factor, 1.0).tolist())
@@ -110,7 +110,7 @@ class Occasional(Stragglers):
 
 
 @stragglers.register("trace")
-class Trace(Stragglers):
+class StragglerTrace(Stragglers):
     """Recorded slowdown factors from a CSV file with the columns step, worker and slowness (docs/data.md).
 
     Steps count from 1 and workers from 0. A worker without a row for a step runs at normal speed.
@@ -124,12 +124,12 @@ class Trace(Stragglers):
     name: str = "trace"
     path: AbsolutePath
     repeat: bool = False
-    decimal: Sign | None = None
+    decimal: DecimalSeparator | None = None
 
     def input_notes(self) -> tuple[str, ...]:
         return _read_table(Path(self.path), self.decimal).notes
 
-    def slowness(self, workers: int) -> Slowness:
+    def slowness(self, workers: int) -> SlownessFn:
         recorded: dict[int, dict[int, float]] = {}
         sheet = _read_table(Path(self.path), self.decimal)
         steps = _parse_column(sheet, 0, lambda cell: _parse_integer(cell, 1))
@@ -138,13 +138,13 @@ class Trace(Stragglers):
         for row, (step, worker, factor) in enumerate(zip(steps, indices, factors, strict=True)):
             if worker >= workers:
                 raise InputError(
-                    f"{sheet.where(row)}: got worker {worker} with {workers} workers; "
+                    f"{sheet.locate_row(row)}: got worker {worker} with {workers} workers; "
                     f"expected worker indices from 0 to {workers - 1}"
                 )
             in_step = recorded.setdefault(step, {})
             if worker in in_step:
                 raise InputError(
-                    f"{sheet.where(row)}: got worker {worker} in step {step} twice; expected one row for each"
+                    f"{sheet.locate_row(row)}: got worker {worker} in step {step} twice; expected one row for each"
                 )
             in_step[worker] = factor
         if not recorded:
@@ -163,24 +163,28 @@ _EXPECTED = f"expected the header {','.join(_COLUMNS)} and rows such as 3,0,1.5"
 _Number = TypeVar("_Number", int, float)
 
 
-def _read_table(path: Path, decimal: Sign | None) -> Sheet:
+def _read_table(path: Path, decimal: DecimalSeparator | None) -> CsvTable:
     """Read the step, worker and slowness columns of a trace file."""
-    sheet = read_sheet(path, "compute.stragglers", decimal, lambda row: set(map(fold, row)).issuperset(_COLUMNS))
-    headings = list(map(fold, sheet.headings))
+    sheet = read_csv_table(
+        path, "compute.stragglers", decimal, lambda row: set(map(normalize_key, row)).issuperset(_COLUMNS)
+    )
+    headings = list(map(normalize_key, sheet.headings))
     if any(headings.count(name) != 1 for name in _COLUMNS):
         got = ", ".join(sheet.headings) or "none (an empty file)"
-        raise InputError(f"{sheet.where(0)}: got the columns {got}; {_EXPECTED}")
+        raise InputError(f"{sheet.locate_row(0)}: got the columns {got}; {_EXPECTED}")
     return sheet.select([headings.index(name) for name in _COLUMNS], _EXPECTED)
 
 
-def _parse_column(sheet: Sheet, column: int, parse: Callable[[str], _Number]) -> list[_Number]:
-    cells = sheet.numbers(column)
+def _parse_column(sheet: CsvTable, column: int, parse: Callable[[str], _Number]) -> list[_Number]:
+    cells = sheet.normalize_column(column)
     parsed = {}
     for cell in dict.fromkeys(cells):
         try:
             parsed[cell] = parse(cell)
         except ValueError as error:
-            raise InputError(f"{sheet.where(cells.index(cell))}: {_COLUMNS[column]}: got {cell!r}; {error}") from None
+            raise InputError(
+                f"{sheet.locate_row(cells.index(cell))}: {_COLUMNS[column]}: got {cell!r}; {error}"
+            ) from None
     return [parsed[cell] for cell in cells]
 
 

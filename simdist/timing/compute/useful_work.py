@@ -24,7 +24,7 @@ def useful_seconds(program: Sequence[StepOps], model: ComputeModel, *, checkpoin
     """
     steps = {id(step): step for step in program}  # most steps are the same object
     useful = {key: _useful_step_seconds(step, model.step_seconds(step), checkpointed) for key, step in steps.items()}
-    return math.fsum(useful[id(step)] * _mean(model.slowness_in(number)) for number, step in enumerate(program, 1))
+    return math.fsum(useful[id(step)] * _mean(model.slowness_at_step(number)) for number, step in enumerate(program, 1))
 
 
 def _mean(values: Sequence[float]) -> float:

@@ -23,23 +23,40 @@ from dataclasses import dataclass, field, replace
 from functools import lru_cache, partial
 
 from simdist.communication.algorithms.base import Collectives, Plan
-from simdist.communication.descriptors import CollectiveOp, ComputeOp, ReceiveOp, SendOp, StepOps, WaveOps, phases_of
+from simdist.communication.descriptors import (
+    CollectiveOp,
+    ComputeOp,
+    ReceiveOp,
+    SendOp,
+    StepOps,
+    WaveOps,
+    split_wave_stages,
+)
 from simdist.errors import DeadlockError, ProgramError
 from simdist.network.network import Network
 from simdist.timing.collectives import tcp_slow_start
-from simdist.timing.collectives.segments import Segments
-from simdist.timing.collectives.selection import Planner
-from simdist.timing.compute.contention import Contention
+from simdist.timing.collectives.segments import SegmentPipeline
+from simdist.timing.collectives.selection import AlgorithmSelector
+from simdist.timing.compute.contention import ContentionModel
 from simdist.timing.compute.model import ComputeModel
-from simdist.timing.event.executor import Executor
-from simdist.timing.event.mailbox import Post
-from simdist.timing.event.transport import Carrier
-from simdist.timing.event.types import Answer, Event, Place, Usage, Woken, op_detail, op_name, worker_list
+from simdist.timing.event.executor import GraphExecutor
+from simdist.timing.event.mailbox import Mailbox
+from simdist.timing.event.transport import SimulatedTransport
+from simdist.timing.event.types import (
+    Event,
+    OpPosition,
+    OpResult,
+    Wakeup,
+    WorkerUsage,
+    format_op,
+    format_op_details,
+    format_workers,
+)
 from simdist.timing.graph import step_items
-from simdist.timing.graph.task_durations import Costed, costed
+from simdist.timing.graph.task_durations import TimedGraph, build_timed_graph
 from simdist.timing.overlap import NoOverlap, Overlap
 
-__all__ = ["Answer", "Event", "Place", "Timeline", "Woken"]
+__all__ = ["Event", "EventClock", "OpPosition", "OpResult", "Wakeup"]
 
 
 @dataclass(frozen=True)
@@ -53,11 +70,11 @@ class _PreparedWaves:
         parts: number of tasks that the collective at each position is split into.
     """
 
-    costs: Costed
-    origins: list[step_items.Place]
-    turns: dict[tuple[step_items.Place, int], int]
+    costs: TimedGraph
+    origins: list[step_items.StepPosition]
+    turns: dict[tuple[step_items.StepPosition, int], int]
     asked: Counter[str]
-    parts: Counter[step_items.Place]
+    parts: Counter[step_items.StepPosition]
 
 
 @dataclass(slots=True)
@@ -74,16 +91,16 @@ class _Submission:
     wave: int
     prepared: _PreparedWaves
     slowness: float
-    answers: dict[Place, Answer]
+    answers: dict[OpPosition, OpResult]
     talks: dict[int, list[_Collective]] = field(default_factory=dict)
-    carried: dict[step_items.Place, list[tuple[int, Event]]] = field(default_factory=dict)
+    carried: dict[step_items.StepPosition, list[tuple[int, Event]]] = field(default_factory=dict)
 
-    def place(self, at: step_items.Place) -> Place:
+    def place(self, at: step_items.StepPosition) -> OpPosition:
         """Convert a position in the graph to a position in the worker's program."""
         wave, first = self.prepared.origins[at[0]]
-        return Place(self.worker, self.wave + wave, first + at[1])
+        return OpPosition(self.worker, self.wave + wave, first + at[1])
 
-    def answer(self, place: Place, answer: Answer) -> None:
+    def answer(self, place: OpPosition, answer: OpResult) -> None:
         if place in self.answers:
             self.answers[place] = answer
 
@@ -95,10 +112,10 @@ class _Collective:
     op: CollectiveOp
     group: tuple[int, ...]
     turn: int
-    present: dict[int, tuple[int, step_items.Place]] = field(default_factory=dict)
+    present: dict[int, tuple[int, step_items.StepPosition]] = field(default_factory=dict)
 
 
-class Timeline(Executor):
+class EventClock(GraphExecutor):
     """Discrete-event simulator that times the waves of operations submitted by workers.
 
     Args:
@@ -111,7 +128,7 @@ class Timeline(Executor):
         overlap: policy for overlapping communication with computation.
 
     Attributes:
-        events: completed events that :meth:`take` has not returned yet, in order of completion.
+        events: completed events that :meth:`pop_events` has not returned yet, in order of completion.
     """
 
     def __init__(
@@ -121,23 +138,23 @@ class Timeline(Executor):
         collectives: Collectives,
         compute: ComputeModel,
         start: Sequence[float] | None = None,
-        carrier: Carrier | None = None,
+        carrier: SimulatedTransport | None = None,
         overlap: Overlap | None = None,
     ) -> None:
         count = mesh[0] * mesh[1]
         assert network.workers == count == compute.workers
-        super().__init__(count, carrier or Carrier(network))
+        super().__init__(count, carrier or SimulatedTransport(network))
         self.events: list[Event] = []
-        self._planner = Planner(network, mesh, collectives)
+        self._planner = AlgorithmSelector(network, mesh, collectives)
         self._groups = self._planner.groups
         self._compute = compute
         self._overlap = overlap or NoOverlap()
-        self._contention = Contention(network, self._planner, compute)
+        self._contention = ContentionModel(network, self._planner, compute)
         self._prepared = lru_cache(maxsize=4096)(self._prepare)
         self._passes: tuple[ComputeOp, ...] = ()
-        self._mailbox = Post(network, self._carrier, collectives.meets, self._count_in_flight)
+        self._mailbox = Mailbox(network, self._carrier, collectives.meets, self._count_in_flight)
         self._clocks = [0.0] * count if start is None else [float(time) for time in start]
-        self._usage = [Usage() for _ in range(count)]
+        self._usage = [WorkerUsage() for _ in range(count)]
         # Per worker: the number of waves, of waves that compute, and of collectives by axis.
         self._waves, self._computed = [0] * count, [0] * count
         self._issued = [Counter[str]() for _ in range(count)]
@@ -157,7 +174,7 @@ class Timeline(Executor):
         """Return the time at which the worker last woke up."""
         return self._clocks[worker]
 
-    def take(self) -> list[Event]:
+    def pop_events(self) -> list[Event]:
         """Return and clear the events completed since the last call, in order of completion."""
         taken, self.events = self.events, []
         return taken
@@ -189,7 +206,7 @@ class Timeline(Executor):
         """Submit all waves of a step at once; they return no results, and straggler models use ``step``."""
         self._submit(worker, waves, step, step, 0)
 
-    def advance(self) -> list[Woken]:
+    def advance(self) -> list[Wakeup]:
         """Advance to the next time at which a worker's submission completes, and return the woken workers in order.
 
         Returns an empty list if no worker is waiting; all in-flight messages have arrived by then.
@@ -199,7 +216,7 @@ class Timeline(Executor):
         """
         while True:
             self._process_due_events()
-            if self._mailbox.hand_out():
+            if self._mailbox.match_receives():
                 continue
             if self._complete:
                 return [self._wake(worker) for worker in sorted(self._complete)]
@@ -213,19 +230,19 @@ class Timeline(Executor):
             self._carrier.now = upcoming
 
     def release(self) -> None:
-        """Start all messages that still wait for a matching receive; see :meth:`Post.release`."""
+        """Start all messages that still wait for a matching receive; see :meth:`Mailbox.release`."""
         self._mailbox.release()
 
     # -- graphs -----------------------------------------------------------------------------------------------------
 
     def _prepare(self, waves: StepOps) -> _PreparedWaves:
         step: list[WaveOps] = []
-        origins: list[step_items.Place] = []
+        origins: list[step_items.StepPosition] = []
         for number, wave in enumerate(waves):
-            step += (phases := phases_of(wave))
+            step += (phases := split_wave_stages(wave))
             origins += [(number, phase * len(wave)) for phase in range(len(phases))]
-        self._passes = self._compute.same_passes(waves, self._passes)
-        costs = costed(tuple(step), self._overlap, self._compute, self._contention)
+        self._passes = self._compute.check_same_passes(waves, self._passes)
+        costs = build_timed_graph(tuple(step), self._overlap, self._compute, self._contention)
         tasks, turns, asked = enumerate(costs.graph.tasks), {}, Counter[str]()
         # Number the collectives in program order, regardless of overlap.
         for at, number, axis in sorted((at, n, t.collective.axis) for n, t in tasks if t.collective for at in t.places):
@@ -238,24 +255,28 @@ class Timeline(Executor):
         assert self._clocks[worker] >= self.now, (
             f"worker {worker} is {self.now - self._clocks[worker]} s behind the clock"
         )
-        prepared, slowness, wave = self._prepared(waves), self._compute.slowness_in(turn)[worker], self._waves[worker]
-        answers = dict.fromkeys(Place(worker, wave, item) for item in range(answered))
+        prepared, slowness, wave = (
+            self._prepared(waves),
+            self._compute.slowness_at_step(turn)[worker],
+            self._waves[worker],
+        )
+        answers = dict.fromkeys(OpPosition(worker, wave, item) for item in range(answered))
         self._submissions[worker] = _Submission(worker, step, wave, prepared, slowness, answers)
         self._waves[worker] += len(waves)
-        graph, seconds = prepared.costs.graph, prepared.costs.on_workers([slowness])[:, 0].tolist()
+        graph, seconds = prepared.costs.graph, prepared.costs.scale_durations([slowness])[:, 0].tolist()
         begin = partial(self._launch, worker, graph, seconds) if graph.tasks else partial(self._complete.add, worker)
         if self._clocks[worker] > self.now:
-            self._carrier.at(self._clocks[worker], begin)
+            self._carrier.call_at(self._clocks[worker], begin)
         else:
             begin()
             self._begin_ready()
 
-    def _wake(self, worker: int) -> Woken:
+    def _wake(self, worker: int) -> Wakeup:
         self._complete.discard(worker)
         self._clocks[worker] = self.now
         waiting = self._submissions.pop(worker)
         self._issued[worker].update(waiting.prepared.asked)
-        return Woken(worker, self.now, tuple(waiting.answers.values()))
+        return Wakeup(worker, self.now, tuple(waiting.answers.values()))
 
     def _begin(self, worker: int, number: int) -> None:
         if self._running[worker].graph.tasks[number].computes:
@@ -274,7 +295,7 @@ class Timeline(Executor):
         if waiting.talks.pop(number, None) is None and task.places:
             kind, place = "compute" if task.computes else "sleep", waiting.place(task.places[0])
             self.events.append(Event(task.ops[0], kind, (place,), begun, self.now, step=waiting.step))
-        if not running.left:
+        if not running.remaining:
             self._complete.add(worker)
 
     def _count_in_flight(self, worker: int, change: int) -> None:
@@ -295,22 +316,24 @@ class Timeline(Executor):
                 assert isinstance(part, CollectiveOp)
                 joined.append(self._join(worker, number, at, part))
             if fused := [collective for collective in joined if len(collective.present) == len(collective.group)]:
-                self._start(fused, task.free)
+                self._start(fused, task.is_diagnostic)
 
     # -- collectives ------------------------------------------------------------------------------------------------
 
-    def _join(self, worker: int, number: int, at: step_items.Place, op: CollectiveOp) -> _Collective:
-        group = self._groups.of(op.axis, worker)
+    def _join(self, worker: int, number: int, at: step_items.StepPosition, op: CollectiveOp) -> _Collective:
+        group = self._groups.group_of(op.axis, worker)
         if not 0 <= op.root < len(group):
             raise ProgramError(
-                f"worker {worker} issued {op_name(op)} with root {op.root}; expected 0 to {len(group) - 1}"
+                f"worker {worker} issued {format_op(op)} with root {op.root}; expected 0 to {len(group) - 1}"
             )
         turn = self._issued[worker][op.axis] + self._submissions[worker].prepared.turns[at, number]
         collective = self._gathering.setdefault((op.axis, group[0], turn), _Collective(op, group, turn))
         if collective.op != op:
             raise ProgramError(
-                f"worker {next(iter(collective.present))} issued {op_detail(collective.op)}, but worker {worker} of "
-                f"the same group issued {op_detail(op)}; collective number {turn + 1} on the axis {op.axis} must be "
+                f"worker {next(iter(collective.present))} issued {format_op_details(collective.op)}, but worker "
+                f"{worker} of "
+                f"the same group issued {format_op_details(op)}; collective number {turn + 1} on the axis {op.axis} "
+                "must be "
                 "the same on all ranks"
             )
         collective.present[worker] = number, at
@@ -322,13 +345,15 @@ class Timeline(Executor):
         op, group = fused[0].op, fused[0].group
         index = self._groups.by_axis[op.axis].index(group)
         key = op.axis, op.op, 0 if free else sum(part.op.payload_bytes for part in fused), op.root
-        segments = Segments((), 1) if free else self._planner.segments(*key, index)
-        was_idle = self.now - self._last_used.get((op.axis, group[0], op.op), -math.inf) > tcp_slow_start.REST
-        wait = float(self._planner.windows(*key)[index]) if was_idle and not free else 0.0
+        segments = SegmentPipeline((), 1) if free else self._planner.build_pipeline(*key, index)
+        was_idle = (
+            self.now - self._last_used.get((op.axis, group[0], op.op), -math.inf) > tcp_slow_start.IDLE_RESTART_SECONDS
+        )
+        wait = float(self._planner.slow_start_delays(*key)[index]) if was_idle and not free else 0.0
         for worker in group:
             self._count_in_flight(worker, 1)
-        on_end = partial(self._on_collective_end, fused, self.now, self._planner.plans(*key)[index])
-        self._carrier.after(wait, partial(self._carrier.collective, group, segments, on_end))
+        on_end = partial(self._on_collective_end, fused, self.now, self._planner.select_plans(*key)[index])
+        self._carrier.call_after(wait, partial(self._carrier.send_collective, group, segments, on_end))
 
     def _on_collective_end(self, fused: Sequence[_Collective], start: float, plan: Plan) -> None:
         op, group = fused[0].op, fused[0].group
@@ -360,16 +385,18 @@ class Timeline(Executor):
 
     # -- messages ---------------------------------------------------------------------------------------------------
 
-    def _on_delivered(self, waiting: _Submission, number: int, op: SendOp, place: Place, start: float) -> None:
+    def _on_delivered(self, waiting: _Submission, number: int, op: SendOp, place: OpPosition, start: float) -> None:
         self.events.append(event := Event(op, "send", (place,), start, self.now, step=waiting.step))
         if op.wait:
             waiting.answer(place, event)
             self._end(place.worker, number, start)
 
-    def _on_received(self, number: int, op: ReceiveOp, place: Place, start: float, sent: SendOp, source: Place) -> None:
+    def _on_received(
+        self, number: int, op: ReceiveOp, place: OpPosition, start: float, sent: SendOp, source: OpPosition
+    ) -> None:
         running, waiting = self._running[place.worker], self._submissions[place.worker]
         if sent.decode is not None:
-            decoding = running.graph.later[number][0]  # every wave with a receive ends in a decode task
+            decoding = running.graph.dependents[number][0]  # every wave with a receive ends in a decode task
             running.seconds[decoding] += self._compute.coding_seconds((sent.decode,)) * waiting.slowness
         self.events.append(Event(op, "receive", (place,), start, self.now, source, step=waiting.step))
         waiting.answer(place, source)
@@ -388,4 +415,4 @@ class Timeline(Executor):
                     yield f"worker {worker} waits for a message from {source}{tagged}"
                 for collective in collectives:
                     absent = [member for member in collective.group if member not in collective.present]
-                    yield f"worker {worker} waits in {op_name(collective.op)} for {worker_list(absent)}"
+                    yield f"worker {worker} waits in {format_op(collective.op)} for {format_workers(absent)}"

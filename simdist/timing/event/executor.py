@@ -14,38 +14,38 @@ from dataclasses import dataclass
 from functools import partial
 
 from simdist.communication.descriptors import SleepOp
-from simdist.timing.compute.scheduler import Processor
-from simdist.timing.event.transport import Carrier
+from simdist.timing.compute.scheduler import DeviceScheduler
+from simdist.timing.event.transport import SimulatedTransport
 from simdist.timing.graph.tasks import StepGraph
 
 
 @dataclass(slots=True)
-class Running:
+class GraphState:
     """Execution state of one worker's task graph.
 
     Attributes:
         seconds: duration of each compute or sleep task.
-        waits: number of unfinished dependencies of each task.
-        left: number of unfinished tasks.
+        pending_deps: number of unfinished dependencies of each task.
+        remaining: number of unfinished tasks.
     """
 
     graph: StepGraph
     seconds: list[float]
-    waits: list[int]
-    left: int
+    pending_deps: list[int]
+    remaining: int
 
 
-class Executor(ABC):
+class GraphExecutor(ABC):
     """Base class for event-driven executors that run one task graph at a time on each worker.
 
     Args:
         carrier: provides the current time, timers and message transport.
     """
 
-    def __init__(self, workers: int, carrier: Carrier) -> None:
+    def __init__(self, workers: int, carrier: SimulatedTransport) -> None:
         self._carrier = carrier
-        self._running: dict[int, Running] = {}
-        self._processors = [Processor(carrier, partial(self._end, worker)) for worker in range(workers)]
+        self._running: dict[int, GraphState] = {}
+        self._processors = [DeviceScheduler(carrier, partial(self._end, worker)) for worker in range(workers)]
         self._ready: deque[tuple[int, int]] = deque()
 
     @abstractmethod
@@ -58,15 +58,15 @@ class Executor(ABC):
 
     def _launch(self, worker: int, graph: StepGraph, seconds: list[float]) -> None:
         """Start executing a graph on a worker at the current time."""
-        waits = list(map(len, graph.earlier))
-        self._running[worker] = Running(graph, seconds, waits, len(waits))
+        waits = list(map(len, graph.dependencies))
+        self._running[worker] = GraphState(graph, seconds, waits, len(waits))
         self._ready.extend((worker, number) for number, count in enumerate(waits) if not count)
 
     def _process_due_events(self) -> None:
         """Process all events that are due at the current time."""
         self._begin_ready()
         while self._carrier.is_due():
-            self._carrier.happen()
+            self._carrier.run_due_events()
             self._begin_ready()
 
     def _begin_ready(self) -> None:
@@ -79,15 +79,15 @@ class Executor(ABC):
         if task.computes:
             self._processors[worker].add(number, running.seconds[number])
         elif isinstance(task.ops[0], SleepOp):
-            self._carrier.at(now + running.seconds[number], partial(self._end, worker, number, now))
+            self._carrier.call_at(now + running.seconds[number], partial(self._end, worker, number, now))
         else:
             self._communicate(worker, number)
 
     def _end(self, worker: int, number: int, begun: float) -> None:
         running = self._running[worker]
-        running.left -= 1
-        for later in running.graph.later[number]:
-            running.waits[later] -= 1
-            if not running.waits[later]:
+        running.remaining -= 1
+        for later in running.graph.dependents[number]:
+            running.pending_deps[later] -= 1
+            if not running.pending_deps[later]:
                 self._ready.append((worker, later))
         self._on_task_end(worker, number, begun)

@@ -17,22 +17,22 @@ from simdist.errors import ProgramError
 from simdist.network.network import Network
 from simdist.timing.collectives import tcp_slow_start
 from simdist.timing.collectives.rendezvous import Rendezvous
-from simdist.timing.event.transport import Carrier
-from simdist.timing.event.types import Place
+from simdist.timing.event.transport import SimulatedTransport
+from simdist.timing.event.types import OpPosition
 
 #: Callback that gets the send matched by a receive, and the send's position in its program.
-Taker = Callable[[SendOp, Place], None]
+ReceiveCallback = Callable[[SendOp, OpPosition], None]
 
 
 @dataclass(slots=True, eq=False)
 class _Message:
     op: SendOp
-    place: Place
+    place: OpPosition
     delivered: Callable[[], None]
     arrived: bool = False
 
 
-class Post:
+class Mailbox:
     """Point-to-point message service that buffers delivered messages until a receive matches them.
 
     Args:
@@ -41,7 +41,7 @@ class Post:
     """
 
     def __init__(
-        self, network: Network, carrier: Carrier, meets: float | None, on_wire: Callable[[int, int], None]
+        self, network: Network, carrier: SimulatedTransport, meets: float | None, on_wire: Callable[[int, int], None]
     ) -> None:
         self._network = network
         self._carrier = carrier
@@ -52,11 +52,11 @@ class Post:
         self._channels: dict[tuple[int, int, str], deque[_Message]] = defaultdict(deque)
         #: Per receiver: unmatched messages with their delivery time and sender, and pending receives.
         self._delivered: dict[int, list[tuple[float, int, _Message]]] = defaultdict(list)
-        self._receiving: dict[int, list[tuple[ReceiveOp, Taker]]] = defaultdict(list)
+        self._receiving: dict[int, list[tuple[ReceiveOp, ReceiveCallback]]] = defaultdict(list)
         #: Receivers with a new message or a new receive since the last matching pass.
         self._to_match: set[int] = set()
 
-    def send(self, op: SendOp, place: Place, delivered: Callable[[], None]) -> None:
+    def send(self, op: SendOp, place: OpPosition, delivered: Callable[[], None]) -> None:
         """Send a message; raise ProgramError if the target worker does not exist."""
         if not 0 <= op.to < self._network.workers:
             raise ProgramError(
@@ -68,21 +68,21 @@ class Post:
         if self._rendezvous is None:
             self._depart(place.worker, op.to, op.payload_bytes, arrived)
         else:
-            self._rendezvous.offer(place.worker, op, arrived)
+            self._rendezvous.post_send(place.worker, op, arrived)
 
-    def receive(self, worker: int, op: ReceiveOp, take: Taker) -> None:
-        """Post a receive, which :meth:`hand_out` later matches with a message."""
+    def receive(self, worker: int, op: ReceiveOp, take: ReceiveCallback) -> None:
+        """Post a receive, which :meth:`match_receives` later matches with a message."""
         self._receiving[worker].append((op, take))
         self._to_match.add(worker)
         if self._rendezvous is not None:
-            self._rendezvous.ask(worker, op)
+            self._rendezvous.post_receive(worker, op)
 
     def release(self) -> None:
         """Start all messages that still wait for a matching receive, which will never be posted."""
         if self._rendezvous is not None:
             self._rendezvous.release()
 
-    def hand_out(self) -> bool:
+    def match_receives(self) -> bool:
         """Match pending receives with delivered messages, and return whether any receiver was checked.
 
         Messages delivered at the same time are matched in order of sender index.
@@ -93,7 +93,7 @@ class Post:
             delivered.sort(key=lambda entry: entry[:2])
             for op, take in self._receiving.pop(receiver):
                 match = next(
-                    (candidate for candidate in delivered if op.takes(candidate[1], candidate[2].op.tag)), None
+                    (candidate for candidate in delivered if op.matches(candidate[1], candidate[2].op.tag)), None
                 )
                 if match is None:
                     self._receiving[receiver].append((op, take))
@@ -104,9 +104,12 @@ class Post:
 
     def _depart(self, source: int, target: int, size: int, arrived: Callable[[], None]) -> None:
         self._on_wire(source, 1)
-        was_idle = self._carrier.now - self._last_arrival.get((source, target), -math.inf) > tcp_slow_start.REST
-        wait = tcp_slow_start.of_message(self._network, source, target, size) if was_idle else 0.0
-        self._carrier.after(wait, partial(self._carrier.message, source, target, size, arrived))
+        was_idle = (
+            self._carrier.now - self._last_arrival.get((source, target), -math.inf)
+            > tcp_slow_start.IDLE_RESTART_SECONDS
+        )
+        wait = tcp_slow_start.compute_message_delay(self._network, source, target, size) if was_idle else 0.0
+        self._carrier.call_after(wait, partial(self._carrier.send_message, source, target, size, arrived))
 
     def _arrive(self, message: _Message) -> None:
         """Mark a message as arrived, and deliver the arrived messages of its channel in send order."""

@@ -10,11 +10,11 @@ from typing import Protocol
 from simdist.network.array_types import Floats
 from simdist.network.flow_simulator import FlowSimulator, Route
 from simdist.network.max_min_fairness import Sharing
-from simdist.timing.collectives.segments import Segments
+from simdist.timing.collectives.segments import SegmentPipeline
 
 
-class Roads(Protocol):
-    """The part of a network's interface that :class:`Carrier` needs."""
+class NetworkView(Protocol):
+    """The part of a network's interface that :class:`SimulatedTransport` needs."""
 
     @property
     def sharing(self) -> Sharing:
@@ -24,7 +24,7 @@ class Roads(Protocol):
         """Return the route (links and latency in seconds) between two endpoints."""
 
 
-class Carrier:
+class SimulatedTransport:
     """Simulated transport that sends messages and collectives over a network and runs timer callbacks.
 
     Args:
@@ -37,7 +37,7 @@ class Carrier:
     """
 
     def __init__(
-        self, network: Roads, start: float = 0.0, watch: Callable[[float, Floats], None] | None = None
+        self, network: NetworkView, start: float = 0.0, watch: Callable[[float, Floats], None] | None = None
     ) -> None:
         self.now = 0.0
         self._network = network
@@ -46,15 +46,15 @@ class Carrier:
         self._timers: list[tuple[float, int, Callable[[], None]]] = []
         self._count = 0
 
-    def at(self, time: float, action: Callable[[], None]) -> None:
+    def call_at(self, time: float, action: Callable[[], None]) -> None:
         """Schedule ``action`` for ``time``; actions with equal times run in the order they were scheduled."""
         self._count += 1
         heapq.heappush(self._timers, (time, self._count, action))
 
-    def after(self, seconds: float, action: Callable[[], None]) -> None:
+    def call_after(self, seconds: float, action: Callable[[], None]) -> None:
         """Schedule ``action`` after a delay, or call it immediately if the delay is zero."""
         if seconds:
-            self.at(self.now + seconds, action)
+            self.call_at(self.now + seconds, action)
         else:
             action()
 
@@ -71,23 +71,23 @@ class Carrier:
         due = self.next_time()
         return due is not None and due <= self.now
 
-    def happen(self) -> None:
+    def run_due_events(self) -> None:
         """Run the due timers and then the due arrivals; their callbacks may make further events due."""
         while self._timers and self._timers[0][0] <= self.now:
             heapq.heappop(self._timers)[2]()
         for flow in self._flows.advance(self.now):
             self._arrivals.pop(flow)()
 
-    def message(self, source: int, target: int, size: int, arrived: Callable[[], None]) -> None:
+    def send_message(self, source: int, target: int, size: int, arrived: Callable[[], None]) -> None:
         """Send ``size`` bytes from one worker to another."""
         self._start(self._network.route(source, target), size, arrived)
 
-    def collective(self, group: Sequence[int], segments: Segments, over: Callable[[], None]) -> None:
+    def send_collective(self, group: Sequence[int], segments: SegmentPipeline, over: Callable[[], None]) -> None:
         """Send a group's collective segment by segment, and call ``over`` when all segments have arrived."""
         while (started := segments.start()) is not None:
             number, transfers = started
             needs_ack = segments.asks and any(size for *_, size in transfers)
-            proceed = partial(self.collective, group, segments, over)
+            proceed = partial(self.send_collective, group, segments, over)
             for source, target, size in transfers:
                 route = self._network.route(group[source], group[target])
                 if segments.tail is not None:
@@ -100,7 +100,7 @@ class Carrier:
                         self._on_departure, segments, number, route.latency, needs_ack * route.word, proceed
                     )
                     self._start(route._replace(latency=0.0), size, on_departure)
-        if segments.over:
+        if segments.is_finished:
             over()
 
     def _start(self, route: Route, size: int, arrived: Callable[[], None]) -> None:
@@ -108,39 +108,39 @@ class Carrier:
         self._arrivals[self._count] = arrived
         self._flows.start(self._count, route, size, self.now)
 
-    def _on_barrier_arrival(self, segments: Segments, number: int, proceed: Callable[[], None]) -> None:
-        segments.left()
-        segments.arrived(number)
-        segments.told(number)
+    def _on_barrier_arrival(self, segments: SegmentPipeline, number: int, proceed: Callable[[], None]) -> None:
+        segments.mark_departed()
+        segments.mark_arrived(number)
+        segments.mark_acknowledged(number)
         proceed()
 
     def _on_departure(
-        self, segments: Segments, number: int, latency: float, word: float, proceed: Callable[[], None]
+        self, segments: SegmentPipeline, number: int, latency: float, word: float, proceed: Callable[[], None]
     ) -> None:
-        segments.left()
-        self.at(self.now + latency, partial(self._on_arrival, segments, number, word, proceed))
+        segments.mark_departed()
+        self.call_at(self.now + latency, partial(self._on_arrival, segments, number, word, proceed))
         proceed()
 
-    def _on_arrival(self, segments: Segments, number: int, word: float, proceed: Callable[[], None]) -> None:
-        segments.arrived(number)
-        if word and not segments.over:
-            self.at(self.now + word, partial(self._on_acknowledgment, segments, number, proceed))
+    def _on_arrival(self, segments: SegmentPipeline, number: int, word: float, proceed: Callable[[], None]) -> None:
+        segments.mark_arrived(number)
+        if word and not segments.is_finished:
+            self.call_at(self.now + word, partial(self._on_acknowledgment, segments, number, proceed))
         else:
-            segments.told(number)
+            segments.mark_acknowledged(number)
         proceed()
 
     @staticmethod
-    def _on_acknowledgment(segments: Segments, number: int, proceed: Callable[[], None]) -> None:
-        segments.told(number)
-        if not segments.over:
+    def _on_acknowledgment(segments: SegmentPipeline, number: int, proceed: Callable[[], None]) -> None:
+        segments.mark_acknowledged(number)
+        if not segments.is_finished:
             proceed()
 
 
-class FreeCarrier(Carrier):
+class InstantTransport(SimulatedTransport):
     """Transport that delivers everything instantly, for computing values that do not depend on timing."""
 
-    def message(self, source: int, target: int, size: int, arrived: Callable[[], None]) -> None:
-        self.at(self.now, arrived)
+    def send_message(self, source: int, target: int, size: int, arrived: Callable[[], None]) -> None:
+        self.call_at(self.now, arrived)
 
-    def collective(self, group: Sequence[int], segments: Segments, over: Callable[[], None]) -> None:
-        self.at(self.now, over)
+    def send_collective(self, group: Sequence[int], segments: SegmentPipeline, over: Callable[[], None]) -> None:
+        self.call_at(self.now, over)

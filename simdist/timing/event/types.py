@@ -17,7 +17,7 @@ Op: TypeAlias = "CollectiveOp | ComputeOp | SleepOp | SendOp | ReceiveOp"
 DIAGNOSTIC = "diagnostic"
 
 
-class Place(NamedTuple):
+class OpPosition(NamedTuple):
     """Position of an operation in a worker's program: worker, wave number (from 0) and index within the wave."""
 
     worker: int
@@ -43,10 +43,10 @@ class Event:
 
     op: Op
     kind: str
-    places: tuple[Place, ...]
+    places: tuple[OpPosition, ...]
     start: float
     end: float
-    message: Place | None = None
+    message: OpPosition | None = None
     turn: int = 0
     plan: Plan | None = None
     step: int = 1
@@ -58,19 +58,19 @@ class Event:
 
 
 #: Result of an operation: the event of a collective or blocking send, or the position of a receive's matched send.
-Answer: TypeAlias = "Event | Place | None"
+OpResult: TypeAlias = "Event | OpPosition | None"
 
 
-class Woken(NamedTuple):
+class Wakeup(NamedTuple):
     """A worker whose wave completed at ``time``, with one result per operation of the wave."""
 
     worker: int
     time: float
-    answers: tuple[Answer, ...]
+    results: tuple[OpResult, ...]
 
 
 @dataclass(slots=True)
-class Usage:
+class WorkerUsage:
     """A worker's compute seconds: ``busy`` in total, and ``hidden`` while its communication was in flight."""
 
     busy: float = 0.0
@@ -88,7 +88,7 @@ class Usage:
         self._since = now
 
 
-class Groups:
+class MeshGroups:
     """The groups of workers along each axis of a replicas x shards mesh.
 
     A ``shards`` group is the workers of one replica, a ``replicas`` group is the workers that hold the same shard, and
@@ -109,23 +109,23 @@ class Groups:
             (axis, worker): group for axis, groups in self.by_axis.items() for group in groups for worker in group
         }
 
-    def of(self, axis: str, worker: int) -> tuple[int, ...]:
+    def group_of(self, axis: str, worker: int) -> tuple[int, ...]:
         """Return the workers in the same group as ``worker`` along an axis, in group rank order."""
         return self._of[axis, worker]
 
 
-def op_name(op: CollectiveOp) -> str:
+def format_op(op: CollectiveOp) -> str:
     """Format a collective's operation, tensor and axis for an error message."""
     return f"{op.op} {op.tensor!r} on {op.axis}"
 
 
-def op_detail(op: CollectiveOp) -> str:
+def format_op_details(op: CollectiveOp) -> str:
     """Format a collective with all the fields that must match across the ranks of a group."""
     root = f", root {op.root}" if op.op == "broadcast" else ""
-    return f"{op_name(op)} ({op.purpose}, {op.payload_bytes} bytes as {op.codec}{root})"
+    return f"{format_op(op)} ({op.purpose}, {op.payload_bytes} bytes as {op.codec}{root})"
 
 
-def worker_list(workers: Iterable[int]) -> str:
+def format_workers(workers: Iterable[int]) -> str:
     """Format worker indices as ``worker 1`` or ``workers 0, 1``."""
     numbers = [str(worker) for worker in workers]
     return f"worker{'s' if len(numbers) > 1 else ''} {', '.join(numbers)}"

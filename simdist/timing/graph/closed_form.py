@@ -12,11 +12,12 @@ from dataclasses import dataclass
 import numpy as np
 
 from simdist.network.array_types import Floats
-from simdist.timing.collectives.durations import TOGETHER, CollectiveTimes, GroupTimes
+from simdist.timing.collectives.durations import CollectiveTimer, GroupDurations
 from simdist.timing.collectives.route_sets import Index
-from simdist.timing.compute.scheduler import Agenda
-from simdist.timing.event.types import Groups
-from simdist.timing.graph.tasks import StepGraph, Task
+from simdist.timing.collectives.uncontended import TIME_RTOL
+from simdist.timing.compute.scheduler import VectorizedScheduler
+from simdist.timing.event.types import MeshGroups
+from simdist.timing.graph.tasks import GraphTask, StepGraph
 
 
 @dataclass(frozen=True)
@@ -34,7 +35,7 @@ class TaskTimes:
     finish: Floats
 
 
-class Evaluation:
+class ClosedFormEvaluator:
     """Closed-form evaluator for one task graph.
 
     Args:
@@ -44,7 +45,7 @@ class Evaluation:
     """
 
     def __init__(
-        self, graph: StepGraph, groups: Groups, times: CollectiveTimes, seconds: Floats, lag: Floats, clock: float
+        self, graph: StepGraph, groups: MeshGroups, times: CollectiveTimer, seconds: Floats, lag: Floats, clock: float
     ) -> None:
         self._graph = graph
         self._groups = groups
@@ -54,7 +55,7 @@ class Evaluation:
         self._clock = clock
         #: (start, end, links) of each collective: one entry per group, or one entry for all groups together.
         self._uses: list[tuple[float, float, Index]] = []
-        self._links = times.links
+        self._links = times.num_links
 
     def run(self) -> TaskTimes | None:
         """Return the task times, or None if collectives contend for a link and the graph must be replayed."""
@@ -62,7 +63,7 @@ class Evaluation:
         shape = (len(tasks), len(self._lag))
         begin, end = np.empty(shape), np.empty(shape)
         free: dict[str, Floats] = {}
-        agenda = Agenda(len(self._lag))
+        agenda = VectorizedScheduler(len(self._lag))
         finish = self._lag.copy()
         for number, task in enumerate(tasks):
             ready = free.get(task.stream, self._lag)
@@ -79,33 +80,33 @@ class Evaluation:
             np.maximum(finish, end[number], out=finish)
         return TaskTimes(begin, end, finish) if self._is_uncontended() else None
 
-    def _time_collective(self, task: Task, ready: Floats, begin: Floats, end: Floats) -> bool:
+    def _time_collective(self, task: GraphTask, ready: Floats, begin: Floats, end: Floats) -> bool:
         """Write a collective's times into ``begin`` and ``end``; return False if they have no closed form."""
         op = task.collective
         assert op is not None
         groups = self._groups.index[op.axis]
         starts = ready[groups].max(axis=1)
         begin[groups] = starts[:, None]
-        if task.free:
+        if task.is_diagnostic:
             end[groups] = starts[:, None]
             return True
-        delays = self._times.planner.waits(task)
+        delays = self._times.planner.task_delays(task)
         if delays is not None:  # TCP slow start delays the transfer
             starts = starts + delays
-        durations = self._times.times(op.axis, op.op, task.payload_bytes, op.root, starts, self._clock)
+        durations = self._times.compute_durations(op.axis, op.op, task.payload_bytes, op.root, starts, self._clock)
         if durations is None:
             return False
-        together = starts.max() - starts.min() <= TOGETHER * starts.max()
-        if not (durations.apart or together):
+        together = starts.max() - starts.min() <= TIME_RTOL * starts.max()
+        if not (durations.disjoint or together):
             return False
         end[groups] = (starts + durations.seconds)[:, None]
         self._record_link_use(durations, starts)
         return True
 
-    def _record_link_use(self, found: GroupTimes, starts: Floats) -> None:
+    def _record_link_use(self, found: GroupDurations, starts: Floats) -> None:
         ends = starts + found.seconds
         in_sync = bool((starts == starts[0]).all() and (ends == ends[0]).all())
-        if found.apart and not in_sync:
+        if found.disjoint and not in_sync:
             uses = zip(starts.tolist(), ends.tolist(), found.links, strict=True)
             self._uses += [use for use in uses if use[1] > use[0]]
         elif ends.max() > starts.min():
@@ -115,7 +116,7 @@ class Evaluation:
         """Return whether no link is used by two collectives at the same time."""
         last = np.zeros(self._links)
         for start, end, links in sorted(self._uses, key=lambda use: use[:2]):
-            if (last[links] - start > TOGETHER * start).any():
+            if (last[links] - start > TIME_RTOL * start).any():
                 return False
             last[links] = end
         return True

@@ -17,14 +17,14 @@ from simdist.errors import RunError
 from simdist.network.array_types import Floats
 from simdist.network.flow_simulator import Route
 from simdist.network.network import Network
-from simdist.timing.collectives.segments import Segments
-from simdist.timing.collectives.selection import Planner
-from simdist.timing.collectives.streaming import messages
-from simdist.timing.event.executor import Executor
-from simdist.timing.event.transport import Carrier
+from simdist.timing.collectives.segments import SegmentPipeline
+from simdist.timing.collectives.selection import AlgorithmSelector
+from simdist.timing.collectives.streaming import build_timed_rounds
+from simdist.timing.event.executor import GraphExecutor
+from simdist.timing.event.transport import SimulatedTransport
 from simdist.timing.graph.closed_form import TaskTimes
-from simdist.timing.graph.symmetry import Likeness, Pairs, Pattern
-from simdist.timing.graph.tasks import StepGraph, Task
+from simdist.timing.graph.symmetry import MessagePattern, RankPairs, StepSymmetry
+from simdist.timing.graph.tasks import GraphTask, StepGraph
 
 
 @dataclass(slots=True, eq=False)
@@ -33,16 +33,16 @@ class _GroupCollective:
 
     number: int
     group: tuple[int, ...]
-    segments: Segments
+    segments: SegmentPipeline
     present: int = 0
 
 
 #: Limit on messages x workers for a replay without symmetry reduction; each message may change the rate of one flow per
 #: worker. A replay of this size takes about a day.
-LONGEST = 10**11
+MAX_REPLAY_SIZE = 10**11
 
 
-class Replay(Executor):
+class FlowReplay(GraphExecutor):
     """Event-driven executor that runs the same task graph on all workers.
 
     Args:
@@ -60,7 +60,7 @@ class Replay(Executor):
         self,
         graph: StepGraph,
         network: Network,
-        planner: Planner,
+        planner: AlgorithmSelector,
         seconds: Floats,
         lag: Floats,
         clock: float = 0.0,
@@ -71,12 +71,14 @@ class Replay(Executor):
         self._graph = graph
         self._planner = planner
         # Time-varying links can break the symmetry, and ``watch`` needs the usage of every link.
-        self._like = alike(graph, network, planner, seconds, lag) if lump and not network.varies and not watch else None
+        self._like = (
+            find_symmetry(graph, network, planner, seconds, lag) if lump and not network.varies and not watch else None
+        )
         if self._like is not None:
-            seconds, lag = seconds[:, self._like.first], lag[self._like.first]
+            seconds, lag = seconds[:, self._like.representatives], lag[self._like.representatives]
         self._seconds = seconds
         self._lag = lag
-        super().__init__(len(lag), Carrier(self._like or network, clock, watch))
+        super().__init__(len(lag), SimulatedTransport(self._like or network, clock, watch))
         self._begins, self._ends = np.zeros(seconds.shape), np.zeros(seconds.shape)
         self._collectives: dict[tuple[int, int], _GroupCollective] = {}
 
@@ -89,11 +91,13 @@ class Replay(Executor):
         if self._like is None:
             self._check_replay_size()
         for worker, start in enumerate(self._lag.tolist()):
-            self._carrier.at(start, partial(self._launch, worker, self._graph, self._seconds[:, worker].tolist()))
+            self._carrier.call_at(start, partial(self._launch, worker, self._graph, self._seconds[:, worker].tolist()))
         while (upcoming := self._carrier.next_time()) is not None:
             self._carrier.now = upcoming
             self._process_due_events()
-        assert not any(running.left for running in self._running.values()), "tasks may only depend on earlier tasks"
+        assert not any(running.remaining for running in self._running.values()), (
+            "tasks may only depend on earlier tasks"
+        )
         finish = np.maximum(self._ends.max(axis=0, initial=0.0), self._lag)
         columns = slice(None) if self._like is None else self._like.worker_of
         return TaskTimes(self._begins[:, columns], self._ends[:, columns], finish[columns])
@@ -102,11 +106,11 @@ class Replay(Executor):
         """Raise RunError if replaying the step would take days."""
         messages, workers = 0, len(self._lag)
         for task in self._graph.tasks:
-            if task.collective is not None and not task.free:
+            if task.collective is not None and not task.is_diagnostic:
                 for index in range(len(self._planner.groups.by_axis[task.collective.axis])):
-                    _, rounds = rounds_of(task, self._planner, index)
+                    _, rounds = build_task_rounds(task, self._planner, index)
                     messages += sum(len(transfers) * repeat for transfers, repeat in rounds)
-                if messages * workers > LONGEST:
+                if messages * workers > MAX_REPLAY_SIZE:
                     raise RunError(
                         f"got a step in which the collectives of {workers} workers contend for links asymmetrically: "
                         f"simulating its {messages:.1e} or more messages individually would take days; expected "
@@ -120,7 +124,7 @@ class Replay(Executor):
         assert op is not None, "lockstep programs send no point-to-point messages"
         endpoints: Sequence[int]
         if self._like is None:
-            group = endpoints = self._planner.groups.of(op.axis, worker)
+            group = endpoints = self._planner.groups.group_of(op.axis, worker)
             index = self._planner.groups.by_axis[op.axis].index(group)
         else:
             index, group = self._like.group(op.axis, worker)
@@ -133,9 +137,9 @@ class Replay(Executor):
         collective.present += 1
         if collective.present == len(group):
             on_end = partial(self._end_collective, collective, self._carrier.now)
-            send = partial(self._carrier.collective, endpoints, collective.segments, on_end)
-            delays = self._planner.waits(task)
-            self._carrier.after(0.0 if delays is None else float(delays[index]), send)
+            send = partial(self._carrier.send_collective, endpoints, collective.segments, on_end)
+            delays = self._planner.task_delays(task)
+            self._carrier.call_after(0.0 if delays is None else float(delays[index]), send)
 
     def _on_task_end(self, worker: int, number: int, begun: float) -> None:
         self._begins[number, worker], self._ends[number, worker] = begun, self._carrier.now
@@ -144,60 +148,64 @@ class Replay(Executor):
         for worker in collective.group:
             self._end(worker, collective.number, begun)
 
-    def _segments(self, number: int, index: int) -> Segments:
+    def _segments(self, number: int, index: int) -> SegmentPipeline:
         """Return the segment schedule of collective task ``number`` for group ``index``."""
         task = self._graph.tasks[number]
         op = task.collective
         assert op is not None
-        if task.free:
-            return Segments((), 1)
+        if task.is_diagnostic:
+            return SegmentPipeline((), 1)
         if self._like is None:
-            return self._planner.segments(op.axis, op.op, task.payload_bytes, op.root, index)
-        plan, rounds = rounds_of(task, self._planner, index)
-        tail = self._planner.tails(op.axis, op.op, task.payload_bytes, op.root)[index]
-        rounds = tuple((self._like.round(op.axis, index, transfers), repeat) for transfers, repeat in rounds)
-        return Segments(rounds, plan.in_flight(op.op), tail, asks=plan.asks(op.op))
+            return self._planner.build_pipeline(op.axis, op.op, task.payload_bytes, op.root, index)
+        plan, rounds = build_task_rounds(task, self._planner, index)
+        tail = self._planner.stream_tails(op.axis, op.op, task.payload_bytes, op.root)[index]
+        rounds = tuple((self._like.reduce_round(op.axis, index, transfers), repeat) for transfers, repeat in rounds)
+        return SegmentPipeline(rounds, plan.in_flight(op.op), tail, asks=plan.asks(op.op))
 
 
-def rounds_of(task: Task, planner: Planner, index: int) -> tuple[Plan, Rounds]:
+def build_task_rounds(task: GraphTask, planner: AlgorithmSelector, index: int) -> tuple[Plan, Rounds]:
     """Return the algorithm and the rounds of messages of a collective task for group ``index``."""
     op = task.collective
     assert op is not None
-    plan = planner.plans(op.axis, op.op, task.payload_bytes, op.root)[index]
-    return plan, messages(plan, op.op, task.payload_bytes, len(planner.groups.by_axis[op.axis][index]), op.root)
+    plan = planner.select_plans(op.axis, op.op, task.payload_bytes, op.root)[index]
+    return plan, build_timed_rounds(
+        plan, op.op, task.payload_bytes, len(planner.groups.by_axis[op.axis][index]), op.root
+    )
 
 
-def alike(graph: StepGraph, network: Network, planner: Planner, seconds: Floats, lag: Floats) -> Likeness | None:
+def find_symmetry(
+    graph: StepGraph, network: Network, planner: AlgorithmSelector, seconds: Floats, lag: Floats
+) -> StepSymmetry | None:
     """Return the equivalence classes of a step's workers and messages, or None if there is no symmetry.
 
     Args:
         seconds: duration of each compute or sleep task; shape [tasks, workers].
         lag: time at which each worker starts the step; shape [workers].
     """
-    collectives: dict[tuple[str, str, int, int], Task] = {}
+    collectives: dict[tuple[str, str, int, int], GraphTask] = {}
     for task in graph.tasks:
-        if task.collective is not None and not task.free:
+        if task.collective is not None and not task.is_diagnostic:
             op = task.collective
             collectives.setdefault((op.axis, op.op, task.payload_bytes, op.root), task)
     algorithms: dict[str, list[list[tuple[Plan, Route | None]]]] = {
         axis: [[] for _ in entries] for axis, entries in planner.groups.by_axis.items()
     }
-    uniform: dict[tuple[str, Pairs], bool] = {}
-    senders: dict[tuple[str, Pairs], set[int]] = {}
+    uniform: dict[tuple[str, RankPairs], bool] = {}
+    senders: dict[tuple[str, RankPairs], set[int]] = {}
     for (axis, op_name, payload_bytes, root), task in collectives.items():
-        plans = planner.plans(axis, op_name, payload_bytes, root)
-        tails = planner.tails(axis, op_name, payload_bytes, root)
+        plans = planner.select_plans(axis, op_name, payload_bytes, root)
+        tails = planner.stream_tails(axis, op_name, payload_bytes, root)
         for entries, plan, tail in zip(algorithms[axis], plans, tails, strict=True):
             entries.append((plan, tail))
         for plan in dict.fromkeys(plans):
             groups = {index for index, chosen in enumerate(plans) if chosen == plan}
-            _, rounds = rounds_of(task, planner, min(groups))
+            _, rounds = build_task_rounds(task, planner, min(groups))
             for transfers in filter(None, (transfers for transfers, _ in rounds)):
                 key = axis, tuple(message[:2] for message in transfers)
                 uniform[key] = uniform.get(key, True) and len({size for *_, size in transfers}) <= 1
                 senders.setdefault(key, set()).update(groups)
-    patterns = [Pattern(*key, tuple(sorted(senders[key])), even) for key, even in uniform.items()]
-    symmetry = Likeness(
+    patterns = [MessagePattern(*key, tuple(sorted(senders[key])), even) for key, even in uniform.items()]
+    symmetry = StepSymmetry(
         network,
         planner.groups,
         patterns,
@@ -207,6 +215,6 @@ def alike(graph: StepGraph, network: Network, planner: Planner, seconds: Floats,
     )
     return (
         symmetry
-        if len(symmetry.first) < network.workers or len(symmetry.messages) < sum(p.size for p in patterns)
+        if len(symmetry.representatives) < network.workers or len(symmetry.messages) < sum(p.size for p in patterns)
         else None
     )

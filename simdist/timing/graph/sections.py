@@ -9,19 +9,19 @@ from itertools import accumulate, pairwise
 import numpy as np
 
 from simdist.network.array_types import Floats
-from simdist.timing.collectives.uncontended import TOGETHER
+from simdist.timing.collectives.uncontended import TIME_RTOL
 from simdist.timing.graph.closed_form import TaskTimes
 from simdist.timing.graph.tasks import StepGraph
 
 
-def sections(graph: StepGraph) -> Iterator[tuple[slice, StepGraph]]:
+def split_at_barriers(graph: StepGraph) -> Iterator[tuple[slice, StepGraph]]:
     """Yield each section of a graph as a slice of task indices and the corresponding subgraph.
 
     On each worker, every task of a section depends on all tasks of the earlier sections.
     """
     tasks = graph.tasks
     ancestors: list[int] = []  # bit mask of each task's transitive dependencies
-    for waits_for in graph.earlier:
+    for waits_for in graph.dependencies:
         mask = 0
         for earlier in waits_for:
             mask |= ancestors[earlier] | 1 << earlier
@@ -38,7 +38,7 @@ def sections(graph: StepGraph) -> Iterator[tuple[slice, StepGraph]]:
         yield slice(start, stop), StepGraph(graph.step, section_tasks)
 
 
-def one_by_one(
+def simulate_sections(
     parts: tuple[tuple[slice, StepGraph], ...],
     seconds: Floats,
     lag: Floats,
@@ -55,7 +55,7 @@ def one_by_one(
     """
     begin, end, finish = np.zeros_like(seconds), np.zeros_like(seconds), lag
     for number, (tasks, graph) in enumerate(parts):
-        if number and finish.max() - finish.min() > TOGETHER * finish.max():
+        if number and finish.max() - finish.min() > TIME_RTOL * finish.max():
             return None
         times = run(graph, seconds[tasks], finish)
         begin[tasks], end[tasks], finish = times.begin, times.end, times.finish

@@ -9,10 +9,10 @@ from simdist.communication.descriptors import CollectiveOp, ComputeOp
 from simdist.timing.event.types import Op
 
 #: Position in a recorded step: (wave index, item index).
-Place: TypeAlias = "tuple[int, int]"
+StepPosition: TypeAlias = "tuple[int, int]"
 
 
-class Item(NamedTuple):
+class StepItem(NamedTuple):
     """An operation of a recorded step, or the part of it that one task runs.
 
     Attributes:
@@ -20,11 +20,11 @@ class Item(NamedTuple):
         share: for a compute operation, the part's fraction of the recorded operation's duration.
     """
 
-    place: Place
+    place: StepPosition
     op: Op
     share: float = 1.0
 
-    def computed(self, start: float, stop: float) -> Item:
+    def slice_compute(self, start: float, stop: float) -> StepItem:
         """Return the part of a compute operation between the fractions ``start`` and ``stop``, both in [0, 1]."""
         assert isinstance(self.op, ComputeOp)
         share = stop - start
@@ -33,7 +33,7 @@ class Item(NamedTuple):
         op = replace(self.op, flops=share * self.op.flops, memory_bytes=share * self.op.memory_bytes)
         return self._replace(op=op, share=share)
 
-    def carrying(self, start: int, stop: int, count: int) -> Item:
+    def slice_payload(self, start: int, stop: int, count: int) -> StepItem:
         """Return the part of a collective that carries elements ``start`` to ``stop`` out of ``count``.
 
         Adjacent parts add up to the whole operation, both in payload bytes (exactly) and in encoding and decoding work.

@@ -18,20 +18,20 @@ import numpy.typing as npt
 
 from simdist.communication.algorithms.base import Round
 from simdist.network.array_types import Floats
-from simdist.network.flow_simulator import Route, Window
+from simdist.network.flow_simulator import Route, WindowLimit
 from simdist.network.max_min_fairness import Sharing
 from simdist.network.network import Network
 from simdist.timing.collectives.route_sets import Index
-from simdist.timing.event.types import Groups
+from simdist.timing.event.types import MeshGroups
 
-Colours: TypeAlias = "npt.NDArray[np.uint64]"
+Colors: TypeAlias = "npt.NDArray[np.uint64]"
 
 #: The (sender, receiver) group ranks of each message.
-Pairs: TypeAlias = "tuple[tuple[int, int], ...]"
+RankPairs: TypeAlias = "tuple[tuple[int, int], ...]"
 
 
 @dataclass(frozen=True)
-class Pattern:
+class MessagePattern:
     """The sender-receiver pairs that some groups of an axis use in a round.
 
     Attributes:
@@ -41,7 +41,7 @@ class Pattern:
     """
 
     axis: str
-    pairs: Pairs
+    pairs: RankPairs
     groups: tuple[int, ...]
     uniform: bool
 
@@ -51,12 +51,12 @@ class Pattern:
         return len(self.pairs) * len(self.groups)
 
 
-class Likeness:
+class StepSymmetry:
     """Equivalence classes of the workers, groups, messages and links of one step.
 
     Attributes:
         worker_of: the class of each worker; shape [workers].
-        first: a representative worker of each class; shape [classes].
+        representatives: a representative worker of each class; shape [classes].
         sharing: fair-rate model over one representative link per class.
 
     Args:
@@ -69,8 +69,8 @@ class Likeness:
     def __init__(
         self,
         network: Network,
-        groups: Groups,
-        patterns: Sequence[Pattern],
+        groups: MeshGroups,
+        patterns: Sequence[MessagePattern],
         ways: Mapping[str, Sequence[object]],
         seconds: Floats,
         lag: Floats,
@@ -101,7 +101,7 @@ class Likeness:
             if count == before:
                 break
         _, first, which = np.unique(workers, return_index=True, return_inverse=True)
-        self.first: Index = first
+        self.representatives: Index = first
         self.worker_of: Index = which.reshape(-1)
         _, link, place = np.unique(links, return_index=True, return_inverse=True)
         self.sharing = Sharing(network.capacities[link], names=[network.links[item] for item in link.tolist()])
@@ -121,13 +121,13 @@ class Likeness:
         """Return the index of the representative group of a worker class, and the worker classes in that group."""
         cached = self._group_cache.get((axis, of_class))
         if cached is None:
-            workers = self._groups.of(axis, int(self.first[of_class]))
+            workers = self._groups.group_of(axis, int(self.representatives[of_class]))
             number = int(self._representative_group[axis][self._groups.by_axis[axis].index(workers)])
             members = self.worker_of[self._groups.index[axis][number]]
             cached = self._group_cache[axis, of_class] = number, tuple(dict.fromkeys(members.tolist()))
         return cached
 
-    def round(self, axis: str, number: int, transfers: Round) -> Round:
+    def reduce_round(self, axis: str, number: int, transfers: Round) -> Round:
         """Reduce a group's round to one message per class, with the class index as both source and target."""
         if not transfers:
             return ()
@@ -149,15 +149,15 @@ class _PatternMessages:
 
     axis: str
     group: Index
-    alike: Colours
-    seconds: tuple[tuple[float, float, Window], ...]
+    alike: Colors
+    seconds: tuple[tuple[float, float, WindowLimit], ...]
     message: Index
     link: Index
-    hop: Colours
-    colours: Colours
+    hop: Colors
+    colours: Colors
 
     @classmethod
-    def of(cls, pattern: Pattern, number: int, network: Network, groups: Groups) -> _PatternMessages:
+    def of(cls, pattern: MessagePattern, number: int, network: Network, groups: MeshGroups) -> _PatternMessages:
         members = [groups.by_axis[pattern.axis][group] for group in pattern.groups]
         routes = [
             network.route(workers[source], workers[target]) for workers in members for source, target in pattern.pairs
@@ -179,7 +179,7 @@ class _PatternMessages:
             initial,
         )
 
-    def colour(self, group: Mapping[str, Colours], links: Colours) -> None:
+    def colour(self, group: Mapping[str, Colors], links: Colors) -> None:
         """Refine the message colors by the colors of their groups and links."""
         crossed = np.zeros(len(self.alike), dtype=np.uint64)
         np.add.at(crossed, self.message, _hash(links[self.link] + _hash(self.hop)))
@@ -212,18 +212,18 @@ class _PatternMessages:
         return (before + which).reshape(groups, -1)
 
 
-def _first_of_color(colors: Colours) -> Index:
+def _first_of_color(colors: Colors) -> Index:
     """Return, for each element, the index of the first element with the same color."""
     _, first, which = np.unique(colors, return_index=True, return_inverse=True)
     return first[which.reshape(-1)]
 
 
-def _assign_colors(values: Sequence[object]) -> Colours:
+def _assign_colors(values: Sequence[object]) -> Colors:
     numbers: dict[object, int] = {}
     return np.array([numbers.setdefault(value, len(numbers)) for value in values], dtype=np.uint64)
 
 
-def _hash(colors: Colours) -> Colours:
+def _hash(colors: Colors) -> Colors:
     """Hash colors to 64 bits (splitmix64: Steele, Lea & Flood 2014), so that sums distinguish multisets."""
     mixed = (colors + np.uint64(1)) * np.uint64(0x9E3779B97F4A7C15)
     mixed = (mixed ^ (mixed >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)
@@ -231,6 +231,6 @@ def _hash(colors: Colours) -> Colours:
     return mixed ^ (mixed >> np.uint64(31))
 
 
-def _refine(colors: Colours, more: Colours) -> Colours:
+def _refine(colors: Colors, more: Colors) -> Colors:
     """Refine colors by a second set of labels."""
     return _hash(_hash(colors) + more)

@@ -11,14 +11,14 @@ import numpy.typing as npt
 
 from simdist.communication.descriptors import SleepOp, StepOps
 from simdist.network.array_types import Floats
-from simdist.timing.compute.contention import Contention, with_kernels
+from simdist.timing.compute.contention import ContentionModel, add_kernel_tasks
 from simdist.timing.compute.model import ComputeModel
 from simdist.timing.graph.tasks import StepGraph
 from simdist.timing.overlap import Overlap
 
 
 @dataclass(frozen=True, eq=False)
-class Costed:
+class TimedGraph:
     """A task graph with the durations of its compute and sleep tasks.
 
     Attributes:
@@ -32,12 +32,14 @@ class Costed:
     computes: npt.NDArray[np.bool_]
     kernels: Mapping[int, float]
 
-    def on_workers(self, slowness: Sequence[float]) -> Floats:
+    def scale_durations(self, slowness: Sequence[float]) -> Floats:
         """Return the task durations scaled by each worker's slowdown factor; shape [tasks, workers]."""
         return self.seconds[:, None] * np.where(self.computes[:, None], np.array(slowness), 1.0)
 
 
-def costed(step: StepOps, overlap: Overlap, compute: ComputeModel, contention: Contention) -> Costed:
+def build_timed_graph(
+    step: StepOps, overlap: Overlap, compute: ComputeModel, contention: ContentionModel
+) -> TimedGraph:
     """Build the task graph of a sequence of waves and estimate the durations of its local tasks.
 
     Raises:
@@ -45,7 +47,7 @@ def costed(step: StepOps, overlap: Overlap, compute: ComputeModel, contention: C
     """
     graph, kernels = overlap.graph(step), dict[int, float]()
     if compute.contention:
-        graph, kernels = with_kernels(graph, contention.kernel_seconds)
+        graph, kernels = add_kernel_tasks(graph, contention.kernel_seconds)
     op_seconds = compute.step_seconds(step)
     seconds = np.zeros(len(graph.tasks))
     for number, task in enumerate(graph.tasks):
@@ -58,4 +60,4 @@ def costed(step: StepOps, overlap: Overlap, compute: ComputeModel, contention: C
             seconds[number] = first.seconds
     # The kernels of collectives take the same time on slow and fast workers.
     computes = np.array([task.computes and n not in kernels for n, task in enumerate(graph.tasks)], dtype=bool)
-    return Costed(graph, seconds, computes, kernels)
+    return TimedGraph(graph, seconds, computes, kernels)

@@ -17,7 +17,7 @@ from functools import cached_property
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, ReceiveOp, SendOp, StepOps, WaveOps
 from simdist.compat.members import LegacyGraphBuilder
 from simdist.timing.event.types import DIAGNOSTIC
-from simdist.timing.graph.step_items import Item, Place
+from simdist.timing.graph.step_items import StepItem, StepPosition
 
 COMPUTE = "compute"
 #: Separates the display name from the task index in the name of a single-task stream.
@@ -27,7 +27,7 @@ _PENDING_DECODE = ComputeOp(0.0, purpose="decode")
 
 
 @dataclass(frozen=True)
-class Task:
+class GraphTask:
     """A unit of work that a worker runs on a stream.
 
     Attributes:
@@ -40,16 +40,16 @@ class Task:
         after: indices of the same worker's tasks that must end first.
         share: for a split compute operation, this task's fraction of its duration.
         first: whether this is the step's first collective of its kind on its axis, which pays for TCP slow start.
-        beside: whether this is a collective that is meant to overlap with forward or backward passes.
+        overlaps_passes: whether this is a collective that is meant to overlap with forward or backward passes.
     """
 
     ops: WaveOps
-    places: tuple[Place, ...]
+    places: tuple[StepPosition, ...]
     stream: str
     after: tuple[int, ...]
     share: float = 1.0
     first: bool = False
-    beside: bool = False
+    overlaps_passes: bool = False
 
     @cached_property
     def collective(self) -> CollectiveOp | None:
@@ -58,7 +58,7 @@ class Task:
         return first if isinstance(first, CollectiveOp) else None
 
     @cached_property
-    def free(self) -> bool:
+    def is_diagnostic(self) -> bool:
         """Whether this is a diagnostic collective, which synchronizes workers but sends no data."""
         return self.collective is not None and self.collective.purpose == DIAGNOSTIC
 
@@ -82,10 +82,10 @@ class StepGraph:
     """The tasks of one worker's step, in topological order."""
 
     step: StepOps
-    tasks: tuple[Task, ...]
+    tasks: tuple[GraphTask, ...]
 
     @cached_property
-    def earlier(self) -> tuple[frozenset[int], ...]:
+    def dependencies(self) -> tuple[frozenset[int], ...]:
         """The direct dependencies of each task, including its predecessor on the same stream."""
         last: dict[str, int] = {}
         dependencies = []
@@ -95,10 +95,10 @@ class StepGraph:
         return tuple(dependencies)
 
     @cached_property
-    def later(self) -> tuple[tuple[int, ...], ...]:
+    def dependents(self) -> tuple[tuple[int, ...], ...]:
         """The direct dependents of each task, in graph order."""
         dependents: list[list[int]] = [[] for _ in self.tasks]
-        for number, earlier in enumerate(self.earlier):
+        for number, earlier in enumerate(self.dependencies):
             for dependency in earlier:
                 dependents[dependency].append(number)
         return tuple(map(tuple, dependents))
@@ -109,12 +109,12 @@ class GraphBuilder(LegacyGraphBuilder):
 
     def __init__(self, step: StepOps) -> None:
         self.step = step
-        self._tasks: list[Task] = []
+        self._tasks: list[GraphTask] = []
         self._kinds: set[tuple[str, str]] = set()
 
-    def items(self, wave: int) -> list[Item]:
+    def items(self, wave: int) -> list[StepItem]:
         """Return the operations of a wave as unsplit items."""
-        return [Item((wave, item), op) for item, op in enumerate(self.step[wave])]
+        return [StepItem((wave, item), op) for item, op in enumerate(self.step[wave])]
 
     def add(
         self,
@@ -128,7 +128,7 @@ class GraphBuilder(LegacyGraphBuilder):
 
     def add_items(
         self,
-        items: Sequence[Item],
+        items: Sequence[StepItem],
         after: Sequence[int],
         stream: Callable[[CollectiveOp], str],
         compute: str = COMPUTE,
@@ -148,7 +148,7 @@ class GraphBuilder(LegacyGraphBuilder):
             decodes = (_PENDING_DECODE,)
         if encodes:
             after = (self._append_task(encodes, (), compute, after),)
-        fused: dict[tuple[object, ...], list[Item]] = {}
+        fused: dict[tuple[object, ...], list[StepItem]] = {}
         for item in items:
             op = item.op
             if isinstance(op, CollectiveOp):
@@ -173,7 +173,7 @@ class GraphBuilder(LegacyGraphBuilder):
     def _append_task(
         self,
         ops: WaveOps,
-        places: tuple[Place, ...],
+        places: tuple[StepPosition, ...],
         stream: str,
         after: Sequence[int],
         share: float = 1.0,
@@ -181,12 +181,12 @@ class GraphBuilder(LegacyGraphBuilder):
     ) -> int:
         number, first_op = len(self._tasks), ops[0]
         has_own_stream = isinstance(first_op, ComputeOp) and stream != COMPUTE
-        stream_name, first = own_stream(stream, number) if has_own_stream else stream, False
+        stream_name, first = private_stream(stream, number) if has_own_stream else stream, False
         communicates = isinstance(first_op, CollectiveOp) and first_op.purpose != DIAGNOSTIC
         if isinstance(first_op, CollectiveOp) and communicates:
             first = (first_op.axis, first_op.op) not in self._kinds
             self._kinds.add((first_op.axis, first_op.op))
-        self._tasks.append(Task(ops, places, stream_name, tuple(after), share, first, beside and communicates))
+        self._tasks.append(GraphTask(ops, places, stream_name, tuple(after), share, first, beside and communicates))
         return number
 
     def graph(self) -> StepGraph:
@@ -194,16 +194,16 @@ class GraphBuilder(LegacyGraphBuilder):
         return StepGraph(self.step, tuple(self._tasks))
 
 
-def own_stream(row: str, number: int) -> str:
+def private_stream(row: str, number: int) -> str:
     """Return the name of a stream used only by task ``number`` and displayed under the name ``row``."""
     return f"{row}{_INDEX_SEPARATOR}{number}"
 
 
-def side_by_side(op: CollectiveOp) -> str:
+def parallel_stream(op: CollectiveOp) -> str:
     """Return a stream name that lets a collective run in parallel with the other collectives of its wave."""
     return f"{op.op} on {op.axis} from {op.root}{' (free)' if op.purpose == DIAGNOSTIC else ''}"
 
 
-def communicator(op: CollectiveOp) -> str:
+def communicator_stream(op: CollectiveOp) -> str:
     """Return the stream name of a mesh axis's communicator, whose collectives run sequentially, as in NCCL."""
     return f"{op.axis}{' (free)' if op.purpose == DIAGNOSTIC else ''}"

@@ -8,12 +8,12 @@ from itertools import accumulate, zip_longest
 from typing import NamedTuple, TypeAlias, TypeVar
 
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, StepOps
-from simdist.compute_types import Gradient
-from simdist.timing.graph.step_items import Item, Place
+from simdist.compute_types import GradientReadiness
+from simdist.timing.graph.step_items import StepItem, StepPosition
 from simdist.timing.overlap.passes import RecordedPass
 
 
-class Instant(NamedTuple):
+class PassPoint(NamedTuple):
     """A point in the computation: the index of a pass and its completed fraction, from 0 to 1."""
 
     number: int
@@ -21,38 +21,38 @@ class Instant(NamedTuple):
 
 
 #: A sequence of waves, each of which holds items that are in flight together.
-Waves: TypeAlias = "tuple[tuple[Item, ...], ...]"
+Waves: TypeAlias = "tuple[tuple[StepItem, ...], ...]"
 
 
 class Bucket(NamedTuple):
     """Gradients that are reduced together, once all of them are ready and all earlier buckets have been launched."""
 
-    ready: Instant
+    ready: PassPoint
     waves: Waves
 
 
 class _GradientPart(NamedTuple):
     """One gradient of ``size`` bytes within a collective that carries ``among`` elements in total."""
 
-    ready: Instant
+    ready: PassPoint
     size: int
-    item: Item
-    gradient: Gradient
+    item: StepItem
+    gradient: GradientReadiness
     among: int
 
 
 class _UnitReductions(NamedTuple):
     """The reductions of one unit that cannot be split across buckets; ``size`` is in bytes."""
 
-    ready: Instant
+    ready: PassPoint
     size: int
     waves: Waves
 
 
-Load = TypeVar("Load", _GradientPart, _UnitReductions)
+BucketEntry = TypeVar("BucketEntry", _GradientPart, _UnitReductions)
 
 
-def buckets(step: StepOps, passes: Sequence[RecordedPass], first: int, limit: int) -> list[Bucket]:
+def build_buckets(step: StepOps, passes: Sequence[RecordedPass], first: int, limit: int) -> list[Bucket]:
     """Return the DDP buckets for a sequence of passes, in reduction order.
 
     A bucket closes when it reaches its size in bytes: ``first`` for the first bucket, then ``limit``. Gradients fill
@@ -63,7 +63,7 @@ def buckets(step: StepOps, passes: Sequence[RecordedPass], first: int, limit: in
     parts, units = _collect_reductions(step, passes)
     keeps_initial = any(part.gradient.registered for part in parts)
     parts.sort(key=lambda part: (part.gradient.registered, part.ready) if keeps_initial else (0, part.ready))
-    sent: Counter[Place] = Counter()
+    sent: Counter[StepPosition] = Counter()
     result = [
         Bucket(max(part.ready for part in contents), (_slice_collectives(contents, sent),))
         for contents in _fill_buckets(parts, first, limit)
@@ -81,7 +81,7 @@ def buckets(step: StepOps, passes: Sequence[RecordedPass], first: int, limit: in
     return sorted(result, key=lambda bucket: bucket.ready)
 
 
-def rounds(step: StepOps, passes: Sequence[RecordedPass]) -> list[list[RecordedPass]]:
+def split_reduction_rounds(step: StepOps, passes: Sequence[RecordedPass]) -> list[list[RecordedPass]]:
     """Split passes before each forward pass that follows a reduction, since DDP's backward waits for reductions."""
     groups: list[list[RecordedPass]] = [[]]
     for current in passes:
@@ -92,8 +92,8 @@ def rounds(step: StepOps, passes: Sequence[RecordedPass]) -> list[list[RecordedP
     return groups
 
 
-def _fill_buckets(loads: Sequence[Load], first: int, limit: int) -> list[list[Load]]:
-    filled: list[list[Load]] = []
+def _fill_buckets(loads: Sequence[BucketEntry], first: int, limit: int) -> list[list[BucketEntry]]:
+    filled: list[list[BucketEntry]] = []
     size, capacity = 0, 0
     for load in loads:
         if size >= capacity:
@@ -104,13 +104,15 @@ def _fill_buckets(loads: Sequence[Load], first: int, limit: int) -> list[list[Lo
     return filled
 
 
-def _slice_collectives(parts: Sequence[_GradientPart], sent: Counter[Place]) -> tuple[Item, ...]:
+def _slice_collectives(parts: Sequence[_GradientPart], sent: Counter[StepPosition]) -> tuple[StepItem, ...]:
     """Return the slices of the collectives that carry ``parts``, and advance the element offsets in ``sent``."""
     before = sent.copy()
     for part in parts:
         sent[part.item.place] += part.gradient.numbers
     by_collective = {part.item.place: part for part in parts}
-    return tuple(part.item.carrying(before[place], sent[place], part.among) for place, part in by_collective.items())
+    return tuple(
+        part.item.slice_payload(before[place], sent[place], part.among) for place, part in by_collective.items()
+    )
 
 
 def _collect_reductions(
@@ -128,7 +130,7 @@ def _collect_reductions(
             backward.setdefault(name, []).append(number)
         unsplittable = []
         for wave in current.reductions:
-            items = tuple(Item((wave, place), op) for place, op in enumerate(step[wave]))
+            items = tuple(StepItem((wave, place), op) for place, op in enumerate(step[wave]))
             if all(isinstance(item.op, CollectiveOp) and item.op.gradients for item in items):
                 parts += [part for item in items for part in _split_gradients(item, backward)]
             else:
@@ -137,7 +139,7 @@ def _collect_reductions(
             size = sum(
                 item.op.payload_bytes for wave in unsplittable for item in wave if isinstance(item.op, CollectiveOp)
             )
-            units.append(_UnitReductions(Instant(number, 1.0), size, tuple(unsplittable)))
+            units.append(_UnitReductions(PassPoint(number, 1.0), size, tuple(unsplittable)))
     return parts, units
 
 
@@ -146,7 +148,7 @@ def _backward_units(step: StepOps, wave: int) -> list[str]:
     return [op.tensor for op in step[wave] if isinstance(op, ComputeOp) and op.purpose == "backward"]
 
 
-def _split_gradients(item: Item, backward: dict[str, list[int]]) -> list[_GradientPart]:
+def _split_gradients(item: StepItem, backward: dict[str, list[int]]) -> list[_GradientPart]:
     """Return the gradients of a collective; ``backward`` maps each unit to its backward passes so far."""
     op = item.op
     assert isinstance(op, CollectiveOp)
@@ -154,9 +156,9 @@ def _split_gradients(item: Item, backward: dict[str, list[int]]) -> list[_Gradie
     parts = []
     for gradient in op.gradients:
         # A gradient that no pass produces is zero, and ready from the start.
-        ready = Instant(0, 0.0)
+        ready = PassPoint(0, 0.0)
         if op.tensor in backward:
             unit_passes = backward[op.tensor]
-            ready = Instant(unit_passes[max(0, len(unit_passes) - 1 - gradient.passes_left)], gradient.done)
+            ready = PassPoint(unit_passes[max(0, len(unit_passes) - 1 - gradient.passes_left)], gradient.done)
         parts.append(_GradientPart(ready, gradient.numbers * op.number_bytes, item, gradient, total_elements))
     return parts

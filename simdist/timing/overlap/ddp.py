@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections import deque
 
-from simdist.timing.graph.tasks import GraphBuilder, communicator
-from simdist.timing.overlap.buckets import buckets, rounds
-from simdist.timing.overlap.passes import HOOKS, PassOverlap, RecordedPass
+from simdist.timing.graph.tasks import GraphBuilder, communicator_stream
+from simdist.timing.overlap.buckets import build_buckets, split_reduction_rounds
+from simdist.timing.overlap.passes import COMPRESSION_STREAM, PassOverlap, RecordedPass
 from simdist.timing.overlap.policy import overlaps
 from simdist.units import Bytes
 
@@ -39,32 +39,32 @@ class DDP(PassOverlap):
         return self.needs_timeless(timeless)
 
     def add_passes(self, builder: GraphBuilder, passes: list[RecordedPass], before: tuple[int, ...]) -> tuple[int, ...]:
-        for round_passes in rounds(builder.step, passes):
+        for round_passes in split_reduction_rounds(builder.step, passes):
             before = self._add_round(builder, round_passes, before)
         return before
 
     def _add_round(self, builder: GraphBuilder, passes: list[RecordedPass], before: tuple[int, ...]) -> tuple[int, ...]:
         ends, last = list(before), before
-        waiting = deque(buckets(builder.step, passes, self.first_bucket, self.bucket))
+        waiting = deque(build_buckets(builder.step, passes, self.first_bucket, self.bucket))
         for number, current in enumerate(passes):
             for wave in current.gathers:
-                last = builder.add([wave], last, communicator)
+                last = builder.add([wave], last, communicator_stream)
             if current.compute is None:
                 continue
             # Recomputed forward operations run first.
             *recomputed, main = builder.items(current.compute)
-            last = builder.add_items(recomputed, last, communicator) or last
+            last = builder.add_items(recomputed, last, communicator_stream) or last
             done = 0.0
             while waiting and waiting[0].ready.number == number:
                 bucket = waiting.popleft()
                 if bucket.ready.done > done:
-                    last = builder.add_items([main.computed(done, bucket.ready.done)], last, communicator)
+                    last = builder.add_items([main.slice_compute(done, bucket.ready.done)], last, communicator_stream)
                     done = bucket.ready.done
                 tail = last
                 for items in bucket.waves:
-                    tail = builder.add_items(items, tail, communicator, HOOKS)
+                    tail = builder.add_items(items, tail, communicator_stream, COMPRESSION_STREAM)
                 ends.extend(tail)
             if done < 1:
-                last = builder.add_items([main.computed(done, 1.0)], last, communicator)
+                last = builder.add_items([main.slice_compute(done, 1.0)], last, communicator_stream)
         assert not waiting, "all gradients must be ready by the end of the passes"
         return tuple(dict.fromkeys((*ends, *last)))

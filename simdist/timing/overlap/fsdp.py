@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from simdist.communication.descriptors import CollectiveOp
-from simdist.settings import NaturalInt
-from simdist.timing.graph.tasks import GraphBuilder, communicator
-from simdist.timing.overlap.passes import HOOKS, PassOverlap, RecordedPass
+from simdist.settings import NonNegativeInt
+from simdist.timing.graph.tasks import GraphBuilder, communicator_stream
+from simdist.timing.overlap.passes import COMPRESSION_STREAM, PassOverlap, RecordedPass
 from simdist.timing.overlap.policy import overlaps
 
 
@@ -30,7 +30,7 @@ class FSDP(PassOverlap):
     """
 
     policy: str = "fsdp"
-    prefetch: NaturalInt = 1
+    prefetch: NonNegativeInt = 1
 
     @property
     def gathered_ahead(self) -> int:
@@ -59,7 +59,7 @@ class FSDP(PassOverlap):
                 else:
                     last = begins[gathering[earlier]] if earlier >= 0 else before
                 for wave in passes[consumer].gathers:
-                    last = builder.add([wave], last, communicator, HOOKS)
+                    last = builder.add([wave], last, communicator_stream, COMPRESSION_STREAM)
                 gathered.append(last)
 
         for number, current in enumerate(passes):
@@ -73,7 +73,7 @@ class FSDP(PassOverlap):
                 break
             begins[number] = waits
             gather_up_to(number, self.prefetch)
-            last = builder.add([current.compute], waits, communicator)
+            last = builder.add([current.compute], waits, communicator_stream)
             computed.append(last)
             for wave in current.reductions:
                 axes = {op.axis for op in builder.step[wave] if isinstance(op, CollectiveOp)}
@@ -81,7 +81,7 @@ class FSDP(PassOverlap):
                     # A cross-replica reduction may cover all units so far. Their reduce-scatters ran in order, so
                     # waiting for the latest is enough.
                     last = tuple(dict.fromkeys((*last, *scattered[-1])))
-                last = builder.add([wave], last, communicator, HOOKS)
+                last = builder.add([wave], last, communicator_stream, COMPRESSION_STREAM)
                 if "shards" in axes:
                     scattered.append(last)
             ends.extend(last)

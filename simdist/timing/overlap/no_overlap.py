@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from simdist.communication.descriptors import StepOps
-from simdist.timing.graph.tasks import GraphBuilder, StepGraph, side_by_side
+from simdist.timing.graph.tasks import GraphBuilder, StepGraph, parallel_stream
 from simdist.timing.overlap.policy import Overlap, overlaps
 
 
@@ -24,5 +24,5 @@ class NoOverlap(Overlap):
         builder = GraphBuilder(step)
         before: tuple[int, ...] = ()
         for wave in range(len(step)):
-            before = builder.add([wave], before, side_by_side) or before
+            before = builder.add([wave], before, parallel_stream) or before
         return builder.graph()

@@ -10,11 +10,11 @@ from simdist.communication.descriptors import CollectiveOp, ComputeOp, StepOps, 
 from simdist.compat.members import LegacyPassOverlap
 from simdist.compat.signatures import accept_old_arguments, init_pass
 from simdist.timing.compute.model import PASSES
-from simdist.timing.graph.tasks import GraphBuilder, StepGraph, side_by_side
+from simdist.timing.graph.tasks import GraphBuilder, StepGraph, parallel_stream
 from simdist.timing.overlap.policy import Overlap
 
 #: Display name of encode and decode tasks, which run as early as possible and delay concurrent passes.
-HOOKS = "compression"
+COMPRESSION_STREAM = "compression"
 
 
 @accept_old_arguments(init_pass)
@@ -36,13 +36,13 @@ class RecordedPass:
 
 
 @dataclass
-class Rest:
+class BarrierWave:
     """A wave outside any pass, such as the optimizer update or diagnostics; it acts as a barrier."""
 
     wave: int
 
 
-Section: TypeAlias = "list[RecordedPass] | Rest"
+StepSection: TypeAlias = "list[RecordedPass] | BarrierWave"
 
 
 class PassOverlap(Overlap, LegacyPassOverlap):
@@ -51,9 +51,9 @@ class PassOverlap(Overlap, LegacyPassOverlap):
     def graph(self, step: StepOps) -> StepGraph:
         builder = GraphBuilder(step)
         before: tuple[int, ...] = ()
-        for section in sections(step):
-            if isinstance(section, Rest):
-                before = builder.add([section.wave], before, side_by_side) or before
+        for section in split_into_passes(step):
+            if isinstance(section, BarrierWave):
+                before = builder.add([section.wave], before, parallel_stream) or before
             else:
                 before = self.add_passes(builder, section, before)
         return builder.graph()
@@ -72,9 +72,9 @@ class PassOverlap(Overlap, LegacyPassOverlap):
         """Add consecutive passes that depend on the tasks ``before``; return the tasks that later work waits for."""
 
 
-def sections(step: StepOps) -> list[Section]:
+def split_into_passes(step: StepOps) -> list[StepSection]:
     """Split a step into sequences of consecutive passes and the waves between them, in order."""
-    result: list[Section] = []
+    result: list[StepSection] = []
     gathers: list[int] = []
     for number, wave in enumerate(step):
         kind = _classify_wave(wave)
@@ -92,9 +92,9 @@ def sections(step: StepOps) -> list[Section]:
         elif kind == "reduction" and current is not None and not gathers:
             current[-1].reductions.append(number)
         else:
-            result.extend(Rest(gather) for gather in gathers)
+            result.extend(BarrierWave(gather) for gather in gathers)
             gathers = []
-            result.append(Rest(number))
+            result.append(BarrierWave(number))
     if gathers:  # paced runs pass partial steps, which may end after a gather
         last = result[-1] if result and isinstance(result[-1], list) else None
         if last is None:

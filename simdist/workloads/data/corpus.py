@@ -16,22 +16,22 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from simdist.errors import InputError, installing, suggest
-from simdist.files.remote import copy_of, is_url
-from simdist.settings import whole_path
-from simdist.workloads.data.corpus_files import FIELD, Parts, check_format, read_files
-from simdist.workloads.data.python_sources import STDLIB_BYTES, stdlib, torch_sources
+from simdist.errors import InputError, format_install_command, suggest
+from simdist.files.remote import download_temporary_copy, is_url
+from simdist.settings import resolve_absolute_path
+from simdist.workloads.data.corpus_files import DEFAULT_TEXT_FIELD, SplitMode, check_format, read_corpus_files
+from simdist.workloads.data.python_sources import STDLIB_BYTES, read_stdlib_sources, read_torch_sources
 from simdist.workloads.data.token_files import Tokens
 
 __all__ = [
     "STDLIB_BYTES",
     "VALIDATION_FRACTION",
     "Corpus",
-    "Parts",
+    "SplitMode",
+    "check_corpus_spec",
     "check_format",
-    "check_spec",
     "load_corpus",
-    "tokenised",
+    "tokenize_corpus",
 ]
 
 #: Fraction at the end of a corpus that is held out for validation, unless file names define the split.
@@ -57,7 +57,7 @@ class Corpus:
         sha256: Hash of both splits in order, as little-endian integers, preceded by the training length if file names
             define the split. Runs record it because ``stdlib`` and ``torch`` depend on the installed versions.
         unit: ``bytes`` or ``tokens``.
-        highest: The largest byte or token value, or -1 if the corpus is empty.
+        max_token: The largest byte or token value, or -1 if the corpus is empty.
         notes: Messages for the user about the files read and skipped.
     """
 
@@ -66,7 +66,7 @@ class Corpus:
     validation: Tensor
     sha256: str
     unit: str
-    highest: int
+    max_token: int
     notes: tuple[str, ...] = ()
 
     @property
@@ -74,7 +74,7 @@ class Corpus:
         """A copy of the training data followed by the validation data."""
         return torch.cat((self.training, self.validation))
 
-    def need(self, window: int, key: str = "context") -> None:
+    def check_length(self, window: int, key: str = "context") -> None:
         """Raise InputError unless both splits contain at least ``window`` bytes or tokens."""
         total = len(self.training) + len(self.validation)
         for part, tokens in (("training", self.training), ("validation", self.validation)):
@@ -86,16 +86,16 @@ class Corpus:
                     f"a smaller {key}"
                 )
 
-    def need_vocabulary(self, vocabulary: int, instead: str) -> None:
+    def check_vocabulary(self, vocabulary: int, instead: str) -> None:
         """Raise InputError unless every token is less than ``vocabulary``.
 
         Args:
             vocabulary: The model's vocabulary size.
             instead: Template of the setting to suggest, with ``{}`` for a sufficient vocabulary size.
         """
-        if self.highest < vocabulary:
+        if self.max_token < vocabulary:
             return
-        got = f"got corpus {self.name!r} with {self.unit} up to {self.highest} for a vocabulary of {vocabulary}"
+        got = f"got corpus {self.name!r} with {self.unit} up to {self.max_token} for a vocabulary of {vocabulary}"
         start = self.training[: 1 << 20].numpy()
         for narrower in (np.uint32, np.uint16):
             if start.itemsize > np.dtype(narrower).itemsize:
@@ -106,14 +106,14 @@ class Corpus:
                         f"{got}; expected {self.unit} below the vocabulary size, which holds if the data is read as "
                         f"{name}: set workload.format: {name}"
                     )
-        enough = -(-(self.highest + 1) // _VOCABULARY_MULTIPLE) * _VOCABULARY_MULTIPLE
+        enough = -(-(self.max_token + 1) // _VOCABULARY_MULTIPLE) * _VOCABULARY_MULTIPLE
         raise InputError(
             f"{got}; expected {self.unit} below the vocabulary size: set {instead.format(enough)} (or any size of at "
-            f"least {self.highest + 1})"
+            f"least {self.max_token + 1})"
         )
 
 
-def check_spec(spec: str) -> str:
+def check_corpus_spec(spec: str) -> str:
     """Validate a corpus specification and return it with any file path made absolute. No data is read.
 
     Raises:
@@ -122,14 +122,14 @@ def check_spec(spec: str) -> str:
     if spec in _NAMES:
         return spec
     if spec.startswith("file:") and len(spec) > len("file:"):
-        return f"file:{whole_path(spec.removeprefix('file:'))}"
+        return f"file:{resolve_absolute_path(spec.removeprefix('file:'))}"
     if is_url(spec):
         return spec
     hint = f" Did you mean 'file:{spec}'?" if os.path.exists(spec) else suggest(spec, _NAMES)
     raise InputError(f"got unknown corpus {spec!r}; expected one of {', '.join(_NAMES)}, file:PATH.{hint}")
 
 
-def load_corpus(spec: str, format: str = "auto", parts: Parts = "auto", field: str = FIELD) -> Corpus:
+def load_corpus(spec: str, format: str = "auto", parts: SplitMode = "auto", field: str = DEFAULT_TEXT_FIELD) -> Corpus:
     """Load a built-in corpus, or text, tabular or token files.
 
     Args:
@@ -143,9 +143,13 @@ def load_corpus(spec: str, format: str = "auto", parts: Parts = "auto", field: s
         InputError: If the name or format is unknown, an extra or file is missing, a file does not match the format, or
             the corpus is empty.
     """
-    check_spec(spec)
+    check_corpus_spec(spec)
     check_format(format)
-    for key, value, default in (("format", format, "auto"), ("parts", parts, "auto"), ("field", field, FIELD)):
+    for key, value, default in (
+        ("format", format, "auto"),
+        ("parts", parts, "auto"),
+        ("field", field, DEFAULT_TEXT_FIELD),
+    ):
         if spec in _NAMES and value != default:
             raise InputError(
                 f"got workload.{key} {value!r} with the built-in corpus {spec!r}, to which it does not apply; "
@@ -159,8 +163,8 @@ def load_corpus(spec: str, format: str = "auto", parts: Parts = "auto", field: s
         return _split(spec, _kjv())
     local = spec.startswith("file:")
     # Memory-mapped tokens stay valid after a downloaded copy is deleted.
-    with nullcontext(Path(spec.removeprefix("file:")).expanduser()) if local else copy_of(spec) as path:
-        files = read_files(path, spec, format, parts, field)
+    with nullcontext(Path(spec.removeprefix("file:")).expanduser()) if local else download_temporary_copy(spec) as path:
+        files = read_corpus_files(path, spec, format, parts, field)
     if files.validation is None:
         return _split(spec, files.training, files.unit, files.notes)
     # Hash the split point too, since the same text gives different losses with a different split.
@@ -168,7 +172,7 @@ def load_corpus(spec: str, format: str = "auto", parts: Parts = "auto", field: s
     return _make_corpus(spec, files.training, files.validation, files.unit, files.notes, digest)
 
 
-def tokenised(corpus: Corpus, cut: Callable[[str], Tokens]) -> Corpus:
+def tokenize_corpus(corpus: Corpus, cut: Callable[[str], Tokens]) -> Corpus:
     """Tokenize a UTF-8 byte corpus, processing the training and validation splits separately.
 
     Args:
@@ -221,12 +225,12 @@ def _make_corpus(
 
 @cache  # sweeps load the same corpus many times
 def _stdlib() -> Corpus:
-    return _split("stdlib", _writable_array(stdlib()))
+    return _split("stdlib", _writable_array(read_stdlib_sources()))
 
 
 @cache
 def _torch() -> Corpus:
-    return _split("torch", _writable_array(torch_sources()))
+    return _split("torch", _writable_array(read_torch_sources()))
 
 
 def _kjv() -> Tokens:
@@ -237,7 +241,7 @@ def _kjv() -> Tokens:
     except ModuleNotFoundError as error:
         raise InputError(
             f"got corpus 'kjv', but the package {error.name} is not installed; "
-            f"expected the extra 'kjv': {installing('kjv')} (or use corpus 'stdlib')"
+            f"expected the extra 'kjv': {format_install_command('kjv')} (or use corpus 'stdlib')"
         ) from error
     text: str = module.bible.scripture_content
     return _writable_array(text.encode())

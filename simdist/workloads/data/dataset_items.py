@@ -13,19 +13,19 @@ from torch.utils._pytree import tree_map
 from torch.utils.data import DataLoader, IterableDataset
 
 from simdist.errors import InputError
-from simdist.workloads.rng import keyed
+from simdist.workloads.rng import seed_global_rngs
 
 #: Maximum number of examples read from an iterable dataset unless ``workload.examples`` is set.
-MOST = 1_000_000
+MAX_ITERABLE_EXAMPLES = 1_000_000
 
 
-def items_of(dataset: Any, path: str, take: int | None) -> Sequence[Any]:
+def as_sequence(dataset: Any, path: str, take: int | None) -> Sequence[Any]:
     """Return a map-style dataset unchanged, or read an iterable dataset into a list.
 
     Args:
         dataset: The object returned by the user's function.
         path: The function's import path, for messages.
-        take: Number of examples to read from an iterable dataset. None reads all, up to :data:`MOST`.
+        take: Number of examples to read from an iterable dataset. None reads all, up to :data:`MAX_ITERABLE_EXAMPLES`.
 
     Raises:
         InputError: If the object is not a dataset or is empty.
@@ -40,12 +40,16 @@ def items_of(dataset: Any, path: str, take: int | None) -> Sequence[Any]:
             )
         items: Sequence[Any] = dataset
     elif hasattr(dataset, "__iter__"):
-        with keyed("dataset"):
+        with seed_global_rngs("dataset"):
             # Copy each example, because some datasets reuse one buffer.
-            items = [_copy_example(item) for item in itertools.islice(dataset, take if take is not None else MOST + 1)]
-        if take is None and len(items) > MOST:
+            items = [
+                _copy_example(item)
+                for item in itertools.islice(dataset, take if take is not None else MAX_ITERABLE_EXAMPLES + 1)
+            ]
+        if take is None and len(items) > MAX_ITERABLE_EXAMPLES:
             raise InputError(
-                f"dataset {path!r} is iterable and does not end within {MOST:,} examples; expected workload.examples: "
+                f"dataset {path!r} is iterable and does not end within {MAX_ITERABLE_EXAMPLES:,} examples; expected "
+                "workload.examples: "
                 "the number of examples to read"
             )
         if take is not None and len(items) < take:
@@ -60,19 +64,19 @@ def items_of(dataset: Any, path: str, take: int | None) -> Sequence[Any]:
     return items
 
 
-def beginning(dataset: Any, count: int) -> Any:
+def limit_iterable(dataset: Any, count: int) -> Any:
     """Limit an iterable dataset, which may be infinite, to ``count`` examples. Map-style datasets are unchanged."""
     if hasattr(dataset, "__iter__") and (isinstance(dataset, IterableDataset) or not hasattr(dataset, "__len__")):
         return itertools.islice(dataset, count)
     return dataset
 
 
-def plain(nest: Any) -> Any:
+def to_plain_containers(nest: Any) -> Any:
     """Convert nested mappings, such as Hugging Face's ``BatchEncoding``, to dicts that torch's pytree can traverse."""
     if isinstance(nest, Mapping) and type(nest) is not OrderedDict:
-        return {key: plain(value) for key, value in nest.items()}
+        return {key: to_plain_containers(value) for key, value in nest.items()}
     if type(nest) in (list, tuple):
-        return type(nest)(plain(value) for value in nest)
+        return type(nest)(to_plain_containers(value) for value in nest)
     return nest
 
 

@@ -18,10 +18,10 @@ from torch.utils._pytree import tree_flatten, tree_map
 from torch.utils.data import TensorDataset, default_collate
 
 from simdist.errors import InputError, RunError, SimdistError
-from simdist.workloads.data.dataset_items import items_of, plain
-from simdist.workloads.data.split import hash_tensors, split
-from simdist.workloads.rng import keyed, places
-from simdist.workloads.user_rng_check import OwnGenerators
+from simdist.workloads.data.dataset_items import as_sequence, to_plain_containers
+from simdist.workloads.data.split import hash_tensors, split_indices
+from simdist.workloads.rng import sample_indices, seed_global_rngs
+from simdist.workloads.user_rng_check import UserGenerators
 
 #: Number of examples checked for determinism, twice before the run and then one per step.
 _NUM_CHECKED = 64
@@ -29,7 +29,7 @@ _NUM_CHECKED = 64
 Collate = Callable[[list[Any]], Any]
 
 
-class Data:
+class DatasetBatches:
     """A user's dataset with a fixed training/validation split, which yields collated batches.
 
     Args:
@@ -73,12 +73,12 @@ class Data:
         #: Exception type for dataset failures: InputError during setup, RunError afterwards.
         self._error: type[SimdistError] = InputError
         self._tensors = dataset.tensors if type(dataset) is TensorDataset and collate is default_collate else None
-        self._items = items_of(dataset, path, take)
-        self._training, validation = split(len(self._items), validation_fraction, validation_batches)
+        self._items = as_sequence(dataset, path, take)
+        self._training, validation = split_indices(len(self._items), validation_fraction, validation_batches)
         self.examples = len(self._training)
         #: Whether loading an example has been seen to draw random numbers.
         self._draws = False
-        self._generators = OwnGenerators()
+        self._generators = UserGenerators()
         #: Initial hashes of the checked examples, and the last step in which one was rechecked.
         self._initial_hashes: dict[int, bytes] = {}
         self._last_checked_step = 0
@@ -111,7 +111,7 @@ class Data:
         """
         self._recheck_example(step)
         first = slot * self._batch
-        index = self._training[places(self._seed, "batch", step, first, self._batch, self.examples)]
+        index = self._training[sample_indices(self._seed, "batch", step, first, self._batch, self.examples)]
         keys = [f"{self._seed}/example/{step}/{first + i}" for i in range(self._batch)]
         batch = self._batch_of(index.tolist(), keys)
         if self._form is not None and (form := _form(batch)) != self._form:
@@ -133,7 +133,7 @@ class Data:
             return hash_tensors(self._tensors)
         digest = hashlib.sha256()
         form = None
-        with keyed("dataset/sha256"):
+        with seed_global_rngs("dataset/sha256"):
             for i in range(len(self._items)):
                 item = self._item(i)
                 digest.update(_serialize(item))
@@ -170,15 +170,15 @@ class Data:
         items: list[Any] = []
         if not self._draws:
             # Most datasets draw no random numbers. Seeding once per batch confirms that faster than once per example.
-            with keyed(keys[0], watched=True) as rng_usage:
+            with seed_global_rngs(keys[0], watched=True) as rng_usage:
                 items = [self._item(i) for i in index]
             self._draws = rng_usage.used
         if self._draws:
             items = []
             for i, key in zip(index, keys, strict=True):
-                with keyed(key):
+                with seed_global_rngs(key):
                     items.append(self._item(i))
-        with keyed(keys[0]):
+        with seed_global_rngs(keys[0]):
             return self._collate_items(items)
 
     def _item(self, i: int) -> Any:
@@ -198,7 +198,7 @@ class Data:
                 "expected tensors of equal shape (or numbers, in tuples or dicts), or a custom function in "
                 "workload.collate"
             ) from error
-        batch = plain(batch)
+        batch = to_plain_containers(batch)
         if isinstance(batch, list):
             batch = tuple(batch)
         if not any(isinstance(x, Tensor) for x in tree_flatten(batch)[0]):
@@ -217,7 +217,7 @@ class Data:
             raise self._nondeterminism_error(f"example {changed[-1]} differs between two loads with the same seed")
         self._initial_hashes = first
         # Search for generators only now, after lazily created ones exist.
-        self._generators = OwnGenerators(self._items, self._collate)
+        self._generators = UserGenerators(self._items, self._collate)
         if self._collate is default_collate:
             return
         groups = [sample[start : start + self._batch] for start in range(0, len(sample), self._batch)]
@@ -246,7 +246,7 @@ class Data:
         )
 
     def _hash_example(self, i: int) -> bytes:
-        with keyed(self._check_keys([i])[0]):
+        with seed_global_rngs(self._check_keys([i])[0]):
             return hashlib.sha256(_serialize(self._item(i))).digest()
 
     def _check_keys(self, index: Sequence[int]) -> list[str]:
@@ -255,7 +255,7 @@ class Data:
 
 def _serialize(nest: Any) -> bytes:
     """Serialize a nested example or batch to bytes."""
-    leaves, spec = tree_flatten(plain(nest))
+    leaves, spec = tree_flatten(to_plain_containers(nest))
     return b"".join([str(spec).encode(), *map(_serialize_leaf, leaves)])
 
 

@@ -14,7 +14,7 @@ from typing import NamedTuple
 _EXAMPLES = 2
 
 
-class Member(NamedTuple):
+class FileEntry(NamedTuple):
     """A file's path, and its name relative to the requested folder."""
 
     path: Path
@@ -22,7 +22,7 @@ class Member(NamedTuple):
 
 
 @dataclass
-class LeftOut:
+class SkippedFiles:
     """Names of skipped files, grouped by reason."""
 
     names: dict[str, list[str]] = field(default_factory=dict)
@@ -43,23 +43,23 @@ class LeftOut:
 
 
 @dataclass(frozen=True)
-class Listing:
+class FileListing:
     """The files matched by a path.
 
     Attributes:
         members: The regular, non-hidden files, sorted by name.
-        alone: Whether the path names a single file.
-        whole: Whether the path names a folder.
-        left_out: The entries that were skipped.
+        is_single_file: Whether the path names a single file.
+        is_folder: Whether the path names a folder.
+        skipped: The entries that were skipped.
     """
 
-    members: tuple[Member, ...]
-    alone: bool = False
-    whole: bool = False
-    left_out: LeftOut = field(default_factory=LeftOut)
+    members: tuple[FileEntry, ...]
+    is_single_file: bool = False
+    is_folder: bool = False
+    skipped: SkippedFiles = field(default_factory=SkippedFiles)
 
 
-def files_at(path: Path) -> Listing | None:
+def list_files(path: Path) -> FileListing | None:
     """List the files at a file path, folder or glob pattern, or return None if nothing matches.
 
     Hidden entries are skipped, as are symlinks to folders, which could form cycles. No file is opened, so pipes,
@@ -68,17 +68,17 @@ def files_at(path: Path) -> Listing | None:
     if path.is_dir():
         return _folder(path)
     if path.exists():
-        return _regular([Member(path, path.name)], LeftOut(), alone=True)
+        return _regular([FileEntry(path, path.name)], SkippedFiles(), alone=True)
     if not glob.has_magic(str(path)):
         return None
     # The leading path components without wildcards.
     fixed = Path(*(path.parts[: next(i for i, part in enumerate(path.parts) if glob.has_magic(part))]))
     matches = [Path(name) for name in glob.glob(str(path), recursive=True)]
-    members = [Member(file, file.relative_to(fixed).as_posix()) for file in matches if not file.is_dir()]
-    return _regular(members, LeftOut()) if members else None
+    members = [FileEntry(file, file.relative_to(fixed).as_posix()) for file in matches if not file.is_dir()]
+    return _regular(members, SkippedFiles()) if members else None
 
 
-def mixing(member: Member) -> bytes:
+def shuffle_key(member: FileEntry) -> bytes:
     """Return the hash of a file's name, as a sort key that shuffles files deterministically.
 
     In alphabetical order, the held-out last tenth would consist of a few unrepresentative folders.
@@ -86,9 +86,9 @@ def mixing(member: Member) -> bytes:
     return hashlib.blake2b(os.fsencode(member.name), digest_size=16).digest()
 
 
-def _folder(root: Path) -> Listing:
-    left_out = LeftOut()
-    members: list[Member] = []
+def _folder(root: Path) -> FileListing:
+    left_out = SkippedFiles()
+    members: list[FileEntry] = []
 
     def unread(error: OSError) -> None:
         left_out.add(f"unreadable: {error.strerror}", os.path.relpath(error.filename, root))
@@ -100,14 +100,14 @@ def _folder(root: Path) -> Listing:
             if name.startswith("."):
                 left_out.add("hidden", relative)
             elif name not in inner:
-                members.append(Member(path, relative))
+                members.append(FileEntry(path, relative))
             elif path.is_symlink():
                 left_out.add("symlinks to folders", relative)
         inner[:] = [name for name in inner if not name.startswith(".")]
     return _regular(members, left_out, whole=True)
 
 
-def _regular(members: list[Member], left_out: LeftOut, alone: bool = False, whole: bool = False) -> Listing:
+def _regular(members: list[FileEntry], left_out: SkippedFiles, alone: bool = False, whole: bool = False) -> FileListing:
     """Build a listing of the members that are regular files or symlinks to regular files."""
     kept = []
     for member in sorted(members, key=lambda member: os.fsencode(member.name)):
@@ -120,4 +120,4 @@ def _regular(members: list[Member], left_out: LeftOut, alone: bool = False, whol
             kept.append(member)
         else:
             left_out.add("not regular files", member.name)
-    return Listing(tuple(kept), alone, whole, left_out)
+    return FileListing(tuple(kept), alone, whole, left_out)

@@ -14,7 +14,7 @@ from torch import Tensor
 from simdist.errors import InputError
 
 #: Image width and height in pixels.
-SIDE = 28
+IMAGE_SIZE = 28
 
 
 def read_images(folder: Path) -> tuple[Tensor, Tensor]:
@@ -24,10 +24,10 @@ def read_images(folder: Path) -> tuple[Tensor, Tensor]:
         InputError: If the files are missing or corrupt, or do not hold 28 x 28 images in ten classes.
     """
     images, labels = _read(folder / "train-images-idx3-ubyte", 3), _read(folder / "train-labels-idx1-ubyte", 1)
-    if images.shape != (len(labels), SIDE, SIDE) or (labels > 9).any():
+    if images.shape != (len(labels), IMAGE_SIZE, IMAGE_SIZE) or (labels > 9).any():
         raise InputError(
-            f"got images of shape {tuple(images.shape)} and {len(labels)} labels in {folder}; expected {SIDE} x "
-            f"{SIDE} pixels and a label from 0 to 9 for each image (use workload.name: module for other data)"
+            f"got images of shape {tuple(images.shape)} and {len(labels)} labels in {folder}; expected {IMAGE_SIZE} x "
+            f"{IMAGE_SIZE} pixels and a label from 0 to 9 for each image (use workload.name: module for other data)"
         )
     return images.flatten(1) / 255, labels.long()
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import torch
 
-from simdist.workloads.data.file_lists import Member, mixing
+from simdist.workloads.data.file_lists import FileEntry, shuffle_key
 
 #: Size of the ``stdlib`` corpus in bytes. Python 3.11 has about 10.5 MB of sources.
 STDLIB_BYTES = 8_000_000
@@ -25,13 +25,13 @@ _NOT_STDLIB = frozenset(
 _NOT_TORCH = frozenset({"testing", "__pycache__"})
 
 
-def stdlib() -> bytes:
+def read_stdlib_sources() -> bytes:
     """Return the first :data:`STDLIB_BYTES` bytes of the running interpreter's standard library sources."""
     # _sysconfigdata contains build paths, which differ between installations of the same version.
     return _sources(Path(sysconfig.get_path("stdlib")), _NOT_STDLIB, "_sysconfigdata", STDLIB_BYTES)
 
 
-def torch_sources() -> bytes:
+def read_torch_sources() -> bytes:
     """Return the Python sources of the installed PyTorch, which are identical for all builds of one version."""
     # version.py differs between builds.
     return _sources(Path(torch.__file__).parent, _NOT_TORCH, "version.py")
@@ -47,16 +47,16 @@ def _sources(root: Path, skip_folders: Collection[str], skip_prefix: str, max_by
         skip_prefix: Prefix of the file names to skip.
         max_bytes: Maximum number of bytes to return.
     """
-    files: list[Member] = []
+    files: list[FileEntry] = []
     for folder, inner, names in os.walk(root):
         inner[:] = [name for name in inner if name not in skip_folders]
         for name in names:
             if name.endswith(".py") and not name.startswith(skip_prefix):
                 path = Path(folder, name)
-                files.append(Member(path, path.relative_to(root).as_posix()))
+                files.append(FileEntry(path, path.relative_to(root).as_posix()))
     parts: list[bytes] = []
     total = 0
-    for path, _ in sorted(files, key=mixing):
+    for path, _ in sorted(files, key=shuffle_key):
         if max_bytes is not None and total >= max_bytes:
             break
         parts.append(path.read_bytes())

@@ -15,10 +15,10 @@ import numpy.typing as npt
 
 from simdist.errors import InputError
 from simdist.workloads.data.text_files import is_text
-from simdist.workloads.data.token_files import Tokens, is_shard, mapped
+from simdist.workloads.data.token_files import Tokens, has_shard_header, map_raw_array
 
 #: Raw format name -> little-endian NumPy dtype.
-RAW = {"uint16": "<u2", "uint32": "<u4", "int32": "<i4", "int64": "<i8"}
+RAW_FORMATS = {"uint16": "<u2", "uint32": "<u4", "int32": "<i4", "int64": "<i8"}
 
 #: Candidate dtypes, widest first, because data that is plausible in a wide dtype is plausible in narrower ones too.
 _CANDIDATE_DTYPES = ("<i8", ">i8", "<f8", "<u4", ">u4", "<f4")
@@ -32,12 +32,12 @@ _MIN_EVIDENCE = 16
 _MIN_TEXT_BYTES = 256
 
 
-def read_raw(path: Path, format: str) -> Tokens:
+def read_raw_tokens(path: Path, format: str) -> Tokens:
     """Memory-map a token file without a header as a 1-D array. The caller must not modify the array.
 
     Args:
         path: The token file.
-        format: A key of :data:`RAW`.
+        format: A key of :data:`RAW_FORMATS`.
 
     Raises:
         InputError: If the file has a header, is truncated, or appears to contain text or another dtype.
@@ -46,7 +46,7 @@ def read_raw(path: Path, format: str) -> Tokens:
     with path.open("rb") as file:
         head = file.read(_HEAD_BYTES)
     got = f"got workload.format {format!r} with token file {str(path)!r}"
-    if head.startswith(b"\x93NUMPY") or is_shard(head):
+    if head.startswith(b"\x93NUMPY") or has_shard_header(head):
         kind = "a NumPy array file" if head.startswith(b"\x93NUMPY") else "a shard with llm.c's header"
         raise InputError(
             f"{got}, which is {kind}, so the header would be read as tokens; expected format: tokens, which parses "
@@ -54,12 +54,12 @@ def read_raw(path: Path, format: str) -> Tokens:
         )
     if len(head) >= _MIN_TEXT_BYTES and is_text(head):
         raise InputError(f"{got}, which contains text; expected format: text")
-    tokens = mapped(path, RAW[format], 0)
-    dtype = numbers_in(head)
-    if dtype is None or dtype in (RAW[format], RAW[format].replace("i4", "u4")):
+    tokens = map_raw_array(path, RAW_FORMATS[format], 0)
+    dtype = infer_token_dtype(head)
+    if dtype is None or dtype in (RAW_FORMATS[format], RAW_FORMATS[format].replace("i4", "u4")):
         return tokens
     kind = np.dtype(dtype).name
-    remedy = next((f"format: {name}" for name, known in RAW.items() if known == dtype), None)
+    remedy = next((f"format: {name}" for name, known in RAW_FORMATS.items() if known == dtype), None)
     if dtype == "u1":
         remedy = "format: bytes, which reads one token per byte"
     if remedy is None:
@@ -70,12 +70,12 @@ def read_raw(path: Path, format: str) -> Tokens:
     raise InputError(f"{got}, which appears to contain {kind}; expected {remedy}")
 
 
-def numbers_in(head: bytes) -> str | None:
+def infer_token_dtype(head: bytes) -> str | None:
     """Infer the token dtype from the first bytes of a file, or return None if the bytes are inconclusive.
 
     Little-endian uint16 always gives None, because any two bytes form a valid uint16.
 
-    >>> numbers_in(np.arange(100, 200).tobytes()), numbers_in(np.arange(100, 200, dtype="<u2").tobytes())
+    >>> infer_token_dtype(np.arange(100, 200).tobytes()), infer_token_dtype(np.arange(100, 200, dtype="<u2").tobytes())
     ('<i8', None)
     """
     for dtype in _CANDIDATE_DTYPES:

@@ -11,10 +11,10 @@ from torch import Tensor
 from simdist.errors import InputError
 from simdist.program.random import stream
 from simdist.workloads.data.windows import VALIDATION_BATCH
-from simdist.workloads.rng import places
+from simdist.workloads.rng import sample_indices
 
 
-def split(
+def split_indices(
     count: int, validation_fraction: float, validation_batches: int, most: int = VALIDATION_BATCH
 ) -> tuple[Tensor, list[Tensor]]:
     """Return the indices of the training examples and of each validation batch.
@@ -41,7 +41,7 @@ def split(
     return training, [order[i * size : (i + 1) * size] for i in range(batches)]
 
 
-class Examples:
+class TensorBatches:
     """In-memory dataset of tensors indexed along dimension 0, with a fixed training/validation split.
 
     Floating-point tensors are cast to ``dtype``.
@@ -49,7 +49,7 @@ class Examples:
     Attributes:
         sha256: Hash of all examples before the cast.
         examples: Number of training examples.
-        validation: Fixed validation batches; see :func:`split`.
+        validation: Fixed validation batches; see :func:`split_indices`.
     """
 
     def __init__(
@@ -62,7 +62,7 @@ class Examples:
         dtype: torch.dtype,
         device: torch.device,
     ) -> None:
-        training, validation = split(len(tensors[0]), validation_fraction, validation_batches)
+        training, validation = split_indices(len(tensors[0]), validation_fraction, validation_batches)
         self.sha256 = hash_tensors(tensors)
         self.examples = len(training)
         ready = tuple(_cast(tensor, dtype) for tensor in tensors)
@@ -72,7 +72,7 @@ class Examples:
 
     def batch(self, slot: int, step: int) -> tuple[Tensor, ...]:
         """Return the batch for ``slot`` in ``step``, sampled with replacement by position in the global batch."""
-        index = places(self._seed, "batch", step, slot * self._batch, self._batch, self.examples)
+        index = sample_indices(self._seed, "batch", step, slot * self._batch, self._batch, self.examples)
         return tuple(tensor[index.to(self._device)] for tensor in self._training)
 
 

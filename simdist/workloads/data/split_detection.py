@@ -14,17 +14,17 @@ from functools import lru_cache
 from posixpath import basename, splitext
 from typing import Literal, NamedTuple, TypeAlias
 
-Part: TypeAlias = Literal["training", "validation", "test"]
+SplitName: TypeAlias = Literal["training", "validation", "test"]
 
-_PARTS: tuple[Part, Part, Part] = ("training", "validation", "test")
-_WORDS: dict[str, frozenset[Part]] = {
-    **dict.fromkeys(("train", "training", "trn"), frozenset[Part]({"training"})),
+_PARTS: tuple[SplitName, SplitName, SplitName] = ("training", "validation", "test")
+_WORDS: dict[str, frozenset[SplitName]] = {
+    **dict.fromkeys(("train", "training", "trn"), frozenset[SplitName]({"training"})),
     **dict.fromkeys(
         ("val", "valid", "validation", "dev", "devel", "development", "eval", "evaluation", "heldout", "holdout"),
-        frozenset[Part]({"validation"}),
+        frozenset[SplitName]({"validation"}),
     ),
-    **dict.fromkeys(("test", "testing", "tst"), frozenset[Part]({"test"})),
-    "trainval": frozenset[Part]({"training", "validation"}),
+    **dict.fromkeys(("test", "testing", "tst"), frozenset[SplitName]({"test"})),
+    "trainval": frozenset[SplitName]({"training", "validation"}),
 }
 #: Matches the words in names such as ``wikiTrain``, ``TinyStoriesV2-GPT4-train`` and ``WIKI_TRAIN``.
 _WORD = re.compile(r"[A-Z]+(?![a-z])|[A-Z]?[a-z]+")
@@ -42,39 +42,39 @@ _METADATA_EXTENSION = re.compile(
 )
 
 
-class ByName(NamedTuple):
+class DetectedSplits(NamedTuple):
     """File names grouped by split.
 
     Attributes:
         training: Training files.
         validation: Validation files, possibly none.
         test: Test files, which are used for neither training nor validation.
-        beside: Unmarked files of another type, such as documentation and vocabularies.
+        auxiliary: Unmarked files of another type, such as documentation and vocabularies.
         unclear: Unmarked files with the same extension as the splits, which may be data.
     """
 
     training: tuple[str, ...]
     validation: tuple[str, ...]
     test: tuple[str, ...]
-    beside: tuple[str, ...]
+    auxiliary: tuple[str, ...]
     unclear: tuple[str, ...]
 
 
 class _SplitMarker(NamedTuple):
-    parts: frozenset[Part]
+    parts: frozenset[SplitName]
     #: The name without split keywords and digits, which is the same for all splits of one dataset.
     rest: str
 
 
-def by_name(names: Sequence[str]) -> ByName | None:
+def detect_splits(names: Sequence[str]) -> DetectedSplits | None:
     """Group file names by split, or return None if the names do not define a training split and a held-out split.
 
-    >>> by_name(["ptb.train.txt", "ptb.valid.txt", "ptb.test.txt", "README"])[:4]
+    >>> detect_splits(["ptb.train.txt", "ptb.valid.txt", "ptb.test.txt", "README"])[:4]
     (('ptb.train.txt',), ('ptb.valid.txt',), ('ptb.test.txt',), ('README',))
-    >>> by_name(["night_train.txt", "valid_reasons.txt", "emma.txt"])
+    >>> detect_splits(["night_train.txt", "valid_reasons.txt", "emma.txt"])
     """
     markers = {name: _path_markers(name) for name in names}
-    data = [name for name in names if any(markers[name]) or not is_about(name)]
+    data = [name for name in names if any(markers[name]) or not is_metadata_file(name)]
     deepest = max((len(marker) for marker in markers.values()), default=0)
     # The outermost path level that distinguishes splits wins: ``train/test_case.txt`` is training data.
     for depth in range(deepest):
@@ -85,7 +85,7 @@ def by_name(names: Sequence[str]) -> ByName | None:
             for name, marker in at_depth.items()
         }
         if None in assigned.values():
-            splits_by_stem: defaultdict[str, set[frozenset[Part]]] = defaultdict(set)
+            splits_by_stem: defaultdict[str, set[frozenset[SplitName]]] = defaultdict(set)
             for marker in at_depth.values():
                 if marker is not None:
                     splits_by_stem[marker.rest].add(marker.parts)
@@ -102,29 +102,29 @@ def by_name(names: Sequence[str]) -> ByName | None:
     return _group_by_split(names, dict.fromkeys(validation_files, _WORDS["val"])) if validation_files else None
 
 
-def part_of(name: str) -> Part | None:
+def split_of(name: str) -> SplitName | None:
     """Return the split that a single path indicates, or None if it indicates none or several."""
-    parts = frozenset[Part]().union(*(marker.parts for marker in _path_markers(name) if marker))
+    parts = frozenset[SplitName]().union(*(marker.parts for marker in _path_markers(name) if marker))
     return next(iter(parts)) if len(parts) == 1 else None
 
 
 def _path_markers(name: str) -> list[_SplitMarker | None]:
     """Return the split marker of each path component. The file name of a metadata file has no marker."""
     *folders, filename = name.split("/")
-    return [*map(_parse_marker, folders), None if is_about(filename) else _parse_marker(filename)]
+    return [*map(_parse_marker, folders), None if is_metadata_file(filename) else _parse_marker(filename)]
 
 
 @lru_cache(maxsize=1000)  # all files in a folder repeat the folder's name
 def _parse_marker(name: str) -> _SplitMarker | None:
     words = [word for word in _WORD.findall(name) if word.lower() in _WORDS]
-    parts = frozenset[Part]().union(*(_WORDS[word.lower()] for word in words))
+    parts = frozenset[SplitName]().union(*(_WORDS[word.lower()] for word in words))
     if not parts or ("test" in parts and len(parts) > 1):
         return None
     rest = re.sub(r"[\W_\d]+", " ", _WORD.sub(lambda match: "" if match[0] in words else match[0], name))
     return _SplitMarker(parts, rest.strip())
 
 
-def is_about(name: str) -> bool:
+def is_metadata_file(name: str) -> bool:
     """Return whether a file name indicates code, documentation or configuration instead of data."""
     return bool(_METADATA_EXTENSION.fullmatch(splitext(name)[1]) or _has_metadata_word(name))
 
@@ -133,8 +133,8 @@ def _has_metadata_word(name: str) -> bool:
     return any(map(_METADATA_WORD.fullmatch, _WORD.findall(splitext(basename(name))[0])))
 
 
-def _group_by_split(names: Sequence[str], parts: dict[str, frozenset[Part]]) -> ByName | None:
-    training, extensions = frozenset[Part]({"training"}), {splitext(name)[1].lower() for name in parts}
+def _group_by_split(names: Sequence[str], parts: dict[str, frozenset[SplitName]]) -> DetectedSplits | None:
+    training, extensions = frozenset[SplitName]({"training"}), {splitext(name)[1].lower() for name in parts}
     if training not in parts.values():
         # Use ``trainval`` for training if there is no separate training split.
         parts = {name: training if "training" in splits else splits for name, splits in parts.items()}
@@ -151,4 +151,4 @@ def _group_by_split(names: Sequence[str], parts: dict[str, frozenset[Part]]) -> 
     train, validation, test = (tuple(name for name in names if parts.get(name) == frozenset({part})) for part in _PARTS)
     assigned = {*train, *validation, *test, *unmarked}
     beside = tuple(name for name in names if name not in assigned)
-    return ByName(train, validation, test, beside, unmarked)
+    return DetectedSplits(train, validation, test, beside, unmarked)

@@ -18,10 +18,10 @@ from typing import Any, TypeAlias
 import numpy as np
 import numpy.typing as npt
 
-from simdist.files.format_detection import HEAD, byte_order_mark, kind_of
+from simdist.files.format_detection import SIGNATURE_BYTES, detect_binary_format, detect_byte_order_mark
 from simdist.machine.limits import check_memory
 from simdist.units import format_size
-from simdist.workloads.data.token_files import is_shard
+from simdist.workloads.data.token_files import has_shard_header
 
 Bytes: TypeAlias = "npt.NDArray[np.uint8]"
 
@@ -31,7 +31,7 @@ _CONTROLS = np.array([*range(1, 7), *range(14, 26), *range(28, 32), 127])
 #: Maximum fraction of these control characters in a text file.
 _MAX_CONTROL_FRACTION = 0.01
 
-#: Format name -> (open function, description returned by :func:`simdist.files.format_detection.kind_of`).
+#: Format name -> (open function, description returned by :func:`simdist.files.format_detection.detect_binary_format`).
 COMPRESSIONS: dict[str, tuple[Callable[..., Any], str]] = {
     "gzip": (gzip.open, "compressed by gzip"),
     "bz2": (bz2.open, "compressed by bzip2"),
@@ -41,14 +41,14 @@ COMPRESSIONS: dict[str, tuple[Callable[..., Any], str]] = {
 _MAX_COMPRESSION_RATIO = 200
 
 #: Rejection reasons that callers compare against.
-UTF16 = "in UTF-16 or UTF-32"
-NULS = "with NUL bytes"
-UTF8 = "in UTF-8"
-UNMARKED = {name: f"without a {name.upper()} byte order mark" for name in ("utf-16", "utf-32")}
+UTF16_REASON = "in UTF-16 or UTF-32"
+NUL_BYTES_REASON = "with NUL bytes"
+UTF8_REASON = "in UTF-8"
+MISSING_BOM_REASONS = {name: f"without a {name.upper()} byte order mark" for name in ("utf-16", "utf-32")}
 #: Rejection reasons that suggest a file holds text or tokens in another format, and may be the intended data.
-HIDING = frozenset(
+POSSIBLE_DATA_REASONS = frozenset(
     {
-        *(NULS, UTF16),
+        *(NUL_BYTES_REASON, UTF16_REASON),
         *(f"compressed by {name}" for name in ("gzip", "bzip2", "xz", "zstd", "lz4")),
     }
 )
@@ -59,7 +59,7 @@ _BLANKS = frozenset(" \n\r")
 _MIN_CHARS_FOR_BLANKS = 64
 
 
-class NoText(ValueError):
+class NotTextError(ValueError):
     """Error for a file that is not text. ``reason`` is a short category, and the message may add detail."""
 
     def __init__(self, reason: str, detail: object = None) -> None:
@@ -67,7 +67,7 @@ class NoText(ValueError):
         self.reason = reason
 
 
-def read_bytes(path: Path, format: str) -> Bytes:
+def read_text_bytes(path: Path, format: str) -> Bytes:
     """Return a file's text as a writable 1-D uint8 array.
 
     Args:
@@ -89,30 +89,30 @@ def read_bytes(path: Path, format: str) -> Bytes:
     if format in COMPRESSIONS:
         open_compressed, kind = COMPRESSIONS[format]
         with path.open("rb") as file:
-            if kind_of(file.read(HEAD)) != kind:
-                raise NoText(f"not {kind}")
+            if detect_binary_format(file.read(SIGNATURE_BYTES)) != kind:
+                raise NotTextError(f"not {kind}")
         try:
             with open_compressed(path) as file:
                 data = file.read(_MAX_COMPRESSION_RATIO * size + 1)
         except (OSError, EOFError, ValueError, zlib.error, lzma.LZMAError) as error:
-            raise NoText(f"{kind}, but truncated or corrupt", error) from error
+            raise NotTextError(f"{kind}, but truncated or corrupt", error) from error
         if len(data) > _MAX_COMPRESSION_RATIO * size:
-            raise NoText(f"{kind}, and expands to more than {_MAX_COMPRESSION_RATIO} times its size")
+            raise NotTextError(f"{kind}, and expands to more than {_MAX_COMPRESSION_RATIO} times its size")
         return _check_text(_writable_array(data))
     data = path.read_bytes()
-    if (other := kind_of(data[:HEAD])) is not None:
-        raise NoText(other)
+    if (other := detect_binary_format(data[:SIGNATURE_BYTES])) is not None:
+        raise NotTextError(other)
     try:
         return _check_text(_writable_array(_decode(data, format).removeprefix("\ufeff").encode()))
     except UnicodeError as error:  # lone surrogates, which UTF-7 and some other decoders allow
-        raise NoText(f"not in {format}", error) from error
+        raise NotTextError(f"not in {format}", error) from error
 
 
 def is_text(head: bytes) -> bool:
     """Return whether the first bytes of a file look like text."""
     try:
         _check_text(_writable_array(head))
-    except NoText:
+    except NotTextError:
         return False
     return True
 
@@ -124,19 +124,19 @@ def _decode(data: bytes, format: str) -> str:
         NoText: If the data is in another encoding. The reason names that encoding if it is known.
     """
     encoding = codecs.lookup(format).name
-    mark = byte_order_mark(data[:HEAD])
-    if encoding in UNMARKED and (mark is None or not mark.encoding.startswith(encoding)):
-        raise NoText(UNMARKED[encoding])
+    mark = detect_byte_order_mark(data[:SIGNATURE_BYTES])
+    if encoding in MISSING_BOM_REASONS and (mark is None or not mark.encoding.startswith(encoding)):
+        raise NotTextError(MISSING_BOM_REASONS[encoding])
     try:
         text = data.decode(encoding)
     except UnicodeError as error:
-        raise NoText(f"not in {format}", error) from error
+        raise NotTextError(f"not in {format}", error) from error
     if not encoding.startswith("utf") and not data.isascii() and _decodes(data, "utf-8"):
-        raise NoText(UTF8)
+        raise NotTextError(UTF8_REASON)
     if encoding.startswith("utf-16") and len(text) >= _MIN_CHARS_FOR_BLANKS and _BLANKS.isdisjoint(text):
         for other in ("utf-16-be", "utf-16-le") if b"\0" in data else ("utf-8",):
             if _decodes(data, other) and not _BLANKS.isdisjoint(data.decode(other)):
-                raise NoText(UTF8 if other == "utf-8" else f"not in {encoding} but in {other}")
+                raise NotTextError(UTF8_REASON if other == "utf-8" else f"not in {encoding} but in {other}")
     return text
 
 
@@ -154,19 +154,19 @@ def _writable_array(data: bytes) -> Bytes:
 
 
 def _check_text(data: Bytes) -> Bytes:
-    head = data[:HEAD].tobytes()
-    if is_shard(head):
-        raise NoText("a token file")
-    if (kind := kind_of(head)) is not None:
-        raise NoText(kind)
-    mark = byte_order_mark(head)
+    head = data[:SIGNATURE_BYTES].tobytes()
+    if has_shard_header(head):
+        raise NotTextError("a token file")
+    if (kind := detect_binary_format(head)) is not None:
+        raise NotTextError(kind)
+    mark = detect_byte_order_mark(head)
     if mark is not None and mark.encoding != "utf-8":
-        raise NoText(UTF16)
+        raise NotTextError(UTF16_REASON)
     counts: npt.NDArray[Any] = np.zeros(256, np.int64)
     for start in range(0, len(data), _CHUNK):
         counts += np.bincount(data[start : start + _CHUNK], minlength=256)
     if counts[0]:
-        raise NoText(NULS)
+        raise NotTextError(NUL_BYTES_REASON)
     if counts[_CONTROLS].sum() > _MAX_CONTROL_FRACTION * len(data):
-        raise NoText("with many control characters")
+        raise NotTextError("with many control characters")
     return data if mark is None else data[mark.length :]

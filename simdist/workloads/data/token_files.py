@@ -29,7 +29,7 @@ _NUMPY = b"\x93NUMPY"
 _TORCH = ("uint8", "int8", "int16", "uint16", "int32", "uint32", "int64")
 
 
-def is_shard(head: bytes) -> bool:
+def has_shard_header(head: bytes) -> bool:
     """Return whether the first bytes of a file are an llm.c header."""
     return len(head) >= 12 and struct.unpack("<i", head[:4])[0] in (*_SHARDS, _EVALUATION)
 
@@ -43,7 +43,7 @@ def is_token_file(path: Path) -> bool:
     with path.open("rb") as file:
         head = file.read(16)
     if not head.startswith(_NUMPY):
-        return is_shard(head)
+        return has_shard_header(head)
     try:
         array = _map_npy(path, "r")
     except InputError:
@@ -60,10 +60,10 @@ def read_tokens(path: Path) -> Tokens:
     """
     with path.open("rb") as file:
         head = file.read(16)
-    return _read_shard(path, head) if is_shard(head) else _read_npy(path, head)
+    return _read_shard(path, head) if has_shard_header(head) else _read_npy(path, head)
 
 
-def joined(arrays: Sequence[Tokens]) -> Tokens:
+def concatenate_tokens(arrays: Sequence[Tokens]) -> Tokens:
     """Concatenate token arrays. A single array is returned unchanged, so that it stays memory-mapped."""
     return arrays[0] if len(arrays) == 1 else np.concatenate(arrays)
 
@@ -83,7 +83,7 @@ def _map_npy(path: Path, mode: Literal["r", "c"]) -> Tokens:
     return array
 
 
-def mapped(path: Path, dtype: str, start: int) -> Tokens:
+def map_raw_array(path: Path, dtype: str, start: int) -> Tokens:
     """Memory-map a file from byte offset ``start`` as a copy-on-write array.
 
     Raises:
@@ -120,7 +120,7 @@ def _read_shard(path: Path, head: bytes) -> Tokens:
             f"{max(data_bytes, 0):,} bytes after it; expected {count * np.dtype(dtype).itemsize:,}: the file is "
             "truncated or corrupt"
         )
-    return mapped(path, dtype, _HEADER)
+    return map_raw_array(path, dtype, _HEADER)
 
 
 def _read_npy(path: Path, head: bytes) -> Tokens:

@@ -7,13 +7,13 @@ from torch import Tensor
 
 from simdist.errors import InputError
 from simdist.workloads.data.corpus import Corpus
-from simdist.workloads.rng import places
+from simdist.workloads.rng import sample_indices
 
 #: Validation batch size. It is fixed so that the validation loss does not depend on the training batch size.
 VALIDATION_BATCH = 8
 
 
-class Windows:
+class WindowSampler:
     """Sampler of token windows from a corpus, in int64 batches of shape [batch, context + 1].
 
     Attributes:
@@ -33,7 +33,7 @@ class Windows:
 
     def batch(self, slot: int, step: int) -> Tensor:
         """Return the windows for ``slot`` in ``step``, sampled with replacement by position in the global batch."""
-        starts = places(self._seed, "batch", step, slot * self._batch, self._batch, self.examples)
+        starts = sample_indices(self._seed, "batch", step, slot * self._batch, self._batch, self.examples)
         return self._training[starts.to(self._device)[:, None] + self._window].long()
 
     def validation(self, batches: int) -> list[tuple[Tensor]]:

@@ -6,8 +6,8 @@ with its own key head.
 
 The backward pass computes the required gradients of the values (``d_v``), scores (``d_v``), queries (``d``) and keys
 (``d``), up to twice the forward cost. Fused kernels also recompute the scores. That matmul is excluded from model FLOPs
-(as in PaLM's MFU, arXiv 2204.02311, appendix B), so fused and unfused attention cost the same. ``AGAIN`` holds its
-formulas for counting hardware FLOPs.
+(as in PaLM's MFU, arXiv 2204.02311, appendix B), so fused and unfused attention cost the same. ``RECOMPUTE_FORMULAS``
+holds its formulas for counting hardware FLOPs.
 """
 
 from __future__ import annotations
@@ -18,20 +18,20 @@ from typing import Any
 
 from torch import Tensor
 
-from simdist.workloads.flops.operation import Formula, Operation, multiply_adds, size
+from simdist.workloads.flops.operation import Formula, Operation, multiply_adds, shape_numel
 
 #: Returns the number of query-key pairs over all heads and sequences.
 _Pairs = Callable[[Operation], int]
 
 
 def _query_and_key(op: Operation) -> tuple[Tensor, Tensor]:
-    return op.given["query"], op.given["key"]
+    return op.arguments["query"], op.arguments["key"]
 
 
 def _heads_first(op: Operation) -> int:
     """Count query-key pairs for the layout [..., heads, length, size]."""
     q, k = _query_and_key(op)
-    return size(q.shape[:-1]) * k.shape[-2]
+    return shape_numel(q.shape[:-1]) * k.shape[-2]
 
 
 def _heads_last(op: Operation) -> int:
@@ -43,9 +43,9 @@ def _heads_last(op: Operation) -> int:
     ends_q = _first_argument(op, "cum_seq_q", "cu_seqlens_q", "cu_seq_q")
     ends_k = _first_argument(op, "cum_seq_k", "cu_seqlens_k", "cu_seq_k")
     if ends_q is None:
-        return size(q.shape[:-1]) * k.shape[-3]
+        return shape_numel(q.shape[:-1]) * k.shape[-3]
     if ends_q.is_meta:
-        return size(q.shape[:-1]) * int(_first_argument(op, "max_k", "max_seqlen_k"))
+        return shape_numel(q.shape[:-1]) * int(_first_argument(op, "max_k", "max_seqlen_k"))
     lengths = ends_q.diff(), (ends_q if ends_k is None else ends_k).diff()
     return q.shape[-2] * int((lengths[0] * lengths[1]).sum())
 
@@ -57,35 +57,35 @@ def _cudnn_pairs(op: Operation) -> int:
 
 def _first_argument(op: Operation, *names: str) -> Any:
     """Return the first of the named arguments that is not None, or None."""
-    return next((op.given[name] for name in names if op.given.get(name) is not None), None)
+    return next((op.arguments[name] for name in names if op.arguments.get(name) is not None), None)
 
 
 def _forward(op: Operation, pairs: _Pairs) -> float:
-    q, v = op.given["query"], op.given["value"]
+    q, v = op.arguments["query"], op.arguments["value"]
     return multiply_adds(pairs(op) * (q.shape[-1] + v.shape[-1]), q)
 
 
 def _backward(op: Operation, pairs: _Pairs) -> float:
-    q, v = op.given["query"], op.given["value"]
+    q, v = op.arguments["query"], op.arguments["value"]
     # Memory-efficient kernels take a mask (q, k, v, bias); for the others, only the autograd node has this information.
-    mask = op.given.get("grad_input_mask") or (True, True, True, False)
-    needs_q, needs_k, needs_v = (mask[index] and op.wanted(index) for index in range(3))
-    scores = needs_q or needs_k or bool(mask[3]) or bool(op.given.get("bias_requires_grad"))
+    mask = op.arguments.get("grad_input_mask") or (True, True, True, False)
+    needs_q, needs_k, needs_v = (mask[index] and op.is_grad_needed(index) for index in range(3))
+    scores = needs_q or needs_k or bool(mask[3]) or bool(op.arguments.get("bias_requires_grad"))
     return multiply_adds(pairs(op) * (v.shape[-1] * (needs_v + scores) + q.shape[-1] * (needs_q + needs_k)), q)
 
 
 def _scores(op: Operation, pairs: _Pairs) -> float:
-    return multiply_adds(pairs(op) * op.given["query"].shape[-1], op.given["query"])
+    return multiply_adds(pairs(op) * op.arguments["query"].shape[-1], op.arguments["query"])
 
 
-def attended(query: Tensor, key: Tensor, value: Tensor) -> float:
+def attention_flops(query: Tensor, key: Tensor, value: Tensor) -> float:
     """Return the forward FLOPs of attention in the heads-first layout. The backward pass takes twice as many."""
     return _forward(Operation({"query": query, "key": key, "value": value}, None), _heads_first)
 
 
 def _fast_path(op: Operation) -> float:
     """Count the fused inference fast path of ``nn.TransformerEncoderLayer`` or ``nn.MultiheadAttention``."""
-    given: dict[str, Any] = dict(op.given)
+    given: dict[str, Any] = dict(op.arguments)
     q = given["query"] if "query" in given else given["src"]
     k = given.get("key", q)
     batch, length, width = q.shape
@@ -102,7 +102,7 @@ _DENSE = (
     "_scaled_dot_product_fused_attention_overrideable",
 )
 
-ATTENTION: dict[str, Formula] = {
+ATTENTION_FORMULAS: dict[str, Formula] = {
     **{name: partial(_forward, pairs=_heads_first) for name in _DENSE},
     **{f"{name}_backward": partial(_backward, pairs=_heads_first) for name in _DENSE},
     "_scaled_dot_product_attention_math_for_mps": partial(_forward, pairs=_heads_first),
@@ -126,7 +126,7 @@ ATTENTION: dict[str, Formula] = {
 }
 
 #: FLOPs of recomputing the scores in the backward pass of a fused kernel.
-AGAIN: dict[str, Formula] = {
+RECOMPUTE_FORMULAS: dict[str, Formula] = {
     **{f"{name}_backward": partial(_scores, pairs=_heads_first) for name in _DENSE},
     **dict.fromkeys(
         ("_flash_attention_backward", "_efficient_attention_backward", "torch_attn::_varlen_attn_backward"),

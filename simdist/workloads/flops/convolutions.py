@@ -11,13 +11,13 @@ from functools import partial
 
 from torch import Tensor
 
-from simdist.workloads.flops.operation import Formula, Operation, first, multiply_adds
+from simdist.workloads.flops.operation import Formula, Operation, first_output, multiply_adds
 
 
 def _forward(op: Operation, x: str, transposed: bool | None = None) -> float:
     """Count a convolution whose input is the argument ``x``. If ``transposed`` is None, read it from the arguments."""
-    is_transposed = op.given["transposed"] if transposed is None else transposed
-    return _kernel_flops(op.given[x] if is_transposed else first(op.out), op.given["weight"])
+    is_transposed = op.arguments["transposed"] if transposed is None else transposed
+    return _kernel_flops(op.arguments[x] if is_transposed else first_output(op.out), op.arguments["weight"])
 
 
 def _kernel_flops(positions: Tensor, weight: Tensor) -> float:
@@ -27,7 +27,7 @@ def _kernel_flops(positions: Tensor, weight: Tensor) -> float:
 
 def _backward(op: Operation) -> float:
     """Count the requested input and weight gradients. The bias gradient is a sum and counts as zero."""
-    given = op.given
+    given = op.arguments
     positions = given["input"] if given["transposed"] else given["grad_output"]
     num_grads: int = sum(given["output_mask"][:2])
     return num_grads * _kernel_flops(positions, given["weight"])
@@ -35,15 +35,15 @@ def _backward(op: Operation) -> float:
 
 def _time_batch_channel(op: Operation) -> float:
     """Count ``conv_tbc``, with input [time, batch, in] and weight [kernel, in, out]."""
-    taps, channels, _ = op.given["weight"].shape
-    return multiply_adds(first(op.out).numel() * taps * channels, op.given["weight"])
+    taps, channels, _ = op.arguments["weight"].shape
+    return multiply_adds(first_output(op.out).numel() * taps * channels, op.arguments["weight"])
 
 
 _DIRECT = partial(_forward, x="self", transposed=False)
 _TRANSPOSED = partial(_forward, x="self", transposed=True)
 _GENERIC = partial(_forward, x="input")
 
-CONVOLUTIONS: dict[str, Formula] = {
+CONVOLUTION_FORMULAS: dict[str, Formula] = {
     **dict.fromkeys(("convolution", "_convolution", "convolution_overrideable"), _GENERIC),
     **dict.fromkeys(("convolution_backward", "convolution_backward_overrideable"), _backward),
     # Backend-specific operators, in case they are called directly.

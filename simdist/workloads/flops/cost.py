@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 from torch.autograd.graph import saved_tensors_hooks
 
-from simdist.compute_types import Again, Gradient
+from simdist.compute_types import GradientReadiness, RecomputeFractions
 from simdist.workloads.flops.counter import FlopCounter
 from simdist.workloads.flops.grad_readiness import Completions
 from simdist.workloads.workload import InOrder, ParamSpec, Unit
@@ -26,7 +26,7 @@ class PassCost(NamedTuple):
 
     forward: float
     backward: float
-    again: Again
+    again: RecomputeFractions
     gradients: InOrder = ()
 
     def times(self, count: float) -> PassCost:
@@ -76,13 +76,13 @@ def cost_of(
     # The embedding's backward pass runs after all others.
     early = {name: gradient for name, gradient in completed.alone().items() if name not in before}
     seen = {name: replace(gradient, passes_left=int(bool(before))) for name, gradient in early.items()}
-    seen |= {name: Gradient(params[name].numel()) for name in before}
+    seen |= {name: GradientReadiness(params[name].numel()) for name in before}
     indices = {name: index for index, name in enumerate(params)}
     gradients = tuple(((indices[name],), gradient) for name, gradient in seen.items())
     return PassCost(forward.flops, backward.flops, again(forward.flops, *done), gradients)
 
 
-def again(flops: float, needed: float, spared: float) -> Again:
+def again(flops: float, needed: float, spared: float) -> RecomputeFractions:
     """Return the fractions of the forward FLOPs that each activation checkpointing mode recomputes.
 
     Args:
@@ -90,7 +90,7 @@ def again(flops: float, needed: float, spared: float) -> Again:
         needed: Forward FLOPs up to the last tensor saved for backward.
         spared: The share of ``needed`` whose outputs selective checkpointing saves, in FLOPs.
     """
-    return Again(0.0, (needed - spared) / flops, needed / flops) if flops else Again()
+    return RecomputeFractions(0.0, (needed - spared) / flops, needed / flops) if flops else RecomputeFractions()
 
 
 def count_flops(

@@ -21,17 +21,23 @@ from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.flop_counter import flop_registry
 
-from simdist.workloads.flops.attention import AGAIN, ATTENTION
-from simdist.workloads.flops.convolutions import CONVOLUTIONS
-from simdist.workloads.flops.linear_algebra import LINEAR_ALGEBRA
-from simdist.workloads.flops.matmul import PRODUCTS
-from simdist.workloads.flops.operation import Formula, operation
-from simdist.workloads.flops.recurrent import RECURRENT
-from simdist.workloads.flops.untraced_ops import Outside, as_written
-from simdist.workloads.flops.zero_flop_ops import is_view, without_matrix_work
+from simdist.workloads.flops.attention import ATTENTION_FORMULAS, RECOMPUTE_FORMULAS
+from simdist.workloads.flops.convolutions import CONVOLUTION_FORMULAS
+from simdist.workloads.flops.linear_algebra import LINALG_FORMULAS
+from simdist.workloads.flops.matmul import MATMUL_FORMULAS
+from simdist.workloads.flops.operation import Formula, make_operation
+from simdist.workloads.flops.recurrent import RECURRENT_FORMULAS
+from simdist.workloads.flops.untraced_ops import UntracedOpsMode, as_written
+from simdist.workloads.flops.zero_flop_ops import is_view, is_zero_flop_op
 
 #: Formulas by operator name. Operators outside ``torch.ops.aten`` include their namespace.
-FORMULAS: dict[str, Formula] = {**PRODUCTS, **CONVOLUTIONS, **ATTENTION, **RECURRENT, **LINEAR_ALGEBRA}
+FORMULAS: dict[str, Formula] = {
+    **MATMUL_FORMULAS,
+    **CONVOLUTION_FORMULAS,
+    **ATTENTION_FORMULAS,
+    **RECURRENT_FORMULAS,
+    **LINALG_FORMULAS,
+}
 
 #: Operators that return uninitialized memory.
 _EMPTY_OPS = {"empty", "empty_like", "empty_strided", "empty_permuted", "new_empty", "new_empty_strided"}
@@ -74,7 +80,7 @@ class FlopCounter(TorchDispatchMode):
         self._op_cache: dict[Any, tuple[Formula | None, bool]] = {}
         #: Uninitialized tensors by storage ID. Keeping them alive prevents the IDs from being reused.
         self._uninitialized: dict[int, Tensor] = {}
-        self._untraced = Outside(self.note)
+        self._untraced = UntracedOpsMode(self.note)
         self._contexts = ExitStack()
         self._depth = 0
 
@@ -148,8 +154,8 @@ class FlopCounter(TorchDispatchMode):
         return name.startswith("_scaled_dot_product")
 
     def _flops(self, func: Any, formula: Formula, args: Any, kwargs: Any, out: Any) -> float:
-        op = operation(func, args, kwargs, out)
-        again = AGAIN.get(_name(func)) if self._count_recompute else None
+        op = make_operation(func, args, kwargs, out)
+        again = RECOMPUTE_FORMULAS.get(_name(func)) if self._count_recompute else None
         return formula(op) + (again(op) if again is not None else 0.0)
 
     def note(self, name: str, size: float, flops: float | None = None) -> None:
@@ -187,8 +193,8 @@ def _formula_of(func: Any) -> Formula | None:
         return FORMULAS[name]
     registered = flop_registry.get(func._overloadpacket)
     if registered is not None:
-        return lambda op: float(registered(**op.given, out_val=op.out))
-    return _zero_flops if without_matrix_work(func) else None
+        return lambda op: float(registered(**op.arguments, out_val=op.out))
+    return _zero_flops if is_zero_flop_op(func) else None
 
 
 def _is_plain(x: Tensor) -> bool:

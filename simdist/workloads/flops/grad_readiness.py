@@ -9,11 +9,11 @@ from typing import NamedTuple
 
 from torch import Tensor
 
-from simdist.compute_types import Gradient
+from simdist.compute_types import GradientReadiness
 from simdist.workloads.flops.counter import FlopCounter
 
 
-class Sight(NamedTuple):
+class BackwardSnapshot(NamedTuple):
     """State of a backward pass when a gradient became ready: FLOPs so far per owner ID, and the last active owner."""
 
     flops: Mapping[int, float]
@@ -35,7 +35,7 @@ class Completions:
     def __init__(
         self, leaves: Mapping[str, Tensor], counter: FlopCounter, running: Callable[[], int] = lambda: 0
     ) -> None:
-        self.seen: dict[str, Sight] = {}
+        self.seen: dict[str, BackwardSnapshot] = {}
         self._leaves, self._counter, self._running = leaves, counter, running
 
     @contextmanager
@@ -52,12 +52,12 @@ class Completions:
     def _record(self, name: str, _: Tensor) -> None:
         # Reentrant checkpointing calls backward per segment, so a shared parameter can fire again. Keep the last.
         self.seen.pop(name, None)
-        self.seen[name] = Sight(dict(self._counter.by_owner), self._running())
+        self.seen[name] = BackwardSnapshot(dict(self._counter.by_owner), self._running())
 
-    def alone(self) -> dict[str, Gradient]:
+    def alone(self) -> dict[str, GradientReadiness]:
         """Return the readiness of each gradient, treating the whole pass as a single segment of one unit."""
         total = self._counter.flops
         return {
-            name: Gradient(self._leaves[name].numel(), sum(snapshot.flops.values()) / total if total else 1.0)
+            name: GradientReadiness(self._leaves[name].numel(), sum(snapshot.flops.values()) / total if total else 1.0)
             for name, snapshot in self.seen.items()
         }

@@ -25,7 +25,7 @@ from simdist.linalg.flops import (
     count_svd,
     count_triangular_solve,
 )
-from simdist.workloads.flops.operation import Formula, Operation, first, multiply_adds, size
+from simdist.workloads.flops.operation import Formula, Operation, first_output, multiply_adds, shape_numel
 
 
 def _scale_for_dtype(flops: float, x: Tensor) -> float:
@@ -35,32 +35,32 @@ def _scale_for_dtype(flops: float, x: Tensor) -> float:
 
 def _matrix(op: Operation, name: str) -> tuple[Tensor, int, int, int]:
     """Return the argument ``name`` with its number of matrices, rows and columns."""
-    x = op.given[name]
+    x = op.arguments[name]
     m, n = x.shape[-2:]
-    return x, size(x.shape[:-2]), m, n
+    return x, shape_numel(x.shape[:-2]), m, n
 
 
 def _qr(op: Operation) -> float:
     x, count, m, n = _matrix(op, "A")
-    return _scale_for_dtype(count * count_qr(m, n, op.given.get("mode", "reduced")), x)
+    return _scale_for_dtype(count * count_qr(m, n, op.arguments.get("mode", "reduced")), x)
 
 
 def _householder_product(op: Operation) -> float:
     x, count, m, n = _matrix(op, "input")
-    return _scale_for_dtype(count * count_orgqr(m, n, op.given["tau"].shape[-1]), x)
+    return _scale_for_dtype(count * count_orgqr(m, n, op.arguments["tau"].shape[-1]), x)
 
 
 def _ormqr(op: Operation) -> float:
     """Count ORMQR, the product of Q with a matrix. ``n`` is the matrix dimension that is not contracted."""
     _, count, rows, k = _matrix(op, "self")
-    c = op.given["input3"]
-    n = c.shape[-1 if op.given.get("left", True) else -2]
+    c = op.arguments["input3"]
+    n = c.shape[-1 if op.arguments.get("left", True) else -2]
     return _scale_for_dtype(count * (4.0 * rows * n * k - 2.0 * n * k**2), c)
 
 
 def _svd(op: Operation) -> float:
     x, count, m, n = _matrix(op, "A")
-    given = op.given
+    given = op.arguments
     return _scale_for_dtype(
         count * count_svd(m, n, given.get("full_matrices", False), given.get("compute_uv", True)), x
     )
@@ -74,14 +74,14 @@ def _pseudoinverse(op: Operation) -> float:
 
 def _eigh(op: Operation) -> float:
     x, count, _, n = _matrix(op, "A")
-    return _scale_for_dtype(count * count_eigh(n, op.given.get("compute_v", True)), x)
+    return _scale_for_dtype(count * count_eigh(n, op.arguments.get("compute_v", True)), x)
 
 
 def _least_squares(op: Operation) -> float:
     """Count a QR factorization, plus Q^T b and a triangular solve for each right-hand side."""
     x, count, m, n = _matrix(op, "self")
     long, short = max(m, n), min(m, n)
-    sides = first(op.out).numel() // n
+    sides = first_output(op.out).numel() // n
     return _scale_for_dtype(count * count_geqrf(m, n) + sides * (4.0 * long * short - 2.0 * short**2 + short**2), x)
 
 
@@ -99,18 +99,18 @@ def _factorization(op: Operation, name: str, factor: Callable[[int, int], float]
 def _solve(op: Operation, name: str, triangles: int, lu: bool = False) -> float:
     """Count ``triangles`` triangular solves per right-hand side, plus an LU factorization if ``lu`` is true."""
     x, count, _, n = _matrix(op, name)
-    sides = first(op.out).numel() // n if n else 0
+    sides = first_output(op.out).numel() // n if n else 0
     return _scale_for_dtype(lu * count * count_lu(n, n) + triangles * count_triangular_solve(n, sides), x)
 
 
 def _transform(op: Operation, real: bool, outwards: bool) -> float:
     """Count an FFT. The transform length is read from the output if ``outwards`` is true, otherwise from the input."""
-    x = first(op.out) if outwards else op.given["self"]
-    length = size(x.shape[dim] for dim in op.given["dim"])
+    x = first_output(op.out) if outwards else op.arguments["self"]
+    length = shape_numel(x.shape[dim] for dim in op.arguments["dim"])
     return (2.5 if real else 5.0) * x.numel() * math.log2(max(length, 1))
 
 
-LINEAR_ALGEBRA: dict[str, Formula] = {
+LINALG_FORMULAS: dict[str, Formula] = {
     "linalg_qr": _qr,
     "geqrf": partial(_factorization, name="self", factor=count_geqrf),
     "linalg_householder_product": _householder_product,

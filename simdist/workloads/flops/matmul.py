@@ -11,7 +11,7 @@ from functools import partial
 import torch
 from torch import Tensor
 
-from simdist.workloads.flops.operation import Formula, Operation, first, multiply_adds, size
+from simdist.workloads.flops.operation import Formula, Operation, first_output, multiply_adds, shape_numel
 
 
 def _stored_elements(x: Tensor) -> int:
@@ -25,7 +25,7 @@ def _stored_elements(x: Tensor) -> int:
 
 def _product(op: Operation, left: str, right: str) -> float:
     """Count ``left @ right``, where the operands may be batched or vectors."""
-    a, b = op.given[left], op.given[right]
+    a, b = op.arguments[left], op.arguments[right]
     if b.layout is not torch.strided:
         # Each stored element of b is multiplied once per row of a.
         return multiply_adds(_stored_elements(b) * a.shape[-2], a)
@@ -35,13 +35,13 @@ def _product(op: Operation, left: str, right: str) -> float:
 
 def _matmul(op: Operation) -> float:
     """Count a ``torch.matmul`` that is not decomposed, as happens for nested tensors and in inference mode."""
-    a, b = op.given["self"], op.given["other"]
+    a, b = op.arguments["self"], op.arguments["other"]
     pieces = zip(a.unbind(), b.unbind(), strict=True) if a.is_nested and b.is_nested else [(a, b)]
     return sum(multiply_adds(x.numel() * (y.shape[-1] if y.ndim > 1 else 1), x) for x, y in pieces)
 
 
 def _matmul_backward(op: Operation) -> float:
-    num_grads: int = sum(op.given["mask"])
+    num_grads: int = sum(op.arguments["mask"])
     return num_grads * _matmul(op)
 
 
@@ -52,19 +52,19 @@ def _outer_backward(op: Operation) -> float:
     """
     node = torch._C._current_autograd_node()
     kind = "" if node is None else node.name().partition("Backward")[0]
-    if kind in ("Dot", "Vdot") or (kind in ("Mv", "Addmv") and first(op.out).ndim == 2):
-        return multiply_adds(first(op.out).numel(), first(op.out))
+    if kind in ("Dot", "Vdot") or (kind in ("Mv", "Addmv") and first_output(op.out).ndim == 2):
+        return multiply_adds(first_output(op.out).numel(), first_output(op.out))
     return 0.0
 
 
 def _addbmm_flops(op: Operation) -> float:
     """Count ``addbmm``, the sum of a batch of matmuls."""
-    return multiply_adds(op.given["batch1"].numel() * op.given["batch2"].shape[-1], op.given["batch1"])
+    return multiply_adds(op.arguments["batch1"].numel() * op.arguments["batch2"].shape[-1], op.arguments["batch1"])
 
 
 def _outer(op: Operation) -> float:
     """Count ``x + a b^T`` as one multiply-add per matrix element."""
-    return multiply_adds(op.given["vec1"].numel() * op.given["vec2"].numel(), op.given["vec1"])
+    return multiply_adds(op.arguments["vec1"].numel() * op.arguments["vec2"].numel(), op.arguments["vec1"])
 
 
 def _grouped(op: Operation) -> float:
@@ -72,25 +72,29 @@ def _grouped(op: Operation) -> float:
 
     The groups partition the rows, the columns or the contracted dimension, so the total equals one ungrouped matmul.
     """
-    a, b, out = op.given["self"], op.given["mat2"], first(op.out)
+    a, b, out = op.arguments["self"], op.arguments["mat2"], first_output(op.out)
     both_flat = a.ndim == b.ndim == 2
-    return multiply_adds((size(out.shape[1:]) if both_flat else out.numel()) * a.shape[-1], a)
+    return multiply_adds((shape_numel(out.shape[1:]) if both_flat else out.numel()) * a.shape[-1], a)
 
 
 def _linear(op: Operation) -> float:
     """Count ``x W^T`` for a weight of shape (out, in)."""
-    return multiply_adds(op.given["input"].numel() * op.given["weight"].shape[0], op.given["input"])
+    return multiply_adds(op.arguments["input"].numel() * op.arguments["weight"].shape[0], op.arguments["input"])
 
 
 def _linear_backward(op: Operation) -> float:
-    num_grads: int = sum(op.given["output_mask"][:2])
-    return num_grads * multiply_adds(op.given["grad_output"].numel() * op.given["weight"].shape[1], op.given["weight"])
+    num_grads: int = sum(op.arguments["output_mask"][:2])
+    return num_grads * multiply_adds(
+        op.arguments["grad_output"].numel() * op.arguments["weight"].shape[1], op.arguments["weight"]
+    )
 
 
 def _linear_cross_entropy(op: Operation) -> float:
     """Count the logits and the gradients that the fused linear cross entropy of torch 2.13 computes in one call."""
-    matmuls = 1 + bool(op.given.get("compute_input_grad")) + bool(op.given.get("compute_linear_weight_grad"))
-    return matmuls * multiply_adds(op.given["input"].numel() * op.given["linear_weight"].shape[0], op.given["input"])
+    matmuls = 1 + bool(op.arguments.get("compute_input_grad")) + bool(op.arguments.get("compute_linear_weight_grad"))
+    return matmuls * multiply_adds(
+        op.arguments["input"].numel() * op.arguments["linear_weight"].shape[0], op.arguments["input"]
+    )
 
 
 def _trilinear(op: Operation) -> float:
@@ -98,7 +102,7 @@ def _trilinear(op: Operation) -> float:
 
     ``F.bilinear`` on N examples takes ``N out in1 in2 + N out in2`` multiply-adds.
     """
-    given = op.given
+    given = op.arguments
     tensors = [given[f"i{i}"] for i in (1, 2, 3)]
     for i, x in enumerate(tensors):
         for dim in sorted(given[f"expand{i + 1}"]):
@@ -109,59 +113,61 @@ def _trilinear(op: Operation) -> float:
     # Dimensions that the third operand lacks are summed in the first contraction.
     left = [1 if dim in given["sumdim"] and dim in given["expand3"] else n for dim, n in enumerate(both)]
     rest = [max(pair) for pair in zip(left, three, strict=True)]
-    return multiply_adds(size(both) + size(rest), tensors[0])
+    return multiply_adds(shape_numel(both) + shape_numel(rest), tensors[0])
 
 
 def _distances(op: Operation) -> float:
     """Count the distances between P and R points in D dimensions as the equivalent matmul: ``P R D`` multiply-adds."""
-    a, b = op.given["x1"], op.given["x2"]
+    a, b = op.arguments["x1"], op.arguments["x2"]
     return multiply_adds(_pairs(a, b) * a.shape[-1], a)
 
 
 def _pairs(a: Tensor, b: Tensor) -> int:
-    stacks = size(torch.broadcast_shapes(a.shape[:-2], b.shape[:-2]))
+    stacks = shape_numel(torch.broadcast_shapes(a.shape[:-2], b.shape[:-2]))
     return stacks * a.shape[-2] * b.shape[-2]
 
 
 def _pairwise_distances(op: Operation) -> float:
     """Count ``pdist``: each pair of points once in the forward pass and twice in the backward pass."""
-    n, dims = op.given["self"].shape
-    return multiply_adds(n * (n - 1) // 2 * dims * (2 if "grad" in op.given else 1), op.given["self"])
+    n, dims = op.arguments["self"].shape
+    return multiply_adds(n * (n - 1) // 2 * dims * (2 if "grad" in op.arguments else 1), op.arguments["self"])
 
 
 def _sampled(op: Operation) -> float:
     """Count a matmul that is evaluated only at the stored positions of a sparse matrix."""
-    return multiply_adds(_stored_elements(op.given["self"]) * op.given["mat1"].shape[-1], op.given["mat1"])
+    return multiply_adds(_stored_elements(op.arguments["self"]) * op.arguments["mat1"].shape[-1], op.arguments["mat1"])
 
 
 def _sparse_reduced(op: Operation) -> float:
-    return multiply_adds(_stored_elements(op.given["self"]) * op.given["other"].shape[-1], op.given["other"])
+    return multiply_adds(
+        _stored_elements(op.arguments["self"]) * op.arguments["other"].shape[-1], op.arguments["other"]
+    )
 
 
 def _sparse_reduced_backward(op: Operation) -> float:
-    num_grads: int = sum(op.given["output_mask"])
-    columns = op.given["grad_out"].shape[-1]
-    return num_grads * multiply_adds(_stored_elements(op.given["self"]) * columns, op.given["weight"])
+    num_grads: int = sum(op.arguments["output_mask"])
+    columns = op.arguments["grad_out"].shape[-1]
+    return num_grads * multiply_adds(_stored_elements(op.arguments["self"]) * columns, op.arguments["weight"])
 
 
 def _weighted_bags(op: Operation) -> float:
     """Count an embedding bag: one multiply-add per element with per-sample weights, otherwise zero."""
-    if op.given.get("per_sample_weights") is None:
+    if op.arguments.get("per_sample_weights") is None:
         return 0.0
-    rows = op.given["weight"] if "weight" in op.given else op.given["grad"]
-    return multiply_adds(op.given["indices"].numel() * rows.shape[-1], rows)
+    rows = op.arguments["weight"] if "weight" in op.arguments else op.arguments["grad"]
+    return multiply_adds(op.arguments["indices"].numel() * rows.shape[-1], rows)
 
 
 def _bag_weights_backward(op: Operation) -> float:
     """Count one inner product of an embedding row and a gradient for each per-sample weight."""
-    return multiply_adds(op.given["indices"].numel() * op.given["weight"].shape[-1], op.given["weight"])
+    return multiply_adds(op.arguments["indices"].numel() * op.arguments["weight"].shape[-1], op.arguments["weight"])
 
 
 def _product_formula(left: str, right: str) -> Formula:
     return partial(_product, left=left, right=right)
 
 
-PRODUCTS: dict[str, Formula] = {
+MATMUL_FORMULAS: dict[str, Formula] = {
     **dict.fromkeys(("mm", "bmm", "_int_mm", "_scaled_mm", "_scaled_mm_v2"), _product_formula("self", "mat2")),
     **dict.fromkeys(("addmm", "_addmm_activation", "_sparse_addmm"), _product_formula("mat1", "mat2")),
     "baddbmm": _product_formula("batch1", "batch2"),

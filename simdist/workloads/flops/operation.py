@@ -14,27 +14,27 @@ class Operation(NamedTuple):
     """One executed PyTorch operator call.
 
     Attributes:
-        given: The arguments by schema name, which is more stable across PyTorch versions than the position. Arguments
-            left at their defaults are absent.
+        arguments: The arguments by schema name, which is more stable across PyTorch versions than the position.
+            Arguments left at their defaults are absent.
         out: The return value.
-        wants: For a backward operator, whether autograd needs the gradient of each differentiable input. Empty if
+        needs_grad: For a backward operator, whether autograd needs the gradient of each differentiable input. Empty if
             unknown.
     """
 
-    given: Mapping[str, Any]
+    arguments: Mapping[str, Any]
     out: Any
-    wants: tuple[bool, ...] = ()
+    needs_grad: tuple[bool, ...] = ()
 
-    def wanted(self, index: int) -> bool:
+    def is_grad_needed(self, index: int) -> bool:
         """Return whether the gradient of input ``index`` is needed, assuming True if unknown."""
-        return self.wants[index] if index < len(self.wants) else True
+        return self.needs_grad[index] if index < len(self.needs_grad) else True
 
 
 #: A function that returns the FLOPs of an operator call.
 Formula = Callable[[Operation], float]
 
 
-def operation(func: Any, args: tuple[Any, ...], kwargs: Mapping[str, Any], out: Any) -> Operation:
+def make_operation(func: Any, args: tuple[Any, ...], kwargs: Mapping[str, Any], out: Any) -> Operation:
     """Build the :class:`Operation` for the call ``out = func(*args, **kwargs)``."""
     names = (argument.name for argument in func._schema.arguments)
     return Operation({**dict(zip(names, args, strict=False)), **kwargs}, out, _needed_grads(func))
@@ -56,7 +56,7 @@ def _needed_grads(func: Any) -> tuple[bool, ...]:
     return tuple(following is not None for following, _ in node.next_functions)
 
 
-def first(out: Any) -> Tensor:
+def first_output(out: Any) -> Tensor:
     """Return the first output tensor of an operator."""
     tensor: Tensor = out[0] if isinstance(out, tuple | list) else out
     return tensor
@@ -67,6 +67,6 @@ def multiply_adds(count: float, x: Tensor) -> float:
     return (8.0 if x.is_complex() else 2.0) * count
 
 
-def size(shape: Any) -> int:
+def shape_numel(shape: Any) -> int:
     """Return the number of elements in a tensor of the given shape."""
     return math.prod(shape)

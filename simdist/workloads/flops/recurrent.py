@@ -48,39 +48,39 @@ class _Direction(NamedTuple):
 
 def _layer(op: Operation, w_ih: str, w_hh: str) -> tuple[int, _Direction]:
     """Return the token count and weights of a oneDNN call, which covers one direction of one layer."""
-    given = op.given
+    given = op.arguments
     x, state = given["input"], given["hx_"]
     # Autograd's input order: input, four weights, hidden state, cell state.
-    wants = (op.wanted(1), op.wanted(2), False)
+    wants = (op.is_grad_needed(1), op.is_grad_needed(2), False)
     sequences = state.numel() // given["hidden_size"]
     return x.numel() // x.shape[-1], _Direction(sequences, given[w_ih], given[w_hh], wants=wants)
 
 
 def _layer_forward(op: Operation) -> float:
     tokens, direction = _layer(op, "weight0", "weight1")
-    return multiply_adds(direction.forward(tokens), op.given["input"])
+    return multiply_adds(direction.forward(tokens), op.arguments["input"])
 
 
 def _layer_backward(op: Operation) -> float:
     # The backward schema numbers the weights from 1.
     tokens, direction = _layer(op, "weight1", "weight2")
-    return multiply_adds(direction.backward(tokens, op.wanted(0), op.wanted(5)), op.given["input"])
+    return multiply_adds(direction.backward(tokens, op.is_grad_needed(0), op.is_grad_needed(5)), op.arguments["input"])
 
 
 def _layers(op: Operation) -> tuple[int, list[list[_Direction]]]:
     """Return the token count and each layer's directions for a cuDNN or MIOpen call, which covers all layers."""
-    given = op.given
+    given = op.arguments
     x, weights = given["input"], list(given["weight"])
     directions = 2 if given["bidirectional"] else 1
     per_direction = len(weights) // (given["num_layers"] * directions)
     sizes: Any = given.get("batch_sizes") or [given["hx"].shape[1]]
-    wants_weights = op.given["output_mask"][3] if "output_mask" in given else True
+    wants_weights = op.arguments["output_mask"][3] if "output_mask" in given else True
     layers: list[list[_Direction]] = []
     for start in range(0, len(weights), per_direction):
         tensors = weights[start : start + per_direction]
         # Order: w_ih, w_hh, two optional biases, optional projection.
         projection = tensors[-1] if per_direction in (3, 5) else None
-        wants = [wants_weights and op.wanted(1 + start + index) for index in range(per_direction)]
+        wants = [wants_weights and op.is_grad_needed(1 + start + index) for index in range(per_direction)]
         is_reverse = directions == 2 and len(layers) > 0 and len(layers[-1]) == 1
         direction = _Direction(
             sizes[-1] if is_reverse else sizes[0],
@@ -98,24 +98,26 @@ def _layers(op: Operation) -> tuple[int, list[list[_Direction]]]:
 
 def _network_forward(op: Operation) -> float:
     tokens, layers = _layers(op)
-    return multiply_adds(sum(direction.forward(tokens) for layer in layers for direction in layer), op.given["input"])
+    return multiply_adds(
+        sum(direction.forward(tokens) for layer in layers for direction in layer), op.arguments["input"]
+    )
 
 
 def _network_backward(op: Operation) -> float:
     tokens, layers = _layers(op)
-    wants_input, wants_state, *_ = op.given["output_mask"]
-    wants_state = wants_state and op.wanted(1 + len(op.given["weight"]))
-    reached = wants_input and op.wanted(0)
+    wants_input, wants_state, *_ = op.arguments["output_mask"]
+    wants_state = wants_state and op.is_grad_needed(1 + len(op.arguments["weight"]))
+    reached = wants_input and op.is_grad_needed(0)
     total = 0
     for layer in layers:
         inner = reached or wants_state or any(direction.wants[3] for direction in layer)
         if inner:
             total += sum(direction.backward(tokens, reached, wants_state) for direction in layer)
         reached = inner
-    return multiply_adds(total, op.given["input"])
+    return multiply_adds(total, op.arguments["input"])
 
 
-RECURRENT: dict[str, Formula] = {
+RECURRENT_FORMULAS: dict[str, Formula] = {
     "mkldnn_rnn_layer": _layer_forward,
     "mkldnn_rnn_layer_backward": _layer_backward,
     **dict.fromkeys(("_cudnn_rnn", "miopen_rnn"), _network_forward),

@@ -18,7 +18,7 @@ from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import _disable_current_modes
 from torch.utils._pytree import tree_leaves
 
-from simdist.workloads.flops.attention import attended
+from simdist.workloads.flops.attention import attention_flops
 
 #: Methods that export a tensor to another library, with the name to report.
 _EXPORT_METHODS = {
@@ -38,16 +38,16 @@ def as_written() -> Iterator[None]:
         yield
 
 
-class Note(Protocol):
+class RecordWork(Protocol):
     """Callback that records an operation's name, bytes moved and FLOPs (None if unknown)."""
 
     def __call__(self, name: str, size: float, flops: float | None = None) -> None: ...
 
 
-class Outside(TorchFunctionMode):
+class UntracedOpsMode(TorchFunctionMode):
     """Function mode that reports work bypassing the dispatcher to the ``note`` callback."""
 
-    def __init__(self, note: Note) -> None:
+    def __init__(self, note: RecordWork) -> None:
         super().__init__()
         self._note = note
 
@@ -78,8 +78,8 @@ class Outside(TorchFunctionMode):
 def _flex(name: str, args: Any) -> float | None:
     """Return the FLOPs of ``flex_attention`` including masked scores, or None for any other operator."""
     if name == "flex_attention":
-        return attended(*args[:3])
-    return 2 * attended(*args[:3]) if name == "flex_attention_backward" else None
+        return attention_flops(*args[:3])
+    return 2 * attention_flops(*args[:3]) if name == "flex_attention_backward" else None
 
 
 def _cond(predicate: Any, true: Callable[..., Any], false: Callable[..., Any], operands: Any) -> Any:

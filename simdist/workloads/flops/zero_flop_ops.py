@@ -103,7 +103,7 @@ _FACTORIES_AND_RANDOM = """
     sample_dirichlet sobol_engine_draw sobol_engine_ff sobol_engine_initialize_state sobol_engine_scramble
     standard_gamma uniform zero zeros zeros_like
 """
-NAMES = frozenset(
+ZERO_FLOP_NAMES = frozenset(
     "".join(
         (
             _ELEMENTWISE,
@@ -117,20 +117,20 @@ NAMES = frozenset(
 )
 
 
-def without_matrix_work(func: Any) -> bool:
+def is_zero_flop_op(func: Any) -> bool:
     """Return whether a ``torch.ops`` overload is known to perform no matrix or vector products."""
     schema = func._schema
     space, _, name = schema.name.partition("::")
     if space in _NAMESPACES or is_view(func) or _tagged(func):
         return True
     if space != "aten":
-        return f"{space}::{bare(name)}" in _NON_ATEN
+        return f"{space}::{base_op_name(name)}" in _NON_ATEN
     if name.startswith(("_foreach_", "_fused_ada", "_fused_sgd")):
         return True
     if not schema.is_mutable and not any("Tensor" in str(result.type) for result in schema.returns):
         # A query that returns no tensor.
         return True
-    return bare(name) in NAMES
+    return base_op_name(name) in ZERO_FLOP_NAMES
 
 
 def is_view(func: Any) -> bool:
@@ -139,7 +139,7 @@ def is_view(func: Any) -> bool:
     return bool(returned) and all(alias is not None and not alias.is_write for alias in returned)
 
 
-def bare(name: str) -> str:
+def base_op_name(name: str) -> str:
     """Return an operator name without surrounding underscores and variant suffixes."""
     name = name.strip("_")
     while (shorter := _VARIANT_SUFFIX.sub("", name)) != name:

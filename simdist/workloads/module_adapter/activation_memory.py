@@ -11,18 +11,18 @@ import torch
 from torch import Tensor, nn
 
 from simdist.compute_types import Checkpointing
-from simdist.program.forward_segment import Stretch
-from simdist.workloads.activation_memory import Live, checkpointed, on_gpu
+from simdist.program.forward_segment import ForwardSegment
+from simdist.workloads.activation_memory import LiveMemoryTracker, with_checkpointing, with_fused_kernels
 from simdist.workloads.flops import as_written, storage_of, tensors_in
-from simdist.workloads.module_adapter.execution_order import places
+from simdist.workloads.module_adapter.execution_order import segment_indices
 from simdist.workloads.module_adapter.grouped_mm import grouped_mm_in_any_dtype
-from simdist.workloads.module_adapter.unit_tracker import ROOT, Owners
+from simdist.workloads.module_adapter.unit_tracker import ROOT, UnitTracker
 from simdist.workloads.workload import Footprint
 
 
 def module_footprints(
     module: nn.Module,
-    stretches: Sequence[Stretch],
+    stretches: Sequence[ForwardSegment],
     batch: Any,
     run: Callable[[nn.Module], Tensor],
     dtype: torch.dtype,
@@ -47,7 +47,7 @@ def module_footprints(
             as_written(),
             grouped_mm_in_any_dtype(device),
         ):
-            first, *others = _measure_footprints(module, units, stretches, on_gpu(run))
+            first, *others = _measure_footprints(module, units, stretches, with_fused_kernels(run))
     except Exception:  # a module that reads tensor values may raise anything
         return None
     # The batch stays in memory until the next one is loaded.
@@ -83,7 +83,7 @@ def _checkpointed(module: nn.Module, units: Sequence[str], checkpointing: Checkp
         for name in units:
             unit: Any = module.get_submodule(name)
             changed.append((unit, vars(unit).get("forward")))
-            unit.forward = checkpointed(on_gpu(unit.forward), checkpointing)
+            unit.forward = with_checkpointing(with_fused_kernels(unit.forward), checkpointing)
         yield
     finally:
         for unit, original in changed[::-1]:
@@ -93,10 +93,10 @@ def _checkpointed(module: nn.Module, units: Sequence[str], checkpointing: Checkp
                 unit.forward = original
 
 
-class _PartMemoryTracker(Live):
+class _PartMemoryTracker(LiveMemoryTracker):
     """Live-memory tracker that records statistics separately for each :class:`CallPart`."""
 
-    def __init__(self, module: nn.Module, owners: Owners) -> None:
+    def __init__(self, module: nn.Module, owners: UnitTracker) -> None:
         super().__init__([*module.parameters(), *module.buffers()])
         self.running = 0
         #: Part index -> live bytes [at the start, at the peak, at the end].
@@ -104,7 +104,7 @@ class _PartMemoryTracker(Live):
         self._tracker = owners
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        self.enter(self._tracker.part())
+        self.enter(self._tracker.current_part())
         out = super().__torch_dispatch__(func, types, args, kwargs)
         stats = self.seen[self.running]
         stats[1] = max(stats[1], self.peak)
@@ -115,25 +115,25 @@ class _PartMemoryTracker(Live):
         # The previous operation's temporaries have been freed by now.
         self.end()
         self.running = part
-        self.seen.setdefault(part, [self.now] * 3)
-        self.restart()
+        self.seen.setdefault(part, [self.live_bytes] * 3)
+        self.reset_peak()
 
     def end(self) -> None:
         """Record the live bytes at the end of the running part."""
         if self.running in self.seen:
-            self.seen[self.running][2] = self.now
+            self.seen[self.running][2] = self.live_bytes
 
 
 def _measure_footprints(
-    module: nn.Module, units: Sequence[str], stretches: Sequence[Stretch], run: Callable[[nn.Module], Tensor]
+    module: nn.Module, units: Sequence[str], stretches: Sequence[ForwardSegment], run: Callable[[nn.Module], Tensor]
 ) -> tuple[Footprint, ...]:
-    tracker, gradients = Owners(module, units), defaultdict[int, float](float)
+    tracker, gradients = UnitTracker(module, units), defaultdict[int, float](float)
     live, outputs = _PartMemoryTracker(module, tracker), list[Any]()
     with ExitStack() as hooks:
         # Most training loops keep the model's output alive until the next step.
         held = module.register_forward_hook(lambda _, args, output: outputs.append(output))
         hooks.callback(held.remove)
-        hooks.enter_context(tracker.watching())
+        hooks.enter_context(tracker.track())
         with live:
             loss = run(module)
             live.end()
@@ -145,7 +145,7 @@ def _measure_footprints(
                 hooks.callback(added.remove)
         with live, torch.autograd.set_multithreading_enabled(False):
             loss.backward()
-    segment_of, rows = places(tracker.parts, count, stretches), [[0.0] * 5 for _ in stretches]
+    segment_of, rows = segment_indices(tracker.parts, count, stretches), [[0.0] * 5 for _ in stretches]
     for part, (start, peak, end) in sorted(forward_stats.items()):
         row = rows[segment_of[part]]
         row[0] = max(row[0], row[1] + peak - start)

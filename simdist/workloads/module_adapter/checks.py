@@ -14,7 +14,7 @@ from torch.nn.parameter import is_lazy
 from simdist.errors import InputError
 
 
-def check_built(module: Any, path: str, dtype: torch.dtype) -> None:
+def check_module(module: Any, path: str, dtype: torch.dtype) -> None:
     """Reject a module that cannot be sharded, differentiated or cast to ``dtype``.
 
     Raises:
@@ -71,7 +71,7 @@ def check_built(module: Any, path: str, dtype: torch.dtype) -> None:
         )
 
 
-def brought(module: nn.Module, dtype: torch.dtype, device: torch.device) -> nn.Module:
+def move_and_cast(module: nn.Module, dtype: torch.dtype, device: torch.device) -> nn.Module:
     """Move a module to ``device`` and cast it to ``dtype``, preserving tied parameters and buffers.
 
     Only tensors with the parameters' dtype are cast. Other buffers (complex rotary tables, counters) keep their dtype.

@@ -7,13 +7,13 @@ from collections import defaultdict
 from collections.abc import Collection, Hashable, Mapping, Sequence
 from typing import TypeVar
 
-from simdist.program.forward_segment import Stretch
+from simdist.program.forward_segment import ForwardSegment
 from simdist.workloads.module_adapter.unit_tracker import CallPart
 
 T = TypeVar("T", bound=Hashable)
 
 
-def by_unit(sizes: Mapping[int, float], parts: Sequence[CallPart]) -> dict[str, float]:
+def sum_by_unit(sizes: Mapping[int, float], parts: Sequence[CallPart]) -> dict[str, float]:
     """Sum per-part values, keyed by index into ``parts``, for each unit."""
     totals: dict[str, float] = defaultdict(float)
     for index, size in sizes.items():
@@ -33,7 +33,7 @@ def part_flops(
     forward_flops = [forward.get(index, 0.0) for index in range(count)]
     backward_flops = [backward.get(index, 0.0) for index in range(count)]
     recomputed = {index: flops for index, flops in backward.items() if index >= count}
-    for unit, flops in by_unit(recomputed, parts).items():
+    for unit, flops in sum_by_unit(recomputed, parts).items():
         indices = [index for index in range(count) if parts[index].unit == unit]
         total = sum(forward_flops[index] for index in indices)
         for index in indices:
@@ -41,11 +41,11 @@ def part_flops(
     return dict(zip(parts[:count], zip(forward_flops, backward_flops, strict=True), strict=True))
 
 
-def route(
+def build_segments(
     passes: Sequence[Mapping[CallPart, tuple[float, float]]],
     home: Mapping[str, str],
     differentiated: Collection[tuple[str, int]],
-) -> tuple[Stretch, ...]:
+) -> tuple[ForwardSegment, ...]:
     """Build the forward segments from several passes, averaging FLOPs and including every part that any pass ran.
 
     Args:
@@ -53,7 +53,7 @@ def route(
         home: Maps each unit to the unit that is charged for its work. The two differ for units without parameters.
         differentiated: The (unit, call index) pairs that the backward pass runs through.
     """
-    parts = merged([tuple(item) for item in passes])
+    parts = merge_sequences([tuple(item) for item in passes])
     flops = {part: _mean([item.get(part, (0.0, 0.0)) for item in passes]) for part in parts}
     kept_parts = [part for part in parts if home[part.unit] == part.unit]
     indices: dict[str, list[int]] = defaultdict(list)
@@ -67,7 +67,7 @@ def route(
             flops[nearest] = flops[nearest][0] + flops[part][0], flops[nearest][1] + flops[part][1]
     last = {part[:2]: part for part in kept_parts}
     segments = [
-        Stretch(part.unit, *flops[part], part.after is None, part is last[part[:2]], part[:2] in differentiated)
+        ForwardSegment(part.unit, *flops[part], part.after is None, part is last[part[:2]], part[:2] in differentiated)
         for part in kept_parts
     ]
     return _merge_adjacent(
@@ -79,20 +79,20 @@ def _mean(flops: Sequence[tuple[float, float]]) -> tuple[float, float]:
     return sum(forward for forward, _ in flops) / len(flops), sum(backward for _, backward in flops) / len(flops)
 
 
-def _merge_adjacent(stretches: Sequence[Stretch]) -> tuple[Stretch, ...]:
+def _merge_adjacent(stretches: Sequence[ForwardSegment]) -> tuple[ForwardSegment, ...]:
     """Merge adjacent segments that belong to the same unit call."""
-    result: list[Stretch] = []
+    result: list[ForwardSegment] = []
     for segment in stretches:
         previous = result[-1] if result else None
         if previous is not None and previous.unit == segment.unit and not (previous.ends or segment.begins):
             flops = previous.forward_flops + segment.forward_flops, previous.backward_flops + segment.backward_flops
-            result[-1] = Stretch(segment.unit, *flops, previous.begins, segment.ends, segment.differentiated)
+            result[-1] = ForwardSegment(segment.unit, *flops, previous.begins, segment.ends, segment.differentiated)
         else:
             result.append(segment)
     return tuple(result)
 
 
-def places(parts: Sequence[CallPart], count: int, stretches: Sequence[Stretch]) -> list[int]:
+def segment_indices(parts: Sequence[CallPart], count: int, stretches: Sequence[ForwardSegment]) -> list[int]:
     """Return the index of the forward segment that each part belongs to.
 
     Args:
@@ -115,7 +115,7 @@ def places(parts: Sequence[CallPart], count: int, stretches: Sequence[Stretch]) 
     return indices + [last.get(part.unit, len(stretches) - 1) for part in parts[count:]]
 
 
-def merged(routes: Sequence[tuple[T, ...]]) -> tuple[T, ...]:
+def merge_sequences(routes: Sequence[tuple[T, ...]]) -> tuple[T, ...]:
     """Merge sequences into the longest one, inserting each missing item after its original predecessor."""
     result = list(sorted(routes, key=len)[-1])
     known = set(result)

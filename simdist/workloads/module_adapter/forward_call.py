@@ -8,13 +8,13 @@ from typing import Any
 from torch import Tensor, nn
 
 from simdist.errors import InputError
-from simdist.workloads.callables import resolve
+from simdist.workloads.callables import resolve_callable
 
 #: Default target keys of a dict batch. Exactly one must be present.
-TARGETS = ("labels", "label", "targets", "target", "y")
+DEFAULT_TARGET_KEYS = ("labels", "label", "targets", "target", "y")
 
 
-class Calling:
+class LossCaller:
     """Helper that computes the loss of a batch from a module and an optional loss function.
 
     A tuple batch ``(input, ..., target)`` is evaluated as ``loss(module(input, ...), target)``, and a dict batch as
@@ -64,11 +64,12 @@ class Calling:
                     f"workload.target: got {self._target!r}; expected a key of the batch: {', '.join(map(str, batch))}"
                 )
             return self._target
-        present = [key for key in TARGETS if key in batch]
+        present = [key for key in DEFAULT_TARGET_KEYS if key in batch]
         if len(present) != 1:
             raise InputError(
                 f"the dataset returned batches with the keys {', '.join(map(str, batch))}, of which {len(present)} "
-                f"match a default target key ({', '.join(TARGETS)}); expected workload.target: the key of the target"
+                f"match a default target key ({', '.join(DEFAULT_TARGET_KEYS)}); expected workload.target: the key of "
+                "the target"
             )
         return present[0]
 
@@ -104,7 +105,7 @@ def _resolve_loss(path: str) -> Callable[..., Any]:
     Raises:
         InputError: If the object is a class, or a criterion with parameters, which no optimizer would update.
     """
-    loss = resolve(path, "loss")
+    loss = resolve_callable(path, "loss")
     if isinstance(loss, type):
         raise InputError(
             f"got loss {path!r}, which is the class {loss.__name__}; expected a function (output, target), such as "

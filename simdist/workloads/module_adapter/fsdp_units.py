@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from torch.autograd.graph import saved_tensors_hooks
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from simdist.program.forward_segment import Stretch
+from simdist.program.forward_segment import ForwardSegment
 from simdist.workloads.flops import (
     Completions,
     FlopCounter,
@@ -22,27 +22,34 @@ from simdist.workloads.flops import (
     unknown_work,
 )
 from simdist.workloads.flops.zero_flop_ops import is_view
-from simdist.workloads.module_adapter.execution_order import by_unit, merged, part_flops, places, route
-from simdist.workloads.module_adapter.grad_order import WatchedPass, gradients_in_order
+from simdist.workloads.module_adapter.execution_order import (
+    build_segments,
+    merge_sequences,
+    part_flops,
+    segment_indices,
+    sum_by_unit,
+)
+from simdist.workloads.module_adapter.grad_order import RecordedBackward, gradients_in_order
 from simdist.workloads.module_adapter.layout import unit_of
-from simdist.workloads.module_adapter.unit_tracker import ROOT, CallPart, Owners
+from simdist.workloads.module_adapter.unit_tracker import ROOT, CallPart, UnitTracker
 from simdist.workloads.workload import ParamSpec, Unit
 
 
-class Measured(NamedTuple):
+class MeasuredUnits(NamedTuple):
     """The FSDP units of a module and their measured costs.
 
     Attributes:
         units: The root unit if it has parameters, then the other units in order of first call, then unused units.
         stretches: The forward segments, in execution order.
         notes: Messages for the user about uncounted operations and about batches that differ in cost.
-        moved: Bytes read and written by each unit's (forward, backward) operations. Fused kernels would move less.
+        bytes_moved: Bytes read and written by each unit's (forward, backward) operations. Fused kernels would move
+            less.
     """
 
     units: tuple[Unit, ...]
-    stretches: tuple[Stretch, ...]
+    stretches: tuple[ForwardSegment, ...]
     notes: tuple[str, ...]
-    moved: dict[str, tuple[float, float]]
+    bytes_moved: dict[str, tuple[float, float]]
 
     @property
     def calls(self) -> tuple[str, ...]:
@@ -50,13 +57,13 @@ class Measured(NamedTuple):
         return tuple(segment.unit for segment in self.stretches if segment.begins and segment.unit != ROOT)
 
 
-def measured_units(
+def measure_units(
     module: nn.Module,
     losses: Sequence[Callable[[], Tensor]],
     params: Mapping[str, Tensor],
     specs: Sequence[ParamSpec],
     names: Sequence[str],
-) -> Measured:
+) -> MeasuredUnits:
     """Partition a module into FSDP units and count the forward and backward FLOPs of each.
 
     Work outside any unit's call, such as a readout that uses the model's parameters directly, is charged to the root. A
@@ -78,7 +85,7 @@ def measured_units(
     varies = len(set(samples)) > 1
     if varies:
         passes += [_measure_pass(module, loss, params, names) for loss in losses[1:]]
-    calls = merged([item.calls for item in passes])
+    calls = merge_sequences([item.calls for item in passes])
     uncalled = [name for name in names if name not in calls]
     used = (
         set[str]().union(*(_find_used_submodules(module, uncalled, loss) for loss in losses[: len(passes)]))
@@ -102,7 +109,7 @@ def measured_units(
         return means
 
     differentiated = set[tuple[str, int]]().union(*(item.differentiated for item in passes))
-    stretches = route([item.flops for item in passes], home, {(ROOT, 0), *differentiated})
+    stretches = build_segments([item.flops for item in passes], home, {(ROOT, 0), *differentiated})
     read, written = mean(lambda item: item.read), mean(lambda item: item.written)
     needed, spared = mean(lambda item: item.needed), mean(lambda item: item.spared)
     work = {name: sum(item.forward_flops for item in stretches if item.unit == name) for name in present}
@@ -119,7 +126,7 @@ def measured_units(
             + (f" and called {sets} different sets of units" if sets > 1 else "")
             + "; every step is simulated with their mean FLOPs and with all units that any of them called"
         )
-    return Measured(
+    return MeasuredUnits(
         tuple(
             Unit(
                 name,
@@ -169,9 +176,11 @@ class _PassStats(NamedTuple):
     written: Mapping[str, float]
     completions: Completions
 
-    def seen(self, stretches: Sequence[Stretch]) -> WatchedPass:
+    def seen(self, stretches: Sequence[ForwardSegment]) -> RecordedBackward:
         """Return the gradient readiness of this pass, mapped onto the given forward segments."""
-        return WatchedPass(self.completions.seen, places(self.parts, self.ahead, stretches), self.backward.by_owner)
+        return RecordedBackward(
+            self.completions.seen, segment_indices(self.parts, self.ahead, stretches), self.backward.by_owner
+        )
 
 
 def _measure_pass(
@@ -181,18 +190,18 @@ def _measure_pass(
     names: Sequence[str],
     saves: bool = True,
 ) -> _PassStats:
-    tracker = Owners(module, names)
-    forward, backward = FlopCounter(tracker.part), FlopCounter(tracker.part)
-    completions = Completions(params, backward, tracker.latest)
+    tracker = UnitTracker(module, names)
+    forward, backward = FlopCounter(tracker.current_part), FlopCounter(tracker.current_part)
+    completions = Completions(params, backward, tracker.latest_part)
     #: Unit -> (part that last saved a tensor for backward, that part's FLOPs and spared FLOPs at that time).
     last_saved: dict[str, tuple[int, float, float]] = {}
 
     def note(x: Tensor) -> Tensor:
-        part = tracker.part()
+        part = tracker.current_part()
         last_saved[tracker.parts[part].unit] = part, forward.by_owner[part], forward.spared[part]
         return x
 
-    with tracker.watching():
+    with tracker.track():
         try:
             with forward, saved_tensors_hooks(note, lambda x: x) if saves else nullcontext():
                 value = loss()
@@ -224,18 +233,18 @@ def _measure_pass(
         tracker.parts,
         forward_parts,
         part_flops(forward.by_owner, backward.by_owner, tracker.parts, forward_parts),
-        needed if saves else by_unit(forward.by_owner, tracker.parts),
+        needed if saves else sum_by_unit(forward.by_owner, tracker.parts),
         spared,
-        by_unit(forward.moved, tracker.parts),
-        by_unit(backward.moved, tracker.parts),
+        sum_by_unit(forward.moved, tracker.parts),
+        sum_by_unit(backward.moved, tracker.parts),
         completions,
     )
 
 
 def _forward_work(module: nn.Module, loss: Callable[[], Tensor], names: Sequence[str]) -> tuple[tuple[str, ...], float]:
     """Run one forward pass and return the units called and the total FLOPs."""
-    tracker, counter = Owners(module, names), FlopCounter()
-    with tracker.watching(), counter:
+    tracker, counter = UnitTracker(module, names), FlopCounter()
+    with tracker.track(), counter:
         loss()
     return tuple(tracker.calls), counter.flops
 

@@ -7,30 +7,30 @@ from dataclasses import replace
 from math import prod
 from typing import NamedTuple
 
-from simdist.compute_types import Gradient
-from simdist.program.forward_segment import Stretch
-from simdist.workloads.flops.grad_readiness import Sight
+from simdist.compute_types import GradientReadiness
+from simdist.program.forward_segment import ForwardSegment
+from simdist.workloads.flops.grad_readiness import BackwardSnapshot
 from simdist.workloads.workload import InOrder, ParamSpec
 
 
-class WatchedPass(NamedTuple):
+class RecordedBackward(NamedTuple):
     """Gradient readiness recorded during one backward pass.
 
     Attributes:
         gradients: A snapshot for each parameter, in the order in which the gradients became ready.
-        places: The forward segment index of each part of the pass.
+        segment_of_part: The forward segment index of each part of the pass.
         flops: The total backward FLOPs of each part.
     """
 
-    gradients: Mapping[str, Sight]
-    places: Sequence[int]
+    gradients: Mapping[str, BackwardSnapshot]
+    segment_of_part: Sequence[int]
     flops: Mapping[int, float]
 
-    def share(self, flops: Mapping[int, float], stretch: int) -> float:
+    def fraction_done(self, flops: Mapping[int, float], stretch: int) -> float:
         """Return the fraction of a segment's backward FLOPs that is complete, given the per-part ``flops`` so far."""
 
         def own(flops: Mapping[int, float]) -> float:
-            return sum(size for part, size in flops.items() if self.places[part] == stretch)
+            return sum(size for part, size in flops.items() if self.segment_of_part[part] == stretch)
 
         total = own(self.flops)
         return own(flops) / total if total else 1.0
@@ -40,8 +40,8 @@ def gradients_in_order(
     unit: str,
     specs: Sequence[ParamSpec],
     numbered: Mapping[str, int],
-    passes: Sequence[WatchedPass],
-    stretches: Sequence[Stretch],
+    passes: Sequence[RecordedBackward],
+    stretches: Sequence[ForwardSegment],
 ) -> InOrder:
     """Return the gradients of one unit in the order in which they become ready.
 
@@ -57,13 +57,15 @@ def gradients_in_order(
         if spec.trained:
             indices.setdefault(spec.name if spec.name in numbered else spec.name.rpartition(".")[0], []).append(index)
     segments = [number for number, item in enumerate(stretches) if item.unit == unit]
-    seen: dict[str, Gradient] = {}
+    seen: dict[str, GradientReadiness] = {}
     for item in passes:
         for name, snapshot in item.gradients.items():
             if name in indices and name not in seen:
                 seen[name] = _readiness(item, snapshot, segments)
     # An unused parameter has a zero gradient, which is ready from the start.
-    gradients = {name: Gradient(0, 0.0, max(0, len(segments) - 1)) for name in indices if name not in seen} | seen
+    gradients = {
+        name: GradientReadiness(0, 0.0, max(0, len(segments) - 1)) for name in indices if name not in seen
+    } | seen
     order = sorted(gradients, key=lambda name: (-gradients[name].passes_left, gradients[name].done))
     numels = {name: sum(prod(specs[index].shape) for index in group) for name, group in indices.items()}
     return tuple(
@@ -72,12 +74,12 @@ def gradients_in_order(
     )
 
 
-def _readiness(recorded: WatchedPass, snapshot: Sight, segments: Sequence[int]) -> Gradient:
+def _readiness(recorded: RecordedBackward, snapshot: BackwardSnapshot, segments: Sequence[int]) -> GradientReadiness:
     """Return the point at which a gradient becomes ready, relative to its unit's ``segments``."""
-    current = recorded.places[snapshot.owner]
+    current = recorded.segment_of_part[snapshot.owner]
     later = sum(index < current for index in segments)
     if current in segments:
-        return Gradient(0, recorded.share(snapshot.flops, current), later)
+        return GradientReadiness(0, recorded.fraction_done(snapshot.flops, current), later)
     # The parameter was used outside its unit. Its gradient is ready at the start of the unit's next backward segment
     # or, if none remains, at the end.
-    return Gradient(0, 0.0, later - 1) if later else Gradient(0)
+    return GradientReadiness(0, 0.0, later - 1) if later else GradientReadiness(0)

@@ -20,7 +20,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from simdist.workloads.rng import GENERATORS, checksum, generator_state, global_generators
+from simdist.workloads.rng import GENERATOR_TYPES, checksum, generator_checksum, global_generators
 
 #: Packages that are not searched: their objects hold no state that affects the loss, or are too large.
 _OPAQUE = sys.stdlib_module_names | {"torch", "numpy", "simdist", "transformers"}
@@ -29,7 +29,7 @@ _PLAIN = (type(None), bool, int, float, complex, str, bytes, np.generic)
 _MAX_LENGTH = 10_000
 
 
-class State:
+class StateSnapshot:
     """Snapshot of all state reachable from the given root objects.
 
     Attributes:
@@ -54,7 +54,7 @@ class State:
                 self._seen[id(x)] = x
                 queue.extend(self._visit(where, x))
 
-    def bring_others(self, module: nn.Module, dtype: torch.dtype, device: torch.device) -> None:
+    def move_external_modules(self, module: nn.Module, dtype: torch.dtype, device: torch.device) -> None:
         """Move and cast reachable modules that are not submodules of ``module``, such as a criterion or a teacher.
 
         Only modules that are entirely float32 or entirely float64 are converted. Other dtypes are assumed deliberate.
@@ -65,7 +65,7 @@ class State:
             if {x.dtype for x in tensors} in ({torch.float32}, {torch.float64}):
                 other.to(device, dtype)
 
-    def differs(self, other: State) -> str | None:
+    def first_difference(self, other: StateSnapshot) -> str | None:
         """Return the first attribute path whose value differs between the two snapshots, or None."""
         for where in (*self.values, *other.values):
             if self.values.get(where) != other.values.get(where):
@@ -82,8 +82,8 @@ class State:
             self.values[where].append(x.requires_grad)
         elif isinstance(x, Tensor | np.ndarray):
             self.values[where].append(checksum(x))
-        elif isinstance(x, GENERATORS):
-            self.values[where].append(generator_state(x))
+        elif isinstance(x, GENERATOR_TYPES):
+            self.values[where].append(generator_checksum(x))
             self.generators[where] = x
         elif isinstance(x, Mapping | list | tuple | set | frozenset | deque):
             yield from self._visit_container(where, x)

@@ -11,14 +11,14 @@ import torch
 from torch import Tensor, nn
 
 from simdist.errors import InputError, suggest
-from simdist.workloads.module_adapter.param_roles import Use
+from simdist.workloads.module_adapter.param_roles import InferredRole
 from simdist.workloads.workload import ParamSpec, Role
 
 #: Roles that a user can assign. ``stacked`` marks a parameter as a stack of matrices.
 RoleSetting = Literal["matrix", "stacked", "embedding", "head", "vector"]
 
 
-def held_shape(shape: tuple[int, ...], *, stacked: bool = False) -> tuple[int, ...]:
+def stored_shape(shape: tuple[int, ...], *, stacked: bool = False) -> tuple[int, ...]:
     """Return the shape in which simdist stores a parameter: 1-D or 2-D, unless ``stacked`` is true.
 
     Convolution kernels (out, in, height, width) are flattened to (out, in * height * width), as in the reference
@@ -30,7 +30,7 @@ def held_shape(shape: tuple[int, ...], *, stacked: bool = False) -> tuple[int, .
     return (shape[0], prod(shape[1:]))
 
 
-class Held:
+class ParamLayout:
     """Mapping between a module's parameters and the tensors that simdist stores for them.
 
     Tied parameters are stored once. Fused parameters can be split into several stored tensors.
@@ -39,7 +39,7 @@ class Held:
         split: Maps name patterns to the number of equal parts into which to split dimension 0.
 
     Attributes:
-        own: The module's parameters by name. Tied parameters appear once, under their first name.
+        module_params: The module's parameters by name. Tied parameters appear once, under their first name.
         parts: Maps each module parameter name to the names of its stored tensors.
 
     Raises:
@@ -47,14 +47,15 @@ class Held:
     """
 
     def __init__(self, module: nn.Module, split: Mapping[str, int] | None = None) -> None:
-        self.own: dict[str, Tensor] = dict(module.named_parameters())
-        counts = dict.fromkeys(self.own, 1)
+        self.module_params: dict[str, Tensor] = dict(module.named_parameters())
+        counts = dict.fromkeys(self.module_params, 1)
         for pattern, count in (split or {}).items():
-            for name in matched(pattern, self.own, "split"):
-                rows = self.own[name].shape[0] if self.own[name].ndim else 0
-                if self.own[name].ndim < 2 or rows % count:
+            for name in match_names(pattern, self.module_params, "split"):
+                rows = self.module_params[name].shape[0] if self.module_params[name].ndim else 0
+                if self.module_params[name].ndim < 2 or rows % count:
                     raise InputError(
-                        f"workload.split: got {count} for {name!r} of shape {tuple(self.own[name].shape)}; expected a "
+                        f"workload.split: got {count} for {name!r} of shape {tuple(self.module_params[name].shape)}; "
+                        "expected a "
                         "divisor of its first dimension, and a parameter with at least two dimensions"
                     )
                 counts[name] = count
@@ -68,29 +69,31 @@ class Held:
             part: piece.detach()
             for name, parts in self.parts.items()
             for part, piece in zip(
-                parts, self.own[name].chunk(len(parts)) if len(parts) > 1 else [self.own[name]], strict=True
+                parts,
+                self.module_params[name].chunk(len(parts)) if len(parts) > 1 else [self.module_params[name]],
+                strict=True,
             )
         }
 
-    def trained(self, part: str) -> bool:
+    def is_trainable(self, part: str) -> bool:
         """Return whether the stored tensor ``part`` belongs to a parameter that requires grad."""
-        return self.own[self.owner(part)].requires_grad
+        return self.module_params[self.owner(part)].requires_grad
 
     def owner(self, part: str) -> str:
         """Return the name of the module parameter that the stored tensor ``part`` belongs to."""
-        return part if part in self.own else part.rpartition(".")[0]
+        return part if part in self.module_params else part.rpartition(".")[0]
 
-    def given(self, held: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    def to_module_params(self, held: Mapping[str, Tensor]) -> dict[str, Tensor]:
         """Reassemble stored tensors into the module's names and shapes, skipping parameters with missing parts."""
         params = {}
         for name, parts in self.parts.items():
             if all(part in held for part in parts):
                 x = held[name] if len(parts) == 1 else torch.cat([held[part] for part in parts])
-                params[name] = x.reshape(self.own[name].shape)
+                params[name] = x.reshape(self.module_params[name].shape)
         return params
 
 
-def matched(pattern: str, names: Collection[str], what: str, kind: str = "parameter") -> list[str]:
+def match_names(pattern: str, names: Collection[str], what: str, kind: str = "parameter") -> list[str]:
     """Return the names that match an ``fnmatch`` pattern from the setting ``workload.{what}``.
 
     Raises:
@@ -150,8 +153,8 @@ def unit_of(parameter: str, units: list[str]) -> str:
 
 
 def param_specs(
-    held: Held,
-    uses: Mapping[str, Use],
+    held: ParamLayout,
+    uses: Mapping[str, InferredRole],
     overrides: Mapping[str, RoleSetting],
     unreached: Collection[str],
     sometimes: Collection[str] = (),
@@ -159,7 +162,8 @@ def param_specs(
     """Return a :class:`ParamSpec` for each stored tensor.
 
     Args:
-        uses: The inferred role of each module parameter (:func:`simdist.workloads.module_adapter.param_roles.used_as`).
+        uses: The inferred role of each module parameter
+            (:func:`simdist.workloads.module_adapter.param_roles.infer_roles`).
         overrides: Maps ``fnmatch`` patterns to roles. Later entries take precedence.
         unreached: Names of the tensors that never receive a gradient.
         sometimes: Names of the tensors that receive no gradient from some batches.
@@ -171,7 +175,7 @@ def param_specs(
     roles: dict[str, Role] = {name: uses[held.owner(name)].role for name in values}
     stacked = {name: uses[held.owner(name)].stacked for name in values}
     for pattern, role in overrides.items():
-        for name in matched(pattern, values, "roles"):
+        for name in match_names(pattern, values, "roles"):
             if role != "vector" and values[name].ndim < 2:
                 raise InputError(
                     f"got role {role!r} for {name!r} of shape {tuple(values[name].shape)}; expected 'vector' for "
@@ -183,9 +187,9 @@ def param_specs(
     return [
         ParamSpec(
             name,
-            held_shape(tuple(x.shape), stacked=stacked[name] and roles[name] == "matrix"),
+            stored_shape(tuple(x.shape), stacked=stacked[name] and roles[name] == "matrix"),
             roles[name],
-            held.trained(name),
+            held.is_trainable(name),
             name not in unreached,
             name not in sometimes,
         )

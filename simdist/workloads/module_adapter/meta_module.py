@@ -14,16 +14,16 @@ from torch.utils._pytree import tree_leaves
 from simdist.compute_types import Checkpointing
 from simdist.errors import InputError
 from simdist.settings import PositiveInt
-from simdist.workloads.activation_memory import ended
-from simdist.workloads.callables import Reference, call
+from simdist.workloads.activation_memory import dummy_loss
+from simdist.workloads.callables import CallablePath, call_user_function
 from simdist.workloads.flops import as_written
 from simdist.workloads.module_adapter.activation_memory import module_footprints
-from simdist.workloads.module_adapter.checks import brought, check_built
-from simdist.workloads.module_adapter.fsdp_units import measured_units
+from simdist.workloads.module_adapter.checks import check_module, move_and_cast
+from simdist.workloads.module_adapter.fsdp_units import measure_units
 from simdist.workloads.module_adapter.grouped_mm import grouped_mm_in_any_dtype
-from simdist.workloads.module_adapter.layout import Held, RoleSetting, param_specs, unit_names
-from simdist.workloads.module_adapter.param_roles import all_differentiated, used_as
-from simdist.workloads.module_adapter.throughput_unit import counted
+from simdist.workloads.module_adapter.layout import ParamLayout, RoleSetting, param_specs, unit_names
+from simdist.workloads.module_adapter.param_roles import infer_roles, unfreeze_parameters
+from simdist.workloads.module_adapter.throughput_unit import infer_throughput_unit
 from simdist.workloads.workload import Footprint, Task, Workload
 
 _TRAIN_HINT = "to train it, use simdist.workloads.ModuleWorkload with a loss and a dataset"
@@ -44,8 +44,8 @@ class ModuleShapes(Workload):
     """
 
     name: str = "module_shapes"
-    model: Reference
-    inputs: Reference | None = None
+    model: CallablePath
+    inputs: CallablePath | None = None
     units: tuple[str, ...] | None = None
     roles: dict[str, RoleSetting] = Field(default_factory=dict)
     split: dict[str, PositiveInt] = Field(default_factory=dict)
@@ -54,16 +54,16 @@ class ModuleShapes(Workload):
         if device.type != "meta":
             raise InputError(f"got model {self.model!r} without data, which can be planned but not run; {_TRAIN_HINT}")
         with device:
-            module = call(self.model, "model")
-            check_built(module, self.model, dtype)
+            module = call_user_function(self.model, "model")
+            check_module(module, self.model, dtype)
             example = self._example(module)
         inputs = tuple(_on_meta(x, dtype) for x in (example if isinstance(example, tuple | list) else (example,)))
         with grouped_mm_in_any_dtype(device):
-            return ModuleShapesTask(self, brought(module, dtype, device), inputs)
+            return ModuleShapesTask(self, move_and_cast(module, dtype, device), inputs)
 
     def _example(self, module: nn.Module) -> Any:
         if self.inputs is not None:
-            return call(self.inputs, "inputs")
+            return call_user_function(self.inputs, "inputs")
         example_inputs = getattr(module, "example_inputs", None)
         if not callable(example_inputs):
             raise InputError(
@@ -85,7 +85,7 @@ class ModuleShapesTask(Task):
         sizes = [x.shape[0] for x in inputs if isinstance(x, Tensor) and x.ndim]
         self.samples_per_step = sizes[0] if sizes else 1
         self.validation: Sequence[tuple[Tensor, ...]] = []
-        layout, params = Held(module, settings.split), dict(module.named_parameters())
+        layout, params = ParamLayout(module, settings.split), dict(module.named_parameters())
         self._constants = {name: x.detach() for name, x in module.named_buffers()}
 
         def run() -> Tensor:
@@ -101,15 +101,15 @@ class ModuleShapesTask(Task):
         self._module, self._inputs = module, inputs
         try:
             values = layout.values()
-            with all_differentiated(module), as_written():
+            with unfreeze_parameters(module), as_written():
                 value = run()
-                uses = used_as(value, params, module)
-            trainable = [name for name in values if layout.trained(name)]
+                uses = infer_roles(value, params, module)
+            trainable = [name for name in values if layout.is_trainable(name)]
             grads = torch.autograd.grad(value, [params[layout.owner(name)] for name in trainable], allow_unused=True)
             unreached = {name for name, grad in zip(trainable, grads, strict=True) if grad is None}
             specs = param_specs(layout, uses, settings.roles, unreached)
             self._initial = {spec.name: values[spec.name].reshape(spec.shape) for spec in specs}
-            measured = measured_units(module, [run], params, specs, unit_names(module, settings.units))
+            measured = measure_units(module, [run], params, specs, unit_names(module, settings.units))
         except InputError:
             raise
         except Exception as error:  # user code may raise anything on meta tensors
@@ -128,7 +128,7 @@ class ModuleShapesTask(Task):
         def run(module: nn.Module) -> Tensor:
             leaves = tree_leaves(module(*(_on_meta(x, dtype) for x in self._inputs)))
             outputs = [x for x in leaves if isinstance(x, Tensor) and x.requires_grad]
-            return torch.stack([ended(x) if _is_loss(x) else self._assumed_loss(x) for x in outputs]).sum()
+            return torch.stack([dummy_loss(x) if _is_loss(x) else self._assumed_loss(x) for x in outputs]).sum()
 
         return module_footprints(self._module, self.stretches or (), self._inputs, run, dtype, checkpointing)
 
@@ -139,7 +139,7 @@ class ModuleShapesTask(Task):
 
     @property
     def counted(self) -> tuple[int, str]:
-        return counted(self._inputs)
+        return infer_throughput_unit(self._inputs)
 
     def constants(self) -> dict[str, Tensor]:
         return dict(self._constants)

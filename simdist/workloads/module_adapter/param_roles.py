@@ -57,7 +57,7 @@ _VIEWS = frozenset(
 )
 
 
-class Use(NamedTuple):
+class InferredRole(NamedTuple):
     """The inferred role of a parameter; ``stacked`` is true for a stack of matrices."""
 
     role: Role
@@ -73,7 +73,7 @@ class _Operand(NamedTuple):
 
 
 @contextmanager
-def all_differentiated(module: nn.Module) -> Iterator[None]:
+def unfreeze_parameters(module: nn.Module) -> Iterator[None]:
     """Temporarily set ``requires_grad`` on frozen parameters, so that they appear in the autograd graph."""
     frozen = [x for x in module.parameters() if not x.requires_grad]
     try:
@@ -85,7 +85,7 @@ def all_differentiated(module: nn.Module) -> Iterator[None]:
             x.requires_grad_(False)
 
 
-def used_as(value: Tensor, leaves: Mapping[str, Tensor], module: nn.Module) -> dict[str, Use]:
+def infer_roles(value: Tensor, leaves: Mapping[str, Tensor], module: nn.Module) -> dict[str, InferredRole]:
     """Infer the role of each parameter from the autograd graph of ``value``.
 
     Args:
@@ -117,28 +117,28 @@ def _infer_role(
     multiplied: Mapping[Any, Mapping[str, _Operand]],
     graph: _Graph,
     layer: type[nn.Module],
-) -> Use:
+) -> InferredRole:
     if leaf.ndim < 2:
-        return Use("vector")
+        return InferredRole("vector")
     if any(_kind(operand.node) in _LOOKUPS for operand in operands) or issubclass(
         layer, nn.Embedding | nn.EmbeddingBag
     ):
-        return Use("embedding")
+        return InferredRole("embedding")
     starts = [operand.node for operand in operands if name in multiplied.get(operand.node, ())]
     if not starts:
         # No known matmul uses the parameter, so decide by layer type. A single row or column is a gain (weight_norm).
         is_weight = issubclass(layer, nn.Linear | nn.modules.conv._ConvNd) and leaf.numel() > max(leaf.shape)
-        return Use("matrix" if is_weight else "vector")
+        return InferredRole("matrix" if is_weight else "vector")
     if all(_is_linear_input(name, multiplied[node]) for node in starts):
-        return Use("embedding")
+        return InferredRole("embedding")
     kernel = all(_kind(node) in _CONVOLUTIONS for node in starts)
     stacked = leaf.ndim > 2 and not kernel
     first = min(starts, key=lambda node: node._sequence_nr())
     if not any(other != name for node in graph.after(first) for other in multiplied.get(node, ())):
-        return Use("head", stacked)
+        return InferredRole("head", stacked)
     if kernel and not any(graph.reads_parameters(node) for node in starts):
-        return Use("embedding")
-    return Use("matrix", stacked)
+        return InferredRole("embedding")
+    return InferredRole("matrix", stacked)
 
 
 def _multiplies(operand: _Operand) -> bool:

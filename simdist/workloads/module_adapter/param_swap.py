@@ -13,31 +13,31 @@ from collections.abc import Iterator, Mapping
 import torch
 from torch import Tensor, nn
 
-from simdist.workloads.module_adapter.layout import Held
+from simdist.workloads.module_adapter.layout import ParamLayout
 
 #: Element size in bytes -> integer dtype of that size.
 _INT_DTYPES = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
-class ModuleValues:
+class ModuleStateLoader:
     """Accessor that loads parameter and buffer values into a module and reads back gradients and changes.
 
     Args:
-        held: The mapping between the module's parameters and the tensors that simdist stores.
+        layout: The mapping between the module's parameters and the tensors that simdist stores.
     """
 
-    def __init__(self, module: nn.Module, held: Held) -> None:
-        self._module, self.held = module, held
+    def __init__(self, module: nn.Module, held: ParamLayout) -> None:
+        self._module, self.layout = module, held
         self._versions: dict[str, int] = {}
 
-    def put(self, params: Mapping[str, Tensor], buffers: Mapping[str, Tensor]) -> None:
+    def load(self, params: Mapping[str, Tensor], buffers: Mapping[str, Tensor]) -> None:
         """Copy values into the module, without keeping references to them. Buffers not listed are left unchanged.
 
         ``buffers`` may also contain parameters that the forward pass modifies, under their stored names.
         """
         with torch.no_grad():
-            for name, value in self.held.given(_with_overrides(params, buffers)).items():
-                param = self.held.own[name]
+            for name, value in self.layout.to_module_params(_with_overrides(params, buffers)).items():
+                param = self.layout.module_params[name]
                 if param.dtype != value.dtype:  # mixed precision
                     param.data = param.data.to(value.dtype)
                 param.copy_(value)
@@ -63,11 +63,11 @@ class ModuleValues:
             buffer.copy_(value)
         self._versions[name] = buffer._version
 
-    def gradients(self, params: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    def pop_gradients(self, params: Mapping[str, Tensor]) -> dict[str, Tensor]:
         """Return the gradients that exist, in the shapes of ``params``, and clear them from the module."""
         grads = {}
-        for name, parts in self.held.parts.items():
-            param = self.held.own[name]
+        for name, parts in self.layout.parts.items():
+            param = self.layout.module_params[name]
             if param.grad is not None:
                 pieces = param.grad.chunk(len(parts)) if len(parts) > 1 else [param.grad]
                 for part, grad in zip(parts, pieces, strict=True):
@@ -75,9 +75,9 @@ class ModuleValues:
                 param.grad = None
         return grads
 
-    def after(self, params: Mapping[str, Tensor], buffers: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        """Return copies of the current values of the ``buffers`` that were passed to :meth:`put`."""
-        stored = self.held.values() if buffers.keys() & params.keys() else {}
+    def read_buffers(self, params: Mapping[str, Tensor], buffers: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        """Return copies of the current values of the ``buffers`` that were passed to :meth:`load`."""
+        stored = self.layout.values() if buffers.keys() & params.keys() else {}
         return {
             name: stored[name].reshape(x.shape).clone()
             if name in stored
@@ -85,19 +85,19 @@ class ModuleValues:
             for name, x in buffers.items()
         }
 
-    def changed(self, params: Mapping[str, Tensor], buffers: Mapping[str, Tensor]) -> Iterator[str]:
-        """Yield the names of the parameters modified since :meth:`put`, ignoring those listed in ``buffers``."""
-        for name, value in self.held.given({k: x for k, x in params.items() if k not in buffers}).items():
-            param = self.held.own[name]
-            if param._version != self._versions[name] if param.is_meta else not same(param, value):
+    def modified_params(self, params: Mapping[str, Tensor], buffers: Mapping[str, Tensor]) -> Iterator[str]:
+        """Yield the names of the parameters modified since :meth:`load`, ignoring those listed in ``buffers``."""
+        for name, value in self.layout.to_module_params({k: x for k, x in params.items() if k not in buffers}).items():
+            param = self.layout.module_params[name]
+            if param._version != self._versions[name] if param.is_meta else not bitwise_equal(param, value):
                 yield name
 
-    def rewritten(self, name: str, value: Tensor) -> bool:
+    def is_buffer_modified(self, name: str, value: Tensor) -> bool:
         """Return whether the buffer ``name`` no longer holds the loaded ``value``."""
         now = self._module.get_buffer(name)
         if now.is_meta:
             return now._version != self._versions.get(name, now._version) or now.shape != value.shape
-        return not same(now, value)
+        return not bitwise_equal(now, value)
 
 
 def _with_overrides(params: Mapping[str, Tensor], buffers: Mapping[str, Tensor]) -> Mapping[str, Tensor]:
@@ -105,7 +105,7 @@ def _with_overrides(params: Mapping[str, Tensor], buffers: Mapping[str, Tensor])
     return {**params, **{name: buffers[name] for name in overridden}} if overridden else params
 
 
-def same(one: Tensor, other: Tensor) -> bool:
+def bitwise_equal(one: Tensor, other: Tensor) -> bool:
     """Return whether two tensors are bitwise equal, so that identical NaNs compare equal.
 
     ``Tensor._version`` cannot replace this check, because writes through ``.data`` do not increment it.
@@ -117,10 +117,10 @@ def same(one: Tensor, other: Tensor) -> bool:
     if one.layout == torch.sparse_coo:
         one, other = one.detach().coalesce(), other.detach().coalesce()
         return torch.equal(one.indices(), other.indices()) and torch.equal(_bits(one.values()), _bits(other.values()))
-    return same(one.detach().to_sparse_coo(), other.detach().to_sparse_coo())
+    return bitwise_equal(one.detach().to_sparse_coo(), other.detach().to_sparse_coo())
 
 
-def extends(longer: Tensor, shorter: Tensor) -> bool:
+def is_extension_of(longer: Tensor, shorter: Tensor) -> bool:
     """Return whether ``longer`` is larger than ``shorter`` and starts with it, like a regrown rotary table or mask."""
     if longer.ndim != shorter.ndim or math.prod(longer.shape) <= shorter.numel():
         return False

@@ -18,17 +18,17 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
 from simdist.errors import InputError, SimdistError
-from simdist.program.objective import Draw, MicroBatch
-from simdist.workloads.module_adapter.hidden_state import State
-from simdist.workloads.module_adapter.layout import Held, matched
-from simdist.workloads.module_adapter.param_swap import ModuleValues, extends, same
+from simdist.program.objective import MicroBatch, RngKey
+from simdist.workloads.module_adapter.hidden_state import StateSnapshot
+from simdist.workloads.module_adapter.layout import ParamLayout, match_names
+from simdist.workloads.module_adapter.param_swap import ModuleStateLoader, bitwise_equal, is_extension_of
 from simdist.workloads.module_adapter.settings import ModuleSettings
-from simdist.workloads.rng import Drawing, generator_state
+from simdist.workloads.rng import RngUsage, generator_checksum
 
 #: Matches a layer index in a parameter name, such as ``.3`` in ``blocks.3.weight``.
 _LAYER_INDEX = re.compile(r"\.\d+(?=\.)")
 #: Number of batches used to detect unused parameters and changing buffers.
-PROBES = 4
+NUM_PROBE_BATCHES = 4
 
 
 class ProbedTask(Protocol):
@@ -40,33 +40,35 @@ class ProbedTask(Protocol):
     @property
     def module(self) -> nn.Module: ...
     @property
-    def remembering(self) -> tuple[object, ...]: ...
+    def state_roots(self) -> tuple[object, ...]: ...
     def batch(self, slot: int, step: int) -> Any: ...
-    def around(self, draw: Draw, *, watched: bool = False) -> AbstractContextManager[Drawing]: ...
+    def around(self, draw: RngKey, *, watched: bool = False) -> AbstractContextManager[RngUsage]: ...
     def run(self, params: dict[str, Tensor], buffers: Mapping[str, Tensor], micro: MicroBatch) -> Tensor: ...
     def judge(self, params: dict[str, Tensor], buffers: dict[str, Tensor], batch: Any) -> Tensor: ...
 
 
 @dataclass(frozen=True)
-class Trial:
+class ProbeResult:
     """Results of probing a module.
 
     Attributes:
         buffers: The initial values of all buffers.
         changing: Names of the buffers and parameters that the forward pass modifies (weight averages, clamping).
         unreached: Stored parameters that received no gradient from any batch.
-        sometimes: Stored parameters that received no gradient from at least one batch.
+        sometimes_unreached: Stored parameters that received no gradient from at least one batch.
         generators: Unused random generators owned by the module or the loss, with state checksums, by attribute path.
     """
 
     buffers: dict[str, Tensor]
     changing: tuple[str, ...]
     unreached: frozenset[str]
-    sometimes: frozenset[str]
+    sometimes_unreached: frozenset[str]
     generators: dict[str, tuple[Any, int]]
 
 
-def tried(task: ProbedTask, values: ModuleValues, start: dict[str, Tensor], settings: ModuleSettings) -> Trial:
+def probe_module(
+    task: ProbedTask, values: ModuleStateLoader, start: dict[str, Tensor], settings: ModuleSettings
+) -> ProbeResult:
     """Probe a module with a few forward and backward passes and one evaluation pass.
 
     Args:
@@ -78,23 +80,23 @@ def tried(task: ProbedTask, values: ModuleValues, start: dict[str, Tensor], sett
             modifies trainable parameters depending on the batch, or produces sparse gradients. Also if ``joins`` is set
             for a module that updates buffers or draws random numbers.
     """
-    module, layout = task.module, values.held
+    module, layout = task.module, values.layout
     original_params = dict(module.named_parameters())
     error_context = _UserErrorContext(settings)
     buffers = {key: x.detach().clone() for key, x in module.named_buffers()}
     carried = dict(buffers)
-    trained = {part for part in start if layout.trained(part)}
+    trained = {part for part in start if layout.is_trainable(part)}
     missed, sometimes = set(trained), set[str]()
     changing: set[str] = set()
     losses, modified = [], list[dict[str, Tensor]]()
-    micros = [MicroBatch(task.batch(slot, 1), Draw(slot, 1)) for slot in range(PROBES)]
+    micros = [MicroBatch(task.batch(slot, 1), RngKey(slot, 1)) for slot in range(NUM_PROBE_BATCHES)]
     on_meta, statistics = any(x.is_meta for x in start.values()), _BatchNormWrites()
     for micro in micros:
         with error_context.on(micro.data), task.around(micro.draw), statistics if on_meta else nullcontext():
             loss = task.run(start, carried, micro)
             loss.backward()
         losses.append(loss.detach())
-        grads = values.gradients(start)
+        grads = values.pop_gradients(start)
         for part, grad in grads.items():
             if grad.layout != torch.strided:
                 raise InputError(
@@ -105,9 +107,9 @@ def tried(task: ProbedTask, values: ModuleValues, start: dict[str, Tensor], sett
         modified.append(_modified_params(values, start))
         after = {key: x.detach().clone() for key, x in module.named_buffers()}
         for key, x in after.items():
-            if key not in carried or extends(x, carried[key]):
+            if key not in carried or is_extension_of(x, carried[key]):
                 buffers[key] = x  # a cached table that grows with the input
-            elif values.rewritten(key, carried[key]):
+            elif values.is_buffer_modified(key, carried[key]):
                 changing.add(key)
         changing |= {key for key, x in module.named_buffers() if x in statistics.written}
         carried = after
@@ -120,7 +122,7 @@ def tried(task: ProbedTask, values: ModuleValues, start: dict[str, Tensor], sett
     # Weight averaging shows only after the weights change, and clamping only after they change a lot. Meta tensors have
     # no values to scale.
     for factor in () if on_meta else (1.01, 10.0):
-        scaled = {part: x * factor if layout.trained(part) else x for part, x in start.items()}
+        scaled = {part: x * factor if layout.is_trainable(part) else x for part, x in start.items()}
         modified = []
         for micro in micros[:2]:
             with suppress(Exception), torch.no_grad(), task.around(micro.draw):
@@ -134,18 +136,18 @@ def tried(task: ProbedTask, values: ModuleValues, start: dict[str, Tensor], sett
             f"workload.joins: got true for a module that updates its buffer {min(changing)!r} in every forward pass, "
             "so concatenated batches would give different values; expected false"
         )
-    changing |= {key for pattern in settings.changing for key in matched(pattern, buffers, "changing", "buffer")}
+    changing |= {key for pattern in settings.changing for key in match_names(pattern, buffers, "changing", "buffer")}
     missed -= _siblings_of_used(missed, sometimes - missed)
     unreached = _resolve_unreached(missed, start, layout, settings)
-    return Trial(buffers, tuple(sorted(changing)), unreached, frozenset(sometimes), generators)
+    return ProbeResult(buffers, tuple(sorted(changing)), unreached, frozenset(sometimes), generators)
 
 
-def _modified_params(values: ModuleValues, params: dict[str, Tensor]) -> dict[str, Tensor]:
+def _modified_params(values: ModuleStateLoader, params: dict[str, Tensor]) -> dict[str, Tensor]:
     """Return copies of the module parameters that the last pass modified."""
-    return {name: values.held.own[name].detach().clone() for name in values.changed(params, {})}
+    return {name: values.layout.module_params[name].detach().clone() for name in values.modified_params(params, {})}
 
 
-def _check_modified_params(values: ModuleValues, passes: list[dict[str, Tensor]]) -> set[str]:
+def _check_modified_params(values: ModuleStateLoader, passes: list[dict[str, Tensor]]) -> set[str]:
     """Return the stored names of the parameters that any of the passes modified.
 
     Raises:
@@ -153,11 +155,13 @@ def _check_modified_params(values: ModuleValues, passes: list[dict[str, Tensor]]
     """
     names = {name for modified in passes for name in modified}
     for name in names:
-        if values.held.own[name].requires_grad and not values.held.own[name].is_meta:
+        if values.layout.module_params[name].requires_grad and not values.layout.module_params[name].is_meta:
             first = passes[0].get(name)
-            if first is None or any(name not in modified or not same(modified[name], first) for modified in passes):
-                raise InputError(changed_parameter(name))
-    return {part for name in names for part in values.held.parts[name]}
+            if first is None or any(
+                name not in modified or not bitwise_equal(modified[name], first) for modified in passes
+            ):
+                raise InputError(changed_parameter_message(name))
+    return {part for name in names for part in values.layout.parts[name]}
 
 
 def _siblings_of_used(missed: set[str], sometimes: set[str]) -> set[str]:
@@ -167,12 +171,12 @@ def _siblings_of_used(missed: set[str], sometimes: set[str]) -> set[str]:
 
 
 def _resolve_unreached(
-    missed: set[str], start: dict[str, Tensor], held: Held, settings: ModuleSettings
+    missed: set[str], start: dict[str, Tensor], held: ParamLayout, settings: ModuleSettings
 ) -> frozenset[str]:
     if settings.unreached is None:
         return frozenset(missed)
-    declared = {part for pattern in settings.unreached for part in matched(pattern, start, "unreached")}
-    trained = {part for part in declared if held.trained(part)}
+    declared = {part for pattern in settings.unreached for part in match_names(pattern, start, "unreached")}
+    trained = {part for part in declared if held.is_trainable(part)}
     if wrong := sorted(trained - missed):
         raise InputError(
             f"workload.unreached: got {wrong[0]!r}, which receives a gradient; expected patterns of parameters "
@@ -200,11 +204,11 @@ def _check_repeatable(
         with task.around(micro.draw, watched=True) as rng_usage:
             loss = task.run(params, buffers, micro)
             loss.backward()
-        states.append(State(*task.remembering))
+        states.append(StateSnapshot(*task.state_roots))
     first, second = states
-    if (where := second.differs(first)) is not None:
+    if (where := second.first_difference(first)) is not None:
         if where in second.generators:
-            raise InputError(own_generator(where))
+            raise InputError(user_generator_message(where))
         raise InputError(
             f"got a module or loss that keeps state between passes in {where!r}; all workers would share it, in a "
             "different order on each engine; expected no state outside of registered buffers: use "
@@ -225,7 +229,7 @@ def _check_repeatable(
             "workload.joins: got true for a module that draws random numbers (dropout, stochastic depth), which "
             "would differ between concatenated and separate batches; expected false"
         )
-    return {where: (x, generator_state(x)) for where, x in second.generators.items()}
+    return {where: (x, generator_checksum(x)) for where, x in second.generators.items()}
 
 
 def _try_eval(
@@ -245,7 +249,7 @@ def _try_eval(
                 task.judge(params, buffers, batch)
 
 
-def trained_in(module: nn.Module) -> dict[nn.Module, bool]:
+def training_modes(module: nn.Module) -> dict[nn.Module, bool]:
     """Return the ``training`` flag to use for each layer during training.
 
     A layer keeps the mode in which the factory returned it, except that a custom ``train()`` method may hold layers in
@@ -261,7 +265,7 @@ def trained_in(module: nn.Module) -> dict[nn.Module, bool]:
     return modes
 
 
-def changed_parameter(name: str) -> str:
+def changed_parameter_message(name: str) -> str:
     """Return the error message for a module that modifies the trainable parameter ``name``."""
     return (
         f"got a module that changes its parameter {name!r} depending on the batch: replicas would drift apart under "
@@ -270,7 +274,7 @@ def changed_parameter(name: str) -> str:
     )
 
 
-def own_generator(where: str) -> str:
+def user_generator_message(where: str) -> str:
     """Return the error message for a user-owned random generator at the attribute path ``where``."""
     return (
         f"got a module or loss with its own random generator, {where!r}, whose state all workers would share; "

@@ -38,8 +38,8 @@ class ModuleSettings(Protocol):
     def changing(self) -> tuple[str, ...]: ...
 
 
-class Batches(Protocol):
-    """Source of training and validation batches, such as :class:`simdist.workloads.data.datasets.Data`.
+class BatchSource(Protocol):
+    """Source of training and validation batches, such as :class:`simdist.workloads.data.datasets.DatasetBatches`.
 
     Attributes:
         examples: Number of training examples.

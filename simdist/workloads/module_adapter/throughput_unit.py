@@ -11,7 +11,7 @@ from torch.utils._pytree import tree_leaves
 _CHANNELS = (1, 3, 4)
 
 
-def counted(batch: Any) -> tuple[int, str]:
+def infer_throughput_unit(batch: Any) -> tuple[int, str]:
     """Return the size of a batch and its unit.
 
     An integer input of shape [examples, length] counts as tokens, unless the batch also has per-example tensors such as
@@ -19,7 +19,8 @@ def counted(batch: Any) -> tuple[int, str]:
 
     >>> import torch
     >>> ids, label = torch.zeros(8, 128, dtype=torch.int64), torch.zeros(8, dtype=torch.int64)
-    >>> counted((ids, ids)), counted((ids, label)), counted((torch.zeros(8, 3, 32, 32), label))
+    >>> batches = (ids, ids), (ids, label), (torch.zeros(8, 3, 32, 32), label)
+    >>> tuple(map(infer_throughput_unit, batches))
     ((1024, 'tokens'), (8, 'examples'), (8, 'images'))
     """
     tensors = [x for x in tree_leaves(batch) if isinstance(x, Tensor) and x.ndim]

@@ -35,7 +35,7 @@ class CallPart(NamedTuple):
     after: tuple[str, int] | None
 
 
-class Owners:
+class UnitTracker:
     """Tracker that uses module hooks to identify the running unit during forward and backward passes.
 
     Args:
@@ -61,7 +61,7 @@ class Owners:
         self._latest = 0
 
     @contextmanager
-    def watching(self) -> Iterator[None]:
+    def track(self) -> Iterator[None]:
         """Install the tracking hooks for the duration of the context."""
         self._seen = _get_sequence_nr()
         hooks = []
@@ -76,11 +76,11 @@ class Owners:
             for hook in hooks:
                 hook.remove()
 
-    def latest(self) -> int:
+    def latest_part(self) -> int:
         """Return the index of the part that ran most recently."""
         return self._latest
 
-    def part(self) -> int:
+    def current_part(self) -> int:
         """Return the index of the part whose forward or backward computation is running."""
         running = len(self.parts) - 1
         if not self._call_stack:
@@ -105,7 +105,7 @@ class Owners:
         return self._owners[index - 1] if index and sequence_nr < self._seen else self._latest
 
     def _enter(self, name: str, _: nn.Module, args: Any, kwargs: Any) -> None:
-        self.part()
+        self.current_part()
         call = name, self._call_counts[name]
         self._call_counts[name] += 1
         self._call_stack.append(call)
@@ -113,7 +113,7 @@ class Owners:
         self.calls.append(name)
 
     def _leave(self, name: str, _: nn.Module, args: Any, output: Any) -> None:
-        self.part()
+        self.current_part()
         ended = self._call_stack.pop()
         self.parts.append(CallPart(*(self._call_stack[-1] if self._call_stack else (ROOT, 0)), ended))
         for x in tree_leaves(output):

@@ -14,7 +14,7 @@ from simdist.communication.algorithms import (
     collectives_named,
 )
 from simdist.communication.algorithms.gloo import GlooDirect, GlooPair, GlooRing, GlooTree
-from simdist.communication.algorithms.nccl import NcclPat, NcclRing, NcclSends, NcclTree
+from simdist.communication.algorithms.nccl import NcclAllToAll, NcclPat, NcclRing, NcclTree
 
 REGISTERED = [name for name, kind in collectives.items() if issubclass(kind, Plan)]
 
@@ -64,7 +64,7 @@ PLANS: dict[str, Callable[[int], Plan]] = {
         homes=_servers(n).servers, cards=_servers(n).cards, protocol=0, gpu="a100", cpu="amd"
     ),
     "nccl's PAT": _as_it_is(NcclPat(gpu="h100")),
-    "nccl's sends": lambda n: NcclSends(servers=_servers(n).servers, cards=_servers(n).cards, gpu="b200"),
+    "nccl's sends": lambda n: NcclAllToAll(servers=_servers(n).servers, cards=_servers(n).cards, gpu="b200"),
     "two_level on islands": lambda n: TwoLevel().on(GroupShape(n, _islands_of_three(n))),
     "two_level on uneven islands": lambda n: TwoLevel().on(GroupShape(n, _uneven(n))),
 }

@@ -12,7 +12,7 @@ import numpy as np
 import numpy.typing as npt
 
 from simdist.communication.algorithms.base import Rounds
-from simdist.communication.algorithms.transfers import Moves, Phase, cuts
+from simdist.communication.algorithms.transfers import Moves, Phase, chunk_offsets
 
 Held = npt.NDArray[np.uint64]
 
@@ -29,7 +29,7 @@ class Ledger:
 
     def __init__(self, op: str, payload: int, members: int, root: int, steps: Iterable[Moves]) -> None:
         self.op, self.payload, self.members, self.root = op, payload, members, root
-        self.cut = cuts(payload, members)
+        self.cut = chunk_offsets(payload, members)
         places = [np.arange(members) * payload + part for part in self.cut] if op == "all_to_all" else [self.cut]
         places += [column for moves in steps for column in (moves.start, moves.stop)]
         self.edges = np.unique(np.concatenate(places))

@@ -8,9 +8,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from simdist.communication.algorithms import OPS, GroupShape, Plan, Ring, TwoLevel, chunk_sizes
-from simdist.communication.algorithms.double_binary_tree import DoubleBinaryTree, tree_pair
+from simdist.communication.algorithms.double_binary_tree import DoubleBinaryTree, build_tree_pair
 from simdist.communication.algorithms.gloo import GlooTree
-from simdist.communication.algorithms.transfers import Phase, cuts
+from simdist.communication.algorithms.transfers import Phase, chunk_offsets
 from tests.communication.algorithms.catalogue import PLANS, REGISTERED, plan_named
 from tests.communication.algorithms.invariants import deliver, least_total, sent_and_received
 
@@ -116,7 +116,7 @@ def test_chunks_make_up_the_payload_and_differ_by_one_byte_at_most(payload: int,
     assert sum(sizes) == payload
     assert len(sizes) == members
     assert max(sizes) - min(sizes) <= 1
-    assert tuple(np.diff(cuts(payload, members)).tolist()) == sizes
+    assert tuple(np.diff(chunk_offsets(payload, members)).tolist()) == sizes
 
 
 # -- single plans ---------------------------------------------------------------------------------------------------
@@ -213,7 +213,7 @@ def test_two_levels_send_the_least_across(op: str) -> None:
 @given(count=st.integers(2, 200))
 def test_the_leaves_of_one_tree_are_inner_nodes_of_the_other(count: int) -> None:
     """Sanders, Speck & Träff 2009; in NCCL's form up to two members are inner in both."""
-    first, second = tree_pair(count)
+    first, second = build_tree_pair(count)
     inner = [{up for up in parents if up >= 0} for parents in (first, second)]
     assert len(inner[0] & inner[1]) <= 2
     assert all(parents.count(-1) == 1 for parents in (first, second))

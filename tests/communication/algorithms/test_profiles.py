@@ -18,7 +18,7 @@ from simdist.communication.algorithms import (
     collectives_named,
 )
 from simdist.communication.algorithms.auto import CANDIDATES
-from simdist.communication.algorithms.gloo import GlooDirect, GlooPair, GlooRing, gloo_cuts
+from simdist.communication.algorithms.gloo import GlooDirect, GlooPair, GlooRing, compute_gloo_offsets
 from simdist.errors import InputError
 from simdist.network.builtin_topologies.star import Star
 from simdist.network.flow_simulator import drain
@@ -115,7 +115,7 @@ def test_gloo_s_root_sends_all_its_copies_at_once() -> None:
 
 @given(payload=st.integers(0, 10 * MiB), members=st.integers(2, 64))
 def test_gloo_cuts_whole_numbers_and_leaves_the_rest_to_the_last(payload: int, members: int) -> None:
-    sizes = np.diff(gloo_cuts(payload, members)).tolist()
+    sizes = np.diff(compute_gloo_offsets(payload, members)).tolist()
     assert sum(sizes) == payload
     assert sizes == sorted(sizes, reverse=True)
     full = [size for size in sizes if size == sizes[0]]

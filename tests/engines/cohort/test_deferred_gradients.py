@@ -11,19 +11,19 @@ import torch
 from torch import Tensor
 
 from simdist.codecs import codec_named
-from simdist.engines.codec_selection import Wiring
+from simdist.engines.codec_selection import WireCodecs
 from simdist.engines.cohort import gradients as worker_gradients
-from simdist.engines.cohort.deferred_gradients import Deferred, DeferredGradients
-from simdist.engines.cohort.gradients import Sizes
-from simdist.engines.cohort.stacked import cohort
+from simdist.engines.cohort.deferred_gradients import DeferredGradients, DeferredValue
+from simdist.engines.cohort.gradients import ChunkSizer
+from simdist.engines.cohort.stacked import make_cohort_worker
 from simdist.engines.engine import LocalEngine
 from simdist.engines.inline import inline_worker
-from simdist.engines.payload_encoding import Coder
+from simdist.engines.payload_encoding import RequestCodec
 from simdist.program import MeshShape, Worker
-from simdist.program.objective import Draw, MicroBatch
+from simdist.program.objective import MicroBatch, RngKey
 from simdist.program.requests import Reduce
 from simdist.program.transfer_labels import Label
-from simdist.program.worker import Use
+from simdist.program.worker import UsageHint
 from tests.engines.asked import Asked, at_once, wired
 from tests.engines.objectives import objective
 
@@ -74,17 +74,19 @@ def single(params: Params, mesh: MeshShape, worker: int) -> Params:
 def deferred(
     mesh: MeshShape, params: Params, chunk: int | None = None, lossy: Any = loss, get: Any = batch
 ) -> DeferredGradients:
-    return DeferredGradients(mesh, objective(lossy, get), params, {}, Sizes(chunk))
+    return DeferredGradients(mesh, objective(lossy, get), params, {}, ChunkSizer(chunk))
 
 
 def reduce_over(mesh: MeshShape, axis: str, tensor: str = "") -> Reduce:
     """The request of a sum over an axis, without its tensor."""
-    return Reduce(getattr(cohort(mesh, 0).mesh, axis), None, mean=False, label=Label("grad_reduce", tensor, "grads"))
+    return Reduce(
+        getattr(make_cohort_worker(mesh, 0).mesh, axis), None, mean=False, label=Label("grad_reduce", tensor, "grads")
+    )
 
 
-def summed_by(value: Deferred, request: Any, codec: str | None) -> tuple[Tensor, int]:
+def summed_by(value: DeferredValue, request: Any, codec: str | None) -> tuple[Tensor, int]:
     found = None if codec is None else codec_named(codec)
-    return value.summed(request, lambda asked: Coder(found, asked, seed=5, step=1))
+    return value.sum_for(request, lambda asked: RequestCodec(found, asked, seed=5, step=1))
 
 
 def separately(mesh: MeshShape, params: Params) -> tuple[list[Tensor], list[Tensor]]:
@@ -213,7 +215,7 @@ def test_chunks_are_encoded_as_all_workers_at_once(chunk: int | None, kind: str,
         async def ask(worker: Worker) -> Any:
             shards = worker.labelled("grad_reduce", "unit", "grads").mesh.shards
             scatter = shards.reduce_scatter_request(None, -1, mean=True)
-            known: Use = scatter if kind == "reduce-scatter" else shards.mean_request(None)
+            known: UsageHint = scatter if kind == "reduce-scatter" else shards.mean_request(None)
             value: Any = deferred(mesh, params, chunk).packed(pack, known if use is None else "own")
             if use is not None:
                 value = value.realize()
@@ -221,7 +223,7 @@ def test_chunks_are_encoded_as_all_workers_at_once(chunk: int | None, kind: str,
                 shards.reduce_scatter(value, -1, mean=True) if kind == "reduce-scatter" else shards.mean(value)
             )
 
-        wiring = Wiring.from_names({"grads": codec}, seed=3)
+        wiring = WireCodecs.from_names({"grads": codec}, seed=3)
         with LocalEngine.stacked(Asked(ask), mesh, wiring, 0) as engine:
             (outcome,) = engine.steps(1, 1)
             return engine.states[0], outcome.ops
@@ -235,12 +237,12 @@ def test_without_a_chunk_the_engine_bounds_them_by_bytes(monkeypatch: pytest.Mon
     mesh, counting = MeshShape(8, 1), Counting()
     params = parameters(mesh, "alike")
     # what a forward pass keeps: tanh's result, its product's inputs (the batch's), and the difference that is squared
-    kept = Sizes().kept(
-        objective(loss, batch), {k: x[0, 0] for k, x in params.items()}, MicroBatch(batch(0), Draw(0, 1))
+    kept = ChunkSizer().activation_bytes(
+        objective(loss, batch), {k: x[0, 0] for k, x in params.items()}, MicroBatch(batch(0), RngKey(0, 1))
     )
     assert 5 * 4 * 8 <= kept <= 4 * 5 * 4 * 8
     monkeypatch.setattr(worker_gradients, "VMAP_BYTES", 3 * (kept + 3 * 18 * 8))
-    monkeypatch.setattr(worker_gradients, "JOINED_BYTES", 4 * kept)
+    monkeypatch.setattr(worker_gradients, "CONCAT_BYTES", 4 * kept)
     live: list[int] = []
 
     def counted(gradients: Params) -> Tensor:
@@ -349,7 +351,7 @@ def test_collectives_take_deferred_gradients(mesh: MeshShape, codec: str) -> Non
 
 
 def test_a_cohort_of_one_has_gradients_too() -> None:
-    worker = cohort(MeshShape(1, 1), 0)
+    worker = make_cohort_worker(MeshShape(1, 1), 0)
     gradients = worker.ops.gradients(objective(loss, batch), {k: worker.ops.alike(x) for k, x in own(0).items()}, {})
     packed, mean = gradients.packed(pack), gradients.loss()
     ((expected,), (value,)) = separately(MeshShape(1, 1), parameters(MeshShape(1, 1), "alike"))

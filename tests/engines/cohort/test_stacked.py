@@ -9,7 +9,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from simdist.engines.cohort.stacked import StackedOps, cohort
+from simdist.engines.cohort.stacked import StackedOps, make_cohort_worker
 from simdist.engines.engine import LocalEngine
 from simdist.errors import ProgramError
 from simdist.program import MeshShape, Worker, together
@@ -195,7 +195,7 @@ def test_plain_values_are_the_same_on_all_workers() -> None:
 
 
 def test_each_worker_of_a_cohort_makes_its_own() -> None:
-    made = cohort(MeshShape(2, 3), 0).ops.each(lambda w: torch.tensor([float(w)]))
+    made = make_cohort_worker(MeshShape(2, 3), 0).ops.each(lambda w: torch.tensor([float(w)]))
     assert made.squeeze(-1).tolist() == [[0.0, 1.0, 2.0], [3.0, 4.0, 5.0]]
 
 

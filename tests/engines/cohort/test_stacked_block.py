@@ -10,7 +10,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from simdist.engines.cohort.stacked_block import StackedBlockResolver, block_cohort, part_of_mesh
+from simdist.engines.cohort.stacked_block import StackedBlockResolver, block_submesh, make_block_cohort_worker
 from simdist.engines.engine import LocalEngine
 from simdist.engines.ipc.base import Exchange
 from simdist.engines.lockstep import LockstepBlock, StepOutcome
@@ -53,7 +53,7 @@ def scenario(optimizer: str, mesh: tuple[int, int], grads: str) -> Scenario:
 def train(chosen: Scenario, exchange: Exchange) -> tuple[dict[str, Tensor], list[StepOutcome]]:
     mesh = chosen.mesh.shape
     program = build_program(chosen, build_job(chosen, build_task(chosen)))
-    worker = block_cohort(mesh, exchange.blocks[exchange.me], chosen.seed)
+    worker = make_block_cohort_worker(mesh, exchange.blocks[exchange.me], chosen.seed)
     block = LockstepBlock(program, [worker], StackedBlockResolver(mesh, build_wiring(chosen), exchange))
     block.start()
     outcomes = [block.step(step) for step in range(1, chosen.steps + 1)]
@@ -98,7 +98,7 @@ def test_stacked_blocks_agree_with_inline(
 
 
 def test_a_block_must_be_a_rectangle() -> None:
-    assert part_of_mesh(MeshShape(2, 4), range(4, 8)) == MeshShape(1, 4)
-    assert part_of_mesh(MeshShape(4, 2), range(2, 6)) == MeshShape(2, 2)
+    assert block_submesh(MeshShape(2, 4), range(4, 8)) == MeshShape(1, 4)
+    assert block_submesh(MeshShape(4, 2), range(2, 6)) == MeshShape(2, 2)
     with pytest.raises(InputError, match="whole replicas or a part of one replica"):
-        part_of_mesh(MeshShape(2, 4), range(2, 6))
+        block_submesh(MeshShape(2, 4), range(2, 6))

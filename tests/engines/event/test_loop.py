@@ -17,21 +17,21 @@ import pyarrow.parquet as pq
 import pytest
 import torch
 
-from simdist.communication.event_log import Transcript
+from simdist.communication.event_log import EventLog
 from simdist.communication.ledger import Ledger
 from simdist.engines.collective_ops import pairwise_sum
-from simdist.engines.event.block import EventBlock, Meeting, Script
+from simdist.engines.event.block import CollectiveDelivery, EventBlock, ProgramSpec
 from simdist.engines.event.loop import EventLoop
 from simdist.engines.inline import inline_worker
 from simdist.errors import DeadlockError, ProgramError
 from simdist.program import MeshShape, Worker
 from simdist.runs.builders import build_event_engine, build_job, build_task
-from simdist.runs.clock_builders import build_pricer, build_timeline
-from simdist.runs.event.accounting import ByArrival
-from simdist.runs.event.driver import follow
+from simdist.runs.clock_builders import build_step_simulator, build_timeline
+from simdist.runs.event.accounting import ArrivalAccounting
+from simdist.runs.event.driver import make_wall_clock_pacer
 from simdist.runs.runner import run
 from simdist.scenario import Scenario
-from simdist.timing.event.clock import Timeline
+from simdist.timing.event.clock import EventClock
 from simdist.timing.event.types import Event
 from tests.engines import talks
 from tests.engines.asked import wired
@@ -68,21 +68,21 @@ class Noted:
     row: dict[str, Any]
 
 
-class Played(ByArrival):
+class Played(ArrivalAccounting):
     """What became of a program."""
 
-    def __init__(self, chosen: Scenario, timeline: Timeline) -> None:
-        ledger = Ledger(chosen.mesh.shape, build_pricer(chosen).plans)
+    def __init__(self, chosen: Scenario, timeline: EventClock) -> None:
+        ledger = Ledger(chosen.mesh.shape, build_step_simulator(chosen).plans)
         super().__init__(ledger, timeline, chosen.workers, lambda sent, row: None)
         self.events: list[Event] = []
         self.heard: list[Noted] = []
         self.parcels = 0
 
-    def over(self, event: Event, step: int) -> None:
+    def on_completed(self, event: Event, step: int) -> None:
         self.events.append(event)
-        super().over(event, step)
+        super().on_completed(event, step)
 
-    def noted(self, worker: int, step: int, row: dict[str, Any]) -> None:
+    def on_diagnostic(self, worker: int, step: int, row: dict[str, Any]) -> None:
         self.heard.append(Noted(worker, self.timeline.clock(worker), row))
 
     def rows(self, worker: int) -> list[dict[str, Any]]:
@@ -106,7 +106,7 @@ def play(chosen: Scenario, hold: Callable[[float], None] | None = None) -> Playe
     timeline = build_timeline(chosen)
     found = Played(chosen, timeline)
     with build_event_engine(chosen, build_job(chosen, build_task(chosen))) as engine:
-        loop = EventLoop(engine, timeline, found, Transcript(chosen.workers), hold=hold)
+        loop = EventLoop(engine, timeline, found, EventLog(chosen.workers), hold=hold)
         loop.run()
     found.parcels = len(loop.parcels)
     return found
@@ -323,16 +323,16 @@ def test_blocks_keep_no_collective_that_all_their_workers_have() -> None:
 
     wiring = wired("fp32")
     members = ([0, 1], [2])
-    script = Script(TalkProgram(once), 1, timeless=False)
+    script = ProgramSpec(TalkProgram(once), 1, timeless=False)
     blocks = [
         EventBlock(script, [inline_worker(MeshShape(3, 1), worker, 0) for worker in mine], wiring) for mine in members
     ]
     asked = [one for block, mine in zip(blocks, members, strict=True) for one in block.resume(dict.fromkeys(mine))]
-    answer = (Meeting("workers", 0, tuple(one.parcels[0] for one in asked), (0, 1, 2), 1),)
+    answer = (CollectiveDelivery("workers", 0, tuple(one.parcels[0] for one in asked), (0, 1, 2), 1),)
     for block, mine in zip(blocks, members, strict=True):
         ended = block.resume(dict.fromkeys(mine, answer))
         assert [one.observed for one in ended] == [[{"got": [3.0, 3.0]}]] * len(mine)
-        assert block._met == {}
+        assert block._collective_results == {}
 
 
 class FakeTime:
@@ -351,7 +351,7 @@ class FakeTime:
 
 def test_a_paced_run_follows_simulated_time_exactly() -> None:
     time = FakeTime()
-    follows, seen = follow(time.clock, time.sleep), []
+    follows, seen = make_wall_clock_pacer(time.clock, time.sleep), []
 
     def hold(simulated: float) -> None:
         follows(simulated)
@@ -365,7 +365,7 @@ def test_a_paced_run_follows_simulated_time_exactly() -> None:
 
 def test_a_late_machine_never_sleeps() -> None:
     time = FakeTime()
-    hold = follow(time.clock, time.sleep)
+    hold = make_wall_clock_pacer(time.clock, time.sleep)
     time.now += 5.0
     hold(4.0)
     assert time.now == 1005.0

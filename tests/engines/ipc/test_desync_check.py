@@ -11,7 +11,7 @@ import pytest
 import torch
 
 from simdist.engines.inline import inline_worker
-from simdist.engines.ipc.desync_check import END, SIZE, Topic
+from simdist.engines.ipc.desync_check import END_OF_STEP, HEADER_BYTES, WaveHeader
 from simdist.engines.lockstep import BlockResolver, LockstepBlock
 from simdist.errors import ProgramError
 from simdist.program import MeshShape, Worker
@@ -101,19 +101,19 @@ def test_blocks_that_disagree_both_say_where(mine: list[str], theirs: list[str],
 
 def test_topics_differ_wherever_places_or_requests_differ() -> None:
     topics = [
-        Topic(1, 0, ["a"]),
-        Topic(2, 0, ["a"]),
-        Topic(1, 1, ["a"]),
-        Topic(1, 0, ["b"]),
-        Topic(1, 0),
-        Topic(1, END),
+        WaveHeader(1, 0, ["a"]),
+        WaveHeader(2, 0, ["a"]),
+        WaveHeader(1, 1, ["a"]),
+        WaveHeader(1, 0, ["b"]),
+        WaveHeader(1, 0),
+        WaveHeader(1, END_OF_STEP),
     ]
-    encoded = [topic.encoded() for topic in topics]
-    assert {len(each) for each in encoded} == {SIZE}
+    encoded = [topic.to_bytes() for topic in topics]
+    assert {len(each) for each in encoded} == {HEADER_BYTES}
     for i, topic in enumerate(topics):
         for j, other in enumerate(encoded):
             if i == j:
-                topic.compare(other, range(1), range(1, 2))
+                topic.check_matches(other, range(1), range(1, 2))
             else:
                 with pytest.raises(ProgramError, match=r"worker 0 .* while worker 1 "):
-                    topic.compare(other, range(1), range(1, 2))
+                    topic.check_matches(other, range(1), range(1, 2))

@@ -14,22 +14,22 @@ import pytest
 import torch
 
 from simdist.engines.ipc import rendezvous, socket_transport
-from simdist.engines.ipc.base import Like
-from simdist.engines.ipc.desync_check import Topic
+from simdist.engines.ipc.base import TensorSpec
+from simdist.engines.ipc.desync_check import WaveHeader
 from simdist.engines.ipc.rendezvous import (
-    SECRET,
-    Door,
-    Parted,
-    Unreachable,
-    chosen_address,
-    meet,
-    open_door,
-    refuse_shared_addresses,
+    SECRET_BYTES,
+    PeerDisconnectedError,
+    PeerEndpoint,
+    PeerUnreachableError,
+    connect_peers,
+    interface_address,
+    open_listener,
+    reject_shared_addresses,
 )
 from simdist.engines.ipc.socket_transport import SocketExchange
 from simdist.errors import InputError, ProgramError
 from simdist.program import MeshShape
-from simdist.ray.engine import BlockActor, Stacking
+from simdist.ray.engine import BlockActor, StackingMode
 from tests.engines.asked import Asked, wired
 
 HERE = "127.0.0.1"
@@ -45,9 +45,9 @@ def at_once(count: int, act: Callable[[int], T]) -> list[T]:
 @contextmanager
 def exchanges(count: int) -> Iterator[list[SocketExchange]]:
     """Yield so many blocks that have met."""
-    secret, open_ones = os.urandom(SECRET), [open_door(HERE) for _ in range(count)]
+    secret, open_ones = os.urandom(SECRET_BYTES), [open_listener(HERE) for _ in range(count)]
     doors = [door for _, door in open_ones]
-    found = at_once(count, lambda me: meet(open_ones[me][0], doors, me, secret))
+    found = at_once(count, lambda me: connect_peers(open_ones[me][0], doors, me, secret))
     with ExitStack() as held:
         for connections in found:
             for connection in connections.values():
@@ -74,10 +74,10 @@ def test_everybody_gets_what_the_others_send(count: int) -> None:
             for step in (1, 2):
                 found = blocks[me].swap(
                     dict.fromkeys(others, tensors(me)),
-                    {block: [Like.of(x) for x in tensors(block)] for block in others},
-                    Topic(step, 0, ("all",)),
+                    {block: [TensorSpec.of(x) for x in tensors(block)] for block in others},
+                    WaveHeader(step, 0, ("all",)),
                 )
-                blocks[me].meet(Topic(step, -1))
+                blocks[me].barrier(WaveHeader(step, -1))
             return found
 
         for found in at_once(count, swap):
@@ -89,29 +89,31 @@ def test_everybody_gets_what_the_others_send(count: int) -> None:
 
 def test_a_block_that_is_late_to_read_is_not_taken_for_lost(monkeypatch: pytest.MonkeyPatch) -> None:
     """Buffers are full meanwhile, but its machine answers."""
-    monkeypatch.setattr(socket_transport, "SILENCE_SECONDS", 0)
+    monkeypatch.setattr(socket_transport, "ACK_TIMEOUT_SECONDS", 0)
     large = torch.ones(8_000_000)
     with exchanges(2) as blocks:
 
         def swap(me: int) -> torch.Tensor:
             time.sleep(3.5 * me)
-            return blocks[me].swap({1 - me: [large]}, {1 - me: [Like.of(large)]}, Topic(1, 0))[1 - me][0]
+            return blocks[me].swap({1 - me: [large]}, {1 - me: [TensorSpec.of(large)]}, WaveHeader(1, 0))[1 - me][0]
 
         assert all(torch.equal(arrived, large) for arrived in at_once(2, swap))
 
 
 def test_other_programs_are_told_before_their_tensors_are_waited_for() -> None:
     with exchanges(2) as blocks:
-        blocks[0].swap({1: []}, {}, Topic(1, 4, ("sum b",)))
+        blocks[0].swap({1: []}, {}, WaveHeader(1, 4, ("sum b",)))
         with pytest.raises(ProgramError, match=r"worker 1 ask for \[sum a\] as request 4 .* worker 0 are at request 5"):
-            blocks[1].swap({}, {0: [Like((9,), torch.float32, torch.device("cpu"))]}, Topic(1, 3, ("sum a",)))
+            blocks[1].swap(
+                {}, {0: [TensorSpec((9,), torch.float32, torch.device("cpu"))]}, WaveHeader(1, 3, ("sum a",))
+            )
 
 
 def test_a_block_that_is_gone_is_named() -> None:
     with exchanges(2) as blocks:
         blocks[0]._connections[1].close()
-        with pytest.raises(Parted, match=r"lost touch with actor 0 on 127\.0\.0\.1 \("):
-            blocks[1].meet(Topic(1, 0))
+        with pytest.raises(PeerDisconnectedError, match=r"lost touch with actor 0 on 127\.0\.0\.1 \("):
+            blocks[1].barrier(WaveHeader(1, 0))
 
 
 # -- how they find each other ------------------------------------------------------------------------------------------
@@ -119,9 +121,9 @@ def test_a_block_that_is_gone_is_named() -> None:
 
 def test_a_path_that_is_closed_is_named_with_both_addresses_and_what_to_do(monkeypatch: pytest.MonkeyPatch) -> None:
     """A firewall that drops is like a door whose queue is full: Linux does not answer there."""
-    monkeypatch.setattr(rendezvous, "MEET_SECONDS", 0.3)
+    monkeypatch.setattr(rendezvous, "RENDEZVOUS_TIMEOUT_SECONDS", 0.3)
     monkeypatch.setattr(rendezvous, "GRACE_SECONDS", 0.2)
-    mine, door = open_door("127.0.0.2")
+    mine, door = open_listener("127.0.0.2")
     with socket.socket() as full, ExitStack() as callers:
         full.bind((HERE, 0))
         full.listen(0)
@@ -130,26 +132,28 @@ def test_a_path_that_is_closed_is_named_with_both_addresses_and_what_to_do(monke
             caller.setblocking(False)
             caller.connect_ex(full.getsockname())
         port = full.getsockname()[1]
-        with pytest.raises(Unreachable) as caught:
-            meet(mine, [Door(HERE, port), door], 1, bytes(SECRET))
+        with pytest.raises(PeerUnreachableError) as caught:
+            connect_peers(mine, [PeerEndpoint(HERE, port), door], 1, bytes(SECRET_BYTES))
     said = str(caught.value)
     assert f"127.0.0.2 cannot open a TCP connection to 127.0.0.1, port {port} (no answer within 0.3 s)" in said
     assert "engine.ports=" in said
     assert "GLOO_SOCKET_IFNAME=" in said
     # the other side, if it speaks first
     with pytest.raises(
-        Unreachable, match=r"127\.0\.0\.9 cannot open a TCP connection to 127\.0\.0\.1, port .*never cam"
+        PeerUnreachableError, match=r"127\.0\.0\.9 cannot open a TCP connection to 127\.0\.0\.1, port .*never cam"
     ):
-        meet(open_door(HERE)[0], [Door(HERE, 1), Door("127.0.0.9", 2)], 0, bytes(SECRET))
+        connect_peers(
+            open_listener(HERE)[0], [PeerEndpoint(HERE, 1), PeerEndpoint("127.0.0.9", 2)], 0, bytes(SECRET_BYTES)
+        )
     mine.close()
 
 
 def test_strangers_are_not_taken_for_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rendezvous, "HELLO_SECONDS", 2.0)  # a block on a busy machine needs some
-    (first, one), (second, two) = open_door(HERE), open_door(HERE)
+    (first, one), (second, two) = open_listener(HERE), open_listener(HERE)
     with socket.create_connection((HERE, one.port)) as silent, socket.create_connection((HERE, one.port)) as wrong:
-        wrong.sendall(rendezvous._HELLO.pack(b"x" * SECRET, 1))
-        found = at_once(2, lambda me: meet([first, second][me], [one, two], me, b"s" * SECRET))
+        wrong.sendall(rendezvous._HELLO.pack(b"x" * SECRET_BYTES, 1))
+        found = at_once(2, lambda me: connect_peers([first, second][me], [one, two], me, b"s" * SECRET_BYTES))
         assert found[0][1].getpeername() == found[1][0].getsockname()
         assert silent.recv(1) == b""
     for connections in found:
@@ -159,36 +163,36 @@ def test_strangers_are_not_taken_for_blocks(monkeypatch: pytest.MonkeyPatch) -> 
 
 def test_who_takes_every_call_is_no_block(monkeypatch: pytest.MonkeyPatch) -> None:
     """A proxy of a service mesh, say; and this block's own door, where two nodes have one address."""
-    monkeypatch.setattr(rendezvous, "AFTER_SECONDS", 0)
+    monkeypatch.setattr(rendezvous, "REPORT_DELAY_SECONDS", 0)
     refused = r"cannot open a TCP connection to 127\.0\.0\.1, port \d+ \(what took the call is not the other"
     with socket.create_server((HERE, 0)) as proxy:
-        mine, door = open_door(HERE)
+        mine, door = open_listener(HERE)
         with ThreadPoolExecutor(1) as pool:
             closing = pool.submit(lambda: proxy.accept()[0].close())
-            with pytest.raises(Unreachable, match=refused):
-                meet(mine, [Door(HERE, proxy.getsockname()[1]), door], 1, bytes(SECRET))
+            with pytest.raises(PeerUnreachableError, match=refused):
+                connect_peers(mine, [PeerEndpoint(HERE, proxy.getsockname()[1]), door], 1, bytes(SECRET_BYTES))
             closing.result(timeout=100)
-    mine, door = open_door(HERE)
-    with pytest.raises(Unreachable, match=refused):
-        meet(mine, [door, door], 1, bytes(SECRET))
+    mine, door = open_listener(HERE)
+    with pytest.raises(PeerUnreachableError, match=refused):
+        connect_peers(mine, [door, door], 1, bytes(SECRET_BYTES))
 
 
 def test_one_address_on_two_machines_is_refused() -> None:
-    doors = [Door(HERE, 1), Door(HERE, 2)]
-    refuse_shared_addresses(doors, ["10.0.0.1", "10.0.0.1"])  # two nodes of Ray on one machine
+    doors = [PeerEndpoint(HERE, 1), PeerEndpoint(HERE, 2)]
+    reject_shared_addresses(doors, ["10.0.0.1", "10.0.0.1"])  # two nodes of Ray on one machine
     with pytest.raises(InputError, match=r"same address on two nodes, 127.0.0.1 on 10.0.0.1 and on 10.0.0.2; expected"):
-        refuse_shared_addresses(doors, ["10.0.0.1", "10.0.0.2"])
+        reject_shared_addresses(doors, ["10.0.0.1", "10.0.0.2"])
 
 
 def test_a_connection_that_broke_at_once_is_told_of_by_the_block_behind_it() -> None:
-    with socket.socket() as unconnected, pytest.raises(Parted, match=r"lost touch with actor 0 \("):
+    with socket.socket() as unconnected, pytest.raises(PeerDisconnectedError, match=r"lost touch with actor 0 \("):
         SocketExchange([range(1), range(1, 2)], 1, {0: unconnected})
 
 
 def test_a_node_that_is_long_in_making_its_program_is_no_closed_path() -> None:
     """As all blocks have met before any makes its own."""
     mesh, blocks = MeshShape(2, 1), [range(1), range(1, 2)]
-    actors = [BlockActor(me, blocks, mesh, 1, Stacking()) for me in range(2)]
+    actors = [BlockActor(me, blocks, mesh, 1, StackingMode()) for me in range(2)]
     doors = [actor.open_door(None, loopback=True) for actor in actors]
 
     def start(me: int) -> object:
@@ -197,7 +201,7 @@ def test_a_node_that_is_long_in_making_its_program_is_no_closed_path() -> None:
             return Asked(lambda worker: None)
 
         wiring = wired("fp32")
-        return actors[me].start(make, lambda: wiring, 0, None, doors, bytes(SECRET))  # type: ignore[arg-type]  # no Failure
+        return actors[me].start(make, lambda: wiring, 0, None, doors, bytes(SECRET_BYTES))  # type: ignore[arg-type]  # no Failure
 
     assert at_once(2, start) == [None, None]
     for actor in actors:
@@ -207,29 +211,29 @@ def test_a_node_that_is_long_in_making_its_program_is_no_closed_path() -> None:
 
 
 def test_doors_are_in_the_range_that_was_asked_for() -> None:
-    listening, door = open_door(HERE)
+    listening, door = open_listener(HERE)
     with listening:
         wanted = f"{door.port}-{door.port}"
         with pytest.raises(InputError, match=f"engine.ports: got '{wanted}', of which none is free on 127.0.0.1"):
-            open_door(HERE, wanted)
-    listening, again = open_door(HERE, wanted)
+            open_listener(HERE, wanted)
+    listening, again = open_listener(HERE, wanted)
     listening.close()
     assert again == door
     with pytest.raises(InputError, match=r"got the address 192\.0\.2\.77 for this node, at which nothing can listen"):
-        open_door("192.0.2.77")
+        open_listener("192.0.2.77")
 
 
 @pytest.mark.parametrize("text", ["", "80", "9-8", "0-9", "1-99999", "a-b", "1-2-3"])
 def test_ports_that_are_no_range_are_refused(text: str) -> None:
     with pytest.raises(ValueError, match=f"got ports '{text}'; expected FIRST-LAST"):
-        rendezvous.port_range(text)
+        rendezvous.parse_port_range(text)
 
 
 def test_an_interface_may_be_chosen(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv(rendezvous.INTERFACE, raising=False)
-    assert chosen_address() is None
+    assert interface_address() is None
     monkeypatch.setenv(rendezvous.INTERFACE, "lo,eth0")
-    assert chosen_address() == HERE
+    assert interface_address() == HERE
     monkeypatch.setenv(rendezvous.INTERFACE, "none0")
     with pytest.raises(InputError, match="GLOO_SOCKET_IFNAME: got 'none0', which has no IPv4 address"):
-        chosen_address()
+        interface_address()

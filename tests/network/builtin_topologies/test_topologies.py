@@ -10,10 +10,10 @@ import networkx as nx
 import pytest
 
 from simdist.errors import InputError
-from simdist.files.yaml_io import dump, parse
-from simdist.named_config import plain
+from simdist.files.yaml_io import dump_yaml, parse_yaml
+from simdist.named_config import to_plain_data
 from simdist.network import FromFile, Topology, topologies
-from simdist.registry import summary_of
+from simdist.registry import get_doc_summary
 from tests.network.catalogue import SAMPLES, Sample, crossed, each_sample
 
 
@@ -22,7 +22,7 @@ def test_the_catalogue_has_every_topology() -> None:
 
 
 def test_every_topology_is_registered_by_its_own_name_and_says_what_it_is_in_a_line() -> None:
-    lines = [summary_of(kind) for _, kind in topologies.items()]
+    lines = [get_doc_summary(kind) for _, kind in topologies.items()]
     assert len(set(lines)) == len(lines)
     assert all(line.endswith(".") for line in lines)
     for name, kind in topologies.items():
@@ -38,7 +38,7 @@ def test_graphs_are_deterministic(sample: Sample) -> None:
 
 @each_sample
 def test_settings_survive_a_saved_scenario(sample: Sample) -> None:
-    saved = parse(dump(plain(sample.topology, [])), "a test")
+    saved = parse_yaml(dump_yaml(to_plain_data(sample.topology, [])), "a test")
     assert type(sample.topology).model_validate(saved) == sample.topology
 
 
@@ -95,7 +95,7 @@ def to_graphml(graph: nx.DiGraph[str], hosts: tuple[str, ...], path: Path) -> Pa
 def to_yaml(graph: nx.DiGraph[str], hosts: tuple[str, ...], path: Path) -> Path:
     switches = [node for node in graph if node not in hosts]
     links = [{"from": one, "to": other, **data} for one, other, data in graph.edges(data=True)]
-    path.write_text(dump({"directed": True, "hosts": list(hosts), "switches": switches, "links": links}))
+    path.write_text(dump_yaml({"directed": True, "hosts": list(hosts), "switches": switches, "links": links}))
     return path
 
 

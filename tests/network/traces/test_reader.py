@@ -15,9 +15,9 @@ from hypothesis import strategies as st
 
 from simdist.errors import InputError
 from simdist.network import Network, Star, drain
-from simdist.network.traces.config import Trace
-from simdist.network.traces.reader import read_recording
-from simdist.network.traces.replay import traced
+from simdist.network.traces.config import BandwidthTrace
+from simdist.network.traces.reader import read_trace_file
+from simdist.network.traces.replay import build_trace_variation
 
 MBIT = 1e6
 
@@ -27,7 +27,7 @@ def rows(text: str | bytes, **settings: Any) -> list[tuple[float, float]]:
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder, "trace")
         path.write_bytes(text if isinstance(text, bytes) else text.encode())
-        (series,) = read_recording(Trace(path=str(path), **settings)).series
+        (series,) = read_trace_file(BandwidthTrace(path=str(path), **settings)).series
     return list(zip(series.times, series.values, strict=True))
 
 
@@ -153,7 +153,7 @@ def test_what_does_not_fit_is_refused(text: str | bytes, settings: dict[str, Any
 def test_units_that_are_none_are_refused() -> None:
     for settings in ({"unit": "MBPS"}, {"unit": "parsec"}, {"unit": ""}, {"time_unit": "fortnight"}):
         with pytest.raises(ValueError, match="got the unit"):
-            Trace(path="x", **settings)
+            BandwidthTrace(path="x", **settings)
 
 
 # -- numbers that are meant in Mbit/s ---------------------------------------------------------------------------------
@@ -226,7 +226,7 @@ def test_a_round_carries_the_bits_of_all_its_packets(times: list[int], width: in
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder, "trace")
         path.write_text("".join(f"{time}\n" for time in times))
-        recording = read_recording(Trace(path=str(path), bin=width / 1000))
+        recording = read_trace_file(BandwidthTrace(path=str(path), bin=width / 1000))
     (series,) = recording.series
     assert recording.period == times[-1] / 1000
     ends = [*series.times[1:], recording.period]
@@ -241,7 +241,7 @@ def test_each_bin_carries_the_packets_of_its_milliseconds(times: list[int], widt
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder, "trace")
         path.write_text("".join(f"{time}\n" for time in times))
-        variation = traced(Trace(path=str(path), bin=width / 1000), ["cable"], np.array([1.0]))
+        variation = build_trace_variation(BandwidthTrace(path=str(path), bin=width / 1000), ["cable"], np.array([1.0]))
     end = times[-1]
     for start in range(0, end, width):
         until = min(start + width, end)

@@ -10,7 +10,7 @@ import pytest
 
 from simdist.errors import InputError
 from simdist.results.compare.comparison import compare
-from simdist.results.compare.grouping import labels, places
+from simdist.results.compare.grouping import identify_runs, label_runs
 from simdist.results.reporting.html_report import _commands
 
 ADAMW = {"name": "adamw", "lr": 0.01}
@@ -18,7 +18,7 @@ TOPK = {"name": "error_feedback", "codec": "topk(fraction=0.01)", "decay": 1.0}
 
 
 def named(*scenarios: dict[str, Any], by: list[str] | None = None) -> list[str]:
-    return [place.method for place in places([{"optimizer": ADAMW, **one} for one in scenarios], by)]
+    return [place.method for place in identify_runs([{"optimizer": ADAMW, **one} for one in scenarios], by)]
 
 
 @pytest.mark.parametrize(
@@ -88,22 +88,22 @@ def test_keys_of_ones_own_make_methods() -> None:
     runs = [{"optimizer": {"name": name, "lr": lr}, "label": name} for name in ("sgd", "muon") for lr in (1, 2)]
     assert named(*runs, by=["optimizer.lr"]) == ["lr 1", "lr 2"] * 2
     assert named(*runs, by=["label"]) == ["sgd", "sgd", "muon", "muon"]
-    found = places(runs, ["optimizer.name"])
-    assert [place.words for place in found] == ["lr 1", "lr 2"] * 2
+    found = identify_runs(runs, ["optimizer.name"])
+    assert [place.setting_label for place in found] == ["lr 1", "lr 2"] * 2
     with pytest.raises(InputError, match=r"got 'optimiser.name'.*Did you mean 'optimizer.name'"):
-        places(runs, ["optimiser.name"])
+        identify_runs(runs, ["optimiser.name"])
 
 
 def test_names_are_never_shared() -> None:
     """Not even where no word tells two methods apart."""
     assert len(set(named({"own": {"a": None, "b": False}}, {"own": {"b": "none"}}, {"own": {"b": ""}}))) == 3
     runs = [{"optimizer": ADAMW}] * 2
-    assert labels(runs, ["a", "b"]) == ["AdamW (a)", "AdamW (b)"]
+    assert label_runs(runs, ["a", "b"]) == ["AdamW (a)", "AdamW (b)"]
 
 
 def test_the_learning_rate_of_another_optimizer_is_named_as_such() -> None:
     runs = [{"optimizer": {"name": "muon", "lr": 0.1, "auxiliary": {"lr": lr}}} for lr in (0.1, 0.2)]
-    assert labels(runs, ["a", "b"]) == ["Muon, auxiliary lr 0.1", "Muon, auxiliary lr 0.2"]
+    assert label_runs(runs, ["a", "b"]) == ["Muon, auxiliary lr 0.1", "Muon, auxiliary lr 0.2"]
 
 
 def test_commands_of_a_report_hold_for_any_folder(write_run, tmp_path: Path) -> None:

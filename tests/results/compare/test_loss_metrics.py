@@ -9,10 +9,10 @@ import numpy as np
 import pytest
 
 from simdist.results.compare.comparison import compare
-from simdist.results.compare.loss_metrics import bytes_to_loss, choose_target, loss_kind, smooth, time_to_loss
-from simdist.results.compare.ranking import Region, crossovers, fastest
-from simdist.results.compare.timings import timings
-from simdist.results.figures.network import seconds_over_bandwidth
+from simdist.results.compare.loss_metrics import bytes_to_loss, choose_loss_kind, choose_target, smooth, time_to_loss
+from simdist.results.compare.ranking import FastestRegion, find_crossovers, find_fastest_regions
+from simdist.results.compare.timings import collect_timings
+from simdist.results.figures.network import log_times_by_bandwidth
 from simdist.results.io.run_reader import find_runs
 
 
@@ -50,9 +50,9 @@ def test_target_is_the_worst_final_loss_of_runs_that_learned(write_run, tmp_path
 
 def test_training_loss_decides_where_some_run_has_no_validation_curve(write_run, tmp_path: Path) -> None:
     write_run("a")
-    assert loss_kind(find_runs([tmp_path])) == "validation"
+    assert choose_loss_kind(find_runs([tmp_path])) == "validation"
     write_run("b", val_every=200)
-    assert loss_kind(find_runs([tmp_path])) == "training"
+    assert choose_loss_kind(find_runs([tmp_path])) == "training"
 
 
 def test_crossover_of_two_runs_is_where_their_step_times_balance(write_run, tmp_path: Path) -> None:
@@ -60,21 +60,23 @@ def test_crossover_of_two_runs_is_where_their_step_times_balance(write_run, tmp_
     rates = [10 ** (7 + 3 * at / 60) for at in range(61)]
     write_run("a", optimizer="adamw", sent=1e6, flop_seconds=0.01, bandwidth=1e8, retimed=rates)
     write_run("b", optimizer="dion", sent=1e5, flop_seconds=0.02, bandwidth=1e8, retimed=rates)
-    found = seconds_over_bandwidth(compare([tmp_path])).items()
+    found = log_times_by_bandwidth(compare([tmp_path])).items()
     seconds = {name: dict(zip(rates, np.exp(logs.mean), strict=True)) for name, (rates, logs) in found}
-    [(rate, below, above)] = crossovers(seconds)
+    [(rate, below, above)] = find_crossovers(seconds)
     assert (below, above) == ("Dion", "AdamW")
     assert rate == pytest.approx(720e6, rel=0.003)
 
 
 def test_a_third_run_can_win_between_two_bandwidths() -> None:
     lines = {"a": {1e6: 1.0, 1e8: 100.0}, "b": {1e6: 100.0, 1e8: 1.0}, "c": {1e6: 4.0, 1e8: 4.0}}
-    assert [region.label for region in fastest(lines)] == ["a", "c", "b"]
-    assert crossovers(lines)[0][0] == pytest.approx(4e6)
+    assert [region.label for region in find_fastest_regions(lines)] == ["a", "c", "b"]
+    assert find_crossovers(lines)[0][0] == pytest.approx(4e6)
 
 
 def test_equal_runs_do_not_cross() -> None:
-    assert fastest({"a": {1e6: 2.0, 1e7: 1.0}, "b": {1e6: 2.0, 1e7: 1.0}}) == [Region(1e6, 1e7, "a")]
+    assert find_fastest_regions({"a": {1e6: 2.0, 1e7: 1.0}, "b": {1e6: 2.0, 1e7: 1.0}}) == [
+        FastestRegion(1e6, 1e7, "a")
+    ]
 
 
 def test_only_retimings_that_differ_in_bandwidth_alone_are_compared(write_run, tmp_path: Path) -> None:
@@ -82,7 +84,7 @@ def test_only_retimings_that_differ_in_bandwidth_alone_are_compared(write_run, t
         run = write_run(name, optimizer=optimizer, bandwidth=1e8, retimed=(1e7, 1e9))
         saved = (run / "retimed" / "bandwidth=1e+09" / "network.yaml").read_text().replace("0.001", "0.5")
         (run / "retimed" / "bandwidth=1e+09" / "network.yaml").write_text(saved)
-    timed = timings(find_runs([tmp_path]))
+    timed = collect_timings(find_runs([tmp_path]))
     assert timed.common == (1e7, 1e8)
     assert timed.conditions is not None
     assert timed.conditions["network"]["latency"] == 0.001
@@ -92,9 +94,9 @@ def test_retimings_under_another_overlap_are_not_mixed_in(write_run) -> None:
     run = write_run(bandwidth=1e8, retimed=(1e7, 1e9))
     with (run / "retimed" / "bandwidth=1e+09" / "network.yaml").open("a") as file:
         file.write("overlap: {policy: fsdp}\n")
-    assert timings(find_runs([run])).common == (1e7, 1e8)
+    assert collect_timings(find_runs([run])).common == (1e7, 1e8)
 
 
 def test_panels_are_the_lowest_middle_and_highest_common_bandwidths(write_run) -> None:
     rates = (1e7, 3e7, 1e8, 3e8, 1e9)
-    assert timings(find_runs([write_run(bandwidth=1e8, retimed=rates)])).panels() == (1e7, 1e8, 1e9)
+    assert collect_timings(find_runs([write_run(bandwidth=1e8, retimed=rates)])).panel_bandwidths() == (1e7, 1e8, 1e9)

@@ -12,10 +12,10 @@ import pytest
 from simdist.errors import InputError
 from simdist.results.compare.comparison import compare
 from simdist.results.compare.loss_metrics import Target
-from simdist.results.compare.methods import methods
-from simdist.results.compare.warnings import cautions
+from simdist.results.compare.methods import group_methods
+from simdist.results.compare.warnings import list_caveats
 from simdist.results.io.run_reader import find_runs
-from simdist.results.summary_tables.comparison import method_table, setting_table, winners
+from simdist.results.summary_tables.comparison import method_table, setting_table, winners_table
 
 NO_TARGET = Target(math.nan, "validation", "")
 
@@ -28,11 +28,11 @@ def test_a_method_averages_its_seeds(write_run, tmp_path: Path) -> None:
     rates = (0.01, 0.011, 0.013)
     for seed, rate in enumerate(rates):
         write_run(f"{seed}", rate=rate, settings={"seed": seed})
-    [method] = methods(find_runs([tmp_path]))
+    [method] = group_methods(find_runs([tmp_path]))
     losses = [final(rate) for rate in rates]
     found = method.mean("final_val_loss")
     assert (found.mean, found.count) == (pytest.approx(statistics.fmean(losses)), 3)
-    assert found.half == pytest.approx(4.302653 * statistics.stdev(losses) / math.sqrt(3))
+    assert found.half_width == pytest.approx(4.302653 * statistics.stdev(losses) / math.sqrt(3))
     curve = method.mean("val_loss")
     assert curve.mean[-1] == pytest.approx(found.mean)
     assert np.isnan(curve.mean[0])  # not measured there
@@ -46,9 +46,9 @@ def test_the_setting_with_the_least_mean_loss_stands_for_its_method(write_run, t
         for seed, rate in enumerate(rates):
             write_run(f"{lr}-{seed}", rate=rate, settings={"seed": seed, "optimizer.lr": lr})
     write_run("other", optimizer="muon")
-    adamw, muon = methods(find_runs([tmp_path]))
+    adamw, muon = group_methods(find_runs([tmp_path]))
     assert (adamw.label, muon.label) == ("AdamW", "Muon")
-    assert [one.words for one in adamw.settings] == ["lr 0.2", "lr 0.1", "lr 0.4", "lr 0.8"]
+    assert [one.label for one in adamw.settings] == ["lr 0.2", "lr 0.1", "lr 0.4", "lr 0.8"]
     assert [run.seed for run in adamw.runs] == [0, 1]
     table = setting_table(compare([tmp_path]))
     assert [row[1] for row in table.texts] == ["lr 0.2", "lr 0.1", "lr 0.4", "lr 0.8"]
@@ -60,9 +60,9 @@ def test_the_setting_with_the_least_mean_loss_stands_for_its_method(write_run, t
 def test_a_best_value_at_the_edge_is_told(write_run, tmp_path: Path, best: float, told: str) -> None:
     for lr in (0.1, 0.2, 0.4):
         write_run(f"{lr}", rate=0.02 if lr == best else 0.01, settings={"optimizer.lr": lr})
-    found = methods(find_runs([tmp_path]))
-    assert found[0].open_ends == ([told] if told else [])
-    notices = " ".join(cautions(found, found, NO_TARGET))
+    found = group_methods(find_runs([tmp_path]))
+    assert found[0].grid_edges == ([told] if told else [])
+    notices = " ".join(list_caveats(found, found, NO_TARGET))
     assert ("Tuned to the edge" in notices) == bool(told)
     assert told in notices
 
@@ -71,8 +71,8 @@ def test_zero_is_no_open_end_and_other_keys_stay_as_they_are_best(write_run, tmp
     """Decay 0.1 was tried above 0, and lr 0.2 above 0.1 only with another decay."""
     for at, (lr, decay, rate) in enumerate([(0.1, 0.0, 0.02), (0.05, 0.0, 0.01), (0.1, 0.1, 0.01), (0.2, 0.1, 0.01)]):
         write_run(f"{at}", rate=rate, settings={"optimizer.lr": lr, "optimizer.weight_decay": decay})
-    [method] = methods(find_runs([tmp_path]))
-    assert method.open_ends == ["lr 0.1 is the highest tried"]
+    [method] = group_methods(find_runs([tmp_path]))
+    assert method.grid_edges == ["lr 0.1 is the highest tried"]
 
 
 def test_a_diverged_seed_is_a_result_and_an_interrupted_one_is_not(write_run, tmp_path: Path) -> None:
@@ -81,13 +81,13 @@ def test_a_diverged_seed_is_a_result_and_an_interrupted_one_is_not(write_run, tm
             write_run(f"{lr}-{seed}", settings={"optimizer.lr": lr, "seed": seed}, rate=0.01 + lr / 100)
     write_run("cut", cut=50, status="interrupted", settings={"optimizer.lr": 0.4, "seed": 0})
     diverge(write_run("diverged", cut=50, status="failed", settings={"optimizer.lr": 0.8, "seed": 0}))
-    [method] = methods(find_runs([tmp_path]))
-    losses = {one.words: list(one.losses.values()) for one in method.settings}
+    [method] = group_methods(find_runs([tmp_path]))
+    losses = {one.label: list(one.losses.values()) for one in method.settings}
     assert len(losses["lr 0.1"]) == 3
     assert losses["lr 0.4"] == []
     assert losses["lr 0.8"] == [math.inf]
-    assert method.settings[0].words == "lr 0.2"
-    assert method.open_ends == []  # higher ones diverge
+    assert method.settings[0].label == "lr 0.2"
+    assert method.grid_edges == []  # higher ones diverge
 
 
 def diverge(folder: Path) -> None:
@@ -104,7 +104,7 @@ def diverge(folder: Path) -> None:
 def test_a_seed_counts_once(write_run, tmp_path: Path) -> None:
     for engine in ("inline", "ray"):
         write_run(engine, settings={"engine.name": engine})
-    [method] = methods(find_runs([tmp_path]))
+    [method] = group_methods(find_runs([tmp_path]))
     assert len(method.runs) == len(method.settings[0].repeats) == 1
 
 
@@ -157,7 +157,7 @@ def test_a_training_that_was_repeated_at_other_bandwidths_is_one(write_run, tmp_
             write_run(f"{name}-{rate:g}", optimizer=name, bandwidth=rate)
     comparison = compare([tmp_path])
     assert [method.label for method in comparison.methods] == ["AdamW", "Muon"]
-    assert comparison.timed.common == (1e7, 1e8, 1e9)
+    assert comparison.timings.common == (1e7, 1e8, 1e9)
     assert len(comparison.runs) == 6
     # another end is another training, as where workers do not wait for each other
     summary = tmp_path / "adamw-1e+09" / "summary.json"
@@ -166,15 +166,15 @@ def test_a_training_that_was_repeated_at_other_bandwidths_is_one(write_run, tmp_
 
 
 def test_a_run_may_be_labelled_afterwards(write_run, tmp_path: Path) -> None:
-    from simdist.results.io.schemas import read_yaml, sha256_of
+    from simdist.results.io.schemas import hash_scenario, read_yaml
 
     run = write_run("run")
-    noted = sha256_of(read_yaml(run / "scenario.yaml"))
+    noted = hash_scenario(read_yaml(run / "scenario.yaml"))
     (run / "environment.json").write_text(f'{{"scenario_sha256": "{noted}"}}')
     with (run / "scenario.yaml").open("a") as file:
         file.write("label: ours\n")
     [found] = find_runs([run])
-    assert (found.label, found.changed_since) == ("ours", False)
+    assert (found.label, found.scenario_edited) == ("ours", False)
 
 
 def test_a_target_that_tells_nothing_is_refused_or_told(write_run, tmp_path: Path) -> None:
@@ -191,11 +191,11 @@ def test_a_target_that_tells_nothing_is_refused_or_told(write_run, tmp_path: Pat
 def test_a_sweep_s_methods_come_in_the_order_of_its_file(write_run, tmp_path: Path) -> None:
     for label, optimizer in (("a", "adamw"), ("b", "muon"), ("c", "dion")):
         write_run(f"x/{label}", optimizer=optimizer, settings={"label": label})
-    assert [method.label for method in methods(find_runs([tmp_path]))] == ["a", "b", "c"]
+    assert [method.label for method in group_methods(find_runs([tmp_path]))] == ["a", "b", "c"]
     (tmp_path / "x" / "sweep.yaml").write_text("methods: {b: {}, c: {}, a: {}}")
-    assert [method.label for method in methods(find_runs([tmp_path]))] == ["b", "c", "a"]
+    assert [method.label for method in group_methods(find_runs([tmp_path]))] == ["b", "c", "a"]
     (tmp_path / "x" / "sweep.yaml").write_text("over: {optimizer: [{name: dion}, muon, adamw]}")
-    assert [method.label for method in methods(find_runs([tmp_path]))] == ["c", "b", "a"]
+    assert [method.label for method in group_methods(find_runs([tmp_path]))] == ["c", "b", "a"]
     given = [tmp_path / "x" / name for name in "abc"]
     assert [run.path for run in find_runs(given)] == given
 
@@ -207,9 +207,9 @@ def test_a_weak_method_does_not_hide_who_is_first_to_good_losses(write_run, tmp_
     low = found.low_target
     assert low is not None
     assert (found.target.loss, low.loss) == (pytest.approx(final(0.002)), pytest.approx(final(0.019)))
-    asked = [str(row[0]) for row in winners(found).rows]
+    asked = [str(row[0]) for row in winners_table(found).rows]
     assert [one for one in asked if one.startswith(f"first to loss {low.text}")]
     for told in (f"validation loss {found.target.text}, the highest final", f"{low.text}, the lowest that two methods"):
-        assert told in found.why_these_losses
+        assert told in found.target_description
     assert compare([tmp_path], target=2.0).low_target is None
     assert compare([tmp_path / "a", tmp_path / "c"]).low_target is None, "it is the target"

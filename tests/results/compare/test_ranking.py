@@ -11,17 +11,17 @@ import scipy.stats
 from hypothesis import given
 from hypothesis import strategies as st
 
-from simdist.results.compare.best_method import spans, target_map, worker_map
+from simdist.results.compare.best_method import build_target_map, build_worker_map, find_bandwidth_spans
 from simdist.results.compare.comparison import compare
-from simdist.results.compare.confidence_intervals import interval, paired
-from simdist.results.compare.ranking import rank
+from simdist.results.compare.confidence_intervals import mean_interval, paired_difference
+from simdist.results.compare.ranking import rank_methods
 
 NUMBERS = st.lists(st.floats(-1e3, 1e3), min_size=2, max_size=9)
 
 
 @given(values=NUMBERS)
 def test_intervals_are_students(values: list[float]) -> None:
-    found, count = interval(values), len(values)
+    found, count = mean_interval(values), len(values)
     error = float(np.std(values, ddof=1)) / math.sqrt(count)
     if error > 1e-9:
         low, high = scipy.stats.t.interval(0.95, count - 1, loc=np.mean(values), scale=error)
@@ -29,18 +29,18 @@ def test_intervals_are_students(values: list[float]) -> None:
 
 
 def test_one_value_has_no_interval_and_none_no_mean() -> None:
-    assert math.isnan(interval([1.0]).half)
-    assert math.isnan(interval([]).mean)
+    assert math.isnan(mean_interval([1.0]).half_width)
+    assert math.isnan(mean_interval([]).mean)
 
 
 def test_what_all_seeds_share_is_no_spread_between_methods() -> None:
     """Seeds that differ by much more than methods do: paired, the difference is exact."""
     one = {0: 1.0, 1: 5.0, 2: 9.0}
     other = {seed: value + 0.5 for seed, value in one.items()}
-    assert (paired(other, one).mean, paired(other, one).half) == (0.5, 0.0)
-    verdict = rank({"other": other, "one": one}).at()
+    assert (paired_difference(other, one).mean, paired_difference(other, one).half_width) == (0.5, 0.0)
+    verdict = rank_methods({"other": other, "one": one}).at()
     assert verdict is not None
-    assert (verdict.winner, verdict.second, verdict.lead.mean) == ("one", "other", 0.5)
+    assert (verdict.winner, verdict.runner_up, verdict.lead.mean) == ("one", "other", 0.5)
 
 
 @pytest.mark.parametrize(
@@ -66,26 +66,26 @@ def test_what_all_seeds_share_is_no_spread_between_methods() -> None:
 )
 def test_a_winner_beats_every_other(others: dict[str, list[float]], level: tuple[str, ...]) -> None:
     found = {"a": [1.0, 1.1, 1.2], **others}
-    verdict = rank({name: dict(enumerate(values)) for name, values in found.items()}).at()
+    verdict = rank_methods({name: dict(enumerate(values)) for name, values in found.items()}).at()
     assert verdict is not None
-    assert (verdict.ahead, verdict.level, verdict.winner) == ("a", level, "" if level else "a")
+    assert (verdict.leader, verdict.tied, verdict.winner) == ("a", level, "" if level else "a")
 
 
 def test_who_gets_there_in_no_seed_loses_only_if_it_ends_higher() -> None:
     for first in (math.inf, 9.0):
         times = {"a": {0: 1.0, 1: 1.1}, "b": {0: first, 1: math.inf}}
         for losses, winner in (([3.0, 3.1], "a"), ([2.0, 2.2], "")):
-            verdict = rank(times, {"a": {0: 2.0, 1: 2.1}, "b": dict(enumerate(losses))}).at()
+            verdict = rank_methods(times, {"a": {0: 2.0, 1: 2.1}, "b": dict(enumerate(losses))}).at()
             assert verdict is not None
             assert verdict.winner == winner
-    assert rank({"b": {0: math.inf, 1: math.inf}}).at() is None
+    assert rank_methods({"b": {0: math.inf, 1: math.inf}}).at() is None
 
 
 def test_an_interrupted_run_is_not_a_late_one() -> None:
     times = {"a": {0: 1.0, 1: 1.1, 2: 1.2}, "b": {0: 9.0, 1: 9.1, 2: math.inf}}
     ended = {"a": {0: 2.0, 1: 2.1, 2: 2.2}, "b": {0: 3.0, 1: 3.1, 2: 3.2}}
     for losses, winner in ((ended, "a"), ({**ended, "b": {0: 3.0, 1: 3.1}}, "")):
-        verdict = rank(times, losses).at()
+        verdict = rank_methods(times, losses).at()
         assert verdict is not None
         assert verdict.winner == winner
 
@@ -105,23 +105,23 @@ def two_methods(write_run, shards: int = 4) -> None:
 def test_a_map_shows_who_wins_where(write_run, tmp_path: Path) -> None:
     two_methods(write_run)
     comparison = compare([tmp_path])
-    found = target_map(comparison)
+    found = build_target_map(comparison)
     assert found is not None
     assert found.targets[0] <= comparison.target.loss <= found.targets[-1]
     for row in range(0, len(found.targets), 20):  # the same curves: no target changes anything
-        dion, adamw = spans(found.rates, found.ranking, row)
+        dion, adamw = find_bandwidth_spans(found.rates, found.ranking, row)
         assert (dion.method, adamw.method) == ("Dion", "AdamW")
         assert dion.high == adamw.low == pytest.approx(720e6, rel=0.06)
 
 
 def test_numbers_of_workers_are_compared_each_by_itself(write_run, tmp_path: Path) -> None:
     two_methods(write_run)
-    assert worker_map(compare([tmp_path])) is None
+    assert build_worker_map(compare([tmp_path])) is None
     two_methods(write_run, shards=8)
     for file in tmp_path.glob("?8-*/summary.json"):
         file.write_text(file.read_text().replace('"workers": 8', '"workers": 16'))
-    found = worker_map(compare([tmp_path]))
+    found = build_worker_map(compare([tmp_path]))
     assert found is not None
     assert list(found.rankings) == [8, 16]
     for rates, ranking in found.rankings.values():
-        assert [span.method for span in spans(rates, ranking, 0)] == ["Dion", "AdamW"]
+        assert [span.method for span in find_bandwidth_spans(rates, ranking, 0)] == ["Dion", "AdamW"]

@@ -14,10 +14,10 @@ import pytest
 
 from simdist.commands.report_command import report_command
 from simdist.results.compare.comparison import compare
-from simdist.results.compare.loss_metrics import choose_target, final_loss, loss_kind
-from simdist.results.compare.warnings import notices
-from simdist.results.io.run_reader import find_runs, unfinished
-from simdist.results.reporting.html_report import data, report
+from simdist.results.compare.loss_metrics import choose_loss_kind, choose_target, final_loss
+from simdist.results.compare.warnings import list_warnings
+from simdist.results.io.run_reader import find_runs, find_unfinished
+from simdist.results.reporting.html_report import build_report_data, report
 from simdist.results.summary_tables.runs import run_table
 from tests.runs.resumed_runs import report_quickly
 
@@ -106,7 +106,7 @@ def test_plans_have_no_data_and_no_arithmetic(write_run, tmp_path: Path) -> None
 def test_of_many_runs_some_are_named(write_run, tmp_path: Path) -> None:
     for seed in range(9):
         write_run(str(seed), settings={"seed": seed}, cut=100, status="failed", val_every=10)
-    [notice] = notices(find_runs([tmp_path]))
+    [notice] = list_warnings(find_runs([tmp_path]))
     assert "AdamW, seed 5 (failed at step 100 of 200) and 3 more." in notice
 
 
@@ -121,7 +121,7 @@ def test_notices_are_on_the_page_and_on_stderr(write_run, tmp_path: Path, capsys
     assert f"Note: Not finished, so not shown: {tmp_path / 'x' / 'stopped'}." in " ".join(printed.err.split())
     top = text[: text.index("<h2>")]
     assert re.findall(r'class="notice">(\w+)', top) == ["Trained", "Not"]
-    assert data(compare([tmp_path / "x"]))["notices"][0].startswith("Trained on different data")
+    assert build_report_data(compare([tmp_path / "x"]))["notices"][0].startswith("Trained on different data")
 
 
 # -- runs that did not come to their end ------------------------------------------------------------------------------
@@ -154,7 +154,7 @@ def test_a_run_without_validation_does_not_choose_for_those_that_came_to_their_e
     write_run("whole", optimizer="muon", status="done")
     write_run("cut", optimizer="adamw", cut=5, status="failed")
     runs = find_runs([tmp_path])
-    assert loss_kind(runs) == "validation"
+    assert choose_loss_kind(runs) == "validation"
     assert final_loss(runs[0], "validation") == math.inf
     text = report([tmp_path]).read_text()
     assert "AdamW (failed at step 5 of 200)" in text
@@ -206,7 +206,7 @@ def test_without_a_final_loss_there_is_no_target(
     comparison = compare([tmp_path])
     assert not comparison.target.exists
     assert not any("time to" in name for name in run_table(comparison).header)
-    assert data(comparison)["target"]["loss"] is None
+    assert build_report_data(comparison)["target"]["loss"] is None
     text = report([tmp_path]).read_text()
     why = "no run finished" if losses else "recorded no loss"
     assert why in text
@@ -230,4 +230,4 @@ def test_a_run_that_failed_before_its_first_step_holds_no_result(write_run, tmp_
     summary = json.loads((folder / "summary.json").read_text())
     (folder / "summary.json").write_text(json.dumps({**summary, "steps": 0}))
     assert [run.path.name for run in find_runs([tmp_path])] == ["whole"]
-    assert unfinished([tmp_path]) == [folder]
+    assert find_unfinished([tmp_path]) == [folder]

@@ -11,30 +11,30 @@ import numpy as np
 import pytest
 
 from simdist.results.compare.comparison import compare
-from simdist.results.figures.comparison import DRAWN, Drawn, draw_all, save
+from simdist.results.figures.comparison import FIGURE_BUILDERS, ReportFigure, draw_all, save_figure
 from simdist.results.figures.loss import loss_limits
 from simdist.results.figures.style import BAR_STYLES, LINE_STYLES
-from simdist.results.summary_tables.utilization import Utilisation, UtilisationTable
+from simdist.results.summary_tables.utilization import UtilizationCurve, UtilizationTable
 
 RATES = (1e7, 1e8, 1e9, 1e10)
 
 
-def drawn_from(path: Path) -> dict[str, Drawn]:
+def drawn_from(path: Path) -> dict[str, ReportFigure]:
     comparison = compare([path])
-    used = UtilisationTable([over_bandwidth(method.label) for method in comparison.shown], {})
+    used = UtilizationTable([over_bandwidth(method.label) for method in comparison.shown], {})
     return {drawn.name: drawn for drawn in draw_all(comparison, used)}
 
 
-def over_bandwidth(label: str) -> Utilisation:
+def over_bandwidth(label: str) -> UtilizationCurve:
     """Steps of a second and 1e8 bits, half a second of it useful."""
     curve = {10.0 ** (half / 2): 1 + 10 ** (8 - half / 2) for half in range(6, 31)}
-    return Utilisation(label, 0.5, 1.0, curve, {0.25: 1e8}, {1.0: 1e8})
+    return UtilizationCurve(label, 0.5, 1.0, curve, {0.25: 1e8}, {1.0: 1e8})
 
 
 class LazyFigures(UserDict):
     """Figures by name, each drawn on first use."""
 
-    def __getitem__(self, name: str) -> Drawn:
+    def __getitem__(self, name: str) -> ReportFigure:
         return self.data[name]()
 
 
@@ -43,7 +43,7 @@ def figures(write_run, tmp_path: Path) -> LazyFigures:
     write_run("a", optimizer="adamw", sent=4e6, flop_seconds=0.01, retimed=RATES)
     write_run("b", optimizer="dion", sent=4e5, flop_seconds=0.02, retimed=RATES, nu=1.2, drift=0.01)
     comparison = compare([tmp_path])
-    draws = {name: cache(partial(draw, comparison)) for name, draw in DRAWN.items()}
+    draws = {name: cache(partial(draw, comparison)) for name, draw in FIGURE_BUILDERS.items()}
     return LazyFigures(draws, computing_vs_bandwidth=lambda: drawn_from(tmp_path)["computing_vs_bandwidth"])
 
 
@@ -125,7 +125,7 @@ def test_names_on_the_map_stay_on_it(write_run, tmp_path: Path) -> None:
         for seed in (0, 1):
             settings = {"label": name, "seed": seed}
             write_run(f"{name}{seed}", sent=sent, flop_seconds=computing, retimed=RATES, settings=settings)
-    figure = DRAWN["best_method"](compare([tmp_path])).figure
+    figure = FIGURE_BUILDERS["best_method"](compare([tmp_path])).figure
     assert figure is not None
     figure.canvas.draw()
     [axes] = figure.axes
@@ -159,7 +159,7 @@ def test_utilisation_is_drawn_where_it_changes_for_runs_that_have_it(write_run, 
     write_run("b", optimizer="dion", retimed=RATES)
     comparison = compare([tmp_path])
     row = over_bandwidth("Dion")
-    used = UtilisationTable([row], {"AdamW": "no reason"})
+    used = UtilizationTable([row], {"AdamW": "no reason"})
     drawn, none = (
         next(drawn for drawn in draw_all(comparison, each) if drawn.name == "computing_vs_bandwidth")
         for each in (used, None)
@@ -197,8 +197,8 @@ def test_drift_is_the_mean_over_matrices(figures) -> None:
 def test_files_are_the_same_bytes_each_time(figures, write_run, tmp_path: Path) -> None:
     again = drawn_from(tmp_path)
     for name in ("best_method", "time_split"):
-        first = save(figures[name].figure, tmp_path / "one" / name)
-        second = save(again[name].figure, tmp_path / "two" / name)
+        first = save_figure(figures[name].figure, tmp_path / "one" / name)
+        second = save_figure(again[name].figure, tmp_path / "two" / name)
         assert [path.read_bytes() for path in first] == [path.read_bytes() for path in second]
         assert b"dc:date" not in first[1].read_bytes()
 

@@ -7,9 +7,9 @@ import pytest
 from matplotlib.colors import to_rgb
 
 from simdist.results.compare.comparison import compare
-from simdist.results.figures.comparison import DRAWN
+from simdist.results.figures.comparison import FIGURE_BUILDERS
 from simdist.results.figures.rank import find_rank_sweep
-from simdist.results.figures.style import styles_of
+from simdist.results.figures.style import assign_styles
 
 RANKS = [1, 4, 9, 16, 25]
 
@@ -20,7 +20,7 @@ def set_slow_bytes(folder, size):
 
 
 def draw(name, folder):
-    return DRAWN[name](compare([folder])).figure.axes
+    return FIGURE_BUILDERS[name](compare([folder])).figure.axes
 
 
 def lines_of(axes):
@@ -62,8 +62,8 @@ def test_colors_get_lighter_with_the_swept_value(write_run, tmp_path, key, value
         for at, value in enumerate(values)
     ]
     comparison = compare([tmp_path])
-    styles = styles_of(comparison)
-    colors = {run.path: to_rgb(styles[label].color) for label, run in comparison.first_seeds.items()}
+    styles = assign_styles(comparison)
+    colors = {run.path: to_rgb(styles[label].color) for label, run in comparison.first_runs.items()}
     luminance = np.array([colors[folder] for folder in folders]) @ [0.21, 0.72, 0.07]
     assert (np.diff(luminance) > 0.1).all()
 

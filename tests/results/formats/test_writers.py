@@ -9,11 +9,11 @@ import pytest
 from markdown_it import MarkdownIt
 from rich.console import Console
 
-from simdist.errors import command
-from simdist.results.figures.style import LINE_STYLES, bar_names, legend_above, new_figure, with_style
+from simdist.errors import format_command
+from simdist.results.figures.style import LINE_STYLES, add_line_legend, label_bars, new_figure, with_style
 from simdist.results.formats.csv_writer import format_csv
 from simdist.results.summary_tables.base import Cell, Table
-from simdist.results.summary_tables.sweep import varied_tables
+from simdist.results.summary_tables.sweep import build_sweep_tables
 
 LABELS = ["<b>x</b>", "*a* _b_ c_d", r"$\oops$", "[/b] [a](b)", r"a\|b|c", "`x` ~~y~~", "&amp;", "a:smile:", "it's\\"]
 
@@ -55,9 +55,9 @@ def test_latex_escapes_captions_headings_and_cells(text, expected):
 
 @pytest.mark.parametrize("label", LABELS)
 def test_terminal_tables_and_commands_keep_text(label, capsys):
-    Console(width=100).print(*varied_tables([({label: label}, {label: label})], 100))
+    Console(width=100).print(*build_sweep_tables([({label: label}, {label: label})], 100))
     assert capsys.readouterr().out.count(label) == 4
-    assert shlex.split(command("report", label)) == ["simdist", "report", label]
+    assert shlex.split(format_command("report", label)) == ["simdist", "report", label]
 
 
 def test_figures_do_not_parse_math():
@@ -66,8 +66,8 @@ def test_figures_do_not_parse_math():
     @with_style
     def draw():
         figure, (axes,) = new_figure(2)
-        bar_names(axes, labels)
-        legend_above(figure, dict.fromkeys(labels, LINE_STYLES[0]))
+        label_bars(axes, labels)
+        add_line_legend(figure, dict.fromkeys(labels, LINE_STYLES[0]))
         return figure
 
     figure = draw()

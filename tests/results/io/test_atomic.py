@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from simdist.results.io import atomic
-from simdist.results.io.atomic import aside, folder_aside, together
+from simdist.results.io.atomic import atomic_file, atomic_file_set, atomic_folder
 
 
 def texts(folder: Path) -> dict[str, str]:
@@ -27,9 +27,9 @@ def fail(writing: AbstractContextManager[Path], error: BaseException) -> None:
 def test_a_file_is_replaced_whole_or_not_at_all(tmp_path: Path) -> None:
     (tmp_path / "a").write_text("old")
     with pytest.raises(OSError, match="full"):
-        fail(aside(tmp_path / "a"), OSError("full"))
+        fail(atomic_file(tmp_path / "a"), OSError("full"))
     assert texts(tmp_path) == {"a": "old"}
-    with aside(tmp_path / "a") as draft:
+    with atomic_file(tmp_path / "a") as draft:
         draft.write_text("new")
         assert (tmp_path / "a").read_text() == "old"
     assert texts(tmp_path) == {"a": "new"}
@@ -39,17 +39,17 @@ def test_a_folder_is_replaced_whole_or_not_at_all(tmp_path: Path) -> None:
     (tmp_path / "a").mkdir()
     (tmp_path / "a" / "old").write_text("old")
     with pytest.raises(KeyboardInterrupt):
-        fail(folder_aside(tmp_path / "a"), KeyboardInterrupt())
+        fail(atomic_folder(tmp_path / "a"), KeyboardInterrupt())
     assert texts(tmp_path) == {"a/old": "old"}
     (tmp_path / ".a.writing").mkdir()  # of who was killed
     (tmp_path / ".a.writing" / "stale").write_text("stale")
-    with folder_aside(tmp_path / "a") as draft:
+    with atomic_folder(tmp_path / "a") as draft:
         (draft / "new").write_text("new")
     assert texts(tmp_path) == {"a/new": "new"}
     assert [path.name for path in tmp_path.iterdir()] == ["a"]
 
 
-@pytest.mark.parametrize("writing", [aside, folder_aside, lambda path: together(path.parent, last="a")])
+@pytest.mark.parametrize("writing", [atomic_file, atomic_folder, lambda path: atomic_file_set(path.parent, last="a")])
 def test_drafts_are_not_written_through_links(
     tmp_path: Path, writing: Callable[[Path], AbstractContextManager[Path]]
 ) -> None:
@@ -69,9 +69,9 @@ def test_files_are_replaced_together_or_not_at_all(tmp_path: Path) -> None:
     for name in ("table", "summary"):
         (tmp_path / name).write_text("old")
     with pytest.raises(OSError, match="full"):
-        fail(together(tmp_path, last="summary"), OSError("full"))
+        fail(atomic_file_set(tmp_path, last="summary"), OSError("full"))
     assert texts(tmp_path) == {"table": "old", "summary": "old"}
-    with together(tmp_path, last="summary") as draft:
+    with atomic_file_set(tmp_path, last="summary") as draft:
         for name in ("summary", "table"):
             (draft / name).write_text("new")
     assert texts(tmp_path) == {"table": "new", "summary": "new"}
@@ -98,7 +98,7 @@ def test_the_file_that_vouches_for_the_others_is_never_there_without_them(
         with monkeypatch.context() as patch:
             patch.setattr(atomic.os, "replace", replace)
             try:
-                with together(folder, last="summary") as draft:
+                with atomic_file_set(folder, last="summary") as draft:
                     for name in names:
                         (draft / name).write_text("new")
             except SystemExit:

@@ -12,7 +12,13 @@ from typing import Any
 import pytest
 
 from simdist.errors import InputError
-from simdist.results.io.output_folder import claimed, held, kind_of, new_folder, vacant
+from simdist.results.io.output_folder import (
+    claim_folder,
+    create_unique_folder,
+    detect_folder_kind,
+    is_vacant,
+    lock_folder,
+)
 
 #: what a folder may hold -> its files
 HELD = {
@@ -39,12 +45,12 @@ def test_folders_of_others_are_never_touched(tmp_path: Path, kind: Any) -> None:
     for several in (False, True):
         with (
             pytest.raises(InputError, match=r"got .* is not a folder that simdist made; expected .* another --out"),
-            claimed(tmp_path, kind, several=several),
+            claim_folder(tmp_path, kind, several=several),
         ):
             pass
     with (
         pytest.raises(InputError, match=r"got .*thesis.tex.* is a file; expected a folder"),
-        claimed(tmp_path / "thesis.tex", kind),
+        claim_folder(tmp_path / "thesis.tex", kind),
     ):
         pass
     assert contents(tmp_path) == {"thesis.tex": b"{}"}
@@ -56,17 +62,18 @@ def test_results_are_never_overwritten_and_only_several_points_of_a_kind_go_on(
 ) -> None:
     fill(tmp_path, HELD[there])
     before = contents(tmp_path)
-    assert kind_of(tmp_path) == there.split()[0]
+    assert detect_folder_kind(tmp_path) == there.split()[0]
     if several and (there, wanted) in (("sweep", "sweep"), ("plan of several", "plan")):
-        with claimed(tmp_path, wanted, several=True) as claim:
-            assert claim.goes_on
-            claim.give_back()
+        with claim_folder(tmp_path, wanted, several=True) as claim:
+            assert claim.resuming
+            claim.roll_back()
     else:
         with (
             pytest.raises(
-                InputError, match=rf"already holds a {kind_of(tmp_path)}; expected a new folder: .* delete it"
+                InputError,
+                match=rf"already holds a {detect_folder_kind(tmp_path)}; expected a new folder: .* delete it",
             ),
-            claimed(tmp_path, wanted, several=several),
+            claim_folder(tmp_path, wanted, several=several),
         ):
             pass
     assert contents(tmp_path) == before
@@ -74,14 +81,14 @@ def test_results_are_never_overwritten_and_only_several_points_of_a_kind_go_on(
 
 def test_a_folder_has_one_writer(tmp_path: Path) -> None:
     with (
-        claimed(tmp_path / "run", "run"),
+        claim_folder(tmp_path / "run", "run"),
         pytest.raises(InputError, match="another process is at work"),
-        claimed(tmp_path / "run", "run"),
+        claim_folder(tmp_path / "run", "run"),
     ):
         pass
-    with held(tmp_path), pytest.raises(InputError, match="another process is at work"), held(tmp_path):
+    with lock_folder(tmp_path), pytest.raises(InputError, match="another process is at work"), lock_folder(tmp_path):
         pass
-    with held(tmp_path):
+    with lock_folder(tmp_path):
         pass
 
 
@@ -103,26 +110,26 @@ with claimed(folder, "run") as claim, claim.beginning():
 def test_who_is_killed_while_a_folder_is_made_blocks_nobody(tmp_path: Path, written: list[str]) -> None:
     folder = tmp_path / "run"
     assert subprocess.run([sys.executable, "-c", _KILLED, str(folder), *written], check=False).returncode == 9
-    assert kind_of(folder) is None
-    assert vacant(folder)
-    with claimed(folder, "run") as claim, claim.beginning():
-        assert not claim.goes_on
+    assert detect_folder_kind(folder) is None
+    assert is_vacant(folder)
+    with claim_folder(folder, "run") as claim, claim.initializing():
+        assert not claim.resuming
         assert not set(written) & set(contents(folder))
         fill(folder, HELD["run"])
-    assert kind_of(folder) == "run"
+    assert detect_folder_kind(folder) == "run"
     # but what somebody has put there since is his
     (folder / ".simdist-begun").touch()
     fill(folder, ["notes.txt"])
-    assert not vacant(folder)
+    assert not is_vacant(folder)
 
 
 def test_a_folder_is_given_back_as_it_was(tmp_path: Path) -> None:
     (tmp_path / "own" / "lost+found").mkdir(parents=True)  # as in a new file system
     for name in ("own", "made"):
-        with claimed(tmp_path / name, "run") as claim:
-            with claim.beginning():
+        with claim_folder(tmp_path / name, "run") as claim:
+            with claim.initializing():
                 fill(claim.path, HELD["run"])
-            claim.give_back()
+            claim.roll_back()
     assert [path.name for path in tmp_path.iterdir()] == ["own"]
     assert [path.name for path in (tmp_path / "own").iterdir()] == ["lost+found"]
 
@@ -130,17 +137,17 @@ def test_a_folder_is_given_back_as_it_was(tmp_path: Path) -> None:
 def test_a_disk_that_cannot_be_written_is_bad_input(tmp_path: Path) -> None:
     with (
         pytest.raises(InputError, match=r"cannot be used \(No space left on device\); expected a writable folder"),
-        claimed(tmp_path / "run", "run") as claim,
-        claim.beginning(),
+        claim_folder(tmp_path / "run", "run") as claim,
+        claim.initializing(),
     ):
         raise OSError(28, "No space left on device")
     assert not (tmp_path / "run").exists()
-    with pytest.raises(InputError, match="cannot be used"), claimed(Path("/proc/nothing/here"), "run"):
+    with pytest.raises(InputError, match="cannot be used"), claim_folder(Path("/proc/nothing/here"), "run"):
         pass
 
 
 def test_new_folders_are_nobody_elses(tmp_path: Path) -> None:
     with ThreadPoolExecutor(8) as threads:
-        found = list(threads.map(lambda _: new_folder(tmp_path / "a" / "run"), range(40)))
+        found = list(threads.map(lambda _: create_unique_folder(tmp_path / "a" / "run"), range(40)))
     assert len(set(found)) == 40
     assert {path.name for path in found} == {"run", *(f"run-{number}" for number in range(2, 41))}

@@ -9,7 +9,7 @@ import pyarrow.parquet
 import pytest
 
 from simdist.errors import InputError
-from simdist.results.io.run_reader import find_runs, unfinished
+from simdist.results.io.run_reader import find_runs, find_unfinished
 from simdist.results.reporting.html_report import report
 
 
@@ -90,7 +90,7 @@ def test_unfinished_runs_are_listed_and_alone_refused(write_run, tmp_path: Path)
     stopped = write_run("stopped")
     (stopped / "summary.json").unlink()
     assert [run.path.name for run in find_runs([tmp_path])] == ["done"]
-    assert unfinished([tmp_path]) == [stopped]
+    assert find_unfinished([tmp_path]) == [stopped]
     with pytest.raises(InputError, match="no finished run"):
         find_runs([stopped])
 

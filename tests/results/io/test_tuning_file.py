@@ -11,7 +11,7 @@ import pytest
 from simdist.errors import InputError
 from simdist.results.compare.comparison import compare
 from simdist.results.io.run_reader import find_runs
-from simdist.results.summary_tables.comparison import tuning_table, winners
+from simdist.results.summary_tables.comparison import tuning_table, winners_table
 
 TRIALS: list[dict[str, Any]] = [
     {"changes": {"optimizer.lr": 0.1}, "seeds": [100, 101], "losses": [2.0, 2.2], "status": "done", "folder": "a"},
@@ -82,7 +82,7 @@ def test_who_wins_is_decided_for_the_settings_unless_tuning_knows_the_best(
     (tmp_path / "study" / "study.yaml").write_text("name: mine-quick")
     comparison = compare([tmp_path / "study"])
     assert [row[-1] for row in tuning_table(comparison.tunings[0]).texts][:3] == told
-    assert winners(comparison).texts[0][-1] == decided
+    assert winners_table(comparison).texts[0][-1] == decided
     cautions = " ".join(comparison.cautions)
     assert ("chosen on one seed (AdamW, Muon)" in cautions) == (others is None)
     assert "(mine-quick)" in cautions

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from simdist.results.reporting.explorer_data import explorer
+from simdist.results.reporting.explorer_data import build_explorer_data
 from simdist.results.reporting.html_report import compare, report
 
 
@@ -128,7 +128,7 @@ def check_layout(page):
 def test_curves_are_those_of_the_figures_and_every_network_is_there(write_run, tmp_path: Path) -> None:
     write_run("x/a", optimizer="adamw", sent=4e6, retimed=(1e7, 1e9), steps=40)
     write_run("x/b", optimizer="dion", sent=4e5, retimed=(1e7, 1e9), steps=40)
-    found: dict[str, Any] = explorer(compare([tmp_path / "x"]))
+    found: dict[str, Any] = build_explorer_data(compare([tmp_path / "x"]))
     json.dumps(found, allow_nan=False)
     curves = found["curves"]
     assert curves["networks"][0] == "10 Mbit/s"

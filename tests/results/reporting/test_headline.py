@@ -7,8 +7,8 @@ import pytest
 from simdist.results.compare.comparison import compare
 from simdist.results.reporting.experiment_summary import define_labels, describe_experiment
 from simdist.results.reporting.headline import format_headline_table, state_conclusion
-from simdist.results.reporting.html_report import data
-from simdist.results.summary_tables.comparison import winners
+from simdist.results.reporting.html_report import build_report_data
+from simdist.results.summary_tables.comparison import winners_table
 from simdist.results.summary_tables.paper import paper_table
 
 RATES = (1e7, 1e9, 1e10)
@@ -83,7 +83,7 @@ def test_slow_link_bytes_lead_and_totals_keep_their_fields(write_run, tmp_path, 
     set_slow_bytes(write_run("a"), 4e5)
     set_slow_bytes(write_run("b", optimizer="dion", sent=2e6), slow)
     comparison = compare([tmp_path])
-    found = data(comparison)
+    found = build_report_data(comparison)
     assert "Dion sends the fewest slow-link bytes" in found["conclusion"]
     assert [(row["question"], row["ahead"], row["value"]) for row in found["winners"][-2:]] == [
         ("fewest slow-link bytes to loss 1.073", "Dion", pytest.approx(200 * slow)),
@@ -111,7 +111,7 @@ def test_slow_link_bytes_belong_to_the_network_of_the_times(write_run):
 def test_no_lead_reads_as_a_factor_of_one(write_run, tmp_path, sent, lead):
     write_run("a")
     write_run("b", optimizer="muon", sent=sent)
-    assert winners(compare([tmp_path])).texts[1][3].startswith(lead)
+    assert winners_table(compare([tmp_path])).texts[1][3].startswith(lead)
 
 
 @pytest.mark.parametrize(
@@ -129,5 +129,5 @@ def test_stored_and_current_labels_are_one_method(write_run, tmp_path):
         write_run(f"run{seed}", optimizer="orth_dion", settings={"label": label, "seed": seed})
     comparison = compare([tmp_path])
     assert [(method.label, len(method.runs)) for method in comparison.methods] == [("Orth-Dion (momentum)", 2)]
-    assert "memory" not in json.dumps(data(comparison))
+    assert "memory" not in json.dumps(build_report_data(comparison))
     assert len(define_labels(comparison)) == 1

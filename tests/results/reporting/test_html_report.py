@@ -15,7 +15,7 @@ import pytest
 from simdist.commands.report_command import report_command
 from simdist.errors import InputError
 from simdist.results.reporting import html_report as reports
-from simdist.results.reporting.html_report import compare, report, tables
+from simdist.results.reporting.html_report import build_tables, compare, report
 
 RATES = (1e7, 1e9)
 SCRIPT = Path(__file__).parents[3] / "analysis" / "bandwidth_vs_convergence.py"
@@ -122,7 +122,7 @@ def test_latex_has_the_table_for_a_column_and_any_other_by_its_name(
     assert printed.count(r"\begin{table}") == 1
     rows = [line.rstrip(" \\").split(" & ") for line in printed.split("\\midrule\n")[1].split("\n")[:2]]
     assert {row[0]: row[2] for row in rows} == {"fp32": "32", r"a \& b": "3.2"}  # MB, 8 workers
-    names = [table.name for table in tables(compare([tmp_path]))]
+    names = [table.name for table in build_tables(compare([tmp_path]))]
     for chosen, expected in (("all", names), ("times,baseline", ["times", "baseline"])):
         report_command([tmp_path], tmp_path / "out", latex=True, chosen=chosen)
         assert re.findall(r"\\label{tab:(\w+)}", capsys.readouterr().out) == expected

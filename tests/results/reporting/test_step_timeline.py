@@ -8,13 +8,20 @@ from pathlib import Path
 
 import pytest
 
-from simdist.results.io.perfetto import LOAD, WAITS
-from simdist.results.reporting.step_timeline import SPANS, WORKERS, Event, inside_step, network, timeline
+from simdist.results.io.perfetto import LINK_LOAD_KEY, WAIT_ROW
+from simdist.results.reporting.step_timeline import (
+    MAX_SPANS,
+    MAX_WORKERS,
+    TraceEvent,
+    build_link_graph,
+    extract_timeline,
+    summarize_trace,
+)
 
 
-def events(workers: int, spans: int, steps: int = 2) -> Iterator[Event]:
+def events(workers: int, spans: int, steps: int = 2) -> Iterator[TraceEvent]:
     """Spans of one second, one after the other; the first of a step is computing."""
-    for tid, name in enumerate(("compute", "shards", WAITS)):
+    for tid, name in enumerate(("compute", "shards", WAIT_ROW)):
         yield {"ph": "M", "name": "thread_name", "pid": 0, "tid": tid, "args": {"name": name}}
     for worker in range(workers):
         for at in range(steps * spans):
@@ -23,15 +30,15 @@ def events(workers: int, spans: int, steps: int = 2) -> Iterator[Event]:
             yield {"ph": "X", "ts": at * 1e6, "dur": 1e6, **look}
 
 
-@pytest.mark.parametrize(("workers", "spans"), [(1, 3), (3, 5), (64, 4), (20, SPANS // 4), (1, SPANS + 1)])
+@pytest.mark.parametrize(("workers", "spans"), [(1, 3), (3, 5), (64, 4), (20, MAX_SPANS // 4), (1, MAX_SPANS + 1)])
 def test_a_timeline_is_of_one_step_and_small(workers: int, spans: int) -> None:
-    found = timeline([*events(workers, spans)])
+    found = extract_timeline([*events(workers, spans)])
     assert found is not None
     assert found["step"] == 2
     assert found["of"] == workers
-    assert len(found["workers"]) <= WORKERS
-    assert len(found["spans"]) <= SPANS
-    assert found["length"] == min(spans, SPANS) * 1e6
+    assert len(found["workers"]) <= MAX_WORKERS
+    assert len(found["spans"]) <= MAX_SPANS
+    assert found["length"] == min(spans, MAX_SPANS) * 1e6
     assert {span[0] for span in found["spans"]} == {*found["workers"]}
     first = found["spans"][0]
     assert [found["rows"][first[1]], found["names"][first[2]], found["kinds"][first[3]], *first[4:]] == [
@@ -41,17 +48,17 @@ def test_a_timeline_is_of_one_step_and_small(workers: int, spans: int) -> None:
 
 
 def test_the_step_in_which_workers_meet_is_drawn_and_waiting_is_what_is_left() -> None:
-    alone: Event = {"ph": "X", "name": "forward", "pid": 0, "tid": 0, "dur": 1.0}
-    meeting: list[Event] = [
+    alone: TraceEvent = {"ph": "X", "name": "forward", "pid": 0, "tid": 0, "dur": 1.0}
+    meeting: list[TraceEvent] = [
         {**alone, "ts": 1.0, "args": {"step": 2}},
         {**alone, "ts": 2.0, "tid": 1, "args": {"step": 2}},
     ]
-    others: list[Event] = [{**alone, "ts": float(step), "args": {"step": step}} for step in (0, 3, 4)]
-    found = timeline([*others, *meeting])
+    others: list[TraceEvent] = [{**alone, "ts": float(step), "args": {"step": step}} for step in (0, 3, 4)]
+    found = extract_timeline([*others, *meeting])
     assert found is not None
     assert found["step"] == 2
-    waiting: Event = {"ph": "X", "name": "wait", "pid": 0, "tid": 2, "ts": 0.0, "dur": 1.0, "args": {}}
-    assert timeline([waiting, *events(1, 0)]) is None
+    waiting: TraceEvent = {"ph": "X", "name": "wait", "pid": 0, "tid": 2, "ts": 0.0, "dur": 1.0, "args": {}}
+    assert extract_timeline([waiting, *events(1, 0)]) is None
 
 
 def both(*pairs: tuple[str, str]) -> dict[str, float]:
@@ -70,7 +77,7 @@ def both(*pairs: tuple[str, str]) -> dict[str, float]:
     ],
 )
 def test_hosts_stand_below_their_switches(links: dict[str, float], levels: list[list[str]]) -> None:
-    found = network(links)
+    found = build_link_graph(links)
     assert found is not None
     assert found["levels"] == levels
     nodes = [name for level in levels for name in level]
@@ -85,7 +92,7 @@ def test_what_cannot_be_drawn_is_said_and_refuses_no_report(text: str | None, tm
     path = tmp_path / "trace.json"
     if text is not None:
         path.write_text(text)
-    found = inside_step(path)
+    found = summarize_trace(path)
     assert [*found] == ["missing"]
     assert str(path) in found["missing"]
 
@@ -93,9 +100,9 @@ def test_what_cannot_be_drawn_is_said_and_refuses_no_report(text: str | None, tm
 def test_a_trace_without_links_says_why(tmp_path: Path) -> None:
     path = tmp_path / "trace.json"
     path.write_text(
-        json.dumps({"traceEvents": [*events(1, 2)], "otherData": {"links": "not drawn: too many", LOAD: {}}})
+        json.dumps({"traceEvents": [*events(1, 2)], "otherData": {"links": "not drawn: too many", LINK_LOAD_KEY: {}}})
     )
-    found = inside_step(path)
+    found = summarize_trace(path)
     assert found["timeline"]
     assert found["network"] is None
     assert "not drawn: too many" in found["missing"]

@@ -9,16 +9,20 @@ import re
 
 import pytest
 
-from simdist.results.compare.confidence_intervals import interval
-from simdist.results.summary_tables.base import TIMES, Cell, Table, log_cell, mean_cell, spread
+from simdist.results.compare.confidence_intervals import mean_interval
+from simdist.results.summary_tables.base import TIME_SCALES, Cell, Table, format_interval, geomean_cell, mean_cell
 
 TABLE = Table(
     "losses",
     "Loss & 95 %",
     ["method", "loss", "time"],
     [
-        ["a_b, top-1 %", mean_cell(interval([1.0, 1.1, 1.2])), log_cell(interval([0.0, 0.0]), TIMES)],
-        ["#2 | c", mean_cell(interval([2.0])), Cell("never")],
+        [
+            "a_b, top-1 %",
+            mean_cell(mean_interval([1.0, 1.1, 1.2])),
+            geomean_cell(mean_interval([0.0, 0.0]), TIME_SCALES),
+        ],
+        ["#2 | c", mean_cell(mean_interval([2.0])), Cell("never")],
     ],
 )
 
@@ -49,4 +53,4 @@ def test_markdown_escapes_what_parts_cells() -> None:
     [(1.98765, 0.0123, "1.988 ± 0.012"), (1.98765, 0.5, "1.99 ± 0.50"), (123.4, 56.7, "123 ± 57"), (2.5, 0.0, "2.5")],
 )
 def test_digits_end_where_the_interval_makes_them_meaningless(mean: float, half: float, text: str) -> None:
-    assert spread(mean, half) == text
+    assert format_interval(mean, half) == text

@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 
 from simdist.results.compare.comparison import Comparison, compare
-from simdist.results.figures.comparison import DRAWN
-from simdist.results.figures.style import styles_of
+from simdist.results.figures.comparison import FIGURE_BUILDERS
+from simdist.results.figures.style import assign_styles
 from simdist.results.summary_tables.base import Cell
 from simdist.results.summary_tables.baseline import baseline_table
-from simdist.results.summary_tables.comparison import winners
+from simdist.results.summary_tables.comparison import winners_table
 
 RATES = (1e7, 1e8, 1e9, 1e10)
 
@@ -65,16 +65,16 @@ def test_who_does_not_get_there_has_no_factor(write_run, tmp_path: Path) -> None
 
 
 def test_where_nobody_wins_it_is_told_who_may(four: Comparison) -> None:
-    [told] = {row[-1] for row in winners(four).texts if "at 10 Mbit/s" in row[0]}
+    [told] = {row[-1] for row in winners_table(four).texts if "at 10 Mbit/s" in row[0]}
     assert told in {f"no, {rival} may be as good; ahead of fp32 and bf16" for rival in ("one", "twin")}
-    figure = DRAWN["time_vs_bandwidth"](four).figure
+    figure = FIGURE_BUILDERS["time_vs_bandwidth"](four).figure
     assert figure is not None
     assert "one or twin" in [text.get_text() for text in figure.axes[0].texts]
 
 
 def test_a_method_keeps_its_look_where_others_are_left_out(four: Comparison, tmp_path: Path) -> None:
     alone = compare([tmp_path / "fp320", tmp_path / "twin0"])
-    assert styles_of(alone) == {label: styles_of(four)[label] for label in ("fp32", "twin")}
+    assert assign_styles(alone) == {label: assign_styles(four)[label] for label in ("fp32", "twin")}
 
 
 def test_labels_of_close_crossovers_do_not_cover_each_other(write_run, tmp_path: Path) -> None:
@@ -83,7 +83,7 @@ def test_labels_of_close_crossovers_do_not_cover_each_other(write_run, tmp_path:
     for label, sent, computing in (("a", 1e6, 0.01), ("b", 5e5, b), ("c", 1e5, b + 3.2e6 / 1e9)):
         retimed = (*RATES, 9e8, 1.1e9, 1.3e9)
         write_run(label, sent=sent, flop_seconds=computing, retimed=retimed, settings={"label": label})
-    figure = DRAWN["time_vs_bandwidth"](compare([tmp_path])).figure
+    figure = FIGURE_BUILDERS["time_vs_bandwidth"](compare([tmp_path])).figure
     assert figure is not None
     figure.canvas.draw()
     boxes = [text.get_window_extent() for text in figure.axes[0].texts if "bit/s" in text.get_text()]

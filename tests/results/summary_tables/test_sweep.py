@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from simdist.results.summary_tables.sweep import varied_tables
+from simdist.results.summary_tables.sweep import build_sweep_tables
 from simdist.runs.sweep.naming import value_label
 
 RESULTS = {"simulated": "1.584s", "a step": "791.8ms", "computing": "1.32ms", "exposed": "790.5ms", "sent": "700.704kB"}
@@ -17,7 +17,7 @@ RESULTS = {"simulated": "1.584s", "a step": "791.8ms", "computing": "1.32ms", "e
 def printed(rows: list[tuple[dict[str, str], dict[str, str]]], width: int) -> list[str]:
     file = io.StringIO()
     console = Console(file=file, width=width)
-    for table in varied_tables(rows, width):
+    for table in build_sweep_tables(rows, width):
         console.print(table)
     return file.getvalue().splitlines()
 
@@ -56,5 +56,5 @@ def test_a_value_is_told_from_its_key(value: Any, label: str) -> None:
 
 
 def test_long_values_are_folded_not_cut_off(capsys: pytest.CaptureFixture[str]) -> None:
-    Console(width=80).print(*varied_tables([({"key": "k" * 26, "A": "a" * 50, "B": "z" * 60}, {})], 80))
+    Console(width=80).print(*build_sweep_tables([({"key": "k" * 26, "A": "a" * 50, "B": "z" * 60}, {})], 80))
     assert capsys.readouterr().out.count("z") == 60

@@ -12,11 +12,11 @@ from typing import Any
 import pyarrow.parquet as pq
 import pytest
 
-from simdist.commands.plan_command import write
+from simdist.commands.plan_command import write_plan
 from simdist.optimizers import EF21Muon, OrthDion
 from simdist.runs import runner
-from simdist.runs.estimate.core import Planned, plan
-from simdist.runs.estimate.model_scenarios import combinations
+from simdist.runs.estimate.core import RunEstimate, plan
+from simdist.runs.estimate.model_scenarios import build_plan_scenarios
 from simdist.scenario import Scenario
 from simdist.scenario.loading import load_scenario, override
 from simdist.workloads.presets import presets
@@ -101,7 +101,7 @@ def tables(folder: Path) -> dict[str, Any]:
 
 
 def same_as_run(scenario: Scenario, folder: Path) -> None:
-    write(plan(scenario), folder / "plan")
+    write_plan(plan(scenario), folder / "plan")
     runner.run(scenario, out=folder / "run", progress=False)
     planned, run = tables(folder / "plan"), tables(folder / "run")
     assert len(run["ledger"]["step"]) > 0
@@ -123,9 +123,9 @@ def test_a_scenario_file_is_planned_as_it_runs(file: str, tmp_path: Path) -> Non
 # -- closed forms at 8 billion parameters ---------------------------------------------------------------------
 
 
-def at_8b(shards: int, **changes: Any) -> Planned:
+def at_8b(shards: int, **changes: Any) -> RunEstimate:
     changes = {"mesh.shards": shards, "network.collectives": "ring", "steps": 1, **changes}
-    (scenario,) = combinations("llama3-8b", changes, {}).values()
+    (scenario,) = build_plan_scenarios("llama3-8b", changes, {}).values()
     return plan(scenario)
 
 
@@ -209,7 +209,7 @@ def test_the_order_of_step_times_at_17_billion_on_eight_a40_is_the_papers(share:
         {"name": "muon", "lr": 0.1},
     ]
     on = {"compute.device": "a40", "network.server_bandwidth": "200Gbit/s"}
-    points = combinations("llama3-17.1b", on, {"optimizer": rules}).values()
+    points = build_plan_scenarios("llama3-17.1b", on, {"optimizer": rules}).values()
     seconds = [plan(point).step_seconds for point in points]
     dion, adaptive, fixed, muon = seconds
     assert dion < adaptive < fixed

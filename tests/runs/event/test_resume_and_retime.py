@@ -11,8 +11,8 @@ from typing import Any
 import pyarrow.parquet as pq
 import pytest
 
-from simdist.files.yaml_io import dump
-from simdist.runs.checkpointing import Saver
+from simdist.files.yaml_io import dump_yaml
+from simdist.runs.checkpointing import RunCheckpointer
 from tests.runs.resumed_runs import Call, call, rows, same_run, summary
 
 __all__ = ["call"]  # fixture
@@ -44,7 +44,7 @@ def settings(schedule: str, **changes: Any) -> dict[str, Any]:
 
 def written(folder: Path, data: dict[str, Any]) -> Path:
     file = folder / "scenario.yaml"
-    file.write_text(dump(data))
+    file.write_text(dump_yaml(data))
     return file
 
 
@@ -139,7 +139,9 @@ def test_a_checkpoint_may_fall_anywhere(
     for turn in (0, 3):
         turns = itertools.count()
         with monkeypatch.context() as patch:
-            patch.setattr(Saver, "due", lambda _, step, at=turn, turns=turns: step > 0 and next(turns) == at)
+            patch.setattr(
+                RunCheckpointer, "is_due", lambda _, step, at=turn, turns=turns: step > 0 and next(turns) == at
+            )
             assert call("run", file, "--quiet", "--out", f"cut{turn}")[0] == 0
         (tmp_path / f"cut{turn}" / "summary.json").unlink()
         status, _, news = call("resume", f"cut{turn}", *other)

@@ -12,8 +12,8 @@ import pyarrow.parquet as pq
 import pytest
 
 from simdist.commands.cli import app
-from simdist.files.yaml_io import dump, parse
-from simdist.runs.retime.runner import TRACED
+from simdist.files.yaml_io import dump_yaml, parse_yaml
+from simdist.runs.retime.runner import MAX_TRACED_NETWORKS
 from simdist.runs.runner import run
 from simdist.scenario import Scenario
 from simdist.scenario.loading import override
@@ -165,7 +165,7 @@ def test_every_value_gets_a_folder_and_more_bandwidth_is_never_slower(folders: F
         columns = []
         for bandwidth in bandwidths:
             folder = out / f"bandwidth={bandwidth.replace('/', '-')},latency={latency}"
-            data = parse((folder / "network.yaml").read_text(), "a test")
+            data = parse_yaml((folder / "network.yaml").read_text(), "a test")
             meant = override(chosen, {"network.bandwidth": bandwidth, "network.latency": latency})
             assert Scenario.from_dict({**chosen.to_dict(), **data}) == meant
             columns.append(pq.read_table(folder / "steps.parquet")["simulated_seconds"].to_pylist())
@@ -195,12 +195,12 @@ def test_without_out_the_run_folder_takes_them(folders: Folders, tmp_path: Path)
 
 def test_many_networks_at_once_get_no_time_line_each(folders: Folders, capsys: pytest.CaptureFixture[str]) -> None:
     run = folders.run(scenario("adamw", STAR))
-    for count in (TRACED, TRACED + 1):
+    for count in (MAX_TRACED_NETWORKS, MAX_TRACED_NETWORKS + 1):
         out = folders.fresh()
         over = ",".join(f"{mega}Mbit/s" for mega in range(1, count + 1))
         assert simdist("retime", run, "--over", f"network.bandwidth={over}", "--out", out) == 0
-        assert len(list(out.glob("*/trace.json"))) == (count if count <= TRACED else 0)
-        assert ("No trace.json" in capsys.readouterr().out) == (count > TRACED)
+        assert len(list(out.glob("*/trace.json"))) == (count if count <= MAX_TRACED_NETWORKS else 0)
+        assert ("No trace.json" in capsys.readouterr().out) == (count > MAX_TRACED_NETWORKS)
 
 
 def test_a_run_of_an_earlier_version_gets_the_new_columns(folders: Folders, tmp_path: Path) -> None:
@@ -281,10 +281,10 @@ def test_runs_of_before_hosts_had_two_bandwidths_take_the_same_seconds(
     """``host_bandwidth`` was what all workers of a host shared; null where nothing limited them."""
     full = folders.run(scenario("adamw", {**STAR, "workers_per_host": 4, "host_bandwidth_shared": rate}))
     old = shutil.copytree(full, tmp_path / "old")
-    saved = parse((old / "scenario.yaml").read_text(), "")
+    saved = parse_yaml((old / "scenario.yaml").read_text(), "")
     network = {key: value for key, value in saved["network"].items() if not key.startswith("host_bandwidth")}
     saved["network"] = {**network, "host_bandwidth": rate}
-    (old / "scenario.yaml").write_text(dump(saved))
+    (old / "scenario.yaml").write_text(dump_yaml(saved))
     (old / "environment.json").write_text("{}")
     assert simdist("retime", old, "--set=network.bandwidth=20Mbit/s", "--out", tmp_path / "out") == 0
     (retimed,) = (tmp_path / "out").iterdir()

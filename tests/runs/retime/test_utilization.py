@@ -18,10 +18,15 @@ from hypothesis import strategies as st
 from simdist.commands.cli import app
 from simdist.communication.descriptors import ComputeOp, StepOps
 from simdist.results.io.run_reader import find_runs
-from simdist.results.summary_tables.utilization import LONGER, TARGETS, Utilisation, UtilisationTable
+from simdist.results.summary_tables.utilization import (
+    SLOWDOWN_TARGETS,
+    UTILIZATION_TARGETS,
+    UtilizationCurve,
+    UtilizationTable,
+)
 from simdist.runs.clock_builders import build_compute
 from simdist.runs.estimate.core import plan
-from simdist.runs.retime.utilization import GRID, PRECISION, search, utilisations
+from simdist.runs.retime.utilization import BANDWIDTH_GRID, SEARCH_TOLERANCE, search_bandwidths, tabulate_utilization
 from simdist.runs.runner import run
 from simdist.scenario import Scenario
 from simdist.scenario.loading import load, override
@@ -46,8 +51,8 @@ def trained(folder: Path, **changes: Any) -> Path:
     return run(Scenario.from_dict(chosen), out=folder, progress=False)
 
 
-def table_of(folder: Path) -> UtilisationTable:
-    return utilisations(find_runs([folder]))
+def table_of(folder: Path) -> UtilizationTable:
+    return tabulate_utilization(find_runs([folder]))
 
 
 def retimed(folder: Path, out: Path, *changes: str) -> float:
@@ -75,43 +80,45 @@ def computing(folder: Path, *purposes: str) -> float:
 @given(half=st.floats(4.0, 14.0), useful=st.floats(0.1, 1.0), free=st.floats(1.0, 1.5), steep=st.floats(0.5, 3.0))
 def test_the_least_bandwidth_is_found_to_one_percent(half: float, useful: float, free: float, steep: float) -> None:
     """T(B) = F (1 + (B0 / B)^steep) is at most T from B0 / (T / F - 1)^(1 / steep) on."""
-    allowed = {target: useful / target for target in TARGETS} | {1 + more: free * (1 + more) for more in LONGER}
+    allowed = {target: useful / target for target in UTILIZATION_TARGETS} | {
+        1 + more: free * (1 + more) for more in SLOWDOWN_TARGETS
+    }
     assume(all(abs(most / free - 1) > 1e-6 for most in allowed.values()))
 
     def seconds(bandwidth: float) -> float:
         return float(free * (1 + (10**half / bandwidth) ** steep))
 
-    found = search(seconds, useful, free)
+    found = search_bandwidths(seconds, useful, free)
     assert list(found.curve) == sorted(found.curve)
-    assert found.most == found.shares[GRID[-1]] == useful / seconds(GRID[-1])
+    assert found.max_utilization == found.shares[BANDWIDTH_GRID[-1]] == useful / seconds(BANDWIDTH_GRID[-1])
     for target, bandwidth in [*found.needed.items(), *((1 + more, rate) for more, rate in found.within.items())]:
         most = allowed[target]
-        if seconds(GRID[-1]) > most:
+        if seconds(BANDWIDTH_GRID[-1]) > most:
             assert bandwidth is None
-        elif seconds(GRID[0]) <= most:
-            assert bandwidth == GRID[0]
+        elif seconds(BANDWIDTH_GRID[0]) <= most:
+            assert bandwidth == BANDWIDTH_GRID[0]
         else:
             assert bandwidth is not None
             true = 10**half / (most / free - 1) ** (1 / steep)
-            assert true * (1 - 1e-9) <= bandwidth <= true * PRECISION * (1 + 1e-9)
+            assert true * (1 - 1e-9) <= bandwidth <= true * SEARCH_TOLERANCE * (1 + 1e-9)
 
 
 def test_the_case_of_the_guide() -> None:
     """3 s forward and backward, 1 s of optimizer, 8 Gbit with nothing hidden (docs/time.md)."""
-    found = search(lambda bandwidth: 4 + 8e9 / bandwidth, 3.0, 4.0)
-    assert found.needed[0.5] == pytest.approx(4e9, rel=PRECISION - 1)
+    found = search_bandwidths(lambda bandwidth: 4 + 8e9 / bandwidth, 3.0, 4.0)
+    assert found.needed[0.5] == pytest.approx(4e9, rel=SEARCH_TOLERANCE - 1)
     assert found.needed[0.75] is None
-    assert found.within[0.25] == pytest.approx(8e9, rel=PRECISION - 1)
+    assert found.within[0.25] == pytest.approx(8e9, rel=SEARCH_TOLERANCE - 1)
 
 
 @given(dip=st.integers(8, 20))
 def test_where_more_bandwidth_hurts_the_last_crossing_counts(dip: int) -> None:
     def seconds(bandwidth: float) -> float:
-        return 3.0 if abs(math.log10(bandwidth / GRID[dip])) < 0.2 or bandwidth < 1e5 else 1.0
+        return 3.0 if abs(math.log10(bandwidth / BANDWIDTH_GRID[dip])) < 0.2 or bandwidth < 1e5 else 1.0
 
-    found = search(seconds, 1.0, 1.0)
+    found = search_bandwidths(seconds, 1.0, 1.0)
     for bandwidth in (*found.needed.values(), *found.within.values()):
-        assert bandwidth == pytest.approx(GRID[dip] * 10**0.2, rel=PRECISION - 1)
+        assert bandwidth == pytest.approx(BANDWIDTH_GRID[dip] * 10**0.2, rel=SEARCH_TOLERANCE - 1)
 
 
 def test_no_bandwidth_is_priced_twice() -> None:
@@ -121,7 +128,7 @@ def test_no_bandwidth_is_priced_twice() -> None:
         asked.append(bandwidth)
         return 1 + 1e9 / bandwidth
 
-    search(seconds, 0.999, 1.0)
+    search_bandwidths(seconds, 0.999, 1.0)
     assert len(asked) == len(set(asked)) < 80
 
 
@@ -136,24 +143,27 @@ def test_one_exchange_at_no_latency_has_a_closed_form(tmp_path: Path) -> None:
     useful, optimizer = computing(folder, "forward", "backward"), computing(folder, "optimizer")
     assert min(useful, optimizer) > 0
     (row,) = table_of(folder).rows
-    assert row.useful == pytest.approx(useful, rel=1e-9)
-    assert row.free == pytest.approx(useful + optimizer, rel=1e-9)
+    assert row.model_seconds == pytest.approx(useful, rel=1e-9)
+    assert row.ideal_seconds == pytest.approx(useful + optimizer, rel=1e-9)
     for bandwidth, seconds in row.curve.items():
-        assert seconds == pytest.approx(row.free + bits / bandwidth, rel=1e-9)
-    assert row.most == pytest.approx(useful / (useful + optimizer))
-    limits = {target: useful / target for target in TARGETS}, {more: row.free * (1 + more) for more in LONGER}
+        assert seconds == pytest.approx(row.ideal_seconds + bits / bandwidth, rel=1e-9)
+    assert row.max_utilization == pytest.approx(useful / (useful + optimizer))
+    limits = (
+        {target: useful / target for target in UTILIZATION_TARGETS},
+        {more: row.ideal_seconds * (1 + more) for more in SLOWDOWN_TARGETS},
+    )
     met = 0
     for found, allowed in zip((row.needed, row.within), limits, strict=True):
         assert found.keys() == allowed.keys()
         for target, bandwidth in found.items():
-            if allowed[target] < row.free:
+            if allowed[target] < row.ideal_seconds:
                 assert bandwidth is None
                 continue
-            true = bits / (allowed[target] - row.free)
+            true = bits / (allowed[target] - row.ideal_seconds)
             assert bandwidth is not None
-            assert true * (1 - 1e-9) <= bandwidth <= true * PRECISION * (1 + 1e-9)
+            assert true * (1 - 1e-9) <= bandwidth <= true * SEARCH_TOLERANCE * (1 + 1e-9)
             met += 1
-    assert met > len(LONGER)
+    assert met > len(SLOWDOWN_TARGETS)
 
 
 ISLANDS: dict[str, Any] = {"topology": "two-level", "bandwidth": "1Mbit/s", "latency": "50us", "island_size": 2}
@@ -170,7 +180,7 @@ def test_a_retiming_at_the_stated_bandwidth_takes_the_stated_time(name: str, tmp
     folder = trained(tmp_path / "run", **NETWORKS[name])
     (row,) = table_of(folder).rows
     free = retimed(folder, tmp_path / "free", "network={topology: star, bandwidth: 1000000Tbit/s, latency: 0}")
-    assert free == pytest.approx(row.free, rel=1e-9)
+    assert free == pytest.approx(row.ideal_seconds, rel=1e-9)
     useful = computing(folder, "forward", "backward")
     for kind, found, allowed in (
         ("needed", row.needed, lambda target: useful / target),
@@ -183,7 +193,7 @@ def test_a_retiming_at_the_stated_bandwidth_takes_the_stated_time(name: str, tmp
         target = list(met)[-1]
         on, below = (
             retimed(folder, tmp_path / f"{kind} {at}", f"network.bandwidth={met[target] / at!r}")
-            for at in (1, PRECISION**2)
+            for at in (1, SEARCH_TOLERANCE**2)
         )
         assert on <= allowed(target) * (1 + 1e-9)
         assert below > allowed(target)
@@ -203,11 +213,11 @@ def test_what_an_optimizer_computes_never_lowers_the_bandwidth_that_is_needed(na
                 op["flops"] *= times
         (folder / "program.json").write_text(json.dumps(program))
         (after,) = table_of(folder).rows
-        assert after.useful == before.useful
-        assert after.most < before.most
+        assert after.model_seconds == before.model_seconds
+        assert after.max_utilization < before.max_utilization
         for target, rate in after.needed.items():
             least = before.needed[target]
-            assert rate is None or (least is not None and rate * PRECISION >= least)
+            assert rate is None or (least is not None and rate * SEARCH_TOLERANCE >= least)
         before = after
     assert set(before.needed.values()) == {None}
 
@@ -225,8 +235,8 @@ def test_a_wasteful_optimizer_does_not_look_thrifty(tmp_path: Path) -> None:
     table = table_of(tmp_path / "plans")
     adamw, muon = table.rows
     assert (adamw.label, muon.label) == ("AdamW", "Muon")
-    assert muon.useful == adamw.useful
-    assert muon.free > 2 * adamw.free
+    assert muon.model_seconds == adamw.model_seconds
+    assert muon.ideal_seconds > 2 * adamw.ideal_seconds
     for target, rate in muon.needed.items():
         least = adamw.needed[target]
         assert rate is None or (least is not None and rate > least)
@@ -235,7 +245,7 @@ def test_a_wasteful_optimizer_does_not_look_thrifty(tmp_path: Path) -> None:
     assert all(muon.within[more] < adamw.within[more] for more in (0.5, 0.25))  # type: ignore[operator]
     *_, speeds = table.tables()
     assert speeds.header[-1] == "free network"
-    assert [row[-1] for row in speeds.rows] == ["100%", f"{adamw.free / muon.free:.0%}"]
+    assert [row[-1] for row in speeds.rows] == ["100%", f"{adamw.ideal_seconds / muon.ideal_seconds:.0%}"]
 
 
 def test_a_second_forward_pass_is_no_useful_work() -> None:
@@ -273,25 +283,25 @@ def test_latency_and_unequal_workers_forbid_targets_whatever_the_bandwidth(tmp_p
     (row,) = table_of(folder).rows
     useful, all_of_it = computing(folder, "forward", "backward"), computing(folder, "forward", "backward", "optimizer")
     # three workers wait three quarters of the time for the fourth
-    assert row.most == pytest.approx((1 + 3 / 4) / 4 * useful / all_of_it, rel=1e-6)
+    assert row.max_utilization == pytest.approx((1 + 3 / 4) / 4 * useful / all_of_it, rel=1e-6)
     assert set(row.needed.values()) == {None}
 
 
 def test_one_worker_needs_no_bandwidth(tmp_path: Path) -> None:
     (row,) = table_of(trained(tmp_path / "run", mesh={"replicas": 1})).rows
-    assert set(row.within.values()) == {GRID[0]}
-    assert row.needed[0.5] == GRID[0]
-    assert set(row.curve.values()) == {row.free}
+    assert set(row.within.values()) == {BANDWIDTH_GRID[0]}
+    assert row.needed[0.5] == BANDWIDTH_GRID[0]
+    assert set(row.curve.values()) == {row.ideal_seconds}
 
 
 def test_runs_that_differ_in_values_only_are_priced_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     priced: list[float] = []
 
-    def counted(seconds: Callable[[float], float], useful: float, free: float) -> Utilisation:
+    def counted(seconds: Callable[[float], float], useful: float, free: float) -> UtilizationCurve:
         priced.append(free)
-        return search(seconds, useful, free)
+        return search_bandwidths(seconds, useful, free)
 
-    monkeypatch.setattr("simdist.runs.retime.utilization.search", counted)
+    monkeypatch.setattr("simdist.runs.retime.utilization.search_bandwidths", counted)
     for lr in (0.01, 0.02):
         trained(tmp_path / "sweep" / f"{lr}", optimizer={"name": "adamw", "lr": lr})
     trained(tmp_path / "sweep" / "muon", optimizer={"name": "muon", "lr": 0.02, "auxiliary": {"lr": 0.01}})
@@ -313,15 +323,15 @@ def test_a_recording_that_names_no_passes_is_left_out(tmp_path: Path) -> None:
 # -- tables ------------------------------------------------------------------------------------------------------------
 
 
-def row(label: str, free: float, bits: float, samples: float = 1.0) -> Utilisation:
-    curve = {rate: free + bits / rate for rate in GRID}
-    return Utilisation(label, 1.0, free, curve, {0.5: 1e6}, {0.1: 1e6}, samples=samples)
+def row(label: str, free: float, bits: float, samples: float = 1.0) -> UtilizationCurve:
+    curve = {rate: free + bits / rate for rate in BANDWIDTH_GRID}
+    return UtilizationCurve(label, 1.0, free, curve, {0.5: 1e6}, {0.1: 1e6}, samples=samples)
 
 
 def test_speeds_are_samples_a_second_over_the_fastest_s() -> None:
     """1 s and 1e9 bits for one sample, 2 s and 1e8 bits for one and a half: level at 1.7 Gbit/s."""
     one, other = row("one", 1.0, 1e9), row("other", 2.0, 1e8, samples=1.5)
-    speeds = UtilisationTable([one, other], {}).tables()[-1]
+    speeds = UtilizationTable([one, other], {}).tables()[-1]
     found = {name: cells for name, *cells in zip(speeds.header, *speeds.rows, strict=True)}
     assert found.pop("run") == ["one", "other"]
     assert found["1 Gbit/s"] == [f"{(1 / 2) / (1.5 / 2.1):.0%}", "100%"]
@@ -338,19 +348,19 @@ def test_speeds_of_other_models_are_not_compared(tmp_path: Path) -> None:
     larger = {"name": "teacher", "rows": 16, "columns": 8, "matrices": 2, "batch": 64}
     trained(tmp_path / "runs" / "two", workload=larger, accumulate=2)
     table = table_of(tmp_path / "runs")
-    assert table.alike
+    assert table.comparable
     small = json.loads(json.dumps(find_runs([tmp_path / "runs"])[0].scenario))["workload"]["batch"]
     assert table.rows[1].samples / table.rows[0].samples == 2 * 64 / small
     trained(tmp_path / "runs" / "three", workload={**larger, "rows": 24})
     other = table_of(tmp_path / "runs")
-    assert not other.alike
+    assert not other.comparable
     assert len(other.tables()) == 2
 
 
 def test_what_never_means_is_said_where_it_stands() -> None:
     met, missed = row("met", 1.0, 1e9), replace(row("missed", 1.0, 1e9), needed={0.5: None})
-    assert UtilisationTable([met], {}).tables()[0].note == ""
-    assert "never: latency" in UtilisationTable([met, missed], {}).tables()[0].note
+    assert UtilizationTable([met], {}).tables()[0].note == ""
+    assert "never: latency" in UtilizationTable([met, missed], {}).tables()[0].note
 
 
 # -- the command -------------------------------------------------------------------------------------------------------
@@ -369,7 +379,7 @@ def test_the_report_prints_draws_and_saves_the_tables(tmp_path: Path, capsys: py
     assert "its workers took what arrived first" in printed
     page = (tmp_path / "sweep" / "report.html").read_text()
     assert "SGD + asynchronous is omitted" in page
-    table = utilisations(find_runs([tmp_path / "sweep"]), {"network.latency": "1us"})
+    table = tabulate_utilization(find_runs([tmp_path / "sweep"]), {"network.latency": "1us"})
     (row,) = table.rows
     figures = tmp_path / "sweep" / "figures"
     told = (figures / "bandwidths.md").read_text()
@@ -388,4 +398,4 @@ def test_the_report_prints_draws_and_saves_the_tables(tmp_path: Path, capsys: py
     with (figures / "step_vs_bandwidth.csv").open() as file:
         *_, free = csv.DictReader(file)
     assert free["bandwidth_bit_per_second"] == "inf"
-    assert float(free["compute_utilisation"]) == pytest.approx(row.useful / row.free, rel=1e-5)
+    assert float(free["compute_utilisation"]) == pytest.approx(row.model_seconds / row.ideal_seconds, rel=1e-5)

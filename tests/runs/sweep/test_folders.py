@@ -13,9 +13,9 @@ from typing import Any
 import pytest
 
 from simdist.commands import plan_command
-from simdist.files.yaml_io import dump, parse
-from simdist.results.io.output_folder import held, kind_of
-from simdist.results.io.schemas import sha256_of
+from simdist.files.yaml_io import dump_yaml, parse_yaml
+from simdist.results.io.output_folder import detect_folder_kind, lock_folder
+from simdist.results.io.schemas import hash_scenario
 from simdist.runs import runner as running
 from simdist.runs.retime import runner as retiming
 from tests.runs.resumed_runs import Call, call, copy_of, cut, prepared, same_run, summary
@@ -109,11 +109,11 @@ def test_runs_of_before_a_key_was_there_are_skipped_gone_on_with_and_priced(
     """``label`` came later than runs that people have; one that is given now makes no other run of them either."""
     unfinished(swept, "seed=1")
     for run in (swept / "seed=0", swept / "seed=1"):
-        data = parse((run / "scenario.yaml").read_text(), "a test")
+        data = parse_yaml((run / "scenario.yaml").read_text(), "a test")
         del data["label"]
-        (run / "scenario.yaml").write_text(dump(data))
+        (run / "scenario.yaml").write_text(dump_yaml(data))
         environment = json.loads((run / "environment.json").read_text())
-        (run / "environment.json").write_text(json.dumps({**environment, "scenario_sha256": sha256_of(data)}))
+        (run / "environment.json").write_text(json.dumps({**environment, "scenario_sha256": hash_scenario(data)}))
     assert call("retime", swept / "seed=0", "--set=network.latency=9ms")[0] == 0
     named = "--set=label=top-1 %"
     status, out, news = call("sweep", tmp_path / "scenario.yaml", "--quiet", OVER, "--out", swept, named)
@@ -170,12 +170,12 @@ def test_two_retimings_at_once_both_end(call: Call, swept: Path, monkeypatch: py
     run = swept / "seed=0"
     (run / "retimed").mkdir()
     command = ("retime", run, "--set=network.latency=9ms")
-    with ThreadPoolExecutor() as others, held(run / "retimed"):
+    with ThreadPoolExecutor() as others, lock_folder(run / "retimed"):
         later = others.submit(call, *command)
         assert not wait([later], timeout=1).done, "while another process writes there"
     assert later.result()[0] == 0
-    monkeypatch.setattr(retiming, "PATIENCE", 0.0)
-    with held(run / "retimed"):
+    monkeypatch.setattr(retiming, "LOCK_TIMEOUT_SECONDS", 0.0)
+    with lock_folder(run / "retimed"):
         status, _, news = call(*command)
     assert (status, "another process is at work" in news) == (2, True)
 
@@ -188,7 +188,7 @@ def test_a_sweep_says_when_data_changed_between_its_points(call: Call, tmp_path:
         "optimizer": {"name": "sgd", "lr": 0.1},
         "steps": 1,
     }
-    (tmp_path / "scenario.yaml").write_text(dump(scenario))
+    (tmp_path / "scenario.yaml").write_text(dump_yaml(scenario))
     assert "warning" not in call("sweep", "scenario.yaml", "--quiet", "--over=seed=0,1", "--out", "swept")[1]
     (tmp_path / "text.txt").write_text("jumps over the lazy dog " * 200)
     out = call("sweep", "scenario.yaml", "--quiet", "--over=seed=0,1,2", "--out", "swept")[1]
@@ -196,7 +196,7 @@ def test_a_sweep_says_when_data_changed_between_its_points(call: Call, tmp_path:
 
 
 def test_a_sweep_has_one_writer(call: Call, swept: Path, tmp_path: Path) -> None:
-    with held(swept):
+    with lock_folder(swept):
         news = refused(call, swept, "sweep", tmp_path / "scenario.yaml", "--over=seed=0,1,2")
     assert "another process is at work" in news
 
@@ -222,7 +222,7 @@ def test_plans_of_several_points_go_on(call: Call, tmp_path: Path, monkeypatch: 
     first = contents(tmp_path / "planned" / "seed=0")
     assert call(*plan)[0] == 0
     assert contents(tmp_path / "planned" / "seed=0") == first
-    assert kind_of(tmp_path / "planned" / "seed=1") == "plan"
+    assert detect_folder_kind(tmp_path / "planned" / "seed=1") == "plan"
     assert "holds something else than the plan of this point" in refused(
         call, tmp_path / "planned", *plan[:-2], "--set=steps=3"
     )
@@ -236,7 +236,7 @@ def test_a_disk_that_fills_up_between_plans_is_bad_input(
 
     scenario = prepared(tmp_path)
     with monkeypatch.context() as patch:
-        patch.setattr(plan_command, "write", full)
+        patch.setattr(plan_command, "write_plan", full)
         status, _, news = call("plan", scenario, OVER, "--out", "planned")
     assert (status, "(No space left on device); expected a writable folder with room" in news) == (2, True)
     assert call("plan", scenario, OVER, "--out", "planned")[0] == 0

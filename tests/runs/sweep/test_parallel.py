@@ -12,16 +12,16 @@ import pyarrow.parquet as pq
 import pytest
 
 from simdist.commands.cli import app
-from simdist.files.remote import local_files
-from simdist.files.yaml_io import dump
-from simdist.ray.cluster import kept_alive
-from simdist.runs.observers import Board
-from simdist.runs.resume import go_on
+from simdist.files.remote import list_local_files
+from simdist.files.yaml_io import dump_yaml
+from simdist.ray.cluster import keep_connected
+from simdist.runs.observers import SweepObserver
+from simdist.runs.resume import resume_locked
 from simdist.runs.runner import run
-from simdist.runs.sweep.parallel import side_by_side
-from simdist.runs.sweep.runner import points
+from simdist.runs.sweep.parallel import make_parallel_launcher
+from simdist.runs.sweep.runner import expand_sweep
 from simdist.scenario import Scenario, Sweep
-from simdist.studies.early_stopping import StopDiverged
+from simdist.studies.early_stopping import DivergenceStopper
 
 Call = Callable[..., tuple[int, str, str]]
 
@@ -41,7 +41,7 @@ SCENARIO: dict[str, Any] = {
 def call(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[Call]:
     """Call the command line in this process; return its exit status, stdout and stderr."""
     monkeypatch.setenv("COLUMNS", "200")
-    (tmp_path / "scenario.yaml").write_text(dump(SCENARIO))
+    (tmp_path / "scenario.yaml").write_text(dump_yaml(SCENARIO))
 
     def called(*arguments: str) -> tuple[int, str, str]:
         with pytest.raises(SystemExit) as ended:
@@ -71,7 +71,7 @@ def test_a_sweep_side_by_side_ends_up_as_one_after_the_other(call: Call, tmp_pat
     assert errors.replace(f"file://{there}", str(serial)) == before
     assert f"Sweep folder: file://{there}" in printed
     assert "/4] lr=0.02,columns=5: done, val loss " in printed
-    assert sorted(local_files(there)) == sorted(local_files(serial))
+    assert sorted(list_local_files(there)) == sorted(list_local_files(serial))
     finished = there / "lr=0.02,columns=5"
     for mine in sorted(path.parent for path in there.glob("*/summary.json")):
         twin = serial / mine.name
@@ -91,20 +91,20 @@ def test_a_sweep_side_by_side_ends_up_as_one_after_the_other(call: Call, tmp_pat
 @pytest.mark.slow
 def test_an_unfinished_point_goes_on_where_it_was_left(tmp_path: Path) -> None:
     """On this machine as on a cluster, where what there is travels."""
-    with kept_alive(None, 1):
+    with keep_connected(None, 1):
         for address in (None, "auto"):
             goes_on_where_it_was_left(address, tmp_path / str(address))
 
 
 def goes_on_where_it_was_left(address: str | None, tmp_path: Path) -> None:
     base = Scenario.from_dict({**SCENARIO, "checkpoint": {"every": 1, "keep": 9}})
-    (point,) = points(Sweep(base=base, over={"seed": [0]}))
+    (point,) = expand_sweep(Sweep(base=base, over={"seed": [0]}))
     folder = run(point.scenario, out=tmp_path / point.name, progress=False)
     whole, before = summary(folder), seconds(folder)
     (folder / "summary.json").unlink()  # as if it had been killed after its second step
     shutil.rmtree(folder / "checkpoints" / "step-00000003")
-    carry_out = side_by_side(run, go_on, ray_address=address, rule=StopDiverged)
-    assert list(carry_out([point], tmp_path, Board())) == [(point, "")]
+    carry_out = make_parallel_launcher(run, resume_locked, ray_address=address, rule=DivergenceStopper)
+    assert list(carry_out([point], tmp_path, SweepObserver())) == [(point, "")]
     assert summary(folder) == whole
     assert [now == then for now, then in zip(seconds(folder), before, strict=True)] == [True, True, False]
     assert [path.name for path in tmp_path.iterdir()] == [point.name]
@@ -127,7 +127,7 @@ def test_points_that_bring_actors_of_their_own_run_side_by_side(call: Call, tmp_
         assert inline.pop("engine") == "inline"
         assert ray.pop("engine") == "ray"
         assert inline == ray
-        names = [set(local_files(tmp_path / "out" / f"engine={name},seed={seed}")) for name in ("inline", "ray")]
+        names = [set(list_local_files(tmp_path / "out" / f"engine={name},seed={seed}")) for name in ("inline", "ray")]
         assert {name for name in names[0] ^ names[1] if not name.endswith(".pt")} == set()
 
 
@@ -147,11 +147,11 @@ def test_a_cluster_that_does_not_answer_is_refused_before_anything_is_written(ca
 
 
 def test_stacked_points_are_told_that_they_share_out_the_cores(call: Call, tmp_path: Path) -> None:
-    from simdist.runs.sweep.parallel import advice
+    from simdist.runs.sweep.parallel import collect_parallel_warnings
     from simdist.scenario import Scenario
 
     stacked, threaded = ({**SCENARIO, "engine": {"name": "stacked", **more}} for more in ({}, {"threads": 1}))
-    assert advice([Scenario.from_dict(threaded), Scenario.from_dict(SCENARIO)]) == []
-    (text,) = advice([Scenario.from_dict(stacked), Scenario.from_dict(threaded)])
+    assert collect_parallel_warnings([Scenario.from_dict(threaded), Scenario.from_dict(SCENARIO)]) == []
+    (text,) = collect_parallel_warnings([Scenario.from_dict(stacked), Scenario.from_dict(threaded)])
     assert text.startswith("engine.threads: 1 points of engine 'stacked' run on one core each")
     assert "--set engine.threads=N" in text

@@ -10,11 +10,11 @@ from hypothesis import strategies as st
 from simdist.communication.algorithms import collectives_named
 from simdist.communication.descriptors import CollectiveOp
 from simdist.network.builtin_topologies.star import Star
-from simdist.timing.collectives.durations import CollectiveTimes
-from simdist.timing.collectives.selection import Planner
+from simdist.timing.collectives.durations import CollectiveTimer
+from simdist.timing.collectives.selection import AlgorithmSelector
 from simdist.timing.compute.model import ComputeModel
-from simdist.timing.event.clock import Timeline
-from simdist.timing.step_time import StepPricer
+from simdist.timing.event.clock import EventClock
+from simdist.timing.step_time import StepSimulator
 
 #: one byte takes a microsecond; a way of two links
 RATE, WAY = 8e6, 0.010
@@ -23,8 +23,8 @@ GLOO_OPS = ("all_reduce", "reduce_scatter", "all_gather", "all_to_all", "broadca
 
 def seconds(op: str, members: int, payload: int, way: float = WAY, plan: str = "gloo") -> float:
     network = Star(bandwidth=RATE, latency=way / 2).network(members)
-    times = CollectiveTimes(network, Planner(network, (1, members), collectives_named(plan)))
-    found = times.times("shards", op, payload, 0, np.zeros(1), 0.0)
+    times = CollectiveTimer(network, AlgorithmSelector(network, (1, members), collectives_named(plan)))
+    found = times.compute_durations("shards", op, payload, 0, np.zeros(1), 0.0)
     assert found is not None
     return float(found.seconds[0])
 
@@ -69,11 +69,11 @@ def test_closed_evaluation_replay_and_timeline_agree(
     asked = CollectiveOp(op, "shards", "optimizer", "w", "fp32", payload)
     wave = (asked,)
     closed, replayed = (
-        StepPricer(network, (1, members), plan, compute, exact=exact).price((wave, wave)).duration
+        StepSimulator(network, (1, members), plan, compute, exact=exact).simulate((wave, wave)).duration
         for exact in (False, True)
     )
     assert replayed == pytest.approx(closed, rel=1e-12)
-    timeline = Timeline(network, (1, members), plan, compute)
+    timeline = EventClock(network, (1, members), plan, compute)
     for _ in range(2):
         for worker in range(members):
             timeline.submit(worker, wave)

@@ -10,7 +10,7 @@ import pytest
 
 from simdist.communication.algorithms import Plan, collectives_named
 from simdist.network import Network, RailOptimised, Star, TwoLevel, Wan
-from simdist.timing.collectives.selection import Planner
+from simdist.timing.collectives.selection import AlgorithmSelector
 
 KiB, MiB, GiB = 2**10, 2**20, 2**30
 SIZES = [KiB * 12**power for power in range(7)]
@@ -80,11 +80,11 @@ def ncclTopoGetAlgoTime(
 
 def priced(network: Network, op: str, size: int, profile: str = "nccl") -> tuple[Plan, float, Callable[[Plan], float]]:
     """Return what is chosen for all workers, its seconds, and how to price something else."""
-    planner = Planner(network, (1, network.workers), collectives_named(profile))
-    (plan,) = planner.plans("workers", op, size)
+    planner = AlgorithmSelector(network, (1, network.workers), collectives_named(profile))
+    (plan,) = planner.select_plans("workers", op, size)
 
     def seconds(plan: Plan) -> float:
-        return planner.seconds_alone(tuple(range(network.workers)), op, size, 0, plan)
+        return planner.uncontended_seconds(tuple(range(network.workers)), op, size, 0, plan)
 
     return plan, seconds(plan), seconds
 

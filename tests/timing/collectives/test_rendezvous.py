@@ -9,7 +9,7 @@ from simdist.communication.descriptors import ComputeOp, ReceiveOp, SendOp, Slee
 from simdist.errors import DeadlockError
 from simdist.network.builtin_topologies.star import Star
 from simdist.timing.compute.model import ComputeModel
-from simdist.timing.event.clock import Timeline
+from simdist.timing.event.clock import EventClock
 
 
 def send(to: int, tag: str = "", *, wait: bool = False) -> SendOp:
@@ -21,7 +21,7 @@ def times(*programs: list[WaveOps], way: float = 0.0, plan: str = "gloo") -> lis
     """When each worker has run its waves, on links of 8 Mbit/s."""
     count = len(programs)
     network = Star(bandwidth=8e6, latency=way / 2).network(count)
-    timeline = Timeline(network, (1, count), collectives_named(plan), ComputeModel(1.0, (1.0,) * count))
+    timeline = EventClock(network, (1, count), collectives_named(plan), ComputeModel(1.0, (1.0,) * count))
     left = [iter(program) for program in programs]
     awake = set(range(count))
     while awake:

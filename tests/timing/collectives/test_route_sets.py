@@ -10,14 +10,14 @@ from hypothesis import strategies as st
 from simdist.communication.algorithms import Ring, collectives_named
 from simdist.communication.algorithms.base import OPS, Plan
 from simdist.communication.algorithms.gloo import GlooRing
-from simdist.communication.algorithms.transfers import Turn
+from simdist.communication.algorithms.transfers import SizeRotation
 from simdist.network import FatTree, Line, Network, RailOptimised, Star, Topology, Torus, TwoLevel, Wan
 from simdist.timing.collectives import route_cache
-from simdist.timing.collectives.link_counts import CountedLanes
-from simdist.timing.collectives.route_cache import LaneBook
-from simdist.timing.collectives.route_sets import Lanes
-from simdist.timing.collectives.segments import segments
-from simdist.timing.collectives.uncontended import Course, drained, run_phases
+from simdist.timing.collectives.link_counts import CountedRouteSet
+from simdist.timing.collectives.route_cache import RouteCache
+from simdist.timing.collectives.route_sets import RouteSet
+from simdist.timing.collectives.segments import iter_segments
+from simdist.timing.collectives.uncontended import CollectiveProgress, run_phases, simulate_round
 from tests.communication.algorithms.catalogue import REGISTERED
 
 #: networks on which messages of a ring share links in different ways, for 12 workers
@@ -54,10 +54,10 @@ def network(name: str) -> Network:
 
 def by_hand(plan: Plan, op: str, payload: int, where: Network, groups: np.ndarray) -> np.ndarray:
     """Seconds of each group, from the rounds as the replay has them."""
-    course = Course(len(groups), plan.in_flight(op), asks=plan.asks(op))
-    for segment in segments(plan.rounds(op, payload, groups.shape[1]), course.in_flight):
-        course.add(drained(where, groups.tolist(), segment))
-    return course.over
+    course = CollectiveProgress(len(groups), plan.in_flight(op), asks=plan.asks(op))
+    for segment in iter_segments(plan.rounds(op, payload, groups.shape[1]), course.in_flight):
+        course.add_segment(simulate_round(where, groups.tolist(), segment))
+    return course.end_times
 
 
 #: each plan on each network, with one kind of groups or the other in turn
@@ -74,20 +74,20 @@ def test_a_plan_takes_as_long_as_its_rounds(name: str, kind: str, plan: str, mon
     carried = GlooRing() if plan == "gloo_ring" else collectives_named(plan)
     assert isinstance(carried, Plan)
     where, groups = network(name), GROUPS[kind]
-    counted, looked_at = LaneBook(where), LaneBook(where)
+    counted, looked_at = RouteCache(where), RouteCache(where)
     for nth, op in enumerate(OPS):
         # chunks that are alike for every second operation, and unlike ones for the others
         for payload in (12_000 + 7 * ((list(TOPOLOGIES).index(name) + nth) % 2), 5):
             expected = by_hand(carried, op, payload, where, groups)
-            for book, many in ((counted, 1), (looked_at, route_cache.MANY)):
+            for book, many in ((counted, 1), (looked_at, route_cache.MIN_COUNTED_MESSAGES)):
                 with monkeypatch.context() as patch:
-                    patch.setattr(route_cache, "MANY", many)
-                    course = Course(len(groups), carried.in_flight(op), asks=carried.asks(op))
+                    patch.setattr(route_cache, "MIN_COUNTED_MESSAGES", many)
+                    course = CollectiveProgress(len(groups), carried.in_flight(op), asks=carried.asks(op))
                     lanes = list(run_phases(carried.phases(op, payload, groups.shape[1], 0), book, groups, course))
-                np.testing.assert_allclose(course.over, expected, rtol=1e-12, err_msg=f"{op} {payload} {many}")
+                np.testing.assert_allclose(course.end_times, expected, rtol=1e-12, err_msg=f"{op} {payload} {many}")
             used = np.zeros((len(groups), len(where.links)), dtype=bool)
             for one in lanes:
-                one.mark(used)
+                one.mark_used_links(used)
             for group, row in zip(groups.tolist(), used, strict=True):
                 pairs = {m[:2] for transfers, _ in carried.rounds(op, payload, len(group)) for m in transfers}
                 links = {link for s, t in pairs for link in where.route(group[s], group[t]).links}
@@ -109,13 +109,13 @@ def test_turning_sizes_are_steps_with_the_sizes_rolled(
     n = groups.shape[1]
     sizes = np.array(data.draw(st.lists(st.integers(0, 3), min_size=n, max_size=n))) * 1000
     member = np.arange(n)
-    lanes = Lanes(where, groups, member, (member + hop) % n)
-    found = lanes.turned(Turn(sizes, hop, late), n - 1)
+    lanes = RouteSet(where, groups, member, (member + hop) % n)
+    found = lanes.time_rotation(SizeRotation(sizes, hop, late), n - 1)
     for step in range(n - 1):
-        expected = lanes.spans(sizes[(member - hop * (step + late)) % n])
-        np.testing.assert_allclose(found.left[step], expected.left, rtol=1e-13)
+        expected = lanes.time_segment(sizes[(member - hop * (step + late)) % n])
+        np.testing.assert_allclose(found.departed[step], expected.departed, rtol=1e-13)
         np.testing.assert_allclose(found.arrived[step], expected.arrived, rtol=1e-13)
-        np.testing.assert_allclose(found.told[step], expected.told, rtol=1e-13)
+        np.testing.assert_allclose(found.acknowledged[step], expected.acknowledged, rtol=1e-13)
 
 
 @pytest.mark.parametrize("op", ["all_reduce", "all_gather", "reduce_scatter"])
@@ -138,10 +138,10 @@ def test_like_clusters_are_drained_once(monkeypatch: pytest.MonkeyPatch) -> None
     drains = []
     monkeypatch.setattr(module, "drain", lambda *what: drains.append(len(what[1])) or np.array(what[2], dtype=float))
     topology = Star(workers_per_host=8, host_bandwidth_shared=1e12)
-    groups, course = np.arange(2048).reshape(1, -1), Course(1, 1)
+    groups, course = np.arange(2048).reshape(1, -1), CollectiveProgress(1, 1)
     list(
         run_phases(
-            Ring().phases("all_reduce", 2048 * 1000 + 77, 2048, 0), LaneBook(topology.network(2048)), groups, course
+            Ring().phases("all_reduce", 2048 * 1000 + 77, 2048, 0), RouteCache(topology.network(2048)), groups, course
         )
     )
     assert set(drains) == {7}
@@ -150,12 +150,12 @@ def test_like_clusters_are_drained_once(monkeypatch: pytest.MonkeyPatch) -> None
 
 def test_the_book_forgets() -> None:
     """A pairwise exchange has other lanes in every round: they are not all kept."""
-    book = LaneBook(Star().network(64))
+    book = RouteCache(Star().network(64))
     book._REMEMBERED = 1_000_000
-    groups, course = np.arange(64).reshape(1, -1), Course(1, 1)
+    groups, course = np.arange(64).reshape(1, -1), CollectiveProgress(1, 1)
     list(run_phases(Ring().phases("all_to_all", 640, 64, 0), book, groups, course))
     assert 1 < len(book._known) < 63
-    assert book._held == sum(lanes.held_bytes for lanes in book._known.values()) <= 1_000_000
+    assert book._held == sum(lanes.memory_bytes for lanes in book._known.values()) <= 1_000_000
 
 
 #: where the slowest messages do not come the longest way, or paths depend on more than the switches at their ends
@@ -165,16 +165,16 @@ LOOKED_AT = ["fat-tree", "ecmp"]
 @pytest.mark.parametrize("name", TOPOLOGIES)
 def test_messages_of_one_size_are_seldom_looked_at(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Everybody to everybody: mostly counts decide."""
-    monkeypatch.setattr(route_cache, "MANY", 1)
-    book, groups, course = LaneBook(network(name)), GROUPS["one"], Course(1, 1)
+    monkeypatch.setattr(route_cache, "MIN_COUNTED_MESSAGES", 1)
+    book, groups, course = RouteCache(network(name)), GROUPS["one"], CollectiveProgress(1, 1)
     (lanes,) = run_phases(collectives_named("direct").phases("all_to_all", 12_000, 12, 0), book, groups, course)
-    assert isinstance(lanes, CountedLanes)
+    assert isinstance(lanes, CountedRouteSet)
     assert ("exact" in vars(lanes)) == (name in LOOKED_AT)
 
 
 def test_the_book_tells_groups_by_their_size() -> None:
     """Two groups of two are not one of four: the same workers in the same order."""
-    book, one, other = LaneBook(Star().network(4)), np.array([0]), np.array([1])
-    pairs, all_four = (book.lanes(np.arange(4).reshape(shape), one, other) for shape in ((2, 2), (1, 4)))
-    assert len(pairs.spans(np.array([8])).left) == 2
-    assert len(all_four.spans(np.array([8])).left) == 1
+    book, one, other = RouteCache(Star().network(4)), np.array([0]), np.array([1])
+    pairs, all_four = (book.get_routes(np.arange(4).reshape(shape), one, other) for shape in ((2, 2), (1, 4)))
+    assert len(pairs.time_segment(np.array([8])).departed) == 2
+    assert len(all_four.time_segment(np.array([8])).departed) == 1

@@ -22,9 +22,9 @@ from simdist.communication.algorithms import (
 from simdist.communication.algorithms.base import Collectives
 from simdist.communication.descriptors import CollectiveOp
 from simdist.network import Line, Network, Star, TwoLevel
-from simdist.timing.collectives.selection import Planner
+from simdist.timing.collectives.selection import AlgorithmSelector
 from simdist.timing.compute.model import ComputeModel
-from simdist.timing.step_time import StepPricer
+from simdist.timing.step_time import StepSimulator
 from tests.network.catalogue import SAMPLES, Sample
 
 SMALL = {name: sample for name, sample in SAMPLES.items() if 4 <= sample.workers <= 9}
@@ -51,16 +51,16 @@ def seconds(
     """How long one collective takes in a step of its own."""
     compute = ComputeModel(1.0, (1.0,) * network.workers)
     step = ((CollectiveOp(op, axis, "optimizer", "w", "fp32", size),),)
-    return StepPricer(network, mesh, plan, compute).price(step).duration
+    return StepSimulator(network, mesh, plan, compute).simulate(step).duration
 
 
 def test_each_shape_of_group_is_asked_about_once() -> None:
     """3 x 2 on islands of 3: groups of shards {0, 1} and {4, 5} share an island, {2, 3} does not."""
     asking = Asking(asked=[])
     network = TwoLevel(island_size=3).network(6)
-    planner = Planner(network, (3, 2), asking)
+    planner = AlgorithmSelector(network, (3, 2), asking)
     for _ in range(2):
-        assert planner.plans("shards", "broadcast", 999, 1) == (Ring(), Ring(), Ring())
+        assert planner.select_plans("shards", "broadcast", 999, 1) == (Ring(), Ring(), Ring())
     assert [(op, size, group, root) for op, size, group, root, _ in asking.asked] == [
         ("broadcast", 999, GroupShape(2, (0, 0)), 1),
         ("broadcast", 999, GroupShape(2, (0, 1)), 1),
@@ -72,10 +72,10 @@ def test_each_shape_of_group_is_asked_about_once() -> None:
 def test_every_group_has_a_plan_and_like_groups_have_the_same(name: str, op: str) -> None:
     for mesh in ((2, 4), (4, 2), (8, 1), (1, 8)):
         network = TwoLevel(island_size=4).network(8)
-        planner = Planner(network, mesh, collectives_named(name))
+        planner = AlgorithmSelector(network, mesh, collectives_named(name))
         for axis in AXES:
             groups = planner.groups.by_axis[axis]
-            plans = planner.plans(axis, op, 10_000)
+            plans = planner.select_plans(axis, op, 10_000)
             assert len(plans) == len(groups)
             if len({tuple(network.islands[w] for w in group) for group in groups}) == 1:
                 assert len(set(plans)) == 1
@@ -88,7 +88,7 @@ def test_every_group_has_a_plan_and_like_groups_have_the_same(name: str, op: str
 @pytest.mark.parametrize("op", OPS)
 def test_a_choice_is_told_what_a_plan_costs(sample: Sample, op: str) -> None:
     asking = Asking(asked=[])
-    Planner(sample.network, (1, sample.workers), asking).plans("workers", op, 12_345)
+    AlgorithmSelector(sample.network, (1, sample.workers), asking).select_plans("workers", op, 12_345)
     told = asking.asked[0][-1]
     assert told == pytest.approx(seconds(sample.network, (1, sample.workers), Ring(), op, 12_345), rel=1e-12)
 
@@ -124,8 +124,8 @@ def test_auto_may_be_slower_where_groups_share_links() -> None:
 def test_groups_of_one_shape_share_a_choice_although_their_links_differ() -> None:
     """On a line without clusters all groups look alike: the first one, at the end, speaks for those that are spread."""
     asking = Asking(asked=[])
-    planner = Planner(Line().network(8), (4, 2), asking)
-    assert len(planner.plans("replicas", "all_reduce", 1000)) == 2
+    planner = AlgorithmSelector(Line().network(8), (4, 2), asking)
+    assert len(planner.select_plans("replicas", "all_reduce", 1000)) == 2
     assert len(asking.asked) == 1
 
 

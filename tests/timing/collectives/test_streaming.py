@@ -11,10 +11,10 @@ from simdist.communication.algorithms import OPS, Plan, collectives_named
 from simdist.communication.algorithms.streaming import Stream
 from simdist.communication.descriptors import CollectiveOp
 from simdist.network import FatTree, RailOptimised, Star, Topology, TwoLevel
-from simdist.timing.collectives.selection import Planner
-from simdist.timing.collectives.streaming import messages
+from simdist.timing.collectives.selection import AlgorithmSelector
+from simdist.timing.collectives.streaming import build_timed_rounds
 from simdist.timing.compute.model import ComputeModel
-from simdist.timing.step_time import StepPricer
+from simdist.timing.step_time import StepSimulator
 from tests.communication.algorithms.catalogue import PLANS
 
 STREAMED = [name for name, plan in PLANS.items() if any(plan(6).stream(op, 600, 6, 0) for op in OPS)]
@@ -32,7 +32,7 @@ def seconds(topology: Topology, workers: int, plan: str, op: str, payload: int) 
     network = topology.network(workers)
     step = ((CollectiveOp(op, "workers", "optimizer", "w", "fp32", payload),),)
     compute = ComputeModel(1.0, (1.0,) * workers)
-    return StepPricer(network, (1, workers), collectives_named(plan), compute).price(step).duration
+    return StepSimulator(network, (1, workers), collectives_named(plan), compute).simulate(step).duration
 
 
 def streams(name: str, members: int, payload: int) -> list[tuple[str, Plan, Stream]]:
@@ -83,10 +83,10 @@ def test_servers_exchange_at_the_sum_of_their_cards(op: str, cards: int) -> None
 def test_each_card_carries_its_share(cards: int, servers: int) -> None:
     """Bytes by link: one ring comes and one goes over each card."""
     network = rails(cards).network(8 * servers)
-    planner = Planner(network, (1, 8 * servers), collectives_named("ring"))
-    (plan,) = planner.plans("workers", "all_gather", GB)
+    planner = AlgorithmSelector(network, (1, 8 * servers), collectives_named("ring"))
+    (plan,) = planner.select_plans("workers", "all_gather", GB)
     load = dict.fromkeys(network.links, 0)
-    for transfers, repeat in messages(plan, "all_gather", GB, 8 * servers):
+    for transfers, repeat in build_timed_rounds(plan, "all_gather", GB, 8 * servers):
         for source, target, size in transfers:
             for link in network.route(source, target).links:
                 load[network.links[link]] += repeat * size
@@ -145,7 +145,7 @@ def test_streams_take_the_same_time_in_a_replay(plan: str, name: str, mesh: tupl
     )
     network, compute = TOPOLOGIES[name].network(16), ComputeModel(1.0, (1.0,) * 16)
     closed, replayed = (
-        StepPricer(network, mesh, collectives_named(plan), compute, exact=exact).price(step).finish
+        StepSimulator(network, mesh, collectives_named(plan), compute, exact=exact).simulate(step).finish
         for exact in (False, True)
     )
     assert closed == pytest.approx(replayed, rel=1e-12)
@@ -158,7 +158,7 @@ def test_windows_on_varying_links_take_the_same_time_in_a_replay(plan: str, op: 
     network = rails(8, latency=1e-3, jitter={"sigma": 0.3, "every": 0.01}, initial_window=10).network(16)
     step, compute = ((CollectiveOp(op, "replicas", "optimizer", "w", "fp32", 10**7),),), ComputeModel(1.0, (1.0,) * 16)
     closed, replayed = (
-        StepPricer(network, (2, 8), collectives_named(plan), compute, exact=exact).price(step).finish
+        StepSimulator(network, (2, 8), collectives_named(plan), compute, exact=exact).simulate(step).finish
         for exact in (False, True)
     )
     assert closed == pytest.approx(replayed, rel=1e-12)
@@ -171,5 +171,5 @@ def test_a_collective_without_messages_beside_groups_that_meet_on_links() -> Non
     step = tuple((CollectiveOp("reduce_scatter", "replicas", "optimizer", "w", "fp32", size),) for size in (10**5, 0))
     gather = ((CollectiveOp("all_gather", "replicas", "optimizer", "w", "fp32", 10**5),),)
     compute = ComputeModel(1.0, (1.0,) * 16)
-    pricer = StepPricer(network, (2, 8), collectives_named("gloo"), compute)
-    assert pricer.price(gather + step).duration > 0
+    pricer = StepSimulator(network, (2, 8), collectives_named("gloo"), compute)
+    assert pricer.simulate(gather + step).duration > 0

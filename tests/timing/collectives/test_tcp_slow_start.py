@@ -12,10 +12,10 @@ from simdist.communication.algorithms import collectives_named
 from simdist.communication.descriptors import CollectiveOp, ReceiveOp, SendOp, SleepOp, StepOps
 from simdist.network.builtin_topologies.star import Star
 from simdist.network.builtin_topologies.wan import Wan
-from simdist.timing.collectives.tcp_slow_start import of_message, waited
+from simdist.timing.collectives.tcp_slow_start import compute_delay, compute_message_delay
 from simdist.timing.compute.model import ComputeModel
-from simdist.timing.event.clock import Timeline
-from simdist.timing.step_time import StepPricer
+from simdist.timing.event.clock import EventClock
+from simdist.timing.step_time import StepSimulator
 
 KIB = 1024
 #: (KiB, Mbit/s, seconds of delay) and the median of the measured milliseconds (analysis/fidelity/far_links)
@@ -41,7 +41,7 @@ def test_messages_of_rested_connections_take_what_was_measured(
     network = star(mbit, way + 0.00025).network(2)
     links, latency = network.route(0, 1)[:2]
     warm = kib * KIB * 8 / network.capacities[links[0]] + latency
-    assert warm + of_message(network, 0, 1, kib * KIB) == pytest.approx(milliseconds / 1000, rel=0.03)
+    assert warm + compute_message_delay(network, 0, 1, kib * KIB) == pytest.approx(milliseconds / 1000, rel=0.03)
     assert warm < 0.55 * milliseconds / 1000
 
 
@@ -51,11 +51,11 @@ def test_messages_of_rested_connections_take_what_was_measured(
 )  # fmt: skip
 def test_windows_keep_the_laws(size: float, first: float, wire: float, way: float, more: float) -> None:
     """A slower link or a longer way is never faster, a wider window or one that was used before never slower."""
-    now = wire + waited(size, 0, first, wire, way)
-    assert now <= (wire * more + waited(size, 0, first, wire * more, way)) * (1 + 1e-9)
-    assert now <= (wire + waited(size, 0, first, wire, way * more)) * (1 + 1e-9)
-    assert now >= (wire + waited(size, 0, first * more, wire, way)) * (1 - 1e-9)
-    assert now >= (wire + waited(size, size, first, wire, way)) * (1 - 1e-9)
+    now = wire + compute_delay(size, 0, first, wire, way)
+    assert now <= (wire * more + compute_delay(size, 0, first, wire * more, way)) * (1 + 1e-9)
+    assert now <= (wire + compute_delay(size, 0, first, wire, way * more)) * (1 + 1e-9)
+    assert now >= (wire + compute_delay(size, 0, first * more, wire, way)) * (1 - 1e-9)
+    assert now >= (wire + compute_delay(size, size, first, wire, way)) * (1 - 1e-9)
 
 
 @pytest.mark.parametrize("plan", ["ring", "gloo", "direct", "double_binary_tree", "halving_doubling"])
@@ -66,12 +66,12 @@ def test_only_the_first_collective_of_a_kind_pays_and_all_clocks_agree(plan: str
 
     def seconds(initial_window: int | None, *, exact: bool = False) -> float:
         network = star(100, 0.010, initial_window).network(4)
-        pricer = StepPricer(network, (1, 4), collectives_named(plan), ComputeModel(1.0, (1.0,) * 4), exact=exact)
-        once, twice = (pricer.price(waves).duration for waves in (step[:1], step))
-        warm = StepPricer(
+        pricer = StepSimulator(network, (1, 4), collectives_named(plan), ComputeModel(1.0, (1.0,) * 4), exact=exact)
+        once, twice = (pricer.simulate(waves).duration for waves in (step[:1], step))
+        warm = StepSimulator(
             star(100, 0.010, None).network(4), (1, 4), collectives_named(plan), ComputeModel(1.0, (1.0,) * 4)
         )
-        assert twice - once == pytest.approx(warm.price(step[:1]).duration, rel=1e-9)
+        assert twice - once == pytest.approx(warm.simulate(step[:1]).duration, rel=1e-9)
         return once
 
     cold, warm = seconds(10), seconds(None)
@@ -92,7 +92,7 @@ def test_collectives_that_meet_wait_for_their_windows_alike(plan: str) -> None:
     def seconds(initial_window: int | None, *, exact: bool) -> float:
         network = star(100, 0.010, initial_window).network(9)
         compute = ComputeModel(1.0, (1.0,) * 9)
-        return StepPricer(network, (3, 3), collectives_named(plan), compute, exact=exact).price(step).duration
+        return StepSimulator(network, (3, 3), collectives_named(plan), compute, exact=exact).simulate(step).duration
 
     assert seconds(10, exact=False) == pytest.approx(seconds(10, exact=True), rel=1e-12)
     assert seconds(10, exact=False) > seconds(None, exact=False) + 0.010
@@ -102,7 +102,7 @@ def test_irregular_programs_go_by_the_clock() -> None:
     """Of three messages the second follows at once, the third after a second of rest."""
     network = star(100, 0.010).network(2)
     message = SendOp(1, 128 * KIB, "optimizer", "w", "fp32", "", True)
-    timeline = Timeline(network, (1, 2), collectives_named("ring"), ComputeModel(1.0, (1.0, 1.0)))
+    timeline = EventClock(network, (1, 2), collectives_named("ring"), ComputeModel(1.0, (1.0, 1.0)))
     ends = [0.0]
     for wave in ((message,), (message,), (SleepOp(1.0),), (message,)):
         timeline.submit(0, wave)
@@ -112,7 +112,7 @@ def test_irregular_programs_go_by_the_clock() -> None:
     first, second, rest, third = (after - before for before, after in pairwise(ends))
     assert rest == pytest.approx(1.0)
     assert first == pytest.approx(third)
-    assert first - second == pytest.approx(of_message(network, 0, 1, 128 * KIB))
+    assert first - second == pytest.approx(compute_message_delay(network, 0, 1, 128 * KIB))
 
 
 MIB = 1024 * KIB
@@ -121,14 +121,14 @@ OCEAN = Star(bandwidth="10Gbit/s", latency="40ms")
 
 
 def priced(network: Star, members: int, plan: str, op: str, payload: int, *, exact: bool = False) -> float:
-    pricer = StepPricer(
+    pricer = StepSimulator(
         network.network(members),
         (1, members),
         collectives_named(plan),
         ComputeModel(1.0, (1.0,) * members),
         exact=exact,
     )
-    return pricer.price(((CollectiveOp(op, "shards", "optimizer", "w", "fp32", payload),),)).duration
+    return pricer.simulate(((CollectiveOp(op, "shards", "optimizer", "w", "fp32", payload),),)).duration
 
 
 @pytest.mark.parametrize(("window", "rate"), [(None, 3 * MIB / 0.16), ("12MiB", 12 * MIB / 0.16), ("1GiB", 10e9 / 8)])
@@ -169,7 +169,7 @@ def test_all_clocks_wait_for_full_windows_alike(plan: str, op: str) -> None:
 
 def test_messages_of_irregular_programs_wait_for_full_windows() -> None:
     message = SendOp(1, 400 * MIB, "optimizer", "w", "fp32", "", True)
-    timeline = Timeline(OCEAN.network(2), (1, 2), collectives_named("ring"), ComputeModel(1.0, (1.0, 1.0)))
+    timeline = EventClock(OCEAN.network(2), (1, 2), collectives_named("ring"), ComputeModel(1.0, (1.0, 1.0)))
     timeline.submit(0, (message,))
     timeline.submit(1, (ReceiveOp(0, None),))
     timeline.advance()
@@ -181,7 +181,7 @@ def test_who_waits_for_a_link_waits_for_windows_meanwhile() -> None:
     ocean = Wan(regions={"a": 8, "b": 8}, bandwidth="10Gbit/s", latency="40ms", local_bandwidth="3Tbit/s")
     step: StepOps = ((CollectiveOp("all_reduce", "replicas", "optimizer", "w", "fp32", 10**9),),)
     for exact in (False, True):
-        pricer = StepPricer(
+        pricer = StepSimulator(
             ocean.network(16), (2, 8), collectives_named("nccl"), ComputeModel(1.0, (1.0,) * 16), exact=exact
         )
-        assert pricer.price(step).duration == pytest.approx(1e9 / (2 * 3 * MIB) * 0.08, rel=0.01)
+        assert pricer.simulate(step).duration == pytest.approx(1e9 / (2 * 3 * MIB) * 0.08, rel=0.01)

@@ -10,8 +10,8 @@ from simdist.codecs import codec_named
 from simdist.communication.descriptors import ComputeOp
 from simdist.errors import InputError
 from simdist.runs.estimate.core import plan
-from simdist.runs.estimate.model_scenarios import combinations
-from simdist.timing.compute.codec_profiles import codec_times
+from simdist.runs.estimate.model_scenarios import build_plan_scenarios
+from simdist.timing.compute.codec_profiles import load_codec_times
 
 MEASURED = "{topk: {encode: {1e3: 1s, 1e9: 1s}, decode: {1e3: 0.5s, 1e9: 0.5s}}, bf16: {encode: {1e3: 7s}}}"
 
@@ -20,7 +20,7 @@ def computing(codec: str, grads: str) -> float:
     """Return what a worker of two computes in a planned step, one thing after the other."""
     small = {"workload.width": 64, "workload.depth": 1, "workload.heads": 2, "workload.batch": 1, "mesh.shards": 2}
     own = {"overlap.policy": "none", "wire.params": "fp32", "wire.grads": grads, "compute.codec": codec}
-    (scenario,) = combinations("gpt2-124m", {**small, **own}, {}).values()
+    (scenario,) = build_plan_scenarios("gpt2-124m", {**small, **own}, {}).values()
     return plan(scenario).split["compute_seconds"]
 
 
@@ -55,7 +55,7 @@ def test_files_that_say_something_else_are_refused(tmp_path: Path, text: str, sa
     file = tmp_path / "codecs.yaml"
     file.write_text(text)
     with pytest.raises(InputError) as refused:
-        codec_times(str(file))
+        load_codec_times(str(file))
     assert str(file) in str(refused.value)
     assert says in str(refused.value)
 
@@ -63,7 +63,7 @@ def test_files_that_say_something_else_are_refused(tmp_path: Path, text: str, sa
 def test_settings_may_be_written_in_any_way(tmp_path: Path) -> None:
     file = tmp_path / "codecs.yaml"
     file.write_text("{'topk(fraction=1e-2)': {encode: {1: 1s}}, 'topk(fraction=2e-2)': {encode: {1: 2s}}}")
-    times = codec_times(str(file))
+    times = load_codec_times(str(file))
     assert times is not None
     seconds = {
         name: times.seconds(ComputeOp(1.0, purpose="encode", what=codec_named(name).label, numbers=1))

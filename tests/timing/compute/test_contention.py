@@ -14,7 +14,7 @@ from simdist.communication.descriptors import StepOps
 from simdist.network import Star, Topology
 from simdist.timing.compute.model import ComputeModel
 from simdist.timing.overlap import DDP, FSDP, NoOverlap, Overlap
-from simdist.timing.step_time import StepPricer, StepTiming
+from simdist.timing.step_time import StepSimulator, StepTiming
 from tests.timing.graph.test_evaluators_agree import assert_same_times
 from tests.timing.overlap.test_overlap import FLOPS_PER_SECOND, MESHES, NETWORKS, each_case, in_turn
 from tests.timing.overlap.test_overlap_by_hand import SECOND, fsdp_step, spans
@@ -39,7 +39,7 @@ def priced(
     workers = mesh[0] * mesh[1]
     compute = ComputeModel(speeds, (1.0,) * (workers - 1) + (slow,), contention=share, links=links)
     network = (topology or Star(bandwidth=1e8, latency=1e-5)).network(workers)
-    return StepPricer(network, mesh, Ring(), compute, policy, exact=exact).price(step)
+    return StepSimulator(network, mesh, Ring(), compute, policy, exact=exact).simulate(step)
 
 
 def by_hand(step: StepOps, policy: Overlap, mesh: tuple[int, int], share: float, links: float | None) -> StepTiming:

@@ -14,9 +14,9 @@ from simdist.communication.descriptors import CollectiveOp, ComputeOp, StepOps
 from simdist.errors import InputError
 from simdist.network import Star
 from simdist.timing.compute.model import ComputeModel, Profile
-from simdist.timing.event.clock import Timeline
+from simdist.timing.event.clock import EventClock
 from simdist.timing.lockstep_clock import LockstepClock
-from simdist.timing.step_time import StepPricer
+from simdist.timing.step_time import StepSimulator
 
 PEAKS = st.floats(1e6, 1e15)
 AMOUNTS = st.just(0.0) | st.floats(1.0, 1e15)
@@ -157,7 +157,7 @@ def test_a_synchronous_step_takes_as_long_as_its_slowest_worker(
     """Closed form on a network that takes no time: the sum over steps of the largest slowness, times c."""
     barrier = CollectiveOp("all_reduce", "workers", "grad_reduce", "w", "fp32", 0)
     network = Star(bandwidth=1e9, latency=0.0).network(3)
-    clock = LockstepClock(StepPricer(network, (3, 1), Ring(), straggling(fixed, slowness)))
+    clock = LockstepClock(StepSimulator(network, (3, 1), Ring(), straggling(fixed, slowness)))
     for step in range(1, len(slowness) + 1):
         now = clock.advance(((ComputeOp(2e9),), (barrier,))).simulated_seconds
         slowest = [max(a * b for a, b in zip(fixed, row, strict=True)) for row in slowness[:step]]
@@ -171,7 +171,7 @@ def test_without_a_barrier_every_worker_goes_at_its_own_pace(
 ) -> None:
     """A worker's k-th computation has the slowness of step k, whatever the others do meanwhile."""
     network = Star(bandwidth=1e9, latency=0.0).network(3)
-    clock = Timeline(network, (3, 1), Ring(), straggling(fixed, slowness))
+    clock = EventClock(network, (3, 1), Ring(), straggling(fixed, slowness))
     left = [len(slowness)] * 3
     woken = list(range(3))
     while woken:
@@ -194,4 +194,4 @@ def test_permuted_workers_have_permuted_slowness(
 
     here, there = straggling(fixed, slowness), straggling(permuted(fixed), [permuted(row) for row in slowness])
     for step in range(1, len(slowness) + 1):
-        assert there.slowness_in(step) == permuted(here.slowness_in(step))
+        assert there.slowness_at_step(step) == permuted(here.slowness_at_step(step))

@@ -14,11 +14,11 @@ from simdist.communication.descriptors import CollectiveOp, ComputeOp, SendOp, S
 from simdist.communication.descriptors import ReceiveOp as Receive
 from simdist.network import Star
 from simdist.timing.compute.model import ComputeModel
-from simdist.timing.compute.scheduler import Agenda, Processor
-from simdist.timing.event.clock import Timeline
-from simdist.timing.event.transport import Carrier
+from simdist.timing.compute.scheduler import DeviceScheduler, VectorizedScheduler
+from simdist.timing.event.clock import EventClock
+from simdist.timing.event.transport import SimulatedTransport
 from simdist.timing.overlap import FSDP, NoOverlap, Overlap
-from simdist.timing.step_time import StepPricer
+from simdist.timing.step_time import StepSimulator
 
 TIMES = st.integers(0, 20).map(lambda quarters: quarters / 4)
 #: some vanish beside the time at which they are done, and still wait for their turn
@@ -27,22 +27,22 @@ LENGTHS = st.one_of(TIMES, st.sampled_from([1e-20, 1e-141]))
 
 def asked(tasks: list[tuple[float, float]]) -> list[tuple[float, float]]:
     """Return when tasks (ready, seconds) begin and end by the agenda."""
-    agenda = Agenda(1)
+    agenda = VectorizedScheduler(1)
     spans = [agenda.add(np.array([ready]), np.array([seconds])) for ready, seconds in tasks]
     return [(float(begin[0]), float(end[0])) for begin, end in spans]
 
 
 def happened(tasks: list[tuple[float, float]]) -> list[tuple[float, float]]:
     """Return the same event by event."""
-    carrier = Carrier(Star(bandwidth=1e9).network(2))
+    carrier = SimulatedTransport(Star(bandwidth=1e9).network(2))
     spans: dict[int, tuple[float, float]] = {}
-    processor = Processor(carrier, lambda number, begun: spans.update({number: (begun, carrier.now)}))
+    processor = DeviceScheduler(carrier, lambda number, begun: spans.update({number: (begun, carrier.now)}))
     for number, (ready, seconds) in enumerate(tasks):
-        carrier.at(ready, partial(processor.add, number, seconds))
+        carrier.call_at(ready, partial(processor.add, number, seconds))
     while (upcoming := carrier.next_time()) is not None:
         carrier.now = upcoming
         while carrier.is_due():
-            carrier.happen()
+            carrier.run_due_events()
     return [spans[number] for number in range(len(tasks))]
 
 
@@ -68,14 +68,14 @@ def test_both_ways_agree_and_no_work_is_lost(tasks: list[tuple[float, float]]) -
 
 def priced(step: StepOps, overlap: Overlap | None = None) -> tuple[float, float]:
     """Return seconds of a step and of its computing; two workers, 1 FLOP/s, a link of 1 byte a second."""
-    pricer = StepPricer(
+    pricer = StepSimulator(
         Star(bandwidth=8.0, latency=0).network(2),
         (2, 1),
         collectives_named("ring"),
         ComputeModel(1.0, (1.0, 1.0)),
         overlap,
     )
-    timing = pricer.price(step)
+    timing = pricer.simulate(step)
     return timing.duration, timing.compute_seconds
 
 
@@ -105,7 +105,7 @@ def test_compressing_under_a_backward_pass_takes_its_time_from_it() -> None:
 
 def test_messages_cost_their_sender_and_their_receiver() -> None:
     """Encoding takes the sender 2 s, decoding the receiver 3 s: 5 bytes arrive after 7 s and are read after 10."""
-    clock = Timeline(
+    clock = EventClock(
         Star(bandwidth=8.0, latency=0).network(2), (2, 1), collectives_named("ring"), ComputeModel(1.0, (1.0, 1.0))
     )
     sent: WaveOps = (SendOp(0, 5, "grad_push", "w", "int8", "", True, ComputeOp(2.0), ComputeOp(3.0)),)

@@ -18,8 +18,8 @@ from hypothesis import strategies as st
 from analysis.fidelity.measure_profile import main as measure_profile
 from simdist.commands.cli import app
 from simdist.communication.descriptors import ComputeOp
-from simdist.compute_types import FORMATS, WORKS, NumberFormat
-from simdist.files.yaml_io import dump, parse
+from simdist.compute_types import MATMUL_DTYPES, OP_CLASSES, MatmulDtype
+from simdist.files.yaml_io import dump_yaml, parse_yaml
 from simdist.network import RailOptimised
 from simdist.runs.clock_builders import build_compute
 from simdist.scenario import Scenario
@@ -28,7 +28,7 @@ from simdist.timing.compute.device_specs import devices
 from simdist.timing.compute.model import ComputeModel
 from simdist.timing.compute.profiles import read_profile
 from simdist.timing.compute.settings import STRAGGLERS, ComputeSettings
-from simdist.timing.compute.stragglers import Lognormal, Occasional, Stragglers, Trace, stragglers
+from simdist.timing.compute.stragglers import Lognormal, Occasional, Stragglers, StragglerTrace, stragglers
 
 Call = Callable[..., tuple[int, str]]
 
@@ -58,7 +58,7 @@ def scenario(tmp_path: Path) -> str:
         "compute": {"device": "custom", "peak_flops": 1e6, "mfu": 1.0},
     }
     file = tmp_path / "scenario.yaml"
-    file.write_text(dump(data))
+    file.write_text(dump_yaml(data))
     return str(file)
 
 
@@ -94,7 +94,7 @@ def test_presets_are_those_of_the_data_sheets() -> None:
 @pytest.mark.parametrize("name", devices.names())
 def test_all_that_is_known_is_listed_with_its_source(call: Call, name: str) -> None:
     device = devices.get(name)
-    for known in (device.products, device.factorisation, device.launch, device.contention):
+    for known in (device.matmul_efficiency, device.factorization_rate, device.launch, device.contention):
         assert re.search(r"guess|#\d+|arXiv|nothing", known.source), "measured by somebody who can be read, or a guess"
     assert device.source in device.summary
     assert f"{device.peak('float32') / 1e12:g}" in device.summary
@@ -103,12 +103,14 @@ def test_all_that_is_known_is_listed_with_its_source(call: Call, name: str) -> N
     assert name in listed
 
 
-@given(st.sampled_from(devices.names()), st.floats(1e-3, 1.0), st.floats(1e-3, 1.0), st.sampled_from(FORMATS))
-def test_utilisations_are_shares_of_the_peaks(name: str, mfu: float, mbu: float, format: NumberFormat) -> None:
+@given(st.sampled_from(devices.names()), st.floats(1e-3, 1.0), st.floats(1e-3, 1.0), st.sampled_from(MATMUL_DTYPES))
+def test_utilisations_are_shares_of_the_peaks(name: str, mfu: float, mbu: float, format: MatmulDtype) -> None:
     compute, device = ComputeSettings(device=name, mfu=mfu, mbu=mbu), devices.get(name)
     assert compute.flops_per_second == device.peak() * mfu
     assert compute.rates["training", format] == device.peak(format) * mfu
-    assert compute.rates["products", format] == device.peak(format) * device.products.value, "mfu is of training"
+    assert compute.rates["products", format] == device.peak(format) * device.matmul_efficiency.value, (
+        "mfu is of training"
+    )
     assert device.memory_bytes_per_second is not None
     assert compute.memory_bytes_per_second == device.memory_bytes_per_second * mbu
 
@@ -116,11 +118,11 @@ def test_utilisations_are_shares_of_the_peaks(name: str, mfu: float, mbu: float,
 @pytest.mark.parametrize("name", devices.names())
 def test_narrower_formats_and_plainer_work_are_never_slower(name: str) -> None:
     rates = ComputeSettings(device=name).rates
-    for work in WORKS:
+    for work in OP_CLASSES:
         narrow = [rates[work, format] for format in ("float32", "tf32", "bfloat16", "float8")]
         assert narrow == sorted(narrow)
         assert rates[work, "float64"] <= rates[work, "float32"]
-    for format in FORMATS:
+    for format in MATMUL_DTYPES:
         assert rates["factorisation", format] < rates["products", format]
 
 
@@ -203,7 +205,7 @@ def straggler(request: pytest.FixtureRequest, trace: Path) -> Stragglers:
         "occasional": {"probability": 0.3, "factor": 4.0},
         "trace": {"path": str(trace), "repeat": True},
     }
-    chosen = STRAGGLERS.choose({"name": request.param, **settings[request.param]})
+    chosen = STRAGGLERS.instantiate({"name": request.param, **settings[request.param]})
     assert isinstance(chosen, Stragglers)
     return chosen
 
@@ -229,7 +231,7 @@ def test_workers_do_not_depend_on_how_many_others_there_are(straggler: Straggler
 
 def test_settings_come_back_from_a_saved_scenario(straggler: Stragglers, scenario: str) -> None:
     chosen = load_scenario(scenario).model_copy(update={"compute": ComputeSettings(stragglers=straggler)})
-    assert Scenario.from_dict(parse(chosen.to_yaml(), "a test")).compute.stragglers == straggler
+    assert Scenario.from_dict(parse_yaml(chosen.to_yaml(), "a test")).compute.stragglers == straggler
 
 
 # -- stragglers: each model ----------------------------------------------------------------------------------
@@ -284,7 +286,7 @@ def test_more_probable_stragglers_are_never_faster(one: float, other: float, ste
 
 
 def test_traces_by_hand(trace: Path) -> None:
-    once, again = (Trace(path=str(trace), repeat=repeat).slowness(3) for repeat in (False, True))
+    once, again = (StragglerTrace(path=str(trace), repeat=repeat).slowness(3) for repeat in (False, True))
     assert [once(step) for step in (1, 2, 3, 4, 5, 6)] == [(1.5, 0.5, 1.0), (1,) * 3, (1.0, 2.5, 1.0), *[(1,) * 3] * 3]
     assert [again(step) for step in (4, 5, 6, 7)] == [once(step) for step in (1, 2, 3, 1)]
 
@@ -292,7 +294,7 @@ def test_traces_by_hand(trace: Path) -> None:
 # -- profiles ------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("write", [dump, json.dumps], ids=["yaml", "json"])
+@pytest.mark.parametrize("write", [dump_yaml, json.dumps], ids=["yaml", "json"])
 def test_profiles_are_read_from_both_kinds_of_files(tmp_path: Path, write: Callable[[Any], str]) -> None:
     file = tmp_path / "profile"
     seconds = {"forward": {"root": "2ms", "matrices.0": 1e-3}, "backward": 0.5, "optimizer": {"muon": "5ms"}}
@@ -313,11 +315,11 @@ def test_files_are_named_from_the_working_directory_and_found_from_any(
     settings = ["compute.profile=profile.yaml", "compute.stragglers=trace", f"compute.stragglers.path={trace.name}"]
     found = load_scenario(scenario, settings)
     monkeypatch.chdir("/")
-    again = Scenario.from_dict(parse(found.to_yaml(), "a test"))
+    again = Scenario.from_dict(parse_yaml(found.to_yaml(), "a test"))
     assert again == found
     compute = build_compute(again)
     assert compute.profile == {("optimizer", "muon"): 1e-3}
-    assert compute.slowness_in(1) == (1.5, 0.5, 1.0, 1.0)
+    assert compute.slowness_at_step(1) == (1.5, 0.5, 1.0, 1.0)
 
 
 def test_another_device_drops_the_old_profile_and_keeps_the_stragglers(scenario: str) -> None:
@@ -345,7 +347,7 @@ LOGNORMAL = ["--set=compute.stragglers=lognormal", "--set=compute.stragglers.sig
 def test_check_prints_what_was_chosen(call: Call, scenario: str) -> None:
     status, printed = call("check", scenario, *LOGNORMAL)
     assert status == 0, printed
-    assert parse(printed, "the output")["compute"]["stragglers"] == {"name": "lognormal", "sigma": 0.3, "seed": 0}
+    assert parse_yaml(printed, "the output")["compute"]["stragglers"] == {"name": "lognormal", "sigma": 0.3, "seed": 0}
 
 
 def test_a_retimed_run_has_the_times_of_a_run_with_those_settings(call: Call, scenario: str, tmp_path: Path) -> None:

@@ -15,17 +15,17 @@ from simdist.communication.descriptors import CollectiveOp, ComputeOp, ReceiveOp
 from simdist.errors import DeadlockError, ProgramError
 from simdist.network import Star
 from simdist.program.transfer_labels import DIAGNOSTIC as PROGRAM_DIAGNOSTIC
-from simdist.timing.event.clock import Place, Timeline, Woken
-from simdist.timing.event.types import DIAGNOSTIC, Groups
+from simdist.timing.event.clock import EventClock, OpPosition, Wakeup
+from simdist.timing.event.types import DIAGNOSTIC, MeshGroups
 from tests.timing.compute_models import model_with_speeds
 
 MS = 1e-3
 
 
-def timeline(mesh: tuple[int, int], plan: Plan | None = None, speeds: list[float] | None = None) -> Timeline:
+def timeline(mesh: tuple[int, int], plan: Plan | None = None, speeds: list[float] | None = None) -> EventClock:
     count = mesh[0] * mesh[1]
     network = Star(bandwidth=8e6, latency=1e-3).network(count)
-    return Timeline(network, mesh, plan or Ring(), model_with_speeds(speeds or [1.0] * count))
+    return EventClock(network, mesh, plan or Ring(), model_with_speeds(speeds or [1.0] * count))
 
 
 def reduce(size: int = 1000, tensor: str = "w", axis: str = "shards", op: str = "all_reduce") -> CollectiveOp:
@@ -36,10 +36,10 @@ def send(to: int, size: int = 1000, tag: str = "", wait: bool = True) -> SendOp:
     return SendOp(to, size, "push", "w", "fp32", tag, wait)
 
 
-def run(clock: Timeline, programs: dict[int, list[WaveOps]]) -> list[Woken]:
+def run(clock: EventClock, programs: dict[int, list[WaveOps]]) -> list[Wakeup]:
     """Let each worker hand in its waves one after the other; return all wakings."""
     waves = {worker: iter(program) for worker, program in programs.items()}
-    woken: list[Woken] = []
+    woken: list[Wakeup] = []
     for worker, left in waves.items():
         clock.submit(worker, next(left))
     while now := clock.advance():
@@ -51,7 +51,7 @@ def run(clock: Timeline, programs: dict[int, list[WaveOps]]) -> list[Woken]:
     return woken
 
 
-def times(woken: list[Woken]) -> list[tuple[int, float]]:
+def times(woken: list[Wakeup]) -> list[tuple[int, float]]:
     return [(worker, pytest.approx(time, rel=1e-12)) for worker, time, _ in woken]
 
 
@@ -60,11 +60,11 @@ def test_the_diagnostic_purpose_is_the_program_s() -> None:
 
 
 def test_groups_lie_on_the_mesh_as_worker_equals_replica_times_shards_plus_shard() -> None:
-    groups = Groups((2, 3))
+    groups = MeshGroups((2, 3))
     assert groups.by_axis["shards"] == ((0, 1, 2), (3, 4, 5))
     assert groups.by_axis["replicas"] == ((0, 3), (1, 4), (2, 5))
-    assert groups.of("workers", 4) == (0, 1, 2, 3, 4, 5)
-    assert groups.of("replicas", 4) == (1, 4)
+    assert groups.group_of("workers", 4) == (0, 1, 2, 3, 4, 5)
+    assert groups.group_of("replicas", 4) == (1, 4)
 
 
 def test_compute_adds_up_on_one_stream_and_sleep_runs_beside_it() -> None:
@@ -78,7 +78,7 @@ def test_compute_adds_up_on_one_stream_and_sleep_runs_beside_it() -> None:
 
 
 def test_an_empty_wave_is_over_at_once() -> None:
-    assert run(timeline((1, 2)), {0: [()]}) == [Woken(0, 0.0, ())]
+    assert run(timeline((1, 2)), {0: [()]}) == [Wakeup(0, 0.0, ())]
 
 
 def test_a_collective_starts_with_its_last_member() -> None:
@@ -88,8 +88,8 @@ def test_a_collective_starts_with_its_last_member() -> None:
     assert times(woken) == [(1, 1.0), (0, 1.005), (1, 1.005)]
     (event,) = [event for event in clock.events if event.kind == "collective"]
     assert event.start == 1.0
-    assert event.places == (Place(0, 0, 0), Place(1, 1, 0))
-    assert woken[1].answers[0] is event
+    assert event.places == (OpPosition(0, 0, 0), OpPosition(1, 1, 0))
+    assert woken[1].results[0] is event
 
 
 def test_groups_of_an_axis_run_apart() -> None:
@@ -108,7 +108,7 @@ def test_fusion_pays_latency_once_and_bytes_in_full() -> None:
     assert [(event.op, event.start, event.end) for event in clock.events] == [
         (op, 0.0, pytest.approx(8 * MS)) for op in wave
     ]
-    assert woken[0].answers == tuple(clock.events)
+    assert woken[0].results == tuple(clock.events)
 
 
 def test_different_operations_of_a_wave_share_the_links() -> None:
@@ -172,7 +172,7 @@ def test_send_and_receive() -> None:
     clock = timeline((1, 2))
     woken = run(clock, {0: [(send(1, tag="x"),)], 1: [(ReceiveOp(0, "x"),)]})
     assert times(woken) == [(0, 3 * MS), (1, 3 * MS)]
-    assert woken[1].answers == (Place(0, 0, 0),)
+    assert woken[1].results == (OpPosition(0, 0, 0),)
     assert [(event.kind, event.members, event.start) for event in clock.events] == [
         ("send", (0,), 0.0),
         ("receive", (1,), 0.0),
@@ -203,9 +203,9 @@ def test_receive_from_anybody_takes_the_earliest_then_the_lowest_worker() -> Non
     receiver: list[WaveOps] = [(ReceiveOp(None, None),)] * 3
     woken = run(clock, {3: [(send(0, 1000),)], 2: [(send(0, 1000),)], 1: [(SleepOp(1.0),), (send(0),)], 0: receiver})
     assert [answers for worker, _, answers in woken if worker == 0] == [
-        (Place(2, 0, 0),),
-        (Place(3, 0, 0),),
-        (Place(1, 1, 0),),
+        (OpPosition(2, 0, 0),),
+        (OpPosition(3, 0, 0),),
+        (OpPosition(1, 1, 0),),
     ]
 
 
@@ -214,7 +214,7 @@ def test_receivers_choose_by_sender_and_tag() -> None:
     wave = (ReceiveOp(2, None), ReceiveOp(None, "b"), ReceiveOp(None, None))
     woken = run(clock, {0: [wave], 1: [(send(0, 10, "a"), send(0, 20, "b"))], 2: [(send(0, 9000, "b"),)]})
     (answers,) = [answers for worker, _, answers in woken if worker == 0]
-    assert answers == (Place(2, 0, 0), Place(1, 0, 1), Place(1, 0, 0))
+    assert answers == (OpPosition(2, 0, 0), OpPosition(1, 0, 1), OpPosition(1, 0, 0))
 
 
 def test_messages_of_one_tag_do_not_overtake_each_other_and_other_tags_may() -> None:
@@ -222,9 +222,9 @@ def test_messages_of_one_tag_do_not_overtake_each_other_and_other_tags_may() -> 
     wave = (send(1, 4000, "x"), send(1, 10, "x"), send(1, 10, "y"))
     woken = run(clock, {0: [wave], 1: [(ReceiveOp(0, None),)] * 3})
     assert [answers[0] for worker, _, answers in woken if worker == 1] == [
-        Place(0, 0, 2),
-        Place(0, 0, 0),
-        Place(0, 0, 1),
+        OpPosition(0, 0, 2),
+        OpPosition(0, 0, 0),
+        OpPosition(0, 0, 1),
     ]
 
 
@@ -269,7 +269,7 @@ def test_a_slow_worker_does_not_hold_back_an_asynchronous_server() -> None:
         for worker, _, answers in clock.advance():
             if worker == 0:
                 (place,) = answers
-                assert isinstance(place, Place)
+                assert isinstance(place, OpPosition)
                 order.append(place.worker)
                 clock.submit(0, (ReceiveOp(None, None),))
             elif clock.events[-1].kind == "compute" and clock.events[-1].members == (worker,):
@@ -296,7 +296,7 @@ def test_a_deadlock_names_every_waiting_worker_and_what_it_waits_for() -> None:
 
 
 def test_workers_may_start_late() -> None:
-    clock = Timeline(
+    clock = EventClock(
         Star(bandwidth=8e6, latency=1e-3).network(2),
         (1, 2),
         Ring(),

@@ -17,11 +17,11 @@ from simdist.communication.algorithms import collectives, collectives_named
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, SleepOp, StepOps
 from simdist.network import Network, Star, Topology
 from simdist.timing.compute.model import ComputeModel
-from simdist.timing.event.clock import Timeline
-from simdist.timing.graph.flow_replay import Replay
-from simdist.timing.graph.tasks import StepGraph, Task
+from simdist.timing.event.clock import EventClock
+from simdist.timing.graph.flow_replay import FlowReplay
+from simdist.timing.graph.tasks import GraphTask, StepGraph
 from simdist.timing.overlap import FSDP, NoOverlap, Overlap
-from simdist.timing.step_time import StepPricer, StepTiming
+from simdist.timing.step_time import StepSimulator, StepTiming
 from tests.network.catalogue import SAMPLES
 from tests.timing.recorded_steps import POLICIES, SETUPS, recorded, suits, training_steps
 from tests.timing.test_step_time import MIXED_STEPS
@@ -51,11 +51,11 @@ class Scrambled(Overlap):
 
     def graph(self, step: StepOps) -> StepGraph:
         draw = random.Random(self.seed)
-        tasks: list[Task] = []
+        tasks: list[GraphTask] = []
         for wave, ops in enumerate(step):
             for item, op in enumerate(ops):
                 after = draw.sample(range(len(tasks)), min(len(tasks), draw.randrange(3)))
-                tasks.append(Task((op,), ((wave, item),), str(draw.randrange(self.streams)), tuple(after)))
+                tasks.append(GraphTask((op,), ((wave, item),), str(draw.randrange(self.streams)), tuple(after)))
         return StepGraph(step, tuple(tasks))
 
 
@@ -137,7 +137,9 @@ def test_the_closed_evaluation_never_contradicts_the_replay(
     compute = ComputeModel(FLOPS_PER_SECOND, data.draw(slownesses(workers)))
     lag = data.draw(lags(workers))
     fast, exact = (
-        StepPricer(network, mesh, collectives_named(plan), compute, policy, exact=exact).price(step, lag, 1, clock)
+        StepSimulator(network, mesh, collectives_named(plan), compute, policy, exact=exact).simulate(
+            step, lag, 1, clock
+        )
         for exact in (False, True)
     )
     assert_same_times(fast, exact, clock if network.varies else 0.0)
@@ -156,7 +158,7 @@ def test_on_recorded_steps(setup: str, way: str) -> None:
     for policy in POLICIES.values():
         if suits(policy, mesh):
             fast, exact = (
-                StepPricer(network, mesh, collectives_named("ring"), compute, policy, exact=exact).price(step)
+                StepSimulator(network, mesh, collectives_named("ring"), compute, policy, exact=exact).simulate(step)
                 for exact in (False, True)
             )
             assert_same_times(fast, exact, 0.0)
@@ -168,7 +170,7 @@ def test_groups_that_begin_almost_together_late_in_a_run() -> None:
     step = ((CollectiveOp("all_reduce", "shards", "optimizer", "w", "fp32", 1000),),)
     compute, lag, clock = ComputeModel(FLOPS_PER_SECOND, (1.0,) * 4), (0.0, 0.0, 5e-8, 5e-8), 1e6
     fast, exact = (
-        StepPricer(network, (2, 2), collectives_named("ring"), compute, exact=exact).price(step, lag, 1, clock)
+        StepSimulator(network, (2, 2), collectives_named("ring"), compute, exact=exact).simulate(step, lag, 1, clock)
         for exact in (False, True)
     )
     assert_same_times(fast, exact, clock)
@@ -179,18 +181,18 @@ def test_one_communicator_at_a_time_needs_no_replay(setup: str, monkeypatch: pyt
     """So that the laws above speak of the closed evaluation, and re-timing stays fast."""
     mesh = SETUPS[setup].mesh
     compute = ComputeModel(FLOPS_PER_SECOND, (1.0,) * 4)
-    monkeypatch.setattr(Replay, "run", lambda *_: pytest.fail("was replayed"))
+    monkeypatch.setattr(FlowReplay, "run", lambda *_: pytest.fail("was replayed"))
     for policy in POLICIES.values():
         if suits(policy, mesh):
-            StepPricer(Star().network(4), mesh, collectives_named("ring"), compute, policy).price(recorded(setup))
+            StepSimulator(Star().network(4), mesh, collectives_named("ring"), compute, policy).simulate(recorded(setup))
 
 
 def test_communicators_that_meet_on_a_link_are_replayed(monkeypatch: pytest.MonkeyPatch) -> None:
     """HSDP's reductions over replicas run beside the gathers of shards, out of the same host."""
-    price = StepPricer(
+    price = StepSimulator(
         Star(bandwidth=1e7).network(4), (2, 2), collectives_named("ring"), ComputeModel(1e9, (1.0,) * 4), FSDP()
-    ).price
-    monkeypatch.setattr(Replay, "run", lambda *_: pytest.fail("was replayed"))
+    ).simulate
+    monkeypatch.setattr(FlowReplay, "run", lambda *_: pytest.fail("was replayed"))
     with pytest.raises(BaseException, match="was replayed"):
         price(recorded("hsdp 2x2 powersgd"))
 
@@ -202,8 +204,8 @@ def check_against_the_timeline(
     step: StepOps, network: Network, mesh: tuple[int, int], plan: str, compute: ComputeModel, lag: tuple[float, ...]
 ) -> None:
     """Hand the waves of every worker to a timeline one by one, and compare the times of every item."""
-    timing = StepPricer(network, mesh, collectives_named(plan), compute, NoOverlap()).price(step, lag)
-    timeline = Timeline(network, mesh, collectives_named(plan), compute, lag)
+    timing = StepSimulator(network, mesh, collectives_named(plan), compute, NoOverlap()).simulate(step, lag)
+    timeline = EventClock(network, mesh, collectives_named(plan), compute, lag)
     given = [0] * network.workers
     awake = list(range(network.workers))
     while awake:
@@ -257,5 +259,5 @@ def test_sleeps_and_computing_of_one_wave() -> None:
     step: StepOps = ((SleepOp(0.3), ComputeOp(1e8), SleepOp(0.2), ComputeOp(1e8)), (SleepOp(0.1),))
     compute = ComputeModel(FLOPS_PER_SECOND, (1.0, 3.0))
     check_against_the_timeline(step, Star().network(2), (1, 2), "ring", compute, (0.0, 0.0))
-    timing = StepPricer(Star().network(2), (1, 2), collectives_named("ring"), compute).price(step)
+    timing = StepSimulator(Star().network(2), (1, 2), collectives_named("ring"), compute).simulate(step)
     assert timing.finish == pytest.approx((0.4, 0.7), rel=1e-12)

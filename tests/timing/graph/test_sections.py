@@ -9,11 +9,11 @@ from simdist.communication.algorithms import collectives_named
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, StepOps
 from simdist.network import Star
 from simdist.timing.compute.model import ComputeModel
-from simdist.timing.graph.flow_replay import Replay
-from simdist.timing.graph.sections import sections
+from simdist.timing.graph.flow_replay import FlowReplay
+from simdist.timing.graph.sections import split_at_barriers
 from simdist.timing.graph.tasks import StepGraph
 from simdist.timing.overlap import FSDP, NoOverlap, Overlap
-from simdist.timing.step_time import StepPricer
+from simdist.timing.step_time import StepSimulator
 from tests.timing.graph.test_symmetry import step as hsdp_step
 from tests.timing.recorded_steps import POLICIES, SETUPS, recorded
 
@@ -27,18 +27,18 @@ def with_optimizer(sizes: tuple[int, ...] = (1001, 77)) -> StepOps:
 def noted_replays(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """Return a list that gets the number of tasks of every replay from now on."""
     replayed: list[int] = []
-    real = Replay.run
+    real = FlowReplay.run
 
-    def run(self: Replay) -> object:
+    def run(self: FlowReplay) -> object:
         replayed.append(len(self._graph.tasks))
         return real(self)
 
-    monkeypatch.setattr(Replay, "run", run)
+    monkeypatch.setattr(FlowReplay, "run", run)
     return replayed
 
 
 def cuts(graph: StepGraph) -> list[tuple[int, int]]:
-    return [(tasks.start, tasks.stop) for tasks, _ in sections(graph)]
+    return [(tasks.start, tasks.stop) for tasks, _ in split_at_barriers(graph)]
 
 
 def test_without_overlap_every_wave_is_a_section() -> None:
@@ -57,7 +57,7 @@ def test_overlapping_passes_hang_together_and_the_optimizer_s_waves_do_not() -> 
 def test_a_section_comes_after_all_before_it(setup: str, policy: str) -> None:
     """By running every task at random seconds: what follows a cut never begins before all before it has ended."""
     graph = POLICIES[policy].graph(recorded(setup))
-    parts = list(sections(graph))
+    parts = list(split_at_barriers(graph))
     assert [n for tasks, _ in parts for n in range(tasks.start, tasks.stop)] == list(range(len(graph.tasks)))
     seconds = np.random.default_rng(0).random(len(graph.tasks))
     end: list[float] = []
@@ -72,8 +72,8 @@ def test_a_section_comes_after_all_before_it(setup: str, policy: str) -> None:
         assert min(begin[tasks]) >= max(end[: tasks.start], default=0.0)
 
 
-def price(policy: Overlap, step: StepOps, speeds: tuple[float, ...], *, exact: bool) -> StepPricer:
-    return StepPricer(
+def price(policy: Overlap, step: StepOps, speeds: tuple[float, ...], *, exact: bool) -> StepSimulator:
+    return StepSimulator(
         Star(bandwidth=1e8).network(16),
         (4, 4),
         collectives_named("ring"),
@@ -87,9 +87,9 @@ def price(policy: Overlap, step: StepOps, speeds: tuple[float, ...], *, exact: b
 def test_only_what_needs_it_is_replayed(monkeypatch: pytest.MonkeyPatch, speeds: tuple[float, ...]) -> None:
     """Where workers end the passes together, the optimizer's waves are in closed form; the times are the replay's."""
     step = with_optimizer()
-    exact = price(FSDP(), step, speeds, exact=True).price(step)
+    exact = price(FSDP(), step, speeds, exact=True).simulate(step)
     replayed = noted_replays(monkeypatch)
-    found = price(FSDP(), step, speeds, exact=False).price(step)
+    found = price(FSDP(), step, speeds, exact=False).simulate(step)
     near = 1e-12 * exact.duration
     np.testing.assert_allclose(found.begin, exact.begin, rtol=0, atol=near)
     np.testing.assert_allclose(found.end, exact.end, rtol=0, atol=near)
@@ -100,8 +100,8 @@ def test_sections_that_workers_leave_at_different_times_are_not_cut(monkeypatch:
     """What one worker still sends then meets what another sends already: the whole step is replayed."""
     step = (*hsdp_step(), (ComputeOp(1e9, purpose="optimizer"),), *hsdp_step())
     speeds = tuple(1.0 + 0.05 * worker for worker in range(16))
-    exact = price(FSDP(), step, speeds, exact=True).price(step)
+    exact = price(FSDP(), step, speeds, exact=True).simulate(step)
     replayed = noted_replays(monkeypatch)
-    found = price(FSDP(), step, speeds, exact=False).price(step)
+    found = price(FSDP(), step, speeds, exact=False).simulate(step)
     assert replayed[-1] == len(found.graph.tasks)
     np.testing.assert_allclose(found.end, exact.end, rtol=0, atol=1e-12 * exact.duration)

@@ -11,9 +11,9 @@ from simdist.communication.algorithms import collectives_named
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, StepOps
 from simdist.errors import RunError
 from simdist.network import FatTree, Line, RailOptimised, Star, Topology, TwoLevel
-from simdist.timing.collectives.selection import Planner
+from simdist.timing.collectives.selection import AlgorithmSelector
 from simdist.timing.graph.closed_form import TaskTimes
-from simdist.timing.graph.flow_replay import Replay
+from simdist.timing.graph.flow_replay import FlowReplay
 from simdist.timing.graph.tasks import StepGraph
 from simdist.timing.overlap import FSDP
 
@@ -46,15 +46,15 @@ def graph(payload: int = 160_000) -> StepGraph:
 
 def both(
     topology: Topology, plan: str, mesh: tuple[int, int], payload: int, slow: dict[int, float] | None = None
-) -> tuple[TaskTimes, TaskTimes, Replay]:
+) -> tuple[TaskTimes, TaskTimes, FlowReplay]:
     """The times of a replay that lumps and of one that does not, and the first."""
     workers = mesh[0] * mesh[1]
     network, own = topology.network(workers), graph(payload)
-    planner = Planner(network, mesh, collectives_named(plan))
+    planner = AlgorithmSelector(network, mesh, collectives_named(plan))
     each = np.array([(slow or {}).get(worker, 1.0) for worker in range(workers)])
     seconds = np.array([1e-3 if task.computes else 0.0 for task in own.tasks])[:, None] * each
-    lumped = Replay(own, network, planner, seconds, np.zeros(workers), lump=True)
-    plain = Replay(own, network, planner, seconds, np.zeros(workers))
+    lumped = FlowReplay(own, network, planner, seconds, np.zeros(workers), lump=True)
+    plain = FlowReplay(own, network, planner, seconds, np.zeros(workers))
     return lumped.run(), plain.run(), lumped
 
 
@@ -80,7 +80,7 @@ def test_on_a_star_one_worker_stands_for_all() -> None:
     """4 x 8 workers, equal chunks: one class of workers, and one of messages for each axis."""
     *_, replay = both(Star(bandwidth=1e8), "ring", (4, 8), 160_000)
     assert replay._like is not None
-    assert len(replay._like.first) == 1
+    assert len(replay._like.representatives) == 1
     assert len(replay._like.messages) == 2
     assert replay._like.sharing.capacities.shape == (1,)
 
@@ -89,7 +89,7 @@ def test_unequal_chunks_tell_messages_apart_but_not_workers() -> None:
     """The byte that is left goes around the ring of four shards; all of a replica see the same rounds."""
     *_, replay = both(Star(bandwidth=1e8), "ring", (4, 4), 160_001 * 4)
     assert replay._like is not None
-    assert len(replay._like.first) <= 4
+    assert len(replay._like.representatives) <= 4
     assert len(replay._like.messages) < 32
 
 
@@ -112,28 +112,28 @@ def test_a_line_is_not_alike_anywhere() -> None:
     """The ends of a line have links of their own; so nothing but its mirror image could stand for anything."""
     workers = 8
     network, own = Line(bandwidth=1e8).network(workers), graph()
-    planner = Planner(network, (2, 4), collectives_named("ring"))
+    planner = AlgorithmSelector(network, (2, 4), collectives_named("ring"))
     seconds = np.zeros((len(own.tasks), workers))
     lag = np.arange(workers) * 1e-4
-    found = Replay(own, network, planner, seconds, lag, lump=True).run()
-    expected = Replay(own, network, planner, seconds, lag).run()
+    found = FlowReplay(own, network, planner, seconds, lag, lump=True).run()
+    expected = FlowReplay(own, network, planner, seconds, lag).run()
     np.testing.assert_allclose(found.end, expected.end, rtol=0, atol=1e-12 * expected.end.max())
 
 
 def test_work_does_not_grow_with_workers(monkeypatch: pytest.MonkeyPatch) -> None:
     """Twice the replicas: the same number of messages in the replay, but for the longer rings over replicas."""
-    from simdist.timing.event.transport import Carrier
+    from simdist.timing.event.transport import SimulatedTransport
 
     started: list[int] = []
-    real = Carrier._start
-    monkeypatch.setattr(Carrier, "_start", lambda self, *what: (started.append(1), real(self, *what))[1])
+    real = SimulatedTransport._start
+    monkeypatch.setattr(SimulatedTransport, "_start", lambda self, *what: (started.append(1), real(self, *what))[1])
     counts = {}
     for replicas in (4, 8, 16):
         started.clear()
         network, own = Star(bandwidth=1e8).network(replicas * 4), graph()
-        planner = Planner(network, (replicas, 4), collectives_named("ring"))
+        planner = AlgorithmSelector(network, (replicas, 4), collectives_named("ring"))
         seconds = np.zeros((len(own.tasks), replicas * 4))
-        Replay(own, network, planner, seconds, np.zeros(replicas * 4), lump=True).run()
+        FlowReplay(own, network, planner, seconds, np.zeros(replicas * 4), lump=True).run()
         counts[replicas] = len(started)
     # 3 units, each with a gather and a scatter of 3 rounds and an all-reduce of 2 (R - 1)
     assert counts == {r: 3 * (3 + 3 + 2 * (r - 1)) for r in counts}
@@ -144,8 +144,8 @@ def test_links_that_vary_are_all_kept() -> None:
     workers = 8
     topology = replace_outage(Star(bandwidth=1e8))
     network, own = topology.network(workers), graph()
-    planner = Planner(network, (2, 4), collectives_named("ring"))
-    replay = Replay(own, network, planner, np.zeros((len(own.tasks), workers)), np.zeros(workers), lump=True)
+    planner = AlgorithmSelector(network, (2, 4), collectives_named("ring"))
+    replay = FlowReplay(own, network, planner, np.zeros((len(own.tasks), workers)), np.zeros(workers), lump=True)
     assert replay._like is None
 
 
@@ -161,20 +161,20 @@ def test_diagnostics_carry_nothing() -> None:
     steps = (*step(), (waiting,))
     graph_ = FSDP().graph(steps)
     network = Star(bandwidth=1e8).network(8)
-    planner = Planner(network, (2, 4), collectives_named("ring"))
+    planner = AlgorithmSelector(network, (2, 4), collectives_named("ring"))
     seconds = np.zeros((len(graph_.tasks), 8))
     lag = np.linspace(0.0, 1e-3, 8)
-    found = Replay(graph_, network, planner, seconds, lag, lump=True).run()
-    expected = Replay(graph_, network, planner, seconds, lag).run()
+    found = FlowReplay(graph_, network, planner, seconds, lag, lump=True).run()
+    expected = FlowReplay(graph_, network, planner, seconds, lag).run()
     np.testing.assert_allclose(found.end, expected.end, rtol=0, atol=1e-12 * expected.end.max())
 
 
 def test_what_would_take_days_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     """With what to write instead; what is alike is replayed all the same."""
-    monkeypatch.setattr("simdist.timing.graph.flow_replay.LONGEST", 1000)
+    monkeypatch.setattr("simdist.timing.graph.flow_replay.MAX_REPLAY_SIZE", 1000)
     own = graph()
-    planner = Planner(Star(bandwidth=1e8).network(8), (2, 4), collectives_named("ring"))
+    planner = AlgorithmSelector(Star(bandwidth=1e8).network(8), (2, 4), collectives_named("ring"))
     arguments = (own, Star(bandwidth=1e8).network(8), planner, np.zeros((len(own.tasks), 8)))
     with pytest.raises(RunError, match=r"8 workers meet on links.*expected workers that are alike"):
-        Replay(*arguments, np.arange(8) * 1e-4, lump=True).run()
-    Replay(*arguments, np.zeros(8), lump=True).run()
+        FlowReplay(*arguments, np.arange(8) * 1e-4, lump=True).run()
+    FlowReplay(*arguments, np.zeros(8), lump=True).run()

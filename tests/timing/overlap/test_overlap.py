@@ -14,12 +14,12 @@ from hypothesis import strategies as st
 from simdist.communication.algorithms import Collectives, Mpi, Ring
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, StepOps
 from simdist.communication.ledger import Ledger
-from simdist.compute_types import Gradient
+from simdist.compute_types import GradientReadiness
 from simdist.network import Star, Topology, TwoLevel
 from simdist.program import MeshShape
 from simdist.timing.graph.tasks import StepGraph
 from simdist.timing.overlap import DDP, FSDP, NoOverlap, Overlap
-from simdist.timing.step_time import StepPricer, StepTiming
+from simdist.timing.step_time import StepSimulator, StepTiming
 from tests.timing.compute_models import model_with_speeds
 from tests.timing.graph_laws import bare, check_every_op_runs_once, check_order
 from tests.timing.recorded_steps import CASES, POLICIES, SETUPS, backward_only, recorded, suits, training_steps
@@ -36,11 +36,11 @@ def pricer(
     topology: Topology | None = None,
     plan: Collectives | None = None,
     flops_per_second: float = FLOPS_PER_SECOND,
-) -> StepPricer:
+) -> StepSimulator:
     """Workers that are all alike, by default on a star whose speed makes neither traffic nor computing negligible."""
     workers = mesh[0] * mesh[1]
     network = (topology or Star(bandwidth=1e8, latency=1e-5)).network(workers)
-    return StepPricer(network, mesh, plan or Ring(), model_with_speeds([flops_per_second] * workers), policy)
+    return StepSimulator(network, mesh, plan or Ring(), model_with_speeds([flops_per_second] * workers), policy)
 
 
 # -- what a policy keeps ----------------------------------------------------------------------------------------------
@@ -139,7 +139,7 @@ def test_overlap_never_slows_recorded_steps_down(setup: str, policy: str) -> Non
     step, mesh = recorded(setup), SETUPS[setup].mesh
     for name in in_turn(setup, policy):
         one, other = (pricer(each, mesh, NETWORKS[name]) for each in (POLICIES[policy], NoOverlap()))
-        assert one.price(step).duration <= other.price(step).duration * (1 + 1e-12), name
+        assert one.simulate(step).duration <= other.simulate(step).duration * (1 + 1e-12), name
 
 
 @each_policy
@@ -153,19 +153,21 @@ def test_overlap_never_slows_random_steps_down(
         whole = tuple(
             tuple(replace(op, gradients=()) if isinstance(op, CollectiveOp) else op for op in wave) for wave in step
         )
-        overlapped, plain = (pricer(one, mesh, NETWORKS[name]).price(whole).duration for one in (policy, NoOverlap()))
+        overlapped, plain = (
+            pricer(one, mesh, NETWORKS[name]).simulate(whole).duration for one in (policy, NoOverlap())
+        )
         assert overlapped <= plain * (1 + 1e-12)
 
 
 def test_small_buckets_may_be_slower_than_no_overlap() -> None:
     """A counterexample: two gradients of one unit, one of them complete early, on links that are all latency."""
-    gradients = (Gradient(1, 0.5), Gradient(1))
+    gradients = (GradientReadiness(1, 0.5), GradientReadiness(1))
     reduction = CollectiveOp(
         "all_reduce", "replicas", "grad_reduce", "w", "fp32", 8, gradients=gradients, number_bytes=4
     )
     step = ((ComputeOp(0.0, purpose="backward", tensor="w"),), (reduction,))
     policies = (NoOverlap(), DDP(first_bucket=8), DDP(first_bucket=4))
-    times = [pricer(one, (2, 1), Star(bandwidth=1e30, latency=1e-2)).price(step).duration for one in policies]
+    times = [pricer(one, (2, 1), Star(bandwidth=1e30, latency=1e-2)).simulate(step).duration for one in policies]
     assert times == pytest.approx([4e-2, 4e-2, 8e-2], rel=1e-12)
 
 
@@ -174,7 +176,7 @@ def test_kinds_of_one_wave_that_share_a_communicator_may_be_slower() -> None:
     backward = ComputeOp(0.0, purpose="backward", tensor="w")
     both = tuple(CollectiveOp(op, "shards", "grad_reduce", "w", "fp32", 0) for op in ("reduce_scatter", "all_gather"))
     far = Star(latency=1e-2)
-    times = [pricer(one, (1, 2), far).price(((backward,), both)).duration for one in (NoOverlap(), FSDP())]
+    times = [pricer(one, (1, 2), far).simulate(((backward,), both)).duration for one in (NoOverlap(), FSDP())]
     assert times == pytest.approx([2e-2, 4e-2], rel=1e-12)
 
 
@@ -187,7 +189,7 @@ def all_that_computes(step: StepOps) -> list[ComputeOp]:
 
 def alone(graph: StepGraph, mesh: tuple[int, int]) -> dict[str, float]:
     """How long each stream would be busy if nothing else were under way, on a star whose groups share no link."""
-    price = pricer(NoOverlap(), mesh).price
+    price = pricer(NoOverlap(), mesh).simulate
     busy: dict[str, float] = {}
     for task in graph.tasks:
         busy[task.stream] = busy.get(task.stream, 0.0) + price((tuple(map(bare, task.ops)),)).duration
@@ -198,7 +200,7 @@ def alone(graph: StepGraph, mesh: tuple[int, int]) -> dict[str, float]:
 def test_no_stream_is_faster_than_its_work(setup: str, policy: str) -> None:
     step, mesh = recorded(setup), SETUPS[setup].mesh
     price = pricer(POLICIES[policy], mesh)
-    timing = price.price(step)
+    timing = price.simulate(step)
     for stream, seconds in alone(timing.graph, mesh).items():
         assert timing.duration >= seconds * (1 - 1e-12), stream
 
@@ -207,7 +209,7 @@ def test_no_stream_is_faster_than_its_work(setup: str, policy: str) -> None:
 def test_infinite_bandwidth_without_latency_leaves_computing(setup: str, policy: str) -> None:
     """What is computed for compression may run beside the backward passes; all else takes its own time."""
     step, mesh = recorded(setup), SETUPS[setup].mesh
-    timing = pricer(POLICIES[policy], mesh, Star(bandwidth=1e30, latency=0)).price(step)
+    timing = pricer(POLICIES[policy], mesh, Star(bandwidth=1e30, latency=0)).simulate(step)
     own = {True: 0.0, False: 0.0}
     for op in all_that_computes(step):
         own[op.purpose in ("grad_reduce", "encode", "decode")] += op.flops / FLOPS_PER_SECOND
@@ -223,10 +225,12 @@ def test_computing_at_no_time_leaves_communication(setup: str, policy: str) -> N
     silent = tuple(
         tuple(replace(op, flops=0.0) if isinstance(op, ComputeOp) else bare(op) for op in wave) for wave in step
     )
-    timing = pricer(POLICIES[policy], mesh).price(silent)
+    timing = pricer(POLICIES[policy], mesh).simulate(silent)
     assert timing.compute_seconds == timing.hidden_comm_seconds == 0
     assert timing.duration == pytest.approx(lengths(timing, computing=False)[0], rel=1e-12)
-    assert timing.duration == pytest.approx(pricer(POLICIES[policy], mesh, flops_per_second=1e30).price(step).duration)
+    assert timing.duration == pytest.approx(
+        pricer(POLICIES[policy], mesh, flops_per_second=1e30).simulate(step).duration
+    )
 
 
 # -- compute, exposed and hidden --------------------------------------------------------------------------------------
@@ -241,7 +245,7 @@ def lengths(timing: StepTiming, computing: bool, also: bool | None = None) -> li
                 for task, begin, end in zip(
                     timing.graph.tasks, timing.begin[:, worker], timing.end[:, worker], strict=True
                 )
-                if task.computes in (computing, also) and not task.free
+                if task.computes in (computing, also) and not task.is_diagnostic
             ]
         )
         for worker in range(timing.begin.shape[1])
@@ -272,7 +276,7 @@ def check_bookkeeping(timing: StepTiming) -> float:
 @each_case
 def test_recorded_steps_split_into_computing_and_exposed_communication(setup: str, policy: str) -> None:
     """Workers are equal, so none of them idles: what is not computing is exposed communication,."""
-    timing = pricer(POLICIES[policy], SETUPS[setup].mesh).price(recorded(setup))
+    timing = pricer(POLICIES[policy], SETUPS[setup].mesh).simulate(recorded(setup))
     assert check_bookkeeping(timing) == pytest.approx(timing.duration, rel=1e-9)
 
 
@@ -284,18 +288,18 @@ def test_random_steps_split_into_computing_and_exposed_communication(
 ) -> None:
     """Payloads here do not divide evenly, so that groups may finish apart and then wait for each other."""
     if suits(policy, mesh):
-        timing = pricer(policy, mesh).price(step)
+        timing = pricer(policy, mesh).simulate(step)
         assert check_bookkeeping(timing) <= timing.duration * (1 + 1e-9)
 
 
 def test_nothing_is_hidden_without_overlap() -> None:
     for setup, case in SETUPS.items():
-        timing = pricer(NoOverlap(), case.mesh).price(recorded(setup))
+        timing = pricer(NoOverlap(), case.mesh).simulate(recorded(setup))
         assert timing.hidden_comm_seconds <= 1e-12 * timing.duration, setup
 
 
 def test_overlap_hides_something() -> None:
     """So that the laws above do not hold for want of overlap."""
     for setup, policy in (("ddp 4x1 adamw", "ddp, small buckets"), ("fsdp 1x4 adamw", "fsdp")):
-        timing = pricer(POLICIES[policy], SETUPS[setup].mesh).price(recorded(setup))
+        timing = pricer(POLICIES[policy], SETUPS[setup].mesh).simulate(recorded(setup))
         assert timing.hidden_comm_seconds > 0.1 * timing.compute_seconds

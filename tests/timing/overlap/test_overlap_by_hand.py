@@ -11,7 +11,7 @@ from torch._C._distributed_c10d import _compute_bucket_assignment_by_size as tor
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, StepOps, WaveOps
 from simdist.network import Star, TwoLevel
 from simdist.timing.overlap import DDP, FSDP, NoOverlap, Overlap
-from simdist.timing.step_time import StepPricer, StepTiming
+from simdist.timing.step_time import StepSimulator, StepTiming
 from tests.timing.overlap.test_overlap import pricer
 from tests.timing.recorded_steps import backward_only, recorded
 
@@ -19,7 +19,7 @@ from tests.timing.recorded_steps import backward_only, recorded
 SECOND = 1000
 
 
-def hand_pricer(policy: Overlap, mesh: tuple[int, int]) -> StepPricer:
+def hand_pricer(policy: Overlap, mesh: tuple[int, int]) -> StepSimulator:
     """Workers of 1 FLOP/s on links of 1000 byte/s without latency.
 
     Two members take S/2 for a gather or scatter of S bytes, and S for an all-reduce.
@@ -65,7 +65,7 @@ def test_fsdp_with_three_units_by_hand(gather: int, seconds: int) -> None:
     only the first gather and the last scatter are exposed: 2 g + 6 c. Where g >= c the network is never idle: 8 g.
     """
     step = fsdp_step(gather, seconds)
-    none, fsdp = (hand_pricer(one, (1, 2)).price(step) for one in (NoOverlap(), FSDP()))
+    none, fsdp = (hand_pricer(one, (1, 2)).simulate(step) for one in (NoOverlap(), FSDP()))
     assert none.duration == pytest.approx(8 * gather + 6 * seconds, rel=1e-12)
     assert fsdp.duration == pytest.approx(max(2 * gather + 6 * seconds, 8 * gather), rel=1e-12)
     assert fsdp.compute_seconds == pytest.approx(6 * seconds, rel=1e-12)
@@ -74,7 +74,7 @@ def test_fsdp_with_three_units_by_hand(gather: int, seconds: int) -> None:
 
 def test_the_timeline_of_fsdp_by_hand() -> None:
     """The example of docs/time.md: g = 1, c = 2."""
-    assert spans(hand_pricer(FSDP(), (1, 2)).price(fsdp_step(1, 2))) == {
+    assert spans(hand_pricer(FSDP(), (1, 2)).simulate(fsdp_step(1, 2))) == {
         "all_gather 1": (0, 1),
         "all_gather 2": (1, 2),
         "forward 1": (1, 3),
@@ -97,7 +97,7 @@ def test_what_all_units_average_together_waits_for_the_last_scatter() -> None:
     scatter = CollectiveOp("reduce_scatter", "shards", "grad_reduce", "2", "fp32", 10 * SECOND)
     average = CollectiveOp("all_reduce", "replicas", "grad_reduce", "2", "fp32", SECOND)
     step = ((ComputeOp(1, 0, "backward", "2"),), (scatter,), (ComputeOp(1, 0, "backward", "1"),), (average,))
-    assert spans(hand_pricer(FSDP(), (2, 2)).price(step)) == {
+    assert spans(hand_pricer(FSDP(), (2, 2)).simulate(step)) == {
         "backward 2": (0, 1),
         "reduce_scatter 2": (1, 6),
         "backward 1": (1, 2),
@@ -118,7 +118,7 @@ def test_more_prefetch_may_be_slower() -> None:
     reduce = CollectiveOp("all_reduce", "replicas", "grad_reduce", "w", "fp32", 0)
     step = ((gather,), (ComputeOp(1.0, purpose="backward"),), (scatter,), (reduce,)) * 3
     far = TwoLevel(island_size=2, latency=2.5, island_bandwidth=8.0 * SECOND, island_latency=0)
-    times = [pricer(FSDP(prefetch=n), (2, 2), far, flops_per_second=1.0).price(step).duration for n in (0, 1, 2)]
+    times = [pricer(FSDP(prefetch=n), (2, 2), far, flops_per_second=1.0).simulate(step).duration for n in (0, 1, 2)]
     assert times == pytest.approx([33, 33, 34], rel=1e-12)
 
 
@@ -129,8 +129,8 @@ def test_the_timeline_of_ddp_by_hand() -> None:
     reductions [1, 2], [3, 5] and [5, 6], where no overlap takes 8 s.
     """
     step = backward_only([SECOND] * 4)
-    assert hand_pricer(NoOverlap(), (2, 1)).price(step).duration == pytest.approx(8)
-    timing = hand_pricer(DDP(first_bucket=1000, bucket=2000), (2, 1)).price(step)
+    assert hand_pricer(NoOverlap(), (2, 1)).simulate(step).duration == pytest.approx(8)
+    timing = hand_pricer(DDP(first_bucket=1000, bucket=2000), (2, 1)).simulate(step)
     assert spans(timing) == {
         **{f"backward {number}": (number, number + 1) for number in range(4)},
         "all_reduce 0": (1, 2),
@@ -176,5 +176,5 @@ def test_the_default_buckets_hold_1_and_then_25_mebibytes() -> None:
 def test_compressed_gradients_fill_buckets_by_what_travels() -> None:
     """PowerSGD's rounds begin with computing, which has no bytes; its factors count, and so buckets do close early."""
     step = recorded("ddp 4x1 powersgd")
-    each, all_in_one = (pricer(DDP(first_bucket=n, bucket=n), (4, 1)).price(step) for n in (1, 2**30))
+    each, all_in_one = (pricer(DDP(first_bucket=n, bucket=n), (4, 1)).simulate(step) for n in (1, 2**30))
     assert all_in_one.hidden_comm_seconds == 0 < each.hidden_comm_seconds
