@@ -50,10 +50,9 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 @pytest.hookimpl(trylast=True)
 def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> None:
-    """End the shared Ray with the last file that needs it."""
-    if item.path in _on_ray and (nextitem is None or nextitem.path not in _on_ray):
-        from tests.ray import shared
-
+    """Stop the shared Ray before a file that does not use it, also if a test requested it at run time."""
+    keep = nextitem is not None and (nextitem.path == item.path or nextitem.path in _on_ray)
+    if not keep and (shared := sys.modules.get("tests.ray.shared")):
         shared.end()
 
 

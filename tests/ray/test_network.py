@@ -180,7 +180,7 @@ def test_a_lost_head_leaves_the_command_that_goes_on_to_the_same_bits(cluster: l
         near.ray("--address", f"{head.address}:{PORT}", cpus=2, **soon)
 
     start()
-    long = SCENARIO.replace("steps: 2", "steps: 4000\ncheckpoint: {every: 100}")
+    long = SCENARIO.replace("steps: 2", "steps: 800\ncheckpoint: {every: 20}")
     (tmp_path / "scenario.yaml").write_text(long)
     (tmp_path / "inline.yaml").write_text(long.replace("{name: ray, actors: 2, ports: 20000-20009}", "{name: inline}"))
     address = f"{head.address}:{PORT}"
