@@ -130,7 +130,7 @@ def measure_footprint(
     }
     with LiveMemoryTracker([*params.values(), x, *constants]) as live:
         y = with_checkpointing(with_fused_kernels(function), checkpointing)(params, x)
-        forward, kept = live.peak, live.now
+        forward, kept = live.peak, live.live_bytes
         end = dummy_loss(y)
         # Drop the output, so that it stays alive only if autograd saved it.
         del y

@@ -92,7 +92,7 @@ def test_fused_attention_keeps_no_scores() -> None:
         out = fused_attention(q, k, v)
     assert out.shape == q.shape
     # beside queries, keys and values outputs, and the logarithm of the sum for each query
-    assert 4 * (q.numel() + 6 * 64) <= live.now <= 4 * (q.numel() + 6 * 64) + 100
+    assert 4 * (q.numel() + 6 * 64) <= live.live_bytes <= 4 * (q.numel() + 6 * 64) + 100
 
 
 def test_memory_of_linear_layers_by_hand() -> None:
