@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 
 # before torch and numpy are imported, which read these once (hence E402); 2 test processes share 2 cores
@@ -15,6 +16,8 @@ os.environ.setdefault("RAY_memory_monitor_refresh_ms", "0")
 import pytest  # noqa: E402
 import torch  # noqa: E402
 from hypothesis import settings  # noqa: E402
+
+from tests.sampling import mark_unsampled_as_slow  # noqa: E402
 
 torch.set_num_threads(1)
 
@@ -41,9 +44,11 @@ def pytest_collection_finish() -> None:
 _on_ray: set[Path] = set()
 
 
-@pytest.hookimpl(trylast=True)  # when those that are not to run have gone
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Put files that need Ray first: they take long, so that none may be the last to begin, and share one Ray."""
+@pytest.hookimpl(wrapper=True)
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> Iterator[None]:
+    """Sample parameter grids before ``-m`` deselects tests, then move the files that share a Ray to the front."""
+    mark_unsampled_as_slow(items)
+    yield
     _on_ray.update(item.path for item in items if "cluster" in getattr(item, "fixturenames", ()))
     items.sort(key=lambda item: item.path not in _on_ray)
 

@@ -58,6 +58,7 @@ def applies(marker: Marker | None, python: str) -> bool:
     return marker is None or marker.evaluate({"python_version": python})
 
 
+@pytest.mark.sample(30)
 @pytest.mark.parametrize("page", [*PAGES, "CHANGELOG.md"])
 def test_cited_paths_exist(page: str) -> None:
     cited = re.findall(r"`((?:simdist|tests|scenarios|docs|analysis)/[\w./]*)`", (ROOT / page).read_text("utf-8"))

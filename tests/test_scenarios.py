@@ -90,6 +90,7 @@ def test_it_says_how_to_run_it_and_is_short(file: Path) -> None:
     assert len(text.splitlines()) <= 110
 
 
+@pytest.mark.sample(2)
 @each
 def test_it_checks_and_its_yaml_reads_back(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
     found = load_scenario(str(file))
@@ -102,6 +103,7 @@ def test_it_checks_and_its_yaml_reads_back(file: Path, capsys: pytest.CaptureFix
         assert [point.scenario for point in expand_sweep(again)] == [point.scenario for point in expand_sweep(both)]
 
 
+@pytest.mark.slow
 @each
 def test_it_runs(file: Path, tmp_path: Path) -> None:
     inline = run(file, tmp_path / "inline", small(file))
@@ -122,6 +124,7 @@ def test_it_is_runnable_as_a_script(file: Path) -> None:
     assert last.startswith("if __name__ == '__main__':\n    simdist.main(")
 
 
+@pytest.mark.slow
 def test_the_main_job_sweeps_over_its_optimizers(tmp_path: Path) -> None:
     file = HERE / "bandwidth_vs_convergence.py"
     # its matrices keep their width, which the optimizers' ranks belong to
@@ -135,6 +138,7 @@ def test_the_main_job_sweeps_over_its_optimizers(tmp_path: Path) -> None:
     assert names == {"grouped_adamw", "muon", "dion", "orth_dion"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("file", [file for file in FILES if "def study()" in file.read_text()], ids=lambda f: f.stem)
 def test_its_study_and_the_quick_form_of_it_can_begin(file: Path) -> None:
     for quick in (False, True):
@@ -143,6 +147,7 @@ def test_its_study_and_the_quick_form_of_it_can_begin(file: Path) -> None:
         assert len(build_candidates(study.base, study.methods, study.tuning)) == len(study.methods)
 
 
+@pytest.mark.slow
 def test_what_is_saved_repeats_the_run_elsewhere(tmp_path: Path) -> None:
     """In another process and another folder: the file is found by the path that was saved."""
     file = HERE / "custom_optimizer.py"

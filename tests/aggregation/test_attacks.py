@@ -44,6 +44,7 @@ def test_every_attack_is_listed() -> None:
     assert sorted(ATTACKS) == sorted(attacks.names())
 
 
+@pytest.mark.sample(7)
 @pytest.mark.parametrize("engine", ["inline", "stacked"])
 @pytest.mark.parametrize("mesh", MESHES, ids=str)
 @pytest.mark.parametrize("name", [name for name in ATTACKS if name != "noise"])

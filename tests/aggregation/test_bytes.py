@@ -175,6 +175,7 @@ def test_every_method_has_a_closed_form() -> None:
     assert {method.name for method, _ in [*FORMS.values(), *WHOLE.values()]} == set(compressions.names())
 
 
+@pytest.mark.sample(10)
 @pytest.mark.parametrize("mesh", MESHES, ids=str)
 @pytest.mark.parametrize("key", FORMS)
 def test_the_ledger_equals_the_closed_form(key: str, mesh: MeshShape) -> None:
@@ -283,6 +284,7 @@ GOLDEN: dict[str, tuple[Compression, int]] = {
 }
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("key", GOLDEN)
 def test_golden_numbers_of_card_20(key: str) -> None:
     method, golden = GOLDEN[key]

@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 from functools import cache
 from typing import Any
 
+import pytest
 import torch
 from torch import Tensor
 
@@ -77,6 +78,7 @@ def distances(method: Compression) -> list[float]:
     return [float((x - OPTIMUM).norm()) for x in path]
 
 
+@pytest.mark.slow
 def test_ef21_converges_linearly_where_naive_topk_stalls() -> None:
     topk = "topk(k=1, values=fp64)"
     ef21, naive = distances(EF21(codec=topk)), distances(ErrorFeedback(codec=topk, decay=0.0))
@@ -87,6 +89,7 @@ def test_ef21_converges_linearly_where_naive_topk_stalls() -> None:
     assert ef21[299] < 1e-5
 
 
+@pytest.mark.slow
 def test_error_feedback_gets_near_and_ef21_nearer() -> None:
     """With a constant step EF stays at a distance of its order, as workers' gradients differ at the optimum."""
     topk = "topk(k=1, values=fp64)"
@@ -117,6 +120,7 @@ def least_squares(x: Tensor, step: int, worker: int) -> Tensor:
     return (2 * (pairs @ a).unsqueeze(-1) * a).flatten()
 
 
+@pytest.mark.slow
 def test_signs_converge_with_error_feedback_only() -> None:
     """Without it they never leave the line on which x1 + x2 is what it was; with it they reach the optimum at zero."""
     without, with_feedback = (
@@ -133,6 +137,7 @@ def test_without_compression_all_of_these_converge() -> None:
     assert float(descend(None, least_squares, START, 0.05, 300)[-1].norm()) < 1e-3
 
 
+@pytest.mark.slow
 def test_ef21_needs_its_momentum_on_noise() -> None:
     """With eta 1 the estimates chase the noise; with momentum they follow its mean."""
     generator = torch.Generator().manual_seed(0)

@@ -44,6 +44,7 @@ def compare(folder: Path, **changes: Any) -> float:
 METHODS = {stated.method.name: name for name, stated in reversed(CATALOGUE.items())}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", METHODS.values())
 def test_every_compression_takes_time(name: str, tmp_path: Path) -> None:
     method = CATALOGUE[name].method.model_dump()
@@ -51,6 +52,7 @@ def test_every_compression_takes_time(name: str, tmp_path: Path) -> None:
 
 
 # one that changes nothing, and one of each way to a sum; tests/codecs/test_costs.py asks all of them for their costs
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["fp32", "bf16", "int8", "topk"])
 def test_a_codec_takes_time_unless_it_changes_nothing(name: str, tmp_path: Path) -> None:
     more = compare(tmp_path, wire={"grads": name})

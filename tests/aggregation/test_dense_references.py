@@ -110,6 +110,7 @@ def outcome(case: str, mesh: MeshShape) -> Any:
     return references.run_dense(gradient, SHAPES, mesh.replicas, mesh.shards, STEPS, make, rate, SEED)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("mesh", MESHES, ids=str)
 @pytest.mark.parametrize("case", CASES)
 def test_engines_agree_with_the_judge(case: str, mesh: MeshShape) -> None:
@@ -132,6 +133,7 @@ def test_engines_agree_with_the_judge(case: str, mesh: MeshShape) -> None:
                 torch.testing.assert_close(x, y, rtol=0, atol=1e-12)
 
 
+@pytest.mark.sample(5)
 @pytest.mark.parametrize("case", CASES)
 def test_a_cohort_holds_one_mean_for_all_replicas(case: str) -> None:
     """Else its parameters would be stored, and stepped, once for each."""

@@ -72,6 +72,7 @@ def remembered(fed: Fed, step: int, name: str, mesh: MeshShape) -> Tensor:
     return total
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(("key", "axis"), [(key, axis) for key, axis in PLACES if CATALOGUE[key].telescopes])
 def test_what_was_sent_and_what_is_remembered_add_up(key: str, axis: str) -> None:
     """Sum of means + mean of memories = sum of mean gradients; EF21 instead: g is the mean of all g_i."""
@@ -90,6 +91,7 @@ def test_what_was_sent_and_what_is_remembered_add_up(key: str, axis: str) -> Non
         torch.testing.assert_close(sent + kept, whole, rtol=0, atol=10 * stated.tolerance)
 
 
+@pytest.mark.sample(14)
 @pytest.mark.parametrize(("key", "axis"), PLACES)
 def test_compression_compresses(key: str, axis: str) -> None:
     """The law above is not that of methods that send everything: something is remembered, or forgotten."""
@@ -112,6 +114,7 @@ LOSSLESS: dict[str, tuple[Compression, float]] = {
 }
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("mesh", MESHES, ids=str)
 @pytest.mark.parametrize("key", LOSSLESS)
 def test_lossless_limits_average_as_usual(key: str, mesh: MeshShape) -> None:
@@ -138,6 +141,7 @@ def test_demo_sends_gradients_in_units_of_the_learning_rate() -> None:
 NOISY = ("int8", "qsdp(bucket=8)", "natural")
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     ("key", "axis"), [(key, axis) for key, axis in PLACES if getattr(CATALOGUE[key].method, "codec", "") not in NOISY]
 )
@@ -157,6 +161,7 @@ def test_equal_workers_are_one_worker_twice(key: str, axis: str) -> None:
             torch.testing.assert_close(other[name], few.means[2][0][name], rtol=0, atol=stated.tolerance)
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize(("key", "axis"), PLACES)
 def test_zeros_stay_zeros(key: str, axis: str) -> None:
     stated = CATALOGUE[key]
@@ -171,6 +176,7 @@ def test_zeros_stay_zeros(key: str, axis: str) -> None:
                 assert not x.any()
 
 
+@pytest.mark.sample(5)
 @pytest.mark.parametrize(("key", "axis"), PLACES)
 def test_a_step_without_gradients_does_not_end_communication(key: str, axis: str) -> None:
     """From factors of zero no power step finds back."""
@@ -184,6 +190,7 @@ def test_a_step_without_gradients_does_not_end_communication(key: str, axis: str
     assert all(float(x["embed"].abs().max()) > 0 for x in fed.means[-1])
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("key", CATALOGUE)
 def test_padding_rows_stay_exactly_zero(key: str) -> None:
     """In what the rules get, and in every memory, where they would be sent again and count in scales."""
@@ -235,6 +242,7 @@ def restored(key: str, engine: str) -> Restored:
     return Restored(fed, gradients, memories)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("engine", ["inline", "stacked"])
 @pytest.mark.parametrize("key", CATALOGUE)
 def test_saving_and_restoring_changes_nothing(key: str, engine: str) -> None:
@@ -243,6 +251,7 @@ def test_saving_and_restoring_changes_nothing(key: str, engine: str) -> None:
         assert torch.equal(x, y)
 
 
+@pytest.mark.sample(33)
 @pytest.mark.parametrize("engine", ["inline", "stacked"])
 @pytest.mark.parametrize("key", CATALOGUE)
 def test_what_is_given_is_not_touched(key: str, engine: str) -> None:
@@ -256,6 +265,7 @@ def usual_means(key: str, axis: str) -> list[dict[str, Tensor]]:
     return feed_with(CATALOGUE[key], axis, random_gradient(), steps=2, dtype=torch.float32).means[-1]
 
 
+@pytest.mark.sample(7)
 @pytest.mark.parametrize("scale", [1e20, 1e-20])
 @pytest.mark.parametrize(("key", "axis"), PLACES)
 def test_huge_and_tiny_gradients_are_compressed_like_others(key: str, axis: str, scale: float) -> None:
@@ -271,6 +281,7 @@ def test_huge_and_tiny_gradients_are_compressed_like_others(key: str, axis: str,
                 torch.testing.assert_close(mine[name].double() / exact, theirs[name].double(), rtol=1e-3, atol=1e-3)
 
 
+@pytest.mark.sample(11)
 @pytest.mark.parametrize(("key", "axis"), PLACES)
 def test_a_nan_is_seen(key: str, axis: str) -> None:
     stated, gradient = CATALOGUE[key], random_gradient()
@@ -286,6 +297,7 @@ def test_a_nan_is_seen(key: str, axis: str) -> None:
     assert seen == stated.shows_nan
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("key", CATALOGUE)
 def test_both_axes_may_differ(key: str) -> None:
     """One method over replicas and another over shards: each has its memories, and all members agree."""

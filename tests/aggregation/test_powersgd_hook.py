@@ -84,6 +84,7 @@ def ours(method: PowerSGD, factors: list[dict[str, Tensor]]) -> Any:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", VARIANTS)
 def test_gradients_are_those_of_pytorchs_hook(hook: list[dict[str, Any]], key: str) -> None:
     settings, theirs = VARIANTS[key], [ranks[key] for ranks in hook]

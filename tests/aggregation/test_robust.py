@@ -54,6 +54,7 @@ def agreed(fed: Fed, step: int, mesh: MeshShape, replica: int = 0) -> Tensor:
     return torch.cat([x.flatten() for x in whole.values()])
 
 
+@pytest.mark.sample(5)
 @pytest.mark.parametrize("engine", ["inline", "stacked"])
 @pytest.mark.parametrize("mesh", [SEVEN, MeshShape(7, 2)], ids=str)
 @pytest.mark.parametrize("case", CASES)
@@ -108,6 +109,7 @@ def rearranged(order: list[int]) -> Gradient:
     return lambda name, step, worker: random_gradient()(name, step, order[worker])
 
 
+@pytest.mark.sample(5)
 @pytest.mark.parametrize("case", CASES)
 def test_nobody_is_more_equal_than_others(case: str) -> None:
     fed, other = (feed(CASES[case][0], SEVEN, rearranged(o), steps=2) for o in ([*range(7)], [3, 6, 0, 5, 1, 4, 2]))
@@ -130,6 +132,7 @@ WRONG = {
 }
 
 
+@pytest.mark.sample(7)
 @pytest.mark.parametrize("wrong", WRONG)
 @pytest.mark.parametrize("case", CASES)
 def test_two_wrong_gradients_of_seven_do_no_harm(case: str, wrong: str) -> None:

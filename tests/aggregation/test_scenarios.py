@@ -137,6 +137,7 @@ METHODS: dict[str, dict[str, Any]] = {
 OPTIMIZERS: list[dict[str, Any]] = [{"name": "adamw"}, {"name": "muon"}, {"name": "orth_dion", "rank": 2}]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("optimizer", OPTIMIZERS, ids=lambda o: o["name"])
 @pytest.mark.parametrize("key", METHODS)
 def test_replicas_end_bitwise_equal(key: str, optimizer: dict[str, Any]) -> None:
@@ -153,6 +154,7 @@ def test_replicas_end_bitwise_equal(key: str, optimizer: dict[str, Any]) -> None
             assert torch.equal(x, y)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("key", METHODS)
 def test_what_syncs_replicas_by_itself_is_left_alone(key: str) -> None:
     """Dion's factors bring matrices together; vectors, which go to AdamW, are compressed."""
@@ -172,6 +174,7 @@ def test_what_syncs_replicas_by_itself_is_left_alone(key: str) -> None:
     assert memories["adamw"] == bias | {"replicas/matrices.0", "replicas/matrices.1"}
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("key", METHODS)
 def test_an_axis_of_size_one_changes_nothing(key: str) -> None:
     """So one scenario serves for any mesh."""
@@ -191,6 +194,7 @@ def test_a_rank_beyond_the_sides_averages_as_usual() -> None:
     assert [o.ops for o in outcomes] == [o.ops for o in plain_outcomes]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", METHODS)
 def test_training_goes_downhill(key: str) -> None:
     signs = key == "majority_vote"
@@ -261,6 +265,7 @@ def rows(tmp_path: Path, **changes: Any) -> list[dict[str, Any]]:
     return found
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("method", "part"),
     [("topk", "error"), ("sign", "error"), ("ef21", "estimate"), ("powersgd", "error"), ("majority_vote", "momentum")],

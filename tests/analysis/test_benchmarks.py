@@ -103,6 +103,7 @@ def test_a_side_that_fails_is_a_finding_with_its_words(code: str, says: str) -> 
         SILENT.measure(a_case(script("a", code)))
 
 
+@pytest.mark.slow
 def test_a_side_that_hangs_is_ended_with_all_that_it_started(tmp_path: Path) -> None:
     note = tmp_path / "child"
     code = (
@@ -214,6 +215,7 @@ def test_the_closed_form_of_the_state_is_what_workers_hold(method: str) -> None:
     assert held == case.details["state_bytes"][method]
 
 
+@pytest.mark.slow
 def test_results_are_redrawn_and_judged_without_measuring(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     sample = {"step_seconds": [9.0, 9.0, 2.0], "peak_rss_bytes": 10**9}
     rounds = [{"own": sample, "base": {**sample, "step_seconds": [9.0, 9.0, 1.0]}}]
@@ -251,6 +253,7 @@ def test_wrong_arguments_are_answered_in_a_sentence(arguments: list[str], says: 
         main(arguments)
 
 
+@pytest.mark.slow
 def test_one_case_is_measured_and_saved_and_the_others_stay(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """With sides that do nothing; the real ones run in the test below."""
     (tmp_path / "results.json").write_text(

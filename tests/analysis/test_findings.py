@@ -27,6 +27,7 @@ TABLES = (ROOT / "analysis" / "findings" / "tables.md").read_text(encoding="utf-
 PAGE = re.sub(r"(?s)## Geometric mismatch.*(?=## Limitations)", "", (ROOT / "docs" / "findings.md").read_text("utf-8"))
 
 
+@pytest.mark.slow
 def test_the_tables_are_those_of_the_csv_files(capsys: pytest.CaptureFixture[str]) -> None:
     recompute.main(recompute.STUDIES)
     assert capsys.readouterr().out == TABLES
@@ -49,6 +50,7 @@ def test_the_main_job_has_the_settings_that_were_chosen() -> None:
         assert rule.model_dump() == override(study.base, study.methods[label]).optimizer.model_dump()
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", studies.STUDIES)
 def test_each_study_is_the_one_whose_results_are_there(name: str) -> None:
     study, found = studies.STUDIES[name](), recompute.final(name)
@@ -77,6 +79,7 @@ TINY: dict[str, Any] = {
 }
 
 
+@pytest.mark.slow
 def test_collected_tables_match_the_runs_and_require_all_seeds(tmp_path: Path) -> None:
     done = simdist.study(validate_settings(simdist.StudySettings, TINY), tmp_path / "study", progress=False)
     # retimed otherwise, too: none of the study's seconds
@@ -104,6 +107,7 @@ def test_a_table_with_a_hole_gives_no_means(name: str, tmp_path: Path, monkeypat
         recompute.read.__wrapped__("large", name)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("target", [1.6, 1.7, 1.9])
 def test_the_map_says_what_the_tables_say(target: float) -> None:
     """Both are computed apart."""

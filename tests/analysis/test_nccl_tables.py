@@ -28,6 +28,7 @@ def test_a_bandwidth_is_read_in_bytes_a_second() -> None:
     assert row.out_of_place.bus_bytes_s == pytest.approx(2**30 / 4484.9e-6 * 15 / 8, rel=1e-4)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("right", "wrong", "told"),
     [

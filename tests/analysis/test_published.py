@@ -24,6 +24,7 @@ def test_estimates_are_near_what_was_measured() -> None:
         assert 1 / 3 < row.estimated / row.published < (2.2 if row.fitted else 3), row
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("table", TABLES, ids=lambda table: str(table.__name__))
 def test_the_page_has_the_tables_that_the_code_makes(table: Callable[[], Iterator[Sequence[str]]]) -> None:
     """``python -m analysis.fidelity.published`` prints them."""

@@ -44,6 +44,7 @@ def test_models_have_as_many_parameters_as_published() -> None:
         assert workload.size().parameters == parameters
 
 
+@pytest.mark.slow
 def test_what_a_plan_says_is_priced_without_error() -> None:
     """The first run sets how fast GPUs compute; what a plan says of the second is then right, and no guess is."""
     own: dict[str, Any] = {
@@ -66,6 +67,7 @@ def test_what_a_plan_says_is_priced_without_error() -> None:
     assert second.error("free network") < -0.1
 
 
+@pytest.mark.slow
 def test_a_table_can_be_printed(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--only=modded-nanogpt, 124M"]) == 0
     assert "| Muon | 142 ms |" in capsys.readouterr().out

@@ -14,6 +14,7 @@ from simdist.runs.estimate.model_scenarios import build_plan_scenarios
 SMALL = {"workload.width": 256, "workload.depth": 2, "workload.heads": 4, "workload.hidden": 1024, "workload.batch": 64}
 
 
+@pytest.mark.slow
 def test_compute_is_taken_from_the_first_run_and_the_network_is_judged() -> None:
     def tokens(gpus: int) -> float:
         settings = {**SMALL, "workload.vocabulary": 50368, "workload.context": 2048, "workload.window": 2048}

@@ -27,6 +27,7 @@ class Ahead(LocalEngine):
         yield from list(super().steps(first, last, may_begin))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("engine", ENGINES)
 def test_a_run_that_was_stopped_goes_on_to_the_same_bits(
     engine: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -55,6 +56,7 @@ def test_a_run_that_was_stopped_goes_on_to_the_same_bits(
     assert resumed.summary["status"] == "done"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("schedule", ["every_step", "async_server"])
 def test_numbers_become_columns(schedule: str, tmp_path: Path) -> None:
     mesh = {"replicas": 3} if schedule == "async_server" else {"shards": 2}

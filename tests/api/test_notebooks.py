@@ -109,6 +109,7 @@ def test_an_own_network_is_priced_again_by_who_ran_it(tmp_path: Path) -> None:
         simdist.load(found.folder).retime(bandwidth="1Mbit/s")
 
 
+@pytest.mark.slow
 def test_a_cell_that_is_run_again_counts(cell: Any, tmp_path: Path) -> None:
     """Also where the class is asked for at every step, and kept for that."""
     fed_back = {"shards": {"name": "error_feedback", "codec": "__main__:Rounded(levels=3)"}}

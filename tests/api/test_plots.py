@@ -31,6 +31,7 @@ def _closed() -> Iterator[None]:
         pyplot.close("all")
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", ["loss_vs_steps", "loss_vs_time", "loss_vs_bytes", "bytes_by_purpose", "time_split"])
 def test_given_axes_are_drawn_on_and_their_figure_is_left_alone(study: simdist.Study, name: str) -> None:
     figure, (left, right) = pyplot.subplots(1, 2, figsize=(9, 3))
@@ -48,6 +49,7 @@ def test_without_axes_there_is_a_new_figure_for_a_notebook_to_show(study: simdis
     assert len([line for line in axes.lines if line.get_label() in METHODS]) == len(METHODS)
 
 
+@pytest.mark.slow
 def test_bandwidths_are_those_that_runs_were_retimed_at(study: simdist.Study) -> None:
     with pytest.raises(InputError, match="one bandwidth only"):
         study.plot.time_vs_bandwidth()

@@ -85,6 +85,7 @@ def test_a_finished_run_stays_what_it_is(run: simdist.Run) -> None:
     assert simdist.resume(run, progress=False) is run
 
 
+@pytest.mark.slow
 def test_a_cell_may_be_run_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     chosen = scenario(steps=1)
@@ -93,6 +94,7 @@ def test_a_cell_may_be_run_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     assert [one[0].folder.parent.name for one in found] == ["small-sweep", "small-sweep-2"]
 
 
+@pytest.mark.slow
 def test_what_diverged_is_a_result_too(tmp_path: Path) -> None:
     found = simdist.sweep(
         scenario(optimizer={"name": "sgd", "lr": 1.0}), {"optimizer.lr": [0.1, 1e30]}, tmp_path / "s", progress=False

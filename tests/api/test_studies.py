@@ -28,6 +28,7 @@ def test_what_was_tuned_is_run_on_fresh_seeds(tmp_path: Path) -> None:
     assert list(found.summary["method"]) == [*METHODS]
 
 
+@pytest.mark.slow
 def test_a_study_returns_the_runs_that_are_reported(tmp_path: Path) -> None:
     wanted = simdist.StudySettings(
         base=scenario(steps=2), methods=METHODS, seeds=(0, 1), networks={"network.bandwidth": ["1Mbit/s"]}

@@ -39,6 +39,7 @@ def test_labels_lead_back_to_the_codec(codec: Codec) -> None:
     assert codecs.get(codec.name) is type(codec)
 
 
+@pytest.mark.sample(11)
 def test_payloads_have_the_stated_bytes(case: tuple[Codec, Stated]) -> None:
     codec, stated = case
     for length in LENGTHS:
@@ -49,6 +50,7 @@ def test_payloads_have_the_stated_bytes(case: tuple[Codec, Stated]) -> None:
         assert all(part.shape[:2] == (2, 3) for part in payload)
 
 
+@pytest.mark.sample(9)
 @pytest.mark.parametrize("dtype", FORMATS)
 def test_messages_keep_their_shape_and_dtype(codec: Codec, dtype: torch.dtype) -> None:
     for length in LENGTHS:
@@ -59,6 +61,7 @@ def test_messages_keep_their_shape_and_dtype(codec: Codec, dtype: torch.dtype) -
             assert found.isfinite().all()
 
 
+@pytest.mark.sample(17)
 @pytest.mark.parametrize("dtype", DTYPES)
 def test_many_messages_are_encoded_as_each_by_itself(codec: Codec, dtype: torch.dtype) -> None:
     for length in (1, 7, 45):
@@ -101,6 +104,7 @@ def test_zeros_arrive_as_zeros(case: tuple[Codec, Stated], dtype: torch.dtype) -
     assert found.any()
 
 
+@pytest.mark.sample(36)
 @pytest.mark.parametrize("bad", [math.nan, math.inf, -math.inf])
 @pytest.mark.parametrize("dtype", DTYPES)
 def test_a_diverged_number_is_still_seen(case: tuple[Codec, Stated], bad: float, dtype: torch.dtype) -> None:
@@ -137,6 +141,7 @@ def test_signs_pass_through_where_rounding_has_no_preference(codec: Codec) -> No
     assert torch.equal(codec.round_trip(-x, seeded()), -codec.round_trip(x, seeded()))
 
 
+@pytest.mark.sample(26)
 def test_the_error_is_as_small_as_stated(case: tuple[Codec, Stated]) -> None:
     """What error feedback needs, on average over the noise."""
     codec, stated = case

@@ -108,6 +108,7 @@ def test_help_is_quick() -> None:
     assert done.stdout.strip() == "[]", "heavy imports belong inside the commands"
 
 
+@pytest.mark.slow
 def test_the_command_as_a_user_calls_it(tmp_path: Path) -> None:
     command = [
         sys.executable,
@@ -284,6 +285,7 @@ def test_check_prints_a_scenario_that_can_be_read(call: Call, scenario: str, tmp
     assert "# parameters: " in printed
 
 
+@pytest.mark.slow
 def test_list_shows_what_there_is(call: Call) -> None:
     status, printed, errors = call("list")
     assert (status, errors) == (0, "")
@@ -295,6 +297,7 @@ def test_list_shows_what_there_is(call: Call) -> None:
     assert "adamw" not in printed
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("name", "setting", "default"),
     [

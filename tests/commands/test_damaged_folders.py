@@ -126,6 +126,7 @@ TYPES = [(name, key, value) for name, key, value in [
 ]]  # fmt: skip
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(("name", "key", "value"), TYPES)
 def test_what_is_wrong_is_named_by_file_and_key(call: Call, folder: Path, name: str, key: str, value: Any) -> None:
     file = folder / name
@@ -156,6 +157,7 @@ TABLES: dict[str, Callable[[Any], Any]] = {
 }
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("how", TABLES)
 def test_tables_of_steps_that_say_something_else_are_refused(call: Call, folder: Path, how: str) -> None:
     file = folder / "steps.parquet"
@@ -166,6 +168,7 @@ def test_tables_of_steps_that_say_something_else_are_refused(call: Call, folder:
     assert all("steps.parquet" in refused for refused in answers(call, folder, how))
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", ["steps.parquet", "summary.json", "scenario.yaml", "program.json"])
 @pytest.mark.parametrize("how", ["gone", "empty", "binary", "a folder", "nested too deep"])
 def test_files_that_are_none_are_refused(call: Call, folder: Path, name: str, how: str) -> None:

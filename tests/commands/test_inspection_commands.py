@@ -31,6 +31,7 @@ def runs(call: Call, tmp_path: Path) -> tuple[str, str]:
     return "one", "other"
 
 
+@pytest.mark.sample(5)
 @pytest.mark.parametrize("command", [None, *GROUP.commands])
 def test_help_fits_a_screen_and_shows_an_example(
     call: Call, monkeypatch: pytest.MonkeyPatch, command: str | None
@@ -58,6 +59,7 @@ def test_every_command_has_json_but_the_one_that_writes_a_file() -> None:
     assert [name for name, known in options.items() if "--json" not in known] == ["init"]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("command", "key"),
     [
@@ -80,6 +82,7 @@ def test_json_is_all_that_stands_on_stdout(
     assert json.loads(printed)[key]
 
 
+@pytest.mark.slow
 def test_compare_says_what_differs(call: Call, runs: tuple[str, str]) -> None:
     status, printed, _ = call("compare", *runs, "--json")
     found = json.loads(printed)
@@ -114,6 +117,7 @@ def test_compare_refuses_what_is_no_run(call: Call, runs: tuple[str, str], tmp_p
     assert f"such as '{tmp_path}/one'" in message
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("kind", MESHES)
 def test_init_writes_a_scenario_that_runs(call: Call, tmp_path: Path, kind: str) -> None:
     assert call("init", kind)[0] == 0

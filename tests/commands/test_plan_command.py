@@ -59,6 +59,7 @@ def gpt2() -> RunEstimate:
     return plan(point("gpt2-124m"))
 
 
+@pytest.mark.slow
 def test_a_preset_is_planned_over_optimizers_into_folders_that_can_be_priced_again(call: Call, tmp_path: Path) -> None:
     out = tmp_path / "plans"
     status, text = call("plan", "gpt2-124m", "--over", "optimizer.name=adamw,dion", "--out", str(out))
@@ -81,6 +82,7 @@ def test_a_preset_is_planned_over_optimizers_into_folders_that_can_be_priced_aga
     assert priced["simulated_seconds"].to_pylist() == [slower.step_seconds]
 
 
+@pytest.mark.slow
 def test_one_plan_is_one_folder(call: Call, tmp_path: Path) -> None:
     small = ("plan", "gpt2-124m", "--set=workload.depth=1", "--out", str(tmp_path / "plan"))
     assert call(*small, "--set=steps=2")[0] == 0
@@ -90,6 +92,7 @@ def test_one_plan_is_one_folder(call: Call, tmp_path: Path) -> None:
     assert "already holds a plan" in text
 
 
+@pytest.mark.slow
 def test_throughput_is_in_what_batches_are_counted_in(call: Call) -> None:
     text = call("plan", f"{FACTORY}:make_net")[1]
     assert "batch per worker: 40 tokens" in text
@@ -116,6 +119,7 @@ def study():
 """
 
 
+@pytest.mark.slow
 def test_what_a_file_compares_is_planned_method_by_method(call: Call, tmp_path: Path) -> None:
     file, out = tmp_path / "mine.py", tmp_path / "plans"
     file.write_text(COMPARED)
@@ -143,6 +147,7 @@ def test_keys_inside_of_a_method_s_optimizer_count(call: Call) -> None:
     assert found == [2, 4]
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.torch.jit:DeprecationWarning")  # torch.compile imports what torch deprecates
 def test_compiled_modules_are_planned_as_they_are_written() -> None:
     written, compiled = (plan(point(f"{FACTORY}:{name}")) for name in ("make_net", "make_compiled"))
@@ -151,6 +156,7 @@ def test_compiled_modules_are_planned_as_they_are_written() -> None:
     assert compiled.step_seconds == written.step_seconds
 
 
+@pytest.mark.slow
 def test_who_shares_a_link_is_said_above_the_table(call: Call) -> None:
     shared = "8 workers behind each host's link"
     star = ("--set=network.topology=star", "--set=network.workers_per_host=8")
@@ -160,6 +166,7 @@ def test_who_shares_a_link_is_said_above_the_table(call: Call) -> None:
     assert "1 such network card for the 8 GPUs of a server" in one
 
 
+@pytest.mark.slow
 def test_cards_of_which_one_server_has_no_use_are_said_to_decide_nothing(call: Call) -> None:
     text = call("plan", f"{FACTORY}:make_net", "--over", "network.bandwidth=1Gbit/s,100Gbit/s")[1]
     assert "The same seconds from network.bandwidth=1Gbit/s to 100Gbit/s" in text
@@ -205,6 +212,7 @@ def test_bad_input_is_answered_with_what_to_write(call: Call, arguments: list[st
     assert said in " ".join(text.split())
 
 
+@pytest.mark.slow
 def test_a_factory_cannot_be_run(call: Call, tmp_path: Path) -> None:
     assert call("plan", f"{FACTORY}:make_net", "--out", str(tmp_path / "plan"))[0] == 0
     status, text = call("run", str(tmp_path / "plan"), "--quiet", "--out", str(tmp_path / "run"))
@@ -222,6 +230,7 @@ def test_models_are_listed(call: Call) -> None:
 # -- memory -----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_memory_of_a_plan_by_hand() -> None:
     """Llama 3 8B on 8 shards with AdamW: 4 bytes a number and state, 2 where it works; one unit ahead."""
     planned = plan(point("llama3-8b"))
@@ -260,6 +269,7 @@ def test_memory_of_ddp_by_hand() -> None:
     assert memory.verdict == "does not fit"
 
 
+@pytest.mark.slow
 def test_activations_follow_the_working_format_the_batch_and_checkpointing() -> None:
     one = gpt2()
     assert resolve_compute_dtype(one.scenario) == torch.bfloat16
@@ -281,6 +291,7 @@ def _passing(moment: MemorySnapshot) -> float:
 WIDER: list[tuple[str, Any]] = [("wire.params", "fp32"), ("workload.batch", 2)]
 
 
+@pytest.mark.slow
 def test_dummies_of_stacks_are_counted_apart() -> None:
     """12 blocks of GPT-2 have 48 matrices of 768 x 768 and 12 of each other shape; owners are 8."""
     held = plan(point("gpt2-124m", **{"optimizer.name": "muon"})).memory.held
@@ -290,6 +301,7 @@ def test_dummies_of_stacks_are_counted_apart() -> None:
     assert held["stack_padding"] == 2 * 2 * 4 * 768 * 3072 * 4 / 8
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("device", "verdict"),
     [("h100", "fits"), ("cpu-core", "size of the device's memory not known")],
@@ -314,6 +326,7 @@ def test_a_device_of_ones_own_has_the_memory_that_it_is_given() -> None:
         assert replace(needed, device=memory).verdict == verdict
 
 
+@pytest.mark.slow
 def test_formats_of_the_passes_can_be_planned_without_text() -> None:
     """What a loss would be rounded to is asked of runs only: a plan has no losses."""
     halved, single = (

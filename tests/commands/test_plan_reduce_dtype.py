@@ -27,6 +27,7 @@ def reduced(planned: RunEstimate) -> float:
     return sum(size for (purpose, _), size in planned.sent.items() if purpose == "grad_reduce")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mesh", [(1, 4), (4, 1), (2, 4)], ids=["fsdp", "ddp", "hsdp"])
 def test_four_bytes_travel_for_each_number_of_a_gradient_and_two_for_a_parameter(mesh: tuple[int, int]) -> None:
     replicas, shards = mesh
@@ -43,6 +44,7 @@ def test_the_scenario_of_the_docs_sums_as_usual() -> None:
     assert load_scenario("scenarios/compression_at_scale.py").codecs["grads"] == "fp32"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("own", "other"), [("fp32", "bf16"), ("bf16", "fp32")])
 def test_where_the_network_decides_the_step_is_told_both_ways(own: str, other: str) -> None:
     scenario = small(**{"wire.grads": own})
@@ -54,6 +56,7 @@ def test_where_the_network_decides_the_step_is_told_both_ways(own: str, other: s
     assert own in format_plan_header([found]).split("gradients: ")[1].split("\n")[0]
 
 
+@pytest.mark.slow
 def test_what_hides_under_computing_in_bf16_may_not_in_fp32() -> None:
     fast = {"network.bandwidth": "4Tbit/s", "network.latency": 0, "compute.contention": 0}
     found = plan_with_both_dtypes(small(**{"wire.grads": "bf16", **fast}))
@@ -61,6 +64,7 @@ def test_what_hides_under_computing_in_bf16_may_not_in_fp32() -> None:
     assert found.otherwise is not None
 
 
+@pytest.mark.slow
 def test_where_it_cannot_decide_nothing_is_planned_twice() -> None:
     for changes in ({"network.bandwidth": "100Tbit/s", "network.latency": 0}, {"mesh.shards": 1}):
         found = plan_with_both_dtypes(small(**changes))

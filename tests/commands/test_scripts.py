@@ -61,6 +61,7 @@ def python(tmp_path, monkeypatch):
     return run
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("extra", "defaults", "args", "run"),
     [
@@ -112,6 +113,7 @@ def test_sweep_table_leads_with_slow_link_bytes(python, capsys):
     assert [*map(parse_size, row[1:3])] == pytest.approx(expected, rel=1e-3)
 
 
+@pytest.mark.slow
 def test_renamed_method_reuses_its_run(python):
     assert python(SCENARIO + SWEEP % METHODS + MAIN % "") == 0
     before = read_summary("runs/tiny/half")

@@ -70,6 +70,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return tmp_path_factory.mktemp("start_up")
 
 
+@pytest.mark.slow
 def test_a_one_step_run_and_its_re_timing_load_nothing_heavy(folder: Path) -> None:
     (folder / "short.yaml").write_text(SCENARIO, encoding="utf-8")
     run = str(folder / "run")

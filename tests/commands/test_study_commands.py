@@ -27,6 +27,7 @@ def scenario():
 FAR = {"network": {"topology": "wan", "regions": {"a": 1, "b": 1}, "latencies": [[None, "40ms"], ["40ms", None]]}}
 
 
+@pytest.mark.slow
 def test_tune_prints_what_it_has_tried(call: Call, tmp_path: Path) -> None:
     (tmp_path / "mine.yaml").write_text(dump_yaml({**SCENARIO, "name": "mine"}))
     tune = ("tune", "mine.yaml", "--over=optimizer.lr=0.1,0.4", "--seeds=5", "--trials=3", "--quiet")
@@ -50,6 +51,7 @@ def test_tune_prints_what_it_has_tried(call: Call, tmp_path: Path) -> None:
     assert (tmp_path / "runs" / "mine-tuning" / "tuning.json").read_bytes() == chosen
 
 
+@pytest.mark.slow
 def test_a_study_is_one_command_and_its_folder_repeats_it(call: Call, tmp_path: Path) -> None:
     (tmp_path / "mine.py").write_text(FILE)
     status, printed, errors = call("study", "mine.py", "--quick", "--quiet")

@@ -36,6 +36,7 @@ def test_marks_and_line_ends_change_nothing_about_what_is_read(tmp_path: Path, s
     assert marked == load_scenario(scenario)
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize(
     ("name", "text", "settings"),
     [

@@ -112,6 +112,7 @@ def splits(draw: st.DrawFn) -> tuple[MeshShape, list[range]]:
     return mesh, cuts(draw, mesh.workers)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", OPS)
 @settings(deadline=None, max_examples=12)
 @given(splits(), st.sampled_from(AXES), st.sampled_from(codecs.names()), st.sampled_from([numbers, transposed]))
@@ -132,6 +133,7 @@ def test_any_cut_into_blocks_gives_the_same_bits(
     assert all(booked == ops for booked in all_ops)
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=10)
 @given(splits())
 def test_waves_of_many_collectives_find_their_way(split: tuple[MeshShape, list[range]]) -> None:
@@ -191,6 +193,7 @@ def expected_of(name: str, mesh: MeshShape, axis: str, worker: int, codec: str) 
     return found[name]()
 
 
+@pytest.mark.sample(21)
 @pytest.mark.parametrize("mesh", MESHES, ids=str)
 @pytest.mark.parametrize("axis", AXES)
 @pytest.mark.parametrize("name", OPS)

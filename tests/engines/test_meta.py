@@ -68,6 +68,7 @@ def turns(count: int, quick: int | None = None) -> list[Any]:
     return [one if one in now else pytest.param(*one, marks=pytest.mark.slow) for one in every]
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(("number", "mesh"), turns(len(RULES)))
 def test_every_rule_asks_for_the_same_as_in_a_run(number: int, mesh: tuple[int, int]) -> None:
     check(scenario(mesh, optimizer=RULES[number].rule))
@@ -76,6 +77,7 @@ def test_every_rule_asks_for_the_same_as_in_a_run(number: int, mesh: tuple[int, 
 METHODS = list(COMPRESSIONS)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(("number", "mesh"), turns(len(METHODS)))
 def test_every_compression_asks_for_the_same_as_in_a_run(number: int, mesh: tuple[int, int]) -> None:
     method = COMPRESSIONS[METHODS[number]].method
@@ -87,12 +89,14 @@ def test_every_compression_asks_for_the_same_as_in_a_run(number: int, mesh: tupl
 NAMES = sorted(CODECS, key=lambda name: "(" in name)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(("number", "mesh"), turns(len(NAMES), quick=sum("(" not in name for name in NAMES)))
 def test_every_codec_has_the_same_payloads_as_in_a_run(number: int, mesh: tuple[int, int]) -> None:
     wire = WireSettings(params=NAMES[number], grads=NAMES[number], factors=NAMES[number])
     check(scenario(mesh, wire=wire, optimizer=OrthDion(lr=0.1, rank=2)), steps=1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "rule",
     [
@@ -106,6 +110,7 @@ def test_an_adaptive_rank_is_planned_as_it_starts(rule: Rule) -> None:
     check(scenario((2, 2), optimizer=rule), steps=3)
 
 
+@pytest.mark.slow
 def test_an_adaptive_rank_stays_though_values_would_change_it() -> None:
     free = AdaOrthDion(lr=0.1, rank=3, rank_min=1, rank_multiple=1, step_up=1)
     planned, _ = steps_of(scenario((1, 4), optimizer=free), META, 3)

@@ -145,6 +145,7 @@ def test_run_resumes_and_repeats_with_a_renewed_secret(invoke, make_url, monkeyp
     assert (resumed["steps"], resumed["params_sha256"]) == (3, repeated["params_sha256"])
 
 
+@pytest.mark.slow
 def test_sweep_skips_finished_points_with_a_renewed_secret(invoke, make_url):
     stored = []
     for secret in (SECRET, SECRET + "new"):

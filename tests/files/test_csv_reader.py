@@ -62,6 +62,7 @@ def test_one_table_in_many_dialects(data: str | bytes) -> None:
 WORDS = st.text(st.characters(codec="ascii", categories=["L", "N"]), min_size=1, max_size=5)
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(WORDS, WORDS), min_size=1, max_size=5), st.sampled_from(",;\t "))
 def test_what_is_written_with_a_separator_is_read_with_it(rows: list[tuple[str, str]], separator: str) -> None:
     text = "\n".join(separator.join(row) for row in [("one", "other"), *rows])

@@ -90,6 +90,7 @@ def test_databases_are_known(tmp_path: Path) -> None:
     assert detect_binary_format((tmp_path / "data").read_bytes()[:SIGNATURE_BYTES]) == "an SQLite database"
 
 
+@pytest.mark.slow
 @given(st.text(st.characters(codec="utf-8", exclude_characters="\0"), min_size=1, max_size=SIGNATURE_BYTES))
 def test_texts_are_none_of_these(text: str) -> None:
     """Whatever they begin with, but for a PDF's mark, which is text itself."""

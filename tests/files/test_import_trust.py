@@ -107,6 +107,7 @@ def gift(finished: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Gif
     return packed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", CASES)
 def test_reading_imports_nothing_that_a_folder_names(
     call: Call, gift: Gift, tmp_path: Path, way: dict[str, Any]
@@ -124,6 +125,7 @@ def test_reading_imports_nothing_that_a_folder_names(
     assert not (tmp_path / "ran").exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", CASES)
 def test_running_waits_for_trust(call: Call, gift: Gift, tmp_path: Path, way: dict[str, Any]) -> None:
     folder = gift(way)

@@ -21,6 +21,7 @@ def read(path: Path) -> str:
     return read_text(path, "network.path", "YAML file")
 
 
+@pytest.mark.slow
 @given(st.text(st.characters(codec="utf-8", exclude_characters="\0\r\ufeff")), st.sampled_from(["\n", "\r\n", "\r"]))
 def test_a_text_is_the_same_whatever_its_mark_and_its_line_ends(text: str, end: str) -> None:
     with tempfile.TemporaryDirectory() as folder:

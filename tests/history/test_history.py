@@ -79,6 +79,7 @@ def recorded(settings: dict[str, Any], folder: Path) -> dict[str, Any]:
     }
 
 
+@pytest.mark.sample(4)
 @pytest.mark.usefixtures("cluster")  # some of them need it
 @pytest.mark.parametrize("name", RUNS)
 def test_a_run_does_what_it_did(name: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:

@@ -148,17 +148,20 @@ def test_processes_that_differ_among_each_other_are_told() -> None:
 # -- commands ---------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_run_notes_it_in_environment_and_summary(whole: Path) -> None:
     assert environment(whole)["arithmetic"] == summary(whole)["arithmetic"] == get_fingerprint()
     assert "arithmetic_changes" not in environment(whole)
     assert "arithmetic_changes" not in summary(whole)
 
 
+@pytest.mark.slow
 def test_going_on_by_the_same_arithmetic_is_silent(call: Call, whole: Path) -> None:
     folder = cut(whole, "cut", 4)
     assert warnings_in(call("resume", folder, "--quiet")[2]) == []
 
 
+@pytest.mark.slow
 def test_going_on_by_other_arithmetic_warns_once_and_keeps_both(
     call: Call, whole: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -174,6 +177,7 @@ def test_going_on_by_other_arithmetic_warns_once_and_keeps_both(
         assert noted["arithmetic_changes"] == [{"after_step": 4, "arithmetic": other}]
 
 
+@pytest.mark.slow
 def test_a_run_without_a_checkpoint_begins_again_without_a_warning(
     call: Call, whole: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -184,6 +188,7 @@ def test_a_run_without_a_checkpoint_begins_again_without_a_warning(
     assert environment(folder)["arithmetic"] == summary(folder)["arithmetic"] == other
 
 
+@pytest.mark.slow
 def test_actors_of_several_kinds_are_told(call: Call, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     kinds = [get_fingerprint(), {**get_fingerprint(), "processor": "Other 9000"}]
     monkeypatch.setattr(LocalEngine, "nodes", lambda self: on(*kinds))
@@ -216,6 +221,7 @@ def test_other_arithmetic_is_refused_where_the_scenario_says_so(
     assert environment(folder) == before
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(torch.backends.cpu.get_cpu_capability() == "DEFAULT", reason="this is such an old processor")
 def test_going_on_on_another_processor_changes_parameters_alone(whole: Path) -> None:
     folder = cut(whole, "elsewhere", 4)

@@ -32,6 +32,7 @@ class GreedyTask(TeacherTask):
 """
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("engine", "helps"),
     [

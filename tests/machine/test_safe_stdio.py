@@ -23,6 +23,7 @@ with open(sys.argv[1], "w") as file:
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "redirected",
     ["| head -1", "2>&1 | head -1", "2>/dev/full", ">/dev/full 2>&1", ">&-", "2>&-", "<&- >&- 2>&-", "| true"],
@@ -37,6 +38,7 @@ def test_work_goes_on_when_nobody_reads(tmp_path: Path, redirected: str) -> None
     assert "Error" not in ended.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("redirected", "status"), [("> /dev/full", 3), ("| true", 0)])
 def test_json_that_a_full_disk_cuts_off_is_no_success(redirected: str, status: int) -> None:
     command = f'"$0" -m simdist list codecs --json {redirected}; exit ${{PIPESTATUS[0]}}'

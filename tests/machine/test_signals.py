@@ -43,6 +43,7 @@ def interrupted(folder: Path, name: str, again: bool = False, before: str = "") 
 
 
 # the others come early in the tests below, too
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name", ["SIGINT", *(pytest.param(name, marks=pytest.mark.slow) for name in ("SIGTERM", "SIGHUP"))]
 )
@@ -51,10 +52,12 @@ def test_an_early_signal_ends_a_command_with_one_line(name: str, tmp_path: Path)
     assert [path.name for path in tmp_path.iterdir() if path.name != "__pycache__"] == ["scenario.py"]
 
 
+@pytest.mark.slow
 def test_a_second_signal_ends_what_tidies_up(tmp_path: Path) -> None:
     assert interrupted(tmp_path, "SIGTERM", again=True) == (130, "Interrupted at once\n")
 
 
+@pytest.mark.slow
 def test_a_closed_terminal_is_no_error(tmp_path: Path) -> None:
     """Writing to it would be one, in the middle of saving."""
     hang_up = "import pty; a, b = pty.openpty(); os.dup2(b, 1); os.close(a)"

@@ -48,6 +48,7 @@ def built(name: str) -> Task:
     return build_task(scenario(name, (1, 2)))
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(("engine", "mesh"), [("stacked", (2, 1)), ("inline", (1, 2))], ids=str)
 @pytest.mark.parametrize("name", LAYERS)
 def test_a_layer_is_trained_as_a_plain_loop_trains_it(name: str, mesh: tuple[int, int], engine: str) -> None:
@@ -78,6 +79,7 @@ def test_its_weights_have_the_roles_of_their_use(name: str) -> None:
     assert all(any(key.endswith(end) for key in found) for end in wanted)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     "name", [pytest.param(name, marks=[pytest.mark.slow] * (name in WRITTEN_OUT)) for name in LAYERS]
 )

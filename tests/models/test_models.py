@@ -83,6 +83,7 @@ def close(one: dict[str, Tensor], other: dict[str, Tensor], tolerance: float = 1
         torch.testing.assert_close(x, other[key], rtol=0, atol=tolerance)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mesh", [(2, 2), (4, 1)], ids=str)
 def test_parameters_after_some_steps_are_a_plain_loops(name: str, mesh: tuple[int, int]) -> None:
     ours = run(name, mesh)
@@ -93,6 +94,7 @@ def test_parameters_after_some_steps_are_a_plain_loops(name: str, mesh: tuple[in
     assert moved == {spec.name for unit in ours.task.units for spec in unit.params if spec.trained}
 
 
+@pytest.mark.sample(2)
 def test_the_model_is_judged_in_eval_mode_with_the_first_workers_buffers(name: str) -> None:
     ours = run(name, (4, 1))
     shared = ours.task
@@ -108,6 +110,7 @@ def test_the_model_is_judged_in_eval_mode_with_the_first_workers_buffers(name: s
     assert len(changing) == MODELS[name].changing
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("mesh", [(2, 2), (4, 1)], ids=str)
 def test_stacked_workers_train_the_same(name: str, mesh: tuple[int, int]) -> None:
     """Each worker's loss is differentiated by itself: what one engine adds up the other does, to rounding."""
@@ -124,6 +127,7 @@ def test_two_ray_actors_give_the_same_bits() -> None:
     give_the_same_bits([model.scenario((2, 2)) for model in MODELS.values()], [range(2), range(2, 4)])
 
 
+@pytest.mark.slow
 def test_bytes_are_those_of_fsdp2(name: str) -> None:
     """Other meshes, and real processes: test_real_fsdp.py."""
     ours = run(name, (2, 2))
@@ -132,6 +136,7 @@ def test_bytes_are_those_of_fsdp2(name: str) -> None:
     assert Counter(ours.seen) == Counter(theirs.steps[-1])
 
 
+@pytest.mark.sample(1)
 def test_bytes_are_those_of_ddp(name: str) -> None:
     """DDP cuts its buckets by size; buffers are sent for each number format. Together they hold the same."""
 
@@ -163,6 +168,7 @@ def test_a_plan_has_the_flops_and_bytes_of_the_run(name: str, model: Model) -> N
     assert planned.ledger.sha256() == ours.ledger_sha256
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name, model in MODELS.items() if model.changing])
 def test_a_plan_holds_the_buffers_of_the_run(name: str) -> None:
     scenario = MODELS[name].scenario((2, 2))
@@ -176,6 +182,7 @@ def test_roles_are_what_the_references_would_be_told(name: str, model: Model) ->
     assert {spec.name: spec.role for spec in specs if spec.role != "vector"} == model.roles
 
 
+@pytest.mark.slow
 def test_muon_trains_them_too(name: str, model: Model) -> None:
     """Kernels flattened, experts one by one: stacked and inline agree, whatever the mesh."""
     rule = {"name": "muon", "lr": 0.02, "weight_decay": 0.1}

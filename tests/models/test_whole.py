@@ -56,12 +56,14 @@ def as_the_plain_loop(model: str, mesh: tuple[int, int], **changes: Any) -> None
             torch.testing.assert_close(found[key], x, rtol=0, atol=1e-10)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("mesh", [(2, 1), (1, 2)], ids=str)
 @pytest.mark.parametrize("name", MODELS)
 def test_a_model_is_trained_as_a_plain_loop_trains_it(name: str, mesh: tuple[int, int]) -> None:
     as_the_plain_loop(f"model{list(MODELS).index(name)}", mesh)
 
 
+@pytest.mark.slow
 def test_a_loss_may_look_at_the_weights_and_have_a_criterion_of_its_own() -> None:
     # one worker, as the plain loop has a module for each, and the loss looks at one
     as_the_plain_loop("model0", (1, 1), loss=f"{FILE}:penalised")

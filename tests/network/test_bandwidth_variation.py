@@ -93,6 +93,7 @@ def test_rows_can_speak_of_some_links(written: Any) -> None:
     assert {one["host1->switch"] for one in at} == {1000}
 
 
+@pytest.mark.slow
 @given(st.lists(st.floats(1e-3, 10), min_size=1, max_size=5), st.floats(0, 1e4), st.booleans())
 def test_times_move_from_change_to_change(gaps: list[float], now: float, again: bool) -> None:
     """From any time on, each change lies ahead, shows a row of the trace, and rows come in their order."""

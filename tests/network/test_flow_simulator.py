@@ -76,6 +76,7 @@ def test_empty_messages_and_messages_at_home_take_latency_only() -> None:
     assert drain(sharing, [], []).tolist() == []
 
 
+@pytest.mark.slow
 @given(cases())
 def test_rates_are_those_of_exact_arithmetic(case: Case) -> None:
     capacities = [Fraction(capacity) for capacity in case.capacities.tolist()]
@@ -83,6 +84,7 @@ def test_rates_are_those_of_exact_arithmetic(case: Case) -> None:
     np.testing.assert_allclose(max_min_rates(case.links, case.capacities), exact, rtol=1e-12)
 
 
+@pytest.mark.slow
 @given(cases())
 def test_times_are_those_of_exact_arithmetic(case: Case) -> None:
     sharing = Sharing(case.capacities)
@@ -91,6 +93,7 @@ def test_times_are_those_of_exact_arithmetic(case: Case) -> None:
     np.testing.assert_allclose(simulate(sharing, case.routes, case.sizes), exact, rtol=1e-12)
 
 
+@pytest.mark.slow
 @given(cases(), st.floats(0, 1000), st.data())
 def test_draining_at_once_equals_the_event_driven_simulator(case: Case, start: float, data: st.DataObject) -> None:
     sharing = Sharing(case.capacities, data.draw(variations(case.capacities.size)))

@@ -41,6 +41,7 @@ def units(found: float, expected: float) -> float:
     return abs(found - expected) / math.ulp(expected)
 
 
+@pytest.mark.slow
 def test_draws_are_the_same_bits_on_another_processor() -> None:
     here, there = begin(DRAWS), begin(DRAWS, switches=OLD)
     library, *ours = printed(here).split()

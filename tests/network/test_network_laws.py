@@ -36,6 +36,7 @@ def pieces(used: Sequence[tuple[float, Floats]]) -> list[tuple[float, float, Flo
 # -- at every instant -------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @given(varying_cases(), st.floats(0, 200))
 def test_no_link_is_over_its_capacity_and_no_flow_waits_for_one_with_room(
     drawn: tuple[Case, Variation | None], start: float
@@ -57,6 +58,7 @@ def check_instants(sharing: Sharing, case: Case, start: float = 0.0) -> None:
             assert not under_way or full[list(route.links)].any()
 
 
+@pytest.mark.slow
 @given(cases())
 def test_every_flow_has_a_bottleneck(case: Case) -> None:
     """Bertsekas & Gallager: rates are max-min fair iff each flow crosses a full link on which none is faster."""
@@ -75,6 +77,7 @@ def test_every_flow_has_a_bottleneck(case: Case) -> None:
 # -- over a whole transfer --------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @given(varying_cases())
 def test_every_byte_crosses_each_link_of_its_route_once(drawn: tuple[Case, Variation | None]) -> None:
     """What is in use, integrated over time, is what was sent: no byte is lost, doubled or takes another way."""
@@ -91,6 +94,7 @@ def check_bytes(sharing: Sharing, case: Case) -> None:
     np.testing.assert_allclose(carried, sent, rtol=NEARLY, atol=1e-6)
 
 
+@pytest.mark.slow
 @given(st.floats(100, 1e4), st.integers(1, 5000), variations(1), st.floats(0, 200))
 def test_a_lone_flow_gets_all_that_its_link_has_while_it_lasts(
     capacity: float, size: int, variation: Variation, start: float
@@ -106,6 +110,7 @@ def test_a_lone_flow_gets_all_that_its_link_has_while_it_lasts(
     assert bits == pytest.approx(8 * size, rel=NEARLY)
 
 
+@pytest.mark.slow
 @given(cases(), st.floats(0.5, 100), st.floats(0, 1))
 def test_an_outage_delays_whom_it_stops_by_as_long_as_it_lasts(case: Case, duration: float, when: float) -> None:
     """All links down: every flow that has not left by then comes exactly that much later, the others do not."""
@@ -122,6 +127,7 @@ def test_an_outage_delays_whom_it_stops_by_as_long_as_it_lasts(case: Case, durat
 # -- between one network and another ----------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @given(cases(), st.lists(st.floats(1, 100), min_size=6, max_size=6))
 def test_more_capacity_never_hurts_those_who_have_least(case: Case, growth: list[float]) -> None:
     """Max-min rates are the lexicographic maximum of the sorted rates: larger links can only raise it.
@@ -141,12 +147,14 @@ def test_more_capacity_of_one_link_can_slow_another_flow() -> None:
     assert max_min_rates(routes, np.array([10.0, 10.0])).tolist() == [5.0, 5.0]
 
 
+@pytest.mark.slow
 @given(cases(), st.floats(1, 100))
 def test_more_capacity_of_all_links_alike_is_never_later(case: Case, factor: float) -> None:
     usual = drain(Sharing(case.capacities), case.routes, case.sizes)
     assert (drain(Sharing(case.capacities * factor), case.routes, case.sizes) <= usual * (1 + 1e-12)).all()
 
 
+@pytest.mark.slow
 @given(cases(latency=False, windows=False), FACTORS)
 def test_times_scale_with_the_inverse_of_the_capacities(case: Case, factor: float) -> None:
     usual = drain(Sharing(case.capacities), case.routes, case.sizes)
@@ -155,6 +163,7 @@ def test_times_scale_with_the_inverse_of_the_capacities(case: Case, factor: floa
     )
 
 
+@pytest.mark.slow
 @given(cases(latency=False), st.integers(1, 10**6))
 def test_times_scale_with_the_sizes(case: Case, factor: int) -> None:
     usual = drain(Sharing(case.capacities), case.routes, case.sizes)
@@ -162,6 +171,7 @@ def test_times_scale_with_the_sizes(case: Case, factor: int) -> None:
     np.testing.assert_allclose(scaled, usual * factor, rtol=1e-11)
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.integers(0, 5000), st.integers(0, 5000)), min_size=1, max_size=8))
 def test_fewer_bytes_on_a_link_are_never_later(sizes: list[tuple[int, int]]) -> None:
     """For flows over one link; over several, one that leaves early can make room for a rival of a third."""
@@ -171,6 +181,7 @@ def test_fewer_bytes_on_a_link_are_never_later(sizes: list[tuple[int, int]]) -> 
     assert (fewer <= drain(sharing, routes, [max(pair) for pair in sizes]) * (1 + 1e-12)).all()
 
 
+@pytest.mark.slow
 @given(cases(), cases())
 def test_flows_that_share_no_link_do_not_meet(one: Case, other: Case) -> None:
     """Superposition: two sets of flows on two sets of links take the times that they take alone."""
@@ -183,6 +194,7 @@ def test_flows_that_share_no_link_do_not_meet(one: Case, other: Case) -> None:
     np.testing.assert_allclose(together, np.concatenate(alone), rtol=1e-11)
 
 
+@pytest.mark.slow
 @given(cases(), st.randoms(use_true_random=False))
 def test_the_order_of_flows_and_links_says_nothing(case: Case, random: np.random.Generator) -> None:
     flows, links = list(range(len(case.routes))), list(range(case.capacities.size))
@@ -196,6 +208,7 @@ def test_the_order_of_flows_and_links_says_nothing(case: Case, random: np.random
     np.testing.assert_allclose(shuffled, usual[flows], rtol=1e-11)
 
 
+@pytest.mark.slow
 @given(cases(), st.floats(0, 1000))
 def test_it_does_not_matter_when_flows_start_if_nothing_varies(case: Case, start: float) -> None:
     sharing = Sharing(case.capacities)
@@ -217,6 +230,7 @@ def flows_on(network: Network, data: st.DataObject) -> Case:
     return Case(network.capacities, routes, tuple(size for *_, size in messages))
 
 
+@pytest.mark.sample(4)
 @few
 @each_sample
 @given(data=st.data())
@@ -229,6 +243,7 @@ def test_links_of_every_topology_are_shared_by_the_laws(sample: Sample, data: st
     np.testing.assert_allclose(simulate(network.sharing, case.routes, case.sizes), at_once, rtol=1e-11)
 
 
+@pytest.mark.sample(5)
 @few
 @each_sample
 @given(data=st.data())
@@ -248,6 +263,7 @@ def test_times_on_every_topology_lie_between_latency_and_one_at_a_time(sample: S
     assert (times <= (latency + alone.sum()) * (1 + 1e-12)).all()
 
 
+@pytest.mark.sample(5)
 @few
 @each_sample
 @given(data=st.data(), factor=st.floats(1, 100))

@@ -30,6 +30,7 @@ def placed(placement: str, case: tuple[list[int], int, int]) -> tuple[int, ...]:
     return PlacementSettings.model_validate(keys).place(workers, clusters)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("placement", ["packed", "spread"])
 @given(cases())
 def test_every_worker_has_a_place_and_no_host_more_than_it_holds(

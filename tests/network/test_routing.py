@@ -86,6 +86,7 @@ def test_there_and_back_take_equally_long_where_links_are_alike(sample: Sample) 
 # -- laws of any graph ------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @settings(max_examples=50)
 @given(graphs(), st.data())
 def test_shortest_takes_the_path_whose_nodes_come_first_in_the_graph(
@@ -99,6 +100,7 @@ def test_shortest_takes_the_path_whose_nodes_come_first_in_the_graph(
         assert routes.path(source, target) == first
 
 
+@pytest.mark.slow
 @settings(max_examples=50)
 @given(graphs(), st.integers(0, 5))
 def test_ecmp_takes_one_of_the_shortest_paths_and_stays_with_it(graph: nx.DiGraph[str], seed: int) -> None:
@@ -192,6 +194,7 @@ def test_the_hash_is_the_same_on_every_machine() -> None:
     assert cores == [f"core{index}" for index in (0, 3, 1, 3, 1, 3, 0, 3, 2, 1, 1, 2)]
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     "topology",
     [

@@ -135,6 +135,7 @@ def traces(outcome: Outcome) -> dict[str, list[int]]:
     return {p.name: [int(row["rank"]) for row in outcome.observations if row["matrix"] == p.name] for p in PARAMETERS}
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("mesh", MESHES, ids=str)
 @pytest.mark.parametrize("name", RULES)
 def test_agrees_with_the_dense_judge(mesh: MeshShape, name: str) -> None:
@@ -174,6 +175,7 @@ def check_ranks(driver: Driver, state: Any, first: Any, stack: Stack, histories:
             assert not whole[stack.shape[0] :].any()
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", RULES)
 def test_logged_ranks_are_those_of_the_judge(name: str) -> None:
     mesh, rule = MeshShape(2, 2), RULES[name]
@@ -210,6 +212,7 @@ FIXED: list[tuple[AdaptiveRankOptimizer, Rule]] = [
 ]
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("driver", DRIVERS, ids=lambda d: d.name)
 @pytest.mark.parametrize("mesh", [MeshShape(1, 1), MeshShape(1, 4), MeshShape(2, 4), MeshShape(4, 1)], ids=str)
 @pytest.mark.parametrize(("adaptive", "fixed"), FIXED, ids=["orth_dion", "dion"])
@@ -230,6 +233,7 @@ def test_a_huge_gamma_ends_at_the_cap_by_allowed_steps() -> None:
     assert traces(outcome) == {name: [2, 4, 6, 7, 7] for name in "abc"} | {"d": [2, 4, 5, 5, 5]}
 
 
+@pytest.mark.sample(5)
 @pytest.mark.parametrize("rule", [AdaOrthDion, AdaDionV1, AdaDionV2, AdaDionV3], ids=lambda r: r.__name__)
 @pytest.mark.parametrize("mesh", [MeshShape(1, 1), MeshShape(2, 4)], ids=str)
 @pytest.mark.parametrize("count", [1, 3])

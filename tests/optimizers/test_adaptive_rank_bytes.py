@@ -63,6 +63,7 @@ def formula(rule: AdaptiveRankOptimizer, mesh: MeshShape, shape: tuple[int, int]
     return c * sent
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("mesh", "replica_sync", "wire_form"),
     [
@@ -91,6 +92,7 @@ def test_bytes_follow_the_logged_ranks(mesh: MeshShape, name: str, wire_form: st
     assert outcome.sent(factors=FACTORS, statistics=STATISTICS) == pytest.approx(total, rel=1e-12)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", RULES)
 def test_both_wire_forms_give_the_same_values(name: str) -> None:
     active, padded = (
@@ -105,6 +107,7 @@ def test_both_wire_forms_give_the_same_values(name: str) -> None:
             assert state.basis.shape[-1] <= wide.basis.shape[-1]
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     "settings",
     [
@@ -136,6 +139,7 @@ def test_every_right_factor_leaves_padding_out(settings: dict[str, Any]) -> None
     assert not any(t.tensor.endswith("gram again") for t in padded.transfers), "zero columns are no dependent ones"
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", ["gram", "unlimited"])
 @pytest.mark.parametrize("left_factor", ["rcqr", "cqr"])
 def test_every_left_factor_leaves_padding_out(name: str, left_factor: str) -> None:

@@ -77,6 +77,7 @@ class Lone(Coroutines):
         return [torch.cat([mine] * size, dim=request.concat_dim)]
 
 
+@pytest.mark.slow
 def test_rules_send_the_golden_numbers_of_card_20(monkeypatch: pytest.MonkeyPatch) -> None:
     m, n, r, dion, gram, by_owners, low_rank = GOLDEN[1]
     # those of gradients and of Muon, which are as large

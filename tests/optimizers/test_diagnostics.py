@@ -100,6 +100,7 @@ def dense(parameter: Parameter, mesh: MeshShape, r: int, right_factor: str, beta
     return found
 
 
+@pytest.mark.sample(3)
 @everywhere
 @pytest.mark.parametrize(("rank", "right_factor"), [(2, "qr_pos"), (5, "colnorm")])
 def test_diagnostics_are_what_they_say(driver: Driver, mesh: MeshShape, rank: int, right_factor: str) -> None:

@@ -72,6 +72,7 @@ def judged(rule: EF21Muon, parameter: Parameter, mesh: MeshShape) -> Tensor:
     )
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(("driver", "mesh"), EVERYWHERE, ids=str)
 @pytest.mark.parametrize("rule", RULES.values(), ids=RULES)
 def test_agrees_with_the_dense_judge(driver: Driver, mesh: MeshShape, rule: EF21Muon) -> None:
@@ -91,6 +92,7 @@ LOSSLESS = {
 }
 
 
+@pytest.mark.sample(13)
 @pytest.mark.parametrize("mesh", [MeshShape(1, 1), MeshShape(4, 1), MeshShape(2, 2)], ids=str)
 @pytest.mark.parametrize("rule", LOSSLESS.values(), ids=LOSSLESS)
 def test_without_loss_it_is_muon(rule: EF21Muon, mesh: MeshShape) -> None:
@@ -135,6 +137,7 @@ EXCHANGES = {
 }
 
 
+@pytest.mark.sample(11)
 @pytest.mark.parametrize("mesh", [MeshShape(4, 1), MeshShape(2, 4), MeshShape(3, 1)], ids=str)
 @pytest.mark.parametrize("rule", EXCHANGES.values(), ids=EXCHANGES)
 def test_the_estimate_is_the_mean_of_the_workers_own_at_all_times(rule: EF21Muon, mesh: MeshShape) -> None:
@@ -145,6 +148,7 @@ def test_the_estimate_is_the_mean_of_the_workers_own_at_all_times(rule: EF21Muon
         assert all(torch.equal(one, state.estimate[0]) for one in state.estimate)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("rule", EXCHANGES.values(), ids=EXCHANGES)
 def test_drivers_draw_the_same_noise(rule: EF21Muon) -> None:
     """Also where the server's codec draws; and replicas end with the same bits."""
@@ -224,6 +228,7 @@ BYTES = {
 }
 
 
+@pytest.mark.sample(15)
 @pytest.mark.parametrize("engine", ["inline", "stacked"])
 @pytest.mark.parametrize("mesh", [MeshShape(1, 4), MeshShape(4, 1), MeshShape(2, 2), MeshShape(3, 1)], ids=str)
 @pytest.mark.parametrize("name", BYTES)

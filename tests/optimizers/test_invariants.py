@@ -63,6 +63,7 @@ def single(case: Case, mesh: MeshShape) -> MeshShape:
     return ALONE if case.sharded is not None else MeshShape(1, mesh.shards)
 
 
+@pytest.mark.sample(7)
 @over_runs(
     [*EVERYWHERE, FINELY],
     only=lambda case, mesh: mesh == single(case, mesh) or mesh.replicas == 1 or case.replicated is not None,
@@ -92,6 +93,7 @@ def test_promises_are_withheld_for_a_reason(case: Case) -> None:
     assert all(max(distances.values()) > 1e-8 for distances in found.values()), found
 
 
+@pytest.mark.sample(65)
 @over_runs(REPLICAS)
 def test_replicas_hold_the_same_bits(case: Case, driver: Driver, mesh: MeshShape) -> None:
     results = random_run(case.rule, mesh, driver).results
@@ -109,6 +111,7 @@ def with_identical_workers(case: Case, mesh: MeshShape) -> bool:
     return case.identical is not None and mesh != single(case, mesh) and (not included or mesh == MeshShape(2, 4))
 
 
+@pytest.mark.sample(6)
 @over_runs(MANY, only=with_identical_workers)
 def test_identical_workers_are_one_worker(case: Case, driver: Driver, mesh: MeshShape) -> None:
     assert case.identical is not None
@@ -116,6 +119,7 @@ def test_identical_workers_are_one_worker(case: Case, driver: Driver, mesh: Mesh
     agree(identical_run(case.rule, mesh, driver).results, expected, case.identical)
 
 
+@pytest.mark.sample(178)
 @over_runs([*EVERYWHERE, FINELY], only=lambda case, mesh: case.sent is not None)
 def test_bytes_are_those_of_the_closed_form(case: Case, driver: Driver, mesh: MeshShape) -> None:
     """DDP, FSDP, HSDP and one worker, with uneven shards, empty ones, and dummies."""
@@ -134,6 +138,7 @@ def test_drivers_agree_on_transfers_and_flops(case: Case) -> None:
     assert one.flops == other.flops
 
 
+@pytest.mark.sample(128)
 @over_runs([*EVERYWHERE, FINELY])
 def test_dummies_and_padding_rows_stay_zero(case: Case, driver: Driver, mesh: MeshShape) -> None:
     """In parameters, and in whatever of the state has their shape."""
@@ -151,6 +156,7 @@ def test_dummies_and_padding_rows_stay_zero(case: Case, driver: Driver, mesh: Me
                     assert not part[..., real:, :].any(), f"{path}: padding rows of shard {shard}"
 
 
+@pytest.mark.sample(7)
 @in_turn
 def test_a_second_run_gives_the_same_bits(case: Case, driver: Driver, mesh: MeshShape) -> None:
     first, (again, _) = random_run(case.rule, mesh, driver), watched_run(case.rule, mesh, driver)
@@ -158,6 +164,7 @@ def test_a_second_run_gives_the_same_bits(case: Case, driver: Driver, mesh: Mesh
     assert first.transfers == again.transfers
 
 
+@pytest.mark.sample(4)
 @in_turn
 def test_measuring_changes_no_bit_and_sends_no_byte(case: Case, driver: Driver, mesh: MeshShape) -> None:
     plain = random_run(case.rule, mesh, driver)
@@ -170,6 +177,7 @@ def test_measuring_changes_no_bit_and_sends_no_byte(case: Case, driver: Driver, 
 LIMITS = [(case.id, limit) for case in CASES for limit in case.same_as]
 
 
+@pytest.mark.sample(6)
 @pytest.mark.parametrize(("driver", "mesh"), SMALL, ids=["inline", "stacked"])
 @pytest.mark.parametrize(
     "limit", [limit for _, limit in LIMITS], ids=[f"{name}-is-{limit.other.name}" for name, limit in LIMITS]

@@ -45,6 +45,7 @@ in_both_precisions = pytest.mark.parametrize(
 )
 
 
+@pytest.mark.sample(7)
 @over_cases()
 def test_scale_invariance_is_as_declared(case: Case) -> None:
     """Upward, so that small constants in divisors matter less and less."""
@@ -57,6 +58,7 @@ def test_scale_invariance_is_as_declared(case: Case) -> None:
     assert change < 1e-5 if case.scale_invariant else change > 1e-3, f"steps changed by {change:.1e} of their length"
 
 
+@pytest.mark.sample(10)
 @in_turn
 def test_zero_gradients_leave_parameters_to_weight_decay(case: Case, driver: Driver, mesh: MeshShape) -> None:
     zero = random_gradient(PARAMETERS, scale=0.0)
@@ -69,6 +71,7 @@ def test_zero_gradients_leave_parameters_to_weight_decay(case: Case, driver: Dri
         assert all(torch.equal(still.results[0].parameters[p.name], first_value(p)) for p in PARAMETERS)
 
 
+@pytest.mark.sample(6)
 @in_turn
 def test_without_a_learning_rate_nothing_moves(case: Case, driver: Driver, mesh: MeshShape) -> None:
     trained = train(driver, mesh, case.rule, PARAMETERS, GRADIENT, steps=STEPS, lr=0.0).results[0]
@@ -76,6 +79,7 @@ def test_without_a_learning_rate_nothing_moves(case: Case, driver: Driver, mesh:
         assert torch.equal(trained.parameters[parameter.name], first_value(parameter)), parameter.name
 
 
+@pytest.mark.sample(2)
 @in_turn
 def test_a_run_can_be_saved_and_resumed(case: Case, driver: Driver, mesh: MeshShape) -> None:
     """Through a file of plain tensors, into the form of a fresh state, with the same bits from there on."""
@@ -95,6 +99,7 @@ def test_a_run_can_be_saved_and_resumed(case: Case, driver: Driver, mesh: MeshSh
     assert not differing(random_run(case.rule, mesh, driver), outcome)
 
 
+@pytest.mark.sample(7)
 @over_runs(SMALL)
 def test_nothing_is_changed_in_place(case: Case, driver: Driver, mesh: MeshShape) -> None:
     """Neither parameters nor gradients nor states, neither in their own step nor later through an alias."""
@@ -133,6 +138,7 @@ def poor_gradients(parameters: list[Parameter]) -> Any:
     return lambda name, step, worker: values[name]
 
 
+@pytest.mark.sample(5)
 @in_both_precisions
 @over_cases()
 def test_poor_gradients_give_finite_parameters(case: Case, driver: Driver, mesh: MeshShape, dtype: torch.dtype) -> None:
@@ -156,6 +162,7 @@ def test_poor_gradients_give_finite_parameters(case: Case, driver: Driver, mesh:
     assert not unknown or dtype == torch.float32, unknown
 
 
+@pytest.mark.sample(17)
 @over_cases()
 def test_a_gradient_that_is_not_a_number_shows_in_its_own_matrix(case: Case) -> None:
     """Nothing raises before the run itself notices that the loss is NaN. What has no sign does not move."""
@@ -180,6 +187,7 @@ def known(value: Any) -> bool:
     return isinstance(value, str) or bool(torch.as_tensor(value).isfinite().all())
 
 
+@pytest.mark.sample(12)
 @over_cases()
 def test_a_matrix_does_not_depend_on_its_neighbours(case: Case) -> None:
     """Neither on their number nor on what they hold."""
@@ -194,6 +202,7 @@ def thin(rule: Rule) -> Rule:
     return rule.model_copy(update={"rank": 1}) if getattr(rule, "rank", None) else rule
 
 
+@pytest.mark.sample(6)
 @in_turn
 def test_single_rows_and_columns(case: Case, driver: Driver, mesh: MeshShape) -> None:
     """1 x n and m x 1, of which the first leaves all shards but one empty."""

@@ -40,6 +40,7 @@ PARAMETERS = [
 RANKS = [2, 5]
 
 
+@pytest.mark.sample(8)
 @everywhere
 @pytest.mark.parametrize("rank", RANKS)
 def test_dion_agrees_with_the_dense_judge(driver: Driver, mesh: MeshShape, rank: int) -> None:

@@ -37,6 +37,7 @@ RULES = [
 needs_torch_muon = pytest.mark.skipif(not hasattr(torch.optim, "Muon"), reason="this torch has no Muon")
 
 
+@pytest.mark.sample(13)
 @everywhere
 @pytest.mark.parametrize(("rule", "form"), list(product(RULES, ["owner", "gather"])))
 def test_agrees_with_the_dense_judge(driver: Driver, mesh: MeshShape, rule: Muon, form: str) -> None:

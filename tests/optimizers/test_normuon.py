@@ -25,6 +25,7 @@ from tests.optimizers.harness import (
 from tests.optimizers.references_muon import PARAMETERS, iterated
 
 
+@pytest.mark.sample(10)
 @everywhere
 @pytest.mark.parametrize("form", ["owner", "gather"])
 @pytest.mark.parametrize("rescale", ["exact", "shard"])

@@ -70,6 +70,7 @@ RULES = [
 ]
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(("driver", "mesh"), EVERYWHERE, ids=str)
 @pytest.mark.parametrize("rule", RULES, ids=lambda r: f"{r.codec} after {r.warmup_steps}")
 def test_agrees_with_the_dense_judge(driver: Driver, mesh: MeshShape, rule: OneBitAdam) -> None:
@@ -152,6 +153,7 @@ def length(parameter: Parameter, mesh: MeshShape) -> int:
     return ceil(parameter.shape[0] / mesh.shards) * torch.Size(parameter.shape[1:]).numel()
 
 
+@pytest.mark.sample(6)
 @pytest.mark.parametrize("driver", DRIVERS, ids=lambda d: d.name)
 @pytest.mark.parametrize("mesh", [*MESHES, MeshShape(3, 1)], ids=str)
 def test_bytes_are_those_of_a_dense_mean_then_of_signs(driver: Driver, mesh: MeshShape) -> None:
@@ -196,6 +198,7 @@ def test_numbers_without_gradient_in_the_warm_up_stand_still(mesh: MeshShape) ->
     torch.testing.assert_close(got, judged(rule, PARAMETERS[0], mesh, late), rtol=0, atol=1e-10)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("codec", [name for name in codecs.names() if name != "qsdp"])
 def test_any_codec_may_carry_the_momentum(codec: str) -> None:
     """Not QSDP's lattice, which makes numbers of zeros (see its docstring)."""

@@ -94,11 +94,13 @@ def test_float64_reference_is_the_published_step():
     torch.testing.assert_close(run_method("orth_dion", 64, {}, {"dtype": "float64"}), q * r.diagonal().sign() @ u.T)
 
 
+@pytest.mark.sample(6)
 @pytest.mark.parametrize("method", [*ORTH_DION, "ada_orth_dion", "dion", "powersgd"])
 def test_bfloat16_matches_float64(method):
     assert_matches_float64(method, 64, {}, ["bfloat16"])
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("method", ["orth_dion", "auto passes", "dion", "normuon", "dion3"])
 @pytest.mark.parametrize("scale", [1e-3, 1e3])
 def test_statistics_outside_the_range_of_float16(method, scale):
@@ -119,6 +121,7 @@ def test_an_exact_gram_matrix_keeps_all_columns():
     assert factorize_gram(torch.eye(256), 2048, noise=1e-6).keep.all()
 
 
+@pytest.mark.sample(8)
 @pytest.mark.parametrize("method", ["orth_dion", "all_to_all", "exact_svd"])
 @pytest.mark.parametrize(
     ("precision", "spectrum", "directions"),

@@ -98,6 +98,7 @@ RUNS = [
 ]
 
 
+@pytest.mark.sample(6)
 @pytest.mark.usefixtures("_drawn")
 @pytest.mark.parametrize("steps", [1, 10])
 @pytest.mark.parametrize(("name", "driver", "mesh"), RUNS)

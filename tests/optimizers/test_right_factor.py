@@ -54,6 +54,7 @@ def rule_of(name: str, rank: int, **more: Any) -> OrthDion:
     return OrthDion(lr=0.05, rank=rank, **(FAMILY[name] | more))
 
 
+@pytest.mark.sample(8)
 @pytest.mark.parametrize(
     ("driver", "mesh"),
     [*((Cohort(), mesh) for mesh in MESHES[:4]), (Coroutines(), MeshShape(2, 2))],
@@ -106,6 +107,7 @@ def observed(rule: OrthDion, mesh: MeshShape, steps: int = 3) -> list[dict[str, 
     return outcome.observations
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("mesh", [MeshShape(1, 1), MeshShape(2, 4)], ids=str)
 @pytest.mark.parametrize(
     "name", ["qr_pos", "polar", "interp to polar", "svd", "qr_pos auto", "qr_pos by owners", "polar by owners"]
@@ -152,6 +154,7 @@ def test_the_tracked_subspace_does_not_depend_on_the_right_factor(name: str) -> 
         torch.testing.assert_close(spans[0], spans[1], rtol=0, atol=1e-9)
 
 
+@pytest.mark.sample(8)
 @pytest.mark.parametrize("name", [name for name in FAMILY if "svd" not in name and "raw" not in name])
 def test_signs_of_the_left_factor_do_not_matter(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
     """Card 1, test 5."""

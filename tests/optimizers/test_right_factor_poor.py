@@ -46,6 +46,7 @@ def poor_gradient(kind: str, shape: tuple[int, int]) -> Tensor:
     return g * {"tiny": 1e-20, "huge": 1e20, "graded": 1.0}[kind] * torch.logspace(0, -6 * (kind == "graded"), shape[1])
 
 
+@pytest.mark.sample(6)
 @pytest.mark.parametrize(
     ("kind", "dtype"),
     [*((kind, torch.float32) for kind in POOR), ("rank one", torch.float64), ("graded", torch.float64)],
@@ -76,6 +77,7 @@ def test_poor_gradients_give_finite_bounded_updates(name: str, kind: str, dtype:
     torch.testing.assert_close(trained.parameters["b"], alone.parameters["b"])
 
 
+@pytest.mark.sample(9)
 @pytest.mark.parametrize("kind", POOR[:4])
 @pytest.mark.parametrize("name", [name for name in FAMILY if "raw" not in name and name != "colnorm"])
 def test_rank_deficient_gradients_move_along_themselves_only(name: str, kind: str) -> None:
@@ -93,6 +95,7 @@ def test_rank_deficient_gradients_move_along_themselves_only(name: str, kind: st
         assert move.norm() > 0.05
 
 
+@pytest.mark.sample(10)
 @pytest.mark.parametrize("driver", DRIVERS, ids=lambda d: d.name)
 @pytest.mark.parametrize("mesh", [MeshShape(1, 1), MeshShape(2, 4)], ids=str)
 @pytest.mark.parametrize("name", FAMILY)
@@ -106,6 +109,7 @@ def test_zero_gradients_leave_parameters_to_weight_decay(driver: Driver, mesh: M
     assert torch.equal(trained.states[0].basis, started.states[0].basis.expand_as(trained.states[0].basis))
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("name", [name for name in FAMILY if "svd" not in name])
 def test_zero_columns_at_the_end_of_a_basis_pad_a_smaller_rank(name: str) -> None:
     """What rules with a rank per matrix build on: a padded basis steps as its own columns do, and stays padded."""

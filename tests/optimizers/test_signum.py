@@ -29,6 +29,7 @@ def sparse(name: str, step: int, worker: int) -> torch.Tensor:
     return value * (random_gradient(PARAMETERS)(name, 99, 0) > 0)
 
 
+@pytest.mark.sample(17)
 @everywhere
 @pytest.mark.parametrize("sign_of_zero", [0, 1])
 @pytest.mark.parametrize("momentum", [0.0, 0.9])

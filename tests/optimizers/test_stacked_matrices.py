@@ -90,6 +90,7 @@ def test_experts_are_held_as_they_are() -> None:
     assert params["up"].shape == (5, 6, 9)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(("engine", "mesh"), [("inline", (1, 4)), ("stacked", (2, 2))], ids=str)
 @pytest.mark.parametrize("rule", RULES)
 def test_each_matrix_is_trained_as_a_parameter_of_its_own(rule: str, mesh: tuple[int, int], engine: str) -> None:
@@ -101,6 +102,7 @@ def test_each_matrix_is_trained_as_a_parameter_of_its_own(rule: str, mesh: tuple
     assert all((found[name] - x).abs().max() > 1e-3 for name, x in start.items())
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("rule", RULES)
 def test_shards_send_nothing_for_matrices_that_they_hold_whole(rule: str) -> None:
     """microsoft/dion: what is sharded along a batch dimension needs no communication."""
@@ -116,6 +118,7 @@ def test_ranks_that_adapt_are_refused_for_them(rule: str) -> None:
         build_task(scenario(rule, (1, 2), optimizer={"name": rule, "lr": 0.1}))
 
 
+@pytest.mark.slow
 def test_an_elementwise_rule_takes_the_parameter_as_it_is() -> None:
     for mesh in MESHES:
         close(trained("adamw", mesh)[1], as_stacked(trained("adamw", (1, 1), "apart")[1]))

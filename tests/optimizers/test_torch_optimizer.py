@@ -49,6 +49,7 @@ RUNS: list[tuple[Driver, MeshShape]] = [
 ]
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(("driver", "mesh"), RUNS[1:], ids=["inline 2x2", "stacked 1x4"])
 @pytest.mark.parametrize(("path", "arguments", "matrices"), GATHERED, ids=[path for path, *_ in GATHERED])
 def test_trains_as_the_class_itself(
@@ -164,6 +165,7 @@ STATES = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rule", STATES, ids=lambda rule: rule.title)
 @pytest.mark.parametrize("driver", [Coroutines(), Cohort()], ids=lambda driver: driver.name)
 def test_a_state_is_plain_data_and_nothing_changes_in_place(rule: TorchOptimizer, driver: Driver) -> None:

@@ -62,6 +62,7 @@ def laid_out(assignment: Assignment, values: dict[str, Tensor], like: Tensor, wo
     return mine
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(("driver", "mesh"), RUNS, ids=[f"{driver.name} {mesh}" for driver, mesh in RUNS])
 @pytest.mark.parametrize(("path", "arguments", "on_shards"), MODES, ids=[f"{path} {said}" for path, said, _ in MODES])
 def test_trained_and_evaluated_parameters_are_those_of_the_class(
@@ -107,6 +108,7 @@ def judging(step: int, assignment: Assignment, x: Tensor, grad: Tensor, state: A
     return x, grad, state
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(("path", "arguments", "on_shards"), MODES[1:8:2], ids=[path for path, *_ in MODES[1:8:2]])
 @pytest.mark.parametrize("driver", [Coroutines(), Cohort()], ids=lambda driver: driver.name)
 def test_evaluation_changes_nothing_and_sends_nothing(
@@ -126,6 +128,7 @@ def test_evaluation_changes_nothing_and_sends_nothing(
     assert torch.equal(torch.random.get_rng_state(), before)
 
 
+@pytest.mark.slow
 def test_workers_that_drift_apart_are_evaluated_each_by_itself() -> None:
     """Replicas whose gradients have opposite signs, as could be under a schedule of local steps."""
     mesh = MeshShape(2, 2)

@@ -25,6 +25,7 @@ def rule_of(path: str, **arguments: Any) -> TorchOptimizer:
     return made(**arguments)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("path", ELEMENTWISE)
 def test_on_shards_as_on_whole_tensors(path: str) -> None:
     rule = rule_of(path)
@@ -54,6 +55,7 @@ def variants(path: str) -> list[dict[str, Any]]:
     return [{**each, "momentum": 0.9} if "nesterov" in each and "momentum" in known else each for each in found]
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("path", ELEMENTWISE)
 def test_switches_do_not_change_that(path: str) -> None:
     for arguments in variants(path):
@@ -66,6 +68,7 @@ def test_switches_do_not_change_that(path: str) -> None:
         assert measure_sharding_error(rule, steps=3) < 1e-10, arguments
 
 
+@pytest.mark.slow
 def test_a_global_norm_is_taken_on_whole_tensors() -> None:
     adan = rule_of("pytorch_optimizer:Adan", max_grad_norm=0.5)
     assert not adan.on_shards

@@ -141,6 +141,7 @@ def _validate_script_command(words: list[str]) -> None:
             start(run_name="__main__")
 
 
+@pytest.mark.sample(12)
 @pytest.mark.parametrize("block", SHELL, ids=str)
 def test_shell_block_is_valid(block: Block, desk: Path) -> None:
     found = commands(block)
@@ -150,6 +151,7 @@ def test_shell_block_is_valid(block: Block, desk: Path) -> None:
         validate_command(words)
 
 
+@pytest.mark.sample(12)
 @pytest.mark.parametrize("file", sorted(ROOT.glob("scenarios/*.py")), ids=lambda file: file.stem)
 def test_scenario_docstring_commands_are_valid(file: Path, desk: Path) -> None:
     head = ast.get_docstring(ast.parse(file.read_text(encoding="utf-8"))) or ""
@@ -188,6 +190,7 @@ def test_every_yaml_block_has_a_reader() -> None:
     assert {key_of(block) for block in BLOCKS if block.language == "yaml"} == SHOWN.keys()
 
 
+@pytest.mark.sample(5)
 @pytest.mark.parametrize(
     "block",
     [

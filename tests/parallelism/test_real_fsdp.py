@@ -110,6 +110,7 @@ def fake(chosen: Scenario, task: Task) -> list[Seen]:
     return trained.steps[-1]
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("mesh", [(1, 4), (2, 2), (4, 1)], ids=str)
 def test_comm_debug_mode_counts_the_same(mesh: tuple[int, int]) -> None:
     """PyTorch's own counter of collectives agrees with what is noted here."""
@@ -129,23 +130,27 @@ def assert_same(cut: Cut, mesh: tuple[int, int] = (1, 4), **changes: Any) -> Non
     assert Counter(booked) == Counter(fake(chosen, built(cut)))
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("mesh", MESHES, ids=str)
 @pytest.mark.parametrize("cut", CUTS)
 def test_the_ledger_is_what_fsdp2_sends(cut: str, mesh: tuple[int, int]) -> None:
     assert_same(CUTS[cut], mesh)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("reshard", [True, False])
 @pytest.mark.parametrize("cut", CUTS)
 def test_gathering_again_is_booked_as_fsdp2_does_it(cut: str, reshard: bool) -> None:
     assert_same(CUTS[cut], reshard=reshard)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wire", [{"params": "bf16", "grads": "fp32"}, BF16], ids=lambda wire: "-".join(wire.values()))
 def test_wire_codecs_are_a_mixed_precision_policy(wire: dict[str, str]) -> None:
     assert_same(CUTS["blocks"], (2, 2), wire=wire)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("reshard", [None, True, False])
 @pytest.mark.parametrize("model", FROZEN)
 def test_frozen_parameters_travel_like_the_others(model: str, reshard: bool | None) -> None:
@@ -153,6 +158,7 @@ def test_frozen_parameters_travel_like_the_others(model: str, reshard: bool | No
     assert_same(Cut(model), reshard=reshard)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reshard", [None, True, False])
 @pytest.mark.parametrize("model", ["Twice", "InTurns", "Unused", "Recycled"])
 def test_units_are_gathered_for_each_call(model: str, reshard: bool | None) -> None:
@@ -160,6 +166,7 @@ def test_units_are_gathered_for_each_call(model: str, reshard: bool | None) -> N
     assert_same(Cut(model), reshard=reshard)
 
 
+@pytest.mark.slow
 def test_gradients_that_are_never_there_are_not_scattered() -> None:
     """A layer inside of a unit that the loss does not reach."""
     assert_same(Cut("Idle"))
@@ -198,6 +205,7 @@ def real(tmp_path_factory: pytest.TempPathFactory) -> dict[str, list[Trained]]:
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("job", [name for name, job in JOBS.items() if not job.ddp])
 def test_real_processes_send_the_same(job: str, real: dict[str, list[Trained]]) -> None:
     expected = fake(JOBS[job].scenario, built(CUTS["blocks"]))

@@ -26,6 +26,7 @@ def test_an_address_where_nothing_answers_is_refused_at_once() -> None:
     assert not ray.is_initialized()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("answer", [b"", b"HTTP/1.0 400 Bad Request\r\n\r\n", b"-ERR unknown command\r\n"])
 def test_what_is_no_ray_head_is_refused_instead_of_waited_for(answer: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
     """Ray itself would wait for minutes: for a silent socket, a web server, a Redis."""

@@ -123,6 +123,7 @@ def test_blocks_are_spread_and_the_project_travels(project: Path, away: Callable
     assert not ray.is_initialized(), "an attached Ray is left"
 
 
+@pytest.mark.slow
 def test_a_machine_that_is_no_node_is_told_at_once_how_to_be_one(address: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Ray itself would look for a node here for a minute."""
     monkeypatch.setattr("ray._private.services.find_node_ids", lambda: {"ab" * 28})  # of another cluster
@@ -133,6 +134,7 @@ def test_a_machine_that_is_no_node_is_told_at_once_how_to_be_one(address: str, m
     assert not ray.is_initialized()
 
 
+@pytest.mark.slow
 def test_a_node_of_another_account_is_refused_with_what_to_do(address: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Ray would end this process from inside its C++, as it may write no log there."""
     monkeypatch.setattr("os.access", lambda path, mode: False)  # as for another account, which tests have none of
@@ -141,6 +143,7 @@ def test_a_node_of_another_account_is_refused_with_what_to_do(address: str, monk
     assert not ray.is_initialized()
 
 
+@pytest.mark.slow
 def test_nodes_need_no_simdist_of_their_own(project: Path, address: str) -> None:
     """What travels comes before whatever is installed there, and whole, whatever stays of the working directory."""
     (project / "results").symlink_to(project.parent)
@@ -152,6 +155,7 @@ def test_nodes_need_no_simdist_of_their_own(project: Path, address: str) -> None
         disconnect()
 
 
+@pytest.mark.slow
 def test_places_are_given_back_after_an_error(project: Path, address: str) -> None:
     """A second group that needs every CPU gets them although the first one broke."""
     connect(address, 4)
@@ -165,6 +169,7 @@ def test_places_are_given_back_after_an_error(project: Path, address: str) -> No
         disconnect()
 
 
+@pytest.mark.slow
 def test_a_cluster_that_is_too_small_says_what_it_has(
     project: Path, address: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -192,6 +197,7 @@ def test_a_cluster_that_is_too_small_says_what_it_has(
         disconnect()
 
 
+@pytest.mark.slow
 def test_a_working_directory_that_is_too_big_is_refused(
     project: Path, address: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -226,6 +232,7 @@ def test_a_cluster_that_can_grow_is_waited_for(
         disconnect()
 
 
+@pytest.mark.slow
 def test_a_run_that_goes_on_after_a_loss_shares_what_is_left(project: Path, address: str) -> None:
     connect(address, 1)
     try:
@@ -316,6 +323,7 @@ def test_actors_do_not_start_again_with_code_that_was_edited(
         pass
 
 
+@pytest.mark.slow
 def test_a_long_silence_is_told_once(
     project: Path, address: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

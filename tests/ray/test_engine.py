@@ -175,6 +175,7 @@ def inline_summary(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
     return summary_of(scenario({"name": "inline"}, **ORTH_DION), tmp_path_factory.mktemp("inline") / "run")
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "engine",
     [
@@ -216,6 +217,7 @@ class Several(Program):
         return {f"{i} {name}": x for i, params in enumerate(found) for name, x in params.items()}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("replicas", "shards", "blocks"),
     [
@@ -255,6 +257,7 @@ def give_the_same_bits(chosen: list[Scenario], blocks: list[range]) -> None:
     assert found[0] == found[1]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("cluster")
 def test_an_error_of_the_user_in_an_actor_comes_back_as_it_is(fragile: Any, tmp_path: Path) -> None:
     """Raised while the engine starts; that it is closed then, test_lockstep.py says."""
@@ -262,12 +265,14 @@ def test_an_error_of_the_user_in_an_actor_comes_back_as_it_is(fragile: Any, tmp_
         run(fragile("data"), out=tmp_path / "run", progress=False)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("cluster")
 def test_actors_talk_behind_the_back_of_the_users_code(fragile: Any, tmp_path: Path) -> None:
     """A model that gathers where torch.distributed is initialised would train another loss than inline."""
     run(fragile("not at all"), out=tmp_path / "run", progress=False)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("cluster")
 def test_an_actor_that_dies_is_named_with_its_workers(fragile: Any, tmp_path: Path) -> None:
     with pytest.raises(RunError, match="Ray actor 1, which held workers 2 to 3, died") as caught:
@@ -309,6 +314,7 @@ def test_a_mistake_in_a_users_code_says_what_and_where(fragile: Any, tmp_path: P
         run(fragile("raises"), out=tmp_path / "run", progress=False)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("cluster")
 def test_out_of_memory_in_an_actor_says_what_helps(fragile: Any, tmp_path: Path) -> None:
     helps = r"ran out of memory \(can't allocate memory: .*\); what helps: engine.name 'stacked' .*fewer engine.actors"
@@ -333,6 +339,7 @@ class Parting(Program):
         return {}
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("cluster")
 def test_actors_whose_programs_disagree_end_at_once() -> None:
     ray.cloudpickle.register_pickle_by_value(sys.modules[__name__])
@@ -373,6 +380,7 @@ def test_blocks_are_contiguous_and_hold_every_worker_once(
         assert sizes[-1] <= per_actor
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not Path("/proc/net/tcp").exists(), reason="reads Linux's list of sockets")
 def test_the_embedded_ray_listens_on_loopback_alone(cluster: None) -> None:
     """Whoever reaches a Ray's ports can run code on it. ``--ray-address local`` is the embedded one, too."""

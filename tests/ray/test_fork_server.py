@@ -67,6 +67,7 @@ def begin(folder: Path, *before: str) -> dict[str, Any]:
     return found
 
 
+@pytest.mark.slow
 def test_a_forked_program_finds_what_a_started_one_does(tmp_path: Path) -> None:
     (tmp_path / "program.py").write_text(PROGRAM)
     started = begin(tmp_path)
@@ -83,6 +84,7 @@ def test_a_forked_program_finds_what_a_started_one_does(tmp_path: Path) -> None:
     assert begin(tmp_path, *forked)["loaded"] is False
 
 
+@pytest.mark.slow
 def test_nobody_looks_for_gpus_before_the_fork() -> None:
     """Else torch refuses: "Cannot re-initialize CUDA in forked subprocess"."""
     environment = {name: value for name, value in os.environ.items() if name != "PYTORCH_NVML_BASED_CUDA_CHECK"}

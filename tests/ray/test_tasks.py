@@ -62,10 +62,12 @@ def add(files: dict[str, bytes], problem: str, folder: Path) -> str:
     return fill({**files, "found": found.encode()}, problem, folder)
 
 
+@pytest.mark.slow
 def test_tasks_are_as_nice_as_who_wants_them() -> None:
     assert ray.get(ray.remote(lambda: os.nice(0)).remote()) == os.nice(0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("here", [True, False], ids=["here", "there"])
 def test_folders_end_up_whole_and_earlier_tries_are_gone_on_with(here: bool, tmp_path: Path) -> None:
     big = os.urandom(2 * ray_travel.CHUNK_BYTES + 5)
@@ -129,6 +131,7 @@ def test_a_task_that_is_lost_is_tried_again_and_leaves_nothing_behind(tmp_path: 
     assert not list(tmp_path.glob(".*"))
 
 
+@pytest.mark.slow
 def test_a_task_that_is_lost_each_time_is_given_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ray_tasks, "RETRIES", 1)
     news: list[str] = []
@@ -174,6 +177,7 @@ def spans(marks: Path) -> list[tuple[float, float]]:
     return sorted((float(began), float(ended)) for began, ended in found)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("at_once", "actors", "most"),
     [(1, 0, 1), (2, 0, 2), (None, 3, 1), (None, 2, 2), (1, 2, 1), (None, 99, 1)],
@@ -193,6 +197,7 @@ def test_no_more_calls_run_at_a_time_than_are_wanted_or_have_room(
     assert max(together) == most
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("here", [True, False], ids=["here", "there"])
 def test_whoever_stops_early_ends_the_tasks_which_tidy_up(
     here: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -243,6 +248,7 @@ def test_a_cluster_that_may_grow_is_given_time(tmp_path: Path, monkeypatch: pyte
     assert news[0].startswith("Waiting for the cluster to grow: engine.threads: got 1000 for x")
 
 
+@pytest.mark.slow
 def test_half_a_folder_does_not_replace_the_one_that_is_there(tmp_path: Path) -> None:
     (folder := tmp_path / "point").mkdir()
     (folder / "checkpoint").write_text("good")

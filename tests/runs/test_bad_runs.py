@@ -83,6 +83,7 @@ def test_folders_of_others_are_never_touched(call: Call, scenario: Path, tmp_pat
     assert contents(theirs) == before
 
 
+@pytest.mark.slow
 def test_runs_are_never_overwritten(call: Call, scenario: Path, tmp_path: Path) -> None:
     assert call("run", scenario, "--quiet", "--out", tmp_path / "run") == (0, "")
     before = contents(tmp_path / "run")
@@ -213,6 +214,7 @@ def descendants(mark: str) -> list[str]:
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not Path("/proc/self/environ").exists(), reason="looks for processes in /proc")
 @pytest.mark.parametrize(
     ("engine", "schedule"),

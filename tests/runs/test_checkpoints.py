@@ -25,6 +25,7 @@ __all__ = ["call", "copy_of", "whole"]  # fixtures
 # -- resume -----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("after", [0, 2, 6])
 def test_a_killed_run_goes_on_to_the_same_folder(call: Call, whole: Path, after: int) -> None:
     folder = cut(whole, "cut", after)
@@ -42,6 +43,7 @@ def test_a_finished_run_is_left_alone(call: Call, whole: Path) -> None:
     assert {path: path.stat().st_mtime_ns for path in whole.rglob("*")} == before
 
 
+@pytest.mark.slow
 def test_checkpoints_change_nothing_and_the_oldest_go(call: Call, whole: Path, tmp_path: Path) -> None:
     status = call(
         *("run", tmp_path / "scenario.yaml", "--quiet", "--out", "few", "--set=checkpoint.every=1"),
@@ -55,6 +57,7 @@ def test_checkpoints_change_nothing_and_the_oldest_go(call: Call, whole: Path, t
     assert summary(whole)["params_sha256"] == summary(tmp_path / "few")["params_sha256"]
 
 
+@pytest.mark.slow
 def test_time_alone_also_saves(call: Call, tmp_path: Path) -> None:
     timed = ["--set=checkpoint.every=null", "--set=checkpoint.every_seconds=0"]
     assert call("run", prepared(tmp_path), "--quiet", "--out", "timed", *timed)[0] == 0
@@ -89,6 +92,7 @@ def _edit(folder: Path, **changes: Any) -> None:
     (folder / "manifest.json").write_text(json.dumps({**manifest, **changes}))
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("damage", "message"),
     [
@@ -136,6 +140,7 @@ def test_another_timing_model_is_refused(call: Call, whole: Path, monkeypatch: p
 # -- bad input --------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_what_cannot_be_resumed_is_refused(call: Call, whole: Path, tmp_path: Path) -> None:
     def refused(*arguments: Any) -> str:
         status, _, news = call("resume", *arguments)

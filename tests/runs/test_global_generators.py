@@ -54,6 +54,7 @@ def same_whatever_the_generators_hold(scenario: Scenario) -> None:
 IN_TURN = [(name, ("inline", "stacked")[at % 2]) for at, name in enumerate(WORKLOADS)]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(("name", "engine"), IN_TURN)
 def test_workloads_draw_from_keyed_streams_alone(name: str, engine: str) -> None:
     workload = WORKLOADS[name]
@@ -71,12 +72,14 @@ def test_workloads_draw_from_keyed_streams_alone(name: str, engine: str) -> None
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", MODELS)
 def test_users_models_draw_what_their_place_says(name: str) -> None:
     """Dropout, shuffling and random crops are drawn from the global generators, which are set for them and set back."""
     same_whatever_the_generators_hold(MODELS[name].scenario((2, 1), steps=2, evaluation={"every": 1}))
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.id)
 def test_rules_draw_from_keyed_streams_alone(case: Case) -> None:
     """Whoever draws from a global generator moves it on."""
@@ -85,6 +88,7 @@ def test_rules_draw_from_keyed_streams_alone(case: Case) -> None:
     assert state() == before
 
 
+@pytest.mark.slow
 def test_codecs_and_compressions_draw_from_keyed_streams_alone() -> None:
     before = state()
     for codec in CODECS:

@@ -28,6 +28,7 @@ from tests.runs.resumed_runs import HEARING, Call, call, copy_of, same_run, sett
 __all__ = ["call", "copy_of", "whole"]  # fixtures
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("schedule", ["async_server", "gossip"])
 def test_workers_out_of_step_go_on_from_the_last_checkpoint(
     call: Call, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, schedule: str
@@ -82,6 +83,7 @@ def frail(monkeypatch: pytest.MonkeyPatch) -> set[int]:
     return Frail.losses
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lost", [{1}, {3}, {3, 4, 7}])
 def test_lost_workers_cost_steps_but_no_bits(call: Call, whole: Path, frail: set[int], lost: set[int]) -> None:
     frail |= lost
@@ -93,6 +95,7 @@ def test_lost_workers_cost_steps_but_no_bits(call: Call, whole: Path, frail: set
     assert news.count("Starting again from the last checkpoint") == len(lost)
 
 
+@pytest.mark.slow
 def test_there_is_an_end_to_new_starts(call: Call, whole: Path, frail: set[int]) -> None:
     frail |= {3, 4, 5, 6, 7}
     status, _, news = call("run", whole.with_name("scenario.yaml"), "--quiet", "--out", "lost")
@@ -104,6 +107,7 @@ def test_there_is_an_end_to_new_starts(call: Call, whole: Path, frail: set[int])
     same_run(whole, whole.with_name("lost"))
 
 
+@pytest.mark.slow
 def test_a_step_that_fails_keeps_the_state_before_it(call: Call, whole: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     block = driver.LockstepRecord
 
@@ -137,6 +141,7 @@ def test_a_step_that_fails_keeps_the_state_before_it(call: Call, whole: Path, mo
     same_run(whole, whole.with_name("failed"))
 
 
+@pytest.mark.slow
 def test_a_full_disk_is_named_and_the_last_checkpoint_stays(
     call: Call, whole: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -161,6 +166,7 @@ def test_a_full_disk_is_named_and_the_last_checkpoint_stays(
     same_run(whole, folder)
 
 
+@pytest.mark.slow
 def test_a_disk_that_is_full_at_the_end_loses_no_checkpoint(
     call: Call, whole: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -179,6 +185,7 @@ def test_a_disk_that_is_full_at_the_end_loses_no_checkpoint(
     same_run(whole, whole.with_name("full"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name", ["SIGHUP", *(pytest.param(name, marks=pytest.mark.slow) for name in ("SIGINT", "SIGTERM"))]
 )

@@ -48,6 +48,7 @@ def hashes(run: Path) -> tuple[str, str, str]:
     return found["status"], found["params_sha256"], found["ledger_sha256"]
 
 
+@pytest.mark.slow
 def test_a_run_at_a_url_is_resumed_retimed_and_reported(call: Call, tmp_path: Path) -> None:
     there = tmp_path / "bucket" / "mine"
     url = f"file://{there}"

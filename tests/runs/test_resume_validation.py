@@ -47,6 +47,7 @@ def contents(folder: Path) -> dict[str, str]:
     return {str(path.relative_to(folder)): hashlib.sha256(path.read_bytes()).hexdigest() for path in files}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "by_hand"),
     [
@@ -72,6 +73,7 @@ def test_a_run_goes_on_as_if_it_had_begun_with_what_may_change(
     same_run(tmp_path / "straight", folder)
 
 
+@pytest.mark.slow
 def test_a_finished_run_goes_further(call: Call, whole: Path, tmp_path: Path) -> None:
     assert call("run", tmp_path / "scenario.yaml", "--quiet", "--out", "straight", f"--set=steps={STEPS + 3}")[0] == 0
     status, _, news = call("resume", whole, "--quiet", f"--set=steps={STEPS + 3}")
@@ -108,6 +110,7 @@ def test_another_run_is_told_by_its_keys_and_costs_nothing(
     assert contents(folder) == before
 
 
+@pytest.mark.slow
 def test_steps_that_learning_rates_depend_on_cannot_change(call: Call, tmp_path: Path) -> None:
     decaying = prepared(tmp_path, lr_schedule={"shape": "cosine"})
     assert call("run", decaying, "--quiet", "--out", "whole")[0] == 0
@@ -127,6 +130,7 @@ def test_a_checkpoint_of_another_version_ends_the_attempt(call: Call, whole: Pat
     assert contents(folder) == before
 
 
+@pytest.mark.slow
 def test_new_checkpoints_outlive_torn_ones(call: Call, whole: Path) -> None:
     folder = cut(whole, "cut", 6)
     for manifest in folder.glob("checkpoints/*/manifest.json"):
@@ -150,6 +154,7 @@ def test_folders_of_others_behind_links_stay(call: Call, whole: Path, tmp_path: 
     assert (tmp_path / "mine" / "step-1000").is_dir()
 
 
+@pytest.mark.slow
 def test_a_run_whose_folder_is_moved_writes_into_no_other(
     call: Call, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -218,6 +223,7 @@ def test_data_and_code_may_move_but_not_change(call: Call, tmp_path: Path) -> No
     assert "changed user code" in call("report", as_it_was)[2]
 
 
+@pytest.mark.slow
 def test_retimings_of_before_a_run_went_further_are_not_shown_as_its_own(call: Call, whole: Path) -> None:
     assert call("retime", whole, "--over=network.bandwidth=1Mbit/s,1Gbit/s")[0] == 0
     assert call("resume", whole, "--quiet", f"--set=steps={STEPS + 3}")[0] == 0
@@ -228,6 +234,7 @@ def test_retimings_of_before_a_run_went_further_are_not_shown_as_its_own(call: C
     assert "Retimings made before" not in call("report", whole)[2]
 
 
+@pytest.mark.slow
 def test_a_run_that_begins_anew_by_another_seed_says_so_everywhere(call: Call, whole: Path) -> None:
     shutil.rmtree(whole / "checkpoints")
     (whole / "summary.json").unlink()

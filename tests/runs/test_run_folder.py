@@ -149,6 +149,7 @@ def test_bytes_add_up_to_the_ledger(folder: Path) -> None:
     assert summary["sent_bytes_per_worker_per_step"] == pytest.approx(total / 4 / STEPS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("speeds", [{}, {1: 0.25}], ids=["alike", "one slow"])
 def test_computing_and_waiting_make_up_each_step(speeds: dict[int, float], tmp_path: Path) -> None:
     compute = {**COMPUTE, "speeds": speeds}
@@ -171,6 +172,7 @@ def test_the_summary_has_the_mean_step(folder: Path) -> None:
     assert parts * STEPS == pytest.approx(summary["simulated_seconds"], rel=1e-9)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("policy", "hides"), [("none", False), ("fsdp", True)])
 def test_hidden_traffic_is_part_of_the_computing(policy: str, hides: bool, tmp_path: Path) -> None:
     steps = table(run(scenario(overlap={"policy": policy}), out=tmp_path / "run", progress=False), "steps.parquet")
@@ -268,6 +270,7 @@ def events_of(folder: Path, kind: str) -> list[dict[str, Any]]:
     return [event for event in found if event["ph"] == kind]
 
 
+@pytest.mark.sample(2)
 def test_the_time_line_is_in_chromes_format(drawn: Path) -> None:
     """Google's Trace Event Format: complete events, counters and metadata with the fields that each must have."""
     text = json.loads((drawn / "trace.json").read_text())
@@ -335,6 +338,7 @@ def test_the_time_line_shows_the_first_five_steps(folder: Path) -> None:
     assert last / 1e6 == pytest.approx(table(folder, "steps.parquet")["simulated_seconds"][4], rel=1e-9)
 
 
+@pytest.mark.slow
 def test_the_saved_scenario_repeats_the_run(folder: Path, tmp_path: Path) -> None:
     again = load_scenario(str(folder / "scenario.yaml"))
     assert again == scenario()
@@ -361,6 +365,7 @@ def test_a_loss_that_is_no_number_ends_the_run_and_keeps_what_there_is(tmp_path:
     assert max(table(tmp_path / "run", "ledger.parquet")["step"]) == step
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("optimizer", ["adamw", "muon", "dion", "orth_dion"])
 def test_other_optimizers_that_diverge_end_as_clearly(optimizer: str, tmp_path: Path) -> None:
     """Not in the middle of a factorisation, with a traceback."""

@@ -43,6 +43,7 @@ def loss(output, target): return (output - target).square().mean()
 """
 
 
+@pytest.mark.sample(7)
 @pytest.mark.parametrize("part", ["model", "dataset", "loss", "collate"])
 def test_so_is_a_part_of_a_model_that_does(call: Call, scenario: str, tmp_path: Path, part: str, end: str) -> None:
     file = tmp_path / "parts.py"
@@ -63,6 +64,7 @@ class Ends(SGD):
 """
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("engine", ["inline", "stacked"])
 def test_an_optimizer_that_does_has_failed_and_its_record_is_kept(
     call: Call, scenario: str, tmp_path: Path, engine: str, end: str
@@ -87,6 +89,7 @@ class Ends(Stragglers):
 """
 
 
+@pytest.mark.sample(2)
 def test_so_has_a_model_of_times_that_does(call: Call, scenario: str, tmp_path: Path, end: str) -> None:
     """It is asked in the command's own process, between the steps."""
     (tmp_path / "times.py").write_text(STRAGGLERS.format(end=end))
@@ -98,6 +101,7 @@ def test_so_has_a_model_of_times_that_does(call: Call, scenario: str, tmp_path: 
     assert (summary["status"], summary["steps"]) == ("failed", 1)
 
 
+@pytest.mark.sample(2)
 def test_one_such_point_does_not_end_a_sweep(call: Call, scenario: str, tmp_path: Path, end: str) -> None:
     (tmp_path / "rule.py").write_text(RULE.format(end=end))
     over = f"--over=optimizer={{name: '{tmp_path / 'rule.py'}:Ends', lr: 0.1}},{{name: sgd, lr: 0.1}}"

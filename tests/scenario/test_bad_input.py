@@ -62,6 +62,7 @@ def test_the_scenario_itself_is_good(call: Call, scenario: str) -> None:
     assert call("check", scenario) == (0, "")
 
 
+@pytest.mark.sample(8)
 @pytest.mark.parametrize(
     ("changes", "fragments"),
     [

@@ -43,6 +43,7 @@ def keys(scenario: str) -> list[str]:
     return list(keys_of(load_scenario(scenario)))
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("value", HOSTILE, ids=lambda value: f"{value[:12]}-{len(value)}")
 @pytest.mark.filterwarnings("ignore:network.host_.* has no effect:UserWarning")
 def test_every_key_takes_a_value_or_refuses_it(scenario: str, keys: list[str], value: str) -> None:
@@ -84,6 +85,7 @@ UNFOLDING = {
 }
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(("text", "message"), UNFOLDING.values(), ids=list(UNFOLDING))
 def test_yaml_unfolds_within_bounds(call: Call, scenario: str, tmp_path: Path, text: str, message: str) -> None:
     file = tmp_path / "hostile.yaml"
@@ -110,6 +112,7 @@ def test_json_unfolds_within_bounds(call: Call, scenario: str, tmp_path: Path, t
     expect(call("check", scenario, "--set=network.topology=file", path), "net.json", message)
 
 
+@pytest.mark.sample(8)
 @pytest.mark.parametrize(
     ("changes", "fragments"),
     [
@@ -173,6 +176,7 @@ READERS = (
 )
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("reader", READERS)
 def test_what_is_no_regular_file_is_never_waited_for(call: Call, scenario: str, tmp_path: Path, reader: str) -> None:
     suffix = ".py" if reader.endswith(":Name") else ".yaml"

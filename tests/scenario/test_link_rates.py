@@ -65,6 +65,7 @@ def times(folder: Path) -> dict[str, float]:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SAMPLES)
 def test_the_times_follow_the_bandwidth_or_it_is_said_why_not(
     name: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
@@ -94,6 +95,7 @@ def test_the_times_follow_the_bandwidth_or_it_is_said_why_not(
         assert "have rates of their own" in drawn["loss_vs_time"].caption
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ELSEWHERE)
 def test_equal_times_come_with_what_decides(name: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     sample, what = ELSEWHERE[name]

@@ -17,6 +17,7 @@ FOUR = [f"host{number}" for number in range(4)]
 LINK = {"bandwidth": "1Gbit/s", "latency": "1ms"}
 
 
+@pytest.mark.sample(7)
 @pytest.mark.parametrize(
     ("changes", "fragments"),
     [
@@ -103,6 +104,7 @@ def test_bad_settings(call: Call, scenario: str, changes: list[str], fragments: 
     expect(call("check", scenario, *(f"--set={change}" for change in changes)), *fragments)
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("members", [3, 5, 6, 7])
 @pytest.mark.parametrize("plan", ["halving_doubling", "recursive_doubling", "double_binary_tree", "two_level", "auto"])
 def test_plans_handle_any_number_of_members(call: Call, scenario: str, plan: str, members: int) -> None:
@@ -129,6 +131,7 @@ def test_a_good_graph(call: Call, scenario: str, tmp_path: Path) -> None:
     assert call("check", scenario, *graph_file(tmp_path / "good.json", chain())) == (0, "")
 
 
+@pytest.mark.sample(5)
 @pytest.mark.parametrize(
     ("edges", "fragments"),
     [
@@ -179,6 +182,7 @@ def test_one_way_streets(call: Call, scenario: str, tmp_path: Path) -> None:
 # -- traces -----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.sample(5)
 @pytest.mark.parametrize(
     ("text", "fragments"),
     [
@@ -213,6 +217,7 @@ def test_a_trace_that_is_no_table(call: Call, scenario: str, tmp_path: Path) -> 
 # -- re-timing --------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_re_timing_refuses_what_a_run_refuses(call: Call, scenario: str, tmp_path: Path) -> None:
     run = str(tmp_path / "run")
     status, message = call("run", scenario, "--set=steps=1", f"--out={run}")

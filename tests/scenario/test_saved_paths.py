@@ -35,6 +35,7 @@ CHANGES = [
 ]
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("change", CHANGES)
 def test_relative_paths_hold_in_other_folders(
     call: Call, scenario: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, change: str

@@ -55,6 +55,7 @@ TWICE = [
 ]
 
 
+@pytest.mark.sample(6)
 @pytest.mark.parametrize(("fixed", "over"), TWICE)
 @pytest.mark.parametrize("command", ["sweep", "plan"])
 def test_a_key_that_is_fixed_and_varied_is_refused(

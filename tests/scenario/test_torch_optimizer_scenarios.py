@@ -223,6 +223,7 @@ def parameters(choice: Any, engine: str) -> dict[str, Tensor]:
 SAME = ("ledger_sha256", "simulated_seconds", "sent_bytes_total")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("choice", RUN, ids=str)
 def test_stacked_is_inline(choice: Any, tmp_path: Path) -> None:
     inline, stacked = (outcome(choice, {"name": name}, tmp_path / name) for name in ("inline", "stacked"))
@@ -243,6 +244,7 @@ def test_actors_change_no_bit(choice: Any, tmp_path: Path) -> None:
         assert inline[key] == there[key], key
 
 
+@pytest.mark.slow
 def test_the_ledger_shows_what_is_gathered(tmp_path: Path) -> None:
     import pyarrow.parquet as pq
 

@@ -84,6 +84,7 @@ def test_a_slow_worker_makes_fewer_updates_on_older_parameters(go: Any) -> None:
     assert all(row["compute_seconds"] >= 0 and row["exposed_comm_seconds"] >= 0 for row in steps)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(("workers", "steps"), [(3, 10), (2, 4), (5, 1), (6, 3)])
 @pytest.mark.parametrize(("up", "down"), [("fp64", "fp64"), ("bf16", "fp32")])
 def test_bytes_are_one_gradient_up_and_one_model_down_per_push(
@@ -125,6 +126,7 @@ def replay(chosen: Scenario, notes: list[tuple[int, int]]) -> dict[str, Tensor]:
     return versions[-1]
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("weight", ["none", "inverse_sqrt"])
 @pytest.mark.parametrize(("workers", "speeds"), [(3, {2: 0.3}), (4, {1: 0.7, 3: 0.4})])
 def test_parameters_are_those_of_the_same_updates_by_hand(weight: str, workers: int, speeds: dict[int, float]) -> None:
@@ -147,6 +149,7 @@ def test_stale_gradients_weigh_less_on_request(go: Any) -> None:
     assert steps[3]["lr"] == pytest.approx(0.025)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("workers", [2, 5])
 def test_more_bandwidth_is_never_slower_among_equals(workers: int) -> None:
     """No law for unequal workers: there another order of updates can make a given number of them end later."""

@@ -58,6 +58,7 @@ def plain(chosen: Scenario) -> dict[str, Tensor]:
     return {name: torch.stack([copy[name].detach() for copy in copies]).mean(0) for name in anchor}
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("engine", ["inline", "stacked"])
 @pytest.mark.parametrize("mesh", [(1, 1), (2, 1), (3, 2)], ids=str)
 def test_it_is_the_plain_loop(mesh: tuple[int, int], engine: str) -> None:
@@ -65,6 +66,7 @@ def test_it_is_the_plain_loop(mesh: tuple[int, int], engine: str) -> None:
     close(Trained(chosen).params, plain(chosen))
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("mesh", [(4, 1), (2, 2)], ids=str)
 def test_a_plain_mean_after_every_step_of_sgd_is_synchronous_training(mesh: tuple[int, int]) -> None:
     sgd = {"name": "sgd", "lr": 0.05}
@@ -77,6 +79,7 @@ def test_replicas_that_never_meet_send_each_other_nothing() -> None:
     assert {axis for _, _, axis, *_ in rows(apart)} == {"shards"}
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(("wire", "size"), [("fp64", 8), ("bf16", 2)])
 @pytest.mark.parametrize("mesh", [(3, 1), (2, 2)], ids=str)
 def test_bytes_between_replicas_are_one_all_reduce_of_the_model_a_meeting(
@@ -101,6 +104,7 @@ def test_all_have_the_same_after_a_meeting() -> None:
     assert met.params.keys() == frozen.params.keys()
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     "outer",
     [{"name": "sgd", "lr": 1.0}, {"name": "muon", "lr": 0.05}, {"name": "dion", "lr": 0.05, "rank": 2}],
@@ -112,6 +116,7 @@ def test_any_rule_may_be_the_outer_one(outer: dict[str, Any]) -> None:
     assert trained.reports[-1]["train_loss"] < 0.95 * trained.reports[0]["train_loss"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "method", [{"name": "powersgd", "rank": 2}, {"name": "error_feedback"}], ids=lambda m: m["name"]
 )
@@ -137,12 +142,14 @@ def test_actors_have_the_bits_of_one_process(cluster: None) -> None:
         assert all(torch.equal(x, spread.params[name]) for name, x in inline.params.items())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mesh", [(2, 1), (2, 2)], ids=str)
 def test_a_plan_has_the_bytes_of_the_run(mesh: tuple[int, int]) -> None:
     chosen = diloco(mesh, workload=GPT)
     assert list(plan(chosen).ops) == Trained(chosen).ops
 
 
+@pytest.mark.slow
 def test_a_plan_carries_out_equal_steps_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """Of 500: the first two and the last two. A rule that reads its counter (here to average buffers) is followed."""
     carried_out = []

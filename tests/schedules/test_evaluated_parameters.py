@@ -76,6 +76,7 @@ def alive(chosen: Scenario) -> tuple[dict[str, Tensor], list[float]]:
     return {name: p.detach() for name, p in params.items()}, losses
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("optimizer", [FREE, SPLUS], ids=lambda each: each["name"])
 @pytest.mark.parametrize("changes", RUNS, ids=NAMES)
 def test_the_model_is_judged_where_the_class_says(optimizer: dict[str, Any], changes: dict[str, Any]) -> None:
@@ -98,6 +99,7 @@ def test_replicas_that_train_apart_do_not_take_them(optimizer: dict[str, Any], s
         scenario("adamw", schedule={"name": "diloco", "outer": optimizer}, mesh={"replicas": 2})
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("optimizer", [FREE, SPLUS], ids=lambda each: each["name"])
 @pytest.mark.parametrize("changes", RUNS, ids=NAMES)
 def test_validation_does_not_disturb_training(optimizer: dict[str, Any], changes: dict[str, Any]) -> None:

@@ -57,6 +57,7 @@ def test_each_replica_is_judged_as_it_is() -> None:
             assert (max(each) - min(each) > 1e-4) == (outcome.step != 3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mesh", [{"replicas": 4}, {"replicas": 2, "shards": 2}], ids=str)
 def test_both_are_what_each_is_by_itself(mesh: dict[str, int]) -> None:
     mean, each, both = (losses(scenario(DILOCO, of, mesh=mesh)) for of in ("mean", "each", "both"))
@@ -79,6 +80,7 @@ def ended(folder: Path) -> Any:
     return rows(folder, "steps.parquet"), [found[key] for key in ("final_val_loss", "params_sha256", "ledger_sha256")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("schedule", "of"), [(DILOCO, "both"), ("gossip", "each")], ids=["diloco", "gossip"])
 def test_a_run_that_goes_on_has_the_same_losses(schedule: Any, of: str, tmp_path: Path) -> None:
     whole = run(scenario(schedule, of, checkpoint={"every": 2}), tmp_path / "whole", progress=False)

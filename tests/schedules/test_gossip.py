@@ -97,6 +97,7 @@ def by_hand(chosen: Scenario) -> dict[str, Tensor]:
     return {name: sum(m[name] for m in models) / replicas for name in models[0]}  # type: ignore[misc]
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("schedule", "shards"),
     [
@@ -114,6 +115,7 @@ def test_parameters_are_those_of_a_plain_loop(schedule: dict[str, Any], shards: 
         torch.testing.assert_close(x, expected[name], rtol=0, atol=1e-12)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(("graph", "edges"), [("ring", 8), ("complete", 12), ("star", 6), ("exponential", 4)])
 def test_a_round_sends_the_model_once_over_every_edge(tmp_path: Path, graph: str, edges: int) -> None:
     steps, every = 4, 2

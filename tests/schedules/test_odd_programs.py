@@ -89,6 +89,7 @@ def ran(stop: int = 0, **changes: Any) -> simdist.Run:
     return simdist.run(scenario, progress=False, on_step=lambda row: row["step"] == stop)
 
 
+@pytest.mark.slow
 def test_the_record_is_whole_and_the_same_after_a_stop(call: Call) -> None:
     whole = ran(schedule=Odd())
     assert whole.steps["count"].tolist() == [1, 2, 3, 4, 5, 6]
@@ -110,6 +111,7 @@ def test_a_stopped_run_has_the_bytes_of_its_steps_under_every_network() -> None:
         assert one.summary["sent_bytes_total"] == run.steps.sent_bytes_total.iloc[-1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("schedule", ["every_step", "diloco", "gossip"])
 def test_computing_and_the_rest_add_up_to_the_run(schedule: str) -> None:
     compute = {**DEVICE, "stragglers": {"name": "lognormal", "sigma": 1.0}}

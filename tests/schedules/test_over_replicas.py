@@ -72,6 +72,7 @@ def rows(trained: Trained) -> Counter[tuple[object, ...]]:
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("engine", "mesh"), [("inline", (2, 2)), ("stacked", (3, 1))], ids=str)
 @pytest.mark.parametrize("setting", SETTINGS)
 def test_when_gradients_cross_changes_no_bit_and_no_byte(setting: str, mesh: tuple[int, int], engine: str) -> None:
@@ -87,6 +88,7 @@ def test_when_gradients_cross_changes_no_bit_and_no_byte(setting: str, mesh: tup
 BATCHED = ["muon", "normuon", "dion", "orth_dion", "dion2", "ef21_muon"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mesh", [(2, 2), (3, 1)], ids=str)
 @pytest.mark.parametrize("optimizer", BATCHED)
 def test_batches_of_matrices_learn_the_same_and_send_the_same(optimizer: str, mesh: tuple[int, int]) -> None:
@@ -127,6 +129,7 @@ def crossings(mesh: tuple[int, int], optimizer: str, depth: int, **changes: Any)
     return plan(chosen).times[0].collectives["replicas"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("optimizer", optimizers.names())
 def test_a_step_crosses_as_often_as_the_catalogue_says(optimizer: str) -> None:
     """U is the number of units, blocks and root; where it does not stand, more blocks cross no more often."""
@@ -136,6 +139,7 @@ def test_a_step_crosses_as_often_as_the_catalogue_says(optimizer: str) -> None:
         assert crossings(mesh, optimizer, depth) == expected, (mesh, depth)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("optimizer", optimizers.names())
 def test_asked_to_average_once_no_rule_crosses_more_often_for_more_blocks(optimizer: str) -> None:
     cell, _ = stated()[optimizer]
@@ -143,6 +147,7 @@ def test_asked_to_average_once_no_rule_crosses_more_often_for_more_blocks(optimi
     assert crossings((2, 2), optimizer, 2, gradient_sync="once") == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("depth", [1, 3])
 def test_batches_cross_twice_each(depth: int) -> None:
     """As microsoft/dion's Dion: P and W of each batch of F matrices of equal shape, and all other gradients once."""

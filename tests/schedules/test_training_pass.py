@@ -94,6 +94,7 @@ def sends_what_fsdp2_sends(chosen: Scenario) -> None:
 # -- who draws what ---------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("engine", ["inline", "stacked"])
 def test_a_step_sees_the_same_examples_however_they_are_dealt_out(engine: str) -> None:
     """1 x 16, 4 x 4, 16 x 1, and 2 workers with 4 micro-batches of 2."""
@@ -134,6 +135,7 @@ ACCUMULATING = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("mesh", "engine", "sync"), ACCUMULATING, ids=str)
 def test_micro_batches_are_like_as_many_workers(mesh: tuple[int, int], engine: str, sync: str) -> None:
     more = Trained(scenario(mesh, accumulate=3, accumulate_sync=sync, engine={"name": engine}))
@@ -142,6 +144,7 @@ def test_micro_batches_are_like_as_many_workers(mesh: tuple[int, int], engine: s
     assert more.losses == pytest.approx(one.losses, abs=1e-12)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sync", ["last", "every"])
 @pytest.mark.parametrize("mesh", [(1, 4), (2, 2)], ids=str)
 def test_accumulation_sends_what_fsdp2_sends(mesh: tuple[int, int], sync: str) -> None:
@@ -149,6 +152,7 @@ def test_accumulation_sends_what_fsdp2_sends(mesh: tuple[int, int], sync: str) -
     sends_what_fsdp2_sends(chosen)
 
 
+@pytest.mark.slow
 def test_a_codec_rounds_each_micro_batch_where_each_is_sent() -> None:
     """With one sum the micro-batches are added up before they are encoded."""
     wire = {"params": "fp64", "grads": "bf16"}
@@ -158,6 +162,7 @@ def test_a_codec_rounds_each_micro_batch_where_each_is_sent() -> None:
     assert any(not torch.equal(x, every[name]) for name, x in last.items())
 
 
+@pytest.mark.slow
 def test_modules_accumulate_with_their_buffers_and_draws() -> None:
     """Batch norm's running means follow micro-batch by micro-batch; dropout draws as for as many workers."""
     for name in ("ResNet-18", "nanoGPT"):
@@ -171,6 +176,7 @@ def test_modules_accumulate_with_their_buffers_and_draws() -> None:
 # -- clipping ---------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("engine", ["inline", "stacked"])
 def test_clipping_does_not_depend_on_the_mesh(engine: str) -> None:
     """The norm is over all shards and units: sharded = unsharded."""
@@ -195,6 +201,7 @@ def test_a_norm_below_the_limit_changes_nothing() -> None:
     close(Trained(scenario((1, 2), clip_grad_norm=1e6)).params, Trained(scenario((1, 2))).params, 0.0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mesh", [(1, 4), (2, 2)], ids=str)
 def test_clipping_sends_what_fsdp2_sends(mesh: tuple[int, int]) -> None:
     """A number for each parameter, over the shards."""
@@ -213,6 +220,7 @@ def test_what_replicas_never_average_is_not_clipped() -> None:
 # -- activation checkpointing -----------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_checkpointing_takes_a_second_forward_pass_and_changes_no_value() -> None:
     plain, again = (Trained(scenario((1, 4), activation_checkpointing=kind)) for kind in ("none", True))
     close(plain.params, again.params, 0.0)
@@ -224,6 +232,7 @@ def test_checkpointing_takes_a_second_forward_pass_and_changes_no_value() -> Non
     assert again.seen() == plain.seen()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reshard", [None, False])
 def test_checkpointing_sends_what_fsdp2_sends(reshard: bool | None) -> None:
     """The second forward pass finds the unit gathered for its backward pass."""
@@ -232,6 +241,7 @@ def test_checkpointing_sends_what_fsdp2_sends(reshard: bool | None) -> None:
     sends_what_fsdp2_sends(chosen)
 
 
+@pytest.mark.slow
 def test_a_plan_counts_the_memory_that_checkpointing_leaves() -> None:
     one, other = (plan(scenario((1, 4), activation_checkpointing=kind)) for kind in ("none", "full"))
     assert other.memory.in_use() < one.memory.in_use() == other.memory.in_use("none")
@@ -242,6 +252,7 @@ def test_a_plan_counts_the_memory_that_checkpointing_leaves() -> None:
 # -- averages ---------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("engine", ["inline", "stacked"])
 @pytest.mark.parametrize("mesh", MESHES, ids=str)
 def test_the_model_is_judged_by_the_average_of_its_parameters(mesh: tuple[int, int], engine: str) -> None:
@@ -262,6 +273,7 @@ def test_the_model_is_judged_by_the_average_of_its_parameters(mesh: tuple[int, i
 # -- weight decay -----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("optimizer", ["adamw", "torch.optim:AdamW", "muon"])
 def test_weight_decay_goes_where_the_groups_say(optimizer: str) -> None:
     """Without a gradient's share: what decays is seen in how far parameters shrink."""
@@ -298,6 +310,7 @@ def test_groups_of_torchs_adamw_decay_alike() -> None:
 # -- number formats ---------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("engine", ["inline", "stacked"])
 def test_a_bfloat16_run_holds_and_sends_bfloat16(engine: str) -> None:
     chosen = scenario((2, 2), dtype="bfloat16", engine={"name": engine})
@@ -317,6 +330,7 @@ POLICIES = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("policy", POLICIES, ids=lambda p: "-".join(p.values()))
 @pytest.mark.parametrize("mesh", [(1, 4), (2, 2)], ids=str)
 def test_mixed_precision_sends_what_fsdp2_sends(mesh: tuple[int, int], policy: dict[str, str]) -> None:
@@ -324,6 +338,7 @@ def test_mixed_precision_sends_what_fsdp2_sends(mesh: tuple[int, int], policy: d
     sends_what_fsdp2_sends(chosen)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("policy", POLICIES, ids=lambda p: "-".join(p.values()))
 def test_mixed_precision_computes_in_the_format_and_trains_in_the_runs(policy: dict[str, str]) -> None:
     """One worker, so that nothing is summed: a plain loop that casts what FSDP2 casts."""

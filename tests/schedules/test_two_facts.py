@@ -67,6 +67,7 @@ def ran(out: str, **changes: Any) -> simdist.Run:
     return simdist.run(Scenario.from_dict({**BASE, **changes}), out, progress=False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", CASES)
 def test_worker_by_worker_is_as_lock_step(case: str) -> None:
     together, apart = ran("together", **CASES[case]), ran("apart", schedule=Unsaid(), **CASES[case])
@@ -76,6 +77,7 @@ def test_worker_by_worker_is_as_lock_step(case: str) -> None:
     pd.testing.assert_series_equal(*sent)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("schedule", "case"),
     [("gossip", "contention"), ("gossip", "profile"), (Unsaid(), "two shots"), (Unsaid(), "buckets")],
@@ -94,6 +96,7 @@ def test_run_re_timing_and_plan_agree(schedule: Any, case: str) -> None:
     assert again.steps[[*TIME_COLUMNS]].equals(run.steps[[*TIME_COLUMNS]])
 
 
+@pytest.mark.slow
 def test_a_plan_of_each_worker_says_what_that_of_one_does() -> None:
     one, each = (plan(Scenario.from_dict({**BASE, **FSDP, "schedule": kind()})) for kind in (EveryStep, Unsaid))
     for name in ("phases", "collectives", "flops", "sent", "utilisation"):

@@ -27,6 +27,7 @@ def done(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return out
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
@@ -45,6 +46,7 @@ def test_runs_that_are_no_longer_the_studys_are_named_at_once(
     assert contents(done) == before
 
 
+@pytest.mark.slow
 def test_a_study_killed_while_a_runs_folder_was_made_goes_on(done: Path, tmp_path: Path) -> None:
     out = tmp_path / "out"
     shutil.copytree(done, out)
@@ -72,12 +74,14 @@ def test_a_study_that_ended_while_another_was_rehearsed_stays(
     assert contents(out) == contents(done)
 
 
+@pytest.mark.slow
 def test_a_study_may_grow(done: Path) -> None:
     methods = {**PLAIN["methods"], "fp16": {"wire.grads": "fp16"}}
     outcomes = run_study(study(**{**PLAIN, "methods": methods}), done)
     assert [one.status for one in outcomes] == ["skipped"] * 4 + ["done"] * 2
 
 
+@pytest.mark.slow
 def test_a_tuned_place_in_a_list_may_differ_and_its_neighbour_may_not(tmp_path: Path) -> None:
     def statuses(second: float) -> set[str]:
         methods = {"AdamW": {"optimizer": {"name": "adamw", "lr": 0.01, "betas": [0.9, second]}}}
@@ -96,6 +100,7 @@ def test_a_studys_folder_is_where_it_goes_on(done: Path) -> None:
     assert find_study_folder(str(done / "study.yaml")) is None
 
 
+@pytest.mark.slow
 def test_a_method_that_diverges_at_once_is_a_result(tmp_path: Path) -> None:
     methods = {"SGD": {}, "wild": {"optimizer.lr": 1e30}}
     outcomes = run_study(study(**{**PLAIN, "methods": methods, "seeds": [0]}), tmp_path / "out")

@@ -62,6 +62,7 @@ class Listening(SweepObserver):
             raise KeyboardInterrupt
 
 
+@pytest.mark.slow
 def test_a_study_tunes_each_method_and_reports_fresh_seeds(tmp_path: Path) -> None:
     board, out = Listening(), tmp_path / "out"
     outcomes = run_study(study(), out, board=board)
@@ -94,6 +95,7 @@ def test_a_study_tunes_each_method_and_reports_fresh_seeds(tmp_path: Path) -> No
     assert load_study(str(out)) == study()
 
 
+@pytest.mark.slow
 def test_an_interrupted_study_comes_to_the_same(tmp_path: Path) -> None:
     whole = run_study(study(), tmp_path / "whole")
     for runs in (1, 2, 3):
@@ -105,6 +107,7 @@ def test_an_interrupted_study_comes_to_the_same(tmp_path: Path) -> None:
     assert hashes[0] == hashes[1]
 
 
+@pytest.mark.slow
 def test_runs_of_settings_that_are_no_longer_chosen_are_named(tmp_path: Path) -> None:
     methods = {"SGD": {}}
     run_study(study(methods=methods, tuning=None), tmp_path)
@@ -160,6 +163,7 @@ def test_what_would_fail_is_refused_before_anything_is_trained(
     assert not board.begun
 
 
+@pytest.mark.slow
 def test_a_new_study_says_what_it_takes(tmp_path: Path) -> None:
     told = []
     run_study(study(), tmp_path / "out", begins=told.append)

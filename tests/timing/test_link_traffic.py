@@ -87,6 +87,7 @@ def test_large_all_to_all_closed_form():
     assert count(topology, (1, 2048), op="all_to_all", algorithm="direct") == (2048 - 8) * S
 
 
+@pytest.mark.sample(7)
 @pytest.mark.parametrize("algorithm", [*collectives.names(), "double_binary_tree(chunk=16KiB)"])
 @pytest.mark.parametrize(
     "topology",

@@ -72,6 +72,7 @@ def both(tmp_path_factory: pytest.TempPathFactory) -> list[tuple[dict[str, Any],
     return list(zip(here, json.loads(printed(other)), strict=True))
 
 
+@pytest.mark.slow
 def test_ledgers_and_simulated_seconds_are_the_same_on_another_processor(
     both: list[tuple[dict[str, Any], dict[str, Any]]],
 ) -> None:

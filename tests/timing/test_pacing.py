@@ -94,6 +94,7 @@ def test_a_hiccup_is_caught_up_with() -> None:
     assert time.now - begin == pytest.approx(simulated(steps), rel=1e-9)
 
 
+@pytest.mark.slow
 def test_a_paced_run_takes_the_time_it_simulates(tmp_path: Path) -> None:
     """For real: about half a second of transfers over slow links."""
     scenario = Scenario.from_dict(

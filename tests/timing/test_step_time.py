@@ -187,6 +187,7 @@ def test_groups_that_drift_apart_are_replayed() -> None:
 # -- laws ---------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=60)
 @given(
     step=SINGLE_STEPS,
@@ -215,6 +216,7 @@ def test_halving_the_bytes_is_never_slower(step: StepOps, mesh: tuple[int, int])
     assert price(halved).duration <= price(step).duration * (1 + 1e-12)
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=40)
 @given(step=MIXED_STEPS, mesh=st.sampled_from(MESHES), factor=st.floats(1e-3, 1e3), exact=st.booleans())
 def test_without_latency_and_compute_time_scales_with_the_bandwidth(
@@ -226,6 +228,7 @@ def test_without_latency_and_compute_time_scales_with_the_bandwidth(
     assert other * factor == pytest.approx(one, rel=1e-11)
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=40)
 @given(step=MIXED_STEPS, mesh=st.sampled_from(MESHES), exact=st.booleans())
 def test_infinite_bandwidth_without_latency_leaves_the_time_to_compute(
@@ -276,6 +279,7 @@ def test_a_lag_is_made_good_at_the_next_meeting() -> None:
     assert timing.end[0].tolist() == [timing.duration] * 2
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=40)
 @given(step=MIXED_STEPS, lag=st.floats(0, 1))
 def test_a_common_lag_only_shifts_the_step(step: StepOps, lag: float) -> None:

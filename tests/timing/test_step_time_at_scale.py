@@ -48,6 +48,7 @@ def ring(op: str, size: int, members: int) -> float:
     return rounds * (2 * LATENCY + 8 * math.ceil(size / members) / RATE)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mesh", [(1, 4096), (16, 256), (64, 64)])
 def test_a_step_of_4096_workers_is_its_closed_form(mesh: tuple[int, int]) -> None:
     ops = step(mesh)

@@ -35,6 +35,7 @@ def runs() -> list[Remembers]:
     return Remembers.runs
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "failures",
     [
@@ -71,6 +72,7 @@ def test_a_tool_that_fails_costs_one_line(
         simdist.export(run, to=names)
 
 
+@pytest.mark.slow
 def test_a_run_that_goes_on_is_brought_from_its_first_step(tmp_path: Path, runs: list[Remembers]) -> None:
     own = f"{OWN}:Remembers"
     run = simdist.run(scenario(label="Mine"), tmp_path / "run", on_step=lambda row: row["step"] == 2, track=own)
@@ -109,6 +111,7 @@ def test_runs_of_a_study_are_brought_with_its_trials_in_one_group(
     assert len(runs) == 3
 
 
+@pytest.mark.slow
 def test_trials_of_a_tuning_are_brought(
     call: Call, finished: simdist.Run, tmp_path: Path, runs: list[Remembers]
 ) -> None:

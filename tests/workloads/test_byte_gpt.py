@@ -88,6 +88,7 @@ def test_validation_windows_span_the_held_out_part(task: ByteGPTTask) -> None:
     assert torch.equal(last, held_out[-TINY.context - 1 :])
 
 
+@pytest.mark.slow
 def test_thirty_adamw_steps_lower_the_loss() -> None:
     task = TINY.build(0, torch.float32, CPU)
     params = {name: value.requires_grad_() for name, value in task.initial().items()}

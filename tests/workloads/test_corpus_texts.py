@@ -61,6 +61,7 @@ def test_a_byte_order_mark_is_no_text(tmp_path: Path) -> None:
     assert text_of(tmp_path / "text", "bytes") == b"\xef\xbb\xbf" + ENGLISH
 
 
+@pytest.mark.slow
 @settings(max_examples=25)
 @given(st.text(st.characters(codec="utf-8", exclude_categories=["Cc"], exclude_characters="\ufeff"), min_size=1))
 def test_every_encoding_of_a_text_gives_the_same_bytes(text: str) -> None:

@@ -69,6 +69,7 @@ def test_arrays_of_all_integers_are_read_under_any_name(tmp_path: Path, dtype: s
     assert tokens_of(tmp_path / name, "tokens") == tokens.tolist()
 
 
+@pytest.mark.slow
 @given(st.lists(st.integers(0, 2**24 - 1), min_size=1, max_size=40))
 def test_the_hash_is_that_of_the_numbers_as_they_are_stored(tokens: list[int]) -> None:
     stored = np.array(tokens, "<u4")
@@ -81,6 +82,7 @@ def test_the_hash_is_that_of_the_numbers_as_they_are_stored(tokens: list[int]) -
     assert corpus.max_token == max(tokens)
 
 
+@pytest.mark.slow
 def test_a_large_file_is_mapped_and_not_copied(tmp_path: Path) -> None:
     """nanoGPT's OpenWebText has 17 GB: a process may own what is looked at in one go, and no more."""
     size = 200 << 20
@@ -165,6 +167,7 @@ def test_numbers_of_another_kind_are_told_by_their_bytes(tmp_path: Path, data: A
             load_corpus(f"file:{path}", said)
 
 
+@pytest.mark.sample(21)
 @pytest.mark.parametrize("below", [2, 4, 65, 300, 50_257, 65_536])
 @pytest.mark.parametrize("count", [1, 8, 1_000, 100_000])
 @pytest.mark.parametrize("format", ["uint16", "uint32", "int64"])

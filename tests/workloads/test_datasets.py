@@ -149,6 +149,7 @@ def test_floating_point_numbers_are_brought_to_the_runs_format_and_that_is_said(
     assert not data(user.Items(), dtype=torch.float64).notes
 
 
+@pytest.mark.slow
 def test_the_hash_is_of_what_the_items_are() -> None:
     assert data(user.Items()).sha256() == data(user.Items(), seed=3, batch=1).sha256()
     assert data(user.Jittered()).sha256() == data(user.Jittered()).sha256()

@@ -69,6 +69,7 @@ def test_a_gpt2_block_is_torchs_encoder_layer() -> None:
     torch.testing.assert_close(task.loss(params, (tokens,)), expected)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("kind", [{}, GPT2, {"kv_heads": 1}], ids=["llama", "gpt2", "one kv head"])
 @pytest.mark.parametrize("attention", ["fused", "written_out"])
 def test_flops_are_those_of_the_whole_model(kind: dict[str, Any], attention: Any) -> None:

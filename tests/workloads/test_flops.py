@@ -221,6 +221,7 @@ PRODUCTS = {
 
 
 # torch says that oneDNN has no projections
+@pytest.mark.sample(3)
 @pytest.mark.filterwarnings("ignore:LSTM with projections")
 @pytest.mark.parametrize("device", [*DEVICES, pytest.param("cuda", marks=pytest.mark.gpu)])
 @pytest.mark.parametrize("name", [*RECURRENT, *ATTENTION, *PRODUCTS])
@@ -243,6 +244,7 @@ KINDS: Any = {
 }
 
 
+@pytest.mark.slow
 @settings(max_examples=60)
 @given(
     dims=st.integers(1, 3),
@@ -289,6 +291,7 @@ def test_a_convolution_costs_what_its_patches_times_its_kernel_do() -> None:
     assert layer == counted(unfolded, given, weight)
 
 
+@pytest.mark.slow
 @settings(max_examples=30)
 @given(
     batch=st.integers(1, 3),

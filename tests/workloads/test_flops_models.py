@@ -25,6 +25,7 @@ def test_a_gpt2_block_costs_24_b_t_d_squared_and_4_b_t_squared_d(device: str) ->
     assert counted(on(device, vit.Block(0.0, width, 4)), given) == Counted(forward, 2 * forward)
 
 
+@pytest.mark.slow
 def test_vit_tiny_costs_what_is_published() -> None:
     """ViT-Ti/16 at 224 x 224 (arXiv 2012.12877): 1.3 GFLOPs (multiply-adds) in DeiT's table of models."""
     width, tokens = 192, 197
@@ -56,6 +57,7 @@ def test_resnet18_costs_what_is_published() -> None:
 # -- others ------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("device", DEVICES)
 def test_a_character_lstm_costs_its_closed_form(device: str) -> None:
     batch, steps, hidden = 4, char_lstm.TIME, char_lstm.HIDDEN

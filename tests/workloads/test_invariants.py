@@ -117,6 +117,7 @@ def test_float32_and_float64_start_from_the_same_numbers(workload: Workload, tas
     torch.testing.assert_close(loss.double(), task.loss(task.initial(), task.batch(0, 0)), rtol=1e-4, atol=1e-5)
 
 
+@pytest.mark.sample(5)
 def test_batches_are_keyed_by_seed_worker_and_step(workload: Workload, task: Task) -> None:
     batch = task.batch(1, 2)
     assert same(batch, task.batch(1, 2))
@@ -183,6 +184,7 @@ def test_gradient_is_the_slope_of_the_loss(task: Task) -> None:
         torch.testing.assert_close((grads[name] * direction).sum(), slope, rtol=1e-4, atol=1e-7)
 
 
+@pytest.mark.sample(11)
 @pytest.mark.parametrize("own_params", [False, True])
 def test_vmap_of_the_gradient_is_the_loop(task: Task, own_params: bool) -> None:
     if task.differentiate is not None:

@@ -139,6 +139,7 @@ def test_random_state_of_the_process_is_left_alone() -> None:
     assert torch.equal(torch.rand(3), expected)
 
 
+@pytest.mark.sample(21)
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
@@ -206,6 +207,7 @@ def unseen(found: Callable[[ModuleTask], object], **changes: Any) -> ModuleTask:
     raise AssertionError("the rare example is in every trial")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("model", ["make_dropout", "make_noisy"])
 def test_what_a_module_draws_is_keyed_by_slot_and_step(model: str) -> None:
     torch.manual_seed(1)
@@ -315,6 +317,7 @@ def test_a_module_may_return_its_loss() -> None:
     assert loss_of(task) == pytest.approx(float(expected.detach()), rel=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loss", ["cross_entropy", "sum_loss", "contrastive", "masked"])
 def test_every_worker_is_differentiated_by_itself(loss: str) -> None:
     """Sums, masks and losses that look across a batch: no engine joins what it does not know to be a mean."""

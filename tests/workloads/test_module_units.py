@@ -319,6 +319,7 @@ def test_what_could_not_be_counted_is_noted_of_both_passes() -> None:
     assert measured(Net(in_order), NAMES).notes == ()
 
 
+@pytest.mark.slow
 def test_neither_counting_a_module_nor_building_a_workload_imports_torchs_compiler() -> None:
     """That would take more than a second in every process of a run."""
     code = """

@@ -26,6 +26,7 @@ def spelled(phase: Phase, step: int) -> list[tuple[int, ...]]:
     return list(zip(*(column.tolist() for column in phase.moves(step).messages()), strict=True))
 
 
+@pytest.mark.sample(3)
 @every_plan
 @every_op
 def test_every_member_ends_with_what_the_collective_promises(name: str, op: str) -> None:
@@ -36,6 +37,7 @@ def test_every_member_ends_with_what_the_collective_promises(name: str, op: str)
             deliver(op, payload, members, root, plan.phases(op, payload, members, root))
 
 
+@pytest.mark.sample(3)
 @every_plan
 @settings(max_examples=30)
 @given(
@@ -54,6 +56,7 @@ def test_rounds_send_the_bytes_of_the_closed_form(
     check_bytes(plan, op, payload, members, root)
 
 
+@pytest.mark.sample(35)
 @every_plan
 @every_op
 @pytest.mark.parametrize("members", [33, 64])
@@ -67,6 +70,7 @@ def check_bytes(plan: Plan, op: str, payload: int, members: int, root: int) -> N
     assert sum(received) == plan.total_sent(op, payload, members, root) >= least_total(op, payload, members)
 
 
+@pytest.mark.sample(73)
 @every_plan
 @every_op
 @pytest.mark.parametrize("members", [2, 5, 8, 13])
@@ -80,6 +84,7 @@ def test_no_news_travels_faster_than_messages(name: str, op: str, members: int) 
         assert (most + 1) ** sum(repeat for _, repeat in rounds) >= members
 
 
+@pytest.mark.sample(13)
 @every_plan
 @settings(max_examples=15)
 @given(op=st.sampled_from(OPS), members=st.integers(2, 12), chunk=st.integers(0, 300), rest=st.integers(0, 3))
@@ -89,6 +94,7 @@ def test_phases_that_say_they_are_alike_are(name: str, op: str, members: int, ch
             assert all(spelled(phase, step) == spelled(phase, 0) for step in range(phase.steps))
 
 
+@pytest.mark.sample(89)
 @every_plan
 @every_op
 def test_an_empty_payload_moves_no_bytes(name: str, op: str) -> None:
@@ -170,6 +176,7 @@ def test_the_rounds_of_eight_members(name: str) -> None:
     assert {op: sum(repeat for _, repeat in plan.rounds(op, 800, 8)) for op in OPS} == ROUNDS[name]
 
 
+@pytest.mark.sample(2)
 @settings(max_examples=40)
 @given(data=st.data(), op=st.sampled_from(OPS), payload=st.integers(0, 300), members=st.integers(2, 14))
 @pytest.mark.parametrize("kind", [Ring, TwoLevel, DoubleBinaryTree])

@@ -26,6 +26,7 @@ def two_groups_a_piece(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lazy, "PIECE_BYTES", 2 * 24 * 24 * 8)
 
 
+@pytest.mark.sample(16)
 @pytest.mark.parametrize("codec", [*CASTS, *CODERS])
 @pytest.mark.parametrize("name", COLLECTIVES)
 def test_late_and_at_once_are_the_same_bits(name: str, codec: str) -> None:

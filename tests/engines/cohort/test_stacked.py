@@ -72,6 +72,7 @@ def per_worker(x: Tensor, mesh: MeshShape) -> list[Tensor]:
     return list(x.expand(mesh.replicas, mesh.shards, *x.shape[2:]).flatten(0, 1))
 
 
+@pytest.mark.sample(13)
 @pytest.mark.parametrize("held", HELD)
 @pytest.mark.parametrize("axis", AXES)
 @pytest.mark.parametrize("name", OPS)
@@ -111,6 +112,7 @@ CODERS = [
 ]
 
 
+@pytest.mark.sample(12)
 @pytest.mark.parametrize("codec", CODERS)
 @pytest.mark.parametrize("name", OPS)
 def test_codecs_of_whole_messages_give_what_they_do_inline(name: str, codec: str) -> None:

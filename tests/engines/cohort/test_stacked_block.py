@@ -72,6 +72,7 @@ CASES = [
 ]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(("optimizer", "mesh", "blocks", "grads"), CASES)
 def test_stacked_blocks_agree_with_inline(
     optimizer: str, mesh: tuple[int, int], blocks: list[range], grads: str

@@ -260,6 +260,7 @@ EVERYBODY = (
 )
 
 
+@pytest.mark.slow
 def test_a_deadlock_names_everybody_and_saves_what_happened(tmp_path: Path) -> None:
     with pytest.raises(DeadlockError) as raised:
         run(scenario("stuck"), out=tmp_path / "run", progress=False)
@@ -275,6 +276,7 @@ def test_a_deadlock_names_everybody_and_saves_what_happened(tmp_path: Path) -> N
     assert [(row["purpose"], row["sent_bytes_total"]) for row in ledger] == [("push", 1000)]
 
 
+@pytest.mark.slow
 def test_rows_go_into_the_run_folder(tmp_path: Path) -> None:
     folder = run(scenario("Chatting", 3), out=tmp_path / "run", progress=False)
     steps = pq.read_table(folder / "steps.parquet").to_pylist()
@@ -291,6 +293,7 @@ def test_rows_go_into_the_run_folder(tmp_path: Path) -> None:
 # -- several actors, and wall time ------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("cluster")
 @pytest.mark.parametrize("actors", [pytest.param(1, marks=pytest.mark.slow), 2])
 def test_actors_change_nothing(actors: int) -> None:
@@ -304,6 +307,7 @@ def test_actors_change_nothing(actors: int) -> None:
         assert there.parcels == here.parcels == 0
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("cluster")
 def test_errors_come_back_from_actors() -> None:
     engine = {"name": "ray", "actors": 2}
@@ -373,6 +377,7 @@ def test_a_late_machine_never_sleeps() -> None:
     assert time.now == 1006.0
 
 
+@pytest.mark.slow
 def test_a_paced_run_takes_the_time_it_simulates(tmp_path: Path) -> None:
     """For real: about half a second of messages over slow links."""
     network = {"bandwidth": "20kbit/s", "latency": "10ms", "mode": "paced"}

@@ -58,6 +58,7 @@ def exchanges(count: int) -> Iterator[list[SocketExchange]]:
 # -- what travels ------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("count", [2, 4])
 def test_everybody_gets_what_the_others_send(count: int) -> None:
     """All kinds of tensors; more at once than the system's buffers hold, which would stop those who only send."""
@@ -87,6 +88,7 @@ def test_everybody_gets_what_the_others_send(count: int) -> None:
                     assert torch.equal(mine, theirs)
 
 
+@pytest.mark.slow
 def test_a_block_that_is_late_to_read_is_not_taken_for_lost(monkeypatch: pytest.MonkeyPatch) -> None:
     """Buffers are full meanwhile, but its machine answers."""
     monkeypatch.setattr(socket_transport, "ACK_TIMEOUT_SECONDS", 0)
@@ -148,6 +150,7 @@ def test_a_path_that_is_closed_is_named_with_both_addresses_and_what_to_do(monke
     mine.close()
 
 
+@pytest.mark.slow
 def test_strangers_are_not_taken_for_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rendezvous, "HELLO_SECONDS", 2.0)  # a block on a busy machine needs some
     (first, one), (second, two) = open_listener(HERE), open_listener(HERE)

@@ -104,6 +104,7 @@ def ends(link: str) -> str:
     return "<->".join(sorted(link.split("<->")))
 
 
+@pytest.mark.sample(10)
 @pytest.mark.parametrize(("write", "ending"), [(to_json, "json"), (to_graphml, "graphml"), (to_yaml, "yaml")])
 @each_sample
 def test_a_network_that_went_through_a_file_has_the_same_routes_and_rates(

@@ -85,6 +85,7 @@ def test_dates_lose_nothing_to_rounding() -> None:
     assert rows("timestamp,factor\n1700000000.1,1\n1700000000.3,0.5\n") == [(0.0, 1.0), (0.2, 0.5)]
 
 
+@pytest.mark.slow
 @given(st.integers(0, 10**8 - 1), st.integers(1, 1000))
 def test_a_trace_that_begins_late_is_a_gap_up_to_1973_and_a_date_from_there(first: int, gap: int) -> None:
     text = "seconds,factor\n{},1\n{},0.5\n"
@@ -221,6 +222,7 @@ def test_a_mahimahi_trace_by_hand() -> None:
 TIMES = st.lists(st.integers(0, 500), min_size=1, max_size=60).map(sorted).filter(lambda times: times[-1] > 0)
 
 
+@pytest.mark.slow
 @given(TIMES, st.integers(1, 700))
 def test_a_round_carries_the_bits_of_all_its_packets(times: list[int], width: int) -> None:
     with tempfile.TemporaryDirectory() as folder:
@@ -236,6 +238,7 @@ def test_a_round_carries_the_bits_of_all_its_packets(times: list[int], width: in
     assert all(one != other for one, other in pairwise(series.values))
 
 
+@pytest.mark.slow
 @given(TIMES, st.integers(1, 700))
 def test_each_bin_carries_the_packets_of_its_milliseconds(times: list[int], width: int) -> None:
     with tempfile.TemporaryDirectory() as folder:

@@ -55,6 +55,7 @@ def test_training_loss_decides_where_some_run_has_no_validation_curve(write_run,
     assert choose_loss_kind(find_runs([tmp_path])) == "training"
 
 
+@pytest.mark.slow
 def test_crossover_of_two_runs_is_where_their_step_times_balance(write_run, tmp_path: Path) -> None:
     # Same curve: a: 0.01 + 8e6/B a step, b: 0.02 + 8e5/B; equal at B = 7.2e6 / 0.01 = 720 Mbit/s.
     rates = [10 ** (7 + 3 * at / 60) for at in range(61)]

@@ -51,11 +51,13 @@ def lines(axes, labels=("AdamW", "Dion")) -> list:
     return [line for line in axes.lines if line.get_label() in labels]
 
 
+@pytest.mark.slow
 def test_every_figure_is_drawn_when_the_data_is_there(figures) -> None:
     omitted = {name: drawn.applicable for name, drawn in figures.items() if drawn.figure is None}
     assert omitted == {"nu_vs_rank": False, "loss_by_rank": False, "best_by_workers": False}
 
 
+@pytest.mark.slow
 def test_log_axes_are_marked(figures) -> None:
     for figure in filter(None, (drawn.figure for drawn in figures.values())):
         for axes in figure.axes:
@@ -71,6 +73,7 @@ def test_the_target_line_is_labeled_and_unlike_any_method(figures) -> None:
     assert any(text.get_text().startswith("target") for text in axes.texts)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("name", "x", "y"),
     [
@@ -88,6 +91,7 @@ def test_axes_say_what_they_show_in_which_unit(figures, name: str, x: str, y: st
     assert axes.get_ylabel().startswith(y)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", ["loss_vs_steps", "loss_vs_bytes", "time_vs_bandwidth", "computing_vs_bandwidth"])
 def test_one_line_per_run_and_a_legend_entry_for_each(figures, name: str) -> None:
     figure = figures[name].figure
@@ -154,6 +158,7 @@ def test_bars_stack_to_the_time_of_a_step(figures) -> None:
     assert len({bars[0].get_hatch() for bars in axes.containers}) == 3
 
 
+@pytest.mark.slow
 def test_utilisation_is_drawn_where_it_changes_for_runs_that_have_it(write_run, tmp_path: Path) -> None:
     write_run("a", optimizer="adamw", retimed=RATES)
     write_run("b", optimizer="dion", retimed=RATES)
@@ -194,6 +199,7 @@ def test_drift_is_the_mean_over_matrices(figures) -> None:
     assert line.get_ydata() == pytest.approx(0.01 * line.get_xdata())
 
 
+@pytest.mark.slow
 def test_files_are_the_same_bytes_each_time(figures, write_run, tmp_path: Path) -> None:
     again = drawn_from(tmp_path)
     for name in ("best_method", "time_split"):

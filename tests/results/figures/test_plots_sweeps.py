@@ -46,6 +46,7 @@ def test_log_axes_show_totals_if_slow_link_bytes_are_zero_or_unknown(write_run, 
         assert draw(name, tmp_path)[0].get_xlabel().startswith("Total")
 
 
+@pytest.mark.sample(5)
 @pytest.mark.parametrize("labeled", [False, True])
 @pytest.mark.parametrize(
     ("key", "values"),

@@ -20,6 +20,7 @@ def test_a_run_reads_back_with_nan_where_validation_was_not_measured(write_run) 
     assert run.retimed[0].steps["simulated_seconds"][-1] == pytest.approx(20 * (0.01 + 8e6 / 1e7))
 
 
+@pytest.mark.slow
 def test_a_run_of_an_earlier_version_has_no_hidden_seconds(write_run) -> None:
     folder = write_run()
     file = folder / "steps.parquet"

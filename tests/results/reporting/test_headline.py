@@ -35,6 +35,7 @@ def seeds(optimizer, rates):
     return [{"optimizer": optimizer, "rate": rate, "settings": {"seed": seed}} for seed, rate in enumerate(rates)]
 
 
+@pytest.mark.sample(7)
 @pytest.mark.parametrize(
     ("runs", "target", "expected"),
     [

@@ -21,6 +21,7 @@ RATES = (1e7, 1e9)
 SCRIPT = Path(__file__).parents[3] / "analysis" / "bandwidth_vs_convergence.py"
 
 
+@pytest.mark.slow
 def test_page_embeds_every_figure_and_loads_nothing(write_run, tmp_path: Path) -> None:
     write_run("sweep/a", optimizer="adamw", sent=4e6, retimed=RATES)
     write_run("sweep/b", optimizer="dion", sent=4e5, flop_seconds=0.02, retimed=RATES, nu=1.1)

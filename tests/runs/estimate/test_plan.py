@@ -109,11 +109,13 @@ def same_as_run(scenario: Scenario, folder: Path) -> None:
         assert planned[part] == rows, part
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("case", CASES)
 def test_a_plan_is_the_ledger_and_the_times_of_the_run(case: str, tmp_path: Path) -> None:
     same_as_run(base(**CASES[case]), tmp_path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("file", ["quickstart", "custom_model", "wan_regions"])
 def test_a_scenario_file_is_planned_as_it_runs(file: str, tmp_path: Path) -> None:
     small = QUICKSTART if file != "custom_model" else ["workload.batch=4"]
@@ -141,6 +143,7 @@ def dealt(count: int, owners: int) -> int:
     return ceil(count / owners) * owners
 
 
+@pytest.mark.slow
 def test_dion_sends_what_its_card_says() -> None:
     """Card 3 (b): 2 ring(F) n r b for the factors and 2 ring(F) 4 r for the column norms, dummies included."""
     shards, b = 64, 2
@@ -153,6 +156,7 @@ def test_dion_sends_what_its_card_says() -> None:
     assert planned.sent["optimizer", "shards"] == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("form", "share"), [("owner", 2 / 8), ("gather", 1)])
 def test_muon_sends_what_its_card_says(form: str, share: float) -> None:
     """Card 5: 2 (F-1)/F^2 m n b by owners, (F-1)/F m n b gathered."""
@@ -162,6 +166,7 @@ def test_muon_sends_what_its_card_says(form: str, share: float) -> None:
     assert planned.sent["optimizer", "shards"] == expected
 
 
+@pytest.mark.slow
 def test_between_replicas_dion_sends_factors_and_adamw_gradients() -> None:
     """Cards 0 and 3 (c): 2 ring(R) (m + n) r b / F in place of 2 ring(R) m n b / F."""
     changes = {"mesh.replicas": 4, "overlap.policy": "none"}
@@ -175,6 +180,7 @@ def test_between_replicas_dion_sends_factors_and_adamw_gradients() -> None:
     assert saved == gradients * two_rings * 4
 
 
+@pytest.mark.slow
 def test_fsdp_gathers_blocks_twice_and_the_root_once() -> None:
     planned = at_8b(8)
     root = 2 * 128256 * 4096 + 4096
@@ -186,6 +192,7 @@ def test_fsdp_gathers_blocks_twice_and_the_root_once() -> None:
 # -- what is published --------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("share", "how"),
     [

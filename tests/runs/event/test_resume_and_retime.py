@@ -48,6 +48,7 @@ def written(folder: Path, data: dict[str, Any]) -> Path:
     return file
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("schedule", TIMELESS)
 def test_a_new_price_is_that_of_a_full_run(call: Call, tmp_path: Path, schedule: str) -> None:
     file = written(tmp_path, settings(schedule))
@@ -78,6 +79,7 @@ def test_who_takes_what_comes_first_is_not_priced_again(call: Call, tmp_path: Pa
     assert "simdist run run/scenario.yaml --set network.KEY=VALUE" in news.replace("\n", " ")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("schedule", SCHEDULES)
 def test_from_every_checkpoint_on_to_the_same_bits(call: Call, tmp_path: Path, schedule: str) -> None:
     file = written(tmp_path, settings(schedule, checkpoint={"every": 2, "keep": 9}))
@@ -96,6 +98,7 @@ def test_from_every_checkpoint_on_to_the_same_bits(call: Call, tmp_path: Path, s
         same_run(tmp_path / "whole", cut)
 
 
+@pytest.mark.slow
 def test_another_network_is_refused_where_values_depend_on_it(call: Call, tmp_path: Path) -> None:
     for schedule, status in (("gossip", 0), ("async_server", 2)):
         file = written(tmp_path, settings(schedule, checkpoint={"every": 2}))
@@ -111,6 +114,7 @@ def test_another_network_is_refused_where_values_depend_on_it(call: Call, tmp_pa
             same_run(tmp_path / "whole", tmp_path / schedule)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("cluster")
 def test_actors_go_on_where_one_process_was_and_back(call: Call, tmp_path: Path) -> None:
     file = written(tmp_path, settings("async_server", checkpoint={"every": 3}))
@@ -128,6 +132,7 @@ def test_actors_go_on_where_one_process_was_and_back(call: Call, tmp_path: Path)
         assert summary(cut)["params_sha256"] == summary(tmp_path / "whole")["params_sha256"]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("speeds", ["{1: 0.3, 3: 1.7}", "{0: 0.001}"], ids=["as it was", "far slower"])
 def test_a_checkpoint_may_fall_anywhere(
     call: Call, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, speeds: str

@@ -126,6 +126,7 @@ CHANGES: list[dict[str, Any]] = [
 PLACES = [(optimizer, (STAR, ISLANDS)[at % 2]) for at, optimizer in enumerate(OPTIMIZERS)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("optimizer", "network"), PLACES, ids=list(OPTIMIZERS))
 def test_the_same_network_gives_the_run_s_own_times(folders: Folders, optimizer: str, network: dict[str, Any]) -> None:
     chosen = scenario(optimizer, network)
@@ -134,17 +135,20 @@ def test_the_same_network_gives_the_run_s_own_times(folders: Folders, optimizer:
     assert all(value > 0 for name in TIMES for value in steps[name])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("optimizer", "network"), PLACES, ids=list(OPTIMIZERS))
 def test_another_bandwidth(folders: Folders, optimizer: str, network: dict[str, Any]) -> None:
     check(folders, scenario(optimizer, network), CHANGES[0] if network is STAR else CHANGES[1])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("changes", CHANGES, ids=" ".join)
 def test_everything_that_decides_seconds(folders: Folders, changes: dict[str, Any]) -> None:
     compute = {"device": "custom", "peak_flops": 1e6, "mfu": 1.0, "speeds": UNEQUAL}
     check(folders, scenario("orth_dion", ISLANDS, compute=compute), changes)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("optimizer", "network"), PLACES, ids=list(OPTIMIZERS))
 def test_another_topology(folders: Folders, optimizer: str, network: dict[str, Any]) -> None:
     there = {"network.topology": "two-level", "network.island_bandwidth": "3Gbit/s", "network.bandwidth": "50Mbit/s"}
@@ -152,6 +156,7 @@ def test_another_topology(folders: Folders, optimizer: str, network: dict[str, A
     check(folders, scenario(optimizer, network), there if network is STAR else back)
 
 
+@pytest.mark.slow
 def test_every_value_gets_a_folder_and_more_bandwidth_is_never_slower(folders: Folders) -> None:
     chosen, out = scenario("dion", ISLANDS, compute={"device": "a40", "speeds": UNEQUAL}), folders.fresh()
     bandwidths = ["100kbit/s", "1Mbit/s", "7Mbit/s", "100Mbit/s", "1Gbit/s", "100Gbit/s"]
@@ -193,6 +198,7 @@ def test_without_out_the_run_folder_takes_them(folders: Folders, tmp_path: Path)
     assert (copy / "steps.parquet").read_bytes() == before
 
 
+@pytest.mark.slow
 def test_many_networks_at_once_get_no_time_line_each(folders: Folders, capsys: pytest.CaptureFixture[str]) -> None:
     run = folders.run(scenario("adamw", STAR))
     for count in (MAX_TRACED_NETWORKS, MAX_TRACED_NETWORKS + 1):
@@ -216,6 +222,7 @@ def test_a_run_of_an_earlier_version_gets_the_new_columns(folders: Folders, tmp_
 # -- what is refused ---------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_what_had_no_price_when_it_was_recorded_is_said(
     folders: Folders, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -246,6 +253,7 @@ def refused(capsys: pytest.CaptureFixture[str], *arguments: Any) -> str:
     return message
 
 
+@pytest.mark.sample(5)
 @pytest.mark.parametrize(
     ("option", "fragments"),
     [
@@ -273,6 +281,7 @@ def test_bad_keys(
     assert not out.exists()
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("rate", [None, "3Mbit/s"])
 @pytest.mark.filterwarnings("ignore:host_bandwidth is deprecated:FutureWarning")
 def test_runs_of_before_hosts_had_two_bandwidths_take_the_same_seconds(

@@ -135,6 +135,7 @@ def test_no_bandwidth_is_priced_twice() -> None:
 # -- runs --------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_one_exchange_at_no_latency_has_a_closed_form(tmp_path: Path) -> None:
     """T = U + O + V / B with U useful seconds, O of the optimizer and V bits: T <= M from B = V / (M - U - O) on."""
     folder = trained(tmp_path / "run")
@@ -175,6 +176,7 @@ NETWORKS: dict[str, dict[str, Any]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", NETWORKS)
 def test_a_retiming_at_the_stated_bandwidth_takes_the_stated_time(name: str, tmp_path: Path) -> None:
     folder = trained(tmp_path / "run", **NETWORKS[name])
@@ -200,6 +202,7 @@ def test_a_retiming_at_the_stated_bandwidth_takes_the_stated_time(name: str, tmp
 
 
 # with plans chosen anew for each bandwidth it takes several times as long
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [*(name for name in NETWORKS if name != "auto"), pytest.param("auto", marks=SLOW)])
 def test_what_an_optimizer_computes_never_lowers_the_bandwidth_that_is_needed(name: str, tmp_path: Path) -> None:
     """The same recording with an optimizer that takes 3 and 50 times as long."""
@@ -222,6 +225,7 @@ def test_what_an_optimizer_computes_never_lowers_the_bandwidth_that_is_needed(na
     assert set(before.needed.values()) == {None}
 
 
+@pytest.mark.slow
 def test_a_wasteful_optimizer_does_not_look_thrifty(tmp_path: Path) -> None:
     """Every worker repeats Muon's Newton-Schulz on gathered matrices: the same model, and twice AdamW's step.
 
@@ -248,6 +252,7 @@ def test_a_wasteful_optimizer_does_not_look_thrifty(tmp_path: Path) -> None:
     assert [row[-1] for row in speeds.rows] == ["100%", f"{adamw.ideal_seconds / muon.ideal_seconds:.0%}"]
 
 
+@pytest.mark.slow
 def test_a_second_forward_pass_is_no_useful_work() -> None:
     """With activation checkpointing steps take longer and needs are greater; earlier versions merged the two passes."""
     base = override(load("scenarios/quickstart.py"), {"steps": 2, "accumulate": 2})
@@ -294,6 +299,7 @@ def test_one_worker_needs_no_bandwidth(tmp_path: Path) -> None:
     assert set(row.curve.values()) == {row.ideal_seconds}
 
 
+@pytest.mark.slow
 def test_runs_that_differ_in_values_only_are_priced_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     priced: list[float] = []
 
@@ -342,6 +348,7 @@ def test_speeds_are_samples_a_second_over_the_fastest_s() -> None:
     assert found["1 Mbit/s"] == [f"{(1 / 1001) / (1.5 / 102):.0%}", "100%"]
 
 
+@pytest.mark.slow
 def test_speeds_of_other_models_are_not_compared(tmp_path: Path) -> None:
     """Batches may differ, as samples are counted; models may not."""
     trained(tmp_path / "runs" / "one")

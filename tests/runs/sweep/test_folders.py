@@ -48,6 +48,7 @@ def refused(call: Call, folder: Path, *command: Any) -> str:
     return news
 
 
+@pytest.mark.slow
 def test_plans_and_trained_points_are_never_taken_for_each_other(call: Call, swept: Path, tmp_path: Path) -> None:
     scenario = tmp_path / "scenario.yaml"
     assert "already holds a sweep" in refused(call, swept, "plan", scenario, OVER)
@@ -75,6 +76,7 @@ def test_an_unfinished_point_goes_on_however_it_is_carried_out(
     assert (folder / "notes.txt").read_text() == "mine"
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("parallel", [[], ["--parallel=2"]], ids=["one by one", "side by side"])
 def test_points_of_others_are_refused_before_anything_is_run(
     call: Call, swept: Path, tmp_path: Path, parallel: list[str]
@@ -103,6 +105,7 @@ def test_no_run_goes_on_through_a_link(call: Call, swept: Path, tmp_path: Path) 
     assert "which is a link to" in refused(call, swept, *sweep)
 
 
+@pytest.mark.slow
 def test_runs_of_before_a_key_was_there_are_skipped_gone_on_with_and_priced(
     call: Call, swept: Path, tmp_path: Path
 ) -> None:
@@ -130,6 +133,7 @@ def test_a_copied_point_is_not_taken_for_a_trained_one(call: Call, swept: Path, 
     assert "its scenario.yaml was changed, or is another run's" in news
 
 
+@pytest.mark.slow
 def test_what_comes_into_a_points_place_while_a_sweep_goes_on_is_not_taken_for_it(
     call: Call, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -146,6 +150,7 @@ def test_what_comes_into_a_points_place_while_a_sweep_goes_on_is_not_taken_for_i
     assert "holds the finished run of another scenario (seed 0, now 1)" in news
 
 
+@pytest.mark.slow
 def test_a_sweep_whose_folder_is_moved_writes_into_no_other(
     call: Call, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -166,6 +171,7 @@ def test_a_sweep_whose_folder_is_moved_writes_into_no_other(
     assert "seed=0: finished before" in call("sweep", prepared(tmp_path), "--quiet", OVER, "--out", "elsewhere")[1]
 
 
+@pytest.mark.slow
 def test_two_retimings_at_once_both_end(call: Call, swept: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     run = swept / "seed=0"
     (run / "retimed").mkdir()
@@ -228,6 +234,7 @@ def test_plans_of_several_points_go_on(call: Call, tmp_path: Path, monkeypatch: 
     )
 
 
+@pytest.mark.slow
 def test_a_disk_that_fills_up_between_plans_is_bad_input(
     call: Call, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

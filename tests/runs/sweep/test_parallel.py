@@ -60,6 +60,7 @@ def summary(run: Path) -> dict[str, Any]:
     return {key: value for key, value in found.items() if key not in OWN}
 
 
+@pytest.mark.slow
 def test_a_sweep_side_by_side_ends_up_as_one_after_the_other(call: Call, tmp_path: Path) -> None:
     """Here the results land at a URL, too; one point fails, one that cannot even begin leaves nothing."""
     over = ["--over", "optimizer.lr=0.02,1e30", "--over", "workload.columns=5,1"]

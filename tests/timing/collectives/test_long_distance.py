@@ -53,6 +53,7 @@ def test_words_that_cross_make_an_all_to_all_faster() -> None:
         assert times == sorted(times), "whichever it is, more delay is never faster"
 
 
+@pytest.mark.slow
 @settings(max_examples=60)
 @given(
     op=st.sampled_from(GLOO_OPS),
@@ -82,6 +83,7 @@ def test_closed_evaluation_replay_and_timeline_agree(
     assert woken[0].time == pytest.approx(closed, rel=1e-12)
 
 
+@pytest.mark.slow
 @given(
     op=st.sampled_from(GLOO_OPS), members=st.integers(2, 6), payload=st.integers(1, 40_000),
     ways=st.tuples(st.floats(0, 0.05), st.floats(0, 0.05)).map(sorted), apart=st.sampled_from(["0", "1h"]),

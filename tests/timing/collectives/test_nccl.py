@@ -109,6 +109,7 @@ def grid() -> list[tuple[tuple[int, int, int], str, int, float, float, float]]:
     return found
 
 
+@pytest.mark.slow
 def test_prices_are_those_of_nccl_s_model(
     grid: list[tuple[tuple[int, int, int], str, int, float, float, float]],
 ) -> None:
@@ -214,6 +215,7 @@ def test_an_all_to_all_has_one_hop_and_a_part_for_each_rank() -> None:
     assert seconds == pytest.approx(8 * MiB / 48e9 + (8.4 + 1.1 * 14 + 16 * 2.8) * 1e-6, rel=1e-3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "topology",
     [Star(bandwidth=400e9, latency=0), TwoLevel(island_size=8, bandwidth=400e9, latency=0), TwoLevel(island_size=48)],

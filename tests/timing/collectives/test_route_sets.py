@@ -68,6 +68,7 @@ CASES = [
 ]
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(("name", "kind", "plan"), CASES)
 def test_a_plan_takes_as_long_as_its_rounds(name: str, kind: str, plan: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Counts, clusters, kinds of clusters and turns are ways to compute less, not something else."""
@@ -94,6 +95,7 @@ def test_a_plan_takes_as_long_as_its_rounds(name: str, kind: str, plan: str, mon
                 assert set(np.flatnonzero(row).tolist()) == links
 
 
+@pytest.mark.slow
 @settings(max_examples=50)
 @given(
     name=st.sampled_from(list(TOPOLOGIES)),

@@ -67,6 +67,7 @@ def test_each_shape_of_group_is_asked_about_once() -> None:
     ]
 
 
+@pytest.mark.sample(17)
 @pytest.mark.parametrize("name", collectives.names())
 @pytest.mark.parametrize("op", OPS)
 def test_every_group_has_a_plan_and_like_groups_have_the_same(name: str, op: str) -> None:
@@ -84,6 +85,7 @@ def test_every_group_has_a_plan_and_like_groups_have_the_same(name: str, op: str
                 assert plan.total_sent(op, 10_000, len(group)) >= 0
 
 
+@pytest.mark.sample(38)
 @pytest.mark.parametrize("sample", SMALL.values(), ids=SMALL)
 @pytest.mark.parametrize("op", OPS)
 def test_a_choice_is_told_what_a_plan_costs(sample: Sample, op: str) -> None:
@@ -93,6 +95,7 @@ def test_a_choice_is_told_what_a_plan_costs(sample: Sample, op: str) -> None:
     assert told == pytest.approx(seconds(sample.network, (1, sample.workers), Ring(), op, 12_345), rel=1e-12)
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("sample", SMALL.values(), ids=SMALL)
 @pytest.mark.parametrize("op", OPS)
 def test_auto_is_never_slower_than_what_it_chooses_from(sample: Sample, op: str) -> None:

@@ -24,6 +24,7 @@ def computing(codec: str, grads: str) -> float:
     return plan(scenario).split["compute_seconds"]
 
 
+@pytest.mark.slow
 def test_measured_seconds_stand_in_for_the_price(tmp_path: Path) -> None:
     file = tmp_path / "codecs.yaml"
     file.write_text(MEASURED)
@@ -72,6 +73,7 @@ def test_settings_may_be_written_in_any_way(tmp_path: Path) -> None:
     assert list(seconds.values()) == [1.0, 1.0, 2.0, None]
 
 
+@pytest.mark.slow
 def test_a_codec_of_ones_own_is_named_as_the_ledger_has_it(tmp_path: Path) -> None:
     code, file = tmp_path / "mine.py", tmp_path / "codecs.yaml"
     code.write_text("from simdist.codecs.sign import Sign\nclass Mine(Sign):\n    name = 'mine'\n")

@@ -96,6 +96,7 @@ def test_what_nothing_runs_beside_loses_nothing() -> None:
 # -- laws -------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.sample(4)
 @each_case
 def test_more_contention_is_never_faster_and_never_slower_than_no_overlap(setup: str, policy: str) -> None:
     """No collective takes more of its workers than it lasts, and the graph always has something to go on with.
@@ -111,6 +112,7 @@ def test_more_contention_is_never_faster_and_never_slower_than_no_overlap(setup:
         assert times[-1] <= priced(step, NoOverlap(), mesh, 0.0, NETWORKS[name]).duration * (1 + 1e-12), name
 
 
+@pytest.mark.sample(5)
 @each_case
 def test_more_bandwidth_is_never_slower(setup: str, policy: str) -> None:
     step, mesh = recorded(setup), SETUPS[setup].mesh
@@ -122,6 +124,7 @@ def test_more_bandwidth_is_never_slower(setup: str, policy: str) -> None:
         assert faster <= slower * (1 + 1e-12)
 
 
+@pytest.mark.sample(12)
 @each_case
 def test_all_is_computing_or_exposed(setup: str, policy: str) -> None:
     step, mesh = recorded(setup), SETUPS[setup].mesh
@@ -130,6 +133,7 @@ def test_all_is_computing_or_exposed(setup: str, policy: str) -> None:
     assert lost.hidden_comm_seconds <= free.hidden_comm_seconds * (1 + 1e-9)
 
 
+@pytest.mark.slow
 @settings(max_examples=40)
 @given(
     step=training_steps(),
@@ -149,6 +153,7 @@ def test_the_closed_evaluation_never_contradicts_the_replay(
         assert_same_times(fast, exact, 0.0)
 
 
+@pytest.mark.slow
 def test_it_is_lost_somewhere() -> None:
     """So that the laws above do not hold for want of contention."""
     slower = 0

@@ -91,6 +91,7 @@ def test_presets_are_those_of_the_data_sheets() -> None:
     assert devices.get("v100").peak() == devices.get("v100").peak("float16") == 125e12
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", devices.names())
 def test_all_that_is_known_is_listed_with_its_source(call: Call, name: str) -> None:
     device = devices.get(name)
@@ -242,6 +243,7 @@ def draws(model: Stragglers, steps: int = 400, workers: int = 50) -> list[float]
     return [value for step in range(1, steps + 1) for value in slowness(step)]
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("sigma", [0.1, 0.5, 1.0])
 def test_lognormal_slowness_has_mean_one_and_the_stated_spread(sigma: float) -> None:
     found = draws(Lognormal(sigma=sigma))
@@ -350,6 +352,7 @@ def test_check_prints_what_was_chosen(call: Call, scenario: str) -> None:
     assert parse_yaml(printed, "the output")["compute"]["stragglers"] == {"name": "lognormal", "sigma": 0.3, "seed": 0}
 
 
+@pytest.mark.slow
 def test_a_retimed_run_has_the_times_of_a_run_with_those_settings(call: Call, scenario: str, tmp_path: Path) -> None:
     profile = tmp_path / "profile.yaml"
     profile.write_text("{forward: 1ms, backward: {matrices.0: 3ms}, optimizer: {muon: 500us}}")
@@ -377,6 +380,7 @@ def refused(answer: tuple[int, str], *fragments: str) -> None:
         assert fragment in message, message
 
 
+@pytest.mark.sample(7)
 @pytest.mark.parametrize(
     ("changes", "fragments"),
     [
@@ -408,6 +412,7 @@ def test_bad_settings(call: Call, scenario: str, changes: list[str], fragments: 
     refused(call("check", scenario, *(f"--set=compute.{change}" for change in changes)), *fragments)
 
 
+@pytest.mark.sample(9)
 @pytest.mark.parametrize(
     ("text", "fragments"),
     [
@@ -440,6 +445,7 @@ def test_bad_profiles(call: Call, scenario: str, tmp_path: Path, text: str, frag
     refused(call("check", scenario, f"--set=compute.profile={file}"), str(file), *fragments)
 
 
+@pytest.mark.sample(9)
 @pytest.mark.parametrize(
     ("rows", "fragments"),
     [

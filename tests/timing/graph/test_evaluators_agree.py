@@ -118,6 +118,7 @@ def assert_same_times(one: StepTiming, other: StepTiming, clock: float) -> None:
         assert getattr(one, name) == pytest.approx(getattr(other, name), abs=near * (2 + len(one.begin)))
 
 
+@pytest.mark.slow
 @settings(max_examples=50, suppress_health_check=[HealthCheck.too_slow])
 @given(
     data=st.data(),
@@ -149,6 +150,7 @@ def test_the_closed_evaluation_never_contradicts_the_replay(
 RECORDED = [*((setup, "fixed") for setup in SETUPS), *(("hsdp 2x2 powersgd", way) for way in VARYING if way != "fixed")]
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(("setup", "way"), RECORDED)
 def test_on_recorded_steps(setup: str, way: str) -> None:
     step, mesh = recorded(setup), SETUPS[setup].mesh
@@ -228,6 +230,7 @@ def check_against_the_timeline(
     np.testing.assert_allclose(timing.finish, finish, rtol=0, atol=1e-12 * timing.duration)
 
 
+@pytest.mark.slow
 @settings(max_examples=40, suppress_health_check=[HealthCheck.too_slow])
 @given(
     data=st.data(),

@@ -46,6 +46,7 @@ def pricer(
 # -- what a policy keeps ----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.sample(27)
 @each_case
 def test_recorded_steps_run_whole_and_in_order(setup: str, policy: str) -> None:
     step = recorded(setup)
@@ -54,6 +55,7 @@ def test_recorded_steps_run_whole_and_in_order(setup: str, policy: str) -> None:
     check_order(step, graph)
 
 
+@pytest.mark.sample(2)
 @each_policy
 @settings(max_examples=15)
 @given(step=training_steps())
@@ -77,6 +79,7 @@ ANY_OP = st.one_of(
 )
 
 
+@pytest.mark.sample(2)
 @each_policy
 @settings(max_examples=30)
 @given(step=st.lists(st.lists(ANY_OP, max_size=3).map(tuple), max_size=12).map(tuple), end=st.integers(0, 12))
@@ -126,6 +129,7 @@ def in_turn(setup: str, policy: str) -> list[str]:
     return [names[(first + more) % len(names)] for more in (0, 2)]
 
 
+@pytest.mark.sample(7)
 @each_case
 def test_overlap_never_slows_recorded_steps_down(setup: str, policy: str) -> None:
     """With equal workers something is always under way, and all at once is no slower than one after the other.
@@ -142,6 +146,7 @@ def test_overlap_never_slows_recorded_steps_down(setup: str, policy: str) -> Non
         assert one.simulate(step).duration <= other.simulate(step).duration * (1 + 1e-12), name
 
 
+@pytest.mark.sample(2)
 @each_policy
 @settings(max_examples=12)
 @given(step=training_steps(), mesh=st.sampled_from(MESHES), name=st.sampled_from(list(NETWORKS)))
@@ -196,6 +201,7 @@ def alone(graph: StepGraph, mesh: tuple[int, int]) -> dict[str, float]:
     return busy
 
 
+@pytest.mark.sample(7)
 @each_case
 def test_no_stream_is_faster_than_its_work(setup: str, policy: str) -> None:
     step, mesh = recorded(setup), SETUPS[setup].mesh
@@ -205,6 +211,7 @@ def test_no_stream_is_faster_than_its_work(setup: str, policy: str) -> None:
         assert timing.duration >= seconds * (1 - 1e-12), stream
 
 
+@pytest.mark.sample(25)
 @each_case
 def test_infinite_bandwidth_without_latency_leaves_computing(setup: str, policy: str) -> None:
     """What is computed for compression may run beside the backward passes; all else takes its own time."""
@@ -219,6 +226,7 @@ def test_infinite_bandwidth_without_latency_leaves_computing(setup: str, policy:
         assert timing.duration == pytest.approx(own[False] + own[True], rel=1e-12)
 
 
+@pytest.mark.sample(12)
 @each_case
 def test_computing_at_no_time_leaves_communication(setup: str, policy: str) -> None:
     step, mesh = recorded(setup), SETUPS[setup].mesh
@@ -273,6 +281,7 @@ def check_bookkeeping(timing: StepTiming) -> float:
     return timing.compute_seconds + talking - timing.hidden_comm_seconds
 
 
+@pytest.mark.sample(16)
 @each_case
 def test_recorded_steps_split_into_computing_and_exposed_communication(setup: str, policy: str) -> None:
     """Workers are equal, so none of them idles: what is not computing is exposed communication,."""
@@ -280,6 +289,7 @@ def test_recorded_steps_split_into_computing_and_exposed_communication(setup: st
     assert check_bookkeeping(timing) == pytest.approx(timing.duration, rel=1e-9)
 
 
+@pytest.mark.sample(2)
 @each_policy
 @settings(max_examples=12)
 @given(step=training_steps(), mesh=st.sampled_from(MESHES))
