@@ -1,7 +1,8 @@
-"""Set-up of every test: one thread per process, and repeatable draws in CI."""
+"""Shared test configuration: one thread per process, sampling of parameter grids, and one shared Ray."""
 
 from __future__ import annotations
 
+import gc
 import os
 import sys
 from collections.abc import Iterator
@@ -10,7 +11,7 @@ from pathlib import Path
 # before torch and numpy are imported, which read these once (hence E402); 2 test processes share 2 cores
 for _name in ("OMP_NUM_THREADS", "MKL_NUM_THREADS", "OPENBLAS_NUM_THREADS"):
     os.environ.setdefault(_name, "1")
-# others may fill the memory of a shared machine, for which Ray would end our actors
+# Ray would kill our actors if other processes filled the memory of a shared machine.
 os.environ.setdefault("RAY_memory_monitor_refresh_ms", "0")
 
 import pytest  # noqa: E402
@@ -30,12 +31,23 @@ _ENVIRONMENT = dict(os.environ)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """Let somebody who means it record the runs of tests/history anew."""
-    parser.addoption("--rewrite-history", action="store_true", help="record the runs of tests/history anew")
+    """Add the option that overwrites the recorded runs in tests/history."""
+    parser.addoption("--rewrite-history", action="store_true", help="overwrite the recorded runs in tests/history")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Iterator[None]:
+    """Hide the imported modules and collected tests from the garbage collector, which would rescan them constantly."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
 
 
 def pytest_collection_finish() -> None:
-    """Refuse modules that change the environment where they are imported, which is that of all other tests too."""
+    """Reject test modules that change environment variables on import, since that affects all other tests."""
     names = {name for name, _ in _ENVIRONMENT.items() ^ os.environ.items()}
     if changed := {name for name in names if not name.startswith(("RAY_", "TORCH"))}:  # these by Ray and torch
         raise pytest.UsageError(f"importing the tests changed {', '.join(sorted(changed))} in the environment")
@@ -68,7 +80,7 @@ def pytest_sessionfinish() -> None:
 
 
 def pytest_make_parametrize_id(val: object, argname: str) -> str | None:
-    """Name bytes by their length: gzip writes the time into them, and both test processes must name a case alike."""
+    """Identify bytes by length: gzip data contains a timestamp, and all xdist workers must agree on test IDs."""
     return f"{argname}-{len(val)}-bytes" if isinstance(val, bytes) else None
 
 
