@@ -18,8 +18,8 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field, replace
+from collections.abc import Sequence
+from dataclasses import replace
 from functools import lru_cache, partial
 
 from simdist.communication.algorithms.base import Collectives, Plan
@@ -30,7 +30,6 @@ from simdist.communication.descriptors import (
     SendOp,
     StepOps,
     WaveOps,
-    split_wave_stages,
 )
 from simdist.errors import DeadlockError, ProgramError
 from simdist.network.network import Network
@@ -41,6 +40,13 @@ from simdist.timing.compute.contention import ContentionModel
 from simdist.timing.compute.model import ComputeModel
 from simdist.timing.event.executor import GraphExecutor
 from simdist.timing.event.mailbox import Mailbox
+from simdist.timing.event.submissions import (
+    PendingCollective,
+    PreparedWaves,
+    Submission,
+    describe_blocked,
+    prepare_waves,
+)
 from simdist.timing.event.transport import SimulatedTransport
 from simdist.timing.event.types import (
     Event,
@@ -50,69 +56,11 @@ from simdist.timing.event.types import (
     WorkerUsage,
     format_op,
     format_op_details,
-    format_workers,
 )
 from simdist.timing.graph import step_items
-from simdist.timing.graph.task_durations import TimedGraph, build_timed_graph
 from simdist.timing.overlap import NoOverlap, Overlap
 
 __all__ = ["Event", "EventClock", "OpPosition", "OpResult", "Wakeup"]
-
-
-@dataclass(frozen=True)
-class _PreparedWaves:
-    """The task graph of a sequence of waves, independent of the submitting worker and the time.
-
-    Attributes:
-        origins: for each wave of the graph, the submitted wave that it is a phase of and the offset of its items.
-        turns: for each collective, by position and task, the number of earlier collectives on its axis.
-        asked: total number of collectives by axis.
-        parts: number of tasks that the collective at each position is split into.
-    """
-
-    costs: TimedGraph
-    origins: list[step_items.StepPosition]
-    turns: dict[tuple[step_items.StepPosition, int], int]
-    asked: Counter[str]
-    parts: Counter[step_items.StepPosition]
-
-
-@dataclass(slots=True)
-class _Submission:
-    """Progress of a worker's current submission, which belongs to ``step`` and starts at wave number ``wave``.
-
-    Attributes:
-        talks: running communication tasks, each with its unfinished collectives.
-        carried: payload bytes and event of each finished part of a split collective.
-    """
-
-    worker: int
-    step: int
-    wave: int
-    prepared: _PreparedWaves
-    slowness: float
-    answers: dict[OpPosition, OpResult]
-    talks: dict[int, list[_Collective]] = field(default_factory=dict)
-    carried: dict[step_items.StepPosition, list[tuple[int, Event]]] = field(default_factory=dict)
-
-    def place(self, at: step_items.StepPosition) -> OpPosition:
-        """Convert a position in the graph to a position in the worker's program."""
-        wave, first = self.prepared.origins[at[0]]
-        return OpPosition(self.worker, self.wave + wave, first + at[1])
-
-    def answer(self, place: OpPosition, answer: OpResult) -> None:
-        if place in self.answers:
-            self.answers[place] = answer
-
-
-@dataclass(slots=True, eq=False)
-class _Collective:
-    """One group's collective; ``present`` maps each worker that has issued it to its task index and position."""
-
-    op: CollectiveOp
-    group: tuple[int, ...]
-    turn: int
-    present: dict[int, tuple[int, step_items.StepPosition]] = field(default_factory=dict)
 
 
 class EventClock(GraphExecutor):
@@ -158,10 +106,10 @@ class EventClock(GraphExecutor):
         # Per worker: the number of waves, of waves that compute, and of collectives by axis.
         self._waves, self._computed = [0] * count, [0] * count
         self._issued = [Counter[str]() for _ in range(count)]
-        self._submissions: dict[int, _Submission] = {}
+        self._submissions: dict[int, Submission] = {}
         self._complete: set[int] = set()
         #: Collectives that are still missing ranks, by (axis, first worker of the group, sequence number).
-        self._gathering: dict[tuple[str, int, int], _Collective] = {}
+        self._gathering: dict[tuple[str, int, int], PendingCollective] = {}
         #: End time of the latest collective, by (axis, first worker of the group, op).
         self._last_used: dict[tuple[str, int, str], float] = {}
 
@@ -224,7 +172,8 @@ class EventClock(GraphExecutor):
             if upcoming is None:
                 if self._submissions:
                     raise DeadlockError(
-                        f"deadlock at {self.now:.6g} simulated seconds: " + "; ".join(self._describe_blocked())
+                        f"deadlock at {self.now:.6g} simulated seconds: "
+                        + "; ".join(describe_blocked(self._submissions))
                     )
                 return []
             self._carrier.now = upcoming
@@ -235,20 +184,9 @@ class EventClock(GraphExecutor):
 
     # -- graphs -----------------------------------------------------------------------------------------------------
 
-    def _prepare(self, waves: StepOps) -> _PreparedWaves:
-        step: list[WaveOps] = []
-        origins: list[step_items.StepPosition] = []
-        for number, wave in enumerate(waves):
-            step += (phases := split_wave_stages(wave))
-            origins += [(number, phase * len(wave)) for phase in range(len(phases))]
+    def _prepare(self, waves: StepOps) -> PreparedWaves:
         self._passes = self._compute.check_same_passes(waves, self._passes)
-        costs = build_timed_graph(tuple(step), self._overlap, self._compute, self._contention)
-        tasks, turns, asked = enumerate(costs.graph.tasks), {}, Counter[str]()
-        # Number the collectives in program order, regardless of overlap.
-        for at, number, axis in sorted((at, n, t.collective.axis) for n, t in tasks if t.collective for at in t.places):
-            turns[at, number] = asked[axis]
-            asked[axis] += 1
-        return _PreparedWaves(costs, origins, turns, asked, Counter(at for at, _ in turns))
+        return prepare_waves(waves, self._overlap, self._compute, self._contention)
 
     def _submit(self, worker: int, waves: StepOps, step: int, turn: int, answered: int) -> None:
         assert worker not in self._submissions, f"worker {worker} is already waiting"
@@ -261,7 +199,7 @@ class EventClock(GraphExecutor):
             self._waves[worker],
         )
         answers = dict.fromkeys(OpPosition(worker, wave, item) for item in range(answered))
-        self._submissions[worker] = _Submission(worker, step, wave, prepared, slowness, answers)
+        self._submissions[worker] = Submission(worker, step, wave, prepared, slowness, answers)
         self._waves[worker] += len(waves)
         graph, seconds = prepared.costs.graph, prepared.costs.scale_durations([slowness])[:, 0].tolist()
         begin = partial(self._launch, worker, graph, seconds) if graph.tasks else partial(self._complete.add, worker)
@@ -320,28 +258,26 @@ class EventClock(GraphExecutor):
 
     # -- collectives ------------------------------------------------------------------------------------------------
 
-    def _join(self, worker: int, number: int, at: step_items.StepPosition, op: CollectiveOp) -> _Collective:
+    def _join(self, worker: int, number: int, at: step_items.StepPosition, op: CollectiveOp) -> PendingCollective:
         group = self._groups.group_of(op.axis, worker)
         if not 0 <= op.root < len(group):
             raise ProgramError(
                 f"worker {worker} issued {format_op(op)} with root {op.root}; expected 0 to {len(group) - 1}"
             )
         turn = self._issued[worker][op.axis] + self._submissions[worker].prepared.turns[at, number]
-        collective = self._gathering.setdefault((op.axis, group[0], turn), _Collective(op, group, turn))
+        collective = self._gathering.setdefault((op.axis, group[0], turn), PendingCollective(op, group, turn))
         if collective.op != op:
             raise ProgramError(
                 f"worker {next(iter(collective.present))} issued {format_op_details(collective.op)}, but worker "
-                f"{worker} of "
-                f"the same group issued {format_op_details(op)}; collective number {turn + 1} on the axis {op.axis} "
-                "must be "
-                "the same on all ranks"
+                f"{worker} of the same group issued {format_op_details(op)}; collective number {turn + 1} on the axis "
+                f"{op.axis} must be the same on all ranks"
             )
         collective.present[worker] = number, at
         if len(collective.present) == len(group):
             del self._gathering[op.axis, group[0], turn]
         return collective
 
-    def _start(self, fused: list[_Collective], free: bool) -> None:
+    def _start(self, fused: list[PendingCollective], free: bool) -> None:
         op, group = fused[0].op, fused[0].group
         index = self._groups.by_axis[op.axis].index(group)
         key = op.axis, op.op, 0 if free else sum(part.op.payload_bytes for part in fused), op.root
@@ -355,7 +291,7 @@ class EventClock(GraphExecutor):
         on_end = partial(self._on_collective_end, fused, self.now, self._planner.select_plans(*key)[index])
         self._carrier.call_after(wait, partial(self._carrier.send_collective, group, segments, on_end))
 
-    def _on_collective_end(self, fused: Sequence[_Collective], start: float, plan: Plan) -> None:
+    def _on_collective_end(self, fused: Sequence[PendingCollective], start: float, plan: Plan) -> None:
         op, group = fused[0].op, fused[0].group
         self._last_used[op.axis, group[0], op.op] = self.now
         for collective in fused:
@@ -368,7 +304,7 @@ class EventClock(GraphExecutor):
                 if not talks[number]:
                     self._end(worker, number, start)
 
-    def _record_event(self, collective: _Collective, start: float, plan: Plan) -> None:
+    def _record_event(self, collective: PendingCollective, start: float, plan: Plan) -> None:
         """Record a collective's event; a split one is recorded after its last part, with the largest part's plan."""
         places = tuple(self._submissions[worker].place(collective.present[worker][1]) for worker in collective.group)
         first = self._submissions[collective.group[0]]
@@ -385,7 +321,7 @@ class EventClock(GraphExecutor):
 
     # -- messages ---------------------------------------------------------------------------------------------------
 
-    def _on_delivered(self, waiting: _Submission, number: int, op: SendOp, place: OpPosition, start: float) -> None:
+    def _on_delivered(self, waiting: Submission, number: int, op: SendOp, place: OpPosition, start: float) -> None:
         self.events.append(event := Event(op, "send", (place,), start, self.now, step=waiting.step))
         if op.wait:
             waiting.answer(place, event)
@@ -401,18 +337,3 @@ class EventClock(GraphExecutor):
         self.events.append(Event(op, "receive", (place,), start, self.now, source, step=waiting.step))
         waiting.answer(place, source)
         self._end(place.worker, number, start)
-
-    def _describe_blocked(self) -> Iterator[str]:
-        """Yield a description of each blocked operation, for the deadlock message."""
-        for worker, waiting in sorted(self._submissions.items()):
-            for number, collectives in waiting.talks.items():
-                op = waiting.prepared.costs.graph.tasks[number].ops[0]
-                if isinstance(op, SendOp):
-                    yield f"worker {worker} waits for worker {op.to} to receive its message tagged {op.tag!r}"
-                elif isinstance(op, ReceiveOp):
-                    source = "any worker" if op.source is None else f"worker {op.source}"
-                    tagged = "" if op.tag is None else f" tagged {op.tag!r}"
-                    yield f"worker {worker} waits for a message from {source}{tagged}"
-                for collective in collectives:
-                    absent = [member for member in collective.group if member not in collective.present]
-                    yield f"worker {worker} waits in {format_op(collective.op)} for {format_workers(absent)}"

@@ -1,0 +1,118 @@
+"""State of the waves that workers have submitted to the event clock: their task graphs and their progress."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+
+from simdist.communication.descriptors import (
+    CollectiveOp,
+    ReceiveOp,
+    SendOp,
+    StepOps,
+    WaveOps,
+    split_wave_stages,
+)
+from simdist.timing.compute.contention import ContentionModel
+from simdist.timing.compute.model import ComputeModel
+from simdist.timing.event.types import (
+    Event,
+    OpPosition,
+    OpResult,
+    format_op,
+    format_workers,
+)
+from simdist.timing.graph import step_items
+from simdist.timing.graph.task_durations import TimedGraph, build_timed_graph
+from simdist.timing.overlap import Overlap
+
+
+@dataclass(frozen=True)
+class PreparedWaves:
+    """The task graph of a sequence of waves, independent of the submitting worker and the time.
+
+    Attributes:
+        origins: for each wave of the graph, the submitted wave that it is a phase of and the offset of its items.
+        turns: for each collective, by position and task, the number of earlier collectives on its axis.
+        asked: total number of collectives by axis.
+        parts: number of tasks that the collective at each position is split into.
+    """
+
+    costs: TimedGraph
+    origins: list[step_items.StepPosition]
+    turns: dict[tuple[step_items.StepPosition, int], int]
+    asked: Counter[str]
+    parts: Counter[step_items.StepPosition]
+
+
+@dataclass(slots=True)
+class Submission:
+    """Progress of a worker's current submission, which belongs to ``step`` and starts at wave number ``wave``.
+
+    Attributes:
+        talks: running communication tasks, each with its unfinished collectives.
+        carried: payload bytes and event of each finished part of a split collective.
+    """
+
+    worker: int
+    step: int
+    wave: int
+    prepared: PreparedWaves
+    slowness: float
+    answers: dict[OpPosition, OpResult]
+    talks: dict[int, list[PendingCollective]] = field(default_factory=dict)
+    carried: dict[step_items.StepPosition, list[tuple[int, Event]]] = field(default_factory=dict)
+
+    def place(self, at: step_items.StepPosition) -> OpPosition:
+        """Convert a position in the graph to a position in the worker's program."""
+        wave, first = self.prepared.origins[at[0]]
+        return OpPosition(self.worker, self.wave + wave, first + at[1])
+
+    def answer(self, place: OpPosition, answer: OpResult) -> None:
+        if place in self.answers:
+            self.answers[place] = answer
+
+
+@dataclass(slots=True, eq=False)
+class PendingCollective:
+    """One group's collective; ``present`` maps each worker that has issued it to its task index and position."""
+
+    op: CollectiveOp
+    group: tuple[int, ...]
+    turn: int
+    present: dict[int, tuple[int, step_items.StepPosition]] = field(default_factory=dict)
+
+
+def prepare_waves(
+    waves: StepOps, overlap: Overlap, compute: ComputeModel, contention: ContentionModel
+) -> PreparedWaves:
+    """Build the timed task graph of a sequence of waves and number its collectives."""
+    step: list[WaveOps] = []
+    origins: list[step_items.StepPosition] = []
+    for number, wave in enumerate(waves):
+        step += (phases := split_wave_stages(wave))
+        origins += [(number, phase * len(wave)) for phase in range(len(phases))]
+    costs = build_timed_graph(tuple(step), overlap, compute, contention)
+    tasks, turns, asked = enumerate(costs.graph.tasks), {}, Counter[str]()
+    # Number the collectives in program order, regardless of overlap.
+    for at, number, axis in sorted((at, n, t.collective.axis) for n, t in tasks if t.collective for at in t.places):
+        turns[at, number] = asked[axis]
+        asked[axis] += 1
+    return PreparedWaves(costs, origins, turns, asked, Counter(at for at, _ in turns))
+
+
+def describe_blocked(submissions: Mapping[int, Submission]) -> Iterator[str]:
+    """Yield a description of each blocked operation, for the deadlock message."""
+    for worker, waiting in sorted(submissions.items()):
+        for number, collectives in waiting.talks.items():
+            op = waiting.prepared.costs.graph.tasks[number].ops[0]
+            if isinstance(op, SendOp):
+                yield f"worker {worker} waits for worker {op.to} to receive its message tagged {op.tag!r}"
+            elif isinstance(op, ReceiveOp):
+                source = "any worker" if op.source is None else f"worker {op.source}"
+                tagged = "" if op.tag is None else f" tagged {op.tag!r}"
+                yield f"worker {worker} waits for a message from {source}{tagged}"
+            for collective in collectives:
+                absent = [member for member in collective.group if member not in collective.present]
+                yield f"worker {worker} waits in {format_op(collective.op)} for {format_workers(absent)}"
