@@ -33,7 +33,7 @@ class WindowLimit(NamedTuple):
         Delivering S bytes takes S / ``size`` round trips. Half a round trip is subtracted because the route's latency
         already covers the final one-way trip.
 
-        >>> WindowLimit.of(1000, 0.1).held(2000)
+        >>> WindowLimit.from_round_trip(1000, 0.1).min_send_seconds(2000)
         0.15000000000000002
         """
         return cls(way / size, way / 2)

@@ -1,7 +1,6 @@
-"""All registered gradient compressions and robust rules, with variants of their settings, and what holds for each.
+"""All registered compressors and robust aggregators, with setting variants and their expected properties.
 
-A new one joins by a line. The laws of ``test_laws.py`` run over this list; a compression that is registered but not
-here fails by name.
+``test_invariants.py`` runs over this list and names any registered method that is missing. Add one entry per method.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Gradients of chosen values through a compression on a real engine, step by step, and what everybody got and kept."""
+"""Feed given gradients through a compressor on a real engine, recording each worker's results and state."""
 
 from __future__ import annotations
 

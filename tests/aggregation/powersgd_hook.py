@@ -1,6 +1,7 @@
-"""Two gloo processes that train a tiny model under PyTorch's PowerSGD hook, and write what it made of gradients.
+"""Train a tiny model with PyTorch's PowerSGD hook in two gloo processes and save the resulting gradients.
 
-``python powersgd_hook.py FOLDER STEPS VARIANTS``: loopback only, meeting by a file in FOLDER.
+Usage: ``python powersgd_hook.py FOLDER STEPS VARIANTS``. The processes use loopback only and rendezvous through a file
+in FOLDER.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
-"""Dense judges of gradient compression: all members' gradients in one list, written from cards 8, 9, 11 and 12.
+"""Dense reference implementations of gradient compression.
 
-A judge is about one tensor and one group of members. ``step`` takes their gradients ``[rows, ...]`` (over shards: of
-the whole padded tensor) and returns what each member gets: all the same, or over shards its own slice of the rows.
+Each handles one tensor in one group. ``step`` takes the gradients of all ranks, ``[rows, ...]`` (the full padded tensor
+when reducing over shards), and returns each rank's result: the same tensor for all, or its own rows when reducing over
+shards.
 """
 
 from __future__ import annotations

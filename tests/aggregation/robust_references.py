@@ -1,4 +1,4 @@
-"""Dense robust rules on the whole gradients of all members, ``[members, numbers]``, written from card 7.1."""
+"""Dense reference implementations of robust aggregators, on gradients of shape ``[ranks, elements]``."""
 
 from __future__ import annotations
 

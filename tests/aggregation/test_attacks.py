@@ -1,4 +1,4 @@
-"""What attackers hand in: seen in the plain mean, which hides nothing."""
+"""Gradients submitted by attackers, observed through the plain mean."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def handed_in(step: int) -> Tensor:
 
 
 def instead(name: str, x: Tensor) -> Tensor:
-    """Return what each of two attackers hands in, ``[2, numbers]``, by card 7.2."""
+    """Return the gradients that two attackers submit, with shape ``[2, elements]``."""
     right = x[2:]
     return {
         "sign_flip": -3 * x[:2],
@@ -71,7 +71,7 @@ def test_noise_is_as_large_as_said_new_in_each_step_and_not_in_padding(mesh: Mes
 
 
 def test_a_little_hides_as_published() -> None:
-    """Values of z that card 7.2 names."""
+    """Check known values of z."""
     assert ALittleIsEnough(workers=4)._default_z(20) == pytest.approx(0.157, abs=1e-3)
     assert ALittleIsEnough(workers=24)._default_z(50) == pytest.approx(1.43, abs=1e-2)
 
@@ -79,24 +79,23 @@ def test_a_little_hides_as_published() -> None:
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
-        ({"attack": {"name": "sign_flip", "workers": 4}}, "attack.workers: got 4 of 4; expected fewer"),
-        ({"attack": "a_little"}, "attack.z: got null with 1 of 4 workers"),
-        ({"attack": "sign_flop"}, "Did you mean 'sign_flip'?"),
-        ({"attack": "noise", "schedule": "async_server"}, "attack: got it with schedule 'async_server'"),
+        ({"attack": {"name": "sign_flip", "workers": 4}}, "attack.workers: .*4 of 4.*fewer"),
+        ({"attack": "a_little"}, "attack.z: .*null.*1 of 4"),
+        ({"attack": "sign_flop"}, "mean 'sign_flip'"),
+        ({"attack": "noise", "schedule": "async_server"}, "attack: .*'async_server'"),
         (
             {"compression": {"replicas": {"name": "trimmed_mean", "faulty": 2}}},
-            "compression.replicas.faulty: got 2 for 4 members, of which trimmed_mean bears 1",
+            "compression.replicas.faulty: got 2 .*4 .*trimmed_mean.* 1;",
         ),
-        ({"compression": {"shards": "krum"}}, "got 'krum', which is defined for replicas only"),
+        ({"compression": {"shards": "krum"}}, "compression.shards: .*'krum'.*compression.replicas"),
         (
             {"compression": {"replicas": "krum"}, "mesh": {"replicas": 4, "gradient_sync": "by_unit"}},
-            "mesh.gradient_sync: got 'by_unit' with compression.replicas 'krum', which compares whole models",
+            "mesh.gradient_sync: .*'by_unit'.*'krum'.*'once'",
         ),
     ],
     ids=str,
 )
 def test_what_makes_no_sense_is_refused(changes: dict[str, Any], message: str) -> None:
     scenario = {"workload": "teacher", "mesh": {"replicas": 4}, "optimizer": {"name": "sgd", "lr": 0.1}}
-    with pytest.raises(InputError) as refused:
+    with pytest.raises(InputError, match=message):
         Scenario.from_dict({**scenario, **changes})
-    assert message in str(refused.value)

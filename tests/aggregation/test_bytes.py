@@ -1,7 +1,7 @@
-"""The ledger equals the closed forms of cards 8, 9, 11 and 12 to the byte, and the golden numbers of card 20.
+"""Ledger bytes of compressors exactly match closed forms and golden values.
 
-Totals are over all workers: n members send (n - 1) S for an all-gather, reduce-scatter or all-to-all of S bytes (of an
-all-to-all: each member's buffer), and 2 (n - 1) S for an all-reduce.
+Totals are over all workers. n ranks send (n - 1) S for an all-gather, reduce-scatter or all-to-all of S bytes, and 2 (n
+- 1) S for an all-reduce. For an all-to-all, S is each rank's buffer.
 """
 
 from __future__ import annotations
@@ -157,7 +157,7 @@ FORMS: dict[str, tuple[Aggregation, Form]] = {
     ),
     "SparseLoCo": (SparseLoCo(k=3, block=4), coefficients(3, 4, lambda k, bits: ceil(12 * k / 8) + ceil(k / 4) + 24)),
     "majority vote": (MajorityVote(), two_shot(lambda d: ceil(d / 8), lambda d: ceil(d / 8))),
-    # card 7.1 tells everybody everything, n (n - 1) d b; whoever judges numbers one by one needs his slice of them only
+    # An all-gather would send n (n - 1) d b, but a coordinate-wise aggregator needs only its own slice.
     **{
         rule.name: (rule, two_shot(lambda d: 4 * d, lambda d: 4 * d))
         for rule in (Median(), TrimmedMean(), MeanAroundMedian())
@@ -194,7 +194,7 @@ def test_the_ledger_equals_the_closed_form(key: str, mesh: MeshShape) -> None:
 @pytest.mark.parametrize("mesh", [MeshShape(7, 1), MeshShape(4, 3)], ids=str)
 @pytest.mark.parametrize("key", WHOLE)
 def test_the_ledger_equals_the_closed_form_of_whole_models(key: str, mesh: MeshShape) -> None:
-    """``n (n - 1) d b`` over replicas (card 7.1), and an all-reduce of the distances over shards."""
+    """``n (n - 1) d b`` over replicas, plus an all-reduce of the distances over shards."""
     method, distances = WHOLE[key]
     n, shards = mesh.replicas, mesh.shards
     wanted = expected(gathered(lambda d: 4 * d), mesh, ("replicas",))
@@ -228,7 +228,7 @@ def test_the_ledger_names_the_encoding() -> None:
     assert found == {"topk(k=4)", "1 bit", "fp64", "sign"}
 
 
-# -- golden numbers of card 20: d = 2^20, 8 workers --------------------------------------------------------------------
+# -- golden values: d = 2^20, 8 workers --------------------------------------------------------------------------------
 
 SIDE, MEMBERS = 1024, 8
 
@@ -274,11 +274,11 @@ GOLDEN: dict[str, tuple[Compression, int]] = {
     "DeMo, packed and bf16": (DeMo(k=32, chunk=64, index="packed", values="bf16"), 200704),
     "SparseLoCo": (SparseLoCo(), 200872),
     "SparseLoCo's wire": (ErrorFeedback(codec="sparseloco"), 200872),
-    # card 12: 2 ring(W) d / 8
+    # 1-bit signs: 2 ring(W) d / 8
     "majority vote": (MajorityVote(), 229376),
     # and 4 bytes for each of 8 slices, both ways
     "sign": (ErrorFeedback(codec="sign"), 229376 + 2 * 7 * 4),
-    # card 8: 2 ring(W) (m + n) r b, with r = 4 in bf16
+    # PowerSGD: 2 ring(W) (m + n) r b, with r = 4 in bf16
     "PowerSGD": (PowerSGD(rank=4), 28672),
     "PowerSGD, one side": (PowerSGD(rank=4, alternate=True), 14336),
 }

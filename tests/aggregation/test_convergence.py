@@ -1,4 +1,4 @@
-"""What memories are for: with them compressed descent converges where it stalls, or walks away, without."""
+"""Error feedback makes compressed gradient descent converge where it would otherwise stall or diverge."""
 
 from __future__ import annotations
 

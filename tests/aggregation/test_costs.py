@@ -1,4 +1,4 @@
-"""What compressing takes a worker: no method is free unless it is asked for, and time changes nothing else."""
+"""Compression takes compute time unless configured to be free, and that time affects nothing else."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Compressed means on the real engines equal those of the dense judges, over replicas, shards, and both."""
+"""Compressed means on real engines match the dense references over replicas, shards and both."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Laws of all gradient compressions: nothing is lost, nothing is invented, nothing is touched."""
+"""Invariants of all gradient compressors: gradients are conserved and inputs are not modified."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ import torch
 from torch import Tensor
 
 from simdist.aggregation import EF21, Compression, DeMo, ErrorFeedback, PowerSGD, compressions
+from simdist.aggregation.demo import DeMoState
 from simdist.parallelism import Compressions
 from simdist.program import MeshShape
 from simdist.program.state_serialization import from_plain, to_plain
@@ -63,7 +64,7 @@ def remembered(fed: Fed, step: int, name: str, mesh: MeshShape) -> Tensor:
         state = fed.memories[step][worker].get(f"{axis}/{name}")
         if state is None:
             continue
-        own = {"Memory": "error", "Factors": "error", "Momentum": "delta", "Unsent": "error"}[type(state).__name__]
+        own = "delta" if isinstance(state, DeMoState) else "error"
         total += getattr(state, own).reshape(total.shape) / mesh.workers
     state = fed.memories[step][0].get(f"{axis}/{name}")
     if getattr(state, "sum_error", torch.zeros(0)).numel():

@@ -1,8 +1,8 @@
-"""Our PowerSGD makes of the same gradients what PyTorch's own hook makes of them, on two gloo processes.
+"""Our PowerSGD matches PyTorch's DDP hook running in two gloo processes.
 
-The hook differs in what does not show: it orthonormalises Q before using it (only its span counts), draws its first Q
-from a stream of its own (put into our memory below), and puts the tensors that it does not compress, whose "errors"
-have the mean zero, through the error memory as well.
+The hook differs in ways that do not affect the result. It orthonormalizes Q before use (only the span matters), draws
+the first Q from its own generator (copied into our state below), and also applies error feedback to uncompressed
+tensors, whose residuals have zero mean.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""Compressions against numbers that public code printed: what stands for the gradients of three workers.
+"""Compare compressors with recorded outputs of public implementations on three workers.
 
-It was run once, by hand, in three gloo processes, at the commits that are named here, on the gradients of
-:mod:`tests.printed_inputs`, in float64 (its casts to narrower types switched off). A matrix is a line of eight weighted
-sums (:func:`tests.printed_inputs.sums`) of all that it was handed in one step, and in ten.
+The outputs were recorded once, at the commits listed here, in three gloo processes on the gradients of
+:mod:`tests.printed_inputs`, in float64 with downcasts disabled. Each matrix is summarized by eight weighted sums
+(:func:`tests.printed_inputs.sums`) of its accumulated result after one step and after ten.
 """
 
 from __future__ import annotations

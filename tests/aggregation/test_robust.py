@@ -1,4 +1,4 @@
-"""Robust rules: they are what their papers say, on every engine, and a few wrong gradients do not lead them astray."""
+"""Robust aggregators match their papers on every engine and tolerate a few faulty gradients."""
 
 from __future__ import annotations
 
@@ -183,9 +183,9 @@ def test_momentum_shows_what_noise_hides() -> None:
 @pytest.mark.parametrize(
     ("method", "members", "message"),
     [
-        (TrimmedMean(faulty=2), 4, "faulty: got 2 for 4 members, of which trimmed_mean bears 1"),
-        (Krum(faulty=1), 4, "faulty: got 1 for 4 members, of which krum bears 0"),
-        (Krum(best=6), 7, "best: got 6 for 7 members; expected at most 5"),
+        (TrimmedMean(faulty=2), 4, "faulty: got 2 .*4 .*trimmed_mean.* 1;"),
+        (Krum(faulty=1), 4, "faulty: got 1 .*4 .*krum.* 0;"),
+        (Krum(best=6), 7, "best: got 6 .*7 .*at most 5"),
     ],
 )
 def test_more_than_a_rule_bears_is_refused(method: Aggregation, members: int, message: str) -> None:

@@ -1,4 +1,4 @@
-"""Compression as a scenario names it: keys, refusals, whole runs under several optimizers, and diagnostics."""
+"""Compression in scenarios: config keys, validation, full runs with several optimizers, and diagnostics."""
 
 from __future__ import annotations
 
@@ -69,13 +69,13 @@ def test_another_method_starts_afresh() -> None:
         ),
         (["compression.replicas.name=powersgd", "compression.replicas.rank=0"], ["compression.replicas.rank: got 0"]),
         (["compression.replica=powersgd"], ["compression.replica: ", "Did you mean 'replicas'?"]),
-        (["compression.replicas=3"], ["compression.replicas: got 3; expected the gradient compression's name"]),
-        (["compression.replicas.rank=3"], ["compression.replicas.name", "got nothing"]),
-        (["compression=powersgd"], ["compression: got 'powersgd'; expected a section"]),
+        (["compression.replicas=3"], ["compression.replicas: got 3", "name"]),
+        (["compression.replicas.rank=3"], ["compression.replicas.name", "no value"]),
+        (["compression=powersgd"], ["compression: got 'powersgd'", "section"]),
         (["compression.shards=demo"], ["compression.shards: got 'demo'", "expected it under compression.replicas"]),
         (
             ["compression.replicas.name=error_feedback", "compression.replicas.codec=topk(kk=3)"],
-            ["compression.replicas.codec: got codec 'topk(kk=3)': it has no setting 'kk'", "Did you mean 'k'?"],
+            ["compression.replicas.codec: ", "'topk(kk=3)'", "setting 'kk'", "Did you mean 'k'?"],
         ),
         (
             ["compression.shards.name=ef21", "compression.shards.codec=tokp"],
@@ -85,7 +85,7 @@ def test_another_method_starts_afresh() -> None:
         (["compression.replicas.name=majority_vote", "compression.replicas.beta=2"], ["beta: got 2", "from 0 to 1"]),
         (
             ["compression.replicas=powersgd", "schedule=async_server"],
-            ["compression.replicas: got 'powersgd' with schedule 'async_server'", "expected schedule 'every_step'"],
+            ["compression.replicas: got 'powersgd'", "'async_server'", "'every_step'"],
         ),
     ],
     ids=lambda value: " ".join(value) if isinstance(value, list) else "",

@@ -1,4 +1,4 @@
-"""All registered codecs, with variants of their settings, and what each states of itself. A new one joins by a line."""
+"""All registered codecs, with setting variants and their expected properties. Add one entry per codec."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Noise for tests: a seeded stream, and the part of it that one message of many meets."""
+"""Seeded noise for codec tests, and the slice of it that belongs to one message."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Bit packing: what is packed comes back, in as few bytes as there can be."""
+"""Bit packing round-trips and uses the minimum number of bytes."""
 
 from __future__ import annotations
 

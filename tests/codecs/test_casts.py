@@ -1,4 +1,4 @@
-"""Laws of every cast, beside those of test_laws.py. A new one joins by a line in PRECISION that states its error."""
+"""Invariants specific to casts. Add each new cast and its error bound to PRECISION."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What encoding and decoding take a device: laws of every codec; by hand where it is more than one pass."""
+"""Compute costs of encoding and decoding: invariants, and hand-computed values for multi-pass codecs."""
 
 from __future__ import annotations
 

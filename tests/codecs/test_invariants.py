@@ -1,4 +1,4 @@
-"""Laws of every codec, over all that are registered and the variants of ``catalogue.py``."""
+"""Invariants of every registered codec and of the variants in ``catalogue.py``."""
 
 from __future__ import annotations
 
@@ -187,23 +187,23 @@ def test_what_keeps_everything_loses_nothing(case: tuple[Codec, Stated]) -> None
 @pytest.mark.parametrize(
     ("text", "match"),
     [
-        ("topk(fraction=0)", "fraction: got 0.0; expected a fraction above 0"),
-        ("topk(fraction=1.5)", "expected a number from 0 to 1"),
-        ("topk(k=0)", "k: got 0; expected a number above zero"),
-        ("topk(k=3, fraction=0.1)", "got both k = 3 and fraction = 0.1; expected one of them"),
-        ("topk(k=9, chunk=4)", "got k = 9 of every chunk of 4; expected at most 4"),
+        ("topk(fraction=0)", "fraction: got 0.0.*above 0"),
+        ("topk(fraction=1.5)", "fraction: .*1.5.*0 to 1"),
+        ("topk(k=0)", "k: got 0;.*above zero"),
+        ("topk(k=3, fraction=0.1)", "both k = 3 .*fraction = 0.1"),
+        ("topk(k=9, chunk=4)", "k = 9 .*at most 4"),
         ("topk(values=int8)", "values: .*'fp32'"),
-        ("randk(chunk=5)", "no setting 'chunk'; expected one of"),
-        ("randk(fraction=-1)", "expected a number from 0 to 1"),
-        ("int8(bucket=0)", "bucket: got 0; expected a number above zero"),
+        ("randk(chunk=5)", "setting 'chunk'.*fraction"),
+        ("randk(fraction=-1)", "fraction: .*-1.*0 to 1"),
+        ("int8(bucket=0)", "bucket: got 0;.*above zero"),
         ("int8(rounding=up)", "rounding: .*'stochastic' or 'nearest'"),
         ("int8(scale=min)", "scale: .*'max' or 'norm'"),
-        ("fp8_e4m3(block=-1)", "block: got -1; expected a number above zero"),
-        ("qsdp(bits=1)", "bits: got 1; expected 2 to 16 bits"),
-        ("sparseloco(chunk=5000)", "chunk: got 5000; expected 1 to 4096, as positions have 12 bits"),
-        ("sparseloco(k=65, chunk=64)", "got k = 65 of every chunk of 64; expected at most 64"),
+        ("fp8_e4m3(block=-1)", "block: got -1;.*above zero"),
+        ("qsdp(bits=1)", "bits: got 1;.*2 to 16"),
+        ("sparseloco(chunk=5000)", "chunk: got 5000;.*1 to 4096"),
+        ("sparseloco(k=65, chunk=64)", "k = 65 .*at most 64"),
         ("natural(rounding=down)", "rounding: .*'stochastic' or 'nearest'"),
-        ("sign(scale=2)", "no setting 'scale'"),
+        ("sign(scale=2)", "unknown setting 'scale'"),
     ],
 )
 def test_bad_settings_are_refused(text: str, match: str) -> None:
@@ -231,5 +231,5 @@ def test_a_size_that_depends_on_the_data_is_refused() -> None:
     codec = AboveTheMean()
     codec.round_trip(torch.tensor([[1.0, 1.0, 1.0, 9.0], [2.0, 2.0, 2.0, 9.0]]))
     codec.round_trip(torch.tensor([1.0, 1.0, 9.0, 9.0, 9.0]))  # another length
-    with pytest.raises(InputError, match="makes 24 bytes of 4 numbers here and 12 before; expected a size"):
+    with pytest.raises(InputError, match=r"'above_the_mean'.* 4 .*24 bytes.* 12 .*size"):
         codec.round_trip(torch.tensor([1.0, 1.0, 9.0, 9.0]))

@@ -1,4 +1,4 @@
-"""Codecs that keep a part: which numbers, in which order, and the quantiser of SparseLoCo against the card."""
+"""Sparsifying codecs: which elements they keep, in which order, and SparseLoCo's quantizer."""
 
 from __future__ import annotations
 
@@ -95,7 +95,7 @@ def test_random_positions_are_uniform() -> None:
 
 
 def plain_sparseloco(x: Tensor, chunk: int, k: int) -> Tensor:
-    """Card 10, number by number."""
+    """Apply SparseLoCo's quantizer element by element."""
     kept = torch.cat([plain_top(part, math.ceil(k * len(part) / chunk)) for part in x.split(chunk)])
     places = [i for i in range(len(x)) if kept[i] != 0]
     v = x[places]
@@ -126,7 +126,7 @@ def test_sparseloco_of_equal_numbers_is_exact() -> None:
 @pytest.mark.parametrize(
     ("codec", "expected"),
     [
-        # card 9, DeMo: 32 of every 4096, int64 positions and fp32 values, or 12 bits and bf16
+        # DeMo: 32 of every 4096, int64 positions and fp32 values, or 12 bits and bf16
         ("topk(k=32, chunk=4096, index=int64)", 688128 // 7),
         ("topk(k=32, chunk=4096, index=packed, values=bf16)", 200704 // 7),
         ("sparseloco", 200872 // 7),
@@ -135,5 +135,5 @@ def test_sparseloco_of_equal_numbers_is_exact() -> None:
     ],
 )
 def test_golden_sizes_of_a_message_of_2_to_the_20(codec: str, expected: int) -> None:
-    """Card 20: each to the seven others of eight workers."""
+    """Each of eight workers sends to the seven others."""
     assert payload_bytes(codec_named(codec).encode(torch.zeros(1 << 20), seeded()())) == expected

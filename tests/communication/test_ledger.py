@@ -1,4 +1,4 @@
-"""The ledger: rows follow the plan's closed forms, and its hash sees everything but times."""
+"""Ledger rows match the algorithms' closed forms, and the ledger hash covers everything except times."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A program of one step that does what a test asks of its workers, and one codec for all that travels."""
+"""A one-step program that runs a test's requests on each worker, and a wiring with a single codec."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Runs a scenario whose workers talk at different times, without a run folder, and tells what was heard."""
+"""Run an asynchronous scenario without a run directory and collect its events."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""What rules cannot do without: settings with which every registered optimizer trains on these tests' small models.
+"""Settings that let every registered optimizer train the small test models.
 
-The ranks of low-rank rules stay below the matrices' own, where single precision tells columns from noise.
+Low-rank optimizers stay below the rank of the matrices, so that float32 can distinguish their columns from noise.
 """
 
 from __future__ import annotations

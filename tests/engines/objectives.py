@@ -1,4 +1,4 @@
-"""Objectives of tests: one batch a worker, of a loss that may be joined and vectorised or not."""
+"""Test objectives with one batch per worker and optional support for concatenation and vectorization."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Small programs whose workers talk at different times, and schedules that run them."""
+"""Small asynchronous programs and the schedules that run them."""
 
 from __future__ import annotations
 

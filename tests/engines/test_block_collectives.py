@@ -1,4 +1,4 @@
-"""Collectives over blocks: however the workers are cut into blocks, every bit is that of one block with all of them."""
+"""Collectives are bitwise identical for every partition of the workers into blocks."""
 
 from __future__ import annotations
 
@@ -274,14 +274,14 @@ def test_unequal_shapes_name_both_workers(name: str) -> None:
         axis = worker.mesh.labelled(Label(tensor="odd")).shards
         return await OPS[name](axis, torch.zeros(4, 4 if worker.index != 3 else 8))
 
-    refused(ask, r"worker 0 asked for .* of 'odd' \(4, 4\).* but worker 3 for .*\(4, 8\).*pad uneven shards")
+    refused(ask, r"worker 0 .*'odd' \(4, 4\).*worker 3 .*\(4, 8\).*pad")
 
 
 def test_unequal_dtypes_are_refused() -> None:
     async def ask(worker: Worker) -> Any:
         return await worker.mesh.shards.sum(torch.zeros(2, dtype=torch.float64 if worker.index else torch.float32))
 
-    refused(ask, "worker 0 asked .* worker 1 .* equal shapes and dtypes")
+    refused(ask, "worker 0 .*worker 1 .*dtypes")
 
 
 @pytest.mark.parametrize(
@@ -297,7 +297,7 @@ def test_different_wishes_name_both_workers(one: str, other: str) -> None:
     async def ask(worker: Worker) -> Any:
         return await OPS[other if worker.index == 2 else one](worker.mesh.shards, torch.zeros(2, 2))
 
-    refused(ask, r"worker 0 asks for \[.*\], worker 2 for \[.*\].*uniform = False")
+    refused(ask, r"worker 0 .*\[.*\], worker 2 .*\[.*\].*uniform = False")
 
 
 def test_different_axes_labels_and_local_work_are_refused() -> None:
@@ -317,7 +317,7 @@ def test_different_axes_labels_and_local_work_are_refused() -> None:
         return await together(*(worker.mesh.shards.sum(x) for _ in range(1 + (worker.index or 0))))
 
     for ask in (axes, labels, work, count):
-        refused(ask, "must ask for the same things: worker 0")
+        refused(ask, "same requests: worker 0")
 
 
 @pytest.mark.parametrize("quitter", [0, 3])
@@ -327,7 +327,7 @@ def test_a_worker_that_ends_early_is_named_a_mistake(quitter: int) -> None:
         if worker.index != quitter:
             await worker.mesh.shards.sum(torch.zeros(1))
 
-    refused(ask, r"1 of 4 workers ended their step while the others still ask for \[all_reduce")
+    refused(ask, r"1 of 4 .*ended.*\[all_reduce")
 
 
 def test_messages_do_not_belong_in_lock_step() -> None:
@@ -337,8 +337,8 @@ def test_messages_do_not_belong_in_lock_step() -> None:
     async def receive(worker: Worker) -> None:
         await worker.receive()
 
-    refused(send, "asked for Send.*uniform = False")
-    refused(receive, "asked for Receive.*uniform = False")
+    refused(send, "Send.*uniform = False")
+    refused(receive, "Receive.*uniform = False")
 
 
 def test_chunks_must_be_equal() -> None:
@@ -349,7 +349,7 @@ def test_chunks_must_be_equal() -> None:
         return await worker.mesh.shards.all_to_all(torch.zeros(7, 2), split_dim=-2, concat_dim=-1)
 
     for ask in (scatter, swap):
-        refused(ask, "does not divide into 2 equal chunks")
+        refused(ask, "2 equal chunks")
 
 
 def test_a_program_may_not_use_the_network_before_step_one() -> None:
@@ -364,5 +364,5 @@ def test_a_program_may_not_use_the_network_before_step_one() -> None:
         return None
 
     block = LockstepBlock(Eager(nothing), workers, BlockResolver(mesh, wired("fp32"), SingleBlockExchange(2)))
-    with pytest.raises(ProgramError, match=r"start\(\) asked for transfers or compute"):
+    with pytest.raises(ProgramError, match=r"start\(\) .*step 1"):
         block.start()

@@ -1,4 +1,4 @@
-"""States saved between two steps: going on from them gives the bits of a run that never stopped."""
+"""Resuming from state saved between steps is bitwise identical to an uninterrupted run."""
 
 from __future__ import annotations
 
@@ -115,19 +115,19 @@ def test_states_of_single_workers_may_be_dealt_out_anew() -> None:
 def test_cohorts_and_single_workers_do_not_take_over_from_each_other(written: str, read: str) -> None:
     one, other = (started(scenario(engine={"name": name, "threads": 1})) for name in (written, read))
     list(one.steps(1, 1))
-    with pytest.raises(InputError, match=r"checkpoint was written by (un)?stacked.*expected the same to go on"):
+    with pytest.raises(InputError, match=r"checkpoint .*(un)?stacked.*same kind"):
         other.restore(list(one.save()), 1)
 
 
 def test_a_cohort_needs_its_own_workers() -> None:
     block = SavedBlock(range(4), "cohort", [torch.zeros(2, 2)]).to_bytes()
-    with pytest.raises(InputError, match="workers 0 to 3; got a cohort of the workers 0 to 1"):
+    with pytest.raises(InputError, match=r"0 to 3.*cohort.*0 to 1"):
         select_saved_states([block], range(2), "cohort")
 
 
 def test_another_programs_states_are_refused() -> None:
     sgd, adamw = started(scenario()), started(scenario(optimizer={"name": "adamw", "lr": 0.1}))
-    with pytest.raises(InputError, match=r"does not fit this program: state\.rules\[0\]"):
+    with pytest.raises(InputError, match=r"not fit.*state\.rules\[0\]"):
         adamw.restore(list(sgd.save()), 1)
 
 

@@ -1,4 +1,4 @@
-"""What members receive: the pairwise tree is one tree however it is computed, and stacked forms equal member loops."""
+"""Collective results: all pairwise tree sums agree, and stacked forms match loops over ranks."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ def test_a_sum_in_chunks_is_bitwise_the_sum_of_all_members(count: int, chunk: in
 def test_a_sum_in_chunks_wants_every_member() -> None:
     found = TreeSum(3)
     found.add(torch.ones(2, 1))
-    with pytest.raises(AssertionError, match="every member"):
+    with pytest.raises(AssertionError, match="all ranks"):
         found.total()
 
 
@@ -132,7 +132,7 @@ def test_uneven_chunks_are_refused() -> None:
         lambda: stacked_all_to_all(x, -1, -2, 3, 1),
     ]
     for attempt in attempts:
-        with pytest.raises(ProgramError, match=r"shape \(1, ., 2, 7\), whose dimension -1 .* 3 equal chunks.*2 more"):
+        with pytest.raises(ProgramError, match=r"shape \(1, ., 2, 7\).*dimension -1 .* 3 equal chunks.*2 more"):
             attempt()
 
 

@@ -1,7 +1,7 @@
-"""One program, several engines: the same operations to the byte, and the same parameters within a stated tolerance.
+"""All engines issue identical operations and produce the same parameters within a tolerance.
 
-``inline`` is the reference. ``stacked`` adds gradients in another order, so its parameters agree to rounding that the
-steps amplify: 1e-9 in float64 and 2e-4 in float32 (absolute, of parameters of about 0.3) after four steps.
+``inline`` is the reference. ``stacked`` sums gradients in a different order, and training amplifies the rounding error.
+After four steps, the absolute tolerance on parameters of about 0.3 is 1e-9 in float64 and 2e-4 in float32.
 """
 
 from __future__ import annotations

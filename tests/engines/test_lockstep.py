@@ -1,4 +1,4 @@
-"""The lock-step loop: what it reports, what it holds, and that answers are shared and written to by nobody."""
+"""The lockstep loop: reporting, memory use, and read-only sharing of results."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A plan's descriptors are those of real runs, for every rule, compression and codec there is."""
+"""Dry runs produce the same descriptors as real runs for every optimizer, compressor and codec."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How messages pass their codec: bytes on the wire, sums of what was decoded, and noise that both sides draw."""
+"""Payload encoding: bytes on the wire, sums of decoded values, and noise shared by sender and receiver."""
 
 from __future__ import annotations
 
@@ -100,7 +100,7 @@ def sent(codec: str, request: Any) -> float:
     ],
 )
 def test_golden_bytes_of_an_all_reduce(codec: str, expected: int) -> None:
-    """Card 20: 2^20 numbers, eight workers, sent by each."""
+    """Bytes sent by each of eight workers for 2^20 elements."""
     assert sent(codec, Reduce(EIGHT, torch.zeros(1024, 1024), False, EIGHT.label)) == expected
 
 

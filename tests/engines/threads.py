@@ -1,4 +1,4 @@
-"""An exchange between blocks in threads of one process, for tests."""
+"""An exchange between blocks that run as threads of one process."""
 
 from __future__ import annotations
 

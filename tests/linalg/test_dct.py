@@ -1,4 +1,4 @@
-"""The cosine transform is scipy's orthonormal DCT-II, and undone by its inverse."""
+"""The cosine transform matches scipy's orthonormal DCT-II and round-trips through its inverse."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def test_it_is_the_orthonormal_dct(shape: tuple[int, ...], dims: int) -> None:
 
 
 def test_float32_round_trip() -> None:
-    """Card 9: to 1e-6."""
+    """The tolerance is 1e-6."""
     x = torch.randn(2, 64, 64, generator=torch.Generator().manual_seed(0))
     assert float((idct(dct(x, 2), 2) - x).abs().max()) < 1e-5
     assert float((idct(dct(x, 2), 2) - x).norm() / x.norm()) < 1e-6

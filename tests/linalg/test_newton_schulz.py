@@ -1,4 +1,4 @@
-"""Newton-Schulz against the SVD's polar factor (card 5)."""
+"""Compare Newton-Schulz iteration with the polar factor from an SVD."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from simdist.linalg.newton_schulz import COEFFICIENTS, frobenius_norm, newton_sc
 from simdist.linalg.truncated_svd import polar
 from simdist.program.random import normal
 
-#: singular values for a Gaussian 256 x 512 after five steps, measured for card 5
+#: singular values for a Gaussian 256 x 512 after five steps, as measured
 RANGES = {"jordan": (0.67, 1.14), "microsoft": (0.97, 1.04), "polar_express": (0.85, 1.15)}
 
 

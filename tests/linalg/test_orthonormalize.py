@@ -1,4 +1,4 @@
-"""Orthonormal factors: QR of the left side, masked Cholesky of the right."""
+"""Orthonormalization: QR for the left factor and masked Cholesky for the right factor."""
 
 from __future__ import annotations
 

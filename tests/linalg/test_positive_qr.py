@@ -1,4 +1,4 @@
-"""QR with positive diagonal, and the symmetric factors made from its triangle."""
+"""QR with a positive diagonal, and the symmetric factors derived from its triangular factor."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Leading singular pairs: what defines them (card 7), and the cases in which they have no direction."""
+"""Truncated SVD: defining properties and degenerate singular vectors."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Small networks of every kind: laws that hold for all topologies run over these. A new one joins by one line."""
+"""Small networks of every kind for the topology invariants. Add one entry per topology."""
 
 from __future__ import annotations
 

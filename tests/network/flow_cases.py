@@ -1,4 +1,4 @@
-"""Random links and flows for the laws of sharing, and a judge that shares links in exact arithmetic."""
+"""Random links and flows, and a reference implementation of bandwidth sharing in exact arithmetic."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def variations(draw: st.DrawFn, links: int) -> Variation:
     )
     parts: list[Variation] = [OutageVariation(draw(st.lists(outage, min_size=1, max_size=3)), names)]
     if draw(st.booleans()):
-        parts.append(draw(jitter).on(links))
+        parts.append(draw(jitter).build_variation(links))
     return CombinedVariation(parts)
 
 

@@ -1,4 +1,4 @@
-"""Bandwidth that varies: jitter, traces, outages, what they do to transfers, and what is refused."""
+"""Time-varying bandwidth (jitter, traces, outages): effects on transfers, and validation."""
 
 from __future__ import annotations
 
@@ -120,27 +120,27 @@ def test_times_move_from_change_to_change(gaps: list[float], now: float, again: 
 @pytest.mark.parametrize(
     ("lines", "settings", "message"),
     [
-        ([], {}, "line 1: got the columns none .*empty"),
-        (["time,rate", "0,1"], {}, "line 1: got the columns time, rate"),
-        (["seconds,bandwidth,factor", "0,1,1"], {}, "line 1: got the columns seconds, bandwidth, factor"),
+        ([], {}, "line 1: .*columns none .*empty"),
+        (["time,rate", "0,1"], {}, "line 1: .*columns time, rate"),
+        (["seconds,bandwidth,factor", "0,1,1"], {}, "line 1: .*columns seconds, bandwidth, factor"),
         (["seconds,bandwidth"], {}, "without a row"),
-        (["seconds,bandwidth", "1,5"], {}, r"line 2: got 1 seconds in the first row for '\*', which leaves a gap"),
+        (["seconds,bandwidth", "1,5"], {}, r"line 2: got 1 .*'\*'.*gap"),
         (["seconds,bandwidth", "0,5", "2,"], {}, "line 3: bandwidth: .*empty"),
         (["seconds,bandwidth", "0,5", "2"], {}, "line 3: got 2 columns"),
         (["seconds,bandwidth", "0,5", "2,5,6"], {}, "line 3: got 2 columns"),
-        (["seconds,bandwidth", "0,5", "0,6"], {}, "line 3: got 0 seconds after 0 .* expected times that grow"),
+        (["seconds,bandwidth", "0,5", "0,6"], {}, "line 3: got 0 .*increasing"),
         (["seconds,bandwidth", "0,5", "3,5", "2,6"], {}, "line 4: got 2 seconds after 3"),
-        (["seconds,bandwidth", "0,-5"], {}, "line 2: bandwidth: got '-5'; expected zero or more"),
+        (["seconds,bandwidth", "0,-5"], {}, "line 2: bandwidth: .*'-5'.*zero or more"),
         (["seconds,bandwidth", "0,nan"], {}, "line 2: bandwidth: got nan"),
-        (["seconds,bandwidth", "0,5MB/s"], {}, "line 2: bandwidth: .* counts bytes"),
-        (["seconds,factor", "0,half"], {}, "line 2: factor: got 'half'; expected a number such as 0.5"),
-        (["seconds,factor", "0,inf"], {}, "line 2: factor: got 'inf'; expected zero or more"),
+        (["seconds,bandwidth", "0,5MB/s"], {}, "line 2: bandwidth: .*'5MB/s'.*bytes"),
+        (["seconds,factor", "0,half"], {}, "line 2: factor: .*'half'.*number"),
+        (["seconds,factor", "0,inf"], {}, "line 2: factor: .*'inf'.*zero or more"),
         (["seconds,bandwidth", "soon,5"], {}, "line 2: seconds: got 'soon'"),
-        (["seconds,bandwidth", "0,5", "2,0"], {}, r"line 3: got a trace that leaves '\*' down for ever"),
-        (["seconds,bandwidth", "0,0"], {"period": 1}, r"line 2: got a trace that leaves '\*' down for ever"),
-        (["seconds,bandwidth", "0,5", "2,1"], {"period": 2}, "line 3: got 2 seconds; expected less than .*period 2"),
-        (["seconds,bandwidth,link", "0,5,host0->swich"], {}, "the link 'host0->swich', .* mean 'host0->switch'"),
-        (["seconds,bandwidth,link", "0,5,host0->switch", "0,6,*"], {}, "which both mean the link 'host0->switch'"),
+        (["seconds,bandwidth", "0,5", "2,0"], {}, r"line 3: .*'\*' down"),
+        (["seconds,bandwidth", "0,0"], {"period": 1}, r"line 2: .*'\*' down"),
+        (["seconds,bandwidth", "0,5", "2,1"], {"period": 2}, "line 3: got 2 .*period 2"),
+        (["seconds,bandwidth,link", "0,5,host0->swich"], {}, "'host0->swich'.*mean 'host0->switch'"),
+        (["seconds,bandwidth,link", "0,5,host0->switch", "0,6,*"], {}, "both .*'host0->switch'"),
     ],
 )
 def test_traces_that_cannot_be_are_refused(
@@ -154,7 +154,7 @@ def test_a_missing_trace_and_one_that_is_no_text_are_refused(tmp_path: Path) -> 
     with pytest.raises(InputError, match=r"network\.trace\.path .* does not exist"):
         star(trace={"path": str(tmp_path / "none.csv")})
     (tmp_path / "noise.csv").write_bytes(b"\xff\xfe\x00")
-    with pytest.raises(InputError, match="is no CSV file"):
+    with pytest.raises(InputError, match=r"noise.csv.*not a CSV"):
         star(trace={"path": str(tmp_path / "noise.csv")})
 
 
@@ -249,7 +249,7 @@ def test_impossible_settings_are_refused(wrong: dict[str, Any], message: str) ->
 
 
 def test_an_outage_of_an_unknown_link_is_refused() -> None:
-    with pytest.raises(InputError, match=r"network\.outages: got the link 'router', .* such as 'host0->switch'"):
+    with pytest.raises(InputError, match=r"network\.outages: .*'router'.*'host0->switch'"):
         star(outages=[{"start": 0, "duration": 1, "link": "router"}])
 
 

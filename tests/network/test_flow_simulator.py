@@ -1,4 +1,4 @@
-"""Max-min sharing and flows in time: cases done by hand, and every way to compute them against exact arithmetic."""
+"""Max-min fairness and flow simulation, checked against hand-computed cases and exact arithmetic."""
 
 from __future__ import annotations
 
@@ -148,11 +148,11 @@ DEAD: Floats = np.array([8.0, 0.0])
 
 def test_a_link_that_never_comes_up_again_is_reported_and_not_waited_for() -> None:
     routes = [Route((0,), 0.0), Route((0, 1), 0.0)]
-    message = "link 'cable' is down from 0 simulated seconds on and never comes up again"
+    message = "'cable' .*down from 0 .*never"
     sharing = Sharing(DEAD, names=("radio", "cable"))
     with pytest.raises(RunError, match=message):
         drain(sharing, routes, [1, 1])
     with pytest.raises(RunError, match=message):
         simulate(sharing, routes, [1, 1])
-    with pytest.raises(RunError, match="link 1 is down from 1 simulated"):
+    with pytest.raises(RunError, match=r"link 1 .*down from 1 "):
         drain(Sharing(DEAD, OutageVariation([Outage(start=0, duration=1)], ["0", "1"])), routes, [1, 1])

@@ -1,4 +1,4 @@
-"""Links of network files: parallel, one-way, with the Topology Zoo's speeds, latencies by distance; hosts by name."""
+"""Links in network files: parallel and one-way links, Topology Zoo speeds, distances and host names."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def test_parallel_links_are_one_with_the_sum_of_their_bandwidths(tmp_path: Path,
 @pytest.mark.parametrize("suffix", ["json", "yaml"])
 def test_a_link_that_is_there_twice_is_a_slip_where_nothing_says_otherwise(tmp_path: Path, suffix: str) -> None:
     path = written(tmp_path / f"net.{suffix}", [{}, {}])
-    with pytest.raises(InputError, match=r"parallel links between 'host0' and 'host1' in .* or multigraph: true"):
+    with pytest.raises(InputError, match=r"parallel .*'host0'.*'host1'.*multigraph: true"):
         FromFile(path=path).network(2)
 
 
@@ -116,10 +116,10 @@ def test_parallel_links_that_are_not_alike_are_refused(tmp_path: Path, unlike: d
 @pytest.mark.parametrize(
     ("link", "message"),
     [
-        ({"bandwidth": 100}, r'means 100bit/s; expected a unit: bandwidth="100Mbit/s", or network\.unit: Mbit/s'),
+        ({"bandwidth": 100}, r'100bit/s.*bandwidth="100Mbit/s".*network\.unit: Mbit/s'),
         ({"bandwidth": 100_000}, r"means 100000bit/s; .*network\.unit"),
         ({"bandwidth": "40"}, "means 40bit/s"),
-        ({"latency": 10}, r'means 10s; expected a unit: latency="10ms", or network\.time_unit: ms'),
+        ({"latency": 10}, r'10s.*latency="10ms".*network\.time_unit: ms'),
         ({"latency": 1}, "means 1s"),
     ],
 )
@@ -145,7 +145,7 @@ def test_a_unit_that_is_said_is_taken(tmp_path: Path) -> None:
     path = written(tmp_path / "net.json", [{"bandwidth": "100bit/s", "latency": "10s"}])
     network = FromFile(path=path).network(2)
     assert (network.capacities[0], network.route(0, 1).latency) == (100, 10)
-    with pytest.raises(InputError, match=r"network\.unit .* no bandwidth is a plain number; expected no unit"):
+    with pytest.raises(InputError, match=r"network\.unit .*plain number.*no unit"):
         FromFile(path=path, unit="Mbit/s").network(2)
 
 
@@ -168,15 +168,15 @@ def test_speeds_with_units_are_counted_once(link: dict[str, Any], bandwidth: flo
 
 def test_json_says_every_thing_once_and_true_or_false(tmp_path: Path) -> None:
     path = Path(written(tmp_path / "net.json", [{}], directed="false"))
-    with pytest.raises(InputError, match=r"net\.json, directed: got 'false'; expected true or false"):
+    with pytest.raises(InputError, match=r"net\.json, directed: .*'false'.*true"):
         FromFile(path=str(path)).network(2)
     path.write_text(path.read_text().replace('"latency"', '"bandwidth"'))
-    with pytest.raises(InputError, match=r"the key 'bandwidth' is given twice in one object"):
+    with pytest.raises(InputError, match=r"'bandwidth' .*twice"):
         FromFile(path=str(path)).network(2)
 
 
 def test_multigraph_is_true_or_false(tmp_path: Path) -> None:
-    with pytest.raises(InputError, match=r"net\.yaml, multigraph: got 2; expected true or false"):
+    with pytest.raises(InputError, match=r"net\.yaml, multigraph: got 2;.*true"):
         FromFile(path=written(tmp_path / "net.yaml", [{}], multigraph=2)).network(2)
 
 
@@ -188,7 +188,7 @@ def test_directed_graphml_keeps_its_directions(tmp_path: Path) -> None:
     graph.add_edge("host0", "host1", bandwidth=1e9, latency="1ms")
     path = tmp_path / "net.graphml"
     nx.write_graphml_xml(graph, path)
-    with pytest.raises(InputError, match="host 'host1' cannot reach host 'host0'"):
+    with pytest.raises(InputError, match=r"'host1' cannot reach .*'host0'"):
         FromFile(path=str(path)).network(2)
     for edge in (("host1", "hub"), ("hub", "host0")):
         graph.add_edge(*edge, bandwidth=2e9, latency="4ms")
@@ -221,11 +221,11 @@ def test_a_file_of_the_zoo_is_a_network() -> None:
     [
         (
             {},
-            r"no bandwidth on link '0' - '3' of .* .LinkLabel '10-20Gbps'., nor on 1 more of its 6 links; .*default_ba",
+            r"no bandwidth .*'0' - '3'.*'10-20Gbps'.*1 more.* 6 .*default_ba",
         ),
-        ({"default_bandwidth": 1e9}, r"no latency on link '0' - '1' of .*, nor on 5 more of its 6 links; .*default_la"),
-        ({"default_bandwidth": 1e9}, r"or network\.propagation_speed: 2e8 where nodes have Latitude and Longitude"),
-        ({"default_bandwidth": 1e9, "propagation_speed": 2e8}, r"no latency on link '0' - '3' of .*, nor on 1 more of"),
+        ({"default_bandwidth": 1e9}, r"no latency .*'0' - '1'.*5 more.* 6 .*default_la"),
+        ({"default_bandwidth": 1e9}, r"network\.propagation_speed: 2e8 .*Latitude"),
+        ({"default_bandwidth": 1e9, "propagation_speed": 2e8}, r"no latency .*'0' - '3'.*1 more"),
     ],
 )
 def test_what_a_file_does_not_say_has_to_be_said(settings: dict[str, Any], message: str) -> None:
@@ -259,9 +259,9 @@ def test_speeds_of_the_zoo_are_taken_in_order_and_never_guessed(link: dict[str, 
 @pytest.mark.parametrize(
     ("link", "message"),
     [
-        ({"LinkSpeed": "10"}, "LinkSpeed '10' with LinkSpeedUnits None on a link; expected K, M, G or T"),
-        ({"LinkSpeed": "fast", "LinkSpeedUnits": "G"}, "LinkSpeed on a link: got 'fast'"),
-        ({"LinkSpeedRaw": 0.0}, "got LinkSpeedRaw 0.0 on a link; expected a rate above zero"),
+        ({"LinkSpeed": "10"}, "LinkSpeed '10' .*LinkSpeedUnits None.*K, M, G"),
+        ({"LinkSpeed": "fast", "LinkSpeedUnits": "G"}, "LinkSpeed .*'fast'"),
+        ({"LinkSpeedRaw": 0.0}, "LinkSpeedRaw 0.0 .*above zero"),
     ],
 )
 def test_speeds_that_cannot_be_are_refused(link: dict[str, Any], message: str) -> None:
@@ -306,8 +306,8 @@ def test_published_distances() -> None:
 @pytest.mark.parametrize(
     ("nodes", "message"),
     [
-        ([{}, {}], "no node of which has Latitude and Longitude; .* network.default_latency"),
-        ([{"Latitude": 91, "Longitude": 0}, {}], "Latitude 91 and Longitude 0 of a node of .*; expected degrees"),
+        ([{}, {}], "no node .*Latitude.*network.default_latency"),
+        ([{"Latitude": 91, "Longitude": 0}, {}], "Latitude 91 .*Longitude 0 .*degrees"),
         ([{"Latitude": "north", "Longitude": 0}, {}], "Latitude 'north'"),
     ],
 )
@@ -335,9 +335,9 @@ def test_hosts_are_named_by_id_or_label_and_more_may_be_named() -> None:
 @pytest.mark.parametrize(
     ("hosts", "message"),
     [
-        (("Paris",), "got 1 network.host_nodes for 2 hosts; expected 2 or more"),
-        (("Paris", "Internet"), "'Internet', which is the label of the nodes 3, 4 in .*; expected a node's id"),
-        (("Paris", "Rom"), "'Rom', which is not among its nodes in .* Did you mean 'Rome'"),
+        (("Paris",), "1 network.host_nodes .*2 hosts"),
+        (("Paris", "Internet"), "'Internet'.*nodes 3, 4 .* id"),
+        (("Paris", "Rom"), "'Rom'.*mean 'Rome'"),
     ],
 )
 def test_hosts_that_are_no_nodes_are_refused(hosts: tuple[str, ...], message: str) -> None:
@@ -346,7 +346,7 @@ def test_hosts_that_are_no_nodes_are_refused(hosts: tuple[str, ...], message: st
 
 
 def test_a_file_without_hosts_says_how_to_name_them() -> None:
-    with pytest.raises(InputError, match=r"no node for host 0 of 2 .* network\.host_nodes: \[0, 1, \.\.\.\]"):
+    with pytest.raises(InputError, match=r"host 0 of 2 .*network\.host_nodes: \[0, 1, \.\.\.\]"):
         FromFile(path=ZOO).hosts(2)
 
 

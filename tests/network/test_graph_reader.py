@@ -1,4 +1,4 @@
-"""Networks from files: what is read, and what is refused with the file and the link."""
+"""Reading network files, and errors that name the file and the link."""
 
 from __future__ import annotations
 
@@ -91,7 +91,7 @@ def test_whole_numbers_are_names(tmp_path: Path, name: str) -> None:
 
 @pytest.mark.parametrize("name", ["1.50", "true", "null", "[a]"])
 def test_what_yaml_reads_as_something_else_is_no_name(tmp_path: Path, name: str) -> None:
-    with pytest.raises(InputError, match="as a name; expected a text or a whole number: put it in quotes"):
+    with pytest.raises(InputError, match=r"hosts: got .*name.*quotes"):
         write(tmp_path / "net.yaml", f"hosts: [{name}, b]\nlinks: []").network(2)
 
 
@@ -128,22 +128,22 @@ LINK = "link 'worker0' - 'hub' of .*net.json"
 @pytest.mark.parametrize(
     ("graph", "message"),
     [
-        ({"nodes": NODES, "edges": EDGES[:1]}, "disconnected network: host 'worker0' cannot reach host 'worker1'"),
-        ({"directed": True, "nodes": NODES, "edges": EDGES}, "host 'worker1' cannot reach host 'worker0'"),
-        ({"nodes": NODES[:1], "edges": []}, r"no node for host 1 of 2 in .*net.json; .* 'worker1'"),
+        ({"nodes": NODES, "edges": EDGES[:1]}, "disconnected .*'worker0'.*'worker1'"),
+        ({"directed": True, "nodes": NODES, "edges": EDGES}, "'worker1' cannot reach .*'worker0'"),
+        ({"nodes": NODES[:1], "edges": []}, r"host 1 of 2 .*net.json.*'worker1'"),
         ({"nodes": NODES, "edges": [{"source": "worker0", "target": "hub", "latency": 0}]}, f"no bandwidth on {LINK}"),
         ({"nodes": NODES, "edges": [edge("worker0", "hub", bandwidth=0)]}, f"got bandwidth 0 on {LINK}"),
         ({"nodes": NODES, "edges": [edge("worker0", "hub", bandwidth=-5)]}, f"got bandwidth -5 on {LINK}"),
-        ({"nodes": NODES, "edges": [edge("worker0", "hub", bandwidth="10MB/s")]}, f"on {LINK}: .*counts bytes"),
+        ({"nodes": NODES, "edges": [edge("worker0", "hub", bandwidth="10MB/s")]}, f"on {LINK}: .*'10MB/s'.*bytes"),
         ({"nodes": NODES, "edges": [edge("worker0", "hub", bandwidth=None)]}, f"on {LINK}: got None"),
         ({"nodes": NODES, "edges": [{"source": "worker0", "target": "hub", "bandwidth": 1}]}, f"no latency on {LINK}"),
         ({"nodes": NODES, "edges": [edge("worker0", "hub", latency=-1)]}, f"got latency -1 on {LINK}"),
         ({"nodes": NODES, "edges": [edge("worker0", "hub", latency="soon")]}, f"latency on {LINK}: .*'soon'"),
         ({"nodes": NODES, "edges": [edge("worker0", "hub", duplex="both")]}, f"got duplex 'both' on {LINK}"),
-        ({"nodes": NODES, "edges": [edge("hub", "hub")]}, "link from 'hub' to itself in .*net.json"),
-        ({"nodes": NODES, "edges": [edge("worker0", "hug")]}, "link to 'hug' in .*net.json.* mean 'hub'"),
-        ({"nodes": NODES, "edges": EDGES + EDGES}, "parallel links between 'worker0' and 'hub' in .*net.json"),
-        ({"nodes": [{"id": 0}, {"id": "0"}], "edges": []}, "'0' twice among the nodes of .*net.json"),
+        ({"nodes": NODES, "edges": [edge("hub", "hub")]}, "'hub' to itself .*net.json"),
+        ({"nodes": NODES, "edges": [edge("worker0", "hug")]}, "'hug' .*net.json.*mean 'hub'"),
+        ({"nodes": NODES, "edges": EDGES + EDGES}, "parallel .*'worker0'.*'hub'.*net.json"),
+        ({"nodes": [{"id": 0}, {"id": "0"}], "edges": []}, "'0' twice .*net.json"),
         ({"nodes": [{"id": "a", "worker": 0}, {"id": "b", "worker": 0}], "edges": []}, "worker 0 on two nodes"),
         ({"nodes": [{"id": "a", "worker": "one"}], "edges": []}, "worker='one' on node 'a'"),
         ({"nodes": [{"id": "a", "worker": -1}], "edges": []}, "worker=-1 on node 'a'"),
@@ -166,14 +166,14 @@ def test_bad_json_is_refused_with_the_reason(tmp_path: Path, graph: Any, message
         ("hosts: [a, b]\nlinks: [{from: a, bandwidth: 1, latency: 0}]", r"links\.0: got no 'to'"),
         ("hosts: [a, b]\nlinks: [{from: a, to: c, bandwidth: 1, latency: 0}]", "link to 'c'"),
         ("hosts: [a, b]\nlinks: [{from: a, to: a, bandwidth: 1, latency: 0}]", "from 'a' to itself"),
-        ("hosts: [a, b]\nlinks: {a: b}", r"links: got \{'a': 'b'\}; expected a list of links"),
-        ("hosts: [a, b]\nlinks: [a]", r"links\.0: got 'a'; expected a section"),
+        ("hosts: [a, b]\nlinks: {a: b}", r"links: got \{'a': 'b'\}.*list"),
+        ("hosts: [a, b]\nlinks: [a]", r"links\.0: got 'a'.*section"),
         ("hosts: [a, a]\nlinks: []", "'a' twice among the nodes"),
         ("hosts: [a, b]\nswitches: [b]\nlinks: []", "'b' twice among the nodes"),
-        ("hosts: a\nlinks: []", "hosts: got 'a'; expected a list of names"),
-        ("hosts: {east: a}\nlinks: []", r"hosts\.east: got 'a'; expected a list of names"),
-        ("hosts: [a, b]\nlinks: []\ndirected: 1", "directed: got 1; expected true or false"),
-        ("hosts: [a, b]\nlinks: []", "host 'a' cannot reach host 'b'"),
+        ("hosts: a\nlinks: []", "hosts: got 'a'.*list"),
+        ("hosts: {east: a}\nlinks: []", r"hosts\.east: got 'a'.*list"),
+        ("hosts: [a, b]\nlinks: []\ndirected: 1", "directed: got 1;.*true"),
+        ("hosts: [a, b]\nlinks: []", "'a' cannot reach .*'b'"),
         ("hosts: [a]\nlinks: []", "no node for host 1 of 2"),
         ("[1", "not valid YAML"),
         ("3", "got 3; expected a section"),
@@ -196,8 +196,8 @@ def test_bad_graphml_is_refused_with_the_reason(tmp_path: Path) -> None:
             GRAPHML.format(more='<edge directed="true" source="host1" target="host0"/>'),
             "directed=true edge found in und",
         ),
-        (GRAPHML.format(more=""), "no bandwidth on link 'host0' - 'host1'"),
-        (GRAPHML.format(more='<edge source="host0" target="host1"/>'), "on link .*, nor on 1 more of its 2 links"),
+        (GRAPHML.format(more=""), "no bandwidth .*'host0' - 'host1'"),
+        (GRAPHML.format(more='<edge source="host0" target="host1"/>'), "1 more .*2 links"),
     ]:
         with pytest.raises(InputError, match=message):
             write(tmp_path / "net.graphml", text).network(2)
@@ -206,7 +206,7 @@ def test_bad_graphml_is_refused_with_the_reason(tmp_path: Path) -> None:
 def test_files_that_are_missing_or_of_another_kind_are_refused(tmp_path: Path) -> None:
     with pytest.raises(InputError, match="does not exist"):
         FromFile(path=str(tmp_path / "none.json")).network(2)
-    with pytest.raises(InputError, match=r"ends in \.graphml or \.xml, \.json, or \.yaml or \.yml"):
+    with pytest.raises(InputError, match=r"\.graphml.*\.xml.*\.json.*\.yaml.*\.yml"):
         write(tmp_path / "net.dot", "graph {}").network(2)
     (tmp_path / "net.json").write_bytes(b"\xff")
     with pytest.raises(InputError, match="UTF-8"):

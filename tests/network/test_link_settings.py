@@ -1,4 +1,4 @@
-"""What a link is, beyond bandwidth and latency: headers, duplex, overhead, transfers within a host."""
+"""Link settings: headers, duplex, message overhead and intra-host transfers."""
 
 from __future__ import annotations
 
@@ -80,9 +80,7 @@ def test_a_half_duplex_link_has_one_bandwidth() -> None:
     graph = line()
     graph.edges["b", "a"]["bandwidth"] = 500.0
     assert Network(graph, "ab").capacities.tolist() == [1000.0, 500.0]
-    with pytest.raises(
-        InputError, match="1000 and 500 for the two directions of link 'b' -> 'a', which is half-duplex"
-    ):
+    with pytest.raises(InputError, match=r"1000 and 500 .*'b' -> 'a'.*half-duplex"):
         Network(graph, "ab", links=LinkSettings(duplex="half"))
 
 
@@ -176,12 +174,12 @@ def test_workers_are_on_one_island_unless_told_otherwise() -> None:
 @pytest.mark.parametrize(
     ("edge", "message"),
     [
-        ({"bandwidth": None}, "got bandwidth None on link 'a' -> 'b'; expected a number"),
-        ({"bandwidth": "fast"}, "got bandwidth 'fast' on link 'a' -> 'b'; expected a number"),
+        ({"bandwidth": None}, "bandwidth None .*'a' -> 'b'.*number"),
+        ({"bandwidth": "fast"}, "bandwidth 'fast' .*'a' -> 'b'.*number"),
         ({"bandwidth": math.nan}, "got bandwidth nan"),
         ({"latency": math.inf}, "got latency inf"),
-        ({"bandwidth": 0}, "got bandwidth 0 and latency 0.5 on link 'a' -> 'b'; expected a bandwidth above zero"),
-        ({"latency": -1}, "got bandwidth 1000 and latency -1 on link 'a' -> 'b'; expected .* latency of zero or more"),
+        ({"bandwidth": 0}, "bandwidth 0 .*'a' -> 'b'.*above zero"),
+        ({"latency": -1}, "latency -1 .*'a' -> 'b'.*zero or more"),
     ],
 )
 def test_links_without_sensible_numbers_are_refused(edge: dict[str, Any], message: str) -> None:
@@ -193,11 +191,11 @@ def test_links_without_sensible_numbers_are_refused(edge: dict[str, Any], messag
     ("wrong", "message"),
     [
         ({"mtu": 0}, "number above zero"),
-        ({"mtu": 52}, "got mtu 52 with header_bytes 52, which leaves no room for payload"),
+        ({"mtu": 52}, "mtu 52 .*header_bytes 52.*payload"),
         ({"header_bytes": -1}, "zero or more"),
         ({"duplex": "simplex"}, "'full' or 'half'"),
-        ({"host_bandwidth_shared": "1GB/s"}, "counts bytes"),
-        ({"host_bandwidth_per_worker": "900GB/s"}, "write '3.6Tbit/s' for NVLink, whose 900GB/s count both directions"),
+        ({"host_bandwidth_shared": "1GB/s"}, "'1GB/s'.*'8Gbit/s'"),
+        ({"host_bandwidth_per_worker": "900GB/s"}, "'900GB/s'.*'3.6Tbit/s'.*NVLink"),
         ({"host_bandwidth_per_worker": 0}, "above zero"),
         ({"message_overhead": -1}, "zero or more"),
         ({"jitter": {"sigma": 0.1, "every": 1}, "trace": {"path": "t.csv"}}, "got both jitter and trace"),

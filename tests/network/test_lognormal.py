@@ -1,4 +1,4 @@
-"""Log-normal draws: right to a few units in the last place, and the same bits on every processor."""
+"""Log-normal sampling is accurate to a few ULPs and bitwise deterministic across processors."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from simdist.timing.compute.stragglers import Lognormal
 
 places = np.random.default_rng(0).random(100_000)
 slowness = Lognormal(sigma=0.5).slowness(1000)
-jitter = Jitter(sigma=0.5, every=1).on(1000)
+jitter = Jitter(sigma=0.5, every=1).build_variation(1000)
 numbers = {
     "library": [math.exp(place) for place in places],
     "exp": exp(places),

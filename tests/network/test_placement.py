@@ -1,4 +1,4 @@
-"""Which worker sits on which host."""
+"""Placement of workers on hosts."""
 
 from __future__ import annotations
 
@@ -121,14 +121,14 @@ def test_given_hosts_may_be_crowded_and_left_empty() -> None:
         (
             {"host_count": 3, "workers_per_host": 2},
             7,
-            "got 3 hosts with room for 2 each, for 7 workers; .* 6 workers, .*host_count=4, or .*workers_per_host=3",
+            "3 hosts.* 2 .*7 workers.* 6 .*host_count=4.*workers_per_host=3",
         ),
         ({"host_count": 1, "placement": "spread"}, 2, "at most 1 workers"),
         ({"placement": [0, 1]}, 3, "placement: got 2 hosts for 3 workers"),
         (
             {"placement": [0, 4], "host_count": 4},
             2,
-            "got host 4 of 4 hosts; expected indices from 0 to 3, or network.host_count=5",
+            "host 4 .*0 to 3.*network.host_count=5",
         ),
     ],
 )
@@ -139,5 +139,5 @@ def test_what_does_not_fit_is_refused(settings: dict[str, Any], workers: int, me
 
 @pytest.mark.parametrize("wrong", ["spred", [], [0, -1], [0, True], ["a"], 3, None, {0: 1}])
 def test_impossible_placements_are_refused(wrong: Any) -> None:
-    with pytest.raises(ValidationError, match="expected 'packed', 'spread', or the index"):
+    with pytest.raises(ValidationError, match=r"'packed', 'spread'.*index"):
         PlacementSettings(placement=wrong)

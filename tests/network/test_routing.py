@@ -1,4 +1,4 @@
-"""Routes are shortest paths, held against networkx; ECMP spreads pairs over all of them."""
+"""Routes match the shortest paths of networkx, and ECMP spreads host pairs over all of them."""
 
 from __future__ import annotations
 

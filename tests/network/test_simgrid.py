@@ -1,4 +1,4 @@
-"""Our times of flows against SimGrid's (Debian's python3-simgrid), where it is installed; a golden case where not."""
+"""Compare flow times with SimGrid (Debian's python3-simgrid) if installed, and with a golden case otherwise."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Closed forms of the bytes that a rule sends, straight from the cards: per worker and step, four bytes a number.
+"""Closed forms for the bytes that an optimizer sends per worker and step.
 
-A form is a function of the full shape (m, n), the number of real matrices in the stack, and the mesh. Dummies and
-padding rows count, since their bytes are real (card 0). Factors and statistics are both four bytes wide here.
+Each form is a function of the full shape (m, n), the number of real matrices in the stack, and the mesh. Dummy matrices
+and padding rows count, because they are transmitted. Factors and statistics both use four bytes per element.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ def columns(m: int, n: int) -> int:
 
 
 def low_rank(r: int, statistics: Callable[[int], float], side: Callable[[int, int], int] = columns) -> Form:
-    """Cards 1 and 3: P by reduce-scatter and all-gather, W averaged over replicas, the right factor's statistics.
+    """Dion and Orth-Dion: P by reduce-scatter and all-gather, W averaged over replicas, the right factor's statistics.
 
     ``statistics(r)`` is how many numbers a matrix's right factor all-reduces over shards: r for column norms, r^2
     for each pass of Cholesky-QR. Replicas exchange factors where these are smaller than the gradient; where not, they
@@ -75,7 +75,7 @@ def gathered_right_factor(r: int) -> Form:
 
 
 def muon_owner(m: int, n: int, matrices: int, mesh: MeshShape) -> float:
-    """Card 5: two all-to-alls of the owners' form over shards, or an all-gather of results under DDP."""
+    """Muon: two all-to-alls of the owners' form over shards, or an all-gather of results under DDP."""
     c = dealt(matrices, mesh)
     if mesh.shards > 1:
         return WIDTH * 2 * ring(mesh.shards) * c * rows(m, mesh) * n
@@ -83,5 +83,5 @@ def muon_owner(m: int, n: int, matrices: int, mesh: MeshShape) -> float:
 
 
 def gather(m: int, n: int, matrices: int, mesh: MeshShape) -> float:
-    """Card 5: an all-gather of the whole matrices over shards, nothing back."""
+    """Muon: an all-gather of the whole matrices over shards, nothing back."""
     return WIDTH * ring(mesh.shards) * matrices * mesh.shards * rows(m, mesh) * n

@@ -1,4 +1,4 @@
-"""Closed forms of the bytes of the AdaDion family at a fixed width, straight from card 2: see ``byte_forms.py``."""
+"""Closed forms for the bytes of the AdaDion family at a fixed width; see ``byte_forms.py``."""
 
 from __future__ import annotations
 

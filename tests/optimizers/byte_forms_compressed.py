@@ -1,6 +1,6 @@
-"""Closed forms of the bytes of rules that send encoded messages, cards 12 and 16: see ``byte_forms.py``.
+"""Closed forms for the bytes of optimizers that send encoded messages; see ``byte_forms.py``.
 
-Messages are bytes as they are; only real matrices have any.
+Messages are raw bytes, and only real matrices send any.
 """
 
 from __future__ import annotations

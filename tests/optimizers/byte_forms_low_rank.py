@@ -1,4 +1,4 @@
-"""Closed forms of the bytes of low-rank rules whose right factor is not made from all-reduced statistics (card 1)."""
+"""Closed forms for the bytes of low-rank optimizers whose right factor does not use all-reduced statistics."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Closed forms of the bytes of Dion2 and Dion3, straight from card 4: see ``byte_forms.py``."""
+"""Closed forms for the bytes of Dion2 and Dion3; see ``byte_forms.py``."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""All rules that the laws of ``test_laws*.py`` run over: one line for each rule and each variant that matters.
+"""Optimizers and their significant variants, for ``test_invariants*.py``.
 
-Add a line for a new rule; ``test_laws.py`` fails by name for a registered rule that has none. Build it with a small
-rank (2, which is below half of the sides used there), ``lr=0.1`` or so. Its bytes are a closed form
-of ``byte_forms.py`` or a function of (m, n, matrices, mesh) of your own.
+Add one entry per optimizer; ``test_invariants.py`` names any registered optimizer that is missing. Use about ``lr=0.1``
+and a small rank (2 is less than half of every matrix side in those tests). Specify its bytes with a closed form from
+``byte_forms.py`` or your own function of (m, n, matrices, mesh).
 """
 
 from __future__ import annotations
@@ -142,7 +142,7 @@ CASES: tuple[Case, ...] = (
     Case(
         "normuon",
         NorMuon(lr=0.1),
-        # card 6: two statistics a matrix all-reduced over shards
+        # two statistics a matrix all-reduced over shards
         lambda m, n, matrices, mesh: (
             forms.muon_owner(m, n, matrices, mesh)
             + 2 * forms.ring(mesh.shards) * 2 * forms.WIDTH * forms.dealt(matrices, mesh)
@@ -249,7 +249,7 @@ CASES: tuple[Case, ...] = (
                 OrthDion(lr=0.1, rank=3, right_factor="polar"),
                 OrthDion(lr=0.1, rank=3, right_factor="interp", tau=1.0),
             ),
-            # card 1, test 3: all of the momentum's polar factor
+            # all of the momentum's polar factor
             Limit(
                 OrthDion(lr=0.1, rank=7, right_factor="polar", error_feedback="code", beta=0.2),
                 Muon(lr=0.1, mu=0.8, convention="sum", nesterov=False, kernel="svd", scale="none"),

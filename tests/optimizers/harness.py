@@ -1,7 +1,7 @@
-"""A tiny lock-step driver for update rules: plain torch semantics, and a book of what travelled.
+"""A minimal lockstep driver for optimizers that uses plain torch semantics and records all transfers.
 
-``Coroutines`` runs one coroutine per worker, ``Cohort`` one for all of them with leading worker axes. Both offer
-``run(mesh, program, seed)``; another engine joins by offering the same.
+``Coroutines`` runs one coroutine per worker; ``Cohort`` runs one for all workers, with leading worker axes. Any engine
+that implements ``run(mesh, program, seed)`` can be used in their place.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class Parameter:
 
 @dataclass(frozen=True)
 class Transfer:
-    """One collective as one worker sees it; ``numbers`` is the full message of card 0."""
+    """One collective as seen by one worker; ``numbers`` is the element count of the full message."""
 
     op: str
     axis: str

@@ -1,4 +1,4 @@
-"""Training runs that the laws look at from several sides: each is done once."""
+"""Cached training runs shared by the invariant tests."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Short runs on a fixed gradient with a known spectrum, through the real engines and codecs."""
+"""Short runs through the real engines and codecs on a fixed gradient with a known spectrum."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Dense single-worker update rules in float64, written straight from the cards: the judges of the sharded ones.
+"""Dense single-worker float64 reference implementations of the sharded optimizers.
 
-Each takes a matrix X (m x n, fan_out x fan_in), a list of gradients, and returns the final X; the low-rank ones also
-say what happened on the way.
+Each takes a matrix X (m x n, fan_out x fan_in) and a list of gradients, and returns the final X. The low-rank ones also
+return intermediate values.
 """
 
 from __future__ import annotations
@@ -87,7 +87,7 @@ def orth_dion(
     beta: float,
     right_factor: str | Callable[[Tensor], Tensor],
 ) -> Trace:
-    """Card 1 on M^T: U is n x r, V is m x r; with right_factor "exact_svd" both are the largest singular pairs of M."""
+    """Orth-Dion on M^T: U is n x r and V is m x r; with "exact_svd" they are the leading singular vectors of M."""
     r = torch.zeros_like(x)
     trace = Trace(x)
     for g in grads:
@@ -109,7 +109,7 @@ def orth_dion(
 def dion(
     x: Tensor, grads: list[Tensor], q: Tensor, *, lr: float, weight_decay: float, mu: float, transposed: bool
 ) -> Tensor:
-    """Microsoft's Dion mathematics (card 3) with QR for its RCQR, on the matrix or on its transpose."""
+    """Microsoft's Dion mathematics with QR for its RCQR, on the matrix or on its transpose."""
     scale = math.sqrt(x.shape[0] / x.shape[1])
     xt = x.T.clone() if transposed else x.clone()
     momentum = torch.zeros_like(xt)

@@ -1,7 +1,7 @@
-"""Dense judges of the adaptive-rank rules, one matrix and one plain Python number at a time (card 2, authors' code).
+"""Dense scalar reference implementations of the adaptive-rank optimizers, following the authors' code.
 
-Matrices have exactly r_t columns here: no padding, no masks, no stacks. Gradients come as ``grads[step][replica]``,
-since replicas that exchange factors keep a buffer each; pass one replica with the mean gradient otherwise.
+Matrices have exactly r_t columns, without padding, masks or stacks. Gradients are indexed as ``grads[step][replica]``
+because replicas that exchange factors each keep a buffer; otherwise pass one replica with the mean gradient.
 """
 
 from __future__ import annotations
@@ -112,7 +112,7 @@ def adaptive(
     sort_before_drop: bool = False,
     seed: int = 0,
 ) -> History:
-    """Card 2 on M^T: U is n x r, V is m x r. ``scale`` is ``none`` or a factor that may depend on the rank."""
+    """Ada-Orth-Dion on M^T: U is n x r, V is m x r. ``scale`` is ``none`` or a factor that may depend on the rank."""
     m, n = x.shape
     buffers = [torch.zeros_like(x) for _ in grads[0]]
     history = History(x)

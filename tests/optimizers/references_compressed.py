@@ -1,6 +1,6 @@
-"""Dense versions of the rules that send compressed messages, straight from cards 12 and 16: lists of replicas, no mesh.
+"""Dense reference implementations of optimizers that send compressed messages, on lists of replicas.
 
-Rows are cut in as many blocks as there are shards, filled up with zeros, since messages are made of one worker's rows.
+Rows are zero-padded and split into one block per shard, because each message contains one worker's rows.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Dense single-worker versions of Muon's relatives in float64, written straight from cards 5 to 7."""
+"""Dense single-worker float64 reference implementations of Muon variants."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def muon_bp(
     rows: int,
     scale: Callable[[int, int], float],
 ) -> Tensor:
-    """Card 5: blocks of ``rows`` rows but in every step t with t mod period = 0."""
+    """MuonBP: blocks of ``rows`` rows but in every step t with t mod period = 0."""
     m, n = x.shape
     for t, d in enumerate(directions(grads, mu, ema=False, nesterov=False)):
         if t % period == 0:
@@ -91,7 +91,7 @@ def normuon(
 def normuon_paper(
     x: Tensor, grads: list[Tensor], orthogonal: Orthogonal, *, lr: float, weight_decay: float, mu: float, beta2: float
 ) -> Tensor:
-    """Card 6, paper form: a step of .2 lr sqrt(mn) / ||Ohat||_F."""
+    """NorMuon, paper form: a step of .2 lr sqrt(mn) / ||Ohat||_F."""
     v = torch.zeros(x.shape[0], dtype=x.dtype)
     for d in directions(grads, mu, ema=True, nesterov=False):
         o = orthogonal(d)
@@ -131,7 +131,7 @@ def numuon(
     ranks: list[int],
     scale: Callable[[int], float],
 ) -> Tensor:
-    """Card 7; ``pairs(M, k, step)`` and ``scale(k)``."""
+    """NuMuon, given ``pairs(M, k, step)`` and ``scale(k)``."""
     for step, (k, d) in enumerate(zip(ranks, directions(grads, mu, ema=True, nesterov=nesterov), strict=True)):
         x = (1 - lr * weight_decay) * x - lr * scale(k) * pairs(d, k, step)
     return x

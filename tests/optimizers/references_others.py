@@ -1,4 +1,4 @@
-"""Dense single-worker judges in float64 of the rules of cards 4, 12 and 18, straight from the cards."""
+"""Dense single-worker float64 reference implementations of Dion2, Dion3 and sign-based optimizers."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ class Followed:
 def dion2(
     x: Tensor, grads: Sequence[Tensor], choice: Choice, *, lr: float, weight_decay: float, scale: float, ef: float
 ) -> Followed:
-    """Card 4; with columns the same on the transposed matrix, since the polar factor transposes with it."""
+    """Dion2; with columns the same on the transposed matrix, since the polar factor transposes with it."""
     if choice.columns:
         rows = Choice(choice.fraction, x.shape[1], choice.steps, choice.margin, choice.eps)
         turned = [g.T for g in grads]
@@ -108,7 +108,7 @@ def dion3(
     beta2: float,
     rescaled: int,
 ) -> Followed:
-    """Card 4 with card 6's row normalisation, whose Frobenius norm is kept in each block of ``rescaled`` rows."""
+    """Dion2 with NorMuon's row normalisation, whose Frobenius norm is kept in each block of ``rescaled`` rows."""
     m, v, x, taken = torch.zeros_like(x), torch.zeros(x.shape[0], 1).to(x), x.clone(), []
     for g in grads:
         m = m + g

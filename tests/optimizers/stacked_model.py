@@ -1,4 +1,4 @@
-"""A mixture whose experts are one parameter, and the same with a parameter for each expert's matrix."""
+"""A mixture of experts with one stacked parameter, and an equivalent model with one parameter per matrix."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Ada-Orth-Dion and AdaDion against dense judges whose ranks really rise and fall, and the laws of card 2."""
+"""Ada-Orth-Dion and AdaDion: invariants, and dense references on inputs whose ranks rise and fall."""
 
 from __future__ import annotations
 
@@ -141,7 +141,7 @@ def traces(outcome: Outcome) -> dict[str, list[int]]:
 def test_agrees_with_the_dense_judge(mesh: MeshShape, name: str) -> None:
     rule = RULES[name]
     histories = {p.name: expected(rule, p, mesh) for p in PARAMETERS}
-    # the laws of test_laws.py hold both drivers to the same; here one is enough for most variants
+    # the laws of test_invariants.py hold both drivers to the same; here one is enough for most variants
     for driver in DRIVERS if name in ("ada_orth_dion", "adadion_v1", "aligned") else DRIVERS[1:]:
         outcome = train(driver, mesh, rule, PARAMETERS, gradient, steps=STEPS)
         for trained in outcome.results:
@@ -154,7 +154,7 @@ def test_agrees_with_the_dense_judge(mesh: MeshShape, name: str) -> None:
 
 
 def check_ranks(driver: Driver, state: Any, first: Any, stack: Stack, histories: dict[str, judges.History]) -> None:
-    """Card 2, test 3: all workers hold the same ranks; columns beyond them, dummies and padding rows are zeros."""
+    """All workers hold the same ranks; columns beyond them, dummies and padding rows are zeros."""
     theirs = next(s for s, a in zip(first.states, first.assignments, strict=True) if a.stack == stack)
     for field in ("rank", "erank", "error", "step"):
         assert torch.equal(getattr(state, field), getattr(theirs, field)), field
@@ -219,7 +219,7 @@ FIXED: list[tuple[AdaptiveRankOptimizer, Rule]] = [
 def test_a_huge_gamma_is_the_fixed_rank_rule(
     driver: Driver, mesh: MeshShape, adaptive: AdaptiveRankOptimizer, fixed: Rule
 ) -> None:
-    """Card 2, test 1: the same numbers and the same bytes, to the last bit."""
+    """The same numbers and the same bytes, to the last bit."""
     one, other = (train(driver, mesh, rule, PARAMETERS[:3], gradient) for rule in (adaptive, fixed))
     for name, value in one.results[0].parameters.items():
         assert torch.equal(value, other.results[0].parameters[name])
@@ -238,7 +238,7 @@ def test_a_huge_gamma_ends_at_the_cap_by_allowed_steps() -> None:
 @pytest.mark.parametrize("mesh", [MeshShape(1, 1), MeshShape(2, 4)], ids=str)
 @pytest.mark.parametrize("count", [1, 3])
 def test_equal_singular_values_are_counted(rule: type[AdaptiveRankOptimizer], mesh: MeshShape, count: int) -> None:
-    """Card 2, test 2: M with k equal singular values has effective rank k, and the rank goes there with gamma 1."""
+    """M with k equal singular values has effective rank k, and the rank goes there with gamma 1."""
     u, v = (torch.linalg.qr(normal((side, count), 0, f"factor{side}"))[0] for side in (13, 9))
     more = {"quality_control": False} if rule is AdaDionV1 else {}
     settings = {**AT_ONCE, "erank_decay": 0.0, "rank_max_fraction": 1.0}

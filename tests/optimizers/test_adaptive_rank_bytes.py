@@ -1,4 +1,4 @@
-"""What adaptive-rank rules send, against their ranks; and poor input (card 2, test 4 and Care)."""
+"""Adaptive-rank optimizers: bytes sent as a function of rank, and degenerate inputs."""
 
 from __future__ import annotations
 
@@ -200,13 +200,13 @@ def test_first_ranks_and_either_way_of_giving_them() -> None:
     assert AdaDionV3(lr=0.1).low_rank((30, 40)) == 30
     again = AdaDionV1.model_validate(AdaDionV1(lr=0.1, rank_fraction=0.5).model_dump())
     assert again.rank is None
-    with pytest.raises(ValueError, match="got both of rank and rank_fraction"):
+    with pytest.raises(ValueError, match=r"both .*rank_fraction"):
         AdaOrthDion(lr=0.1, rank=3, rank_fraction=0.5)
     assert stacks(AdaDionV1(lr=0.1), PARAMETERS, MeshShape(1, 2)), "a first rank above the matrix is cut, not refused"
 
 
 def test_the_oracle_of_orth_dion_is_refused() -> None:
-    with pytest.raises((ValueError, InputError), match=r"exact_svd.*write right_factor=qr_pos"):
+    with pytest.raises((ValueError, InputError), match=r"exact_svd.*right_factor=qr_pos"):
         AdaOrthDion(lr=0.1, right_factor="exact_svd")
 
 

@@ -1,4 +1,4 @@
-"""The rank controller by itself: hand-made column norms, and the authors' formulas in plain Python."""
+"""The rank controller on synthetic column norms, compared with the authors' formulas in plain Python."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def flat(count: int, width: int) -> Tensor:
 
 @pytest.mark.parametrize("count", [1, 3, 8])
 def test_effective_rank_counts_equal_lengths(count: int) -> None:
-    """Card 2, test 2, of the estimator."""
+    """Check the effective rank estimator."""
     assert float(effective_rank(flat(count, 8), torch.tensor([8]))) == pytest.approx(count, abs=1e-9)
     assert float(effective_rank(7e5 * flat(count, 8), torch.tensor([8]))) == pytest.approx(count, abs=1e-9)
 
@@ -160,7 +160,7 @@ def test_caps() -> None:
 
 
 def test_quality_control_without_steps_is_refused() -> None:
-    with pytest.raises(ValueError, match=r"quality_control with step_up None.*write step_up=16"):
+    with pytest.raises(ValueError, match=r"quality_control .*step_up None.*step_up=16"):
         RankController(quality_control=True, step_up=None)
 
 

@@ -1,4 +1,4 @@
-"""Buffers of compressed replicas (card 3, care 1): exact mean, growing deviations, two remedies; bfloat16 states."""
+"""Buffers of compressed replicas: exact mean, growing drift and its two remedies, and bfloat16 state."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def drift(buffers: Tensor) -> float:
 @pytest.mark.slow
 @pytest.mark.parametrize("remedy", REMEDIES)
 def test_compressed_replicas_are_one_worker_on_averaged_gradients(remedy: str) -> None:
-    """Card 3, test 2: X and the mean buffer to 1e-8 after 400 steps."""
+    """X and the mean buffer to 1e-8 after 400 steps."""
     many, one = trained(remedy, 400), judge(400)
     assert dion(remedy).syncs_replicas((8, 6), MESH)
     torch.testing.assert_close(many.parameters["a"], one.parameters["a"], rtol=0, atol=1e-8)

@@ -1,4 +1,4 @@
-"""Optimizer traffic equals the closed forms of cards 1, 3 and 5, to the byte."""
+"""Optimizer traffic of Orth-Dion, Dion and Muon exactly matches the closed forms."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ GOLDEN = [
 def test_closed_forms_give_the_golden_numbers_of_card_20(
     m: int, n: int, r: int, dion: int, gram: int, by_owners: int, low_rank: int | None
 ) -> None:
-    """F = 8, Rp = 2: a stack of eight matrices, divided by eight. test_laws.py holds all rules to these forms."""
+    """F = 8, Rp = 2: a stack of eight matrices, divided by eight. test_invariants.py holds all rules to these forms."""
     fsdp, hsdp = MeshShape(1, 8), MeshShape(2, 8)
 
     def sent(form: forms.Form, mesh: MeshShape) -> float:

@@ -1,4 +1,4 @@
-"""What updates take a worker: every rule's pass over its numbers, by the shapes of what it holds."""
+"""Compute costs of optimizer updates, derived from the shapes of each worker's tensors."""
 
 from __future__ import annotations
 
@@ -74,12 +74,12 @@ class Faulty(Rule):
 def test_builtin_optimizer_may_not_modify_its_inputs(written_to: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Only users' classes receive copies."""
     monkeypatch.setattr("simdist.optimizers.cost_accounting.isolate_inputs", lambda method, inputs: (inputs, inputs))
-    with pytest.raises(ProgramError, match=r"in place; expected new tensors: write x - lr \* grad"):
+    with pytest.raises(ProgramError, match=r"in place.*new tensors"):
         steps_of(scenario((1, 2), optimizer=Faulty(lr=0.1, fault=written_to)), CPU, 1)
 
 
 def test_a_rule_that_draws_from_the_global_generator_is_refused() -> None:
-    with pytest.raises(ProgramError, match="global generator, so that no run could be repeated"):
+    with pytest.raises(ProgramError, match=r"'faulty' .*global generator"):
         steps_of(scenario((1, 2), optimizer=Faulty(lr=0.1, fault="noise")), CPU, 1)
     steps_of(scenario((1, 2), optimizer=Faulty(lr=0.1, fault="none")), CPU, 1)
 

@@ -1,4 +1,4 @@
-"""The diagnostics of card 1 against dense arithmetic, on every kind of mesh."""
+"""Orth-Dion's diagnostics match dense computations on every kind of mesh."""
 
 from __future__ import annotations
 
@@ -135,7 +135,7 @@ def test_delta_is_not_negative_at_norm_one_and_the_oracle_leaves_nothing() -> No
 
 
 def test_raw_signs_show_in_delta() -> None:
-    """Card 19's signature: the same first W, and a far larger delta, as half of the columns climb."""
+    """The first W is the same, but delta is much larger because half of the columns ascend."""
     raw, fixed = (
         rows_of(Coroutines(), MeshShape(1, 1), OrthDion(lr=0.1, rank=5, right_factor=name), steps=1)
         for name in ("qr_raw", "qr_pos")

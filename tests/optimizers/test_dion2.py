@@ -1,4 +1,4 @@
-"""Dion2 and Dion3 against dense judges; which slices they take; their bytes in closed form (card 4)."""
+"""Dion2 and Dion3: dense references, slice selection, and closed forms for bytes."""
 
 from __future__ import annotations
 
@@ -97,7 +97,7 @@ def test_agrees_with_the_dense_judge(driver: Driver, mesh: MeshShape, rule: Subm
 
 
 def test_local_scope_depends_on_the_number_of_shards() -> None:
-    """By design (card 4): the union of every shard's largest rows is not the matrix' largest rows."""
+    """By design: the union of every shard's largest rows is not the matrix' largest rows."""
     rule = Dion2(lr=0.1, select_dim="rows")
     one, two = (judged(rule, PARAMETERS[0], MeshShape(1, shards), 1).chosen[0] for shards in (1, 4))
     assert len(one) == 3
@@ -137,7 +137,7 @@ def test_what_is_not_chosen_waits_in_the_momentum() -> None:
 
 
 def test_dion3_gives_rows_equal_size_once_its_variance_has_settled() -> None:
-    """Card 6: rows of the direction have equal root mean squares when v = s; here s never changes."""
+    """Rows of the direction have equal root mean squares when v = s; here s never changes."""
     parameter = Parameter("a", (4, 6))
     constant = torch.diag(torch.tensor([1.0, 2.0, 3.0, 4.0], dtype=torch.float64)) @ random_gradient([parameter])(
         "a", 0, 0
@@ -179,7 +179,7 @@ def test_bytes_in_closed_form(mesh: MeshShape, count: int, shape: tuple[int, int
 
 
 def test_bytes_of_card_4_for_a_square_of_768() -> None:
-    """F = 8 and alpha = 1/4: about 4 (F-1)/F^2 alpha mn bytes of bf16, a quarter of Muon's (card 20)."""
+    """F = 8 and alpha = 1/4: about 4 (F-1)/F^2 alpha mn bytes of bf16, a quarter of Muon's."""
     form = submatrix(0.25)
     assert form(768, 768, 8, MeshShape(1, 8)) / 8 * 2 / 4 == 4 * 7 / 64 * 0.25 * 768 * 768 == 258048 / 4
 

@@ -1,4 +1,4 @@
-"""EF21-Muon against a dense judge and Muon: estimates, what is sent for them, and what is not."""
+"""EF21-Muon compared with a dense reference and Muon: gradient estimates and communication."""
 
 from __future__ import annotations
 
@@ -308,5 +308,5 @@ def test_bad_settings_are_refused(given: dict[str, Any], message: str) -> None:
 def test_a_rank_beyond_a_workers_rows_is_refused() -> None:
     rule = EF21Muon(lr=0.1, rank=3)
     stacks(rule, PARAMETERS, MeshShape(4, 1))
-    with pytest.raises(InputError, match=r"'d' a worker holds 2 x 9; expected at most 2"):
+    with pytest.raises(InputError, match=r"rank 3.*'d' .*2 x 9.*at most 2"):
         stacks(rule, PARAMETERS, MeshShape(1, 4))

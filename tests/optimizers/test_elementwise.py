@@ -1,4 +1,4 @@
-"""SGD and AdamW against torch's own, and the same bits on shards."""
+"""SGD and AdamW match torch and are bitwise identical when sharded."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The real engines under the same laws as the harness: judge, sharing, and what travels."""
+"""The real engines satisfy the harness invariants: reference results, sharing and communication."""
 
 from __future__ import annotations
 

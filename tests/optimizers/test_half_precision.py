@@ -1,4 +1,4 @@
-"""Runs in bfloat16: every rule, compression and codec trains, and ends near where single precision does."""
+"""Every optimizer, compressor and codec trains in bfloat16 and ends close to its float32 result."""
 
 from __future__ import annotations
 

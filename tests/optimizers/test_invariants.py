@@ -1,6 +1,6 @@
-"""Laws of every rule in the catalogue about workers: who they are, and how many, does not change what is learned.
+"""Training results of every cataloged optimizer are independent of the number and identity of workers.
 
-``test_laws_inputs.py`` has the laws about gradients, states and inputs.
+See ``test_invariants_inputs.py`` for invariants about gradients, state and inputs.
 """
 
 from __future__ import annotations

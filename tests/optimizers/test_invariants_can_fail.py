@@ -1,4 +1,4 @@
-"""Each law of the catalogue catches the fault that it is about: a sound rule passes it, a faulty one does not."""
+"""Each optimizer invariant passes for a correct optimizer and fails for one with the matching fault."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Laws of every rule in the catalogue about what it is given: scale, zeros, poor inputs, states; nothing is harmed."""
+"""Input invariants of every cataloged optimizer: scale, zeros, degenerate inputs, state and purity."""
 
 from __future__ import annotations
 

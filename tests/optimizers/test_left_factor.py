@@ -1,4 +1,4 @@
-"""Householder, RCQR and Cholesky-QR for the left factor: the same products, the published steps, honest fallbacks."""
+"""Householder, RCQR and Cholesky-QR left factors: equal products, published algorithms and fallbacks."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ PARAMETERS = [Parameter("a", (10, 7)), Parameter("b", (10, 7)), Parameter("d", (
 @pytest.mark.parametrize("driver", DRIVERS, ids=lambda d: d.name)
 @pytest.mark.parametrize("rank", [2, 5])
 def test_products_are_those_of_householder(driver: Driver, rank: int, how: dict[str, Any]) -> None:
-    """Card 3: signs of U's columns cancel in U Vbar^T, so parameters and buffers agree on every mesh."""
+    """Signs of U's columns cancel in U Vbar^T, so parameters and buffers agree on every mesh."""
     for mesh in (MeshShape(1, 1), MeshShape(4, 1), MeshShape(2, 2)):
         for kind in (Dion, OrthDion):
             plain, other = (
@@ -40,7 +40,7 @@ def test_products_are_those_of_householder(driver: Driver, rank: int, how: dict[
 
 
 def published(p: Tensor, sketch: Tensor) -> Tensor:
-    """RCQR as card 3 writes it."""
+    """Reference implementation of Dion's RCQR."""
     r1 = torch.linalg.qr(sketch @ p)[1]
     p1 = p @ torch.linalg.inv(r1)
     r2 = torch.linalg.cholesky(p1.T @ p1, upper=True)

@@ -1,4 +1,4 @@
-"""Lion against a dense judge, and the size of its steps."""
+"""Lion: a dense reference and step sizes."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def test_agrees_with_the_dense_judge(driver: Driver, mesh: MeshShape, betas: tup
 
 
 def test_every_number_moves_by_the_learning_rate() -> None:
-    """Card 18: |dX + lr wd X| = lr wherever the gradient is not zero, at any scale of the gradients."""
+    """|dX + lr wd X| = lr wherever the gradient is not zero, at any scale of the gradients."""
     (parameter, *_) = PARAMETERS
     before, rule = first_value(parameter), Lion(lr=0.1, weight_decay=0.5)
     for scale in (1e-20, 1.0, 1e20):

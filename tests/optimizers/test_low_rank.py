@@ -1,4 +1,4 @@
-"""Dion and Orth-Dion against dense judges on every mesh, and the laws of card 1."""
+"""Dion and Orth-Dion: dense references on every mesh, and invariants."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def test_dion_is_orth_dion_with_colnorm_and_beta_one_minus_mu() -> None:
 
 
 def test_full_rank_dion_is_plain_momentum() -> None:
-    """Card 3, test 3: B_t = mu B_(t-1) + G_t at full rank, so the buffer is mu times that sum."""
+    """B_t = mu B_(t-1) + G_t at full rank, so the buffer is mu times that sum."""
     parameters = [Parameter("a", (5, 9))]
     gradient = random_gradient(parameters)
     trained = train(Coroutines(), MeshShape(1, 1), Dion(lr=0.1, rank=5, mu=0.9), parameters, gradient).results[0]
@@ -170,10 +170,10 @@ def test_replicas_are_compressed_only_where_strictly_smaller() -> None:
 
 
 def test_bad_ranks_are_refused_with_advice() -> None:
-    with pytest.raises(InputError, match=r"rank 6, but the matrix 'd' is 5 x 9; expected at most 5.*rank_fraction"):
+    with pytest.raises(InputError, match=r"rank 6.*'d' .*5 x 9.*at most 5.*rank_fraction"):
         stacks(OrthDion(lr=0.1, rank=6), PARAMETERS, MeshShape(1, 2))
     for both in ({}, {"rank": 2, "rank_fraction": 0.5}):
-        with pytest.raises(ValueError, match="expected one: write rank=16"):
+        with pytest.raises(ValueError, match=r"(neither|both) .*rank_fraction.*rank=16"):
             Dion(lr=0.1, **both)
     with pytest.raises(ValueError, match="above 0"):
         Dion(lr=0.1, rank_fraction=0.0)

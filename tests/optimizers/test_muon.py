@@ -1,4 +1,4 @@
-"""Muon against a dense judge and torch's own, in all distributed forms."""
+"""All distributed forms of Muon match a dense reference and torch's implementation."""
 
 from __future__ import annotations
 
@@ -133,7 +133,7 @@ def test_replicated_is_gather_without_shards() -> None:
         assert torch.equal(got, wanted)
     assert not [t for t in replicated.transfers if t.purpose == "optimizer"]
     assert replicated.flops == gather.flops > 0
-    with pytest.raises(InputError, match="gather to collect them first"):
+    with pytest.raises(InputError, match=r"replicated .*2 shards.*form: gather"):
         stacks(Muon(lr=0.1, form="replicated"), PARAMETERS, MeshShape(2, 2))
 
 
@@ -156,9 +156,9 @@ def test_owners_can_send_parameters_in_place_of_updates(driver: Driver, workers:
 
 
 def test_settings_that_contradict_each_other_are_refused() -> None:
-    with pytest.raises(ValidationError, match="write kernel=newton_schulz"):
+    with pytest.raises(ValidationError, match=r"ns_steps=3 .*kernel=newton_schulz"):
         Muon(lr=0.1, kernel="svd", ns_steps=3)
     with pytest.raises(ValidationError, match="expected form=owner"):
         Muon(lr=0.1, form="gather", returns="params")
-    with pytest.raises(InputError, match=r"write optimizer\.returns: updates"):
+    with pytest.raises(InputError, match=r"returns params .*optimizer\.returns: updates"):
         stacks(Muon(lr=0.1, returns="params"), PARAMETERS, MeshShape(1, 2))

@@ -1,4 +1,4 @@
-"""MuonBP: its judge, its traffic step by step, and its limits (card 5)."""
+"""MuonBP: a dense reference, per-step traffic and limiting cases."""
 
 from __future__ import annotations
 

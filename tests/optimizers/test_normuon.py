@@ -1,4 +1,4 @@
-"""NorMuon: its judges in both variants, what normalisation means, and its traffic (card 6)."""
+"""NorMuon: dense references for both variants, normalization properties and traffic."""
 
 from __future__ import annotations
 
@@ -108,5 +108,5 @@ def test_sends_what_muon_sends_and_the_norms(mesh: MeshShape, variant: str, resc
 
 
 def test_the_paper_has_no_norm_of_a_shard() -> None:
-    with pytest.raises(ValidationError, match="expected rescale=exact, or variant=code"):
+    with pytest.raises(ValidationError, match=r"rescale=shard .*rescale=exact.*variant=code"):
         NorMuon(lr=0.1, variant="paper", rescale="shard")

@@ -1,4 +1,4 @@
-"""NuMuon: its judges with both kernels, its limits, and its traffic (card 7); the kernels' own laws are in linalg."""
+"""NuMuon: dense references for both kernels, limiting cases and traffic. Kernel tests are in ``tests/linalg``."""
 
 from __future__ import annotations
 
@@ -181,11 +181,11 @@ def test_schedules() -> None:
 @pytest.mark.parametrize(
     ("settings", "message"),
     [
-        ({"shape": "cosine", "final": 0.5}, "write shape=cosine"),
-        ({"final": 0.5, "steps": 3}, "neither otherwise"),
+        ({"shape": "cosine", "final": 0.5}, "got final .*shape cosine"),
+        ({"final": 0.5, "steps": 3}, "final and steps .*shape constant"),
         ({"shape": "piecewise"}, "got 0 pieces"),
-        ({"pieces": ((1, 0.5),)}, "got 1 pieces for the shape constant"),
-        ({"shape": "piecewise", "pieces": ((3, 0.5), (3, 0.2))}, "expected rising steps"),
+        ({"pieces": ((1, 0.5),)}, "1 pieces .*shape constant"),
+        ({"shape": "piecewise", "pieces": ((3, 0.5), (3, 0.2))}, r"\[3, 3\].*increasing"),
         ({"start": 0.0}, "a fraction above 0"),
     ],
 )
@@ -203,5 +203,5 @@ def test_schedules_that_make_no_sense_are_refused(settings: dict[str, object], m
     ids=lambda schedule: schedule.shape,
 )
 def test_a_warm_block_cannot_grow(rising: RankSchedule) -> None:
-    with pytest.raises(ValidationError, match="write warm_start=false"):
+    with pytest.raises(ValidationError, match=r"increasing rank.*warm_start=false"):
         NuMuon(lr=0.1, rank_schedule=rising, krylov=KrylovSettings(warm_start=True))

@@ -1,4 +1,4 @@
-"""1-bit Adam against a dense judge and AdamW: what is sent, what is remembered, and what stands still."""
+"""1-bit Adam compared with a dense reference and AdamW: messages, residuals and frozen state."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Routing by role and stacking by shape."""
+"""Routing parameters by role and stacking them by shape."""
 
 from __future__ import annotations
 

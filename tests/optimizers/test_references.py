@@ -1,4 +1,4 @@
-"""Methods against numbers that public code printed: see :mod:`tests.optimizers.printed`."""
+"""Compare optimizers with the outputs of public implementations in :mod:`tests.optimizers.recorded_outputs`."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from simdist.optimizers import (
 from simdist.optimizers.low_rank import adaptive_rank
 from simdist.optimizers.low_rank import power_iteration as low_rank
 from tests.optimizers.harness import Cohort, Coroutines, Driver, Parameter, first_value, train
-from tests.optimizers.printed import COMMITS, MOVED
+from tests.optimizers.recorded_outputs import COMMITS, MOVED
 from tests.printed_inputs import gradient, sums
 
 LR = 0.1

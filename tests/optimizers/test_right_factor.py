@@ -1,4 +1,4 @@
-"""The family of right factors against dense judges on every mesh, its laws (card 1), and what is refused."""
+"""Right factors: dense references on every mesh, invariants and invalid settings."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ def inner(w: Tensor, v: Tensor) -> float:
 
 
 def test_the_order_of_the_captured_inner_products() -> None:
-    """Card 1: sum R_jj (qr_pos) <= ||W||_* (polar) <= sum ||w_j|| (colnorm), strictly for a Gaussian W."""
+    """sum R_jj (qr_pos) <= ||W||_* (polar) <= sum ||w_j|| (colnorm), strictly for a Gaussian W."""
     for seed in range(5):
         w = normal((12, 5), seed, "w")
         qr, polar, columns = (inner(w, references.RIGHT[name](w)) for name in ("qr_pos", "polar", "colnorm"))
@@ -113,7 +113,6 @@ def observed(rule: OrthDion, mesh: MeshShape, steps: int = 3) -> list[dict[str, 
     "name", ["qr_pos", "polar", "interp to polar", "svd", "qr_pos auto", "qr_pos by owners", "polar by owners"]
 )
 def test_orthonormal_factors_have_norm_one_and_never_climb(mesh: MeshShape, name: str) -> None:
-    """Card 1, test 1."""
     for row in observed(rule_of(name, 6), mesh):
         assert float(row["nu"]) == pytest.approx(1, abs=1e-9)
         assert float(row["sign_fraction"]) == 0
@@ -122,7 +121,7 @@ def test_orthonormal_factors_have_norm_one_and_never_climb(mesh: MeshShape, name
 
 
 def test_blocks_have_norms_between_one_and_unit_columns_and_raw_ones_climb() -> None:
-    """Card 19, claim 1: smaller blocks have larger norms; only raw signs make ascent steps."""
+    """Smaller blocks have larger norms; only raw signs make ascent steps."""
     columns, small, large, whole = (
         sum(float(row["nu"]) for row in observed(OrthDion(lr=0.05, rank=8, **more), MeshShape(1, 2)))
         for more in (
@@ -142,7 +141,7 @@ def test_blocks_have_norms_between_one_and_unit_columns_and_raw_ones_climb() -> 
     "name", ["colnorm", "qr_raw", "polar", "interp", "block", "qr_pos by owners", "polar by owners"]
 )
 def test_the_tracked_subspace_does_not_depend_on_the_right_factor(name: str) -> None:
-    """Card 1, test 2: with lr = 0, span(V) is that of qr_pos at every step."""
+    """With lr = 0, span(V) is that of qr_pos at every step."""
     for steps in range(1, 4):
         spans = []
         for rule in (OrthDion(lr=0.05, rank=3, beta=0.9), rule_of(name, 3, beta=0.9)):
@@ -157,7 +156,6 @@ def test_the_tracked_subspace_does_not_depend_on_the_right_factor(name: str) -> 
 @pytest.mark.sample(8)
 @pytest.mark.parametrize("name", [name for name in FAMILY if "svd" not in name and "raw" not in name])
 def test_signs_of_the_left_factor_do_not_matter(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
-    """Card 1, test 5."""
     rule, mesh = rule_of(name, 4), MeshShape(1, 2)
     plain = train(Cohort(), mesh, rule, PARAMETERS[:2], random_gradient(PARAMETERS)).results[0]
     original, calls = left_factor.orthonormalize, []
@@ -176,13 +174,13 @@ def test_signs_of_the_left_factor_do_not_matter(monkeypatch: pytest.MonkeyPatch,
 @pytest.mark.parametrize(
     ("settings", "message"),
     [
-        ({"tau": 0.5}, "got tau 0.5 with right_factor qr_pos.*interp only: leave tau out"),
-        ({"right_factor": "colnorm", "gram_passes": 1}, "got gram_passes 1 with right_factor colnorm"),
+        ({"tau": 0.5}, "tau 0.5 .*qr_pos.*interp.*remove tau"),
+        ({"right_factor": "colnorm", "gram_passes": 1}, "gram_passes 1 .*colnorm"),
         ({"right_factor": "qr_raw", "orthonormalization": "all_to_all"}, "got orthonormalization all_to_all with"),
-        ({"right_factor": "polar", "block": 4}, "got block 4 with right_factor polar.*block_qr only"),
-        ({"signs": "raw"}, "got signs raw with right_factor qr_pos"),
-        ({"right_factor": "interp"}, "right_factor interp without tau; expected both: write tau=0.5"),
-        ({"right_factor": "block_qr"}, "right_factor block_qr without block; expected both: write block=8"),
+        ({"right_factor": "polar", "block": 4}, "block 4 .*polar.*block_qr"),
+        ({"signs": "raw"}, "signs raw .*qr_pos"),
+        ({"right_factor": "interp"}, "interp without tau.*tau=0.5"),
+        ({"right_factor": "block_qr"}, "block_qr without block.*block=8"),
         (A2A | {"gram_passes": 1}, "got gram_passes 1 with orthonormalization all_to_all"),
         ({"right_factor": "block_qr", "block": 2, "signs": "raw", "gram_passes": 1}, "gram_passes 1 with signs raw"),
         ({"right_factor": "interp", "tau": 1.5}, "from 0 to 1"),

@@ -1,4 +1,4 @@
-"""What each right factor sends, to the byte; card 20's all-to-all column; and what "auto" decides by the data."""
+"""Exact bytes of each right factor, golden all-to-all values, and the data-dependent choices of "auto"."""
 
 from __future__ import annotations
 
@@ -99,7 +99,7 @@ def test_auto_books_what_it_does() -> None:
 
 
 def test_all_to_all_is_cheaper_than_a_gram_pass_when_m_b_is_below_f_r_w() -> None:
-    """Card 1 (b), as the bytes of real steps: 2 (F-1)/F^2 m r b against 2 (F-1)/F w r^2."""
+    """Bytes of real steps: 2 (F-1)/F^2 m r b versus 2 (F-1)/F w r^2."""
     for shape, r, cheaper in (((10, 7), 5, True), ((40, 7), 2, False)):
         gram, owners = (
             sent(one_step(OrthDion(lr=0.1, rank=r, **form), MeshShape(1, 4), shape, 4))

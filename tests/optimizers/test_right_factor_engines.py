@@ -1,4 +1,4 @@
-"""Right and left factors on the real engines: the harness' values and messages, and lossy wires."""
+"""Right and left factors on real engines: agreement with the harness, and lossy wire codecs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Matrices that are stacked in one parameter (experts) are trained one by one, each whole on one shard."""
+"""Matrices stacked in one parameter (experts) are trained separately, each entirely on one shard."""
 
 from __future__ import annotations
 
@@ -114,7 +114,7 @@ def test_shards_send_nothing_for_matrices_that_they_hold_whole(rule: str) -> Non
 
 @pytest.mark.parametrize("rule", ["ada_orth_dion", "adadion_v1", "adadion_v2", "adadion_v3"])
 def test_ranks_that_adapt_are_refused_for_them(rule: str) -> None:
-    with pytest.raises(InputError, match=r"for 'up', .* stacked matrices .*workload.roles \{up: vector\}"):
+    with pytest.raises(InputError, match=r"'up'.*adaptive ranks.*workload.roles \{up: vector\}"):
         build_task(scenario(rule, (1, 2), optimizer={"name": rule, "lr": 0.1}))
 
 

@@ -1,4 +1,4 @@
-"""Torch optimizers as rules on gathered tensors: the class itself on every mesh, booked traffic, explicit states."""
+"""Wrapped torch optimizers on gathered tensors: results on every mesh, recorded traffic and explicit state."""
 
 from __future__ import annotations
 
@@ -117,7 +117,7 @@ def shifted(step: int, assignment: Assignment, x: Tensor, grad: Tensor, state: A
 
 def test_parameters_that_a_schedule_changes_are_noticed_or_gathered() -> None:
     mesh = MeshShape(1, 4)
-    with pytest.raises(ProgramError, match=r"schedule changed 'a\+b'.*gather_parameters: true"):
+    with pytest.raises(ProgramError, match=r"schedule modified 'a\+b'.*gather_parameters: true"):
         train(Cohort(), mesh, rule_of("pytorch_optimizer:Lamb"), MATRIX, alike(MATRIX), before=shifted)
     rule = rule_of("pytorch_optimizer:Lamb", gather_parameters=True)
     got, expected = (
@@ -253,7 +253,7 @@ def test_rules_travel_to_other_processes() -> None:
 
 
 def test_what_is_read_back_must_be_a_dict() -> None:
-    with pytest.raises(ProgramError, match=r"state\.held: got a value of type list; expected a dict"):
+    with pytest.raises(ProgramError, match=r"state\.held: .*list.*dict"):
         from_plain(TorchState(0, DynamicState()), {"steps": 0, "held": []})
 
 
@@ -266,7 +266,7 @@ def test_a_memory_that_cannot_be_saved_is_refused() -> None:
 
     made = wrap_if_torch_optimizer(Holds)
     assert made is not None
-    with pytest.raises(ValueError, match=r"keeps a builtin_function_or_method in '.*how', which cannot be saved"):
+    with pytest.raises(ValueError, match=r"builtin_function_or_method .*how'.*saved"):
         made(lr=0.1)
 
 

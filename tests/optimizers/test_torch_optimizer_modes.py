@@ -1,4 +1,4 @@
-"""Torch optimizers that evaluate other parameters than they train (``train()``, ``eval()``): both as in the class."""
+"""Wrapped torch optimizers with ``train()`` and ``eval()`` match the original class in both modes."""
 
 from __future__ import annotations
 
@@ -191,13 +191,13 @@ def test_a_class_of_ones_own_that_must_be_switched_to_training() -> None:
 
 def test_an_eval_that_fails_names_class_and_parameter() -> None:
     rule = wrap_torch_optimizer(Late)(lr=0.1, fails=True)
-    with pytest.raises(ProgramError, match=r"optimizer Late failed on 'v' in its eval\(\): RuntimeError: no halves"):
+    with pytest.raises(ProgramError, match=r"Late .*'v' .*eval\(\): RuntimeError: no halves"):
         train(Coroutines(), MeshShape(1, 2), rule, PARAMETERS, alike(PARAMETERS), before=judging)
 
 
 def test_shards_are_tried_out_in_eval_mode_too() -> None:
     assert wrap_torch_optimizer(Late)(lr=0.1, runs_on="shards").on_shards
-    with pytest.raises(ValidationError, match=r"Late, which does not act on each number by itself"):
+    with pytest.raises(ValidationError, match=r"'shards' .*Late.*not elementwise"):
         wrap_torch_optimizer(Late)(lr=0.1, normed=True, runs_on="shards")
 
 
@@ -209,7 +209,7 @@ def test_parameters_that_a_schedule_changes_are_noticed() -> None:
             assignment.rule.evaluated(assignment.stack, 0.5 * x, state, worker)
         return x, grad, state
 
-    with pytest.raises(ProgramError, match="the schedule changed 'a"):
+    with pytest.raises(ProgramError, match="schedule modified 'a"):
         train(Cohort(), MeshShape(1, 4), rule, PARAMETERS, alike(PARAMETERS), before=shifted)
-    with pytest.raises((InputError, ValidationError), match="whole parameters"):
+    with pytest.raises((InputError, ValidationError), match=r"gather_parameters true .*SPlus.*eval"):
         rule_of("pytorch_optimizer:SPlus", gather_parameters=True)

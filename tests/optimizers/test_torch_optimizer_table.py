@@ -1,4 +1,4 @@
-"""Every torch optimizer that is said to act number by number does: shards train as whole tensors do."""
+"""Every torch optimizer listed as elementwise gives the same result on shards as on full tensors."""
 
 from __future__ import annotations
 

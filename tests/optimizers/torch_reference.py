@@ -1,4 +1,4 @@
-"""The judge of torch optimizers as rules: the class itself, alive over all steps, on each whole parameter."""
+"""Reference for wrapped torch optimizers: the original class, kept across steps, on each full parameter."""
 
 from __future__ import annotations
 

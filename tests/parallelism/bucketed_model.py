@@ -1,4 +1,4 @@
-"""A user's file whose modules have several parameters in a unit, all of them in units of their own."""
+"""User-defined modules in which every parameter belongs to a multi-parameter unit."""
 
 from __future__ import annotations
 

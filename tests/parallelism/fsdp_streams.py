@@ -1,8 +1,8 @@
-"""What PyTorch's own FSDP2 puts on which CUDA stream, and what it makes each stream wait for, seen without a GPU.
+"""Record the CUDA stream assignments and waits of PyTorch's FSDP2 without a GPU.
 
-``fully_shard`` asks a *device handle* for streams and events. Here it gets one that notes: every collective and every
-matrix product becomes a piece of work on the stream that is current, after all that this stream has been told to wait
-for. With durations that is a timeline which simdist had no part in.
+``fully_shard`` gets streams and events from a *device handle*. A recording handle turns each collective and matmul into
+a task on the current stream that depends on everything the stream has waited for. Adding durations yields a timeline
+that is independent of simdist.
 """
 
 from __future__ import annotations

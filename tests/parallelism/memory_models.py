@@ -1,4 +1,4 @@
-"""A user's file whose modules take memory in different ways."""
+"""User-defined modules with different memory usage patterns."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Training under PyTorch's own FSDP2 (``fully_shard``) or DDP, and the collectives that its dispatcher sees.
+"""Train with PyTorch's FSDP2 (``fully_shard``) or DDP and record the dispatched collectives.
 
-``python real_fsdp.py FOLDER WORLD`` does so in real gloo processes: loopback only, meeting by a file in FOLDER, where
-they find their jobs and leave what they saw.
+``python real_fsdp.py FOLDER WORLD`` runs real gloo processes. They use loopback only, rendezvous through a file in
+FOLDER, and read their jobs from and write their results to FOLDER.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A user's file whose modules are cut into FSDP units in every way: nested, uneven, frozen, called twice, unused."""
+"""User-defined modules with nested, uneven, frozen, reused and unused FSDP units."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Overlap is as PyTorch's own FSDP2 tells its streams: the same durations give the same timeline."""
+"""Simulated overlap matches the stream timeline of PyTorch's FSDP2, given the same durations."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a record says of the gradients in a reduction, and of which reductions it says nothing."""
+"""Gradient readiness metadata of recorded reductions, and the reductions that have none."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which gradients are compressed on which axis, and that all others go the plain way, to the bit and byte."""
+"""Which gradients are compressed on each axis; all others match the uncompressed values and bytes exactly."""
 
 from __future__ import annotations
 
@@ -142,7 +142,7 @@ def test_every_worker_rounds_by_noise_of_its_own() -> None:
 
 
 def test_methods_for_one_axis_are_refused_on_the_other() -> None:
-    with pytest.raises(ValueError, match="got 'demo', which is defined for replicas only"):
+    with pytest.raises(ValueError, match=r"'demo'.*only replicas"):
         DeMo().check("shards")
     DeMo().check("replicas")
     MajorityVote().check("shards")

@@ -1,4 +1,4 @@
-"""Layout: cutting parameters into shards and back loses nothing, for rows that divide and rows that do not."""
+"""Sharding and reassembling parameters is lossless, whether or not the rows divide evenly."""
 
 from __future__ import annotations
 
@@ -203,5 +203,5 @@ def test_without_shards_nothing_is_gathered_again(setting: bool | None) -> None:
 
 def test_scalars_cannot_be_sharded() -> None:
     unit = Unit("u", (ParamSpec("temperature", (), "vector"),), 0.0, 0.0)
-    with pytest.raises(InputError, match=r"scalar parameter 'temperature'; expected shape \(1,\)"):
+    with pytest.raises(InputError, match=r"scalar parameter 'temperature'.*shape \(1,\)"):
         Layout([unit], AdamW(lr=0.1), MeshShape(1, 2))

@@ -1,4 +1,4 @@
-"""The memory of a step, held against PyTorch's own tracker of what FSDP2 has in memory."""
+"""Compare the memory of a step with PyTorch's FSDP2 memory tracker."""
 
 from __future__ import annotations
 

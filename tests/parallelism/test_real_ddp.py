@@ -1,6 +1,6 @@
-"""Simulated buckets are those of PyTorch's own DistributedDataParallel: the same payloads, in the same order.
+"""Simulated buckets match the payloads and order of PyTorch's DistributedDataParallel.
 
-PyTorch runs in this process, rank 0 of a world that delivers nothing: its reducer decides what to send all the same.
+PyTorch runs in this process as rank 0 of a fake process group, which does not affect what its reducer sends.
 """
 
 from __future__ import annotations

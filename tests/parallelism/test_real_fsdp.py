@@ -1,7 +1,7 @@
-"""The ledger books what PyTorch's own FSDP2, HSDP and DDP send in a step of the same module, and trains the same.
+"""The ledger and training results match PyTorch's FSDP2, HSDP and DDP on the same module.
 
-Most cases run PyTorch in this process, rank 0 of a world that delivers nothing: its code decides what to send from
-shapes alone. Real gloo processes show that this is what they really send.
+Most cases run PyTorch in this process as rank 0 of a fake process group, since its collectives depend only on shapes.
+Real gloo processes confirm that it sends the same.
 """
 
 from __future__ import annotations

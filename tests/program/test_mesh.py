@@ -1,4 +1,4 @@
-"""The mesh: who is in whose group, and axes of size one, which answer without asking."""
+"""Mesh groups, and axes of size one, which return without issuing a request."""
 
 from __future__ import annotations
 
@@ -106,11 +106,11 @@ def test_only_measurements_are_free() -> None:
 @pytest.mark.parametrize("root", [-1, 2])
 def test_a_broadcast_from_nobody_is_refused(root: int) -> None:
     axis = inline_worker(MeshShape(1, 2), 0, 0).mesh.shards
-    with pytest.raises(ProgramError, match=rf"got root {root} on axis 'shards'; expected a member from 0 to 1"):
+    with pytest.raises(ProgramError, match=rf"root {root} .*'shards'.*0 to 1"):
         ask_of(axis, "broadcast", torch.ones(1), root=root)
 
 
 def test_dimensions_are_counted_from_the_end() -> None:
     axis = inline_worker(MeshShape(1, 2), 0, 0).mesh.shards
-    with pytest.raises(AssertionError, match="counted from the end"):
+    with pytest.raises(AssertionError, match=r"dim .*negative"):
         ask_of(axis, "all_gather", torch.ones(2), dim=0)

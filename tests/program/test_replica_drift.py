@@ -1,4 +1,4 @@
-"""The audit of values that should agree: norm and deviation, free of bytes, on both kinds of engine."""
+"""Replica drift diagnostics: norm and deviation, at no cost in bytes, on both kinds of engine."""
 
 from __future__ import annotations
 

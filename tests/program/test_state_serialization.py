@@ -1,4 +1,4 @@
-"""States as plain data: nothing is lost on the way to a file and back, and foreign data is refused by field."""
+"""State serialization round-trips losslessly and rejects mismatched data, naming the field."""
 
 from __future__ import annotations
 
@@ -122,9 +122,9 @@ def test_a_loose_part_may_change_its_form() -> None:
 @pytest.mark.parametrize(
     ("value", "message"),
     [
-        ({"a": (1, 2)}, r"state\['x'\]\['a'\]: got a tuple, which would come back as a list; expected a list"),
+        ({"a": (1, 2)}, r"state\['x'\]\['a'\]: .*tuple.*list"),
         ([Nothing()], r"state\['x'\]\[0\]: got a tuple"),
-        ([object()], r"state\['x'\]\[0\]: got a value of type object"),
+        ([object()], r"state\['x'\]\[0\]: .*type object"),
     ],
 )
 def test_a_loose_part_holds_plain_data_only(value: Any, message: str) -> None:
@@ -156,28 +156,28 @@ def changed(plain: Any, value: Any, *keys: str | int) -> Any:
 
 PLAIN: Any = to_plain(outer(1))
 BAD: list[tuple[Any, str]] = [
-    (without(PLAIN, "momentum"), r"state\.momentum is missing; expected momentum, inner"),
-    (without(PLAIN, "inner", "rank"), r"state\.inner\.rank is missing; expected basis, rank"),
+    (without(PLAIN, "momentum"), r"state\.momentum .*missing.*momentum, inner"),
+    (without(PLAIN, "inner", "rank"), r"state\.inner\.rank .*missing.*basis, rank"),
     (without(PLAIN, "named", "b"), r"state\.named\['b'\] is missing"),
     (changed(PLAIN, 1.0, "inner", "extra"), r"state\.inner\.extra is unknown"),
     (changed(PLAIN, 1.0, "named", "c"), r"state\.named\['c'\] is unknown"),
     (changed(PLAIN, 1.0, "nothing", "x"), r"state\.nothing\.x is unknown; expected nothing"),
-    (changed(PLAIN, torch.zeros(4), "momentum"), r"state\.momentum: got .* in float32; expected .* in bfloat16"),
+    (changed(PLAIN, torch.zeros(4), "momentum"), r"state\.momentum: .*float32.*bfloat16"),
     (
         changed(PLAIN, torch.zeros(1, 3, 2, dtype=torch.float64), "several", 1, "basis"),
-        r"state\.several\[1\]\.basis: got a tensor of 3 dimensions in float64; expected a tensor of 2 dimensions",
+        r"state\.several\[1\]\.basis: .*3 dimensions.*2 dimensions",
     ),
-    (changed(PLAIN, [1.0], "inner", "basis"), r"state\.inner\.basis: got a value of type list; expected a tensor"),
-    (changed(PLAIN, None, "inner", "basis"), r"state\.inner\.basis: got None; expected a tensor"),
-    (changed(PLAIN, None, "inner"), r"state\.inner: got None; expected a dict of basis, rank"),
-    (changed(PLAIN, PLAIN["inner"], "absent"), r"state\.absent: got a value of type dict; expected None"),
-    (changed(PLAIN, [], "several"), r"state\.several: got a list of 0; expected a list of 2"),
-    (changed(PLAIN, {}, "several"), r"state\.several: got a value of type dict; expected a list of 2"),
-    (changed(PLAIN, 2.0, "inner", "rank"), r"state\.inner\.rank: got a value of type float; expected .* int"),
-    (changed(PLAIN, 1, "on"), r"state\.on: got a value of type int; expected a value of type bool"),
-    (changed(PLAIN, 1, "pair", 1), r"state\.pair\[1\]: got a value of type int; expected a value of type float"),
-    ([], r"state: got a value of type list; expected a dict of momentum"),
-    (changed(PLAIN, [], "loose"), r"state\.loose: got a value of type list; expected a dict"),
+    (changed(PLAIN, [1.0], "inner", "basis"), r"state\.inner\.basis: .*list.*tensor"),
+    (changed(PLAIN, None, "inner", "basis"), r"state\.inner\.basis: .*None.*tensor"),
+    (changed(PLAIN, None, "inner"), r"state\.inner: .*None.*dict.*basis, rank"),
+    (changed(PLAIN, PLAIN["inner"], "absent"), r"state\.absent: .*dict.*None"),
+    (changed(PLAIN, [], "several"), r"state\.several: .*list of 0.*list of 2"),
+    (changed(PLAIN, {}, "several"), r"state\.several: .*dict.*list of 2"),
+    (changed(PLAIN, 2.0, "inner", "rank"), r"state\.inner\.rank: .*float.* int"),
+    (changed(PLAIN, 1, "on"), r"state\.on: .* int.*bool"),
+    (changed(PLAIN, 1, "pair", 1), r"state\.pair\[1\]: .* int.*float"),
+    ([], r"state: .*list.*dict.*momentum"),
+    (changed(PLAIN, [], "loose"), r"state\.loose: .*list.*dict"),
 ]
 
 
@@ -192,10 +192,10 @@ def test_torn_or_foreign_data_is_refused_by_field(plain: Any, message: str) -> N
     [
         (
             Outer._make([None] * 6 + ["two", None, None]),
-            r"state\.absent: got a value of type str.*named tuples, lists or dicts",
+            r"state\.absent: .*type str.*named tuples",
         ),
-        ({"a": [object()]}, r"state\['a'\]\[0\]: got a value of type object"),
-        ([{1: 2}], r"state\[0\]: got the key 1 in a dict; expected text"),
+        ({"a": [object()]}, r"state\['a'\]\[0\]: .*type object"),
+        ([{1: 2}], r"state\[0\]: .*key 1 .*string"),
     ],
 )
 def test_what_a_file_cannot_hold_is_refused_by_field(value: Any, message: str) -> None:

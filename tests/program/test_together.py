@@ -1,4 +1,4 @@
-"""``together``: programs side by side, wave by wave."""
+"""``together`` runs programs concurrently, one wave at a time."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""The asynchronous parameter server: the order of updates by hand, staleness, bytes, and a replay of the mathematics.
+"""The asynchronous parameter server: update order, staleness, bytes, and a replay of its updates.
 
-``peak_flops`` is set so that a training worker of speed 1 computes for one second.
+``peak_flops`` is chosen so that a training worker of speed 1 computes for one second.
 """
 
 from __future__ import annotations
@@ -177,12 +177,14 @@ def test_meshes_that_do_not_fit(capsys: pytest.CaptureFixture[str], tmp_path: Pa
     file.write_text(scenario().to_yaml())
     mesh = [f"--set=mesh.replicas={replicas}", f"--set=mesh.shards={shards}", "--set=compute.speeds={}"]
     message = refused(capsys, "run", str(file), *mesh, "--quiet", "--out", str(tmp_path / "run"))
-    assert f"got a mesh of {replicas} replicas x {shards} shards; expected 2 or more replicas x 1 shard" in message
+    assert f"{replicas} replicas x {shards} shards" in message
+    assert "2 or more" in message
 
 
 def test_no_stacked_engine(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     file = tmp_path / "scenario.yaml"
     file.write_text(scenario().to_yaml())
     message = refused(capsys, "run", str(file), "--engine=stacked", "--out", str(tmp_path / "run"))
-    assert "engine.name: got 'stacked' with schedule 'async_server'" in message
+    assert "engine.name: got 'stacked'" in message
+    assert "'async_server'" in message
     assert not (tmp_path / "run").exists()

@@ -1,4 +1,4 @@
-"""DiLoCo, held to a plain loop of torch's own optimizers, and to what must follow from its definition (card 1.3)."""
+"""DiLoCo: a reference loop of torch optimizers, and properties that follow from its definition."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from simdist.scenario.loading import override
 from simdist.schedules import DiLoCo
 from tests.engines.test_checkpoint_state import resumes_to_the_same_bits
 from tests.engines.test_checkpoint_state import scenario as half_done
-from tests.schedules.test_over_replicas import rows
+from tests.schedules.test_cross_replica_traffic import rows
 from tests.schedules.test_training_pass import GPT, Trained, close, scenario
 
 TEACHER = {"name": "teacher", "rows": 9, "columns": 8, "matrices": 3, "heterogeneity": 0.1}

@@ -1,6 +1,6 @@
-"""Rules that hand out other parameters than they train: validation and final parameters are those handed out.
+"""Validation and final results use an optimizer's evaluation parameters if it has separate ones.
 
-The judge is the torch class alive, ``train()``, ``step()``, ``eval()``, on gradients computed one after the other.
+The reference calls ``train()``, ``step()`` and ``eval()`` on the torch class, with sequentially computed gradients.
 """
 
 from __future__ import annotations
@@ -93,9 +93,9 @@ def test_the_model_is_judged_where_the_class_says(optimizer: dict[str, Any], cha
 @pytest.mark.parametrize("optimizer", [FREE, SPLUS], ids=lambda each: each["name"])
 def test_replicas_that_train_apart_do_not_take_them(optimizer: dict[str, Any], schedule: str) -> None:
     """What they would be judged at after a meeting is not what they have agreed on."""
-    with pytest.raises(InputError, match=rf"optimizer\.name: got '{optimizer['name']}' with schedule '{schedule}'"):
+    with pytest.raises(InputError, match=rf"optimizer\.name: .*'{optimizer['name']}'.*'{schedule}'"):
         scenario(optimizer, schedule=schedule, mesh={"replicas": 2})
-    with pytest.raises(InputError, match=r"schedule\.outer: got an optimizer that judges other parameters"):
+    with pytest.raises(InputError, match=r"schedule\.outer: .*evaluation parameters"):
         scenario("adamw", schedule={"name": "diloco", "outer": optimizer}, mesh={"replicas": 2})
 
 

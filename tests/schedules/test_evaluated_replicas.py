@@ -1,4 +1,4 @@
-"""Which model is judged where replicas differ between their meetings: their mean, each by itself, or both."""
+"""Evaluation of replicas that diverge between synchronizations: their mean, each replica, or both."""
 
 from __future__ import annotations
 
@@ -105,5 +105,5 @@ def test_actors_judge_the_same_to_the_bit(schedule: Any, of: str, tmp_path: Path
 
 
 def test_replicas_that_never_differ_are_not_judged_one_by_one() -> None:
-    with pytest.raises(InputError, match=r"evaluation\.of: got 'each' with schedule 'every_step'.*expected 'mean'"):
+    with pytest.raises(InputError, match=r"evaluation\.of: .*'each'.*'every_step'.*'mean'"):
         scenario("every_step", "each")

@@ -1,4 +1,4 @@
-"""Gossip on a graph: a plain loop as judge, its weights, and what travels."""
+"""Gossip on a graph: a reference loop, mixing weights and communication."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Laws of the training pass: accumulation, clipping, checkpointing, mixed precision, averages, weight-decay groups."""
+"""Training pass invariants: accumulation, clipping, checkpointing, mixed precision, averaging and decay groups."""
 
 from __future__ import annotations
 
@@ -212,7 +212,7 @@ def test_clipping_sends_what_fsdp2_sends(mesh: tuple[int, int]) -> None:
 def test_what_replicas_never_average_is_not_clipped() -> None:
     dion = {"name": "orth_dion", "lr": 0.01, "rank": 1}
     chosen = scenario((2, 2), optimizer=dion, clip_grad_norm=1.0)
-    with pytest.raises(InputError, match=r"clip_grad_norm: got 1 .* never averaged"):
+    with pytest.raises(InputError, match=r"clip_grad_norm: got 1 .*never averages"):
         build_job(chosen, build_task(chosen))
     build_job(scenario((1, 4), optimizer=dion, clip_grad_norm=1.0), build_task(chosen))
 

@@ -1,4 +1,4 @@
-"""Steps as real scenarios record them, random ones of the same form, and the policies that they run under."""
+"""Steps recorded from real scenarios, random steps of the same form, and overlap policies to run them with."""
 
 from __future__ import annotations
 

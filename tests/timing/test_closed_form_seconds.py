@@ -1,6 +1,6 @@
-"""Seconds of an all-reduce by every plan on a symmetric network: closed forms to 1e-12. A new plan joins by one line.
+"""All-reduce times on a symmetric network match closed forms to 1e-12. Add one entry per algorithm.
 
-On a star a message of S bytes that shares its links with nobody takes 2 L + 8 S / B, with L and B of each link.
+On a star, an uncontended message of S bytes takes 2 L + 8 S / B, where each link has latency L and bandwidth B.
 """
 
 from __future__ import annotations

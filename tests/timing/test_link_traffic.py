@@ -1,4 +1,4 @@
-"""Slow-link bytes equal closed forms, and a count that routes every message separately."""
+"""Slow-link bytes match closed forms and a reference that routes each message separately."""
 
 import networkx as nx
 import pytest

@@ -1,7 +1,7 @@
-"""What must happen to the time of a real recorded step when the network, the bytes or the workers change.
+"""Metamorphic tests: how a recorded step's time responds to changes in the network, bytes or workers.
 
-Steps and policies come from catalogues, so that whatever joins them is held to these laws too. A law that is false in
-general stands beside the counterexample.
+Steps and policies come from catalogs, so new entries are covered automatically. Properties that do not hold in general
+appear next to a counterexample.
 """
 
 from __future__ import annotations

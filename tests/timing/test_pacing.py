@@ -120,7 +120,9 @@ def test_a_long_wait_is_told_once_and_an_absurd_one_refused(capsys: pytest.Captu
     assert capsys.readouterr().err == ""
     wait(60)
     wait(60)
-    assert capsys.readouterr().err == "simdist: network.mode 'paced' waits for the transfers, now for 60s\n"
-    with pytest.raises(InputError, match=r"one transfer takes .* which would really be waited for"):
+    (notice,) = capsys.readouterr().err.splitlines()
+    assert "network.mode 'paced'" in notice
+    assert "60s" in notice
+    with pytest.raises(InputError, match=r"network\.mode: .*'paced'.*real time.*'simulated'"):
         wait(1e7)
     assert time.slept == [5, 60, 60]

@@ -1,4 +1,4 @@
-"""Prices of lock-step steps: closed forms done by hand, laws, and the closed evaluation against the replay."""
+"""Lockstep step times: hand-computed closed forms, invariants, and closed-form evaluation versus replay."""
 
 from __future__ import annotations
 
@@ -128,7 +128,7 @@ def test_replica_groups_across_islands_share_the_uplink(exact: bool) -> None:
 
 
 def test_topology_matters() -> None:
-    """The same bytes cost more where groups share a link (astra-sim#207: a simulator once forgot)."""
+    """The same bytes take longer when groups share a link."""
     step = ((collective(axis="replicas", size=10**6),),)
     star = pricer(Star(bandwidth=1e9, latency=0), (2, 4)).simulate(step).duration
     islands = (

@@ -1,4 +1,4 @@
-"""Steps of thousands of workers: exact closed forms, by work that does not grow with rounds times workers."""
+"""Steps with thousands of workers match closed forms, at a cost that does not scale with rounds times workers."""
 
 from __future__ import annotations
 

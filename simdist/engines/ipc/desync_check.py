@@ -29,7 +29,7 @@ class WaveHeader:
 
     Attributes:
         step: The current step.
-        wave: Index of the current wave of concurrent requests within the step, or END.
+        wave: Index of the current wave of concurrent requests within the step, or END_OF_STEP.
         asked: A description of each request in the wave, identical on all workers.
     """
 
@@ -38,7 +38,7 @@ class WaveHeader:
     asked: Sequence[str] = ()
 
     def to_bytes(self) -> bytes:
-        """Serialize the header to SIZE bytes, reducing the request descriptions to a checksum."""
+        """Serialize the header to HEADER_BYTES bytes, reducing the request descriptions to a checksum."""
         return _HEADER.pack(self.step, self.wave, zlib.crc32("\n".join(self.asked).encode()))
 
     def check_matches(self, theirs: bytes, workers: range, others: range) -> None:

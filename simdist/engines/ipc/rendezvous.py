@@ -151,11 +151,11 @@ def connect_peers(
     Args:
         listening: This block's listening socket, from :func:`open_listener`.
         doors: The endpoints of all blocks.
-        secret: The run's shared secret of SECRET bytes. Connections that do not present it are dropped.
+        secret: The run's shared secret of SECRET_BYTES bytes. Connections that do not present it are dropped.
 
     Raises:
-        Unreachable: If a connection is not established within MEET_SECONDS (plus GRACE_SECONDS when accepting). The
-            message names both addresses.
+        PeerUnreachableError: If a connection is not established within RENDEZVOUS_TIMEOUT_SECONDS (plus GRACE_SECONDS
+            when accepting). The message names both addresses.
     """
     deadline = time.monotonic() + RENDEZVOUS_TIMEOUT_SECONDS
     hello = _HELLO.pack(secret, me)

@@ -156,7 +156,7 @@ def parse_heading(heading: str) -> TraceColumn | None:
     """Parse a column heading made of a known name and an optional unit; return None if it is not recognized.
 
     >>> parse_heading("time_ms")
-    Column(heading='time_ms', kind='time', scale=Decimal('0.001'))
+    TraceColumn(heading='time_ms', kind='time', scale=Decimal('0.001'))
     >>> parse_heading("Throughput (Mbps)").scale
     Decimal('1000000')
     """

@@ -1,4 +1,4 @@
-"""Every plan there is, for any number of members: the laws run over this list. A registered plan is in it by itself."""
+"""Collective algorithms for invariant tests, for any group size. Registered ones are included automatically."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""The judge of collective plans: runs their moves on symbols, and says what a collective promises.
+"""A symbolic checker that executes an algorithm's transfers and verifies the collective's postcondition.
 
-It knows nothing of any plan. What a member holds is, per atom of the address space (a stretch that no move cuts), the
-set of members whose contributions are in it, as bits.
+The checker is independent of any algorithm. It splits the buffer into atoms (ranges that no transfer splits) and
+tracks, per rank and atom, a bit mask of the ranks whose contributions it contains.
 """
 
 from __future__ import annotations
@@ -115,7 +115,7 @@ def sent_and_received(rounds: Rounds, members: int) -> tuple[tuple[int, ...], tu
 
 
 def least_total(op: str, payload: int, members: int) -> int:
-    """The bytes that any schedule sends at least (card 0): every member must get, or give away, what it lacks."""
+    """Return a lower bound on the bytes sent: each rank must receive what it lacks and send what others lack."""
     return (2 if op == "all_reduce" else 1) * (members - 1) * payload
 
 

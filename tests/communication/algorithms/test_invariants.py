@@ -1,4 +1,4 @@
-"""Laws of every collective plan: what is delivered, and how many bytes and rounds it takes."""
+"""Invariants of every collective algorithm: delivered data, byte counts and round counts."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Profiles choose what the libraries do, ``auto`` the cheapest, and names and settings are checked."""
+"""Algorithm selection: profiles match their libraries, ``auto`` picks the fastest, and settings are validated."""
 
 from __future__ import annotations
 
@@ -197,11 +197,11 @@ def test_settings_are_named_in_parentheses() -> None:
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("rnig", r"unknown collectives 'rnig'; expected one of .*ring.*Did you mean 'ring'\?"),
-        ("double_binary_tree(chnk=1MiB)", r"no setting 'chnk'; .*Did you mean 'chunk'\?"),
+        ("rnig", r"collectives 'rnig'.*ring.*mean 'ring'"),
+        ("double_binary_tree(chnk=1MiB)", r"setting 'chnk'.*mean 'chunk'"),
         ("double_binary_tree(chunk=0)", "chunk: got 0.*above zero"),
         ("double_binary_tree(1MiB)", r"expected settings as name\(key=value"),
-        ("ring(chunk=1MiB)", "no setting 'chunk'; expected one of none"),
+        ("ring(chunk=1MiB)", "unknown setting 'chunk'"),
         ("simdist.units:parse_rate", "expected a subclass of simdist.communication.algorithms.Plan"),
         ("simdist.communication.algorithms:Plan", "expected a subclass of"),
     ],

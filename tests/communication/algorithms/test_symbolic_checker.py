@@ -1,4 +1,4 @@
-"""The judge of plans can say no: every way to break a schedule that we could think of is found."""
+"""The symbolic checker rejects deliberately broken algorithms."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Deferred gradients of a cohort: whichever way they are summed, they are the workers' own gradients."""
+"""A cohort's deferred gradients equal the per-worker gradients, however they are summed."""
 
 from __future__ import annotations
 
@@ -153,7 +153,7 @@ def test_everything_is_packed_before_the_first_sum() -> None:
     mesh = MeshShape(2, 1)
     lazy = deferred(mesh, parameters(mesh, "alike"))
     summed_by(lazy.packed(pack), reduce_over(mesh, "replicas"), None)
-    with pytest.raises(AssertionError, match="before the first sum"):
+    with pytest.raises(AssertionError, match="must be packed"):
         lazy.packed(pack)
 
 

@@ -1,4 +1,4 @@
-"""What a cohort computes only when a collective takes it: the same bits as computed at once, a few groups at a time."""
+"""Lazy cohort values are computed a few groups at a time and match eager evaluation bitwise."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The stacked engine answers every collective as one coroutine per worker does, with the same descriptors."""
+"""The stacked engine matches one coroutine per worker in the results and descriptors of every collective."""
 
 from __future__ import annotations
 
@@ -184,7 +184,7 @@ def test_messages_and_uneven_chunks_are_refused_here_too() -> None:
     with pytest.raises(ProgramError, match="uniform = False"):
         run("stacked", send, MeshShape(1, 2))
     for ask in (scatter, swap):
-        with pytest.raises(ProgramError, match="does not divide into 2 equal chunks"):
+        with pytest.raises(ProgramError, match="2 equal chunks"):
             run("stacked", ask, MeshShape(1, 2))
 
 

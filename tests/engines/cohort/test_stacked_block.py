@@ -1,4 +1,4 @@
-"""Stacked blocks of one mesh agree with the inline reference: same operations, parameters to rounding."""
+"""Stacked blocks match the inline engine: identical operations, and parameters up to rounding."""
 
 from __future__ import annotations
 
@@ -101,5 +101,5 @@ def test_stacked_blocks_agree_with_inline(
 def test_a_block_must_be_a_rectangle() -> None:
     assert block_submesh(MeshShape(2, 4), range(4, 8)) == MeshShape(1, 4)
     assert block_submesh(MeshShape(4, 2), range(2, 6)) == MeshShape(2, 2)
-    with pytest.raises(InputError, match="whole replicas or a part of one replica"):
+    with pytest.raises(InputError, match="whole replicas"):
         block_submesh(MeshShape(2, 4), range(2, 6))

@@ -1,13 +1,14 @@
-"""Workers that talk at different times: whole runs of small programs (talks.py) whose times are done by hand.
+"""End-to-end runs of the asynchronous programs in ``talks.py``, checked against hand-computed times.
 
-The star has 1 ms per link and, if nothing else is said, 8 Mbit/s: a message of n bytes alone on its way takes
-2 ms + n us. A worker does one operation a second.
+The star has 1 ms per link and 8 Mbit/s by default, so an uncontended message of n bytes takes 2 ms + n us. Workers
+compute one operation per second.
 """
 
 from __future__ import annotations
 
 import importlib
 import json
+import re
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
@@ -244,19 +245,19 @@ def test_members_are_named_by_their_number_not_by_their_place(monkeypatch: pytes
 
 
 def test_messages_go_to_workers_only() -> None:
-    with pytest.raises(ProgramError, match="sends a message to worker 7; expected 0 to 2"):
+    with pytest.raises(ProgramError, match=r"worker 7.*0 to 2"):
         play(scenario("nobody_there", 3))
 
 
 def test_mistakes_of_the_user_name_the_worker() -> None:
-    with pytest.raises(ProgramError, match="worker 1 raised ZeroDivisionError: a mistake of the user"):
+    with pytest.raises(ProgramError, match=r"worker 1 .*ZeroDivisionError: a mistake"):
         play(scenario("user_mistake", 3))
 
 
 EVERYBODY = (
-    "worker 0 waits for a message from worker 1 tagged 'go'",
-    "worker 1 waits in all_reduce 'x' on workers for workers 0, 2, 3",
-    "worker 2 waits for a message from anybody",
+    "worker 0 [^;]*worker 1 [^;]*'go'",
+    "worker 1 [^;]*all_reduce 'x'[^;]* 0, 2, 3",
+    "worker 2 [^;]*any worker",
 )
 
 
@@ -265,8 +266,8 @@ def test_a_deadlock_names_everybody_and_saves_what_happened(tmp_path: Path) -> N
     with pytest.raises(DeadlockError) as raised:
         run(scenario("stuck"), out=tmp_path / "run", progress=False)
     message = str(raised.value)
-    for words in ("deadlock at 0.003 simulated seconds", *EVERYBODY, "everything up to step 0 is in"):
-        assert words in message
+    for words in (r"deadlock at 0\.003 ", *EVERYBODY, "step 0 .*saved"):
+        assert re.search(words, message)
     assert "worker 3 waits" not in message
     assert raised.value.exit_status == 3
     summary = json.loads((tmp_path / "run" / "summary.json").read_text())
@@ -311,12 +312,12 @@ def test_actors_change_nothing(actors: int) -> None:
 @pytest.mark.usefixtures("cluster")
 def test_errors_come_back_from_actors() -> None:
     engine = {"name": "ray", "actors": 2}
-    with pytest.raises(ProgramError, match="worker 1 raised ZeroDivisionError: a mistake of the user"):
+    with pytest.raises(ProgramError, match=r"worker 1 .*ZeroDivisionError: a mistake"):
         play(scenario("user_mistake", 3, engine=engine))
     with pytest.raises(DeadlockError) as raised:
         play(scenario("stuck", engine=engine))
     for words in EVERYBODY:
-        assert words in str(raised.value)
+        assert re.search(words, str(raised.value))
 
 
 def test_blocks_keep_no_collective_that_all_their_workers_have() -> None:

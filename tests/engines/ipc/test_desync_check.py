@@ -1,4 +1,4 @@
-"""Blocks whose programs disagree say so at once, wherever they part; blocks that agree never do."""
+"""Blocks detect diverging programs immediately and never report matching ones."""
 
 from __future__ import annotations
 
@@ -70,21 +70,21 @@ def test_blocks_that_agree_finish() -> None:
         (
             ["a", "b"],
             ["a"],
-            r"ask for \[.*b'.*\] as request 2 of step 1.*workers 2 to 3 have ended step 1",
+            r"\[.*b'.*\].*request 2 .*step 1.*2 to 3 .*ended step 1",
             "have ended",
         ),
         (
             ["a"],
             ["a", "b"],
-            "workers 0 to 1 have ended step 1, while workers 2 to 3 are at request 2 of step 1",
+            "0 to 1 .*ended step 1.*2 to 3 .*request 2 .*step 1",
             "all_reduce of ':b'",
         ),
         # equal sizes: without a check one would be taken for the other
         (
             ["a", "b"],
             ["b", "a"],
-            r"ask for \[.*a'.*\] as request 1.*workers 2 to 3 ask for something else",
-            "else there",
+            r"\[.*a'.*\].*request 1.*2 to 3 .*something else",
+            "0 to 1 .*something else",
         ),
     ],
 )

@@ -1,14 +1,17 @@
-"""Blocks in different processes: they find each other or say which path is closed; what one sends, the other gets."""
+"""Socket transport between blocks: rendezvous, tensor exchange and connection errors."""
 
 from __future__ import annotations
 
+import errno
 import os
+import re
 import socket
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from typing import TypeVar
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -105,7 +108,7 @@ def test_a_block_that_is_late_to_read_is_not_taken_for_lost(monkeypatch: pytest.
 def test_other_programs_are_told_before_their_tensors_are_waited_for() -> None:
     with exchanges(2) as blocks:
         blocks[0].swap({1: []}, {}, WaveHeader(1, 4, ("sum b",)))
-        with pytest.raises(ProgramError, match=r"worker 1 ask for \[sum a\] as request 4 .* worker 0 are at request 5"):
+        with pytest.raises(ProgramError, match=r"worker 1 .*\[sum a\].*request 4 .*worker 0 .*request 5"):
             blocks[1].swap(
                 {}, {0: [TensorSpec((9,), torch.float32, torch.device("cpu"))]}, WaveHeader(1, 3, ("sum a",))
             )
@@ -114,7 +117,7 @@ def test_other_programs_are_told_before_their_tensors_are_waited_for() -> None:
 def test_a_block_that_is_gone_is_named() -> None:
     with exchanges(2) as blocks:
         blocks[0]._connections[1].close()
-        with pytest.raises(PeerDisconnectedError, match=r"lost touch with actor 0 on 127\.0\.0\.1 \("):
+        with pytest.raises(PeerDisconnectedError, match=r"lost .*actor 0 .*127\.0\.0\.1"):
             blocks[1].barrier(WaveHeader(1, 0))
 
 
@@ -137,13 +140,11 @@ def test_a_path_that_is_closed_is_named_with_both_addresses_and_what_to_do(monke
         with pytest.raises(PeerUnreachableError) as caught:
             connect_peers(mine, [PeerEndpoint(HERE, port), door], 1, bytes(SECRET_BYTES))
     said = str(caught.value)
-    assert f"127.0.0.2 cannot open a TCP connection to 127.0.0.1, port {port} (no answer within 0.3 s)" in said
+    assert re.search(rf"127\.0\.0\.2 .*127\.0\.0\.1, port {port} .*no answer.* 0\.3 s", said)
     assert "engine.ports=" in said
     assert "GLOO_SOCKET_IFNAME=" in said
     # the other side, if it speaks first
-    with pytest.raises(
-        PeerUnreachableError, match=r"127\.0\.0\.9 cannot open a TCP connection to 127\.0\.0\.1, port .*never cam"
-    ):
+    with pytest.raises(PeerUnreachableError, match=r"127\.0\.0\.9 .*127\.0\.0\.1, port 1 .*no connection"):
         connect_peers(
             open_listener(HERE)[0], [PeerEndpoint(HERE, 1), PeerEndpoint("127.0.0.9", 2)], 0, bytes(SECRET_BYTES)
         )
@@ -167,7 +168,7 @@ def test_strangers_are_not_taken_for_blocks(monkeypatch: pytest.MonkeyPatch) -> 
 def test_who_takes_every_call_is_no_block(monkeypatch: pytest.MonkeyPatch) -> None:
     """A proxy of a service mesh, say; and this block's own door, where two nodes have one address."""
     monkeypatch.setattr(rendezvous, "REPORT_DELAY_SECONDS", 0)
-    refused = r"cannot open a TCP connection to 127\.0\.0\.1, port \d+ \(what took the call is not the other"
+    refused = r"127\.0\.0\.1, port \d+ .*something other"
     with socket.create_server((HERE, 0)) as proxy:
         mine, door = open_listener(HERE)
         with ThreadPoolExecutor(1) as pool:
@@ -183,12 +184,12 @@ def test_who_takes_every_call_is_no_block(monkeypatch: pytest.MonkeyPatch) -> No
 def test_one_address_on_two_machines_is_refused() -> None:
     doors = [PeerEndpoint(HERE, 1), PeerEndpoint(HERE, 2)]
     reject_shared_addresses(doors, ["10.0.0.1", "10.0.0.1"])  # two nodes of Ray on one machine
-    with pytest.raises(InputError, match=r"same address on two nodes, 127.0.0.1 on 10.0.0.1 and on 10.0.0.2; expected"):
+    with pytest.raises(InputError, match=r"same address.*127\.0\.0\.1 .*10\.0\.0\.1 .*10\.0\.0\.2"):
         reject_shared_addresses(doors, ["10.0.0.1", "10.0.0.2"])
 
 
 def test_a_connection_that_broke_at_once_is_told_of_by_the_block_behind_it() -> None:
-    with socket.socket() as unconnected, pytest.raises(PeerDisconnectedError, match=r"lost touch with actor 0 \("):
+    with socket.socket() as unconnected, pytest.raises(PeerDisconnectedError, match=r"lost .*actor 0 \("):
         SocketExchange([range(1), range(1, 2)], 1, {0: unconnected})
 
 
@@ -213,17 +214,19 @@ def test_a_node_that_is_long_in_making_its_program_is_no_closed_path() -> None:
             connection.close()
 
 
-def test_doors_are_in_the_range_that_was_asked_for() -> None:
+def test_doors_are_in_the_range_that_was_asked_for(monkeypatch: pytest.MonkeyPatch) -> None:
     listening, door = open_listener(HERE)
     with listening:
         wanted = f"{door.port}-{door.port}"
-        with pytest.raises(InputError, match=f"engine.ports: got '{wanted}', of which none is free on 127.0.0.1"):
+        with pytest.raises(InputError, match=rf"engine\.ports: .*'{wanted}'.*free.*127\.0\.0\.1"):
             open_listener(HERE, wanted)
     listening, again = open_listener(HERE, wanted)
     listening.close()
     assert again == door
-    with pytest.raises(InputError, match=r"got the address 192\.0\.2\.77 for this node, at which nothing can listen"):
-        open_listener("192.0.2.77")
+    unavailable = OSError(errno.EADDRNOTAVAIL, "mocked bind failure")
+    monkeypatch.setattr(socket, "create_server", Mock(side_effect=unavailable))
+    with pytest.raises(InputError, match=r"127\.0\.0\.1 .*mocked bind failure.*GLOO_SOCKET_IFNAME="):
+        open_listener(HERE)
 
 
 @pytest.mark.parametrize("text", ["", "80", "9-8", "0-9", "1-99999", "a-b", "1-2-3"])
@@ -238,5 +241,5 @@ def test_an_interface_may_be_chosen(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(rendezvous.INTERFACE, "lo,eth0")
     assert interface_address() == HERE
     monkeypatch.setenv(rendezvous.INTERFACE, "none0")
-    with pytest.raises(InputError, match="GLOO_SOCKET_IFNAME: got 'none0', which has no IPv4 address"):
+    with pytest.raises(InputError, match=r"GLOO_SOCKET_IFNAME: .*'none0'.*IPv4"):
         interface_address()

@@ -1,4 +1,4 @@
-"""Each topology by itself: closed forms from the literature, wiring, and the sizes that are refused."""
+"""Individual topologies: closed forms from the literature, wiring, and invalid sizes."""
 
 from __future__ import annotations
 
@@ -140,7 +140,7 @@ def test_upload_is_the_rate_towards_the_network(name: str) -> None:
 
 @pytest.mark.parametrize("name", [name for name, kind in topologies.items() if not kind.has_uplinks])
 def test_upload_is_refused_where_links_lead_to_no_network(name: str) -> None:
-    with pytest.raises(ValidationError, match=f"upload with topology '{name}'.* upload: null"):
+    with pytest.raises(ValidationError, match=f"upload .*'{name}'.*upload: null"):
         topologies.get(name).model_validate({"upload": 1e6} | NEEDED.get(name, {}))
 
 
@@ -203,7 +203,7 @@ def test_random_geometric_latencies_are_distances_and_seeds_draw_other_places() 
 
 
 def test_random_geometric_names_a_radius_that_joins() -> None:
-    with pytest.raises(InputError, match=r"radius of 0\.05 .* or another network.layout_seed than 3") as caught:
+    with pytest.raises(InputError, match=r"radius .*0\.05 .*network\.layout_seed .*3") as caught:
         RandomGeometric(radius=0.05, layout_seed=3).graph(9)
     radius = float(str(caught.value).split("at least ")[1].split(",")[0])
     assert nx.is_strongly_connected(RandomGeometric(radius=radius, layout_seed=3).graph(9))
@@ -214,13 +214,13 @@ def test_random_geometric_names_a_radius_that_joins() -> None:
 @pytest.mark.parametrize(
     ("topology", "workers", "message"),
     [
-        (TwoLevel(island_size=4), 6, r"island_size 4 for 6 hosts; .* such as 3"),
-        (Torus(dims=(3, 3)), 8, r"dims: got \[3, 3\], 9 places for 8 hosts; .* such as \[4, 2\], or .*host_count=9"),
-        (FatTree(ports=4), 17, r"ports: got 4, with room for 16 hosts, for 17 hosts; expected at least 6, or null"),
-        (Dragonfly(groups=1), 9, r"groups: got 1 groups of 8 hosts for 9 hosts; expected from 2 to 9"),
+        (TwoLevel(island_size=4), 6, r"island_size 4 .*6 hosts.* 3"),
+        (Torus(dims=(3, 3)), 8, r"dims: .*\[3, 3\].*8 hosts.*\[4, 2\].*host_count=9"),
+        (FatTree(ports=4), 17, r"ports: got 4.* 16 .* 17 .*least 6"),
+        (Dragonfly(groups=1), 9, r"groups: got 1 .*9 hosts.*2 to 9"),
         (Dragonfly(groups=10), 9, r"groups: got 10 groups"),
-        (Dragonfly(), 73, r"got 73 hosts for a dragonfly of at most 9 groups .* at most 72 hosts"),
-        (Wan(regions={"us": 2, "eu": 2}), 3, r"regions: got .* 4 hosts, for 3 hosts; .* network.host_count=4"),
+        (Dragonfly(), 73, r"73 hosts.*9 groups.*72 hosts"),
+        (Wan(regions={"us": 2, "eu": 2}), 3, r"regions: .*4 hosts.*3 hosts.*network.host_count=4"),
     ],
     ids=lambda value: value.topology if isinstance(value, Topology) else "",
 )
@@ -240,11 +240,11 @@ def test_sizes_that_do_not_fit_are_refused_with_those_that_do(topology: Topology
         (Star, {"routing": "random"}, "routing"),
         (Tree, {"arity": 1}, "at least 2 branches"),
         (Tree, {"growth": 0}, "growth"),
-        (FatTree, {"ports": 5}, "even number of ports, such as 6"),
+        (FatTree, {"ports": 5}, "even .*ports.* 6"),
         (Torus, {"dims": [4, 0]}, "dims"),
         (Wan, {}, "regions"),
         (Wan, {"regions": {}}, "regions"),
-        (Wan, {"regions": {"a": 1, "b": 1}, "bandwidths": [[None, 1]]}, "bandwidths with 1 rows of 2 for 2 regions"),
+        (Wan, {"regions": {"a": 1, "b": 1}, "bandwidths": [[None, 1]]}, "bandwidths .*1 rows.*2 regions"),
         (Wan, {"regions": {"a": 1, "b": 1}, "latencies": [[None, 1], [1, 0]]}, "latencies from 'b' to itself"),
         (
             Wan,
@@ -253,7 +253,7 @@ def test_sizes_that_do_not_fit_are_refused_with_those_that_do(topology: Topology
                 "latencies": [[None, 1], [1, None]],
                 "bandwidths": [[None, 1], [None, None]],
             },
-            "only one of bandwidth and latency from 'b' to 'a'",
+            "only one .*'b' to 'a'",
         ),
     ],
 )
@@ -264,7 +264,7 @@ def test_impossible_settings_are_refused(kind: type[Topology], wrong: dict[str, 
 
 def test_regions_without_a_way_between_them_are_refused() -> None:
     one_way = {"regions": {"a": 1, "b": 1}, "bandwidths": [[None, 1], [None, None]]}
-    with pytest.raises(InputError, match="host 'b/host0' cannot reach host 'a/host0'"):
+    with pytest.raises(InputError, match=r"'b/host0' cannot reach .*'a/host0'"):
         Wan.model_validate(one_way).network(2)
 
 

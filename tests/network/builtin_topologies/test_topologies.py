@@ -1,4 +1,4 @@
-"""Laws that hold for every topology, for those that came through a file, and for a user's own."""
+"""Invariants of built-in, file-based and user-defined topologies."""
 
 from __future__ import annotations
 
@@ -153,7 +153,7 @@ def test_a_user_s_own_topology_must_give_the_hosts_asked_for() -> None:
         def hosts(self, workers: int) -> tuple[str, ...]:
             return ("left",)
 
-    with pytest.raises(InputError, match=r"got 1 hosts from hosts\(3\) of topology 'custom'; expected 3"):
+    with pytest.raises(InputError, match=r"1 hosts .*hosts\(3\).*'custom'"):
         Short().network(3)
 
 
@@ -162,5 +162,5 @@ def test_a_user_s_own_clusters_must_have_all_hosts() -> None:
         def clusters(self, count: int) -> tuple[tuple[str, ...], ...]:
             return (("left",),)
 
-    with pytest.raises(InputError, match=r"clusters\(2\) of topology 'custom' without the host 'right'"):
+    with pytest.raises(InputError, match=r"clusters\(2\).*'custom'.*'right'"):
         Apart().network(2)

@@ -1,4 +1,4 @@
-"""Files of recorded bandwidth: headings, units, dates, columns without headings, mahimahi; what is refused and why."""
+"""Reading bandwidth traces: headings, units, dates, headerless columns, mahimahi, and invalid files."""
 
 from __future__ import annotations
 
@@ -92,7 +92,7 @@ def test_a_trace_that_begins_late_is_a_gap_up_to_1973_and_a_date_from_there(firs
     date = 10**8 + first
     assert rows(text.format(date, date + gap)) == [(0.0, 1.0), (gap, 0.5)]
     if first:
-        with pytest.raises(InputError, match=r"leaves a gap before it; expected 0, or .*from_first_row: true"):
+        with pytest.raises(InputError, match=r"gap .*from_first_row: true"):
             rows(text.format(first, first + gap))
 
 
@@ -106,44 +106,44 @@ def test_links_of_a_dated_trace_share_its_clock(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("text", "settings", "message"),
     [
-        ("time,rate\n0,1\n", {}, "line 1: got the columns time, rate .* time_ms and throughput_mbps"),
-        ("seconds,time_ms,bandwidth\n0,0,5\n", {}, "got the columns seconds, time_ms, bandwidth"),
+        ("time,rate\n0,1\n", {}, "line 1: .*time, rate .*time_ms.*throughput_mbps"),
+        ("seconds,time_ms,bandwidth\n0,0,5\n", {}, "columns seconds, time_ms, bandwidth"),
         ("seconds,throughput_MBPS\n0,5\n", {}, "got the columns seconds, throughput_MBPS"),
         ("bandwidth\n5\n", {}, "got the columns bandwidth"),
         ("ms,bits\n0,1500000\n", {}, "got the columns ms, bits"),
         ("time,Mbits\n0,15\n", {}, "got the columns time, Mbits"),
-        ("seconds,factor\n0,80\n5,50\n", {}, "factor: got '80', which is 80 times .* such as 0.8 for 80 %"),
-        ("time\tkbps\n0\t20,000\n", {}, "line 2: got '20,000', which is 20000 or 20, .* network.trace.decimal"),
+        ("seconds,factor\n0,80\n5,50\n", {}, "factor: .*'80'.* 0.8 "),
+        ("time\tkbps\n0\t20,000\n", {}, "line 2: .*'20,000'.*20000 or 20.*network.trace.decimal"),
         ("time,kbps\n0,20\n#N/A,3\n9,4\n", {}, "line 3: time: got '#N/A'"),
         # what Python reads as numbers, and would lose the column's unit
-        ("time_ms,kbps\n0,2_000\n", {}, "kbps: got '2_000'; expected a number"),
-        ("time_ms,kbps\n0,20\n2_000,20\n", {}, "time_ms: got '2_000'; expected a number"),
-        ("time_ms,kbps\n0,\u0662\u0660\n", {}, "kbps: got '\u0662\u0660'; expected a number"),
-        ("seconds,bandwidth_mbps\n0,5\n", {"unit": "kbit/s"}, "unit 'kbit/s' with .* have their unit from the heading"),
-        ("seconds,bandwidth\n0,5\n", {"time_unit": "ms"}, "time_unit 'ms' with .* have their unit from the heading"),
-        ("seconds,factor\n0,1\n", {"unit": "Mbit/s"}, "'factor' are shares of the links' bandwidths; expected no unit"),
-        ("seconds,bandwidth\n0,5Mbit/s\n", {"unit": "Mbit/s"}, "all values under 'bandwidth' carry their units"),
-        ("time,bandwidth\n0s,5\n", {"time_unit": "ms", "unit": "bit/s"}, "all values under 'time' carry their units"),
-        ("seconds,bandwidth\n0,5MB/s\n", {}, "counts bytes"),
+        ("time_ms,kbps\n0,2_000\n", {}, "kbps: .*'2_000'.*number"),
+        ("time_ms,kbps\n0,20\n2_000,20\n", {}, "time_ms: .*'2_000'.*number"),
+        ("time_ms,kbps\n0,\u0662\u0660\n", {}, "kbps: got '\u0662\u0660'.*number"),
+        ("seconds,bandwidth_mbps\n0,5\n", {"unit": "kbit/s"}, "unit 'kbit/s' .*heading"),
+        ("seconds,bandwidth\n0,5\n", {"time_unit": "ms"}, "time_unit 'ms' .*heading"),
+        ("seconds,factor\n0,1\n", {"unit": "Mbit/s"}, "unit 'Mbit/s' .*'factor'.*no unit"),
+        ("seconds,bandwidth\n0,5Mbit/s\n", {"unit": "Mbit/s"}, "'bandwidth' carry .*units"),
+        ("time,bandwidth\n0s,5\n", {"time_unit": "ms", "unit": "bit/s"}, "'time' carry .*units"),
+        ("seconds,bandwidth\n0,5MB/s\n", {}, "'5MB/s'.*bytes"),
         ("seconds,bandwidth\n0,1e999999999999999999999\n", {}, "line 2: bandwidth: got '1e9*'"),
-        ("seconds,bandwidth\n0,1e400\n", {}, "line 2: bandwidth: got '1e400'; expected zero or more"),
+        ("seconds,bandwidth\n0,1e400\n", {}, "line 2: bandwidth: .*'1e400'.*zero or more"),
         (
             "timestamp,bandwidth\n1700000000000,5Mbit/s\n",
             {},
-            "which no clock shows; expected network.trace.time_unit: ms",
+            "1700000000000 .*network.trace.time_unit: ms",
         ),
-        ("0 20\n5 5\n", {}, "line 1: got numbers without headings; expected network.trace.unit"),
-        ("0 20 7\n5 5 7\n", {"unit": "Mbit/s"}, "line 1: got 3 columns without headings; expected two"),
-        ("seconds,bandwidth\n0,5\n", {"bin": "1s"}, "bin 1 with .* whose rows are rates already"),
+        ("0 20\n5 5\n", {}, "line 1: .*without headings.*network.trace.unit"),
+        ("0 20 7\n5 5 7\n", {"unit": "Mbit/s"}, "line 1: .*3 columns.*two"),
+        ("seconds,bandwidth\n0,5\n", {"bin": "1s"}, "bin 1 .*rates"),
         ("2024-01-01 00:00:00,5Mbit/s\n", {}, "line 1: time: got '2024-01-01 00:00:00'"),
         (
             "seconds,bandwidth\n0,5\n",
             {"format": "mahimahi"},
-            "line 1: got 'seconds bandwidth'; expected a whole number",
+            "line 1: .*'seconds bandwidth'.*whole number",
         ),
         ("0,20\n5,5\n", {"format": "csv"}, "line 1: got the columns 0, 20"),
         ("0\n1\n2\n", {"format": "columns", "unit": "Mbit/s"}, "got 1 columns without headings"),
-        (b"\x1f\x8b\x08", {}, "no CSV file .it is compressed by gzip."),
+        (b"\x1f\x8b\x08", {}, "not a CSV .*gzip"),
     ],
 )
 def test_what_does_not_fit_is_refused(text: str | bytes, settings: dict[str, Any], message: str) -> None:
@@ -181,7 +181,7 @@ def test_numbers_far_too_small_for_their_links_are_not_taken_for_bits(
 ) -> None:
     """Public traces are in Mbit/s or kbit/s: read as bit/s, a link of 20 Mbit/s would all but stand still."""
     text = f"seconds,bandwidth\n0,{numbers[0]}\n5,{numbers[1]}\n9,{numbers[0]}\n"
-    with pytest.raises(InputError, match=r"which mean bit/s, for links of .*bit/s; .* network\.trace\.unit: Mbit/s"):
+    with pytest.raises(InputError, match=r"mean bit/s.*links .*bit/s.*network\.trace\.unit: Mbit/s"):
         star(tmp_path / "trace.csv", text, own)
     # what is said is taken
     assert star(tmp_path / "trace.csv", text, own, unit="bit/s").sharing.capacities_at(0)[0] == numbers[0]
@@ -190,7 +190,7 @@ def test_numbers_far_too_small_for_their_links_are_not_taken_for_bits(
 
 
 def test_one_value_with_a_unit_says_nothing_of_the_others(tmp_path: Path) -> None:
-    with pytest.raises(InputError, match=r"got bandwidths of at most 5, which mean bit/s"):
+    with pytest.raises(InputError, match=r"at most 5,.*bit/s"):
         star(tmp_path / "trace.csv", "seconds,bandwidth\n0,20Mbit/s\n5,0\n9,5\n")
     network = star(tmp_path / "trace.csv", "seconds,bandwidth\n0,20Mbit/s\n5,0\n9,5Mbit/s\n")
     assert network.sharing.capacities_at(5)[0] == 0
@@ -263,15 +263,15 @@ def test_a_transfer_takes_what_it_takes_in_the_emulator(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("text", "settings", "message"),
     [
-        ("0\n5\n3\n", {}, "line 3: got 3 ms after 5; expected times that do not fall"),
-        ("0\n1.5\n", {}, "line 2: got '1.5'; expected a whole number of milliseconds"),
+        ("0\n5\n3\n", {}, "line 3: got 3 ms after 5.*decrease"),
+        ("0\n1.5\n", {}, "line 2: .*'1.5'.*milliseconds"),
         ("1\n-2\n", {}, "line 2: got '-2'"),
         ("0\n0\n", {}, "whose last time is 0 ms"),
-        ("", {"format": "mahimahi"}, "without a line"),
-        ("1\n2\n", {"unit": "Mbit/s"}, "got network.trace.unit Mbit/s with .*, a mahimahi trace"),
-        ("1\n2\n", {"period": 3}, "got network.trace.period 3.0 with .*, a mahimahi trace"),
+        ("", {"format": "mahimahi"}, "mahimahi .*empty"),
+        ("1\n2\n", {"unit": "Mbit/s"}, "network.trace.unit Mbit/s .*mahimahi"),
+        ("1\n2\n", {"period": 3}, "network.trace.period 3.0 .*mahimahi"),
         ("1\n2\n", {"from_first_row": True}, "got network.trace.from_first_row True"),
-        ("1\n2\n", {"bin": 0.0005}, "bin 0.0005 s; expected a whole number of milliseconds"),
+        ("1\n2\n", {"bin": 0.0005}, "bin 0.0005 s.*milliseconds"),
     ],
 )
 def test_what_is_no_mahimahi_trace_is_refused(text: str, settings: dict[str, Any], message: str) -> None:

@@ -1,4 +1,4 @@
-"""gloo's collectives over a delay, by hand and as measured; the closed evaluation against the replay."""
+"""gloo collectives at high latency: hand-computed and measured times, and closed-form evaluation versus replay."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The profile ``nccl``: held to NCCL's own cost model, written down here again from its source, formula by formula."""
+"""Compare the ``nccl`` profile with NCCL's cost model, transcribed here from its source."""
 
 from __future__ import annotations
 

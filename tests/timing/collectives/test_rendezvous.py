@@ -1,4 +1,4 @@
-"""Messages under gloo wait for their receivers, by hand; the numbers in words are measured (analysis/fidelity)."""
+"""gloo messages wait for their receivers. Times quoted in comments were measured in ``analysis/fidelity``."""
 
 from __future__ import annotations
 
@@ -71,5 +71,5 @@ def test_who_asks_anybody_is_served_by_whoever_has_something() -> None:
 
 
 def test_waiting_for_a_receiver_that_never_asks_is_a_deadlock() -> None:
-    with pytest.raises(DeadlockError, match="worker 0 waits until worker 1 asks for its message tagged ''"):
+    with pytest.raises(DeadlockError, match=r"worker 0 [^;]*worker 1 to receive[^;]*''"):
         times([(send(1, wait=True),)], [(ReceiveOp(0, "other"),)])

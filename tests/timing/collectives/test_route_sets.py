@@ -1,4 +1,4 @@
-"""Lanes against the plain way: all messages of a round as flows through one network, round by round."""
+"""Compare route sets with simulating all messages of each round as flows through one network."""
 
 from __future__ import annotations
 

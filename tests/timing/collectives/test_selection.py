@@ -1,4 +1,4 @@
-"""Who takes which plan: what a choice is told, that it is made once, and that ``auto`` takes the cheapest."""
+"""Algorithm selection: the selector's inputs, caching, and ``auto`` choosing the fastest algorithm."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Streams: collectives that keep all their links at work take as long as the busiest link, and their latency once."""
+"""A streaming collective takes the time of its busiest link and pays its latency once."""
 
 from __future__ import annotations
 

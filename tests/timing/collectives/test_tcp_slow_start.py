@@ -1,4 +1,4 @@
-"""Slow start and full windows: by hand, as measured, and the same in every way of pricing."""
+"""TCP slow start and window limits: hand-computed and measured times, and agreement between evaluators."""
 
 from __future__ import annotations
 

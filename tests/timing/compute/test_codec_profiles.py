@@ -1,4 +1,4 @@
-"""``compute.codec``: measured seconds of encoding and decoding take the place of what a device is reckoned to need."""
+"""Measured encode and decode times in ``compute.codec`` override the device model's estimates."""
 
 from __future__ import annotations
 
@@ -39,26 +39,25 @@ def test_measured_seconds_stand_in_for_the_price(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("text", "says"),
     [
-        ("", "got None; expected codecs with encode and decode"),
+        ("", "got None.*encode"),
         ("topk: 3ms", "topk: got '3ms'"),
-        ("topkk: {encode: {1e6: 1ms}}", "topkk: got an unknown codec. Did you mean 'topk'?"),
+        ("topkk: {encode: {1e6: 1ms}}", "topkk: .*unknown codec.*mean 'topk'"),
         ("topk(frction=3): {encode: {1e6: 1ms}}", "frction"),
-        ("'mine.py:Mine': {encode: {1e6: 1ms}}", "Expected its `name`"),
-        ("topk: {encodes: {1e6: 1ms}}", "topk: got an unknown key 'encodes'"),
-        ("topk: {encode: 1ms}", "topk.encode: got '1ms'; expected numbers with their seconds"),
+        ("'mine.py:Mine': {encode: {1e6: 1ms}}", "mine.py:Mine: .*`name`"),
+        ("topk: {encodes: {1e6: 1ms}}", "topk: .*key 'encodes'"),
+        ("topk: {encode: 1ms}", "topk.encode: got '1ms'.*durations"),
         ("topk: {encode: {many: 1ms}}", "topk.encode: could not convert"),
         ("topk: {encode: {1e6: soon}}", "topk.encode: "),
         ("topk: {encode: {1e6: -1}}", "topk.encode: "),
-        ("topk: {encode: {0: 1ms}}", "expected some numbers, and zero or more seconds"),
+        ("topk: {encode: {0: 1ms}}", "topk.encode: got 0:.*positive"),
     ],
 )
 def test_files_that_say_something_else_are_refused(tmp_path: Path, text: str, says: str) -> None:
     file = tmp_path / "codecs.yaml"
     file.write_text(text)
-    with pytest.raises(InputError) as refused:
+    with pytest.raises(InputError, match=says) as refused:
         load_codec_times(str(file))
     assert str(file) in str(refused.value)
-    assert says in str(refused.value)
 
 
 def test_settings_may_be_written_in_any_way(tmp_path: Path) -> None:

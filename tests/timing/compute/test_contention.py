@@ -1,4 +1,4 @@
-"""What passes lose beside collectives: by hand, and what holds whatever the step, the mesh and the share."""
+"""Compute slowdown from concurrent collectives: hand-computed cases and invariants."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from simdist.timing.overlap import DDP, FSDP, NoOverlap, Overlap
 from simdist.timing.step_time import StepSimulator, StepTiming
 from tests.timing.graph.test_evaluators_agree import assert_same_times
 from tests.timing.overlap.test_overlap import FLOPS_PER_SECOND, MESHES, NETWORKS, each_case, in_turn
-from tests.timing.overlap.test_overlap_by_hand import SECOND, fsdp_step, spans
+from tests.timing.overlap.test_overlap_examples import SECOND, fsdp_step, spans
 from tests.timing.recorded_steps import CASES, POLICIES, SETUPS, backward_only, recorded, suits, training_steps
 
 SHARES = (0.0, 0.4, 1.0)

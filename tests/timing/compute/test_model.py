@@ -1,4 +1,4 @@
-"""Seconds of computing: laws of the roofline, of measured profiles, and of workers that straggle."""
+"""Compute times: invariants of the roofline model, measured profiles and stragglers."""
 
 from __future__ import annotations
 
@@ -135,7 +135,7 @@ def test_units_that_are_not_there_are_refused_once_all_have_been_seen() -> None:
     named = replace(model(profile={("forward", "blok0"): 1.0}), source="profile.yaml")
     step = tuple((ComputeOp(1.0, 0.0, "forward", unit),) for unit in UNITS)
     named.step_seconds(step[:1])  # a paced run shows its steps wave by wave
-    with pytest.raises(InputError, match=r"profile\.yaml, forward\.blok0: got .* block0, block1, root.*mean 'block0'"):
+    with pytest.raises(InputError, match=r"profile\.yaml, forward\.blok0: .*block0, block1, root.*mean 'block0'"):
         named.step_seconds((*step, (ComputeOp(1.0, 0.0, "backward", "block1"),)))
 
 

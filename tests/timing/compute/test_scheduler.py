@@ -1,4 +1,4 @@
-"""Computing on one device: by hand, and what must hold whatever is asked for."""
+"""Scheduling compute on one device: hand-computed cases and invariants."""
 
 from __future__ import annotations
 

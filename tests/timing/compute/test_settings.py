@@ -1,4 +1,4 @@
-"""Compute settings: devices, measured profiles and stragglers as a scenario names them, and their bad input."""
+"""Scenario settings for devices, measured profiles and stragglers, including invalid input."""
 
 from __future__ import annotations
 
@@ -376,7 +376,8 @@ def refused(answer: tuple[int, str], *fragments: str) -> None:
     assert status == 2, message
     assert message.count("Error: ") == 1
     assert "Traceback" not in message
-    for fragment in ("got", "expected", *fragments):
+    assert "expected" in message or "required" in message, message
+    for fragment in ("got", *fragments):
         assert fragment in message, message
 
 
@@ -385,26 +386,26 @@ def refused(answer: tuple[int, str], *fragments: str) -> None:
     ("changes", "fragments"),
     [
         (["stragglers=lognoraml"], ["compute.stragglers.name: ", "Did you mean 'lognormal'?"]),
-        (["stragglers=lognormal"], ["compute.stragglers.sigma: got nothing"]),
+        (["stragglers=lognormal"], ["compute.stragglers.sigma: got no value"]),
         (["stragglers=lognormal", "stragglers.sigma=-1"], ["compute.stragglers.sigma: got -1"]),
         (["stragglers=lognormal", "stragglers.sigma=.nan"], ["compute.stragglers.sigma: got nan"]),
         (["stragglers=lognormal", "stragglers.sigm=1"], ["compute.stragglers.sigm: ", "Did you mean 'sigma'?"]),
         (["stragglers={name: occasional, probability: 1.5, factor: 2}"], ["compute.stragglers.probability: got 1.5"]),
         (["stragglers={name: occasional, probability: 0.5, factor: 0.5}"], ["compute.stragglers.factor: got 0.5"]),
-        (["stragglers={name: trace}"], ["compute.stragglers.path: got nothing"]),
+        (["stragglers={name: trace}"], ["compute.stragglers.path: got no value"]),
         (["stragglers={name: trace, path: nowhere.csv}"], ["compute.stragglers.path", "nowhere.csv", "cannot be read"]),
         (["stragglers=3"], ["compute.stragglers: got 3"]),
         (["stragglers.sigma=0.3"], ["compute.stragglers"]),
         (["profile=nowhere.yaml"], ["compute.profile", "nowhere.yaml", "cannot be read"]),
         (["profile=''"], ["compute.profile: got ''"]),
-        (["profile=[1]"], ["compute.profile: got [1]", "a text"]),
+        (["profile=[1]"], ["compute.profile: got [1]", "string"]),
         (["peak_memory=0"], ["compute.peak_memory: got 0"]),
         (["mbu=0"], ["compute.mbu: got 0"]),
         (["mbu=1.1"], ["compute.mbu: got 1.1"]),
-        (["device=h100", "peak_memory=1e12"], ["got peak_memory 1e+12 with device 'h100'", "'custom'"]),
+        (["device=h100", "peak_memory=1e12"], ["peak_memory 1e+12", "'h100'", "'custom'"]),
         (["device=h100", "peaks={float32: 1e12}"], ["got peaks {'float32'", "'custom'"]),
         (["peaks={float33: 1e12}"], ["compute.peaks", "float33"]),
-        (["device=v100", "tf32=true"], ["got tf32 with device 'v100'", "no such units"]),
+        (["device=v100", "tf32=true"], ["tf32", "'v100'", "not support"]),
     ],
     ids=lambda value: " ".join(value) if "=" in value[0] else "",
 )
@@ -420,7 +421,7 @@ def test_bad_settings(call: Call, scenario: str, changes: list[str], fragments: 
         ("3ms", ["got '3ms'"]),
         ("{}", ["got {}"]),
         ("forwards: 1ms", [", forwards: ", "Did you mean 'forward'?"]),
-        ("forward: {}", [", forward: got nothing", "units"]),
+        ("forward: {}", [", forward: got nothing", "per unit"]),
         ("forward:", [", forward: got None"]),
         ("forward: {root: -1}", [", forward.root: got -1", "zero or more"]),
         ("forward: {root: .nan}", [", forward.root: got nan"]),
@@ -428,7 +429,7 @@ def test_bad_settings(call: Call, scenario: str, changes: list[str], fragments: 
         ("backward: true", [", backward: got True"]),
         ("optimizer: {muon: 5 bananas}", [", optimizer.muon: got '5 bananas'", "5ms"]),
         ("optimizer: soon", [", optimizer: ", "'soon'"]),
-        ("optimizer: {}", [", optimizer: got nothing", "optimizer names"]),
+        ("optimizer: {}", [", optimizer: got nothing", "optimizer name"]),
         (
             "backward: {matrices.2: 1ms}",
             [", backward.matrices.2: got", "matrices.0, matrices.1, root.", "Did you mean 'matrices."],
@@ -449,20 +450,20 @@ def test_bad_profiles(call: Call, scenario: str, tmp_path: Path, text: str, frag
 @pytest.mark.parametrize(
     ("rows", "fragments"),
     [
-        ("", ["line 1: got the columns none", "step,worker,slowness"]),
-        ("step,worker\n1,0\n", ["line 1: got the columns step, worker"]),
-        ("step,worker,slowness\n", ["without a row"]),
+        ("", ["line 1: ", "columns none", "step,worker,slowness"]),
+        ("step,worker\n1,0\n", ["line 1: ", "columns step, worker"]),
+        ("step,worker,slowness\n", ["without data"]),
         ("step,worker,slowness\n1,0,1.5\n2,1\n", ["line 3: got 3 columns"]),
         ("step,worker,slowness\n1,,1.5\n", ["line 2: worker", "empty"]),
-        ("step,worker,slowness\n0,0,1.5\n", ["line 2: step: got '0'", "from 1 on"]),
+        ("step,worker,slowness\n0,0,1.5\n", ["line 2: step: got '0'", "at least 1"]),
         ("step,worker,slowness\n1.5,0,1.5\n", ["line 2: step: got '1.5'"]),
         ("step,worker,slowness\n1,-1,1.5\n", ["line 2: worker: got '-1'"]),
-        ("step,worker,slowness\n1,3,1\n1,4,1\n", ["line 3: got worker 4 with 4 workers", "from 0 to 3"]),
-        ("step,worker,slowness\n1,0,0\n", ["line 2: slowness: got '0'", "above zero"]),
+        ("step,worker,slowness\n1,3,1\n1,4,1\n", ["line 3: got worker 4", "from 0 to 3"]),
+        ("step,worker,slowness\n1,0,0\n", ["line 2: slowness: got '0'", "positive"]),
         ("step,worker,slowness\n1,0,-2\n", ["line 2: slowness: got '-2'"]),
         ("step,worker,slowness\n1,0,nan\n", ["line 2: slowness: got 'nan'"]),
         ("step,worker,slowness\n1,0,slow\n", ["line 2: slowness: got 'slow'"]),
-        ("step,worker,slowness\n1,0,2\n1,0,3\n", ["line 3: got worker 0 in step 1 twice"]),
+        ("step,worker,slowness\n1,0,2\n1,0,3\n", ["line 3: got worker 0", "step 1 twice"]),
         ("step,worker,slowness\n1,0,\xff\n", ["cannot be read"]),
     ],
 )
@@ -479,7 +480,7 @@ def test_irregular_schedules_have_no_profile(call: Call, scenario: str, tmp_path
     refused(
         call("check", scenario, *irregular, f"--set=compute.profile={tmp_path / 'profile.yaml'}"),
         "compute.profile: got",
-        "take what arrives first",
+        "arrival order",
         "compute.profile: null",
     )
     assert call("check", scenario, *irregular, *LOGNORMAL)[0] == 0, "stragglers are fine there"

@@ -1,6 +1,6 @@
-"""Three ways to the same times: the closed evaluation, the replay flow by flow, and the timeline of irregular programs.
+"""Closed-form evaluation, flow replay and the event clock give the same times.
 
-The catalogues of networks, plans and policies are those of other tests: what joins them is held to these laws too.
+Networks, algorithms and policies come from the shared catalogs, so new entries are covered automatically.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Sections of a step: cut only where all that follows waits for all before, and priced one by one to the same times."""
+"""Steps are split into sections only at full barriers, and timing the sections separately gives the same result."""
 
 from __future__ import annotations
 

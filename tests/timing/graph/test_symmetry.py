@@ -1,4 +1,4 @@
-"""One worker, group and message for all that a step cannot tell apart: the replay's times are the same."""
+"""Simulating one representative of symmetric workers, groups and messages matches the full replay."""
 
 from __future__ import annotations
 
@@ -176,6 +176,6 @@ def test_what_would_take_days_is_refused(monkeypatch: pytest.MonkeyPatch) -> Non
     own = graph()
     planner = AlgorithmSelector(Star(bandwidth=1e8).network(8), (2, 4), collectives_named("ring"))
     arguments = (own, Star(bandwidth=1e8).network(8), planner, np.zeros((len(own.tasks), 8)))
-    with pytest.raises(RunError, match=r"8 workers meet on links.*expected workers that are alike"):
+    with pytest.raises(RunError, match=r"8 workers .*days.*symmetric workers"):
         FlowReplay(*arguments, np.arange(8) * 1e-4, lump=True).run()
     FlowReplay(*arguments, np.zeros(8), lump=True).run()

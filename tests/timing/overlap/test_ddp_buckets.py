@@ -1,4 +1,4 @@
-"""DDP's buckets within units: cut where PyTorch's reducer cuts them, and timelines worked out by hand."""
+"""DDP buckets within units: boundaries match PyTorch's reducer, and timelines match hand-computed ones."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from simdist.communication.descriptors import CollectiveOp, ComputeOp, StepOps, 
 from simdist.compute_types import GradientReadiness
 from simdist.timing.overlap import DDP
 from tests.timing.overlap.test_overlap import pricer
-from tests.timing.overlap.test_overlap_by_hand import SECOND, hand_pricer, spans
+from tests.timing.overlap.test_overlap_examples import SECOND, hand_pricer, spans
 from tests.timing.recorded_steps import SETUPS, recorded
 
 HALF_AND_HALF = DDP(first_bucket=SECOND, bucket=SECOND)

@@ -1,4 +1,4 @@
-"""Overlap policies: what every one of them keeps, what they may gain, and timelines worked out by hand."""
+"""Overlap policies: invariants, bounds on the speedup, and hand-computed timelines."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from simdist.timing.graph.tasks import StepGraph
 from simdist.timing.overlap import DDP, FSDP, NoOverlap, Overlap
 from simdist.timing.step_time import StepSimulator, StepTiming
 from tests.timing.compute_models import model_with_speeds
-from tests.timing.graph_laws import bare, check_every_op_runs_once, check_order
+from tests.timing.graph_invariants import bare, check_every_op_runs_once, check_order
 from tests.timing.recorded_steps import CASES, POLICIES, SETUPS, backward_only, recorded, suits, training_steps
 
 MESHES = [(4, 1), (1, 4), (2, 2), (2, 4)]

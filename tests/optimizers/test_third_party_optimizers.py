@@ -1,7 +1,7 @@
-"""Ours against code that others wrote: pytorch_optimizer from PyPI. For ``torch.optim`` see test_elementwise.py.
+"""Compare optimizers with pytorch_optimizer from PyPI. For ``torch.optim``, see ``test_elementwise.py``.
 
-Both sides see the same gradients in float64; ours also on a sharded and replicated mesh. microsoft/dion is on no index,
-so Dion, Dion2 and Dion3 have the judges only.
+Both receive the same float64 gradients; ours also run on a sharded and replicated mesh. microsoft/dion is not on a
+package index, so Dion, Dion2 and Dion3 are not compared here.
 """
 
 from __future__ import annotations

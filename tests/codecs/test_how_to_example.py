@@ -1,4 +1,4 @@
-"""The codec that rounds at random on ``docs/how_to/codec.md`` does what is said of it, and runs."""
+"""The stochastic rounding codec in ``docs/how_to/codec.md`` runs and behaves as documented."""
 
 from __future__ import annotations
 

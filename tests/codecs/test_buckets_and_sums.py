@@ -1,4 +1,4 @@
-"""What quantisers are made of: buckets, scales that do not cut off, and sums whose bits depend on the numbers alone."""
+"""Building blocks of quantizers: buckets, scales that never clip, and deterministic sums."""
 
 from __future__ import annotations
 

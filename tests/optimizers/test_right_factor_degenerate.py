@@ -1,4 +1,4 @@
-"""Right factors of matrices that say little: zero, rank-deficient, graded, huge, and not a number."""
+"""Right factors of degenerate matrices: zero, rank-deficient, graded, huge and NaN."""
 
 from __future__ import annotations
 

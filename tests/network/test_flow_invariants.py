@@ -1,4 +1,4 @@
-"""The laws of shared links: at every instant, over a whole transfer, and between one network and another."""
+"""Invariants of shared links: at each instant, over a whole transfer, and across related networks."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The cases of docs/time.md that can be done by hand: the page and the code agree to 1e-12."""
+"""The worked examples in docs/time.md match the code to 1e-12."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""What does not depend on the processor: the ledger and every simulated second, to the last bit.
+"""The ledger and all simulated times are bitwise identical across processors.
 
-The same runs here, and in a process that computes as an old processor would. Parameters then differ, which shows
-that there was something to differ by.
+Each run is repeated in a process restricted to an older instruction set. The parameters differ there, which confirms
+that the restriction takes effect.
 """
 
 from __future__ import annotations

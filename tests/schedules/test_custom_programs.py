@@ -1,4 +1,4 @@
-"""Programs that users write and simdist's own do not: each gets the right record, or is refused."""
+"""User programs with patterns that built-in schedules lack are either recorded correctly or rejected."""
 
 from __future__ import annotations
 
@@ -124,10 +124,10 @@ def test_computing_and_the_rest_add_up_to_the_run(schedule: str) -> None:
 @pytest.mark.parametrize(
     ("changes", "said"),
     [
-        ({"schedule": Odd(tag=1)}, "expected a whole number and a text"),
+        ({"schedule": Odd(tag=1)}, "tag 1;.*string"),
         ({"schedule": Odd(pause=-1)}, "a sleep of -1"),
         ({"schedule": Odd(), "compute": {**DEVICE, "profile": "profile.yaml"}}, "run different passes"),
-        ({"network": {"collectives": f"{__name__}:Miscounted"}}, r"but sent\(\) says"),
+        ({"network": {"collectives": f"{__name__}:Miscounted"}}, r"Miscounted.*sent\(\)"),
         ({"compression": {"replicas": InPlace()}}, "gradients in place"),
     ],
 )

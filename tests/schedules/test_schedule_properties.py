@@ -1,6 +1,6 @@
-"""What a run gets follows from two facts of its schedule, not from the loop that carries it out.
+"""A run's features depend on the declared properties of its schedule, not on the loop that executes it.
 
-The judge is lock step: a uniform program that does not say so is followed worker by worker, to the same numbers.
+Lockstep is the reference: a uniform program that is not declared uniform runs per worker and gives the same results.
 """
 
 from __future__ import annotations

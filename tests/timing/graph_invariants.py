@@ -1,4 +1,4 @@
-"""What every graph of a recorded step keeps: all of the step runs, once, and nothing before what it needs."""
+"""Invariants of step graphs: every operation runs exactly once, after its dependencies."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Overlap by hand: timelines of FSDP and DDP worked out on paper (docs/time.md), and buckets as PyTorch cuts them."""
+"""Worked FSDP and DDP overlap examples from docs/time.md, and PyTorch's bucket boundaries."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Quantisers against their formulas, number by number: integers, the shifted lattice, 8-bit floats, powers of two."""
+"""Elementwise checks of quantizers against their formulas: integers, shifted lattice, float8, powers of two."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""What crosses the replicas, and when: gradients by unit or once, matrices all together or in batches.
+"""Cross-replica traffic: gradients reduced per unit or once, and matrices sent together or in batches.
 
-None of it changes what is learned or how many bytes travel, only how often the slow links are crossed.
+These settings change only how often the slow links are crossed, not the training result or the total bytes.
 """
 
 from __future__ import annotations

@@ -1,13 +1,13 @@
-"""Numbers that public code printed: how far three matrices of zeros move in one step and in ten.
+"""Recorded outputs of public implementations: three zero-initialized matrices after one step and after ten.
 
-It was run once, by hand, at the commits that :data:`COMMITS` names, on the gradients of :mod:`tests.printed_inputs`, at
-a learning rate of 0.1 without weight decay, in float64: its casts to narrower types were switched off, as they would
-hide a wrong digit. A matrix is a line of eight weighted sums (:func:`tests.printed_inputs.sums`). Where the code draws
-a random matrix it was handed ``gradient(shape, 7)``. Of ``adadion_v1``, ``muon_bp`` and ``numuon`` the update of one
-matrix was run, taken out of its class.
+The outputs were recorded once, at the commits in :data:`COMMITS`, on the gradients of :mod:`tests.printed_inputs`, with
+learning rate 0.1 and no weight decay. The code ran in float64 with downcasts disabled, since they would mask small
+errors. Each matrix is summarized by eight weighted sums (:func:`tests.printed_inputs.sums`). Random matrices were
+replaced by ``gradient(shape, 7)``. For ``adadion_v1``, ``muon_bp`` and ``numuon``, the single-matrix update was
+extracted from its class.
 
-Lines of two workers were printed by two gloo processes: replicas under DDP with a gradient each, or shards under FSDP2
-with the mean of both. The block-periodic Muon cuts columns, and was given transposes.
+Two-worker entries come from two gloo processes: DDP replicas with one gradient each, or FSDP2 shards with the mean of
+both. Block-periodic Muon splits columns, so it was given transposed matrices.
 """
 
 from __future__ import annotations
