@@ -1,4 +1,4 @@
-"""The smallest scenario that has something to show: two workers, and some validation losses."""
+"""A minimal shared scenario: two workers and a few validation losses."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from simdist.workloads import ByteGPT
 
 
 def scenario(**changes: Any) -> Scenario:
-    """Return it, with some sections replaced."""
+    """Return the scenario with the given sections replaced."""
     return Scenario(
         **{
             "name": "small",

@@ -1,4 +1,4 @@
-"""``on_step`` may end a run and add columns; what is computed does not depend on it."""
+"""``on_step`` can stop a run and add metric columns without affecting training."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ ENGINES = ("inline", "stacked", "one that begins steps ahead")
 
 
 class Ahead(LocalEngine):
-    """Runs as many steps as it may before it tells of the first, as Ray's actors do."""
+    """Run every permitted step before yielding the first outcome, as Ray actors do."""
 
     def steps(
         self, first: int, last: int, may_begin: Callable[[int], bool] = lambda step: True
@@ -86,7 +86,11 @@ def test_columns_are_there_under_other_networks(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     ("answer", "told"),
-    [("stop", "expected True to end"), ({"norm": "large"}, "expected True"), ({"lr": 1.0}, "expected another name")],
+    [
+        ("stop", "on_step: got 'stop'"),
+        ({"norm": "large"}, "on_step: got .*'large'"),
+        ({"lr": 1.0}, "on_step: .*column 'lr'"),
+    ],
 )
 def test_other_answers_are_refused(answer: Any, told: str, tmp_path: Path) -> None:
     with pytest.raises(RunError, match=told):
@@ -94,8 +98,8 @@ def test_other_answers_are_refused(answer: Any, told: str, tmp_path: Path) -> No
 
 
 def test_a_function_that_fails_is_named(tmp_path: Path) -> None:
-    with pytest.raises(RunError, match="on_step raised KeyError after step 1: 'loss'"):
+    with pytest.raises(RunError, match=r"on_step .*KeyError.*step 1: 'loss'"):
         simdist.run(scenario(), tmp_path / "run", on_step=lambda row: row["loss"], progress=False)
-    with pytest.raises(InputError, match="on_step: got 3; expected a function"):
+    with pytest.raises(InputError, match=r"on_step: got 3;.*function"):
         simdist.run(scenario(), tmp_path / "none", on_step=3, progress=False)  # type: ignore[arg-type]
     assert not (tmp_path / "none").exists()

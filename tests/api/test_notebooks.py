@@ -1,4 +1,4 @@
-"""What is typed into a notebook works there, and in processes that it starts; elsewhere it is refused."""
+"""Code defined in a notebook works there and in the processes it starts, and is rejected elsewhere."""
 
 from __future__ import annotations
 
@@ -105,7 +105,7 @@ def test_an_own_network_is_priced_again_by_who_ran_it(tmp_path: Path) -> None:
     own.write_text("from simdist.network import Star\nclass Mine(Star):\n    pass\n")
     found = simdist.run(scenario(network=f"{own}:Mine"), tmp_path / "run", progress=False)
     assert len(found.retime(bandwidth="1Mbit/s")) == 1
-    with pytest.raises(InputError, match="only the saved scenario names"):
+    with pytest.raises(InputError, match=r"network\.topology: .*own\.py:Mine.*trust"):
         simdist.load(found.folder).retime(bandwidth="1Mbit/s")
 
 
@@ -125,13 +125,13 @@ def test_who_goes_on_with_another_cell_is_told(cell: Any, tmp_path: Path, capsys
     stopped = simdist.run(of(main), tmp_path / "run", on_step=lambda row: True, progress=False)
     cell(CELL.replace(".round()", ".floor()"))
     simdist.resume(stopped, progress=False)
-    assert "warning: __main__:Rounded is not what it was for the 1 steps so far" in capsys.readouterr().err
+    assert "warning: __main__:Rounded has changed" in capsys.readouterr().err
 
 
 def test_other_processes_are_told_what_to_write(cell: Any, tmp_path: Path) -> None:
     found = simdist.run(of(cell(CELL)), tmp_path / "run", progress=False)
     cell("", new=True)
-    with pytest.raises(InputError, match=r"write 'mine\.py:Rounded'"):
+    with pytest.raises(InputError, match=r"wire\.grads: .*'__main__:Rounded'.*'mine\.py:Rounded'"):
         simdist.resume(found.folder, steps=9, progress=False)
     cell(CELL)
     assert simdist.load(found.folder).summary == found.summary
@@ -144,7 +144,7 @@ def test_what_a_cell_defines_travels_with_the_settings(
     packed = PortableConfig.pack(of(cell(CELL)).to_dict())
     cell("", new=True, file=tmp_path / "worker.py")
     monkeypatch.setattr("simdist.registry._arrived", {})
-    with pytest.raises(InputError, match="not there in this process"):
+    with pytest.raises(InputError, match=r"'__main__:Descent'.*notebook"):
         simdist.Scenario.from_dict(packed.data)
     register_notebook_definitions(pickle.loads(packed.notebook_pickle))
     assert simdist.Scenario.from_dict(packed.data).to_dict() == packed.data
@@ -152,7 +152,7 @@ def test_what_a_cell_defines_travels_with_the_settings(
 
 def test_what_cannot_travel_is_refused(cell: Any) -> None:
     main = cell(f"{CELL}\nimport threading\nlock = threading.Lock()\ndef net(): return lock")
-    with pytest.raises(InputError, match="cannot travel to Ray's processes"):
+    with pytest.raises(InputError, match=r"got net,.*pickled.*_thread\.lock"):
         PortableConfig.pack(of(main).to_dict())
 
 
@@ -181,7 +181,7 @@ def test_a_script_runs_once_and_is_told_how_to_be_imported(
     cell("", new=True)
     for name in [name for name in sys.modules if name.startswith(USER_MODULE_PREFIX)]:
         monkeypatch.delitem(sys.modules, name)
-    with pytest.raises(InputError, match='below `if __name__ == "__main__":`'):
+    with pytest.raises(InputError, match=r'study\.py.*`if __name__ == "__main__":`'):
         simdist.run(folder / "scenario.yaml", progress=False)
     assert os.listdir("runs") == [folder.name]
 
@@ -216,4 +216,4 @@ print([child.name() for child in psutil.Process().children(recursive=True)])
         assert any("image/png" in output.get("data", {}) for output in one.outputs)
     assert "text/html" in priced.outputs[-1].data
     printed = "".join(output.text for output in stopped.outputs if output.get("name") == "stdout")
-    assert "goes on after step 5\nTrue\n[]\n" in printed
+    assert "after step 5\nTrue\n[]\n" in printed

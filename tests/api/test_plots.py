@@ -1,4 +1,4 @@
-"""Figures go to the axes that are given, or to new ones, and say what they lack."""
+"""Plots draw on the given axes or on new ones, and report missing data."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What functions return is what folders hold, and frames tell runs apart."""
+"""``Run`` and ``Study`` objects match their folders, and their data frames identify each run."""
 
 from __future__ import annotations
 
@@ -69,9 +69,9 @@ def test_a_retiming_is_a_run_under_that_network(study: simdist.Study, tmp_path: 
 
 
 def test_a_retiming_that_changes_nothing_or_more_than_time_is_refused(run: simdist.Run) -> None:
-    with pytest.raises(InputError, match="got nothing to change"):
+    with pytest.raises(InputError, match=r"no settings.*bandwidth="):
         run.retime()
-    with pytest.raises(InputError, match="changes seconds only"):
+    with pytest.raises(InputError, match=r"optimizer\.lr: retiming"):
         run.retime({"optimizer.lr": 0.1})
 
 

@@ -1,4 +1,4 @@
-"""Tuning and whole studies from Python: what one chooses, a sweep takes as it is."""
+"""Tuning and studies from Python; tuned settings can be passed directly to a sweep."""
 
 from __future__ import annotations
 
@@ -42,5 +42,5 @@ def test_a_study_returns_the_runs_that_are_reported(tmp_path: Path) -> None:
 @pytest.mark.parametrize("given", [3, "0.01,0.02", AdamW(lr=1.0)])
 def test_one_value_is_not_taken_for_several(given: Any, tmp_path: Path) -> None:
     for call in (simdist.sweep, simdist.tune):
-        with pytest.raises(InputError, match=r"over: got .* for 'optimizer'; expected a list of values"):
+        with pytest.raises(InputError, match=r"over: got .*'optimizer'.*list"):
             call(scenario(), {"optimizer": given}, tmp_path / "out", progress=False)

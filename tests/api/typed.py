@@ -1,4 +1,4 @@
-"""A study as a stranger writes it: ``mypy --strict`` and pyright have nothing to say, without a plugin for pydantic."""
+"""Typical user code, which must pass ``mypy --strict`` and pyright without the pydantic plugin."""
 
 from __future__ import annotations
 
@@ -33,16 +33,16 @@ class Mine(Codec):
     levels: int = 127
 
     def encode(self, x: Tensor, noise: Noise) -> Payload:
-        """Return eight bits for each number."""
+        """Quantize each element to eight bits."""
         return ((x * self.levels).to(torch.int8),)
 
     def decode(self, payload: Payload, length: int, dtype: torch.dtype, noise: Noise) -> Tensor:
-        """Return the numbers."""
+        """Dequantize the payload."""
         return payload[0].to(dtype) / self.levels
 
 
 class Slow(Star):
-    """A network with a rate of its own."""
+    """A network with a custom rate setting."""
 
     uplink: Rate = 1e6
 
@@ -58,7 +58,7 @@ def data() -> torch.utils.data.TensorDataset:
 
 
 def study() -> simdist.Study:
-    """Use settings as texts, names, sections and objects, and what functions return."""
+    """Pass settings as strings, names, sections and objects, and use the return values."""
     scenario = Scenario(
         workload=ByteGPT(width=64, depth=2, heads=4, context=64, batch=8),
         mesh=MeshSettings(replicas=2),
@@ -79,7 +79,7 @@ def study() -> simdist.Study:
         network=Slow(uplink="2Mbit/s"),
     )
 
-    # what comes out is known
+    # Attributes have precise types, whichever form they were given in.
     rule: Rule = scenario.optimizer
     network: Topology = own.network
     seconds: float = network.latency + 1

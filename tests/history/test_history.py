@@ -1,7 +1,8 @@
-"""What runs did before: small recorded ones of every kind, so that a change that ought to change nothing shows it.
+"""Regression tests that compare small runs of every kind with recorded results.
 
-``pytest tests/history --rewrite-history`` records them anew: do so only where other bytes, seconds or bits are meant,
-and say in the commit why. Bytes and seconds hold on every machine, parameters on the arithmetic that wrote them.
+``pytest tests/history --rewrite-history`` overwrites the records. Use it only for an intended change in bytes, times or
+parameters, and give the reason in the commit message. Bytes and times must match on every machine; parameter hashes are
+compared only if the numerics fingerprint matches the recorded one.
 """
 
 from __future__ import annotations
@@ -89,4 +90,4 @@ def test_a_run_does_what_it_did(name: str, tmp_path: Path, request: pytest.Fixtu
     was = json.loads(file.read_text())
     if diff_fingerprints(was.pop("arithmetic"), now.pop("arithmetic")):
         del was["params_sha256"], now["params_sha256"]
-    assert now == was, "where this is meant, record it anew (see above)"
+    assert now == was, "if this change is intended, rerun with --rewrite-history"

@@ -1,4 +1,4 @@
-"""Run folders with closed-form curves, so that every number that results compute has a known answer."""
+"""Synthetic run folders with closed-form curves, so that every derived metric has a known value."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ WriteRun = Callable[..., Path]
 
 
 def loss(step: np.ndarray, rate: float, floor: float = 1.0) -> np.ndarray:
-    """Falls from ``floor + 4`` towards ``floor``: 4 exp(-rate step) + floor."""
+    """Return ``floor + 4 exp(-rate step)``."""
     return floor + 4.0 * np.exp(-rate * step)
 
 
 def steps_table(
     steps: int, rate: float, floor: float, sent: float, flop_seconds: float, bandwidth: float, val_every: int
 ) -> pyarrow.Table:
-    """Step time = flop_seconds + 8 sent / bandwidth, nothing overlapped."""
+    """Build a steps table with step time ``flop_seconds + 8 sent / bandwidth`` and no overlap."""
     step = np.arange(1, steps + 1)
     losses = loss(step, rate, floor)
     waiting = 8 * sent / bandwidth
@@ -48,7 +48,7 @@ def steps_table(
 
 
 def ledger_table(steps: int, rows: Sequence[tuple[str, str, str, int, int, int]]) -> pyarrow.Table:
-    """Rows per step: (op, purpose, axis, group_size, groups, sent_bytes_per_worker)."""
+    """Build a ledger that repeats (op, purpose, axis, group_size, groups, sent_bytes_per_worker) rows every step."""
     names = ("op", "purpose", "axis", "group_size", "groups", "sent_bytes_per_worker")
     columns: dict[str, list[Any]] = {name: [row[at] for row in rows] * steps for at, name in enumerate(names)}
     columns["sent_bytes_total"] = [row[3] * row[4] * row[5] for row in rows] * steps
@@ -81,7 +81,7 @@ def write_run(tmp_path: Path) -> WriteRun:
         status: str | None = None,
         environment: Mapping[str, Any] | None = None,
     ) -> Path:
-        """``cut``: the step that the run got to, with that ``status``; ``environment``: more of environment.json."""
+        """Write a run that ended at step ``cut`` with ``status``; ``environment`` extends environment.json."""
         recorded = steps if cut is None else cut
         folder = tmp_path / name
         folder.mkdir(parents=True)

@@ -1,4 +1,4 @@
-"""Who looks on sees how far a run is, from its folder alone, and how many there will be."""
+"""Another process can read each run's progress, and the expected number of runs, from the output folder."""
 
 from __future__ import annotations
 

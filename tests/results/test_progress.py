@@ -1,4 +1,4 @@
-"""What a run says of itself at its end."""
+"""The progress bar and the summary printed at the end of a run."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from simdist.results.progress import Progress, _split
 @pytest.mark.parametrize(
     ("hidden", "said"),
     [
-        (None, "computing 8us, exposed traffic 1ms"),
-        (0.0, "computing 8us, exposed traffic 1ms"),
-        (5e-10, "computing 8us, exposed traffic 1ms"),
-        (4e-6, "computing 8us (4us with traffic hidden beneath), exposed traffic 1ms"),
+        (None, "compute 8us, exposed communication 1ms"),
+        (0.0, "compute 8us, exposed communication 1ms"),
+        (5e-10, "compute 8us, exposed communication 1ms"),
+        (4e-6, "compute 8us (4us overlapped with communication), exposed communication 1ms"),
     ],
 )
 def test_hidden_traffic_is_told_where_there_is_some(hidden: float | None, said: str) -> None:

@@ -1,4 +1,4 @@
-"""A small run with checkpoints, cut short or finished, and when two runs are the same: for the tests of going on."""
+"""Shared helpers for resume tests: a small checkpointed run, truncated copies of it, and run comparison."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ Call = Callable[..., tuple[int, str, str]]
 
 
 def report_quickly(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Leave out the slow parts of reports, which other tests hold: pictures, and a fine search of bandwidths."""
+    """Skip the slow parts of reports, which other tests cover: figures and the fine bandwidth search."""
     monkeypatch.setattr(reports, "draw_all", lambda *anything: [])
     monkeypatch.setattr(utilization, "BANDWIDTH_GRID", (1e6, 1e9))
     monkeypatch.setattr(utilization, "SEARCH_TOLERANCE", 1e4)
@@ -69,7 +69,7 @@ _made: dict[str, Path] = {}
 
 @pytest.fixture
 def copy_of(call: Call, tmp_path: Path, tmp_path_factory: pytest.TempPathFactory) -> Callable[..., Path]:
-    """Return a function that copies what a command makes of the prepared scenario, which it does once for all tests."""
+    """Return a function that copies a command's output for the prepared scenario; each command runs only once."""
 
     def copied(name: str, command: str, *options: str) -> Path:
         file = prepared(tmp_path)
@@ -89,7 +89,7 @@ def whole(copy_of: Callable[..., Path]) -> Path:
 
 
 def cut(whole: Path, name: str, after: int) -> Path:
-    """Return a copy of a run as it is when the process is killed soon after a checkpoint."""
+    """Return a copy of a run as if its process had been killed just after a checkpoint."""
     folder = whole.with_name(name)
     shutil.copytree(whole, folder)
     for path in (folder / "checkpoints").iterdir():

@@ -1,7 +1,7 @@
-"""kill -9 of an actor, a node, or the driver at a random step: what goes on from there ends with the same bits.
+"""After SIGKILL of an actor, a node or the driver at a random step, the recovered run is bitwise identical.
 
-Every test is repeated SIMDIST_KILL_ROUNDS times (default 1) with other draws; each prints its seed, and
-SIMDIST_KILL_SEED repeats it.
+Each test runs SIMDIST_KILL_ROUNDS times (default 1) with different random choices and prints its seed. Set
+SIMDIST_KILL_SEED to reproduce a round.
 """
 
 from __future__ import annotations
@@ -71,8 +71,8 @@ class MortalTask(TeacherTask):
 #: a simdist whose process is killed at the n-th time it touches the disk for a checkpoint
 TORN = """
 import os, signal, sys
-from simdist import cli
-from simdist.results import checkpoints
+from simdist.commands import cli
+from simdist.results.io import checkpoints
 
 left = int(sys.argv.pop(1))
 
@@ -216,7 +216,7 @@ def test_a_node_is_killed(
     if delay == 0:
         reason = found["recoveries"][0]["reason"]
         assert "which held workers" in reason
-        assert re.search(r"died with its node [\d.]+, which does not answer any more", reason)
+        assert re.search(r"its node [\d.]+, .*no longer responds", reason)
 
 
 def simdist(*arguments: Any, kill_at: int | None = None) -> subprocess.Popen[str]:
@@ -269,6 +269,6 @@ def test_the_driver_is_killed_while_it_saves(
     torn = draw.choice(sorted(whole[-1].iterdir()))
     torn.write_bytes(torn.read_bytes()[: draw.randrange(torn.stat().st_size)])
     said = resumed(tmp_path / "run")
-    assert f"checkpoint {whole[-1]} is passed over: it is torn: {torn.name}" in said
-    assert f"going on after step {len(whole) - 1}, from {whole[-2].name}" in said
+    assert re.search(rf"skipping .*{whole[-1].name}: .*corrupt: {torn.name}", said), said
+    assert f"after step {len(whole) - 1} from {whole[-2].name}" in said
     same(tmp_path / "run", expected)

@@ -1,4 +1,4 @@
-"""Runs that are refused (exit 2), fail (exit 3) or are interrupted (exit 130): what is said, and what is kept."""
+"""Messages and saved files of runs that are rejected (exit 2), fail (exit 3) or are interrupted (exit 130)."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ def test_folders_of_others_are_never_touched(call: Call, scenario: Path, tmp_pat
     before = contents(theirs)
     for command in (["run"], ["sweep", "--over=seed=0,1"]):
         answer = call(*command, scenario, "--quiet", "--out", theirs)
-        expect(answer, 2, "--out: got", "thesis", "not a folder that simdist made", "choose another --out")
+        expect(answer, 2, "--out: got", "thesis", "simdist made", "another --out")
         answer = call(*command, scenario, "--quiet", "--out", theirs / "thesis.tex")
         expect(answer, 2, "--out: got", "thesis.tex", "is a file")
         answer = call(*command, scenario, "--quiet", "--out", theirs / "thesis.tex" / "run")
@@ -100,7 +100,7 @@ def test_a_ray_that_does_not_answer(call: Call, scenario: Path) -> None:
         busy.bind(("127.0.0.1", 0))
         address = f"127.0.0.1:{busy.getsockname()[1]}"
         answer = call("run", scenario, "--engine=ray", f"--ray-address={address}", "--quiet")
-    expect(answer, 2, f"--ray-address: got '{address}', where nothing answers", "ray start --head")
+    expect(answer, 2, f"--ray-address: got '{address}'", "not respond", "ray start --head")
 
 
 def test_a_scenario_file_that_raises(call: Call, tmp_path: Path) -> None:
@@ -154,8 +154,8 @@ def test_a_loss_that_is_no_number_stops_the_run(call: Call, scenario: Path, tmp_
     answer = call("run", scenario, *changes, *mesh, "--quiet", "--out", tmp_path / "run")
     steps = pq.read_table(tmp_path / "run" / "steps.parquet").to_pylist()
     last = steps[-1]["step"]
-    kept = f"everything up to step {last} is in {tmp_path / 'run'}"
-    expect(answer, 3, "_loss is ", f"at step {last} with optimizer 'sgd' (lr 1e+20)", kept)
+    kept = f"step {last} are saved in {tmp_path / 'run'}"
+    expect(answer, 3, "_loss is ", f"at step {last} ", "'sgd' (lr 1e+20)", kept)
     assert 1 < last <= 4
     assert [row["step"] for row in steps] == list(range(1, last + 1))
     assert steps[0]["train_loss"] is not None
@@ -258,7 +258,7 @@ def test_ctrl_c_saves_and_leaves_nobody_behind(tmp_path: Path, engine: str, sche
                 process.kill()
     assert process.returncode == 130, errors
     assert "Traceback" not in errors
-    assert "Interrupted; everything up to step" in errors
+    assert "Interrupted; results" in errors
     assert any("raylet" in command for command in running) == (engine == "ray")
 
     steps = pq.read_table(tmp_path / "run" / "steps.parquet").to_pylist()

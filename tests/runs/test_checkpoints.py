@@ -1,4 +1,4 @@
-"""Checkpoints of a run: whole or refused, and a run that goes on from one ends as if it had never stopped."""
+"""Corrupt checkpoints are skipped, and a resumed run ends exactly like an uninterrupted one."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import hashlib
 import json
 import re
 import shutil
+import socket
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -31,7 +32,7 @@ def test_a_killed_run_goes_on_to_the_same_folder(call: Call, whole: Path, after:
     folder = cut(whole, "cut", after)
     status, out, news = call("resume", folder, "--quiet")
     assert (status, out) == (0, f"Run folder: {folder}\n")
-    assert (f"going on after step {after}" in news) == (after > 0)
+    assert (f"resuming after step {after}" in news) == (after > 0)
     same_run(whole, folder)
     again = json.loads((folder / "environment.json").read_text())["resumed"]
     assert [set(one) for one in again] == [{"versions", "git_revision", "host", "command"}]
@@ -39,7 +40,9 @@ def test_a_killed_run_goes_on_to_the_same_folder(call: Call, whole: Path, after:
 
 def test_a_finished_run_is_left_alone(call: Call, whole: Path) -> None:
     before = {path: path.stat().st_mtime_ns for path in whole.rglob("*")}
-    assert call("resume", whole)[:2] == (0, f"Finished before, nothing to do: {whole}\n")
+    status, out, _ = call("resume", whole)
+    assert status == 0
+    assert re.fullmatch(rf"Already finished.*: {re.escape(str(whole))}\n", out)
     assert {path: path.stat().st_mtime_ns for path in whole.rglob("*")} == before
 
 
@@ -96,13 +99,13 @@ def _edit(folder: Path, **changes: Any) -> None:
 @pytest.mark.parametrize(
     ("damage", "message"),
     [
-        (_shorten, r"it is torn: block-0.pt has 100 bytes with another hash"),
-        (_flip, r"it is torn: program.json has \d+ bytes with another hash"),
-        (lambda folder: (folder / "steps.parquet").unlink(), r"it is torn: steps.parquet is missing"),
-        (lambda folder: (folder / "manifest.json").unlink(), r"it is torn: manifest.json is missing"),
-        (lambda folder: (folder / "manifest.json").write_text("{"), r"it is torn: manifest.json is damaged"),
-        (lambda folder: _edit(folder, clock=3), r"manifest.json is damaged \(TypeError: clock is int, expected dict"),
-        (_foreign_block, r"it is whole, but got a block of workers that cannot be read"),
+        (_shorten, r"corrupt: block-0.pt has 100 bytes"),
+        (_flip, r"corrupt: program.json .*hash"),
+        (lambda folder: (folder / "steps.parquet").unlink(), r"corrupt: steps.parquet .*missing"),
+        (lambda folder: (folder / "manifest.json").unlink(), r"corrupt: manifest.json .*missing"),
+        (lambda folder: (folder / "manifest.json").write_text("{"), r"corrupt: manifest.json .*JSONDecodeError"),
+        (lambda folder: _edit(folder, clock=3), r"corrupt: manifest.json .*clock is int"),
+        (_foreign_block, r"intact.*UnpicklingError"),
     ],
 )
 def test_a_bad_checkpoint_is_refused_and_the_previous_one_used(
@@ -112,8 +115,8 @@ def test_a_bad_checkpoint_is_refused_and_the_previous_one_used(
     damage(folder / "checkpoints" / "step-00000006")
     status, _, news = call("resume", folder, "--quiet")
     assert status == 0
-    assert re.search(rf"step-00000006 is passed over: .*{message}", news.replace("\n", " ")), news
-    assert "going on after step 4" in news
+    assert re.search(rf"skipping .*step-00000006: .*{message}", news.replace("\n", " ")), news
+    assert "resuming after step 4" in news
     same_run(whole, folder)
 
 
@@ -121,7 +124,7 @@ def test_what_a_killed_process_was_writing_is_no_checkpoint(call: Call, whole: P
     folder = cut(whole, "half", 4)
     half = folder / "checkpoints" / ".step-00000006.writing"
     shutil.copytree(folder / "checkpoints" / "step-00000004", half)
-    assert "going on after step 4" in call("resume", folder, "--quiet")[2]
+    assert "resuming after step 4" in call("resume", folder, "--quiet")[2]
     same_run(whole, folder)
     assert not half.exists()
 
@@ -133,7 +136,7 @@ def test_another_timing_model_is_refused(call: Call, whole: Path, monkeypatch: p
     _edit(path, clock={**clock, "now": clock["now"] * 1.5})
     status, _, news = call("resume", folder, "--quiet")
     assert status == 2
-    assert "the 4 steps so far take other times than when it was written" in news
+    assert re.search(r"step-00000004: .*simulated times.*changed", news)
     assert folder.exists()
 
 
@@ -148,11 +151,14 @@ def test_what_cannot_be_resumed_is_refused(call: Call, whole: Path, tmp_path: Pa
         assert "Traceback" not in news
         return news
 
-    assert "is no run folder; expected one that `simdist run` wrote" in refused(tmp_path)
+    assert "not a run folder" in refused(tmp_path)
     folder = cut(whole, "cut", 4)
-    assert "would make it another run; expected keys of engine, checkpoint, name" in refused(folder, "--set=seed=3")
-    assert "got it with engine 'inline'; expected --engine ray" in refused(folder, "--ray-address=127.0.0.1:1")
-    assert "written by unstacked workers" in refused(folder, "--engine=stacked")
+    assert re.search(r"--set: got 'seed'.*engine, checkpoint, name", refused(folder, "--set=seed=3"))
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        news = refused(folder, f"--ray-address=127.0.0.1:{closed.getsockname()[1]}")
+    assert re.search(r"--ray-address: .*'inline'.*--engine ray", news)
+    assert "unstacked workers" in refused(folder, "--engine=stacked")
     # and it still can be
     assert call("resume", folder, "--quiet")[0] == 0
 
@@ -162,7 +168,7 @@ def test_two_processes_never_share_a_folder(call: Call, whole: Path) -> None:
     with lock_folder(folder):
         status, _, news = call("resume", folder, "--quiet")
     assert status == 2
-    assert "in which another process is at work" in news
+    assert re.search(r"cut'.*another process", news)
     assert (folder / "checkpoints").exists()
 
 

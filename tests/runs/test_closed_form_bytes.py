@@ -1,7 +1,7 @@
-"""The ledger of a real training step equals closed forms of parameter shapes alone, to the byte.
+"""The ledger of a real training step matches, to the byte, closed forms computed from parameter shapes.
 
-The forms are written here anew from the cards: base traffic of FSDP, HSDP and DDP (card 0), low-rank factors and
-Gram matrices (cards 1 and 3), whole momentum matrices (card 5). Totals are over all workers: every group of n sends
+The formulas are independent of the implementation. They cover the base traffic of FSDP, HSDP and DDP, low-rank factors
+and Gram matrices (Dion, Orth-Dion), and full momentum matrices (Muon). Totals are over all workers: a group of n sends
 (n-1) S for an all-gather, reduce-scatter or all-to-all of S bytes, and 2 (n-1) S for an all-reduce.
 """
 
@@ -96,7 +96,7 @@ def closed_form(
 
     total: Counter[tuple[str, str]] = Counter()
 
-    # card 0: every unit is gathered forward, and again backward unless it was kept
+    # FSDP gathers every unit for the forward pass, and again for the backward pass unless it was kept.
     root_gathers = 2 if reshard is True else 1
     block_gathers = 1 if reshard is False else 2
     gathered = root_gathers * padded(ROOT) + DEPTH * block_gathers * padded(BLOCK_VECTORS + BLOCK_MATRICES)
@@ -112,7 +112,7 @@ def closed_form(
         rows, count = ceil(m / shards), COUNTS[kind]
         dealt = ceil(count / owners) * owners
         if optimizer in ("muon", "normuon"):
-            # card 5: momentum rows to the owners and updates back; under DDP only the updates travel
+            # Momentum rows go to the owners and updates come back; under DDP only the updates are sent.
             total["optimizer", "shards"] += shard_axis(2 * dealt * rows * n * factors)
             if shards == 1:
                 total["optimizer", "replicas"] += replica_axis(dealt * m * n * factors)
@@ -123,13 +123,13 @@ def closed_form(
             matrices = count if optimizer == "muon gather" else dealt
             total["optimizer", "shards"] += shard_axis(matrices * shards * rows * n * factors)
         elif optimizer == "dion2":
-            # card 4, local scope: the chosen rows to the owners and back
+            # Dion2 with local scope: the selected rows go to the owners and back.
             total["optimizer", "shards"] += shard_axis(2 * dealt * ceil(0.5 * rows) * n * factors)
             if shards == 1:  # along the shorter side of whole matrices
                 chosen = ceil(0.5 * min(m, n)) * max(m, n)
                 total["optimizer", "replicas"] += replica_axis(dealt * chosen * factors)
         elif "dion" in optimizer:
-            # cards 1 and 3: P is n x r and scattered to owners, U comes back; W is this worker's rows x r
+            # P is n x r and is scattered to the owners, which return U; W is this worker's rows x r.
             r = rank_of(optimizer)
             synced = factors_sync_replicas(optimizer, (m, n), replicas)
             total["optimizer", "shards"] += shard_axis(2 * dealt * n * r * factors)

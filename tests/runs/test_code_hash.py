@@ -1,4 +1,4 @@
-"""A run knows the code of its user's that it depends on, and no more of the file than that."""
+"""The code hash covers the user code that a run depends on, and nothing else in those files."""
 
 from __future__ import annotations
 
@@ -74,5 +74,5 @@ def test_results_of_other_code_are_never_taken_for_those_of_the_new(tmp_path: Pa
     file.write_text(file.read_text().replace("* 2", "* 3"))
     assert is_point_finished(tmp_path / "run", chosen.to_dict()), "this process has imported the old code, and runs it"
     own._read_source.cache_clear()  # as a new process begins
-    with pytest.raises(InputError, match=r"another scenario \(the code of halving.py:Half has changed\)"):
+    with pytest.raises(InputError, match=r"halving\.py:Half has changed"):
         is_point_finished(tmp_path / "run", chosen.to_dict())

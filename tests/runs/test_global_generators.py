@@ -1,4 +1,4 @@
-"""Nothing draws from the global generators of torch, NumPy and Python, nor changes them: bits come from seeds alone."""
+"""Runs neither depend on nor modify the global random generators of torch, NumPy and Python."""
 
 from __future__ import annotations
 

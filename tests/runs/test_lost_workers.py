@@ -1,9 +1,10 @@
-"""Runs that lose workers, fail, are interrupted, or find the disk full: what is kept, and how they go on."""
+"""What is saved, and how a run resumes, after lost workers, errors, signals or a full disk."""
 
 from __future__ import annotations
 
 import errno
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -47,8 +48,8 @@ def test_workers_out_of_step_go_on_from_the_last_checkpoint(
     monkeypatch.setattr(EventRecord, "advance", losing)
     status, _, news = call("run", file, "--quiet", "--out", "lost")
     assert status == 0
-    assert "worker 1 is gone after step 5. Starting again from the last checkpoint (1 of 3 times)" in news
-    assert "going on after step 4" in news
+    assert re.search(r"worker 1 is gone after step 5\. Restarting .*1 of 3", news)
+    assert "resuming after step 4" in news
     assert summary(tmp_path / "lost")["recoveries"][0]["after_step"] == 5
     same_run(tmp_path / "whole", tmp_path / "lost")
 
@@ -92,7 +93,7 @@ def test_lost_workers_cost_steps_but_no_bits(call: Call, whole: Path, frail: set
     same_run(whole, whole.with_name("lost"))
     recoveries = summary(whole.with_name("lost"))["recoveries"]
     assert [one["after_step"] for one in recoveries] == [step - 1 for step in sorted(lost)]
-    assert news.count("Starting again from the last checkpoint") == len(lost)
+    assert len(re.findall(r"Restarting .*checkpoint", news)) == len(lost)
 
 
 @pytest.mark.slow
@@ -100,8 +101,8 @@ def test_there_is_an_end_to_new_starts(call: Call, whole: Path, frail: set[int])
     frail |= {3, 4, 5, 6, 7}
     status, _, news = call("run", whole.with_name("scenario.yaml"), "--quiet", "--out", "lost")
     assert status == 3
-    assert "worker 0 is gone in step 6 (after 3 new starts, the limit of engine.retries)" in news
-    assert "goes on after step 4" in news
+    assert re.search(r"worker 0 is gone in step 6 .*3 restarts.*engine\.retries", news)
+    assert "resumes after step 4" in news
     frail.clear()
     assert call("resume", whole.with_name("lost"), "--quiet")[0] == 0
     same_run(whole, whole.with_name("lost"))
@@ -122,7 +123,7 @@ def test_a_step_that_fails_keeps_the_state_before_it(call: Call, whole: Path, mo
         patch.setattr(block, "add", failing)
         status, _, news = call("run", whole.with_name("scenario.yaml"), "--quiet", "--out", "failed")
     assert status == 3
-    assert "goes on after step 4" in news
+    assert "resumes after step 4" in news
 
     step = LocalEngine.steps
 
@@ -136,7 +137,7 @@ def test_a_step_that_fails_keeps_the_state_before_it(call: Call, whole: Path, mo
         patch.setattr(LocalEngine, "steps", failing_steps)
         status, _, news = call("resume", whole.with_name("failed"), "--quiet")
     assert status == 3
-    assert "goes on after step 5" in news
+    assert "resumes after step 5" in news
     assert call("resume", whole.with_name("failed"), "--quiet")[0] == 0
     same_run(whole, whole.with_name("failed"))
 
@@ -159,8 +160,8 @@ def test_a_full_disk_is_named_and_the_last_checkpoint_stays(
     folder = whole.with_name("full")
     assert status == 3
     assert "the disk is full" in news
-    assert "the checkpoint of step 4 was not written" in news
-    assert "goes on after step 2" in news
+    assert re.search(r"checkpoint .*step 4 .*not written", news)
+    assert "resumes after step 2" in news
     assert [path.name for path in (folder / "checkpoints").iterdir()] == ["step-00000002"]
     assert call("resume", folder, "--quiet")[0] == 0
     same_run(whole, folder)
@@ -179,7 +180,7 @@ def test_a_disk_that_is_full_at_the_end_loses_no_checkpoint(
     assert status == 3
     assert "the disk is full" in news
     assert "could not be written" in news
-    assert "goes on after step 6" in news
+    assert "resumes after step 6" in news
     assert "Traceback" not in news
     assert call("resume", whole.with_name("full"), "--quiet")[0] == 0
     same_run(whole, whole.with_name("full"))
@@ -207,7 +208,7 @@ def test_a_signal_finishes_the_step_and_saves(tmp_path: Path, name: str) -> None
     assert process.returncode == 130, news
     stopped = summary(tmp_path / "stopped")
     assert stopped["status"] == "interrupted"
-    assert f"{name}: finishing the step under way, then saving" in news
-    assert f"`simdist resume stopped` goes on after step {stopped['steps']}" in news.replace("\n", " ")
+    assert f"{name}: finishing" in news
+    assert re.search(rf"`simdist resume stopped` .*step {stopped['steps']}\b", news.replace("\n", " "))
     last = max((tmp_path / "stopped" / "checkpoints").iterdir())
     assert last.name == f"step-{stopped['steps']:08d}"

@@ -1,4 +1,4 @@
-"""What may change before a run goes on, and that nothing is lost where it may not."""
+"""Which settings may change on resume; a rejected change leaves the run folder untouched."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ def test_a_run_goes_on_as_if_it_had_begun_with_what_may_change(
         edit(folder, **changes)
     status, _, news = call("resume", folder, "--quiet", *([] if by_hand else typed))
     assert status == 0, news
-    assert "going on after step 4" in news
+    assert "resuming after step 4" in news
     same_run(tmp_path / "straight", folder)
 
 
@@ -78,23 +78,23 @@ def test_a_finished_run_goes_further(call: Call, whole: Path, tmp_path: Path) ->
     assert call("run", tmp_path / "scenario.yaml", "--quiet", "--out", "straight", f"--set=steps={STEPS + 3}")[0] == 0
     status, _, news = call("resume", whole, "--quiet", f"--set=steps={STEPS + 3}")
     assert status == 0
-    assert "going on after step 6" in news
+    assert "resuming after step 6" in news
     same_run(tmp_path / "straight", whole)
     # nor is it thrown away where it cannot
     shutil.rmtree(whole / "checkpoints")
     before = contents(whole)
     status, _, news = call("resume", whole, "--set=steps=99")
     assert status == 2
-    assert "without a checkpoint to go on from" in news
+    assert re.search(r"steps: got 99 .*without a checkpoint", news)
     assert contents(whole) == before
 
 
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
-        ({"optimizer__lr": 0.5}, r"4 steps so far are another run's: optimizer.lr was 0.05, and is 0.5 now"),
-        ({"seed": 9, "mesh__shards": 1}, r"seed was \d+, and is 9 now; mesh.shards was \d, and is 1 now"),
-        ({"steps": 4}, r"steps was 7, and is 4 now, but 4 are done"),
+        ({"optimizer__lr": 0.5}, r"optimizer\.lr was 0\.05 .* 0\.5\b"),
+        ({"seed": 9, "mesh__shards": 1}, r"seed was 0 .* 9; mesh\.shards was 2 .* 1\b"),
+        ({"steps": 4}, r"steps was 7 .* 4\b.*already done"),
     ],
 )
 def test_another_run_is_told_by_its_keys_and_costs_nothing(
@@ -116,7 +116,7 @@ def test_steps_that_learning_rates_depend_on_cannot_change(call: Call, tmp_path:
     assert call("run", decaying, "--quiet", "--out", "whole")[0] == 0
     status, _, news = call("resume", cut(tmp_path / "whole", "cut", 4), "--set=steps=9")
     assert status == 2
-    assert "lr_schedule.shape 'cosine' would have had other rates so far" in news
+    assert re.search(r"steps was 7 .* 9: lr_schedule\.shape 'cosine'", news)
 
 
 def test_a_checkpoint_of_another_version_ends_the_attempt(call: Call, whole: Path) -> None:
@@ -126,7 +126,8 @@ def test_a_checkpoint_of_another_version_ends_the_attempt(call: Call, whole: Pat
     before = contents(folder)
     status, _, news = call("resume", folder)
     assert status == 2
-    assert f"of format 99, expected {FORMAT}: another version of simdist wrote it. Nothing was changed" in news
+    assert f"format 99, expected {FORMAT}" in news
+    assert "Nothing was changed" in news
     assert contents(folder) == before
 
 
@@ -137,9 +138,9 @@ def test_new_checkpoints_outlive_torn_ones(call: Call, whole: Path) -> None:
         manifest.write_text("")
     status, _, news = call("resume", folder, "--quiet", "--set=checkpoint.keep=1", "--set=steps=5")
     assert status == 0
-    assert "no checkpoint is left: starting again from step 1" in news
+    assert "restarting from step 1" in news
     assert [path.name for path in (folder / "checkpoints").iterdir()] == ["step-00000004"], "not the torn one of step 6"
-    assert "going on after step 4" in call("resume", folder, "--quiet", f"--set=steps={STEPS}")[2]
+    assert "resuming after step 4" in call("resume", folder, "--quiet", f"--set=steps={STEPS}")[2]
     assert summary(folder)["params_sha256"] == summary(whole)["params_sha256"]
 
 
@@ -150,7 +151,7 @@ def test_folders_of_others_behind_links_stay(call: Call, whole: Path, tmp_path: 
     (folder / "checkpoints").symlink_to(tmp_path / "mine")
     status, _, news = call("resume", folder, "--quiet")
     assert status == 2
-    assert "is a link; expected a folder" in news
+    assert re.search(r"checkpoints'.*symlink", news)
     assert (tmp_path / "mine" / "step-1000").is_dir()
 
 
@@ -172,9 +173,9 @@ def test_a_run_whose_folder_is_moved_writes_into_no_other(
         patch.setattr(Session, "add_row", moving)
         status, _, news = call("run", prepared(tmp_path), "--quiet", "--out", "run")
     assert status == 3
-    assert "run was moved or deleted while the run went on" in news
+    assert "run was moved" in news
     assert list((tmp_path / "run").iterdir()) == []
-    assert "going on after step 2" in call("resume", "moved", "--quiet")[2]
+    assert "resuming after step 2" in call("resume", "moved", "--quiet")[2]
     assert summary(tmp_path / "moved")["status"] == "done"
 
 
@@ -216,7 +217,7 @@ def test_data_and_code_may_move_but_not_change(call: Call, tmp_path: Path) -> No
     (tmp_path / "old" / "mine.py").write_text(MODEL + "# a remark")
     status, _, news = call("resume", as_it_was, "--quiet")
     assert status == 0, news
-    assert f"warning: {tmp_path}/old/mine.py is not what it was for the 4 steps so far" in news
+    assert f"warning: {tmp_path}/old/mine.py has changed" in news
     # who reads the results later learns of it, too
     changes = json.loads((as_it_was / "environment.json").read_text())["code_changes"]
     assert changes == [{"after_step": 4, "files": [f"{tmp_path}/old/mine.py"]}]

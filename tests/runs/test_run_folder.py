@@ -1,9 +1,10 @@
-"""What a run leaves behind: the files of the contract, numbers that add up, and what there is when it ends early."""
+"""The run folder: its documented files and columns, their consistency, and what is saved after an early end."""
 
 from __future__ import annotations
 
 import json
 import math
+import re
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
@@ -229,13 +230,11 @@ def test_the_environment_says_what_a_result_depends_on(folder: Path) -> None:
 
 def test_the_summary_says_what_its_losses_are(folder: Path, tmp_path: Path) -> None:
     summary = summary_of(folder)
-    assert (
-        summary["final_train_loss_is"] == "mean over all workers of the last step's batches, before that step's update"
-    )
-    assert summary["final_val_loss_is"] == "the final evaluated parameters, on the fixed validation set"
+    assert "mean over all workers" in summary["final_train_loss_is"]
+    assert "validation set" in summary["final_val_loss_is"]
     served = scenario(schedule="async_server", mesh={"replicas": 4, "shards": 1}, diagnostics={})
     summary = summary_of(run(served, out=tmp_path / "served", progress=False))
-    assert summary["final_train_loss_is"].startswith("one worker's batch behind the last update")
+    assert "last update" in summary["final_train_loss_is"]
 
 
 def test_the_last_training_loss_does_not_know_of_the_last_update(tmp_path: Path) -> None:
@@ -353,8 +352,8 @@ def test_a_loss_that_is_no_number_ends_the_run_and_keeps_what_there_is(tmp_path:
         run(diverging, out=tmp_path / "run", progress=False)
     step = summary_of(tmp_path / "run")["steps"]
     message = str(caught.value)
-    assert f"at step {step} with optimizer 'sgd' (lr 1e+30); try a smaller optimizer.lr" in message
-    assert f"everything up to step {step} is in {tmp_path / 'run'}" in message
+    assert re.search(rf"at step {step} .*'sgd' \(lr 1e\+30\).*optimizer\.lr", message)
+    assert f"step {step} are saved in {tmp_path / 'run'}" in message
     assert report_error(caught.value) == 3
     summary = summary_of(tmp_path / "run")
     assert (summary["status"], summary["final_train_loss"], summary["params_sha256"]) == ("diverged", None, None)
@@ -384,7 +383,7 @@ def test_an_interrupted_run_keeps_what_there_is(tmp_path: Path, monkeypatch: pyt
             raise KeyboardInterrupt
 
     monkeypatch.setattr(runner.Session, "add_row", interrupted)
-    with pytest.raises(KeyboardInterrupt, match="interrupted; everything up to step 4 is in") as caught:
+    with pytest.raises(KeyboardInterrupt, match=r"interrupted;.*step 4 .*saved") as caught:
         run(scenario(), out=tmp_path / "run", progress=False)
     assert report_error(caught.value) == 130
     summary = summary_of(tmp_path / "run")

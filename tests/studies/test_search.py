@@ -1,4 +1,4 @@
-"""The search for a method's best setting, on losses that are formulas: it finds the least, and says what it knows."""
+"""The hyperparameter search finds the minimum of closed-form losses and reports whether it is bracketed."""
 
 from __future__ import annotations
 
@@ -128,5 +128,5 @@ def test_what_diverges_leads_to_smaller_values() -> None:
 
 @pytest.mark.parametrize("values", [[0.1], [0.1, 0.1], [0, 0.1], [-1.0, 1.0, 2.0]])
 def test_grids_that_cannot_go_on_are_refused(values: list[float]) -> None:
-    with pytest.raises(InputError, match=r"lr: got .*; expected at least two"):
+    with pytest.raises(InputError, match=r"lr: got \[.*at least two"):
         TuningGrid.from_values("lr", values, anything)

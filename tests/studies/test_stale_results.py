@@ -1,4 +1,4 @@
-"""A study that was changed, on its old folder: what still counts is kept, and nothing else is reported."""
+"""Rerunning a changed study in its old folder reuses the runs that are still valid and rejects stale ones."""
 
 from __future__ import annotations
 
@@ -31,10 +31,10 @@ def done(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
-        ({"base": {**SCENARIO, "steps": 5}}, r"4 runs are of what it was before \(steps 6, now 5\).*`rm -r( \S+){4}`"),
+        ({"base": {**SCENARIO, "steps": 5}}, r"4 runs .*\(steps 6, now 5\).*`rm -r( \S+){4}`"),
         ({"methods": {"SGD": {}, "bf16": {"wire.grads": "fp16"}}}, r"2 runs .*wire.grads 'bf16', now 'fp16'"),
-        ({"methods": {"SGD": {}}}, r"without bf16,seed=0, bf16,seed=1, which .*`rm -r \S+bf16,seed=0 \S+bf16,seed=1`"),
-        ({"seeds": [1]}, "without SGD,seed=0, bf16,seed=0, which"),
+        ({"methods": {"SGD": {}}}, r": bf16,seed=0, bf16,seed=1;.*`rm -r \S+bf16,seed=0 \S+bf16,seed=1`"),
+        ({"seeds": [1]}, r"no longer .*: SGD,seed=0, bf16,seed=0;"),
     ],
 )
 def test_runs_that_are_no_longer_the_studys_are_named_at_once(
@@ -69,7 +69,7 @@ def test_a_study_that_ended_while_another_was_rehearsed_stays(
         return StudyEstimate((0, 0), (0.0, 0.0))
 
     monkeypatch.setattr("simdist.studies.study.rehearse", meanwhile)
-    with pytest.raises(InputError, match="got a changed study"):
+    with pytest.raises(InputError, match=r"earlier version.*steps 6, now 5"):
         run_study(study(**{**PLAIN, "base": {**SCENARIO, "steps": 5}}), out)
     assert contents(out) == contents(done)
 

@@ -1,4 +1,4 @@
-"""A study from its file to its runs: fair, checked before anything is trained, and taken up wherever it was left."""
+"""Studies end to end: equal tuning for every method, validation before training, and resuming at any point."""
 
 from __future__ import annotations
 
@@ -111,7 +111,7 @@ def test_an_interrupted_study_comes_to_the_same(tmp_path: Path) -> None:
 def test_runs_of_settings_that_are_no_longer_chosen_are_named(tmp_path: Path) -> None:
     methods = {"SGD": {}}
     run_study(study(methods=methods, tuning=None), tmp_path)
-    with pytest.raises(InputError, match=r"optimizer.lr 1.0, now .*delete 2 runs.*rm -r \S*SGD,seed=0 \S*SGD,seed=1"):
+    with pytest.raises(InputError, match=r"optimizer.lr 1.0, now .* 2 runs.*rm -r \S*SGD,seed=0 \S*SGD,seed=1"):
         run_study(study(methods=methods, tuning={"over": {"optimizer.lr": [0.1, 0.4]}}), tmp_path)
 
 
@@ -130,25 +130,25 @@ class Empty(Codec):
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
-        ({"methods": {"a": {"wire.grads": Empty()}}, "tuning": None}, "method 'a', rehearsed for 3 steps: "),
-        ({"seeds": [7, 8]}, "seeds: got [7], which settings are chosen on"),
-        ({"tuning": {"methods": {"SDG": {}}}}, "tuning.methods: got SDG; expected labels of methods: SGD, sign"),
+        ({"methods": {"a": {"wire.grads": Empty()}}, "tuning": None}, r"method 'a' .*dry run: RuntimeError"),
+        ({"seeds": [7, 8]}, r"seeds: got \[7\].*tuning\.seeds"),
+        ({"tuning": {"methods": {"SDG": {}}}}, r"tuning\.methods: got SDG;.*SGD, sign"),
         (
             {"methods": {"a b": {}, "a-b": {"wire.grads": "int8"}}, "tuning": {"over": {"optimizer.lr": [0.1, 0.4]}}},
-            "methods: got the labels 'a b' and 'a-b', whose runs would have the same folders",
+            r"methods: .*'a b' and 'a-b'.*same folder",
         ),
-        ({"methods": {"a": {"optimizer.lrr": 1}}, "tuning": None}, "method 'a': optimizer.lrr: got an unknown key"),
+        ({"methods": {"a": {"optimizer.lrr": 1}}, "tuning": None}, r"method 'a': optimizer\.lrr: .*unknown key"),
         (
             {"methods": {"a": {"optimizer": {"name": "orth_dion", "lr": 1, "rank": 9}}}, "tuning": None},
-            "method 'a': got optimizer.rank 9",
+            r"method 'a': got optimizer\.rank 9",
         ),
-        ({"tuning": {"over": {"optimizer.lr": [0.1, -1]}}}, "method 'SGD': optimizer.lr: got -1"),
-        ({"tuning": {"over": {"optimizer.lr": [1, 2, 3, 4]}, "trials": 3}}, "trials: got 3, where the grids of 'SGD'"),
-        ({"tuning": {"over": {"optimizer.lr": []}}}, "tuning.over.optimizer.lr: got []; expected at least 1 of them"),
-        ({"tuning": {"over": {"seed": [1, 2]}}}, "tuning.over: got values for 'seed'; expected settings"),
-        ({"tuning": {"seeds": [7, 7]}}, "tuning.seeds: got [7, 7]; expected each once"),
-        ({"networks": {"network.bandwidth": []}}, "networks.network.bandwidth: got []; expected at least 1"),
-        ({"networks": {"steps": [3]}}, "steps: re-timing changes seconds only"),
+        ({"tuning": {"over": {"optimizer.lr": [0.1, -1]}}}, r"method 'SGD': optimizer\.lr: got -1"),
+        ({"tuning": {"over": {"optimizer.lr": [1, 2, 3, 4]}, "trials": 3}}, r"trials: got 3,.*'SGD'.* 4\b"),
+        ({"tuning": {"over": {"optimizer.lr": []}}}, r"tuning\.over\.optimizer\.lr: got \[\].*at least 1"),
+        ({"tuning": {"over": {"seed": [1, 2]}}}, r"tuning\.over: .*'seed'"),
+        ({"tuning": {"seeds": [7, 7]}}, r"tuning\.seeds: got \[7, 7\].*distinct"),
+        ({"networks": {"network.bandwidth": []}}, r"networks\.network\.bandwidth: got \[\].*at least 1"),
+        ({"networks": {"steps": [3]}}, "networks: steps: retiming"),
         ({"networks": {"network.bandwidth": ["fast"]}}, "networks, for method 'SGD': "),
     ],
 )
@@ -156,9 +156,8 @@ def test_what_would_fail_is_refused_before_anything_is_trained(
     tmp_path: Path, changes: dict[str, Any], message: str
 ) -> None:
     board = Listening()
-    with pytest.raises(InputError) as refused:
+    with pytest.raises(InputError, match=message):
         run_study(study(**changes), tmp_path / "out", board=board)
-    assert message in str(refused.value)
     assert not (tmp_path / "out").exists()
     assert not board.begun
 
@@ -177,7 +176,7 @@ def test_the_quick_form_changes_what_it_names() -> None:
     assert (small.name, small.base.steps, small.seeds) == ("study-quick", 4, (3,))
     assert small.tuning is not None
     assert (small.tuning.trials, small.tuning.seeds) == (5, (7,))
-    with pytest.raises(InputError, match="no quick form"):
+    with pytest.raises(InputError, match=r"--quick.*no quick"):
         apply_quick_overrides(small)
 
 

@@ -1,4 +1,4 @@
-"""What each tool has of a run, read back by its own code."""
+"""Read a logged run back from each tracking tool, using that tool's own library."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from simdist.tracking.tracker import PROJECT
 
 @dataclass(frozen=True)
 class Seen:
-    """A run in a tool: its name there, numbers by step, ``optimizer.lr`` of its settings, and a text of the summary."""
+    """A run as a tool stored it: its name, metrics by step, ``optimizer.lr`` and the parameter hash."""
 
     name: str
     steps: dict[int, dict[str, float]]
@@ -60,7 +60,7 @@ def _wandb(folder: Path) -> Seen:
 
 
 def _records(data: bytes) -> Iterator[bytes]:
-    """Take a log of LevelDB's format apart: blocks of 32 KiB, with records in parts behind 7 bytes each."""
+    """Parse a LevelDB log: 32 KiB blocks of record fragments, each with a 7-byte header."""
     at, whole = 7, b""
     while at < len(data):
         if (left := -at % 2**15) < 7:

@@ -1,4 +1,4 @@
-"""A run does not depend on who watches it: not on its values, and least of all on a tool that fails."""
+"""Trackers never affect a run's results, even if they fail or hang."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from simdist.studies.settings import StudySettings
 from simdist.tracking import async_logger, chosen, trackers
 from tests.api.small import scenario
 from tests.runs.resumed_runs import Call, call
-from tests.tracking.own import Remembers
+from tests.tracking.custom_trackers import Remembers
 
 __all__ = ["call"]
 
-OWN = "tests.tracking.own"
+OWN = "tests.tracking.custom_trackers"
 
 
 @pytest.fixture(scope="module")
@@ -45,7 +45,7 @@ def runs() -> list[Remembers]:
             "ServerGone": "ConnectionError",
             "Leaves": "SystemExit: no account",
         },
-        {"Hangs": "no answer for 0.2 s"},
+        {"Hangs": "no response for 0.2 s"},
     ],
     ids=["raise", "hang"],
 )
@@ -68,7 +68,7 @@ def test_a_tool_that_fails_costs_one_line(
     for line, name, why in zip(lines, names, failures.values(), strict=True):
         assert f"{name} failed ({why})" in line
         assert f"`simdist export {run.folder} --to {name}`" in line
-    with pytest.raises(RunError, match="could not be brought"):
+    with pytest.raises(RunError, match=rf"export .*{names[0]}"):
         simdist.export(run, to=names)
 
 

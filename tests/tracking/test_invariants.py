@@ -1,4 +1,4 @@
-"""Laws of all trackers: what a tool has of a run is what the run folder has."""
+"""Invariants of all trackers: the data logged to a tool matches the run folder."""
 
 from __future__ import annotations
 

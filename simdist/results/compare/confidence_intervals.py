@@ -48,7 +48,7 @@ def mean_interval(values: Sequence[float]) -> Interval[float]:
     """Return the mean of ``values`` with its confidence interval; the mean is NaN if there are no values.
 
     >>> mean_interval([1.0, 2.0, 3.0])
-    Interval(mean=2.0, half=2.48..., count=3)
+    Interval(mean=2.0, half_width=2.48..., count=3)
     """
     if not len(values):
         return Interval(math.nan, math.nan, 0)

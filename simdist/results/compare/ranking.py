@@ -153,8 +153,9 @@ def find_fastest_regions(seconds: Mapping[str, Mapping[float, float]]) -> list[F
     Log time is interpolated linearly in log bandwidth. In a tie, the previous region's method (initially the first one
     listed) stays the fastest.
 
-    >>> find_fastest_regions({"a": {1e6: 1.0, 1e8: 1.0}, "b": {1e6: 10.0, 1e8: 0.1}})
-    [Region(low=1000000.0, high=10000000.0, label='a'), Region(low=10000000.0, high=100000000.0, label='b')]
+    >>> regions = find_fastest_regions({"a": {1e6: 1.0, 1e8: 1.0}, "b": {1e6: 10.0, 1e8: 0.1}})
+    >>> [(region.label, region.low, region.high) for region in regions]
+    [('a', 1000000.0, 10000000.0), ('b', 10000000.0, 100000000.0)]
     """
     if not seconds:
         return []

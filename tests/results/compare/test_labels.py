@@ -1,4 +1,4 @@
-"""Methods are called by what differs between them, in words, whatever one of them does not have."""
+"""Methods are labeled by the settings that differ between them, including settings that only some have."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Times to a loss, targets and cross-overs against closed forms."""
+"""Time to a target loss, target selection and crossovers, checked against closed forms."""
 
 from __future__ import annotations
 

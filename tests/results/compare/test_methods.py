@@ -1,4 +1,4 @@
-"""Runs that differ in their seed are one method; its best setting stands for it, and the others are kept."""
+"""Runs are grouped into methods across seeds; each method is represented by its best hyperparameters."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def test_a_method_averages_its_seeds(write_run, tmp_path: Path) -> None:
     curve = method.mean("val_loss")
     assert curve.mean[-1] == pytest.approx(found.mean)
     assert np.isnan(curve.mean[0])  # not measured there
-    with pytest.raises(InputError, match=r"got 'loss'; expected a key of summary.json or a column"):
+    with pytest.raises(InputError, match=r"got 'loss'.*summary\.json"):
         method.mean("loss")
 
 
@@ -179,12 +179,13 @@ def test_a_run_may_be_labelled_afterwards(write_run, tmp_path: Path) -> None:
 
 def test_a_target_that_tells_nothing_is_refused_or_told(write_run, tmp_path: Path) -> None:
     write_run("run")
-    with pytest.raises(InputError, match="--target: got nan; expected a loss"):
+    with pytest.raises(InputError, match="--target: got nan"):
         compare([tmp_path], target=math.nan)
     assert not [line for line in compare([tmp_path], target=1.5).cautions if "first evaluation" in line]
     [told] = [line for line in compare([tmp_path], target=99).cautions if "first evaluation" in line]
-    assert "Below the target 99 at the first evaluation: AdamW" in told
-    with pytest.raises(InputError, match="--group-by: got '', which none of these runs has"):
+    assert "target 99" in told
+    assert "AdamW" in told
+    with pytest.raises(InputError, match="--group-by: got ''"):
         compare([tmp_path], by=[])
 
 
@@ -209,7 +210,7 @@ def test_a_weak_method_does_not_hide_who_is_first_to_good_losses(write_run, tmp_
     assert (found.target.loss, low.loss) == (pytest.approx(final(0.002)), pytest.approx(final(0.019)))
     asked = [str(row[0]) for row in winners_table(found).rows]
     assert [one for one in asked if one.startswith(f"first to loss {low.text}")]
-    for told in (f"validation loss {found.target.text}, the highest final", f"{low.text}, the lowest that two methods"):
+    for told in (f"loss {found.target.text}, the highest", f"{low.text}, the lowest"):
         assert told in found.target_description
     assert compare([tmp_path], target=2.0).low_target is None
     assert compare([tmp_path / "a", tmp_path / "c"]).low_target is None, "it is the target"

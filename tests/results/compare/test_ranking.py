@@ -1,4 +1,4 @@
-"""Who is ahead, and that nobody wins whose lead another seed may turn round."""
+"""Methods are ranked, and a winner is declared only if its lead is statistically significant."""
 
 from __future__ import annotations
 

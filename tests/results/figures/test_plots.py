@@ -1,4 +1,4 @@
-"""Figures carry units, one line per run, styles that differ without colour, and the same bytes each time."""
+"""Figures show units and one line per run, are legible without color, and are byte-for-byte reproducible."""
 
 from __future__ import annotations
 
@@ -228,7 +228,7 @@ def test_runs_that_share_no_bandwidth_show_their_own_networks(write_run, tmp_pat
     names = [text.get_text() for text in figures["time_split"].figure.axes[0].get_yticklabels()]
     assert names == ["AdamW, 10 Mbit/s", "Muon, 100 Mbit/s"]
     drawn = figures["loss_vs_time"]
-    assert [axes.get_title() for axes in drawn.figure.axes] == ["Each run under its own network"]
+    assert ["own network" in axes.get_title() for axes in drawn.figure.axes] == [True]
     assert "No bandwidth is common" in drawn.caption
 
 

@@ -1,4 +1,4 @@
-"""Users' text stays text in every output format."""
+"""User-supplied strings are escaped in every output format."""
 
 import csv
 import html

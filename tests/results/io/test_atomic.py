@@ -1,4 +1,4 @@
-"""Files and folders that are whole or as they were."""
+"""Atomic writes replace files and folders completely or leave them unchanged."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Output folders: whose they are, who writes in one, and that nobody is blocked by who was killed."""
+"""Output folders: ownership checks, locking, and recovery after a killed process."""
 
 from __future__ import annotations
 
@@ -44,12 +44,12 @@ def test_folders_of_others_are_never_touched(tmp_path: Path, kind: Any) -> None:
     fill(tmp_path, ["thesis.tex"])
     for several in (False, True):
         with (
-            pytest.raises(InputError, match=r"got .* is not a folder that simdist made; expected .* another --out"),
+            pytest.raises(InputError, match=rf"--out: got '{tmp_path}'.*simdist made"),
             claim_folder(tmp_path, kind, several=several),
         ):
             pass
     with (
-        pytest.raises(InputError, match=r"got .*thesis.tex.* is a file; expected a folder"),
+        pytest.raises(InputError, match=r"--out: got .*thesis\.tex.* a file"),
         claim_folder(tmp_path / "thesis.tex", kind),
     ):
         pass
@@ -69,10 +69,7 @@ def test_results_are_never_overwritten_and_only_several_points_of_a_kind_go_on(
             claim.roll_back()
     else:
         with (
-            pytest.raises(
-                InputError,
-                match=rf"already holds a {detect_folder_kind(tmp_path)}; expected a new folder: .* delete it",
-            ),
+            pytest.raises(InputError, match=rf"--out: .*holds a {detect_folder_kind(tmp_path)};.*delete"),
             claim_folder(tmp_path, wanted, several=several),
         ):
             pass
@@ -82,11 +79,11 @@ def test_results_are_never_overwritten_and_only_several_points_of_a_kind_go_on(
 def test_a_folder_has_one_writer(tmp_path: Path) -> None:
     with (
         claim_folder(tmp_path / "run", "run"),
-        pytest.raises(InputError, match="another process is at work"),
+        pytest.raises(InputError, match=r"run'.*another process"),
         claim_folder(tmp_path / "run", "run"),
     ):
         pass
-    with lock_folder(tmp_path), pytest.raises(InputError, match="another process is at work"), lock_folder(tmp_path):
+    with lock_folder(tmp_path), pytest.raises(InputError, match="another process"), lock_folder(tmp_path):
         pass
     with lock_folder(tmp_path):
         pass
@@ -95,9 +92,9 @@ def test_a_folder_has_one_writer(tmp_path: Path) -> None:
 _KILLED = """
 import os, sys
 from pathlib import Path
-from simdist.results.io.output_folder import claimed
+from simdist.results.io.output_folder import claim_folder
 folder, files = Path(sys.argv[1]), sys.argv[2:]
-with claimed(folder, "run") as claim, claim.beginning():
+with claim_folder(folder, "run") as claim, claim.initializing():
     for name in files:
         (folder / name).write_text("half")
     os._exit(9)
@@ -136,7 +133,7 @@ def test_a_folder_is_given_back_as_it_was(tmp_path: Path) -> None:
 
 def test_a_disk_that_cannot_be_written_is_bad_input(tmp_path: Path) -> None:
     with (
-        pytest.raises(InputError, match=r"cannot be used \(No space left on device\); expected a writable folder"),
+        pytest.raises(InputError, match=r"--out: .*No space left.*writable"),
         claim_folder(tmp_path / "run", "run") as claim,
         claim.initializing(),
     ):

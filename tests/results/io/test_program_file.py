@@ -1,4 +1,4 @@
-"""Recorded steps come back from their file as they were, and damaged ones are refused by name."""
+"""Recorded steps round-trip through program.json, and errors in a damaged file name the bad key."""
 
 from __future__ import annotations
 

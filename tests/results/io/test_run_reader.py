@@ -1,4 +1,4 @@
-"""Run folders are found, read, named, and refused with a reason when they are not run folders."""
+"""Finding, reading and labeling run folders, and rejecting paths that contain no run."""
 
 from __future__ import annotations
 
@@ -76,13 +76,13 @@ def test_bytes_by_purpose_add_up_to_the_summary(write_run) -> None:
 def test_paths_without_runs_are_refused_with_what_was_expected(write_run, tmp_path: Path) -> None:
     run = write_run(retimed=(1e7,))
     (tmp_path / "empty").mkdir()
-    with pytest.raises(InputError, match="does not exist; expected a run folder"):
+    with pytest.raises(InputError, match="nowhere does not exist"):
         find_runs([tmp_path / "nowhere"])
-    with pytest.raises(InputError, match="holds no run; expected"):
+    with pytest.raises(InputError, match="empty holds no run"):
         find_runs([tmp_path / "empty"])
-    with pytest.raises(InputError, match=r"is a file.*write '.*run'"):
+    with pytest.raises(InputError, match=r"summary\.json is a file.*'.*/run'"):
         find_runs([run / "summary.json"])
-    with pytest.raises(InputError, match=r"is a re-timing of a run.*write '.*run'"):
+    with pytest.raises(InputError, match=r"is a retiming.*'.*/run'"):
         find_runs([run / "retimed" / "bandwidth=1e+07"])
 
 

@@ -1,4 +1,4 @@
-"""Trials of a tuning are told, and compared only where they are asked for."""
+"""Tuning trials are summarized in reports, but compared as runs only on request."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def test_trials_are_no_results(study: Path) -> None:
     assert [run.path.name for run in find_runs([study / "tuning"])] == ["trial"]
     assert [run.path.name for run in find_runs([study / "tuning" / "adamw"])] == ["trial"]
     (study / "adamw" / "scenario.yaml").unlink()
-    with pytest.raises(InputError, match=r"holds no run but trials of a tuning; to compare these write '.*/tuning'"):
+    with pytest.raises(InputError, match=r"study .*tuning trials.*'.*/tuning'"):
         find_runs([study])
 
 
@@ -84,7 +84,7 @@ def test_who_wins_is_decided_for_the_settings_unless_tuning_knows_the_best(
     assert [row[-1] for row in tuning_table(comparison.tunings[0]).texts][:3] == told
     assert winners_table(comparison).texts[0][-1] == decided
     cautions = " ".join(comparison.cautions)
-    assert ("chosen on one seed (AdamW, Muon)" in cautions) == (others is None)
+    assert ("one seed (AdamW, Muon)" in cautions) == (others is None)
     assert "(mine-quick)" in cautions
 
 

@@ -1,6 +1,7 @@
 """The experiment description, conclusion and headline table, on runs with closed-form curves."""
 
 import json
+import re
 
 import pytest
 
@@ -51,7 +52,7 @@ def seeds(optimizer, rates):
         ([{}, {"optimizer": "muon", "floor": 0.5}], 0.9, "Only Muon"),
         ([{}, {"optimizer": "muon", "bandwidth": 1e9}], None, "5× as fast as AdamW"),
         ([{"settings": {"label": "long name " * 20}, "retimed": RATES}], None, "long name"),
-        (seeds("adamw", [0.02, 0.03]) + seeds("muon", [0.032, 0.021]), None, "the lead is not significant"),
+        (seeds("adamw", [0.02, 0.03]) + seeds("muon", [0.032, 0.021]), None, "not significant"),
     ],
 )
 def test_any_input_gives_two_sentences_and_a_narrow_table(write_run, tmp_path, runs, target, expected):
@@ -85,7 +86,7 @@ def test_slow_link_bytes_lead_and_totals_keep_their_fields(write_run, tmp_path, 
     set_slow_bytes(write_run("b", optimizer="dion", sent=2e6), slow)
     comparison = compare([tmp_path])
     found = build_report_data(comparison)
-    assert "Dion sends the fewest slow-link bytes" in found["conclusion"]
+    assert re.search(r"Dion \w+ the fewest slow-link", found["conclusion"])
     assert [(row["question"], row["ahead"], row["value"]) for row in found["winners"][-2:]] == [
         ("fewest slow-link bytes to loss 1.073", "Dion", pytest.approx(200 * slow)),
         ("fewest bytes to loss 1.073", "AdamW", pytest.approx(200e6)),

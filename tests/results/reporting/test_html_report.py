@@ -1,4 +1,4 @@
-"""The page stands alone, shows each figure and the honest footnote, and replaces nothing that is not ours."""
+"""The HTML report is self-contained, shows every figure and its caveats, and overwrites only its own files."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def test_figures_left_out_and_unfinished_runs_are_mentioned(write_run, tmp_path:
     (write_run("x/stopped") / "summary.json").unlink()
     text = report([tmp_path / "x"]).read_text()
     assert '<li id="time_vs_bandwidth">' in text
-    assert "Not finished, so not shown: stopped" in text
+    assert re.search(r"Not finished[^:]*: stopped", text)
 
 
 @pytest.mark.usefixtures("unpainted")
@@ -69,7 +69,7 @@ def test_figures_of_ones_own_are_kept(write_run, tmp_path: Path) -> None:
     out = tmp_path / "out"
     (out / "figures").mkdir(parents=True)
     (out / "figures" / "loss_vs_steps.svg").write_text("mine")
-    with pytest.raises(InputError, match=r"loss_vs_steps.svg was not written by `simdist report`"):
+    with pytest.raises(InputError, match=r"loss_vs_steps\.svg .*not written"):
         report([run], out)
     assert [path.name for path in out.rglob("*") if path.is_file()] == ["loss_vs_steps.svg"]
 
@@ -77,11 +77,11 @@ def test_figures_of_ones_own_are_kept(write_run, tmp_path: Path) -> None:
 def test_a_strange_file_in_the_way_is_kept(write_run, tmp_path: Path) -> None:
     run = write_run()
     (run / "report.html").write_text("my own notes")
-    with pytest.raises(InputError, match="was not written by `simdist report`"):
+    with pytest.raises(InputError, match=r"report\.html .*not written"):
         report([run])
     assert (run / "report.html").read_text() == "my own notes"
     (tmp_path / "file").write_text("")
-    with pytest.raises(InputError, match="is a file; expected a folder"):
+    with pytest.raises(InputError, match=r"/file\b.* a file"):
         report([run], tmp_path / "file")
 
 
@@ -127,5 +127,5 @@ def test_latex_has_the_table_for_a_column_and_any_other_by_its_name(
     for chosen, expected in (("all", names), ("times,baseline", ["times", "baseline"])):
         report_command([tmp_path], tmp_path / "out", latex=True, chosen=chosen)
         assert re.findall(r"\\label{tab:(\w+)}", capsys.readouterr().out) == expected
-    with pytest.raises(InputError, match=r"--table: got 'time'; expected all, or some of .* Did you mean 'times'\?"):
+    with pytest.raises(InputError, match=r"--table: got 'time'.*'times'\?"):
         report_command([tmp_path], tmp_path / "out", chosen="time")

@@ -1,4 +1,4 @@
-"""What the page draws of a trace: one step, few enough spans, and networks as the names of their links tell them."""
+"""Trace summaries for the report: one step, a bounded number of spans, and a graph built from link names."""
 
 from __future__ import annotations
 

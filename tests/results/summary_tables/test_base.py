@@ -1,4 +1,4 @@
-"""A table has the same content for people, for papers and for programs."""
+"""A table has the same content in CSV, LaTeX and Markdown."""
 
 from __future__ import annotations
 

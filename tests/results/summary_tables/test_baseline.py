@@ -1,4 +1,4 @@
-"""Each method against the first: by how much, and whether other seeds would say so, too."""
+"""Each method compared with the baseline: the size of the difference and its statistical significance."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Results by what was varied can be read in a terminal of any width, and values as they were written."""
+"""Sweep tables fit any terminal width and show the swept values as they were written."""
 
 from __future__ import annotations
 

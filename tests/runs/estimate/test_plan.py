@@ -1,4 +1,4 @@
-"""``simdist plan`` against real runs of small models, against closed forms, and against what is published."""
+"""``simdist plan`` checked against real runs of small models, closed forms and published results."""
 
 from __future__ import annotations
 
@@ -145,7 +145,7 @@ def dealt(count: int, owners: int) -> int:
 
 @pytest.mark.slow
 def test_dion_sends_what_its_card_says() -> None:
-    """Card 3 (b): 2 ring(F) n r b for the factors and 2 ring(F) 4 r for the column norms, dummies included."""
+    """Dion sends 2 ring(F) n r b for the factors and 2 ring(F) 4 r for the column norms, padding included."""
     shards, b = 64, 2
     planned = at_8b(shards, optimizer={"name": "dion", "lr": 0.1, "rank_fraction": 0.25})
     expected = sum(
@@ -159,7 +159,7 @@ def test_dion_sends_what_its_card_says() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize(("form", "share"), [("owner", 2 / 8), ("gather", 1)])
 def test_muon_sends_what_its_card_says(form: str, share: float) -> None:
-    """Card 5: 2 (F-1)/F^2 m n b by owners, (F-1)/F m n b gathered."""
+    """Muon sends 2 (F-1)/F^2 m n b in the owner form and (F-1)/F m n b in the gather form."""
     shards, b = 8, 2
     planned = at_8b(shards, optimizer={"name": "muon", "lr": 0.1, "form": form})
     expected = sum(count * m * n * b * share * (shards - 1) / shards for (m, n), count in matrices().items())
@@ -168,7 +168,7 @@ def test_muon_sends_what_its_card_says(form: str, share: float) -> None:
 
 @pytest.mark.slow
 def test_between_replicas_dion_sends_factors_and_adamw_gradients() -> None:
-    """Cards 0 and 3 (c): 2 ring(R) (m + n) r b / F in place of 2 ring(R) m n b / F."""
+    """Dion sends 2 ring(R) (m + n) r b / F instead of 2 ring(R) m n b / F."""
     changes = {"mesh.replicas": 4, "overlap.policy": "none"}
     dion = at_8b(8, optimizer={"name": "dion", "lr": 0.1, "rank_fraction": 0.25}, **changes)
     adamw = at_8b(8, **changes)
@@ -235,9 +235,9 @@ def test_the_order_of_step_times_at_17_billion_on_eight_a40_is_the_papers(share:
 def test_what_steers_by_values_is_refused_by_name() -> None:
     from simdist.errors import InputError
 
-    with pytest.raises(InputError, match=r"'pytorch_optimizer:Prodigy'.*reads values of tensors"):
+    with pytest.raises(InputError, match=r"'pytorch_optimizer:Prodigy'.*tensor values"):
         plan(base(optimizer={"name": "pytorch_optimizer:Prodigy", "lr": 1.0}))
-    with pytest.raises(InputError, match=r"got 'async_server'.*expected a schedule such as 'every_step'"):
+    with pytest.raises(InputError, match=r"schedule\.name: got 'async_server'.*'every_step'"):
         plan(base(schedule={"name": "async_server"}, **{"mesh.replicas": 3}))
 
 
@@ -262,11 +262,11 @@ def test_405_billion_parameters_on_4096_workers_are_planned_in_4_gigabytes(repli
     """Muon's all-to-all among 4,096 is 17 million messages at once."""
     code = f"""
 import resource
-from simdist.runs.estimate.model_scenarios import combinations
+from simdist.runs.estimate.model_scenarios import build_plan_scenarios
 from simdist.runs.estimate.core import plan
 on = {{"mesh.replicas": {replicas}, "mesh.shards": {shards}}}
 rules = {{"optimizer.name": ["adamw", "muon", "dion", "orth_dion"]}}
-for point in combinations("llama3-405b", on, rules).values():
+for point in build_plan_scenarios("llama3-405b", on, rules).values():
     assert plan(point).parameters == 405853388800
 assert resource.getrusage(resource.RUSAGE_SELF).ru_maxrss < 4e6
 """

@@ -1,4 +1,4 @@
-"""Runs whose workers talk at different times are priced again and resumed like any other: to the bit."""
+"""Event-driven runs can be retimed and resumed with bitwise identical results."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ def test_who_takes_what_comes_first_is_not_priced_again(call: Call, tmp_path: Pa
     assert call("run", file, "--quiet", "--out", "run")[0] == 0
     status, _, news = call("retime", "run", "--set", "network.bandwidth=3Mbit/s")
     assert status == 2
-    assert "would have learned otherwise" in news
+    assert "arrival order" in news
     assert "simdist run run/scenario.yaml --set network.KEY=VALUE" in news.replace("\n", " ")
 
 
@@ -151,6 +151,6 @@ def test_a_checkpoint_may_fall_anywhere(
         (tmp_path / f"cut{turn}" / "summary.json").unlink()
         status, _, news = call("resume", f"cut{turn}", *other)
         assert status == 0, news
-        assert "going on after" in news
+        assert "resuming after" in news
         for key in ("params_sha256", "ledger_sha256", "simulated_seconds"):
             assert summary(tmp_path / f"cut{turn}")[key] == summary(tmp_path / "whole")[key]

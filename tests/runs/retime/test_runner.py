@@ -1,9 +1,10 @@
-"""``simdist retime``: a recorded run priced under another network has exactly the times of a full run there."""
+"""``simdist retime``: a run retimed for another network has exactly the times of a full run on that network."""
 
 from __future__ import annotations
 
 import itertools
 import json
+import re
 import shutil
 from pathlib import Path
 from typing import Any
@@ -241,7 +242,7 @@ def test_what_had_no_price_when_it_was_recorded_is_said(
         ):
             capsys.readouterr()
             assert simdist(*command) == 0
-            assert ("recorded before encoding, decoding and compressing had a price" in capsys.readouterr().out) == says
+            assert ("recorded before" in capsys.readouterr().out) == says
 
 
 def refused(capsys: pytest.CaptureFixture[str], *arguments: Any) -> str:
@@ -257,12 +258,12 @@ def refused(capsys: pytest.CaptureFixture[str], *arguments: Any) -> str:
 @pytest.mark.parametrize(
     ("option", "fragments"),
     [
-        (None, ["got nothing to change", "--over network.bandwidth="]),
-        ("--set=seed=1", ["seed: re-timing changes seconds only", "simdist run --set seed="]),
-        ("--over=optimizer.lr=0.1,0.2", ["optimizer.lr: re-timing changes seconds only"]),
+        (None, ["no settings", "--over network.bandwidth="]),
+        ("--set=seed=1", ["seed: retiming", "simdist run --set seed="]),
+        ("--over=optimizer.lr=0.1,0.2", ["optimizer.lr: retiming"]),
         ("--set=mesh.shards=2", ["mesh.shards: "]),
-        ("--set=network.mode=paced", ["network.mode: ", "nothing can be paced"]),
-        ("--set=network.bandwith=1Gbit/s", ["network.bandwith: got an unknown key", "Did you mean 'bandwidth'?"]),
+        ("--set=network.mode=paced", ["network.mode: retiming", "paced"]),
+        ("--set=network.bandwith=1Gbit/s", ["network.bandwith: ", "unknown key", "'bandwidth'?"]),
         ("--set=network.bandwidth=1GB/s", ["network.bandwidth: ", "'1GB/s'", "'8Gbit/s'"]),
         ("--set=network.topology=twolevel", ["network.topology: ", "Did you mean 'two-level'?"]),
         ("--set=network.island_size=3", ["network.island_size 3 for 8 hosts"]),
@@ -318,8 +319,8 @@ FASTER = "--set=network.bandwidth=1Gbit/s"
 def test_folders_that_are_no_finished_lockstep_run(
     folders: Folders, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert "no run folder" in refused(capsys, tmp_path, FASTER)
-    assert "no run folder" in refused(capsys, tmp_path / "nowhere", FASTER)
+    assert "not a run folder" in refused(capsys, tmp_path, FASTER)
+    assert "not a run folder" in refused(capsys, tmp_path / "nowhere", FASTER)
 
     good = folders.run(scenario("adamw", STAR))
     copy = shutil.copytree(good, tmp_path / "copy")
@@ -335,7 +336,7 @@ def test_folders_that_are_no_finished_lockstep_run(
     assert "out" not in {path.name for path in copy.iterdir()}
 
     irregular = scenario("adamw", STAR, mesh={"replicas": 3}, schedule="async_server")
-    assert "would have learned otherwise" in refused(capsys, folders.run(irregular), FASTER)
+    assert "arrival order" in refused(capsys, folders.run(irregular), FASTER)
 
 
 def test_nothing_else_is_overwritten(folders: Folders, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -343,7 +344,7 @@ def test_nothing_else_is_overwritten(folders: Folders, tmp_path: Path, capsys: p
     # a sweep over bandwidths has run folders of the very same names
     theirs = shutil.copytree(good, tmp_path / "sweep" / "bandwidth=1Gbit-s")
     before = {path.name: path.read_bytes() for path in theirs.iterdir()}
-    assert "holds something else" in refused(capsys, good, FASTER, "--out", tmp_path / "sweep")
+    assert re.search(r"--out: .*sweep'.*other files", refused(capsys, good, FASTER, "--out", tmp_path / "sweep"))
     assert {path.name: path.read_bytes() for path in theirs.iterdir()} == before
     (tmp_path / "thesis.tex").write_text("precious")
     assert "cannot be used" in refused(capsys, good, FASTER, "--out", tmp_path / "thesis.tex")

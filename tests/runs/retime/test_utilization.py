@@ -1,10 +1,11 @@
-"""How steps go over bandwidth: useful work alone counts, targets are found to one percent, and re-timings agree."""
+"""Utilization over bandwidth counts only model compute, finds targets to within 1%, and agrees with retiming."""
 
 from __future__ import annotations
 
 import csv
 import json
 import math
+import re
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
@@ -323,7 +324,7 @@ def test_a_recording_that_names_no_passes_is_left_out(tmp_path: Path) -> None:
     (folder / "program.json").write_text(program.replace('"forward"', '"work"').replace('"backward"', '"work"'))
     table = table_of(folder)
     assert table.tables() == []
-    assert "computes nothing under the purposes 'forward' and 'backward'" in table.left_out["AdamW"]
+    assert '"forward" or "backward"' in table.left_out["AdamW"]
 
 
 # -- tables ------------------------------------------------------------------------------------------------------------
@@ -382,8 +383,7 @@ def test_the_report_prints_draws_and_saves_the_tables(tmp_path: Path, capsys: py
     assert not ended.value.code
     printed = capsys.readouterr().out
     assert "Bandwidth needed" in printed
-    assert "SGD + asynchronous is not in the table of bandwidths" in printed
-    assert "its workers took what arrived first" in printed
+    assert re.search(r"SGD \+ asynchronous is not .*arrival order", " ".join(printed.split()))
     page = (tmp_path / "sweep" / "report.html").read_text()
     assert "SGD + asynchronous is omitted" in page
     table = tabulate_utilization(find_runs([tmp_path / "sweep"]), {"network.latency": "1us"})

@@ -1,9 +1,10 @@
-"""The folders of sweeps and plans: what was trained is never lost, and never taken for something else."""
+"""Sweep and plan folders: existing results are never lost or mistaken for those of another point."""
 
 from __future__ import annotations
 
 import errno
 import json
+import re
 import shutil
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor, wait
@@ -57,7 +58,7 @@ def test_plans_and_trained_points_are_never_taken_for_each_other(call: Call, swe
     # a planned point within a sweep's folder is none of its own
     shutil.rmtree(swept / "seed=1")
     shutil.copytree(tmp_path / "planned" / "seed=1", swept / "seed=1")
-    assert "holds a plan; expected a run of this sweep" in refused(call, swept, "sweep", scenario, OVER)
+    assert re.search(r"seed=1'.* a plan;", refused(call, swept, "sweep", scenario, OVER))
 
 
 @pytest.mark.parametrize("how", [["--set=checkpoint.every=1"], ["--set=engine={name: ray, actors: 1}"]], ids=str)
@@ -70,8 +71,8 @@ def test_an_unfinished_point_goes_on_however_it_is_carried_out(
     (folder / "notes.txt").write_text("mine")
     status, out, news = call("sweep", tmp_path / "scenario.yaml", "--quiet", OVER, "--out", swept, *how)
     assert status == 0, news
-    assert "going on after step 4" in news
-    assert "seed=1: finished before, skipped" in out
+    assert "resuming after step 4" in news
+    assert "seed=1: already finished" in out
     assert summary(folder)["params_sha256"] == summary(tmp_path / "whole")["params_sha256"]
     assert (folder / "notes.txt").read_text() == "mine"
 
@@ -83,13 +84,15 @@ def test_points_of_others_are_refused_before_anything_is_run(
 ) -> None:
     sweep = ("sweep", tmp_path / "scenario.yaml", "--over=seed=0,1,2", *parallel)
     other = refused(call, swept, *sweep, "--set=optimizer.lr=0.5")
-    assert "holds the finished run of another scenario (optimizer.lr 0.05, now 0.5)" in other
+    assert re.search(r"seed=0'.* finished run .*\(optimizer\.lr 0\.05, now 0\.5\)", other)
     unfinished(swept)
-    assert "holds an unfinished run of another scenario" in refused(call, swept, *sweep, "--set=optimizer.lr=0.5")
+    assert re.search(
+        r"seed=0'.* unfinished run .*optimizer\.lr", refused(call, swept, *sweep, "--set=optimizer.lr=0.5")
+    )
     shutil.rmtree(swept / "seed=0")
     (swept / "seed=0").mkdir()
     (swept / "seed=0" / "notes.txt").write_text("precious")
-    assert "holds something that simdist did not make" in refused(call, swept, *sweep)
+    assert re.search(r"seed=0'.*did not create", refused(call, swept, *sweep))
 
 
 def test_no_run_goes_on_through_a_link(call: Call, swept: Path, tmp_path: Path) -> None:
@@ -99,10 +102,10 @@ def test_no_run_goes_on_through_a_link(call: Call, swept: Path, tmp_path: Path) 
     (swept / "seed=0").symlink_to(elsewhere)
     assert call(*sweep, "--out", swept)[0] == 0
     (elsewhere / "summary.json").unlink()
-    assert "which is a link to" in refused(call, swept, *sweep)
+    assert re.search(r"seed=0'.*symlink.*elsewhere'", refused(call, swept, *sweep))
     shutil.rmtree(elsewhere)
     elsewhere.mkdir()
-    assert "which is a link to" in refused(call, swept, *sweep)
+    assert re.search(r"seed=0'.*symlink.*elsewhere'", refused(call, swept, *sweep))
 
 
 @pytest.mark.slow
@@ -121,8 +124,8 @@ def test_runs_of_before_a_key_was_there_are_skipped_gone_on_with_and_priced(
     named = "--set=label=top-1 %"
     status, out, news = call("sweep", tmp_path / "scenario.yaml", "--quiet", OVER, "--out", swept, named)
     assert status == 0, news
-    assert "seed=0: finished before, skipped" in out
-    assert "going on after step 4" in news
+    assert "seed=0: already finished" in out
+    assert "resuming after step 4" in news
 
 
 def test_a_copied_point_is_not_taken_for_a_trained_one(call: Call, swept: Path, tmp_path: Path) -> None:
@@ -130,7 +133,7 @@ def test_a_copied_point_is_not_taken_for_a_trained_one(call: Call, swept: Path, 
     file = swept / "seed=2" / "scenario.yaml"
     file.write_text(file.read_text().replace("\nseed: 0", "\nseed: 2"))
     news = refused(call, swept, "sweep", tmp_path / "scenario.yaml", "--over=seed=0,1,2")
-    assert "its scenario.yaml was changed, or is another run's" in news
+    assert re.search(r"seed=2'.*scenario_sha256", news)
 
 
 @pytest.mark.slow
@@ -147,7 +150,7 @@ def test_what_comes_into_a_points_place_while_a_sweep_goes_on_is_not_taken_for_i
     monkeypatch.setattr(running, "run", copied)
     status, _, news = call("sweep", prepared(tmp_path), "--quiet", OVER, "--out", "swept")
     assert status == 3
-    assert "holds the finished run of another scenario (seed 0, now 1)" in news
+    assert re.search(r"seed=1'.*\(seed 0, now 1\)", news)
 
 
 @pytest.mark.slow
@@ -164,11 +167,11 @@ def test_a_sweep_whose_folder_is_moved_writes_into_no_other(
 
     monkeypatch.setattr(running, "run", moved)
     status, _, news = call("sweep", prepared(tmp_path), "--quiet", OVER, "--out", "swept")
-    assert (status, "swept was moved or deleted meanwhile" in news) == (3, True)
+    assert (status, "swept was moved" in news) == (3, True)
     assert not list((tmp_path / "swept").iterdir())
     monkeypatch.undo()
     monkeypatch.chdir(tmp_path)
-    assert "seed=0: finished before" in call("sweep", prepared(tmp_path), "--quiet", OVER, "--out", "elsewhere")[1]
+    assert "seed=0: already finished" in call("sweep", prepared(tmp_path), "--quiet", OVER, "--out", "elsewhere")[1]
 
 
 @pytest.mark.slow
@@ -183,7 +186,7 @@ def test_two_retimings_at_once_both_end(call: Call, swept: Path, monkeypatch: py
     monkeypatch.setattr(retiming, "LOCK_TIMEOUT_SECONDS", 0.0)
     with lock_folder(run / "retimed"):
         status, _, news = call(*command)
-    assert (status, "another process is at work" in news) == (2, True)
+    assert (status, "another process" in news) == (2, True)
 
 
 def test_a_sweep_says_when_data_changed_between_its_points(call: Call, tmp_path: Path) -> None:
@@ -198,13 +201,13 @@ def test_a_sweep_says_when_data_changed_between_its_points(call: Call, tmp_path:
     assert "warning" not in call("sweep", "scenario.yaml", "--quiet", "--over=seed=0,1", "--out", "swept")[1]
     (tmp_path / "text.txt").write_text("jumps over the lazy dog " * 200)
     out = call("sweep", "scenario.yaml", "--quiet", "--over=seed=0,1,2", "--out", "swept")[1]
-    assert "warning: the data have changed between points (seed=0, seed=2)" in out
+    assert re.search(r"warning: .*data changed.*\(seed=0, seed=2\)", out)
 
 
 def test_a_sweep_has_one_writer(call: Call, swept: Path, tmp_path: Path) -> None:
     with lock_folder(swept):
         news = refused(call, swept, "sweep", tmp_path / "scenario.yaml", "--over=seed=0,1,2")
-    assert "another process is at work" in news
+    assert re.search(r"swept'.*another process", news)
 
 
 def test_plans_of_several_points_go_on(call: Call, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -229,9 +232,7 @@ def test_plans_of_several_points_go_on(call: Call, tmp_path: Path, monkeypatch: 
     assert call(*plan)[0] == 0
     assert contents(tmp_path / "planned" / "seed=0") == first
     assert detect_folder_kind(tmp_path / "planned" / "seed=1") == "plan"
-    assert "holds something else than the plan of this point" in refused(
-        call, tmp_path / "planned", *plan[:-2], "--set=steps=3"
-    )
+    assert re.search(r"seed=0'.*point's plan", refused(call, tmp_path / "planned", *plan[:-2], "--set=steps=3"))
 
 
 @pytest.mark.slow
@@ -245,7 +246,8 @@ def test_a_disk_that_fills_up_between_plans_is_bad_input(
     with monkeypatch.context() as patch:
         patch.setattr(plan_command, "write_plan", full)
         status, _, news = call("plan", scenario, OVER, "--out", "planned")
-    assert (status, "(No space left on device); expected a writable folder with room" in news) == (2, True)
+    assert status == 2
+    assert re.search(r"--out: .*No space left.*writable", news)
     assert call("plan", scenario, OVER, "--out", "planned")[0] == 0
 
 
@@ -270,7 +272,7 @@ def test_an_interrupted_retiming_blocks_nobody(call: Call, swept: Path, monkeypa
     assert call("retime", run, over)[0] == 0
     assert sorted(path.name for path in (run / "retimed").iterdir()) == ["bandwidth=1Mbit-s", "bandwidth=2Mbit-s"]
     # and nothing but re-timings is written to or replaced
-    assert "holds something else; expected a new folder" in refused(call, swept, "retime", run, over)
+    assert re.search(r"--out: .*swept'.*other files", refused(call, swept, "retime", run, over))
 
 
 def test_what_goes_on_is_the_same_run(call: Call, swept: Path, tmp_path: Path) -> None:

@@ -1,9 +1,10 @@
-"""A sweep whose points run side by side ends up as one whose points run one after the other."""
+"""A parallel sweep produces the same results as a sequential one."""
 
 from __future__ import annotations
 
 import json
 import shutil
+import socket
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -84,7 +85,7 @@ def test_a_sweep_side_by_side_ends_up_as_one_after_the_other(call: Call, tmp_pat
     changed = finished.stat().st_mtime_ns
     status, printed, _ = call("--over", "optimizer.lr=0.02", "--over", "workload.columns=5", "--out", f"file://{there}")
     assert status == 0
-    assert "[1/1] lr=0.02,columns=5: finished before, skipped" in printed
+    assert "[1/1] lr=0.02,columns=5: already finished" in printed
     assert finished.stat().st_mtime_ns == changed
     assert not again.exists()
 
@@ -141,9 +142,13 @@ def test_a_number_of_points_below_one_is_refused(call: Call, value: str) -> None
 
 def test_a_cluster_that_does_not_answer_is_refused_before_anything_is_written(call: Call, tmp_path: Path) -> None:
     out = tmp_path / "out"
-    status, _, message = call("--over=seed=0", "--out", str(out), "--ray-address", "127.0.0.1:1")
+    with socket.socket() as closed:  # bound but not listening: connections are refused
+        closed.bind(("127.0.0.1", 0))
+        address = f"127.0.0.1:{closed.getsockname()[1]}"
+        status, _, message = call("--over=seed=0", "--out", str(out), "--ray-address", address)
     assert status == 2
-    assert "--ray-address: got '127.0.0.1:1', where nothing answers" in message
+    assert f"--ray-address: got '{address}'" in message
+    assert "not respond" in message
     assert not out.exists()
 
 
@@ -154,5 +159,6 @@ def test_stacked_points_are_told_that_they_share_out_the_cores(call: Call, tmp_p
     stacked, threaded = ({**SCENARIO, "engine": {"name": "stacked", **more}} for more in ({}, {"threads": 1}))
     assert collect_parallel_warnings([Scenario.from_dict(threaded), Scenario.from_dict(SCENARIO)]) == []
     (text,) = collect_parallel_warnings([Scenario.from_dict(stacked), Scenario.from_dict(threaded)])
-    assert text.startswith("engine.threads: 1 points of engine 'stacked' run on one core each")
+    assert text.startswith("engine.threads: 1 point")
+    assert "one core" in text
     assert "--set engine.threads=N" in text

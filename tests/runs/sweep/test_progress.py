@@ -1,4 +1,4 @@
-"""What a terminal shows while runs go: a line for each that has ended, and how long the others take."""
+"""The sweep progress display: one line per finished run, and an estimate of the remaining time."""
 
 from __future__ import annotations
 

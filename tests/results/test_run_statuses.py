@@ -1,4 +1,4 @@
-"""However runs ended, in any mixture: a report draws them, says how they ended, and takes none for what it is not."""
+"""Reports handle any mix of finished, interrupted and diverged runs, and show the status of each."""
 
 from __future__ import annotations
 

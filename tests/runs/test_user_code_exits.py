@@ -1,13 +1,14 @@
-"""Code that users bring may fail, but not end the program: ``sys.exit(0)`` would look like success."""
+"""User code may raise but must not exit the program, because ``sys.exit(0)`` would look like success."""
 
 from __future__ import annotations
 
 import json
+import re
 from pathlib import Path
 
 import pytest
 
-from tests.scenario.test_bad_input import Call, expect
+from tests.scenario.test_bad_input import Call
 from tests.scenario.test_bad_input import call as call
 from tests.scenario.test_bad_input import scenario as scenario
 
@@ -23,12 +24,21 @@ def end(request: pytest.FixtureRequest) -> str:
     return str(request.param)
 
 
+def expect_blocked_exit(answer: tuple[int, str], status: int) -> None:
+    """Assert that a command ended with ``status`` and one error, which names what the user code raised."""
+    got, message = answer
+    assert got == status, message
+    assert len(re.findall(r"(?m)^Error: ", message)) == 1
+    assert "Traceback" not in message
+    assert re.search(r"(SystemExit\((0|no)\)|Stop\(enough\)).*would exit", message), message
+
+
 @pytest.mark.parametrize("text", ["{}", "def scenario():\n    {}"], ids=["while it is loaded", "when it is called"])
 def test_a_scenario_that_ends_the_program_is_bad_input(call: Call, tmp_path: Path, text: str, end: str) -> None:
     (tmp_path / "ends.py").write_text(text.format(end))
-    expect(
-        call("run", str(tmp_path / "ends.py"), f"--out={tmp_path / 'out'}"), "ends.py, line", "would end the program"
-    )
+    answer = call("run", str(tmp_path / "ends.py"), f"--out={tmp_path / 'out'}")
+    expect_blocked_exit(answer, 2)
+    assert "ends.py, line" in answer[1]
     assert not (tmp_path / "out").exists()
 
 
@@ -50,9 +60,10 @@ def test_so_is_a_part_of_a_model_that_does(call: Call, scenario: str, tmp_path: 
     file.write_text(MODULE.format(end=end))
     parts = {"model": "model", "dataset": "data", "loss": "loss"} | {part: "ends"}
     workload = ", ".join(f"{key}: '{file}:{name}'" for key, name in parts.items())
-    expect(
-        call("check", scenario, f"--set=workload={{name: module, {workload}}}", "--set=optimizer={name: sgd, lr: 1}")
+    answer = call(
+        "check", scenario, f"--set=workload={{name: module, {workload}}}", "--set=optimizer={name: sgd, lr: 1}"
     )
+    expect_blocked_exit(answer, 2)
 
 
 RULE = """
@@ -71,9 +82,7 @@ def test_an_optimizer_that_does_has_failed_and_its_record_is_kept(
 ) -> None:
     (tmp_path / "rule.py").write_text(RULE.format(end=end))
     rule = f"--set=optimizer={{name: '{tmp_path / 'rule.py'}:Ends', lr: 0.1}}"
-    status, message = call("run", scenario, rule, f"--engine={engine}", f"--out={tmp_path / 'out'}", "--quiet")
-    assert status == 3, message
-    assert "would end the program" in message
+    expect_blocked_exit(call("run", scenario, rule, f"--engine={engine}", f"--out={tmp_path / 'out'}", "--quiet"), 3)
     assert json.loads((tmp_path / "out" / "summary.json").read_text())["status"] == "failed"
 
 
@@ -94,9 +103,7 @@ def test_so_has_a_model_of_times_that_does(call: Call, scenario: str, tmp_path: 
     """It is asked in the command's own process, between the steps."""
     (tmp_path / "times.py").write_text(STRAGGLERS.format(end=end))
     ends = f"--set=compute.stragglers={tmp_path / 'times.py'}:Ends"
-    status, message = call("run", scenario, ends, "--set=steps=3", f"--out={tmp_path / 'out'}", "--quiet")
-    assert status == 3, message
-    assert "would end the program" in message
+    expect_blocked_exit(call("run", scenario, ends, "--set=steps=3", f"--out={tmp_path / 'out'}", "--quiet"), 3)
     summary = json.loads((tmp_path / "out" / "summary.json").read_text())
     assert (summary["status"], summary["steps"]) == ("failed", 1)
 

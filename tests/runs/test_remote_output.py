@@ -1,8 +1,9 @@
-"""``--out URL``, and commands on runs that lie at one: the same files as in a folder; messages name the URL."""
+"""``--out URL`` and commands on remote runs write the same files as local ones, and messages name the URL."""
 
 from __future__ import annotations
 
 import json
+import re
 import shutil
 from collections.abc import Callable
 from pathlib import Path
@@ -66,14 +67,16 @@ def test_a_run_at_a_url_is_resumed_retimed_and_reported(call: Call, tmp_path: Pa
             shutil.rmtree(step)
     status, printed, errors = call("resume", url, "--quiet")
     assert (status, printed) == (0, f"Run folder: {url}\n")
-    assert "going on after step 2" in errors
+    assert "resuming after step 2" in errors
     assert hashes(there) == hashes(tmp_path / "local")
-    assert call("resume", url, "--quiet") == (0, f"Finished before, nothing to do: {url}\n", "")
+    status, printed, errors = call("resume", url, "--quiet")
+    assert (status, errors) == (0, "")
+    assert re.fullmatch(rf"Already finished.*: {re.escape(url)}\n", printed)
 
     before = set(list_local_files(there))
     status, printed, _ = call("retime", url, "--over", "network.bandwidth=10Mbit/s")
     assert status == 0
-    assert f"Re-timings: {url}/retimed" in printed
+    assert f"Retimings: {url}/retimed" in printed
     status, printed, errors = call("report", url)
     assert status == 0, errors
     assert f"Report: {url}/report.html" in printed
@@ -82,7 +85,8 @@ def test_a_run_at_a_url_is_resumed_retimed_and_reported(call: Call, tmp_path: Pa
     assert before <= set(list_local_files(there)), "checkpoints were not fetched, and stay"
     status, _, message = call("run", "scenario.yaml", "--out", url)
     assert status == 2
-    assert f"--out: got '{url}', which already holds a run" in message
+    assert f"--out: got '{url}'" in message
+    assert "holds a run" in message
 
 
 def test_a_run_that_fails_lands_with_its_checkpoints(call: Call, tmp_path: Path) -> None:
@@ -90,7 +94,7 @@ def test_a_run_that_fails_lands_with_its_checkpoints(call: Call, tmp_path: Path)
     changes = ["--set", "optimizer.lr=1e30", "--set", "checkpoint.every=1", "--out", url]
     status, _, message = call("run", "scenario.yaml", "--quiet", *changes)
     assert status == 3
-    assert f"everything up to step 2 is in {url}" in message
+    assert f"step 2 are saved in {url}" in message
     assert "simdist resume" not in message, "it would diverge again"
     assert hashes(tmp_path / "bucket")[0] == "diverged"
     assert (tmp_path / "bucket" / "checkpoints" / "step-00000001" / "manifest.json").is_file()
@@ -103,7 +107,7 @@ def test_urls_where_they_make_no_sense_are_refused(call: Call, tmp_path: Path) -
     for command in (["report", "x", "--out"], ["retime", "x", "--out"]):
         status, _, message = call(*command, "s3://bucket/x")
         assert status == 2
-        assert "a URL; expected a folder of this machine" in message
+        assert re.search(r"--out.*'s3://bucket/x'.*local folder", message)
     status, _, message = call("run", "scenario.yaml", "--out", "s3://bucket/x")
     assert status == 2
     assert "pip install s3fs" in message
@@ -113,4 +117,4 @@ def test_urls_where_they_make_no_sense_are_refused(call: Call, tmp_path: Path) -
 def test_results_are_not_sent_where_they_end_with_the_command(call: Call) -> None:
     status, _, errors = call("run", "scenario.yaml", "--out", "memory://mine")
     assert status == 2
-    assert "whose results would go with this command" in errors
+    assert re.search(r"--out: got 'memory://mine'.*lost", errors)

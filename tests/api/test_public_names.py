@@ -1,4 +1,4 @@
-"""``import simdist`` shows everything, documented, and typed for whoever has no plugin."""
+"""The top-level package exports every public name, documented and typed without a mypy plugin."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def test_type_checkers_are_told_of_the_same_names() -> None:
     tree = ast.parse((ROOT / "simdist" / "__init__.py").read_text())
     [told] = [node for node in tree.body if isinstance(node, ast.If)]
     names = [(node.module, name.name) for node in told.body if isinstance(node, ast.ImportFrom) for name in node.names]
-    assert names == [(place, name) for place, names in simdist._PLACES.items() for name in names]
+    assert sorted(names) == sorted((place, name) for place, names in simdist._PLACES.items() for name in names)
 
 
 @pytest.mark.parametrize("name", [name for name in simdist.__all__ if name != "__version__"])

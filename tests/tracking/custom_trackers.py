@@ -1,4 +1,4 @@
-"""Trackers of a user's own, as ``--track tests.tracking.own:NAME``: one that remembers, and some that fail."""
+"""Custom trackers for ``--track tests.tracking.custom_trackers:NAME``: one that records calls and some that fail."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from simdist.tracking.tracker import RunMetadata
 
 
 class Remembers(Tracker):
-    """Keeps what it was told of each run."""
+    """Record the metadata, steps and summary of each run."""
 
     runs: ClassVar[list[Remembers]] = []
 
