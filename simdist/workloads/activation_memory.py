@@ -134,7 +134,7 @@ def measure_footprint(
         end = dummy_loss(y)
         # Drop the output, so that it stays alive only if autograd saved it.
         del y
-        live.restart()
+        live.reset_peak()
         leaves = [*params.values(), *([x] if x.requires_grad else [])]
         leaf_grads = torch.autograd.grad(end, leaves, allow_unused=True)
     grads = sum(grad.nbytes for grad in leaf_grads[: len(params)] if grad is not None)
