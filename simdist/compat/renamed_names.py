@@ -934,7 +934,6 @@ RENAMED_NAMES: dict[str, dict[str, str]] = {
     "simdist.runs.builders": {
         "blocks_of": "assign_actor_blocks",
         "build_collectives": "simdist.runs.clock_builders:build_collectives",
-        "build_compute": "simdist.runs.clock_builders:build_compute",
         "build_timeline": "simdist.runs.clock_builders:build_timeline",
         "fitted": "configure_task",
         "paced": "is_paced",
@@ -1259,9 +1258,10 @@ RENAMED_NAMES: dict[str, dict[str, str]] = {
     },
     "simdist.workloads.data.corpus": {"check_spec": "check_corpus_spec", "tokenised": "tokenize_corpus"},
     "simdist.workloads.data.corpus_files": {
-        "FIELD": "DEFAULT_TEXT_FIELD",
+        "FIELD": "simdist.workloads.data.corpus_formats:DEFAULT_TEXT_FIELD",
         "Files": "CorpusData",
         "Parts": "SplitMode",
+        "check_format": "simdist.workloads.data.corpus_formats:check_format",
         "read_files": "read_corpus_files",
     },
     "simdist.workloads.data.dataset_items": {

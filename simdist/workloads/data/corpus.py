@@ -19,7 +19,8 @@ from torch import Tensor
 from simdist.errors import InputError, format_install_command, suggest
 from simdist.files.remote import download_temporary_copy, is_url
 from simdist.settings import resolve_absolute_path
-from simdist.workloads.data.corpus_files import DEFAULT_TEXT_FIELD, SplitMode, check_format, read_corpus_files
+from simdist.workloads.data.corpus_files import SplitMode, read_corpus_files
+from simdist.workloads.data.corpus_formats import DEFAULT_TEXT_FIELD, check_format
 from simdist.workloads.data.python_sources import STDLIB_BYTES, read_stdlib_sources, read_torch_sources
 from simdist.workloads.data.token_files import Tokens
 
@@ -134,7 +135,7 @@ def load_corpus(spec: str, format: str = "auto", parts: SplitMode = "auto", fiel
 
     Args:
         spec: ``stdlib``, ``torch``, ``kjv``, ``file:PATH`` (a file, folder or glob pattern), or an fsspec URL.
-        format: The file format; see :mod:`simdist.workloads.data.corpus_files`.
+        format: The file format; see :mod:`simdist.workloads.data.corpus_formats`.
         parts: Whether file names define the splits: ``auto`` (if unambiguous), ``named`` (always) or ``joined``
             (never).
         field: The column that holds the text in tabular files.
