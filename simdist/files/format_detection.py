@@ -78,7 +78,7 @@ def detect_byte_order_mark(head: bytes) -> ByteOrderMark | None:
     """Return the byte order mark at the start of ``head``, or None if there is none.
 
     >>> detect_byte_order_mark(b"\\xef\\xbb\\xbfseconds")
-    Mark(encoding='utf-8', length=3)
+    ByteOrderMark(encoding='utf-8', length=3)
     """
     return next(
         (ByteOrderMark(encoding, len(mark)) for mark, encoding in _BYTE_ORDER_MARKS if head.startswith(mark)), None

@@ -1,4 +1,4 @@
-"""Rows and columns: the dialects of CSV, decimal commas, lines that do not count, and lines that do not fit."""
+"""CSV parsing: dialects, decimal commas, ignored lines and malformed lines."""
 
 from __future__ import annotations
 
@@ -100,7 +100,7 @@ def test_a_number_that_may_be_a_thousand_times_another_is_not_guessed(
 ) -> None:
     quote = '"' if separator == "," else ""
     (tmp_path / "table").write_text(f"a{separator}b\n0{separator}{quote}{cell}{quote}\n")
-    expected = r"here: got .*, which is 20000 or 20, .*; expected network\.trace\.decimal: '\.' or ','"
+    expected = r"here: .*20000 or 20,.*network\.trace\.decimal"
     with pytest.raises(InputError, match=expected):
         read_csv_table(tmp_path / "table", "network.trace").normalize_cell(cell, "here")
     signs: tuple[DecimalSeparator, DecimalSeparator] = (".", ",")

@@ -1,4 +1,4 @@
-"""What a file is, by its first bytes: files that other programs really write, and texts that begin like them."""
+"""Format detection from leading bytes, on real binary files and on text with similar prefixes."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ WRITTEN = {
     "Arrow": saved(lambda out: pyarrow.feather.write_feather(TABLE, out)),
     "compiled Python": importlib.util.MAGIC_NUMBER + bytes(12),
     "font": b"wOF2" + bytes(40),
-    "film": b"\0\0\0 ftypisom" + bytes(40),
+    "video": b"\0\0\0 ftypisom" + bytes(40),
     "ELF": Path(sys.executable).resolve().read_bytes()[:SIGNATURE_BYTES],
 }
 

@@ -1,6 +1,6 @@
-"""A stranger's run folder is opened safely (SECURITY.md).
+"""Untrusted run folders are safe to open (see SECURITY.md).
 
-Whatever way its scenario names code, reading it imports none, and running it waits for --trust.
+Reading a folder never imports the code that its scenario references, and running it requires ``--trust``.
 """
 
 from __future__ import annotations
@@ -234,7 +234,7 @@ def test_a_report_is_not_written_through_a_strangers_links(call: Call, gift: Gif
     (folder / link).symlink_to(tmp_path / "mine")
     status, message = call("report", str(folder))
     assert status == 2
-    assert f"{folder / link} is a link" in message
+    assert f"{folder / link} is a symlink" in message
     assert not (tmp_path / "mine").exists()
 
 
@@ -246,5 +246,6 @@ def test_installed_functions_that_only_the_folder_names_wait_for_trust(
     folder = gift({"workload": {**MODULE, "collate": code}}, "nothing")
     status, message = call("run", str(folder), "--out", str(tmp_path / "out"))
     assert status == 2
-    assert "functions of installed packages. It would be run:" in message
+    assert "installed packages" in message
+    assert "--trust" in message
     assert code.rpartition(":")[2] in message

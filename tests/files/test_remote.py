@@ -1,4 +1,4 @@
-"""Folders at a URL: only what has changed travels, the summary last, and what a store refuses is said in one line."""
+"""Remote folders: only changed files are uploaded, the summary goes last, and store errors are reported in one line."""
 
 from __future__ import annotations
 
@@ -129,7 +129,7 @@ def test_files_of_others_stay_and_a_partial_copy_removes_nothing(run: Path, tmp_
 
 def test_a_push_that_broke_off_goes_on(run: Path, tmp_path: Path) -> None:
     Journal.refused.add("trace.json")
-    with pytest.raises(RunError, match=r"could not be written \(no permission: Access Denied: trace.json\)"):
+    with pytest.raises(RunError, match=r"written.*no permission.*Access Denied: trace\.json"):
         push(run, URL)
     assert not fsspec.filesystem("journal").exists(f"{URL}/summary.json")
     Journal.refused.clear()
@@ -141,9 +141,9 @@ def test_a_push_that_broke_off_goes_on(run: Path, tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("url", "message"),
     [
-        ("s4://bucket/run", r"Protocol not known: s4\); expected a protocol .* Did you mean 's3'"),
-        ("s3://bucket/run", r"needs a package that is not installed .*s3fs"),
-        ("journal://", "names no folder; expected one, such as 'journal://results'"),
+        ("s4://bucket/run", r"s4://bucket/run.*protocol.*'s3'"),
+        ("s3://bucket/run", r"s3://bucket/run.*not installed.*s3fs"),
+        ("journal://", r"no folder.*'journal://results'"),
         ("ftp://127.0.0.1:1/run", "cannot be opened .*refused"),
     ],
 )
@@ -156,7 +156,7 @@ def test_urls_that_cannot_be_used_are_refused_before_anything_is_run(url: str, m
 
 def test_a_place_that_cannot_be_written_is_refused_before_anything_is_run() -> None:
     Journal.refused.add(INDEX_FILE)
-    with pytest.raises(InputError, match=r"'journal://.*/mine' could not be used \(no permission: Access Denied"):
+    with pytest.raises(InputError, match=r"'journal://.*/mine'.*no permission.*Access Denied"):
         claim_url(URL, "run")
 
 
@@ -165,19 +165,19 @@ def test_nothing_is_overwritten_but_a_sweep_goes_on(run: Path, tmp_path: Path) -
     assert not claim_url(URL, "run"), "what a first try left when it could not start"
     push(run, URL)
     for kind in ("run", "sweep"):
-        with pytest.raises(InputError, match="which already holds a run"):
+        with pytest.raises(InputError, match="holds a run"):
             claim_url(URL, kind)  # type: ignore[arg-type]  # a plain str in the loop
     fsspec.filesystem("journal").pipe_file("journal://other/file.txt", b"")
-    with pytest.raises(InputError, match="holds something that simdist did not make"):
+    with pytest.raises(InputError, match=r"--out.*'journal://other'.*holds files"):
         claim_url("journal://other", "run")
     fsspec.filesystem("journal").pipe_file("journal://sweep/sweep.yaml", b"")
     assert claim_url("journal://sweep", "sweep")
-    with pytest.raises(InputError, match="which already holds a sweep"):
+    with pytest.raises(InputError, match="holds a sweep"):
         claim_url("journal://sweep", "run")
 
 
 def test_where_there_is_nothing_nothing_can_be_pulled(tmp_path: Path) -> None:
-    with pytest.raises(InputError, match="where there is nothing; expected a run folder"):
+    with pytest.raises(InputError, match=r"bucket/results/mine'.*empty"):
         pull(URL, tmp_path)
 
 
@@ -225,7 +225,7 @@ def test_results_that_cannot_land_are_kept_and_a_run_goes_on_without(run: Path) 
             place.publish(place.folder / "checkpoints" / "step-2")
             assert len(heard) == 1, "said, not raised"
 
-    with pytest.raises(RunError, match=r"no permission.*The results are kept in (.*)") as caught:
+    with pytest.raises(RunError, match=r"no permission.*kept in") as caught:
         failing()
     assert "Access Denied: block-0.pt" in heard[0]
     kept = Path(str(caught.value).rpartition("kept in ")[2])
@@ -276,9 +276,7 @@ def test_a_url_is_one_commands_at_a_time(run: Path, begun: str) -> None:
             Journal.written.clear()
             place.mark_all_pending()
 
-    with pytest.raises(
-        RunError, match=r"was taken by another command meanwhile.*The results are kept in (.*)"
-    ) as caught:
+    with pytest.raises(RunError, match=r"bucket/results/mine'.*taken over.*kept in") as caught:
         overtaken()
     assert not Journal.written
     kept = Path(str(caught.value).rpartition("kept in ")[2])

@@ -1,4 +1,4 @@
-"""Files as editors and spreadsheets save them give the right values, or an error that names the cause."""
+"""Files saved by editors and spreadsheets are read correctly, or rejected with an error that names the cause."""
 
 import gzip
 import json

@@ -1,4 +1,4 @@
-"""A user's file imports what is beside it, as a script does, and never what is beside another one."""
+"""A user file can import its sibling modules, like a script, but never the siblings of another file."""
 
 from __future__ import annotations
 

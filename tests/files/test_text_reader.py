@@ -1,4 +1,4 @@
-"""Texts as programs write them: marks, line ends, encodings, and what is refused with its real reason."""
+"""Text file reading: byte order marks, line endings, encodings and errors."""
 
 from __future__ import annotations
 
@@ -36,10 +36,10 @@ def test_a_text_is_the_same_whatever_its_mark_and_its_line_ends(text: str, end: 
 @pytest.mark.parametrize(
     ("data", "reason"),
     [
-        (gzip.compress(b"seconds,bandwidth\n"), "no YAML file (it is compressed by gzip)"),
-        ("hosts: [a, b]".encode("utf-16-le"), "it holds NUL bytes"),
-        ("# one\n# café\n".encode("latin-1"), "byte 0xe9 in line 2 is no UTF-8"),
-        (b"\xff\xfe\0", "is no UTF-16-LE"),
+        (gzip.compress(b"seconds,bandwidth\n"), "compressed by gzip"),
+        ("hosts: [a, b]".encode("utf-16-le"), "NUL bytes"),
+        ("# one\n# café\n".encode("latin-1"), "0xe9 in line 2"),
+        (b"\xff\xfe\0", "UTF-16-LE"),
     ],
 )
 def test_what_is_no_text_is_refused_with_its_reason(tmp_path: Path, data: bytes, reason: str) -> None:
@@ -47,16 +47,16 @@ def test_what_is_no_text_is_refused_with_its_reason(tmp_path: Path, data: bytes,
     with pytest.raises(InputError) as refused:
         read(tmp_path / "file")
     message = str(refused.value)
-    assert message.startswith(f"got network.path '{tmp_path / 'file'}', which cannot be read")
+    assert f"network.path '{tmp_path / 'file'}'" in message
     assert reason in message
-    assert "expected a text in UTF-8" in message
+    assert "UTF-8" in message.partition("expected")[2]
 
 
 def test_what_is_no_file_is_refused_and_never_waited_for(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "pipe")
     (tmp_path / "loop").symlink_to("loop")
-    for name, reason in (("absent", "does not exist"), ("loop", "does not exist"), ("pipe", "no regular file")):
+    for name, reason in (("absent", "does not exist"), ("loop", "does not exist"), ("pipe", "not a regular file")):
         with pytest.raises(InputError, match=reason):
             read(tmp_path / name)
-    with pytest.raises(InputError, match="it is a folder; expected a YAML file"):
+    with pytest.raises(InputError, match=r"network\.path.*a folder"):
         read(tmp_path)

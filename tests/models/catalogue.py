@@ -1,4 +1,4 @@
-"""Models as users write them, and what is right for each: roles, FLOPs, and how they are trained."""
+"""Typical user models with their expected parameter roles, FLOPs and training settings."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from tests.models import char_lstm, lora, mixture, nano_gpt, resnet, vit
 
 @dataclass(frozen=True)
 class Model:
-    """A file with ``model``, ``data``, ``forward_flops`` and perhaps ``loss``.
+    """A file that defines ``model``, ``data``, ``forward_flops`` and optionally ``loss``.
 
     Attributes:
-        roles: of the parameters that are no vectors, by name (``{i}``: for each i).
-        changing: how many of its buffers training changes.
-        workload: further settings.
+        roles: Expected roles of the non-vector parameters, by name (``{i}`` stands for each index).
+        changing: Number of buffers that training updates.
+        workload: Additional workload settings.
     """
 
     file: ModuleType
@@ -39,7 +39,7 @@ class Model:
         reshard_after_forward: bool | None = None,
         **changes: Any,
     ) -> Scenario:
-        """Return three steps in float64 with weight decay, so that everything that shall move does."""
+        """Return a three-step float64 scenario with weight decay, so that every trainable parameter changes."""
         path = Path(str(self.file.__file__))
         return Scenario.from_dict(
             {

@@ -1,4 +1,4 @@
-"""A character LSTM as federated-learning benchmarks train it (LEAF's Shakespeare): two layers with dropout between."""
+"""A two-layer character LSTM with dropout, as in the LEAF Shakespeare benchmark for federated learning."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Layers as users write them, each between an inlet that is trained and a head, with the role of its weights."""
+"""Typical layers, each placed between a trainable input layer and a head, with the expected roles of its weights."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ D, CLASSES, TIME, SIDE, VOCABULARY = 8, 3, 6, 8, 11
 
 @dataclass(frozen=True)
 class Kind:
-    """A layer that is called on ``[batch, *shape]``.
+    """A layer under test, which is called on ``[batch, *shape]``.
 
     Attributes:
-        make: the layer.
-        shape: of an example after the inlet; ``None``: the layer reads tokens ``[batch, TIME]`` itself.
-        roles: of its weights, by the end of their names; all others are vectors.
-        buffers: how many of them training changes.
-        draws: whether it draws random numbers.
+        make: Creates the layer.
+        shape: Shape of an example after the input layer, or ``None`` if the layer reads tokens ``[batch, TIME]``.
+        roles: Expected roles by parameter name suffix; all other parameters are vectors.
+        buffers: Number of buffers that training updates.
+        draws: Whether the layer draws random numbers.
     """
 
     make: Callable[[], nn.Module]
@@ -35,7 +35,7 @@ class Kind:
 
 
 class Around(nn.Module):
-    """Inlet, layer, head: whatever comes out is flattened, or its first element where there are several."""
+    """Input layer, layer under test and head. The layer's output (the first, if there are several) is flattened."""
 
     def __init__(self, kind: Kind) -> None:
         super().__init__()
@@ -78,7 +78,7 @@ class Attention(nn.Module):
 
 
 class GroupedQueries(nn.Module):
-    """Two heads of queries for each of keys and values, by fused attention with a causal mask."""
+    """Fused causal attention with two query heads per key/value head."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -157,14 +157,14 @@ class Tied(nn.Module):
 
 
 class Masked(nn.Module):
-    """A mask that is drawn anew in every pass."""
+    """Applies a new random mask in every pass."""
 
     def forward(self, x: Tensor) -> Tensor:
         return x * (torch.rand_like(x) > 0.3) if self.training else x
 
 
 class Depth(nn.Module):
-    """Stochastic depth: a layer that is left out for some examples."""
+    """Stochastic depth: the layer is skipped for some examples."""
 
     def __init__(self) -> None:
         super().__init__()

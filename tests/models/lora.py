@@ -1,4 +1,4 @@
-"""A transformer whose matrices are frozen, with low-rank adapters beside them: what most people fine-tune."""
+"""A transformer with frozen weight matrices and trainable low-rank adapters (LoRA)."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def model() -> nn.Module:
 
 
 def loss(scores: Tensor, targets: Tensor) -> Tensor:
-    """Targets of -100 do not count: sequences have different lengths."""
+    """Ignore targets of -100, which pad sequences of different lengths."""
     return F.cross_entropy(scores.flatten(0, 1), targets.flatten(), ignore_index=-100)
 
 

@@ -1,4 +1,4 @@
-"""Losses as users write them, on a model of two layers: ``(scores [batch, TIME, CLASSES], targets) -> scalar``."""
+"""Typical loss functions for a two-layer model: ``(scores [batch, TIME, CLASSES], targets) -> scalar``."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def model() -> nn.Module:
 
 
 def data() -> TensorDataset:
-    """Targets are classes; the last ones of a sequence are padded by -100, more of them in some than in others."""
+    """Return a dataset of class targets, with a varying amount of -100 padding at the end of each sequence."""
     targets = torch.randint(0, CLASSES, (60, TIME))
     targets[torch.arange(TIME) >= torch.randint(1, TIME + 1, (60, 1))] = -100
     return TensorDataset(torch.randn(60, TIME, D), targets)
@@ -54,7 +54,7 @@ def smoothed(scores: Tensor, targets: Tensor) -> Tensor:
 
 
 def weighted(scores: Tensor, targets: Tensor) -> Tensor:
-    """Divided by the weights of the classes that are there."""
+    """Normalize by the weights of the classes in the batch."""
     weight = torch.linspace(0.2, 2.0, CLASSES, dtype=scores.dtype)
     return F.cross_entropy(*_flat(scores, _classes(targets)), weight=weight)
 
@@ -69,7 +69,7 @@ def by_tokens(scores: Tensor, targets: Tensor) -> Tensor:
 
 
 def masked(scores: Tensor, targets: Tensor) -> Tensor:
-    """Of tokens that are chosen anew in every pass, as masked language models do."""
+    """Average over a new random subset of tokens in every pass, as masked language models do."""
     chosen = torch.rand(targets.shape, device=targets.device) < 0.5
     each = F.cross_entropy(*_flat(scores, _classes(targets)), reduction="none").view_as(chosen)
     return (each * chosen).sum() / chosen.sum().clamp(min=1)
@@ -118,13 +118,13 @@ def triplet(scores: Tensor, targets: Tensor) -> Tensor:
 
 
 def variance(scores: Tensor, targets: Tensor) -> Tensor:
-    """VICReg's terms look across the batch (arXiv 2105.04906)."""
+    """VICReg's terms, which couple the examples of a batch (arXiv 2105.04906)."""
     x = scores.mean(1)
     return F.relu(1 - (x.var(0) + 1e-4).sqrt()).mean() + squares(scores, targets)
 
 
 def balanced(scores: Tensor, targets: Tensor) -> Tensor:
-    """Switch Transformer's balance of experts (arXiv 2101.03961), beside a mean."""
+    """Switch Transformer's load-balancing loss (arXiv 2101.03961), added to a mean."""
     odds = scores.softmax(-1).flatten(0, 1)
     share = F.one_hot(odds.argmax(-1), CLASSES).to(odds.dtype).mean(0)
     return cross_entropy(scores, targets) + 0.1 * CLASSES * (share * odds.mean(0)).sum()

@@ -1,4 +1,4 @@
-"""A mixture of experts: stacked weights, two experts a token by a router, and a loss that keeps them evenly busy."""
+"""A mixture of experts with stacked weights, top-2 routing and a load-balancing loss."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ DIM, HIDDEN, EXPERTS, CHOSEN, CLASSES, TOKENS = 16, 24, 4, 2, 7, 6
 
 
 class Experts(nn.Module):
-    """Every expert looks at every token, and the router's weights say how much each counts."""
+    """Every expert processes every token, and the router weights their outputs."""
 
     def __init__(self) -> None:
         super().__init__()

@@ -1,4 +1,4 @@
-"""A GPT in nanoGPT's manner: one matrix for q, k and v, a tied head, dropout, and a model that returns its loss."""
+"""A nanoGPT-style model with a fused QKV matrix, a tied head and dropout, which returns its own loss."""
 
 from __future__ import annotations
 
@@ -107,7 +107,7 @@ def model() -> nn.Module:
 
 
 class Blocks(Dataset[tuple[Tensor, Tensor]]):
-    """Windows of a stream of tokens, cut when they are asked for."""
+    """Windows of a token stream, sliced on access."""
 
     def __init__(self, tokens: Tensor) -> None:
         self.tokens = tokens

@@ -1,4 +1,4 @@
-"""What training stands for, without simdist's passes: a module for each worker, ``backward()``, torch's AdamW."""
+"""Reference training loop in plain PyTorch: one module per worker, ``backward()`` and torch's AdamW."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from simdist.workloads.workload import Task
 
 
 def made(scenario: Scenario) -> nn.Module:
-    """Return the module as the user's function makes it: a copy would lose hooks, and what refers to its weights."""
+    """Create the module with the user's function; a copy would lose hooks and references to its weights."""
     assert isinstance(scenario.workload, ModuleWorkload)
     with seed_global_rngs(f"{scenario.seed}/model"):
         module: nn.Module = resolve_callable(scenario.workload.model, "model")().to(torch.float64)
@@ -32,7 +32,7 @@ def plain_loop(
     """Train on the run's batches and random numbers; return parameters, losses, and the first worker's buffers.
 
     Args:
-        task: the scenario's, where it is there already: it takes longer to build than to train for a few steps.
+        task: The scenario's task, if already built. Building it takes longer than training for a few steps.
     """
     workload, rule = scenario.workload, scenario.optimizer
     assert isinstance(workload, ModuleWorkload)

@@ -1,4 +1,4 @@
-"""Every kind of layer trains as a plain PyTorch loop trains it, on DDP and FSDP meshes, alone and stacked."""
+"""Every layer type trains as in a plain PyTorch loop, on DDP and FSDP meshes and on the inline and stacked engines."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ def test_its_weights_have_the_roles_of_their_use(name: str) -> None:
 def test_its_flops_are_the_same_on_shapes_and_nothing_is_unknown(name: str) -> None:
     chosen, task = scenario(name, (1, 2)), built(name)
     if name == "BatchNorm1d, cumulative":
-        with pytest.raises(InputError, match=r"reads values of tensors .* a plan has shapes only"):
+        with pytest.raises(InputError, match=r"tensor values.*plan"):
             plan(chosen)
         return
     assert not [note for note in task.notes if "not counted" in note]

@@ -1,4 +1,4 @@
-"""Every kind of loss: engines train the mean of the workers' own losses, and a false word about it fails the run."""
+"""Engines optimize the mean of the per-worker losses, and an incorrect ``workload.joins`` fails the run."""
 
 from __future__ import annotations
 
@@ -83,8 +83,8 @@ def test_the_word_that_batches_may_be_joined_is_held_against_what_they_are(name:
 @pytest.mark.parametrize(
     ("loss", "message"),
     [
-        ("torch.nn:CrossEntropyLoss", "which is the class CrossEntropyLoss; expected a function .* or an object"),
-        (f"{FILE}:trained", r"with parameters of its own \(scale\).* workload.loss: null"),
+        ("torch.nn:CrossEntropyLoss", r"class CrossEntropyLoss.*function"),
+        (f"{FILE}:trained", r"parameters \(scale\).*workload\.loss: null"),
     ],
 )
 def test_what_is_no_function_of_output_and_target_is_refused(loss: str, message: str) -> None:

@@ -1,4 +1,4 @@
-"""Models as users write them train as plain PyTorch does, on every engine, and send what FSDP2 and DDP send."""
+"""User models train as in plain PyTorch on every engine, and communicate the same bytes as FSDP2 and DDP."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A run of a user's model goes on from a checkpoint with its buffers, averages and draws, to the same bits."""
+"""Resuming a user model from a checkpoint is bitwise exact, including buffers, weight averages and random numbers."""
 
 from __future__ import annotations
 
@@ -35,6 +35,6 @@ def test_a_killed_run_of_a_users_model_goes_on_to_the_same_bits(
     folder = cut(tmp_path / "whole", "cut", 2)
     status, _, news = call("resume", folder, "--quiet")
     assert status == 0, news
-    assert "going on after step 2" in news
+    assert "resuming after step 2" in news
     same_run(tmp_path / "whole", folder)
     assert summary(folder)["steps"] == scenario.steps

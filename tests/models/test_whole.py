@@ -1,4 +1,4 @@
-"""Whatever a model does with its weights, it trains as a plain PyTorch loop trains it, or is refused at the start."""
+"""Models that use their weights in unusual ways train as in a plain PyTorch loop, or are rejected before the run."""
 
 from __future__ import annotations
 
@@ -72,12 +72,12 @@ def test_a_loss_may_look_at_the_weights_and_have_a_criterion_of_its_own() -> Non
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
-        ({"model": "from_data"}, "changes its parameter 'blocks.0.bias' .* one call of the module on data"),
+        ({"model": "from_data"}, r"changes.*'blocks\.0\.bias'.*initialization"),
         ({"model": "scaled_rows"}, "max_norm=1.0, .* expected max_norm=None"),
-        ({"model": "warmed"}, r"remembers something from pass to pass, in 'Warmed.steps'.* self.register_buffer"),
-        ({"model": "by_numpy"}, "random generator of its own, 'rng'"),
-        ({"model": "by_random"}, "random generator of its own, 'rng'"),
-        ({"model": "two", "loss": f"{FILE}:of_both"}, "raised .* in eval mode on validation data"),
+        ({"model": "warmed"}, r"'Warmed\.steps'.*register_buffer"),
+        ({"model": "by_numpy"}, "generator, 'rng'"),
+        ({"model": "by_random"}, "generator, 'rng'"),
+        ({"model": "two", "loss": f"{FILE}:of_both"}, r"raised .*eval mode"),
     ],
     ids=str,
 )

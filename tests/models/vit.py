@@ -1,4 +1,4 @@
-"""A vision transformer with stochastic depth: whole branches are left out, example by example."""
+"""A vision transformer with stochastic depth, which drops whole branches per example."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def loss(scores: Tensor, classes: Tensor) -> Tensor:
 
 
 class Flipped(Dataset[dict[str, Tensor]]):
-    """Images that are flipped at random when they are asked for, as dicts."""
+    """Images that are randomly flipped on access and returned as dicts."""
 
     def __init__(self, images: Tensor, labels: Tensor) -> None:
         self.images, self.labels = images, labels

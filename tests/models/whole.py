@@ -1,4 +1,4 @@
-"""Models that do what layers alone do not: use weights outside of forward, skip parts, keep averages of weights."""
+"""Models with behavior beyond single layers: weights used outside ``forward``, skipped blocks and weight averages."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ D, CLASSES, VOCABULARY = 8, 5, 12
 
 
 class Blocks(nn.Module):
-    """An inlet, three residual blocks and a head; ``route`` runs the blocks."""
+    """An input layer, three residual blocks and a head; ``route`` runs the blocks."""
 
     def __init__(self, block: Callable[[], nn.Module] = lambda: nn.Linear(D, D)) -> None:
         super().__init__()
@@ -87,7 +87,7 @@ class Dropped(Blocks):
 
 
 class Experts(Blocks):
-    """Each example goes to one block; those that get none are not called."""
+    """Routes each example to one block; blocks without examples are not called."""
 
     def route(self, x: Tensor) -> Tensor:
         chosen = x[:, :3].argmax(-1)
@@ -99,14 +99,14 @@ class Experts(Blocks):
 
 
 class Spare(Blocks):
-    """One block is never called, and one whose output has no gradient is."""
+    """Never calls one block, and calls another whose output receives no gradient."""
 
     def route(self, x: Tensor) -> Tensor:
         return x + self.blocks[0](x).tanh() + self.blocks[1](x).detach()
 
 
 class Hooked(Blocks):
-    """Some rows of a weight are kept as they are, by a hook on its gradient."""
+    """Freezes some rows of a weight with a gradient hook."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -116,7 +116,7 @@ class Hooked(Blocks):
 
 
 class Elsewhere(Blocks):
-    """A block's weight is used by the layer before, through a reference that no module knows."""
+    """Uses a block's weight in the preceding layer, through an unregistered reference."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -162,7 +162,7 @@ class InPlace(Blocks):
 
 
 class Table(Blocks):
-    """A table that is made anew where the data are longer than it is."""
+    """Rebuilds a lookup table when the input is longer than the table."""
 
     angles: Tensor
 
@@ -181,7 +181,7 @@ class Table(Blocks):
 
 
 class Seldom(Blocks):
-    """A buffer that changes in some passes only, and past autograd's count of changes."""
+    """Updates a buffer in some passes only, bypassing autograd's version counter."""
 
     calls: Tensor
     centre: Tensor
@@ -213,7 +213,7 @@ class Graph(Blocks):
 
 
 class Physics(Blocks):
-    """The loss looks at derivatives with respect to the input, by torch.func."""
+    """Uses derivatives with respect to the input in its loss, computed with torch.func."""
 
     def forward(self, x: Tensor) -> Tensor:
         slopes = vmap(jacrev(lambda one: self.head(self.route(self.inlet(one)))))(x)
@@ -221,7 +221,7 @@ class Physics(Blocks):
 
 
 class Notes(Blocks):
-    """Keeps features for others to look at, and a random generator that only the constructor draws from."""
+    """Stores features for inspection, and has a random generator that only the constructor uses."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -236,7 +236,7 @@ class Notes(Blocks):
 
 
 class Bounded(Blocks):
-    """Clips its weights by itself."""
+    """Clamps its own weights."""
 
     def route(self, x: Tensor) -> Tensor:
         self.blocks[0].weight.data.clamp_(-0.05, 0.05)
@@ -279,7 +279,7 @@ def data() -> TensorDataset:
 
 
 def penalised(scores: Tensor, targets: Tensor) -> Tensor:
-    """A penalty on the weights, of a network that the file holds, and a criterion with weights of its own."""
+    """A weight penalty on a module-level network, plus a criterion with its own weights."""
     loss: Tensor = _weights(scores, targets)
     return loss + 0.05 * sum(x.abs().sum() for x in _made[-1].parameters())
 
@@ -318,7 +318,7 @@ class FromData(Blocks):
 
 
 class Warmed(Blocks):
-    """A counter that will matter later on."""
+    """Keeps a step counter that only affects later passes."""
 
     steps = 0
 
@@ -328,7 +328,7 @@ class Warmed(Blocks):
 
 
 class Seeded(Blocks):
-    """Draws from a generator of its own, rarely to any effect."""
+    """Draws from its own generator, which rarely affects the output."""
 
     def __init__(self, rng: Any) -> None:
         super().__init__()
@@ -339,7 +339,7 @@ class Seeded(Blocks):
 
 
 class Two(Blocks):
-    """Another form of output in training."""
+    """Returns a different output structure in training mode."""
 
     def forward(self, x: Tensor) -> Any:
         scores = super().forward(x)

@@ -1,4 +1,4 @@
-"""Counts what a function of tensors costs, on the CPU and on the meta device, as a run and a plan do."""
+"""Helpers that count a function's FLOPs on the CPU, as a run does, and on the meta device, as ``simdist plan`` does."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ DEVICES = ("cpu", "meta")
 
 
 class Counted(NamedTuple):
-    """FLOPs forward and backward, and the line on what could not be counted."""
+    """Forward and backward FLOPs, and the note about operations that could not be counted."""
 
     forward: float
     backward: float
@@ -23,7 +23,7 @@ class Counted(NamedTuple):
 
 
 def counted(function: Callable[..., Any], *given: Any) -> Counted:
-    """Return what a call costs, and a backward pass from the sum of all that it returns."""
+    """Count the FLOPs of a call and of a backward pass from the sum of its outputs."""
     with FlopCounter() as forward:
         out = function(*given)
     found = [x for x in tree_leaves(out) if isinstance(x, Tensor) and x.requires_grad]
@@ -43,6 +43,6 @@ def on(device: str, value: Any) -> Any:
 
 
 def x(*shape: int, grad: bool = True, dtype: torch.dtype = torch.float32) -> Tensor:
-    """Return an input of ones that are not all alike, so that decompositions exist."""
+    """Return an input with varied values, so that matrix decompositions exist."""
     tensor = torch.ones(shape, dtype=dtype) + 0.1 * torch.arange(torch.Size(shape).numel()).reshape(shape).cos()
     return tensor.to(dtype).requires_grad_(grad)

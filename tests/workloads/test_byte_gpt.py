@@ -1,4 +1,4 @@
-"""The decoder: sizes, FLOPs against closed forms, causality, and that it learns."""
+"""The byte-level GPT: sizes, FLOPs against closed forms, causality and learning."""
 
 from __future__ import annotations
 
@@ -109,7 +109,7 @@ def test_thirty_adamw_steps_lower_the_loss() -> None:
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
-        ({"heads": 3}, "multiple of 2 \\* heads = 6"),
+        ({"heads": 3}, r"2 \* heads = 6"),
         ({"width": 12, "heads": 4}, "even size"),
         ({"context": 0}, "above zero"),
         ({"mlp": "gelu"}, "swiglu"),

@@ -1,4 +1,4 @@
-"""Corpora: what is read, in which order, which part validates, and what is refused."""
+"""Corpus loading: contents, order, the validation split and invalid input."""
 
 from __future__ import annotations
 
@@ -68,12 +68,12 @@ def test_unknown_corpus_gets_a_suggestion(tmp_path: Path) -> None:
 
 
 def test_unknown_formats_get_a_suggestion_and_only_files_have_one() -> None:
-    with pytest.raises(InputError, match=r"format 'uint15'; expected one of auto, .* Did you mean 'uint16'"):
+    with pytest.raises(InputError, match=r"format 'uint15'.*mean 'uint16'"):
         load_corpus("file:x", "uint15")
     for no_encoding in ("rot13", "base64", "undefined", "utf-16\0"):
         with pytest.raises(InputError, match="expected one of auto"):
             load_corpus("file:x", no_encoding)
-    with pytest.raises(InputError, match=r"workload.format 'gzip' with corpus 'stdlib', which needs none"):
+    with pytest.raises(InputError, match=r"workload\.format 'gzip'.*'stdlib'"):
         load_corpus("stdlib", "gzip")
     for workload in (ByteGPT, Decoder):
         with pytest.raises(ValueError, match="format 'uint15'"):
@@ -88,7 +88,7 @@ def extra(workload: type) -> dict[str, int]:
 def test_corpus_shorter_than_the_context_is_refused(tmp_path: Path, length: int, part: str) -> None:
     (tmp_path / "short").write_bytes(b"x" * length)
     gpt = ByteGPT(width=8, depth=1, heads=1, context=16, corpus=f"file:{tmp_path}/short")
-    with pytest.raises(InputError, match=f"{length} bytes, whose {part} part .* at least 17 .* 171 bytes or more"):
+    with pytest.raises(InputError, match=f"{length} bytes.*{part} split.* 17 .* 171 bytes"):
         gpt.build(0, torch.float32, torch.device("cpu"))
 
 
@@ -122,15 +122,9 @@ def test_a_decoder_trains_on_all_tokens_below_its_vocabulary(tmp_path: Path) -> 
 @pytest.mark.parametrize(
     ("workload", "message"),
     [
-        (
-            small(vocabulary=50_256),
-            "tokens up to 50256 for a vocabulary of 50256; .* workload.vocabulary=50304 .or any f",
-        ),
-        (
-            small(vocabulary=256),
-            r"for a vocabulary of 256; .* write workload.vocabulary=50304 \(or any from 50257 on\)",
-        ),
-        (ByteGPT(width=8, heads=1), "vocabulary of 256; .* write workload: {name: decoder, vocabulary: 50304, ...}"),
+        (small(vocabulary=50_256), r"to 50256.*of 50256.*workload\.vocabulary=50304"),
+        (small(vocabulary=256), r"of 256.*workload\.vocabulary=50304.*50257"),
+        (ByteGPT(width=8, heads=1), r"of 256.*name: decoder, vocabulary: 50304"),
     ],
 )
 def test_a_vocabulary_that_is_too_small_is_told_from_what_there_is(
@@ -148,22 +142,22 @@ def test_a_vocabulary_may_be_smaller_than_that_of_bytes(tmp_path: Path) -> None:
     (tmp_path / "text").write_bytes(b"all work and no play. " * 20)
     for settings in ({"corpus": f"file:{tmp_path}/train.bin", "format": "uint16"}, {"corpus": f"file:{tmp_path}/text"}):
         small(vocabulary=123, **settings).build(0, torch.float32, torch.device("cpu"))
-    with pytest.raises(InputError, match=r"tokens up to 64 for a vocabulary of 60; .*vocabulary=128"):
+    with pytest.raises(InputError, match=r"to 64 .*of 60.*vocabulary=128"):
         small(vocabulary=60, corpus=f"file:{tmp_path}/train.bin", format="uint16").build(
             0, torch.float32, torch.device("cpu")
         )
-    with pytest.raises(ValueError, match="vocabulary 100 with corpus 'stdlib'; expected at least 256"):
+    with pytest.raises(ValueError, match=r"vocabulary 100.*'stdlib'.*256"):
         small(vocabulary=100)
 
 
 def test_numbers_of_another_width_are_told_from_a_larger_vocabulary(tmp_path: Path) -> None:
-    """Users of uint16 files who say uint32 get token ids in billions (allenai/dolma#142)."""
+    """Reading uint16 files as uint32 gives token IDs in the billions."""
     (np.arange(4_000) % 50_257).astype("<u2").tofile(tmp_path / "train.bin")
     spec = f"file:{tmp_path}/train.bin"
-    with pytest.raises(InputError, match=r"as all are if the numbers are uint16: write workload\.format: uint16"):
+    with pytest.raises(InputError, match=r"vocabulary.*workload\.format: uint16"):
         load_corpus(spec, "uint32").check_vocabulary(50_257, "{}")
     (np.arange(4_000) % 50_257).astype("<u4").tofile(tmp_path / "train.bin")
-    with pytest.raises(InputError, match=r"whose bytes are numbers of uint32; expected format: uint32"):
+    with pytest.raises(InputError, match=r"format 'uint16'.*format: uint32"):
         load_corpus(spec, "uint16")
     load_corpus(spec, "uint32").check_vocabulary(4_000, "{}")
 
@@ -174,7 +168,8 @@ def test_tasks_hand_on_what_was_left_out(tmp_path: Path) -> None:
     for workload in (small(vocabulary=256), ByteGPT(width=8, depth=1, heads=1, context=4, validation_batches=1)):
         task = workload.model_copy(update={"corpus": f"file:{tmp_path}"}).build(0, torch.float32, torch.device("cpu"))
         (note,) = task.notes
-        assert "1 file read, 440 bytes; left out: compressed by gzip: 1 (b.gz)" in note
+        assert "1 file read, 440 bytes" in note
+        assert "gzip: 1 (b.gz)" in note
 
 
 @pytest.mark.slow

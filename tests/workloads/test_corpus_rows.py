@@ -1,9 +1,10 @@
-"""Texts in rows: Parquet, Arrow as ``datasets`` 5.2 saves it, lines of JSON; all of them as the text file itself."""
+"""Text in tabular files (Parquet, Arrow as saved by ``datasets`` 5.2, JSON Lines) matches the equivalent text file."""
 
 from __future__ import annotations
 
 import gzip
 import json
+import re
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
@@ -104,8 +105,8 @@ def test_parts_of_a_saved_dataset_are_its_parts(tmp_path: Path) -> None:
     assert bytes(corpus.training.tolist()) == TEXT
     assert bytes(corpus.validation.tolist()) == "".join(f"{line.strip()}\n" for line in LINES[:5]).encode()
     (note,) = corpus.notes
-    assert "caches of Hugging Face's datasets: 3" in note
-    assert "beside rows: 8 (README.md, dataset_dict.json, ...)" in note
+    assert "cache files: 3" in note
+    assert re.search(r"metadata[^;]*: 8 \(README\.md, dataset_dict\.json", note)
 
 
 def test_rows_without_a_text_do_not_count(tmp_path: Path) -> None:
@@ -128,7 +129,7 @@ def test_repeated_texts_and_long_ones_are_texts(tmp_path: Path) -> None:
 def test_a_column_that_is_no_utf_8_is_refused(tmp_path: Path) -> None:
     column = pa.Array.from_buffers(pa.string(), 1, pa.array([b"caf\xe9"]).buffers())
     parquet.write_table(pa.table({"text": column}), tmp_path / "rows.parquet")
-    with pytest.raises(InputError, match=r"cannot be read as Parquet .*can't decode"):
+    with pytest.raises(InputError, match=r"rows\.parquet.*can't decode"):
         read(tmp_path / "rows.parquet")
 
 
@@ -138,18 +139,18 @@ def test_a_column_that_is_no_utf_8_is_refused(tmp_path: Path) -> None:
         (
             "a.jsonl",
             '{"text": "x"}\n{"txt": "y", "n": 1}',
-            r"a.jsonl, line 2: got no field 'text' among txt, n; .*: txt",
+            r"a\.jsonl, line 2.*'text'.*txt, n;.*: txt",
         ),
-        ("a.jsonl", '{"text": ["x"]}', r"line 1: got list in the field 'text'; expected a text: .*workload.field"),
-        ("a.jsonl", "plain words", r"line 1: got no JSON .*; expected an object in each line"),
-        ("a.jsonl", '"text"', r"line 1: got str as JSON"),
-        ("a.jsonl", '{"text": "half \\ud83d"}', r"that is no Unicode"),
+        ("a.jsonl", '{"text": ["x"]}', r"line 1: got list.*'text'.*workload\.field"),
+        ("a.jsonl", "plain words", r"line 1.*invalid JSON"),
+        ("a.jsonl", '"text"', r"line 1: got str .*object"),
+        ("a.jsonl", '{"text": "half \\ud83d"}', r"a\.jsonl.*valid Unicode"),
         ("a.jsonl", '{"text": ""}\n{"text": null}', "which is empty"),
         ("a.jsonl", "", "which is empty"),
-        ("a.parquet", "version https://git-lfs.github.com/spec/v1", r"cannot be read as Parquet .*Git LFS"),
-        ("a.arrow", "no table at all", r"cannot be read as Parquet or Arrow"),
-        ("a.parquet", {"messages": [["x"]], "n": [1]}, r"got no field 'text' among messages, n; expected a field with"),
-        ("a.parquet", {"text": [["x"]]}, r"got list<.*> in the field 'text'; expected a text"),
+        ("a.parquet", "version https://git-lfs.github.com/spec/v1", r"a\.parquet.*Git LFS"),
+        ("a.arrow", "no table at all", r"a\.arrow.*Parquet or Arrow"),
+        ("a.parquet", {"messages": [["x"]], "n": [1]}, r"no field 'text'.*messages, n"),
+        ("a.parquet", {"text": [["x"]]}, r"list<.*>.*'text'.*workload\.field"),
         ("a.parquet", {"text": ["", None]}, "which is empty"),
     ],
 )
@@ -166,7 +167,7 @@ def test_what_holds_no_texts_is_refused(tmp_path: Path, name: str, data: str | R
 def test_rows_beside_texts_are_refused_until_the_format_says_which(tmp_path: Path) -> None:
     jsonl(tmp_path / "rows.jsonl", {"text": ["row"] * 9})
     (tmp_path / "book.txt").write_text("book")
-    with pytest.raises(InputError, match=r"rows \(rows.jsonl, ...\) and texts \(book.txt, ...\); .*: rows or text"):
+    with pytest.raises(InputError, match=r"rows\.jsonl.*book\.txt.*format: rows or text"):
         read(tmp_path)
     assert bytes(read(tmp_path, "rows").tokens.tolist()) == b"row\n" * 9
     assert b'{"text": "row"}' in bytes(read(tmp_path, "text").tokens.tolist())
@@ -202,7 +203,7 @@ def test_a_dataset_that_was_saved_again_in_more_files_is_refused(tmp_path: Path)
     folder = saved(tmp_path / "mine", {"text": LINES})
     for part in range(2):
         arrow_stream(folder / f"data-0000{part}-of-00002.arrow", {"text": LINES[part::2]})
-    with pytest.raises(InputError, match=r"of-00001.arrow and .*of-00002.arrow, of which one was saved before"):
+    with pytest.raises(InputError, match=r"of-00001\.arrow.*of-00002\.arrow.*delete"):
         read(folder)
     (folder / "data-00000-of-00001.arrow").unlink()
     assert len(read(folder).tokens) == len(TEXT)
@@ -211,13 +212,13 @@ def test_a_dataset_that_was_saved_again_in_more_files_is_refused(tmp_path: Path)
 def test_rows_beside_compressed_files_are_called_rows(tmp_path: Path) -> None:
     jsonl(tmp_path / "a.jsonl", {"text": ["row"] * 9})
     zipped(tmp_path / "b.jsonl.gz", {"text": LINES})
-    with pytest.raises(InputError, match=r"or workload.format: rows for the texts there"):
+    with pytest.raises(InputError, match=r"b\.jsonl\.gz.*workload\.format: rows"):
         read(tmp_path)
 
 
 def test_a_field_that_nothing_has_is_refused(tmp_path: Path) -> None:
     (tmp_path / "book.txt").write_text("book")
-    with pytest.raises(InputError, match=r"field 'content' with corpus .*, which has no rows"):
+    with pytest.raises(InputError, match=r"workload\.field 'content'.*no rows"):
         read(tmp_path / "book.txt", field="content")
-    with pytest.raises(InputError, match=r"workload.field 'content' with corpus 'stdlib'"):
+    with pytest.raises(InputError, match=r"workload\.field 'content'.*'stdlib'"):
         load_corpus("stdlib", field="content")

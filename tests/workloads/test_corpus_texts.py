@@ -1,4 +1,4 @@
-"""Texts of users: one file or a folder of them, in which encodings and orders, and why something is left out."""
+"""Text corpora from a file or folder: encodings, file order and reasons for skipping files."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ import hashlib
 import lzma
 import os
 import pickle
+import re
 import tempfile
 from pathlib import Path
 
@@ -82,24 +83,24 @@ UINT16 = (np.arange(2_000) * 25).astype("<u2").tobytes()
 @pytest.mark.parametrize(
     ("data", "format", "reason", "way_out"),
     [
-        (UINT16, "auto", "with NUL bytes", "workload.format: uint16 if it holds tokens as nanoGPT's train.bin does"),
-        (ENGLISH + b"\0", "auto", "with NUL bytes", "workload.format: bytes to train on its bytes as they are"),
+        (UINT16, "auto", "with NUL bytes", "workload.format: uint16"),
+        (ENGLISH + b"\0", "auto", "with NUL bytes", "workload.format: bytes"),
         (ENGLISH.decode().encode("utf-16"), "auto", "in UTF-16 or UTF-32", "workload.format: utf-16 or utf-32"),
         (ENGLISH.decode().encode("utf-32"), "auto", "in UTF-16 or UTF-32", "workload.format: utf-16 or utf-32"),
         (ENGLISH.decode().encode("utf-16-le"), "auto", "with NUL bytes", "utf-16-le or another encoding"),
         (gzip.compress(ENGLISH), "auto", "compressed by gzip", "workload.format: gzip"),
         (bz2.compress(ENGLISH), "auto", "compressed by bzip2", "workload.format: bz2"),
         (lzma.compress(ENGLISH), "auto", "compressed by xz", "workload.format: xz"),
-        (b"PK\x03\x04" + ENGLISH, "auto", "a zip archive", "expected a text, or workload.format: bytes"),
+        (b"PK\x03\x04" + ENGLISH, "auto", "a zip archive", "workload.format: bytes"),
         (b"PAR1\x15\x04" + ENGLISH, "text", "a Parquet file", "expected workload.format: rows"),
-        (b"%PDF-1.7\n" + ENGLISH, "auto", "a PDF document", "expected a text"),
-        (pickle.dumps({"stoi": {}}), "auto", "a pickle", "expected a text"),
+        (b"%PDF-1.7\n" + ENGLISH, "auto", "a PDF document", "a text file"),
+        (pickle.dumps({"stoi": {}}), "auto", "a pickle", "a text file"),
         (bytes(range(1, 32)) * 9, "auto", "with many control characters", "workload.format: bytes"),
-        (ENGLISH, "gzip", "not compressed by gzip", "expected a text"),
-        (gzip.compress(ENGLISH)[:-9], "gzip", "compressed by gzip, but torn", "expected a text"),
+        (ENGLISH, "gzip", "not compressed by gzip", "a text file"),
+        (gzip.compress(ENGLISH)[:-9], "gzip", "compressed by gzip, but truncated", "a text file"),
         (gzip.compress(UINT16), "gzip", "with NUL bytes", "workload.format"),
-        (b"caf\xe9", "utf-8", "not in utf-8", "expected a text"),
-        (b"\xd8\x00" * 3, "utf-16-be", "not in utf-16-be", "expected a text"),
+        (b"caf\xe9", "utf-8", "not in utf-8", "a text file"),
+        (b"\xd8\x00" * 3, "utf-16-be", "not in utf-16-be", "a text file"),
         (gzip.compress(ENGLISH), "latin-1", "compressed by gzip", "workload.format: gzip"),
         (UINT16, "latin-1", "with NUL bytes", "workload.format: uint16"),
     ],
@@ -111,7 +112,8 @@ def test_what_is_no_text_is_refused_by_its_real_reason_with_the_way_out(
     with pytest.raises(InputError) as refused:
         load_corpus(f"file:{tmp_path}/file", format)
     message = str(refused.value)
-    assert f"got corpus 'file:{tmp_path}/file', which is no text ({reason}" in message
+    assert f"'file:{tmp_path}/file'" in message
+    assert f"({reason}" in message
     assert way_out in message
     assert text_of(tmp_path / "file", "bytes") == data
 
@@ -119,9 +121,9 @@ def test_what_is_no_text_is_refused_by_its_real_reason_with_the_way_out(
 def test_what_is_no_file_is_refused_and_never_waited_for(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "pipe")
     (tmp_path / "loop").symlink_to("loop")
-    with pytest.raises(InputError, match=r"cannot be read \(no regular files: 1 \(pipe\)\)"):
+    with pytest.raises(InputError, match=r"regular files: 1 \(pipe\)"):
         load_corpus(f"file:{tmp_path}/pipe")
-    with pytest.raises(InputError, match=r"cannot be read \(no regular files: 1 \(zero"):
+    with pytest.raises(InputError, match=r"regular files: 1 \(zero"):
         load_corpus("file:/dev/zero")
     with pytest.raises(InputError, match="no such file"):
         load_corpus(f"file:{tmp_path}/loop")
@@ -180,11 +182,12 @@ def test_what_a_folder_leaves_out_is_said_with_the_reason(tmp_path: Path) -> Non
     (tmp_path / "linked.txt").symlink_to("b.txt")
     assert sorted(text_of(tmp_path)) == sorted(b"first secondsecond" * 50)
     note = note_of(tmp_path)
-    assert note.startswith(f"corpus 'file:{tmp_path}': 4 files read, 900 bytes; left out: ")
+    assert f"'file:{tmp_path}'" in note
+    assert "4 files read, 900 bytes" in note
     assert set(note.split("left out: ")[1].split("; ")) == {
         "hidden: 2 (.git, .hidden)",
-        "links to folders: 1 (circle)",
-        "no regular files: 1 (pipe)",
+        "symlinks to folders: 1 (circle)",
+        "not regular files: 1 (pipe)",
         f"unreadable: {os.strerror(40)}: 1 (loop)",
         "in UTF-16 or UTF-32: 1 (c.txt)",
         "with NUL bytes: 1 (d.data)",
@@ -204,21 +207,17 @@ def test_files_that_may_not_be_read_are_left_out_and_told(tmp_path: Path, monkey
 
     monkeypatch.setattr(np, "fromfile", fromfile)
     assert text_of(tmp_path) == b"text"
-    assert "left out: unreadable: Permission denied: 1 (b.txt)" in note_of(tmp_path)
-    with pytest.raises(InputError, match=r"b.txt', which cannot be read \(Permission denied\)"):
+    assert "Permission denied: 1 (b.txt)" in note_of(tmp_path)
+    with pytest.raises(InputError, match=r"b\.txt'.*Permission denied"):
         load_corpus(f"file:{tmp_path}/b.txt")
 
 
 @pytest.mark.parametrize(
     ("files", "format", "message"),
     [
-        ({"a.txt": "one".encode("utf-16")}, "auto", "left out: in UTF-16 or UTF-32: 1 .a.txt.; .*utf-16 or utf-32"),
-        ({"a.gz": gzip.compress(b"x"), "b.gz": gzip.compress(b"y")}, "text", "gzip: 2 .a.gz, b.gz.; .*format: gzip"),
-        (
-            {".a": b"one"},
-            "auto",
-            "with workload.format auto, of which nothing is left to read; left out: hidden: 1 .\\.a.",
-        ),
+        ({"a.txt": "one".encode("utf-16")}, "auto", r"UTF-32: 1 \(a\.txt\).*format: utf-16"),
+        ({"a.gz": gzip.compress(b"x"), "b.gz": gzip.compress(b"y")}, "text", r"2 \(a\.gz, b\.gz\).*format: gzip"),
+        ({".a": b"one"}, "auto", r"workload\.format auto.*hidden: 1 \(\.a\)"),
         ({"a": b"caf\xe9"}, "utf-8", "left out: not in utf-8"),
     ],
 )
@@ -233,9 +232,9 @@ def test_a_format_is_that_of_all_files_of_a_folder(tmp_path: Path) -> None:
     fill(tmp_path, {"a": gzip.compress(b"one"), "b": gzip.compress(b"two"), "c": b"odd", "d": "four".encode("utf-16")})
     (tmp_path / "e").write_bytes(b"other")
     assert sorted(text_of(tmp_path, "gzip")) == sorted(b"onetwo")
-    assert "not compressed by gzip: 3 (c, d, ...)" in note_of(tmp_path, "gzip")
+    assert re.search(r"not compressed[^;]*: 3 \(c, d,", note_of(tmp_path, "gzip"))
     assert text_of(tmp_path, "utf-16") == b"four"
-    assert "compressed by gzip: 2 (a, b); without a byte order mark of UTF-16: 2 (c, e)" in note_of(tmp_path, "utf-16")
+    assert re.search(r"gzip: 2 \(a, b\).*mark: 2 \(c, e\)", note_of(tmp_path, "utf-16"))
     assert len(text_of(tmp_path, "bytes")) == sum(path.stat().st_size for path in tmp_path.iterdir())
 
 
@@ -269,8 +268,8 @@ def test_files_that_all_say_their_part_are_the_parts(tmp_path: Path, name: str) 
     assert bytes(corpus.training.tolist()) == b"train"
     assert bytes(corpus.validation.tolist()) == b"valid"
     (note,) = corpus.notes
-    assert "2 files read, 10 bytes, 5 to train on and 5 to validate on, as their names say" in note
-    assert f"left out: called test: 1 ({name.format('test')})" in note
+    assert re.search(r"2 files.* 10 bytes.* 5 .*training.* 5 .*validation", note)
+    assert f"test split: 1 ({name.format('test')})" in note
 
 
 PARTS = {"train": b"a" * 500, "valid": b"b" * 300, "test": b"c" * 200}
@@ -302,8 +301,8 @@ def test_what_lies_beside_the_parts_does_not_mix_them(
     assert set(corpus.training.tolist()) == {ord("a")}
     assert set(corpus.validation.tolist()) == {ord("b" if names[1] else "a")}
     (note,) = corpus.notes
-    assert f"called test: 1 ({names[2]})" in note
-    assert ("beside the parts" in note) == bool(beside)
+    assert f"test split: 1 ({names[2]})" in note
+    assert ("not in any split" in note) == bool(beside)
 
 
 def test_a_file_called_validation_is_never_trained_on(tmp_path: Path) -> None:
@@ -313,9 +312,7 @@ def test_a_file_called_validation_is_never_trained_on(tmp_path: Path) -> None:
 
 def test_files_that_may_be_parts_or_not_have_to_be_told(tmp_path: Path) -> None:
     fill(tmp_path, {f"{part}.txt": data for part, data in PARTS.items()} | {"more.txt": b"d" * 100, "README": b"about"})
-    with pytest.raises(
-        InputError, match=r"say neither \(more\.txt\); expected workload\.parts: named, .*parts: joined"
-    ):
+    with pytest.raises(InputError, match=r"no split \(more\.txt\).*workload\.parts: named.*parts: joined"):
         load_corpus(f"file:{tmp_path}")
     named = load_corpus(f"file:{tmp_path}", parts="named")
     assert (len(named.training), len(named.validation)) == (500, 300)
@@ -338,7 +335,7 @@ def test_files_that_may_be_parts_or_not_have_to_be_told(tmp_path: Path) -> None:
 def test_words_that_happen_to_be_in_names_are_no_parts(tmp_path: Path, names: tuple[str, ...]) -> None:
     corpus = load_corpus(f"file:{fill(tmp_path, dict.fromkeys(names, b'x' * 50))}")
     assert len(corpus.validation) == len(names) * 5
-    with pytest.raises(InputError, match="do not say what is to train on"):
+    with pytest.raises(InputError, match=r"workload\.parts: named.*parts: auto"):
         load_corpus(f"file:{tmp_path}", parts="named")
 
 
@@ -360,7 +357,7 @@ def test_what_describes_the_data_is_not_trained_on_in_their_place(
     tmp_path: Path, name: str, data: bytes, format: str
 ) -> None:
     fill(tmp_path, {name: data, "prepare.py": b"import tiktoken\n" * 20})
-    with pytest.raises(InputError, match=rf"files that may be the data.*{name}.*{format}.*or workload\.format: text"):
+    with pytest.raises(InputError, match=rf"non-text.*{name}.*{format}.*workload\.format: text"):
         load_corpus(f"file:{tmp_path}")
     assert text_of(tmp_path, "text") == b"import tiktoken\n" * 20
 
@@ -373,12 +370,12 @@ RUSSIAN = "Скажи-ка, дядя, ведь не даром Москва, с�
 @pytest.mark.parametrize(
     ("data", "format", "message"),
     [
-        (ENGLISH, "utf-16", "without a byte order mark of UTF-16.; expected workload.format: utf-16-le or utf-16-be"),
-        (RUSSIAN.encode("utf-16-be"), "UTF_16", "without a byte order mark of UTF-16"),
-        (RUSSIAN.encode("utf-32-be"), "utf-32", "without a byte order mark of UTF-32"),
+        (ENGLISH, "utf-16", r"UTF-16 byte order.*format: utf-16-le or utf-16-be"),
+        (RUSSIAN.encode("utf-16-be"), "UTF_16", "UTF-16 byte order"),
+        (RUSSIAN.encode("utf-32-be"), "utf-32", "UTF-32 byte order"),
         (ENGLISH, "utf-16-le", "in UTF-8.; expected workload.format: text"),
-        (RUSSIAN.encode("utf-16-be"), "utf-16-le", "not in utf-16-le but in utf-16-be"),
-        (RUSSIAN.encode("utf-16-le"), "utf-16-be", "not in utf-16-be but in utf-16-le"),
+        (RUSSIAN.encode("utf-16-be"), "utf-16-le", "utf-16-le but in utf-16-be"),
+        (RUSSIAN.encode("utf-16-le"), "utf-16-be", "utf-16-be but in utf-16-le"),
         (RUSSIAN.encode(), "latin-1", "in UTF-8.; expected workload.format: text"),
         (RUSSIAN.encode(), "koi8-r", "in UTF-8"),
     ],

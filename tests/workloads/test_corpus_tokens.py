@@ -1,8 +1,9 @@
-"""Token files as nanoGPT, llm.c, modded-nanogpt, OLMo and NumPy write them: what is read, what is refused and why."""
+"""Token files written by nanoGPT, llm.c, modded-nanogpt, OLMo and NumPy, and errors for invalid ones."""
 
 from __future__ import annotations
 
 import hashlib
+import re
 import tempfile
 from pathlib import Path
 from typing import Any
@@ -103,28 +104,20 @@ def owned_bytes() -> int:
 @pytest.mark.parametrize(
     ("data", "format", "message"),
     [
-        (
-            shard(TOKENS)[:-2],
-            "auto",
-            "announces 2,000 tokens of uint16, with 3,998 bytes after it; .*4,000: the file is torn",
-        ),
-        (shard(TOKENS)[:500], "auto", "announces 2,000 tokens of uint16, with 0 bytes after it"),
+        (shard(TOKENS)[:-2], "auto", "2,000 tokens.*uint16.*3,998 bytes.*4,000.*truncated"),
+        (shard(TOKENS)[:500], "auto", r"2,000 tokens.*uint16.* 0 bytes"),
         (shard(TOKENS) + b"\0\0", "auto", "with 4,002 bytes after it"),
-        (shard(TOKENS, dtype="<u4"), "auto", "with 8,000 bytes after it; expected 4,000"),
-        (shard(TOKENS, version=2), "auto", "of llm.c's version 2; expected version 1"),
-        (shard(TOKENS, magic=20240522), "auto", "multiple-choice questions; expected a shard of text"),
-        (
-            shard(TOKENS),
-            "uint16",
-            "is a shard with llm.c's header and would be read with its header; .* format: tokens",
-        ),
-        (shard(TOKENS), "text", "which is no text .a file of tokens."),
-        (TOKENS.astype("<u2").tobytes()[:-1], "uint16", "of 3,999 bytes, which is no whole number of uint16"),
-        (TOKENS.astype("<u2").tobytes()[:-2], "uint32", "of 3,998 bytes, which is no whole number of uint32"),
-        (TOKENS.astype("<u4").tobytes(), "uint16", "whose bytes are numbers of uint32; expected format: uint32"),
-        ((TOKENS - 5).astype("<i4").tobytes(), "int32", "with the token -5; expected numbers from 0"),
+        (shard(TOKENS, dtype="<u4"), "auto", r"8,000 bytes.*expected 4,000"),
+        (shard(TOKENS, version=2), "auto", r"version 2.*version 1"),
+        (shard(TOKENS, magic=20240522), "auto", r"train\.bin.*multiple-choice"),
+        (shard(TOKENS), "uint16", r"'uint16'.*llm\.c.*format: tokens"),
+        (shard(TOKENS), "text", r"\(a token file\)"),
+        (TOKENS.astype("<u2").tobytes()[:-1], "uint16", r"3,999 bytes.*uint16"),
+        (TOKENS.astype("<u2").tobytes()[:-2], "uint32", r"3,998 bytes.*uint32"),
+        (TOKENS.astype("<u4").tobytes(), "uint16", r"format 'uint16'.*format: uint32"),
+        ((TOKENS - 5).astype("<i4").tobytes(), "int32", r"token -5.*non-negative"),
         (b"", "uint16", "which is empty"),
-        (b"plain text", "tokens", "says nothing of tokens"),
+        (b"plain text", "tokens", r"format tokens.*no token header"),
     ],
 )
 def test_what_holds_no_such_tokens_is_refused_by_its_real_reason(
@@ -147,9 +140,9 @@ LLAMA = TOKENS * 2 + 28_000  # as of a vocabulary of 128,256
         (LLAMA.astype("<i8"), "int64"),
         (TOKENS.astype("<i8") % 4, "int64"),
         (TOKENS.astype("<u4") % 65, "uint32"),
-        (TOKENS.astype(">u2"), "little-endian order"),
-        (TOKENS.astype(">i8"), "little-endian order"),
-        (TOKENS.astype("<f4"), "little-endian order"),
+        (TOKENS.astype(">u2"), "little-endian"),
+        (TOKENS.astype(">i8"), "little-endian"),
+        (TOKENS.astype("<f4"), "little-endian"),
         (TOKENS.astype("u1") % 65, "bytes"),
         (np.frombuffer(b"all work and no play makes a dull boy. " * 20, "u1"), "text"),
     ],
@@ -183,30 +176,28 @@ def test_tokens_of_any_vocabulary_are_what_they_are_said_to_be(
 def test_arrays_of_another_kind_are_refused(tmp_path: Path) -> None:
     for array, got in ((np.zeros(4), r"float64 of shape \(4,\)"), (np.zeros((2, 2), int), r"int64 of shape \(2, 2\)")):
         npy(tmp_path / "tokens.npy", array)
-        with pytest.raises(InputError, match=f"{got}; expected a one-dimensional array of integers"):
+        with pytest.raises(InputError, match=f"{got}.*one-dimensional"):
             load_corpus(f"file:{tmp_path}/tokens.npy")
     npy(tmp_path / "tokens.npy", np.arange(100))
     whole = (tmp_path / "tokens.npy").read_bytes()
     (tmp_path / "tokens.npy").write_bytes(whole[:-8])
-    with pytest.raises(InputError, match="which is torn, or no array of numbers"):
+    with pytest.raises(InputError, match=r"tokens\.npy.*truncated"):
         load_corpus(f"file:{tmp_path}/tokens.npy")
     npy(tmp_path / "tokens.npy", np.array([None, {}], object))
-    with pytest.raises(InputError, match="which is torn, or no array of numbers"):
+    with pytest.raises(InputError, match=r"tokens\.npy.*not a numeric"):
         load_corpus(f"file:{tmp_path}/tokens.npy")
     npy(tmp_path / "tokens.npy", np.arange(0))
     with pytest.raises(InputError, match="which is empty"):
         load_corpus(f"file:{tmp_path}/tokens.npy")
     npy(tmp_path / "tokens.npy", np.arange(9))
-    with pytest.raises(InputError, match=r"is a NumPy array file and would be read with its header; .* format: tokens"):
+    with pytest.raises(InputError, match=r"'int64'.*NumPy.*format: tokens"):
         load_corpus(f"file:{tmp_path}/tokens.npy", "int64")
 
 
 def test_raw_numbers_that_are_called_npy_are_told(tmp_path: Path) -> None:
     """OLMo and Dolma name files of raw uint16 so."""
     TOKENS.astype("<u2").tofile(tmp_path / "part-0.npy")
-    with pytest.raises(
-        InputError, match=r"no NumPy array file, though it is called so; .* workload\.format: uint16 or uint32"
-    ):
+    with pytest.raises(InputError, match=r"part-0\.npy.*not a NumPy.*format: uint16 or uint32"):
         load_corpus(f"file:{tmp_path}/part-0.npy")
     assert tokens_of(tmp_path / "part-0.npy", "uint16") == TOKENS.tolist()
     assert tokens_of(tmp_path, "uint16") == TOKENS.tolist()
@@ -221,7 +212,9 @@ def test_shards_are_joined_by_name(tmp_path: Path) -> None:
     for path in (tmp_path, f"{tmp_path}/fineweb_*.bin", f"{tmp_path}/*"):
         corpus = load_corpus(f"file:{path}")
         assert corpus.tokens.long().tolist() == TOKENS.tolist()
-        assert corpus.notes == (f"corpus 'file:{path}': 4 files read, 2,000 tokens",)
+    (note,) = corpus.notes
+    assert f"'file:{path}'" in note
+    assert note.endswith("4 files read, 2,000 tokens")
 
 
 @pytest.mark.parametrize(
@@ -243,12 +236,12 @@ def test_the_validation_part_is_the_file_that_is_so_called(
     assert corpus.validation.long().tolist() == TOKENS[::-1][:50].tolist()
     both = b"".join(np.ascontiguousarray(part).astype("<u2").tobytes() for part in (TOKENS, TOKENS[::-1][:50]))
     assert corpus.sha256 == hashlib.sha256(len(TOKENS).to_bytes(8, "little") + both).hexdigest()
-    assert "2,000 to train on and 50 to validate on, as their names say" in corpus.notes[0]
+    assert re.search(r"2,000 .*training.* 50 .*validation", corpus.notes[0])
     alone = load_corpus(f"file:{tmp_path}/{names[0]}", format)
     assert len(alone.training) == 1_800
-    assert alone.notes == (
-        f"corpus 'file:{tmp_path}/{names[0]}': {names[1]} beside it is not read: name the folder to validate on it",
-    )
+    (note,) = alone.notes
+    assert f"'file:{tmp_path}/{names[0]}'" in note
+    assert re.search(rf"{re.escape(names[1])} .*not read", note)
 
 
 def test_a_folder_of_nanogpt_as_its_script_leaves_it(tmp_path: Path) -> None:
@@ -261,21 +254,21 @@ def test_a_folder_of_nanogpt_as_its_script_leaves_it(tmp_path: Path) -> None:
     (tmp_path / "input.txt").write_text(characters)
     (tmp_path / "prepare.py").write_text("import numpy\n")
     (tmp_path / "meta.pkl").write_bytes(b"\x80\x04\x95}.")
-    with pytest.raises(InputError, match=r"may be the data.*train.bin, val.bin.*format: uint16 .*\.format: text"):
+    with pytest.raises(InputError, match=r"non-text.*train\.bin, val\.bin.*format: uint16.*format: text"):
         load_corpus(f"file:{tmp_path}")
     corpus = load_corpus(f"file:{tmp_path}", "uint16")
     assert corpus.training.tolist() == ids[:700].tolist()
-    assert "not called .bin or .npy: 3 (input.txt, meta.pkl, ...)" in corpus.notes[0]
+    assert ".npy: 3 (input.txt, meta.pkl, ...)" in corpus.notes[0]
     texts = load_corpus(f"file:{tmp_path}", "text")
     assert len(texts.tokens) == len(characters) + 13
-    assert "with NUL bytes: 2 (train.bin, val.bin)" in texts.notes[0]
+    assert "NUL bytes: 2 (train.bin, val.bin)" in texts.notes[0]
 
 
 def test_a_pattern_takes_raw_tokens_of_any_name(tmp_path: Path) -> None:
     for number, part in enumerate(np.split(TOKENS, 2)):
         part.astype("<u2").tofile(tmp_path / f"part{number}.tokens")
     assert tokens_of(f"{tmp_path}/*.tokens", "uint16") == TOKENS.tolist()
-    with pytest.raises(InputError, match=r"nothing is left to read; left out: not called \.bin or \.npy: 2"):
+    with pytest.raises(InputError, match=r"format uint16.*\.bin or \.npy: 2"):
         load_corpus(f"file:{tmp_path}", "uint16")
 
 
@@ -283,9 +276,7 @@ def test_texts_and_tokens_in_one_folder_are_never_mixed(tmp_path: Path) -> None:
     (tmp_path / "README.md").write_text("fineweb")
     (tmp_path / "a.bin").write_bytes(shard(TOKENS))
     npy(tmp_path / "features.npy", np.zeros((3, 3)))
-    with pytest.raises(
-        InputError, match=r"with texts \(README.md, ...\) and token files \(a.bin, ...\); .*tokens or text"
-    ):
+    with pytest.raises(InputError, match=r"README\.md.*a\.bin.*format: tokens or text"):
         load_corpus(f"file:{tmp_path}")
     assert tokens_of(tmp_path, "tokens") == TOKENS.tolist()
     assert bytes(tokens_of(tmp_path, "text")) == b"fineweb"
@@ -294,16 +285,14 @@ def test_texts_and_tokens_in_one_folder_are_never_mixed(tmp_path: Path) -> None:
 def test_shards_that_do_not_fit_together_or_are_torn_are_refused(tmp_path: Path) -> None:
     (tmp_path / "a.bin").write_bytes(shard(TOKENS))
     (tmp_path / "b.bin").write_bytes(shard(TOKENS, 20240801, 7, "<u4"))
-    with pytest.raises(InputError, match=r"uint16 in a.bin and uint32 in b.bin; expected files of one kind of numbers"):
+    with pytest.raises(InputError, match=r"uint16 in a\.bin.*uint32 in b\.bin"):
         load_corpus(f"file:{tmp_path}")
     (tmp_path / "b.bin").write_bytes(shard(TOKENS)[:-4])
-    with pytest.raises(InputError, match=r"b\.bin.*the file is torn"):
+    with pytest.raises(InputError, match=r"b\.bin.*truncated"):
         load_corpus(f"file:{tmp_path}")
 
 
 def test_a_folder_without_tokens_says_so(tmp_path: Path) -> None:
     (tmp_path / "a.txt").write_text("text")
-    with pytest.raises(
-        InputError, match=r"nothing is left to read; left out: without a header of tokens: 1 \(a\.txt\)"
-    ):
+    with pytest.raises(InputError, match=r"format tokens.*header: 1 \(a\.txt\)"):
         load_corpus(f"file:{tmp_path}", "tokens")

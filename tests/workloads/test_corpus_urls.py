@@ -1,4 +1,4 @@
-"""A corpus at a URL is the corpus of the same files here."""
+"""A corpus at a URL matches the corpus read from the same local files."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def test_it_is_the_same_corpus(tmp_path: Path, name: str) -> None:
 
 
 def test_nothing_there_is_refused_and_readers_fetch_nothing() -> None:
-    with pytest.raises(InputError, match="no files"):
+    with pytest.raises(InputError, match=r"'memory://no/such'.*empty"):
         load_corpus("memory://no/such")
     with block_scenario_imports({}), pytest.raises(InputError, match="does not fetch"):
         load_corpus("memory://no/such")

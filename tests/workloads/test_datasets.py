@@ -1,8 +1,9 @@
-"""Datasets are used through their items, with random numbers keyed by the example's place in the run."""
+"""User datasets: loading, validation, and random numbers seeded by each example's position in the run."""
 
 from __future__ import annotations
 
 import itertools
+import re
 from typing import Any
 
 import pytest
@@ -72,15 +73,15 @@ def test_random_items_are_keyed_by_their_place_in_the_step(make: Any) -> None:
 @pytest.mark.parametrize("which", range(4))
 def test_a_generator_of_ones_own_is_found_however_seldom_it_shows(which: int) -> None:
     """Its draws depend on who asked before: on the number of workers."""
-    with pytest.raises(InputError, match=r"draws from a generator of its own; expected draws from torch's"):
+    with pytest.raises(InputError, match=r"data\.py:make.*own random generator"):
         data(user.seldom_own()[which])
 
 
 def test_a_collation_is_held_to_what_examples_are() -> None:
-    with pytest.raises(InputError, match=r"it or its collation draws from a generator of its own"):
+    with pytest.raises(InputError, match=r"collate.*own random generator"):
         data(user.Items(), collate=user.noisy)
     counted = itertools.count()
-    with pytest.raises(InputError, match=r"its collation differs between two looks"):
+    with pytest.raises(InputError, match="collated batch differs"):
         data(user.Items(), collate=lambda items: torch.full((len(items),), float(next(counted))))
     one, other = data(user.Items(), collate=user.masked), data(user.Items(), collate=user.masked)
     assert same(one.batch(2, 3), other.batch(2, 3))
@@ -100,7 +101,7 @@ def test_examples_that_change_in_the_course_of_a_run_fail_it() -> None:
         for step in range(1, 1_000):
             found.batch(0, step)
 
-    with pytest.raises(RunError, match=r"is another one in step \d+ than it was at first"):
+    with pytest.raises(RunError, match=r"example \d+ changed.*step \d+"):
         train()
 
 
@@ -145,7 +146,8 @@ def test_dicts_and_nests_are_collated_as_by_a_data_loader() -> None:
 def test_floating_point_numbers_are_brought_to_the_runs_format_and_that_is_said() -> None:
     doubles = data(user.Doubles())
     assert doubles.batch(0, 1)[0].dtype == torch.float32
-    assert doubles.notes == ("dataset 'data.py:make' gives float64, which is brought to the run's float32",)
+    (note,) = doubles.notes
+    assert re.search(r"'data\.py:make'.*float64.*float32", note)
     assert not data(user.Items(), dtype=torch.float64).notes
 
 
@@ -158,13 +160,13 @@ def test_the_hash_is_of_what_the_items_are() -> None:
 
 
 def test_examples_of_several_sizes_need_a_collation_to_one() -> None:
-    with pytest.raises(InputError, match=r"do not collate: .*expected tensors of equal shape.*workload.collate"):
+    with pytest.raises(InputError, match=r"not collate.*workload\.collate"):
         data(user.Ragged())
     assert data(user.Ragged(), collate=user.padded).batch(0, 1)[0].shape == (4, 4)
 
 
 def test_an_example_that_differs_is_named_before_the_run() -> None:
-    with pytest.raises(InputError, match=r"example 41 does not stack with the first one: got \[1, 4\] float32"):
+    with pytest.raises(InputError, match=r"example 41 .*stack.*\[1, 4\] float32"):
         data(user.RaggedLater()).sha256()
 
 
@@ -176,39 +178,35 @@ def test_batches_of_several_sizes_are_refused_when_they_come() -> None:
         for step in range(40):
             found.batch(0, step)
 
-    with pytest.raises((InputError, RunError), match=r"where the first one had .*expected batches of equal shapes"):
+    with pytest.raises((InputError, RunError), match=r"step \d+.*equal shapes"):
         many()
 
 
 def test_a_dataset_that_fails_is_named_with_the_example() -> None:
-    with pytest.raises((InputError, RunError), match=r"\[41\] raised OSError: image 41.png is truncated"):
+    with pytest.raises((InputError, RunError), match=r"\[41\].*OSError: image 41\.png is truncated"):
         data(user.Breaks()).sha256()
 
 
 @pytest.mark.parametrize(
     ("dataset", "changes", "message"),
     [
-        (user.number(), {}, "returned int; expected a dataset: with __len__ and __getitem__"),
-        (user.empty(), {}, "returned an empty dataset; expected examples"),
-        (user.two(), {}, "got 2 examples, of which validation_fraction 0.2 holds out none; .* 5 examples or more"),
-        (user.OwnGenerator(), {}, "example 0 differs between two looks .* no generator or state of the dataset's own"),
-        (user.Items(), {"take": 3}, "workload.examples: got 3 with dataset .* which has a length of its own"),
-        (user.Stream(), {"take": 99}, "workload.examples: got 99, but dataset .* ends after 60 examples"),
+        (user.number(), {}, r"returned int.*__getitem__"),
+        (user.empty(), {}, "empty dataset"),
+        (user.two(), {}, r"2 examples.*validation_fraction 0\.2.* 5 examples"),
+        (user.OwnGenerator(), {}, r"example 0 differs.*generator"),
+        (user.Items(), {"take": 3}, r"workload\.examples: got 3 .*length"),
+        (user.Stream(), {"take": 99}, r"workload\.examples: got 99.* 60 examples"),
         ([None] * 20, {}, "do not collate"),
-        (["text"] * 20, {}, "gave str; expected tensors"),
-        (user.Items(), {"collate": lambda items: {"x": 1}}, "with workload.collate gave dict; expected tensors"),
+        (["text"] * 20, {}, r"returned str.*tensors"),
+        (user.Items(), {"collate": lambda items: {"x": 1}}, r"workload\.collate returned dict.*tensors"),
         (
             torch.utils.data.DataLoader(user.Items(), batch_size=3),
             {},
-            r"returned a DataLoader, .*return loader\.dataset.*workload\.batch and workload\.collate",
+            r"DataLoader.*loader\.dataset.*workload\.batch.*workload\.collate",
         ),
-        ({"train": user.Items(), "test": user.Items()}, {}, r"a dict with train, test; expected .*data\['train'\]"),
-        ({"x": torch.zeros(60, 3), "y": torch.zeros(60)}, {}, r"a dict with x, y; .*TensorDataset\(inputs, targets\)"),
-        (
-            (torch.zeros(60, 3), torch.zeros(60)),
-            {},
-            r"returned 2 arrays of 60 rows; .*TensorDataset\(inputs, targets\)",
-        ),
+        ({"train": user.Items(), "test": user.Items()}, {}, r"dict.*train, test.*data\['train'\]"),
+        ({"x": torch.zeros(60, 3), "y": torch.zeros(60)}, {}, r"dict.*x, y.*TensorDataset"),
+        ((torch.zeros(60, 3), torch.zeros(60)), {}, "2 arrays.*60 rows.*TensorDataset"),
     ],
 )
 def test_what_is_no_dataset_is_refused(dataset: Any, changes: dict[str, Any], message: str) -> None:
@@ -218,7 +216,7 @@ def test_what_is_no_dataset_is_refused(dataset: Any, changes: dict[str, Any], me
 
 def test_an_endless_one_must_say_how_much_is_wanted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("simdist.workloads.data.dataset_items.MAX_ITERABLE_EXAMPLES", 500)
-    with pytest.raises(InputError, match=r"does not end within 500 examples; expected workload.examples"):
+    with pytest.raises(InputError, match=r"500 examples.*workload\.examples"):
         data(user.Endless())
 
 

@@ -1,4 +1,4 @@
-"""The decoder against plain modules of torch, and what is counted of it against closed forms."""
+"""The decoder against plain torch modules, and its FLOP and memory counts against closed forms."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Layers cost their closed form, forward and backward, in a run (CPU) as in a plan (meta)."""
+"""Forward and backward FLOPs of layers match closed forms, on both the CPU and the meta device."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Operations that only GPUs run, or that go by another name: their formulas on meta, or on what they are given."""
+"""FLOP formulas of GPU-only and aliased operations, checked on the meta device or from their arguments."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Decompositions and transforms cost what the textbooks' algorithms do, and the same on the CPU and on meta."""
+"""FLOPs of decompositions and transforms match textbook counts, on both the CPU and the meta device."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Whole models: FLOPs against closed forms and published numbers, and nothing in them that would not be known."""
+"""FLOPs of whole models match closed forms and published figures, with no uncounted operations."""
 
 from __future__ import annotations
 

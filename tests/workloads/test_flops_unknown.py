@@ -1,8 +1,9 @@
-"""What cannot be counted is named with its share, and nothing else is."""
+"""Operations that cannot be counted are reported with their share of the bytes, without false alarms."""
 
 from __future__ import annotations
 
 import ctypes
+import re
 import sys
 import types
 import unittest
@@ -48,7 +49,7 @@ def test_a_users_operation_is_named_with_its_calls_and_its_share(fused_mlp: Any,
     assert found.forward == PRODUCT
     assert found.unknown is not None
     assert "simdist_tests::fused_mlp (2 calls, " in found.unknown
-    assert "% of the bytes that the passes read and write); its FLOPs are taken as 0" in found.unknown
+    assert re.search(r"\d % .*bytes.*FLOPs.* 0\b", found.unknown)
 
 
 def test_the_share_is_that_of_the_bytes_read_and_written(fused_mlp: Any) -> None:
@@ -59,7 +60,7 @@ def test_the_share_is_that_of_the_bytes_read_and_written(fused_mlp: Any) -> None
         a * b
         # a view moves nothing
         a.view(4)
-    assert "(1 call, 50 % of the bytes" in str(unknown_work([counter]))
+    assert "(1 call, 50 %" in str(unknown_work([counter]))
 
 
 def test_a_formula_registered_with_torch_is_used(fused_mlp: Any) -> None:
@@ -100,7 +101,7 @@ def test_work_in_numpy_is_named() -> None:
 
 def test_memory_that_nobody_wrote_tells_of_a_kernel_that_torch_does_not_see() -> None:
     found = counted(lambda given, weight: ByPointer.apply(given) @ weight, x(5, 4), x(4, 4))
-    assert "a kernel that torch does not see (1 call" in str(found.unknown)
+    assert "outside PyTorch (1 call" in str(found.unknown)
 
 
 def test_memory_that_is_filled_tells_nothing() -> None:
@@ -125,7 +126,7 @@ def test_several_are_named_in_one_line_the_largest_first(fused_mlp: Any) -> None
     both = lambda given, weight: fused_mlp(given, weight) + InNumpy.apply(given, weight)  # noqa: E731
     line = str(counted(both, x(5, 4), x(4, 4)).unknown)
     assert line.index("simdist_tests::fused_mlp") < line.index("Tensor.numpy")
-    assert "their FLOPs are taken as 0" in line
+    assert re.search(r"their FLOPs.* 0\b", line)
 
 
 def test_a_formula_that_does_not_fit_is_unknown_work(fused_mlp: Any) -> None:

@@ -1,4 +1,4 @@
-"""When gradients are complete within their units, held against hooks on real backward passes and against counting."""
+"""When gradients become ready within a unit, checked against hooks on real backward passes and against FLOP counts."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Images in MNIST's format are read as they were written, or refused."""
+"""IDX image files (MNIST's format) are read back exactly, and malformed files are rejected."""
 
 from __future__ import annotations
 
@@ -38,5 +38,5 @@ def test_images_keep_their_labels_and_are_trained_on(tmp_path: Path) -> None:
 def test_other_files_are_refused(tmp_path: Path, images: bytes, labels: bytes) -> None:
     with pytest.raises(InputError, match="apt-get install"):
         read_images(tmp_path)
-    with pytest.raises(InputError, match=r"expected (bytes|28)"):
+    with pytest.raises(InputError, match=r"idx.*IDX file|labels.*0 to 9"):
         read_images(write(tmp_path, images, labels))

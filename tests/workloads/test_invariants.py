@@ -1,4 +1,4 @@
-"""Laws that every workload keeps."""
+"""Invariants that every workload must satisfy."""
 
 from __future__ import annotations
 

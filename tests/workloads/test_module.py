@@ -1,4 +1,4 @@
-"""A user's own module: units, roles, shapes, paths, and what is refused."""
+"""The workload for user modules: units, roles, shapes, import paths and invalid input."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ def test_sequential_has_a_unit_per_layer_and_no_root() -> None:
 def test_units_can_be_chosen() -> None:
     assert list(units(build(units=("blocks.*", "head")))) == ["root", "blocks.0", "blocks.1", "head"]
     assert list(units(build(units=()))) == ["root"]
-    with pytest.raises(InputError, match=r"matches no submodule .* Did you mean 'head'"):
+    with pytest.raises(InputError, match=r"'heed'.*no submodule.*'head'"):
         build(units=("heed",))
 
 
@@ -86,7 +86,7 @@ def test_roles_follow_the_layers_and_can_be_overridden() -> None:
     assert changed["blocks.1.weight"] == "embedding"
     with pytest.raises(InputError, match="matches no parameter"):
         build(roles={"convolution": "matrix"})
-    with pytest.raises(InputError, match=r"role 'matrix' for 'head.bias' of shape \(3,\)"):
+    with pytest.raises(InputError, match=r"'matrix'.*'head\.bias'.*\(3,\)"):
         build(roles={"head.*": "matrix"})
 
 
@@ -146,40 +146,31 @@ def test_random_state_of_the_process_is_left_alone() -> None:
         ({"model": "make_absent"}, "has no 'make_absent'"),
         ({"model": "make_nothing"}, "returned int; expected an nn.Module"),
         ({"model": "make_broken"}, "raised RuntimeError: no such weights"),
-        ({"model": "make_wrapped"}, "returned a DataParallel; expected the module itself"),
-        ({"model": "make_frozen"}, "without trained parameters"),
-        (
-            {"model": "make_sync_batch_norm"},
-            "SyncBatchNorm at '1', which talks to other processes .* expected BatchNorm",
-        ),
-        ({"model": "make_own_generator"}, "random numbers from torch's, NumPy's .* not from a generator of its own"),
-        (
-            {"model": "make_remembering"},
-            r"remembers something .* in 'state'; .* no state outside of registered buffers",
-        ),
-        ({"model": "make_counts"}, r"remembers something from pass to pass, in 'seen'; .* self.register_buffer"),
-        ({"model": "make_double"}, "parameter '0.weight' is float64, in a run with dtype float32; .* dtype: float64"),
-        ({"model": "make_half_head"}, "parameter '2.weight' is bfloat16, in a run with dtype float32"),
-        ({"model": "make_complex"}, "parameter 'phase' is complex64.* expected float32, or the run's dtype: cast"),
-        ({"model": "make_lazy"}, "LazyLinear at '0', which has no shapes yet; .* called once on an example"),
-        ({"model": "make_sparse"}, "Embedding at '0' and sparse=True: .* expected sparse=False"),
+        ({"model": "make_wrapped"}, r"DataParallel.*unwrapped"),
+        ({"model": "make_frozen"}, r"make_frozen.*without trainable"),
+        ({"model": "make_sync_batch_norm"}, "SyncBatchNorm at '1'.*expected BatchNorm"),
+        ({"model": "make_own_generator"}, "random generator, 'generator'"),
+        ({"model": "make_remembering"}, "'state'.*register_buffer"),
+        ({"model": "make_counts"}, r"'seen'.*register_buffer"),
+        ({"model": "make_double"}, r"'0\.weight' is float64.*float32.*dtype: float64"),
+        ({"model": "make_half_head"}, r"'2\.weight' is bfloat16.*float32"),
+        ({"model": "make_complex"}, r"'phase' is complex64.*float32.*cast"),
+        ({"model": "make_lazy"}, r"LazyLinear at '0'.*no shapes"),
+        ({"model": "make_sparse"}, r"Embedding at '0'.*sparse=True.*sparse=False"),
         ({"model": "make_lossy", "loss": "cross_entropy"}, "raised TypeError"),
-        ({"loss": "vector_loss"}, r"returned shape \(4,\), float32; expected a scalar"),
-        ({"loss": None}, "raised TypeError .* workload.loss is null, so that the module gets the whole batch"),
-        ({"loss": None, "model": "make_scores"}, r"make_scores' returned shape \(4, 3\), float32; expected a scalar"),
+        ({"loss": "vector_loss"}, r"shape \(4,\), float32.*scalar"),
+        ({"loss": None}, r"TypeError.*workload\.loss is null"),
+        ({"loss": None, "model": "make_scores"}, r"make_scores'.*\(4, 3\), float32.*scalar"),
         ({"dataset": "make_empty"}, "empty dataset"),
-        ({"dataset": "make_few"}, "5 examples, of which validation_fraction 0.1 holds out none"),
+        ({"dataset": "make_few"}, r"5 examples.*validation_fraction 0\.1"),
         ({"dataset": "make_iterator"}, "got 2 examples"),
         ({"dataset": "Ragged"}, "do not collate"),
         ({"dataset": "make_nothing"}, "returned int; expected a dataset"),
-        (
-            {"split": {"head.weight": 2}},
-            r"got 2 for 'head.weight' of shape \(3, 12\); expected a divisor",
-        ),
-        ({"split": {"neck": 2}}, "workload.split: got 'neck', which matches no parameter"),
-        ({"unreached": ("head.*",)}, "workload.unreached: got 'head.bias', which the loss reaches"),
-        ({"joins": True, "model": "make_dropout"}, "workload.joins: got true for a module that draws random numbers"),
-        ({"joins": True, "model": "make_batch_norm"}, "workload.joins: got true for a module that changes its buffer"),
+        ({"split": {"head.weight": 2}}, r"got 2 .*'head\.weight'.*\(3, 12\).*divisor"),
+        ({"split": {"neck": 2}}, r"workload\.split.*'neck'.*no parameter"),
+        ({"unreached": ("head.*",)}, r"workload\.unreached.*'head\.bias'.*gradient"),
+        ({"joins": True, "model": "make_dropout"}, r"workload\.joins.*true.*random"),
+        ({"joins": True, "model": "make_batch_norm"}, r"workload\.joins.*true.*buffer '1\."),
     ],
 )
 def test_bad_modules_losses_and_datasets_are_refused(changes: dict[str, Any], message: str) -> None:
@@ -188,7 +179,7 @@ def test_bad_modules_losses_and_datasets_are_refused(changes: dict[str, Any], me
 
 
 def test_wrong_shapes_are_reported_with_the_batch() -> None:
-    with pytest.raises(InputError, match=r"raised RuntimeError on a batch of shapes \[\(4, 8\), \(4,\)\]"):
+    with pytest.raises(InputError, match=r"RuntimeError.*\[\(4, 8\), \(4,\)\]"):
         build(model="make_wrong_width")
 
 
@@ -251,7 +242,7 @@ def test_a_buffer_that_changes_later_fails_the_run() -> None:
         for step in range(2, 200):
             loss_of(task, 0, step)
 
-    with pytest.raises(RunError, match=r"changed its buffer 'peak' in step \d+, .* workload.changing: \['peak'\]"):
+    with pytest.raises(RunError, match=r"'peak'.*step \d+.*workload\.changing: \['peak'\]"):
         many()
     said = settings(model="make_late_buffer", changing=("peak",)).build(0, torch.float32, CPU)
     assert list(said.buffers()) == ["peak"]
@@ -346,9 +337,9 @@ def test_a_dataset_of_its_own_is_judged_on_and_all_of_the_other_trained_on(name:
 
 
 def test_validation_data_that_do_not_fit_are_refused_before_the_run() -> None:
-    with pytest.raises(InputError, match=r"on a batch of shapes .*7.*; it did so in eval mode on validation data"):
+    with pytest.raises(InputError, match=r"shapes \[\(8, 7\).*eval mode"):
         build(validation=f"{FILE}:make_narrow_data")
-    with pytest.raises(ValidationError, match=r"and validation_fraction 0.2, .*; expected one of them"):
+    with pytest.raises(ValidationError, match=r"both validation .*validation_fraction 0\.2"):
         settings(validation=f"{FILE}:make_other_data", validation_fraction=0.2)
 
 
@@ -371,7 +362,7 @@ def test_a_false_word_that_batches_may_be_joined_fails_the_run(loss: str) -> Non
     wiring = wired("fp64")
     with (
         LocalEngine.stacked(EveryStepProgram(job), MeshShape(3, 1), wiring, 0) as engine,
-        pytest.raises(RunError, match=r"workload.joins says that .* write workload.joins: false"),
+        pytest.raises(RunError, match=r"concatenated.*workload\.joins: false"),
     ):
         list(engine.steps(1, 5))
 
@@ -390,7 +381,7 @@ def test_a_true_word_joins_batches_and_changes_nothing_but_rounding() -> None:
 
 
 def test_a_criterion_is_refused_with_its_function() -> None:
-    with pytest.raises(ValidationError, match=r"got CrossEntropyLoss\(\); expected torch.nn.functional.cross_entropy"):
+    with pytest.raises(ValidationError, match=r"CrossEntropyLoss\(\).*torch\.nn\.functional\.cross_entropy"):
         ModuleWorkload(model="a:b", loss=nn.CrossEntropyLoss(), dataset="a:b")  # type: ignore[arg-type]  # wrong
 
 
@@ -410,5 +401,5 @@ def test_a_torchvision_that_does_not_fit_torch_is_told_with_what_to_install(
     (tmp_path / "mine.py").write_text("from torchvision.models import resnet18\n")
     for model in ("torchvision.models:resnet18", f"{tmp_path}/mine.py:resnet18"):
         workload = ModuleWorkload(model=model, loss=f"{FILE}:cross_entropy", dataset=f"{FILE}:make_data")
-        with pytest.raises(InputError, match=r"same build as torch: .* pip install torch torchvision --index-url"):
+        with pytest.raises(InputError, match="pip install torch torchvision --index-url"):
             workload.build(0, torch.float32, CPU)

@@ -1,4 +1,4 @@
-"""A parameter's role follows from what is computed with it, on values and on shapes alone."""
+"""A parameter's role is inferred from how it is used, on both real and meta tensors."""
 
 from __future__ import annotations
 

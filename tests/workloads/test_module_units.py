@@ -1,4 +1,4 @@
-"""Units of a module: who runs what forward and backward, who is called when, and whose parameters are whose."""
+"""Units of a module: attribution of forward and backward work, call order and parameter ownership."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Keyed draws: what examples a step sees, and the random numbers of users' code."""
+"""Keyed random numbers: the examples that each step samples, and seeding of user code."""
 
 from __future__ import annotations
 

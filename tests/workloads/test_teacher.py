@@ -1,4 +1,4 @@
-"""The regression's known answers."""
+"""The teacher regression workload against known solutions."""
 
 from __future__ import annotations
 

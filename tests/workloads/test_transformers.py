@@ -1,6 +1,6 @@
-"""Models of Hugging Face's transformers train as in a loop over the same module, with fresh and with saved weights.
+"""Hugging Face transformers models train as in a plain loop, from fresh or saved weights.
 
-Whatever loads the library is slow, as that alone takes seconds.
+Tests that import the library are marked slow, because the import alone takes seconds.
 """
 
 from __future__ import annotations
@@ -163,7 +163,7 @@ def test_a_saved_model_goes_on_from_its_weights_in_its_own_tokens(corpus: str, t
     ("changes", "told"),
     [
         ({"model": "gtp2"}, "Did you mean 'gpt2'"),
-        ({"model": "t5", "config": {}}, "predicts no next token"),
+        ({"model": "t5", "config": {}}, r"'t5'.*causal"),
         ({"model": "bert", "config": LLAMA | {"num_key_value_heads": 4}}, "got 'num_key_value_heads'"),
         (
             {
@@ -172,13 +172,13 @@ def test_a_saved_model_goes_on_from_its_weights_in_its_own_tokens(corpus: str, t
             },
             r"config=\{is_decoder: true\}",
         ),
-        ({"config": {"n_layers": 2}}, "got 'n_layers', .* Did you mean 'n_layer'"),
-        ({"config": GPT2 | {"n_head": 3}}, "expected values that fit each other"),
-        ({"context": 13}, "got 13 for 'gpt2', which is made for 12 positions"),
-        ({"config": GPT2 | {"vocab_size": 99}}, r"write workload.config=\{vocab_size: 128\}"),
-        ({"model": "./nowhere", "config": {}}, "cannot be loaded: .* expected a folder"),
-        ({"config": GPT2 | {"attn_implementation": "owner/kernel"}}, "'owner/kernel', which is code"),
-        ({"joins": True}, "a module that draws random numbers"),
+        ({"config": {"n_layers": 2}}, r"'n_layers'.*mean 'n_layer'"),
+        ({"config": GPT2 | {"n_head": 3}}, r"workload\.config.*'gpt2'.*consistent"),
+        ({"context": 13}, r"workload\.context.*13.*12 positions"),
+        ({"config": GPT2 | {"vocab_size": 99}}, r"workload\.config=\{vocab_size: 128\}"),
+        ({"model": "./nowhere", "config": {}}, r"nowhere.*loaded.*folder"),
+        ({"config": GPT2 | {"attn_implementation": "owner/kernel"}}, r"'owner/kernel'.*code"),
+        ({"joins": True}, r"workload\.joins.*random"),
     ],
 )
 def test_what_does_not_fit_is_told_with_what_to_write(corpus: str, changes: dict[str, Any], told: str) -> None:
@@ -189,8 +189,8 @@ def test_what_does_not_fit_is_told_with_what_to_write(corpus: str, changes: dict
 @pytest.mark.parametrize(
     ("changes", "told"),
     [
-        ({"pretrained": True}, "architecture 'gpt2', which has no weights; expected .* openai-community/gpt2"),
-        ({"tokenizer": "gpt2"}, "got tokenizer 'gpt2'; expected bytes, a model"),
+        ({"pretrained": True}, r"'gpt2'.*no weights.*openai-community/gpt2"),
+        ({"tokenizer": "gpt2"}, r"tokenizer 'gpt2'.*bytes"),
     ],
 )
 def test_names_that_cannot_be_meant_are_told_at_once(corpus: str, changes: dict[str, Any], told: str) -> None:

@@ -1,4 +1,4 @@
-"""Datasets as users have them, good and bad ones."""
+"""Valid and invalid user datasets."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class Items(Dataset[Any]):
 
 
 class Scaled(TensorDataset):
-    """A transform where torch's recipe puts it."""
+    """Applies a transform in the place that torch's tutorial recommends."""
 
     def __getitem__(self, i: Any) -> Any:
         x, y = super().__getitem__(i)
@@ -43,7 +43,7 @@ def scaled_before() -> Dataset[Any]:
 
 
 class Jittered(Items):
-    """Random numbers of all three kinds."""
+    """Draws from the global generators of torch, NumPy and random."""
 
     def __getitem__(self, i: int) -> Any:
         x, y = super().__getitem__(i)
@@ -68,7 +68,7 @@ class OwnGenerator(Items):
 
 
 class SeldomOwn(Items):
-    """Draws in every look, which shows in few."""
+    """Draws from its own generator on every access, which rarely affects the result."""
 
     def __init__(self, generator: Any) -> None:
         self.transforms = [Scale(), Flip(generator)]
@@ -118,7 +118,7 @@ class Reseeded(Items):
 
 
 class Curriculum(Items):
-    """Gives harder examples later on."""
+    """Returns harder examples over time."""
 
     looks = 0
 
@@ -129,7 +129,7 @@ class Curriculum(Items):
 
 
 class Several(Items):
-    """Has a faster way for batches, which torch's DataLoader takes."""
+    """Has a batched fast path, which torch's DataLoader uses."""
 
     def __getitems__(self, index: list[int]) -> list[Any]:
         return [(2 * self[i][0], self[i][1]) for i in index]

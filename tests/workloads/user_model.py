@@ -1,4 +1,4 @@
-"""A user's file, as a scenario would hold it: modules, losses and datasets, good and bad ones."""
+"""A user file for scenarios to reference, with valid and invalid modules, losses and datasets."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class Net(nn.Module):
 
 
 def make_other_data() -> Any:
-    """For validation: all ones, where training data are not."""
+    """Return validation data of all ones, unlike the training data."""
     return [(torch.ones(8), 1)] * 20
 
 
@@ -98,7 +98,7 @@ def make_own_generator() -> nn.Module:
 
 
 class Remembers(nn.Module):
-    """A recurrent layer whose state goes on from batch to batch."""
+    """A recurrent layer that carries its state from batch to batch."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -161,7 +161,7 @@ def make_half_head() -> nn.Module:
 
 def make_complex() -> nn.Module:
     net = make_sequential()
-    net.set_phase = nn.Parameter(torch.zeros(2, dtype=torch.complex64))
+    net.phase = nn.Parameter(torch.zeros(2, dtype=torch.complex64))
     return net
 
 
@@ -216,7 +216,7 @@ def make_idle() -> nn.Module:
 
 
 def make_wide_only() -> nn.Module:
-    """No matrix: what reads the data is the head."""
+    """Return a model without hidden matrices: the head reads the data directly."""
     return nn.Linear(8, 3)
 
 
@@ -300,7 +300,7 @@ class Ragged(Items):
 
 
 class Lossy(nn.Module):
-    """Returns its loss beside its scores."""
+    """Returns both its loss and its scores."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -325,12 +325,12 @@ def make_lossy() -> nn.Module:
 
 
 def contrastive(output: Tensor, target: Tensor) -> Tensor:
-    """Looks across the batch."""
+    """A loss that couples the examples of a batch."""
     return F.cross_entropy(output @ output.mT, torch.arange(len(output)))
 
 
 def masked(output: Tensor, target: Tensor) -> Tensor:
-    """The mean over those examples that count."""
+    """The mean over the unmasked examples."""
     return F.cross_entropy(output, target, ignore_index=1)
 
 

@@ -1,4 +1,4 @@
-"""Modules in which a weight's use does not follow from its name, its layer or its place in a list."""
+"""Modules in which a weight's role cannot be inferred from its name, layer type or registration order."""
 
 from __future__ import annotations
 
@@ -125,7 +125,7 @@ class Convolutions(nn.Module):
 
 
 class Squared(torch.autograd.Function):
-    """A product that autograd sees as a function of its own."""
+    """A matmul wrapped in a custom autograd function."""
 
     @staticmethod
     def forward(ctx: torch.autograd.function.FunctionCtx, x: Tensor, w: Tensor) -> Tensor:
