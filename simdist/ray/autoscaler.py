@@ -76,7 +76,7 @@ def parse_v1_status(status: Mapping[str, Any]) -> AutoscalerStatus | None:
     """Parse the status report of Ray's v1 autoscaler; return None if it only monitors the cluster.
 
     >>> parse_v1_status({"time": 7.0, "autoscaler_report": {"active_nodes": {"ray.head.default": 1}}})
-    Autoscaler(at=7.0, waiting=False, bringing=False)
+    AutoscalerStatus(at=7.0, waiting=False, bringing=False)
     """
     report, load = status.get("autoscaler_report") or {}, status.get("load_metrics_report") or {}
     if not _has_configured_types(report.get("active_nodes") or {}):

@@ -156,6 +156,6 @@ def _set_nested(data: dict[str, Any], path: list[str], value: Any, key: str) -> 
                 raise InputError(f"{key}: index out of range for {list(inner)}; expected 0 to {len(inner) - 1}")
             inner = parent[part] = list(inner)
         elif not isinstance(inner, dict):
-            raise InputError(f"{key}: {section!r} is {inner!r} and has no nested keys; expected {section}=VALUE")
+            raise InputError(f"{key}: got a nested key, but {section!r} is {inner!r}; expected {section}=VALUE")
     # Worker indices are integer keys, as in compute.speeds.3.
     inner[int(last) if last.isdecimal() else last] = value

@@ -111,7 +111,7 @@ def matrix_rows() -> list[tuple[str, list[float], float]]:
     triangle = torch.linalg.cholesky(gram).mT
     compute, found = ComputeSettings(device="cpu-core"), []
     for what, name, sizes, work in (
-        ("matmul, 4096 x 1024 x 1024", "product", [m, n, n], lambda: x @ gram),
+        ("matmul, 4096 x 1024 x 1024", "matmul", [m, n, n], lambda: x @ gram),
         ("solve_triangular, 4096 x 1024", "triangular_solve", [m, n], lambda: solved(triangle, x)),
         ("cholesky, 1024", "cholesky", [n], lambda: torch.linalg.cholesky(gram)),
         ("qr, 4096 x 1024", "householder_qr", [m, n], lambda: torch.linalg.qr(x)),

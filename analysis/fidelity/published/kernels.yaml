@@ -118,7 +118,7 @@
 
 - what: singular vectors, float64 (cuSOLVER's Xgesvdp)
   source: "tensor4all/tenferro-rs#1849, A100"
-  matrix: singular_vectors
+  matrix: svd
   sizes: [400, 400]
   dtype: float64
   compute: {device: a100}

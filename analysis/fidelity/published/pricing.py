@@ -42,8 +42,8 @@ def codec_seconds(codec: str, numbers: int, dtype: torch.dtype, compute: Compute
 
 
 def matrix_seconds(name: str, sizes: list[int], dtype: torch.dtype, compute: ComputeSettings) -> float:
-    """Return the estimated seconds of an operation in :mod:`simdist.linalg.costs`."""
-    cost: costs.Cost = getattr(costs, name)(*sizes)
+    """Return the estimated seconds of the operation that ``simdist.linalg.costs.<name>_cost`` describes."""
+    cost: costs.Cost = getattr(costs, f"{name}_cost")(*sizes)
     op = ComputeOp(
         cost.flops, cost.numbers * dtype.itemsize, "", "", name, cost.work, to_matmul_dtype(dtype), cost.kernels
     )
