@@ -1,4 +1,4 @@
-"""What pip installs works without a clone, and has one name everywhere: ``simdist`` on PyPI is another project."""
+"""The built package works without a clone, and its name is used consistently (``simdist`` on PyPI is unrelated)."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Every file in ``scenarios/`` checks, runs at a small size on the engines it can have, and repeats itself.
+"""Every file in ``scenarios/`` validates, runs at a small size on each supported engine, and is reproducible.
 
-A new file joins by itself; one that is slow at two steps gets an entry in :data:`SMALLER`.
+New files are picked up automatically. Add an entry to :data:`SMALLER` if one is slow at two steps.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Compare compressors with recorded outputs of public implementations on three workers.
 
 The outputs were recorded once, at the commits listed here, in three gloo processes on the gradients of
-:mod:`tests.printed_inputs`, in float64 with downcasts disabled. Each matrix is summarized by eight weighted sums
-(:func:`tests.printed_inputs.sums`) of its accumulated result after one step and after ten.
+:mod:`tests.reference_inputs`, in float64 with downcasts disabled. Each matrix is summarized by eight weighted sums
+(:func:`tests.reference_inputs.sums`) of its accumulated result after one step and after ten.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from simdist.aggregation import Compression, DeMo, PowerSGD, SparseLoCo, powersg
 from simdist.program import MeshShape
 from simdist.workloads.workload import ParamSpec, Unit
 from tests.aggregation.harness import feed
-from tests.printed_inputs import gradient, sums
+from tests.reference_inputs import gradient, sums
 
 
 @dataclass(frozen=True)

@@ -1,4 +1,4 @@
-"""Autoparallel's cost model, written down again, and how far the profile ``nccl`` is from it for long messages."""
+"""The reimplemented Autoparallel cost model, and its distance from the ``nccl`` profile for large messages."""
 
 from __future__ import annotations
 

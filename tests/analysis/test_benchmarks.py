@@ -1,4 +1,4 @@
-"""The benchmark measures what it says: sides in turns, equal work, honest ratios, nothing left behind."""
+"""The benchmark harness: interleaved measurements, equal work, per-round ratios and process cleanup."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The byte forms that are drawn against rank, held to card 20 and to each other."""
+"""The formulas for bytes sent as a function of rank match known values and cross over where expected."""
 
 from __future__ import annotations
 

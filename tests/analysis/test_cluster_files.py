@@ -1,4 +1,4 @@
-"""The files under analysis/cluster: what Ray's launcher and KubeRay accept, and commands that simdist understands."""
+"""The files in ``analysis/cluster`` are valid for Ray's launcher and KubeRay, and their simdist commands parse."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Links with delays, uneven rates and rested connections: all cases were measured, and are predicted as committed."""
+"""Delayed, uneven and idle links: every case was measured, and predictions match the committed results."""
 
 from __future__ import annotations
 

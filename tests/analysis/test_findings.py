@@ -1,4 +1,4 @@
-"""What docs/findings.md says follows from the committed CSV files, and the main job has the chosen settings."""
+"""``docs/findings.md`` agrees with the committed CSV files, and the main scenario uses the tuned settings."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ def test_collected_tables_match_the_runs_and_require_all_seeds(tmp_path: Path) -
     assert parts.groupby(["method", "seed"]).loss.mean().to_dict() == pytest.approx(ended, abs=1e-5)
     assert len(seconds) == 2 * 2 * 2  # methods, bandwidths, steps
     shutil.rmtree(next((tmp_path / "study" / "runs").glob("SGD*1")))
-    with pytest.raises(SystemExit, match="no finished run of SGD with seed 1"):
+    with pytest.raises(SystemExit, match="SGD with seed 1"):
         collect.collect(tmp_path / "study", tmp_path / "tables")
 
 

@@ -1,4 +1,4 @@
-"""Predictions of published nccl-tests: machines as their facts state them, errors within what was committed."""
+"""Predictions of published nccl-tests results use the stated hardware and match the committed values."""
 
 from __future__ import annotations
 

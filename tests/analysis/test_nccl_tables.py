@@ -1,4 +1,4 @@
-"""Published results of nccl-tests: every table reads and agrees with itself; typing errors are found."""
+"""Published nccl-tests tables load and are self-consistent, and transcription errors are detected."""
 
 from __future__ import annotations
 
@@ -32,13 +32,13 @@ def test_a_bandwidth_is_read_in_bytes_a_second() -> None:
 @pytest.mark.parametrize(
     ("right", "wrong", "told"),
     [
-        ("4484.9,239.41", "4448.9,239.41", "got 4448.9 us and 239.41 GB/s; expected 241.35"),
-        ("239.41,448.90", "239.41,484.90", "got a bus bandwidth of 484.90 GB/s; expected 448.89"),
+        ("4484.9,239.41", "4448.9,239.41", "4448.9 us .*239.41 GB/s.* 241.35"),
+        ("239.41,448.90", "239.41,484.90", "bus bandwidth .*484.90 GB/s.* 448.89"),
         (LINE, LINE + LINE, "expected increasing sizes"),
         (
             "nccl-tests-309-2-servers,65536",
             "nccl-tests-309-2-server,65536",
-            "expected only tables that tables.yaml names",
+            "only tables .*tables.yaml",
         ),
     ],
 )

@@ -1,4 +1,4 @@
-"""Prices of encoding and factorising: near what others measured, and on the page that lists them."""
+"""Estimated encoding and factorization times are close to published measurements and match ``docs/costs.md``."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Runs of training that others published: every row says where it is from, and is a scenario that can be priced."""
+"""Published training runs: every table cites its source, and every row is a scenario that can be simulated."""
 
 from __future__ import annotations
 

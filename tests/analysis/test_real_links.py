@@ -1,4 +1,4 @@
-"""Real throttled links: the committed measurements are complete and predicted; the test bed refuses and tidies up."""
+"""Real throttled links: committed measurements, their predictions, and the testbed's checks and cleanup."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Published throughputs: what a plan itself says, taken as published, is predicted."""
+"""The comparison with published throughputs has zero error when given a plan's own estimates."""
 
 from __future__ import annotations
 

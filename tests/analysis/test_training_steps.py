@@ -1,4 +1,4 @@
-"""How measured training steps are kept, repeated and judged; what is committed is held to the targets."""
+"""Storage, repetition and evaluation of measured training steps, and completeness of the committed data."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The command line: what each command calls, exit statuses, sweeps that go on, and a quick ``--help``."""
+"""The command line: dispatch, exit statuses, resumable sweeps and a fast ``--help``."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ class FakeRuns:
         (out / "summary.json").write_text(json.dumps(summary))
         return out
 
-    def go_on(self, folder: Path, scenario: Scenario, **settings: Any) -> bool:
+    def resume_locked(self, folder: Path, scenario: Scenario, **settings: Any) -> bool:
         self.run(scenario, out=folder, **settings)
         return True
 
@@ -85,7 +85,7 @@ class FakeRuns:
 @pytest.fixture
 def runs(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> FakeRuns:
     fake = FakeRuns()
-    for name, function in (("runner", "run"), ("resume", "go_on")):
+    for name, function in (("runner", "run"), ("resume", "resume_locked")):
         module = types.ModuleType(f"simdist.runs.{name}")
         setattr(module, function, getattr(fake, function))
         monkeypatch.setitem(sys.modules, module.__name__, module)
@@ -153,7 +153,7 @@ def test_run_hands_everything_over(call: Call, runs: FakeRuns, scenario: str, tm
         (InputError("got sand; expected oil"), 2, ["Error: got sand; expected oil"]),
         (RunError("loss is NaN at step 3 under adamw"), 3, ["Error: loss is NaN at step 3"]),
         (KeyboardInterrupt("interrupted; kept in runs/x"), 130, ["Interrupted; kept in runs/x"]),
-        (KeyError("oops"), 3, ["simdist itself failed: KeyError: 'oops'", "--debug"]),
+        (KeyError("oops"), 3, ["internal error", "KeyError: 'oops'", "--debug"]),
     ],
 )
 def test_errors_have_one_message_and_a_status(
@@ -229,7 +229,7 @@ def test_an_interrupted_sweep_stops(call: Call, runs: FakeRuns, scenario: str) -
     runs.failing = {0: KeyboardInterrupt()}
     status, _, message = call("sweep", scenario, "--over", "seed=0,1")
     assert (status, message.splitlines()[0]) == (130, "Interrupted")
-    assert "0 of 2 points are in runs/mine-sweep; the same command runs the others" in message
+    assert re.search("0 of 2 .*runs/mine-sweep; repeat", message)
     assert len(runs.scenarios) == 1
 
 
@@ -321,7 +321,7 @@ def test_names_that_no_table_can_hold_are_refused_before_anything_is_run(
     monkeypatch.setattr(sys, "argv", ["simdist", command, name])
     status, _, message = call(command, name)
     assert status == 2
-    assert r"got the name 'na\udcffme', whose bytes are no text" in message
+    assert re.search(r"'na\\udcffme'.*UTF-8", message)
 
 
 def test_a_working_directory_that_is_gone_is_named(call: Call, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -330,4 +330,4 @@ def test_a_working_directory_that_is_gone_is_named(call: Call, tmp_path: Path, m
     monkeypatch.chdir(gone)
     gone.rmdir()
     status, _, message = call("list", "devices")
-    assert (status, "the working directory is gone" in message) == (2, True)
+    assert (status, "working directory" in message) == (2, True)

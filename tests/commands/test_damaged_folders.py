@@ -1,6 +1,6 @@
-"""Run folders that were edited by hand, damaged or made by something else: reading commands answer with status 0 or 2.
+"""Commands that read edited, corrupt or foreign run folders exit with status 0 or 2.
 
-Every key of a real run's files is put to wrong values in turn. What is refused is refused by file and key.
+Each key in a real run's files is set to invalid values in turn. Errors must name the file and the key.
 """
 
 from __future__ import annotations
@@ -135,7 +135,7 @@ def test_what_is_wrong_is_named_by_file_and_key(call: Call, folder: Path, name: 
     status, message = call("report", str(folder))
     assert status == 2
     assert f"cannot read {file}: {key}" in message
-    assert "run it again, or leave this folder out" in message
+    assert "run it again" in message
 
 
 def with_column(table: Any, name: str, values: Any) -> Any:
@@ -188,7 +188,7 @@ def test_a_scenario_that_was_changed_since_is_not_priced(call: Call, folder: Pat
     file.write_text(text[: text.rindex("\n") + 1])
     status, message = call("retime", str(folder), "--set=network.latency=1ms")
     assert status == 2
-    assert f"{file} was changed after the run" in message
+    assert f"{file} was changed" in message
     status, message = call("report", str(folder))
     assert "changed after" in message
 

@@ -1,4 +1,4 @@
-"""Three hundred hostile command lines over damaged folders: an answer each time, and nothing of others touched."""
+"""Fuzz the command line over damaged folders: every call exits cleanly and leaves unrelated files unchanged."""
 
 from __future__ import annotations
 
@@ -170,7 +170,7 @@ def test_every_command_line_gets_an_answer_and_touches_nothing_of_others(
         status, said, news = call(*words)
         assert status in (0, 2, 3, 130), (words, status)
         assert "Traceback" not in said + news, words
-        assert "simdist itself failed" not in news, (words, news)
+        assert "internal error" not in news, (words, news)
         assert status == 0 or news.strip(), words
         # a report may stand beside anybody's files; nothing that was there is changed by who does not own it
         mine = (

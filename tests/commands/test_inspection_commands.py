@@ -1,8 +1,9 @@
-"""What a newcomer calls first: help, ``init``, ``doctor``, ``compare``, ``list``; and JSON where there is a table."""
+"""Help, ``init``, ``doctor``, ``compare``, ``list`` and ``--json`` output."""
 
 from __future__ import annotations
 
 import json
+import re
 from importlib import metadata
 from pathlib import Path
 from typing import Any
@@ -98,7 +99,7 @@ def test_compare_says_what_differs(call: Call, runs: tuple[str, str]) -> None:
             assert pair[place] == summary[key], key
     printed = call("compare", *runs)[1]
     assert "optimizer.lr" in printed
-    assert "ledger: the same" in printed
+    assert "ledger: identical" in printed
 
 
 def test_a_run_is_like_itself_and_its_retiming_differs_in_time_alone(call: Call, runs: tuple[str, str]) -> None:
@@ -125,10 +126,10 @@ def test_init_writes_a_scenario_that_runs(call: Call, tmp_path: Path, kind: str)
     status, printed, _ = call("run", "scenario.py", "--quiet", "--set=steps=1", "--json")
     assert status == 0
     assert json.loads(printed)["workers"] == MESHES[kind][0] * MESHES[kind][1]
-    assert "# study mine-study, methods: 2, each on seeds 0, 1, 2" in call("check", "scenario.py")[1]
+    assert re.search("# study mine-study, methods: 2.*seeds 0, 1, 2", call("check", "scenario.py")[1])
     status, _, message = call("init")
     assert status == 2
-    assert "scenario.py is here already" in message
+    assert "scenario.py already exists" in message
     assert (tmp_path / "scenario.py").read_text() == text
 
 
@@ -138,7 +139,7 @@ def test_init_brings_the_examples_of_the_guides(call: Call, tmp_path: Path) -> N
         assert (tmp_path / "scenarios" / file.name).read_bytes() == file.read_bytes()
     status, _, message = call("init", "examples")
     assert status == 2
-    assert "scenarios is here already" in message
+    assert "scenarios already exists" in message
 
 
 def test_init_refuses_an_unknown_kind_and_writes_nothing(call: Call, tmp_path: Path) -> None:
@@ -151,7 +152,7 @@ def test_init_refuses_an_unknown_kind_and_writes_nothing(call: Call, tmp_path: P
 def test_doctor_trains_and_holds_the_bytes_to_their_formula(call: Call, monkeypatch: pytest.MonkeyPatch) -> None:
     status, printed, errors = call("doctor")
     assert (status, errors) == (0, "")
-    assert "bytes sent, as the formula says" in printed
+    assert "closed form" in printed
     monkeypatch.setitem(metadata.__dict__, "requires", lambda name: ["torch>=99", "nowhere>=1.5"])
     status, _, errors = call("doctor")
     assert status == 2
@@ -163,5 +164,5 @@ def test_settings_fit_a_narrow_terminal(call: Call, monkeypatch: pytest.MonkeyPa
     monkeypatch.setenv("COLUMNS", "60")
     status, printed, _ = call("list", "keys")
     assert status == 0
-    assert "mesh.shards: 1  # whole number above 0" in printed
+    assert "mesh.shards: 1  # integer above 0" in printed
     assert max(len(line) for line in printed.splitlines() if line.startswith("    ")) <= 60

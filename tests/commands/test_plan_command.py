@@ -1,8 +1,9 @@
-"""``simdist plan`` as people call it: models, options, tables, folders, and what is wrong with bad input."""
+"""``simdist plan``: models, options, tables, output folders and errors."""
 
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Callable
 from dataclasses import replace
 from functools import cache
@@ -96,7 +97,7 @@ def test_one_plan_is_one_folder(call: Call, tmp_path: Path) -> None:
 def test_throughput_is_in_what_batches_are_counted_in(call: Call) -> None:
     text = call("plan", f"{FACTORY}:make_net")[1]
     assert "batch per worker: 40 tokens" in text
-    assert "tokens a second" in text
+    assert "tokens per second" in text
     # a step has all micro-batches
     planned = plan(point("gpt2-124m", **{"accumulate": 3, "workload.depth": 2}))
     per_second = 3 * 8 * planned.samples / planned.step_seconds
@@ -158,18 +159,18 @@ def test_compiled_modules_are_planned_as_they_are_written() -> None:
 
 @pytest.mark.slow
 def test_who_shares_a_link_is_said_above_the_table(call: Call) -> None:
-    shared = "8 workers behind each host's link"
+    shared = "8 workers behind"
     star = ("--set=network.topology=star", "--set=network.workers_per_host=8")
     assert shared in call("plan", f"{FACTORY}:make_net", *star)[1]
-    assert "8 such network cards for the 8 GPUs of a server" in call("plan", f"{FACTORY}:make_net")[1]
+    assert re.search(r"\b8 \w+ network cards .*8 GPUs", call("plan", f"{FACTORY}:make_net")[1])
     one = call("plan", f"{FACTORY}:make_net", "--set=network.cards=1")[1]
-    assert "1 such network card for the 8 GPUs of a server" in one
+    assert re.search(r"\b1 \w+ network card .*8 GPUs", one)
 
 
 @pytest.mark.slow
 def test_cards_of_which_one_server_has_no_use_are_said_to_decide_nothing(call: Call) -> None:
     text = call("plan", f"{FACTORY}:make_net", "--over", "network.bandwidth=1Gbit/s,100Gbit/s")[1]
-    assert "The same seconds from network.bandwidth=1Gbit/s to 100Gbit/s" in text
+    assert re.search("Same time .*network.bandwidth=1Gbit/s to 100Gbit/s", text)
 
 
 def test_a_factory_is_planned_by_its_units(call: Call) -> None:
@@ -199,7 +200,7 @@ def test_a_factory_may_be_larger_than_any_machine() -> None:
         ([f"{FACTORY}:make_other"], "has no 'make_other'"),
         ([f"{FACTORY}:make_nothing"], "expected an nn.Module"),
         ([f"{FACTORY}:make_huge"], "example_inputs()"),
-        ([f"{FACTORY}:make_steered"], "does not look at values"),
+        ([f"{FACTORY}:make_steered"], "tensor values"),
         (["gpt2-124m", "--set", "optimizer.rank=4"], "got an unknown key"),
         (["gpt2-124m", "--over", "optimizer.name=adam"], "expected one of"),
         (["gpt2-124m", "--set", "workload.context=2048"], "context of at most 1024"),
@@ -217,7 +218,7 @@ def test_a_factory_cannot_be_run(call: Call, tmp_path: Path) -> None:
     assert call("plan", f"{FACTORY}:make_net", "--out", str(tmp_path / "plan"))[0] == 0
     status, text = call("run", str(tmp_path / "plan"), "--quiet", "--out", str(tmp_path / "run"))
     assert status == 2
-    assert "can be planned, not run" in text
+    assert "without data" in text
 
 
 def test_models_are_listed(call: Call) -> None:
@@ -304,11 +305,11 @@ def test_dummies_of_stacks_are_counted_apart() -> None:
 @pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("device", "verdict"),
-    [("h100", "fits"), ("cpu-core", "size of the device's memory not known")],
+    [("h100", "fits"), ("cpu-core", "not known")],
 )
 def test_the_verdict_is_of_the_device(device: str, verdict: str) -> None:
     small = {"workload.depth": 1, "compute.device": device}
-    assert plan(point("gpt2-124m", **small)).memory.verdict == verdict
+    assert plan(point("gpt2-124m", **small)).memory.verdict.endswith(verdict)
 
 
 def test_a_device_of_ones_own_has_the_memory_that_it_is_given() -> None:

@@ -1,4 +1,4 @@
-"""Gradients of a plan: summed in the format that is usual, and shown both ways where that decides."""
+"""Plans reduce gradients in fp32 by default, and show both fp32 and bf16 when the choice affects step time."""
 
 from __future__ import annotations
 

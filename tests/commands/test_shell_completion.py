@@ -1,4 +1,4 @@
-"""``simdist --completion``: each shell that is installed here is asked what it would complete."""
+"""``simdist --completion``: check the completions offered by each installed shell."""
 
 from __future__ import annotations
 

@@ -1,8 +1,9 @@
-"""``simdist tune`` and ``simdist study`` as they are called: a study's file, its folder, its quick form."""
+"""``simdist tune`` and ``simdist study``: study files, study folders and ``--quick``."""
 
 from __future__ import annotations
 
 import json
+import re
 from pathlib import Path
 from typing import Any
 
@@ -33,13 +34,13 @@ def test_tune_prints_what_it_has_tried(call: Call, tmp_path: Path) -> None:
     tune = ("tune", "mine.yaml", "--over=optimizer.lr=0.1,0.4", "--seeds=5", "--trials=3", "--quiet")
     status, printed, errors = call(*tune)
     assert status == 0, errors
-    assert "mine: chosen optimizer.lr=" in printed
+    assert "mine: chose optimizer.lr=" in printed
     assert "Tuning folder: runs/mine-tuning" in printed
     status, printed, errors = call(*tune, "--json")
     found = json.loads(printed)["methods"]["mine"]
     assert found == json.loads((tmp_path / "runs" / "mine-tuning" / "tuning.json").read_text())["methods"]["mine"]
     assert len(found["trials"]) == 3
-    assert "done" not in errors.replace("chosen", ""), "all was there"
+    assert "done" not in errors, "all runs were already finished"
 
     chosen = (tmp_path / "runs" / "mine-tuning" / "tuning.json").read_bytes()
     for other in (
@@ -47,7 +48,7 @@ def test_tune_prints_what_it_has_tried(call: Call, tmp_path: Path) -> None:
         ["--over=optimizer.lr=0.1,0.4", "--set=label=other", "--set=steps=3"],
     ):
         status, _, errors = call("tune", "mine.yaml", *other, "--seeds=5", "--trials=3", "--out=runs/mine-tuning")
-        assert (status, "which says what was chosen for optimizer.lr of mine" in errors) == (2, True), errors
+        assert (status, "optimizer.lr of mine" in errors) == (2, True), errors
     assert (tmp_path / "runs" / "mine-tuning" / "tuning.json").read_bytes() == chosen
 
 
@@ -56,12 +57,12 @@ def test_a_study_is_one_command_and_its_folder_repeats_it(call: Call, tmp_path: 
     (tmp_path / "mine.py").write_text(FILE)
     status, printed, errors = call("study", "mine.py", "--quick", "--quiet")
     assert status == 0, errors
-    assert "2 methods, 6 to 12 runs: about " in printed
+    assert "2 methods, 6 to 12 runs" in printed
     folder = tmp_path / "runs" / "study-quick"
     assert (folder / "report.html").is_file()
     status, printed, errors = call("study", folder, "--quiet", "--verbose", "--engine=stacked")
     assert status == 0, errors
-    assert printed.count("finished before, skipped") == 2
+    assert printed.count("finished, skipped") == 2
     status, printed, _ = call("retime", folder, "--set=network.latency=9ms")
     assert (status, "SGD,seed=3" in printed) == (0, True)
 
@@ -69,12 +70,12 @@ def test_a_study_is_one_command_and_its_folder_repeats_it(call: Call, tmp_path: 
 @pytest.mark.parametrize(
     ("command", "message"),
     [
-        (["tune", "mine.py"], "got nothing to choose; expected --over"),
-        (["tune", "mine.py", "--over=optimizer.lr=0.1"], "optimizer.lr: got [0.1]; expected at least two"),
-        (["tune", "mine.py", "--over=optimizer.lr=0.1,0.2", "--metric=loss"], "metric: got 'loss'; expected one of"),
+        (["tune", "mine.py"], "no keys .*--over"),
+        (["tune", "mine.py", "--over=optimizer.lr=0.1"], r"optimizer.lr: got \[0.1\].* two"),
+        (["tune", "mine.py", "--over=optimizer.lr=0.1,0.2", "--metric=loss"], "metric: got 'loss'"),
         (["tune", "mine.py", "--over=optimizer.lr=0.1,0.2", "--seeds=a"], "seeds.0: got 'a'"),
-        (["study", "none.py"], "got the study 'none.py'; expected a Python file with study()"),
-        (["study", "other.py"], "other.py: got no study(); expected a function that returns a simdist.StudySettings"),
+        (["study", "none.py"], r"'none.py'.* study\(\)"),
+        (["study", "other.py"], r"other.py: got no study\(\).*simdist.StudySettings"),
     ],
 )
 def test_bad_input_is_answered(call: Call, tmp_path: Path, command: list[str], message: str) -> None:
@@ -82,7 +83,7 @@ def test_bad_input_is_answered(call: Call, tmp_path: Path, command: list[str], m
     (tmp_path / "other.py").write_text("x = 1\n")
     status, _, errors = call(*command)
     assert status == 2
-    assert message in errors
+    assert re.search(message, errors), errors
     assert not (tmp_path / "runs").exists()
 
 
@@ -95,23 +96,26 @@ def test_check_looks_at_all_that_a_file_describes(call: Call, tmp_path: Path) ->
     for line in (
         "# study study, methods: 2, each on seeds 0, 1",
         "#   sign: optimizer.lr from 0.01, 1e+30",
-        "#   priced under: network.bandwidth=1Mbit/s,1Gbit/s",
+        "#   retimed over: network.bandwidth=1Mbit/s,1Gbit/s",
         "#   target: chosen by the report",
     ):
         assert line in printed.splitlines()
     (tmp_path / "saved").mkdir()
     (tmp_path / "saved" / "study.yaml").write_text(dump_yaml(STUDY))
     assert "# study study, methods: 2" in call("check", "saved")[1]
-    assert "describes a study; expected a scenario: write `simdist study saved`" in call("run", "saved")[2]
+    assert "`simdist study saved`" in call("run", "saved")[2]
 
 
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
-        ({"methods": {"sign": {"wire.grads": "sing"}}, "tuning": None}, "method 'sign': wire.grads: got unknown codec"),
+        ({"methods": {"sign": {"wire.grads": "sing"}}, "tuning": None}, "method 'sign': wire.grads: got"),
         ({"tuning": {"over": {"optimizer.lr": [0.1, -1]}}}, "method 'SGD': optimizer.lr: got -1"),
         ({"networks": {"network.bandwidth": ["1Mbit"]}}, "networks, for method 'SGD'"),
-        ({"networks": {"network.latency": ["1ms"]}, "methods": {"far": FAR}, "tuning": None}, "which no link of this"),
+        (
+            {"networks": {"network.latency": ["1ms"]}, "methods": {"far": FAR}, "tuning": None},
+            "network.latency: got 1ms",
+        ),
         ({"target": -1}, "target: got -1"),
         ({"quick": {"base.stebs": 3}}, "Did you mean 'steps'?"),
     ],

@@ -1,4 +1,4 @@
-"""``simdist watch`` shows what is there, waits for what is not, and ends by itself or by Ctrl-C."""
+"""``simdist watch`` shows existing runs, waits for new ones, and exits when they finish or on Ctrl-C."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def test_a_run_is_followed_from_before_its_beginning_to_its_end(call: Call, mean
     meanwhile(tmp_path / "run", begin, go_on, end)
     status, printed, errors = call("watch", tmp_path / "run")
     assert (status, errors) == (0, "")
-    seen = ("waiting for one", "begins", "2/10", "1.5000", "250ms", "diverged")
+    seen = ("Waiting for", "starting", "2/10", "1.5000", "250ms", "diverged")
     places = [printed.index(words) for words in seen]
     assert places == sorted(places)
 
@@ -72,7 +72,7 @@ def test_a_sweep_ends_with_its_last_run(call: Call, meanwhile: Waiting, tmp_path
     meanwhile(tmp_path / "b", end)
     status, printed, _ = call("watch", tmp_path)
     assert status == 0
-    assert printed.index("1 of 2 runs have ended, about") < printed.index("2 of 2 runs have ended")
+    assert printed.index("1 of 2 runs") < printed.index(", about") < printed.index("2 of 2 runs")
 
 
 def test_a_pipe_gets_one_look(call: Call, tmp_path: Path) -> None:
@@ -88,7 +88,7 @@ def test_a_pipe_gets_one_look(call: Call, tmp_path: Path) -> None:
 
 def test_what_never_will_be_a_run_is_refused(call: Call, tmp_path: Path) -> None:
     (tmp_path / "file").touch()
-    for path, words in (("file", "is a file"), ("nothing", "holds no run yet")):
+    for path, words in (("file", "is a file"), ("nothing", "no runs")):
         status, _, errors = call("watch", tmp_path / path)
         assert status == 2
         assert words in errors

@@ -1,4 +1,4 @@
-"""A user's nn.Module for ``simdist plan``: functions that tests name by this file's path."""
+"""User-defined model factories that ``simdist plan`` tests load by file path."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def make_net() -> Net:
 
 
 def make_compiled() -> Net:
-    """The same with a compiled block, in both ways in which torch compiles one."""
+    """Return ``Net`` with one block compiled by ``Module.compile`` and one by ``torch.compile``."""
     net = Net()
     net.blocks[0].compile()
     net.blocks[1] = torch.compile(net.blocks[1])  # type: ignore[assignment]  # it is a module still
@@ -44,7 +44,7 @@ def make_compiled() -> Net:
 
 
 def make_huge() -> nn.Module:
-    """A hundred billion numbers."""
+    """Return a model with 100 billion parameters."""
     return nn.Sequential(*(nn.Linear(100_000, 100_000, bias=False) for _ in range(10)))
 
 
@@ -53,7 +53,7 @@ def huge_inputs() -> Tensor:
 
 
 class Steered(nn.Module):
-    """Looks at a value."""
+    """A module whose control flow depends on tensor values."""
 
     def __init__(self) -> None:
         super().__init__()

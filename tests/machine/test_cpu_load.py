@@ -1,4 +1,4 @@
-"""Threads on a machine that others use."""
+"""The warning about using several torch threads on a busy machine."""
 
 from __future__ import annotations
 

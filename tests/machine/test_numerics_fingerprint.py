@@ -1,8 +1,9 @@
-"""A run says what computed it, and warns where it goes on by other arithmetic."""
+"""Runs record their numerics fingerprint, and warn when it changes on resume or differs between nodes."""
 
 from __future__ import annotations
 
 import json
+import re
 import shutil
 from pathlib import Path
 from typing import Any
@@ -121,10 +122,10 @@ def test_every_change_is_kept_with_its_step_and_undone_by_going_back_before_it()
     second, [news] = record_nodes(same, on(XEON), 20)
     assert second["arithmetic"] == EPYC
     assert second["arithmetic_changes"] == [{"after_step": 20, "arithmetic": XEON}]
-    assert "up to 20: processor was EPYC, is Xeon; CPU capability" in news
+    assert re.search("step 20: .*EPYC.*Xeon.*AVX2.*AVX512", news)
     third, [back] = record_nodes(second, on(EPYC), 40)
     assert [change["after_step"] for change in third["arithmetic_changes"]] == [20, 40]
-    assert "up to 40: processor was Xeon, is EPYC" in back
+    assert re.search("step 40: .*Xeon.*EPYC", back)
     assert latest_fingerprint(third) == EPYC
     assert third["nodes"] == [placed(0, EPYC), placed(20, XEON), placed(40, EPYC)]
     # what was computed after step 20 is lost, with the change
@@ -133,14 +134,14 @@ def test_every_change_is_kept_with_its_step_and_undone_by_going_back_before_it()
 
 def test_going_on_with_a_run_that_recorded_nothing_says_so() -> None:
     found, [news] = record_nodes({"seed": 0}, on(EPYC), 4)
-    assert "up to 4: what computed them was not recorded" in news
+    assert re.search("step 4: .*not recorded", news)
     changes = [{"after_step": 4, "arithmetic": EPYC}]
     assert found == {"seed": 0, "arithmetic_changes": changes, "nodes": [placed(4, EPYC)]}
 
 
 def test_processes_that_differ_among_each_other_are_told() -> None:
     found, [news] = record_nodes({}, on(EPYC, XEON), 0)
-    assert "(processor EPYC, CPU capability of torch's kernels AVX2 on node-0; processor Xeon, CPU capa" in news
+    assert re.search("EPYC, .*AVX2 on node-0; .*Xeon, ", news)
     assert "AVX512 on node-1)" in news
     assert found["arithmetic"]["processor"] == "EPYC and Xeon"
 
@@ -171,7 +172,7 @@ def test_going_on_by_other_arithmetic_warns_once_and_keeps_both(
     status, _, news = call("resume", folder, "--quiet")
     assert status == 0
     [warning] = warnings_in(news)
-    assert f"processor was {get_fingerprint()['processor']}, is Other 9000. Parameters from here on are not" in warning
+    assert f"processor was {get_fingerprint()['processor']}, is Other 9000" in warning
     assert environment(folder)["arithmetic"] == summary(folder)["arithmetic"] == get_fingerprint()
     for noted in (environment(folder), summary(folder)):
         assert noted["arithmetic_changes"] == [{"after_step": 4, "arithmetic": other}]
@@ -195,7 +196,7 @@ def test_actors_of_several_kinds_are_told(call: Call, tmp_path: Path, monkeypatc
     status, _, news = call("run", prepared(tmp_path), "--quiet", "--out", "mixed")
     assert status == 0
     [warning] = warnings_in(news)
-    assert "compute by different arithmetic (processor " in warning
+    assert "different numerics (processor " in warning
     assert "processor Other 9000 on node-1" in warning
     assert "Other 9000" in summary(tmp_path / "mixed")["arithmetic"]["processor"]
     assert [node["name"] for node in environment(tmp_path / "mixed")["nodes"]] == ["node-0", "node-1"]
@@ -210,7 +211,7 @@ def test_other_arithmetic_is_refused_where_the_scenario_says_so(
     monkeypatch.setattr(LocalEngine, "nodes", lambda self: on(get_fingerprint(), other))
     status, _, news = call("run", prepared(tmp_path), "--quiet", "--out", "mixed", *strict)
     assert status == 2
-    assert "engine.other_arithmetic: got 'refuse', and the nodes of this run compute by different" in news
+    assert re.search("engine.other_arithmetic: got 'refuse'.*Other 9000 on node-1", news)
     assert not (tmp_path / "mixed").exists()
     folder = cut(whole, "strict", 4)
     before = environment(folder)

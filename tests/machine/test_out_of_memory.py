@@ -1,8 +1,9 @@
-"""A run that needs more memory than there is says so, what helps, and where the rest of it is saved."""
+"""A run that exhausts memory reports the failure, a remedy and the location of its partial results."""
 
 from __future__ import annotations
 
 import json
+import re
 from pathlib import Path
 from typing import Any
 
@@ -56,7 +57,8 @@ def test_out_of_memory_is_told_with_what_helps(tmp_path: Path, engine: dict[str,
     with pytest.raises(RunError) as caught:
         run(chosen, out=tmp_path / "run", progress=False)
     message = str(caught.value)
-    assert "out of memory after step 2 (can't allocate memory: you tried to allocate" in message
-    assert f"; what helps: {helps}" in message
-    assert f"everything up to step 2 is in {tmp_path / 'run'}" in message
+    assert message.startswith("out of memory after step 2")
+    assert "can't allocate memory" in message
+    assert f"try {helps}" in message
+    assert re.search(f"step 2 .*saved in {re.escape(str(tmp_path / 'run'))}", message)
     assert json.loads((tmp_path / "run" / "summary.json").read_text())["steps"] == 2

@@ -1,4 +1,4 @@
-"""Printing never ends the work: whoever reads may go away, and a disk may be full."""
+"""Write failures on stdout and stderr, such as a closed pipe or a full disk, never abort a run."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ import pytest
 PROGRAM = """
 import sys
 from pathlib import Path
-from simdist.machine.safe_stdio import print_patiently
-print_patiently()
+from simdist.machine.safe_stdio import install_safe_streams
+install_safe_streams()
 for number in range(20_000):
     print(number, "\\u2500" * 20)
     print(number, file=sys.stderr)
@@ -43,7 +43,7 @@ def test_work_goes_on_when_nobody_reads(tmp_path: Path, redirected: str) -> None
 def test_json_that_a_full_disk_cuts_off_is_no_success(redirected: str, status: int) -> None:
     command = f'"$0" -m simdist list codecs --json {redirected}; exit ${{PIPESTATUS[0]}}'
     ended = subprocess.run(["bash", "-c", command, sys.executable], capture_output=True, text=True)
-    assert (ended.returncode, "is cut off" in ended.stderr) == (status, status == 3), ended.stderr
+    assert (ended.returncode, "truncated" in ended.stderr) == (status, status == 3), ended.stderr
 
 
 def test_whatever_can_be_written_is_written() -> None:

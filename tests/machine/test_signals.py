@@ -1,4 +1,4 @@
-"""Signals outside of a run's steps: one line and status 130, whenever they come, and nothing half-made."""
+"""A signal outside the training loop exits with status 130 and one line of output, and leaves no partial files."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def test_a_closed_terminal_is_no_error(tmp_path: Path) -> None:
 ENDLESS = """
 import time
 from pathlib import Path
-from simdist import interrupting
+from simdist.machine import signals
 from simdist.workloads.teacher import Teacher, TeacherTask
 
 class Endless(Teacher):
@@ -81,7 +81,7 @@ class EndlessTask(TeacherTask):
     def batch(self, worker, step):
         if step == 2:
             Path("{marks}/began").touch()
-            while not interrupting._ending.wanted:
+            while not signals._ending.wanted:
                 time.sleep(0.05)
             Path("{marks}/told").touch()
             time.sleep(600)

@@ -1,4 +1,4 @@
-"""Temporary folders go with their owner, or at the next start after it was killed; nobody else's ever do."""
+"""Temporary folders are removed by their owner, or at the next start if it was killed. Other folders are kept."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from simdist.machine.tempdirs import MARKER_FILE, PREFIX, keep_tempdir, locked_t
 HOLD = """
 import sys
 from pathlib import Path
-from simdist.machine.tempdirs import own_folder
-with own_folder(Path(sys.argv[1])) as folder:
+from simdist.machine.tempdirs import locked_tempdir
+with locked_tempdir(Path(sys.argv[1])) as folder:
     (folder / "deep").mkdir()
     (folder / "deep" / "file").touch()
     print(folder.name, flush=True)

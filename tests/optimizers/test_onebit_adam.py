@@ -28,7 +28,7 @@ from tests.optimizers.harness import (
     train,
 )
 from tests.optimizers.invariant_runs import EVERYWHERE
-from tests.printed_inputs import gradient
+from tests.reference_inputs import gradient
 
 RANKS, WARMUP, SHAPE = 2, 2, (8, 4)
 

@@ -29,7 +29,7 @@ from simdist.optimizers.low_rank import adaptive_rank
 from simdist.optimizers.low_rank import power_iteration as low_rank
 from tests.optimizers.harness import Cohort, Coroutines, Driver, Parameter, first_value, train
 from tests.optimizers.recorded_outputs import COMMITS, MOVED
-from tests.printed_inputs import gradient, sums
+from tests.reference_inputs import gradient, sums
 
 LR = 0.1
 EVEN = ((10, 4), (4, 10), (8, 8))

@@ -1,4 +1,4 @@
-"""The code blocks of the project's pages, and the commands in them as bash reads them."""
+"""Extract code blocks from the documentation, and split their commands with bash."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ PAGES = [
 SHELLS = ("sh", "console")
 _FENCED = re.compile(r"(?ms)^```(\w*)\n(.*?)^```$")
 _INLINE = re.compile(r"`(simdist [a-z]+ [^`\n|]*)`")
-#: where PATH has nothing, every program is one that bash does not find: it is written down, and nothing is run
+#: With an empty PATH, bash passes every command to this handler, which records it instead of running it.
 _RECORD = "command_not_found_handle() { printf '%s\\0' \"$@\" $'\\n' >&3; }\n"
 
 
 class Block(NamedTuple):
-    """A fenced block: where it begins, what its fence says it is, and its text."""
+    """A fenced code block with its location and language."""
 
     page: str
     line: int
@@ -35,13 +35,13 @@ class Block(NamedTuple):
 
 
 def blocks_of(page: str) -> list[Block]:
-    """Return the blocks of a page in their order."""
+    """Return a page's code blocks in order."""
     text = (ROOT / page).read_text(encoding="utf-8")
     return [Block(page, text.count("\n", 0, match.start()) + 1, *match.groups()) for match in _FENCED.finditer(text)]
 
 
 def inline_commands(page: str) -> list[str]:
-    """Return the ``simdist`` commands that stand in a page's sentences and tables."""
+    """Return the ``simdist`` commands quoted in a page's prose and tables."""
     text = _FENCED.sub("", (ROOT / page).read_text(encoding="utf-8"))
     return _INLINE.findall(text)
 
@@ -50,9 +50,9 @@ BLOCKS = [block for page in PAGES for block in blocks_of(page)]
 
 
 def commands(block: Block) -> list[list[str]]:
-    """Return the words of each command of a block, after quotes, loops, variables and comments.
+    """Return each command of a block as a list of words, after bash has expanded quotes, loops and variables.
 
-    In ``console`` commands follow a ``$``, and all else is what they print.
+    In ``console`` blocks, commands follow a ``$`` and all other lines are output.
     """
     text = block.text
     if block.language == "console":
@@ -66,5 +66,5 @@ def commands(block: Block) -> list[list[str]]:
             text=True,
             check=False,
         )
-    assert (done.returncode, done.stderr) == (0, ""), f"{block}: bash does not take it"
+    assert (done.returncode, done.stderr) == (0, ""), f"{block}: bash rejects this block"
     return [words.split("\0")[:-1] for words in done.stdout.split("\n\0")[:-1]]

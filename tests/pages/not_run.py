@@ -1,8 +1,8 @@
-"""Commands on the project's pages that no test runs, and why; those of ``simdist`` are checked all the same."""
+"""Documented commands that tests do not run, with reasons. The ``simdist`` commands are still validated."""
 
 from __future__ import annotations
 
-#: how a command begins -> why it is not run
+#: Maps a command prefix to the reason for skipping it.
 NOT_RUN = {
     "make": "CI runs each by itself (.ci/run), or it takes an hour",
     "pre-commit install": "changes the clone's hooks",
@@ -17,12 +17,12 @@ NOT_RUN = {
     "simdist plan scenarios/compression_at_scale.py": "plans thousands of workers for minutes",
     "simdist retime runs/compression_at_scale/": "prices these plans",
 }
-#: how those begin that are run all the same
+#: Prefixes of commands that run even though they match ``NOT_RUN``.
 BUT = ("python -m analysis.findings.studies large --quick", "python -m analysis.fidelity.measure_codecs topk my_codecs")
 
 
 def reason(words: list[str]) -> str | None:
-    """Return why a command is not run; None where it is."""
+    """Return the reason for skipping a command, or None if it is run."""
     command = " ".join(words)
     is_example = command.startswith("python scenarios/") and "compression_at_scale" not in command
     if is_example or command.startswith(BUT):

@@ -29,8 +29,8 @@ from simdist.scenario import Scenario
 from simdist.scenario.dotted_keys import SECTION_SELECTORS
 from simdist.scenario.loading import load_scenario, load_sweep, parse_over, parse_set
 from tests.pages.blocks import BLOCKS, PAGES, ROOT, SHELLS, Block, commands, inline_commands
-from tests.pages.desk import SHOWN, key_of, lay
 from tests.pages.not_run import NOT_RUN, reason
+from tests.pages.workspace import SHOWN, key_of, populate
 
 KINDS = (*SHELLS, "python", "yaml", "text")
 GROUP: Any = get_command(app)
@@ -46,7 +46,7 @@ class Parsed(Exception):
 
 
 @pytest.fixture
-def desk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+def workspace(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.chdir(tmp_path)
     return tmp_path
 
@@ -143,22 +143,22 @@ def _validate_script_command(words: list[str]) -> None:
 
 @pytest.mark.sample(12)
 @pytest.mark.parametrize("block", SHELL, ids=str)
-def test_shell_block_is_valid(block: Block, desk: Path) -> None:
+def test_shell_block_is_valid(block: Block, workspace: Path) -> None:
     found = commands(block)
     assert found
-    lay(desk, block.page)
+    populate(workspace, block.page)
     for words in found:
         validate_command(words)
 
 
 @pytest.mark.sample(12)
 @pytest.mark.parametrize("file", sorted(ROOT.glob("scenarios/*.py")), ids=lambda file: file.stem)
-def test_scenario_docstring_commands_are_valid(file: Path, desk: Path) -> None:
+def test_scenario_docstring_commands_are_valid(file: Path, workspace: Path) -> None:
     head = ast.get_docstring(ast.parse(file.read_text(encoding="utf-8"))) or ""
     parts = [part for part in head.split("\n\n") if part.strip().startswith(("simdist ", "python "))]
     blocks = [Block(file.name, 1, "sh", part) for part in parts]
     assert blocks
-    lay(desk, "README.md")
+    populate(workspace, "README.md")
     for words in itertools.chain.from_iterable(map(commands, blocks)):
         validate_command(words)
 
@@ -199,12 +199,12 @@ def test_every_yaml_block_has_a_reader() -> None:
         if block.language == "python"
     ],
 )
-def test_python_block_is_an_excerpt_or_runs(block: Block, desk: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_python_block_is_an_excerpt_or_runs(block: Block, workspace: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Excerpts are tested with their source files. Other blocks may use names from ``custom_model.py``."""
     if is_excerpt(block.text):
         return
-    lay(desk, block.page)
-    monkeypatch.syspath_prepend(desk / "scenarios")
-    monkeypatch.syspath_prepend(desk)  # a codec is found again by its module
-    (desk / "shown.py").write_text(f"from custom_model import *\n{block.text}", encoding="utf-8")
+    populate(workspace, block.page)
+    monkeypatch.syspath_prepend(workspace / "scenarios")
+    monkeypatch.syspath_prepend(workspace)  # a codec is found again by its module
+    (workspace / "shown.py").write_text(f"from custom_model import *\n{block.text}", encoding="utf-8")
     assert runpy.run_path("shown.py", run_name="shown")["scenario"]().workers == 4

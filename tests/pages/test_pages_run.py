@@ -1,6 +1,6 @@
-"""The commands of the guides run, one after the other as a reader gives them; what the README shows is what they print.
+"""Run each guide's commands in order, and check the output quoted in the README.
 
-Scenarios are cut to two steps (``desk.py``), but for the README; what is not run stands in ``not_run.py``.
+Scenarios are shortened to two steps (``workspace.py``), except for the README. ``not_run.py`` lists skipped commands.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from pathlib import Path
 import pytest
 
 from tests.pages.blocks import BLOCKS, ROOT, SHELLS, Block, blocks_of, commands
-from tests.pages.desk import SHOWN, key_of, lay
 from tests.pages.not_run import reason
+from tests.pages.workspace import SHOWN, key_of, populate
 from tests.runs.resumed_runs import Call, call
 
 __all__ = ["call"]  # a fixture
@@ -48,7 +48,7 @@ def run(block: Block, call: Call) -> str:
 
 @pytest.mark.parametrize("page", GUIDES)
 def test_the_commands_of_a_page_run(page: str, call: Call, tmp_path: Path) -> None:
-    lay(tmp_path, page)
+    populate(tmp_path, page)
     for block in blocks_of(page):
         if block.language in SHELLS:
             run(block, call)
@@ -56,7 +56,7 @@ def test_the_commands_of_a_page_run(page: str, call: Call, tmp_path: Path) -> No
 
 @pytest.mark.parametrize("block", [block for block in BLOCKS if block.language == "yaml"], ids=str)
 def test_a_run_reads_the_files_that_are_shown(block: Block, call: Call, tmp_path: Path) -> None:
-    lay(tmp_path, block.page)
+    populate(tmp_path, block.page)
     settings = [f"--set={text}" for text in SHOWN[key_of(block)][1]]
     status, _, errors = call("run", "scenarios/quickstart.py", *settings)
     assert status == 0, errors

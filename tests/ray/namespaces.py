@@ -1,6 +1,6 @@
-"""Hosts of a cluster on this machine, each in a network namespace with its own address; needs root.
+"""Simulated cluster hosts on this machine, each in a network namespace with its own address. Requires root.
 
-It touches no other Ray cluster here: every host has its own ``/tmp/ray``, and only its own processes are ended.
+Other Ray clusters are unaffected: each host has a private ``/tmp/ray``, and only its own processes are killed.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from tests.ray.private_home import make_private_home
 PORT = 6379
 ROOT = Path(__file__).parents[2]
 
-#: a test with this runs where there is root
+#: Skips a test unless network namespaces can be created.
 needs_root = pytest.mark.skipif(
     os.geteuid() != 0 or shutil.which("ip") is None, reason="needs root and iproute2 for network namespaces"
 )
@@ -31,12 +31,12 @@ needs_root = pytest.mark.skipif(
 
 @dataclass(frozen=True)
 class Host:
-    """A network namespace.
+    """A host in its own network namespace.
 
     Attributes:
-        name: of the namespace.
-        address: its IPv4 address.
-        folder: its ``/tmp/ray``.
+        name: the namespace's name.
+        address: the host's IPv4 address.
+        folder: the directory mounted as the host's ``/tmp/ray``.
     """
 
     name: str
@@ -44,8 +44,8 @@ class Host:
     folder: Path
 
     def begin(self, *command: str, cwd: Path = ROOT, **environment: str) -> subprocess.Popen[str]:
-        """Start a command on this host; its errors go where its output goes."""
-        # what this process tells its own Ray and gloo does not hold for other machines
+        """Start a command on this host, with stderr merged into stdout."""
+        # This process's Ray and gloo settings must not leak to other hosts.
         ours = {name: value for name, value in os.environ.items() if not name.startswith(("RAY_", "GLOO_"))}
         inside = f'mkdir -p /tmp/ray; mount --bind "{self.folder}" /tmp/ray; exec "$@"'
         return subprocess.Popen(
@@ -58,11 +58,11 @@ class Host:
         )
 
     def simdist(self, *arguments: str, cwd: Path) -> subprocess.Popen[str]:
-        """Start a command of simdist on this host."""
+        """Start a simdist command on this host."""
         return self.begin(sys.executable, "-m", "simdist", *arguments, cwd=cwd)
 
     def ray(self, *arguments: str, cpus: int = 1, **environment: str) -> None:
-        """Start a Ray node on this host, and wait until its command says that it runs."""
+        """Start a Ray node on this host and wait until ``ray start`` succeeds."""
         ray = str(Path(sys.executable).with_name("ray"))
         own = ("--node-ip-address", self.address, "--num-cpus", str(cpus), "--object-store-memory", str(100 * 2**20))
         environment["HOME"] = make_private_home(self.folder)
@@ -72,25 +72,25 @@ class Host:
         assert starting.returncode == 0, said.read_text()
 
     def ip(self, *arguments: str) -> None:
-        """Change the network of this host."""
+        """Run an ``ip`` command in this host's namespace."""
         subprocess.run(["ip", "-n", self.name, *arguments], check=True, timeout=30)
 
     def drop_answers(self, to: Host, ports: str) -> None:
-        """Let nobody on another host reach some ports here: calls go unanswered, as at a firewall that drops."""
+        """Silently drop replies from ``ports`` to another host, as a firewall would."""
         rule = ("from", self.address, "to", to.address, "ipproto", "tcp", "sport", ports, "priority", "10", "blackhole")
         self.ip("rule", "add", *rule)
 
     def isolate(self, wanted: bool) -> None:
-        """Have the switch drop all between this host and others that are isolated, or no longer."""
+        """Set whether the switch drops traffic between this host and other isolated hosts."""
         switch, _, port = self.name.partition("-")
         _ip("-n", switch, "link", "set", f"p{port}", "type", "bridge_slave", "isolated", "on" if wanted else "off")
 
     def processes(self) -> str:
-        """Return the commands of all processes on this host, a line each."""
+        """Return the command lines of all processes on this host, one per line."""
         found = subprocess.run(["ip", "netns", "pids", self.name], capture_output=True, text=True, timeout=30)
         commands = []
         for process in found.stdout.split():
-            with suppress(OSError):  # it has ended meanwhile
+            with suppress(OSError):  # the process has exited
                 commands.append(Path(f"/proc/{process}/cmdline").read_text().replace("\0", " "))
         return "\n".join(commands)
 
@@ -113,10 +113,10 @@ QUIET = {"RAY_USAGE_STATS_ENABLED": "0", "RAY_raylet_start_wait_time_s": "120", 
 
 @contextmanager
 def hosts(count: int, folder: Path) -> Iterator[list[Host]]:
-    """Yield hosts that reach each other through a switch.
+    """Yield ``count`` hosts connected by a switch.
 
     Args:
-        folder: an empty one, with a short path, as Ray makes sockets in it.
+        folder: an empty directory. Its path must be short because Ray creates sockets in it.
     """
     mark = f"sd{os.getpid()}"
     found = [Host(f"{mark}-{n}", f"10.77.0.{n + 1}", folder / str(n)) for n in range(count)]

@@ -1,4 +1,4 @@
-"""A Ray cluster of several nodes on this machine, for tests."""
+"""A multi-node Ray cluster on this machine, for tests."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import ray
 
 from simdist.ray.isolation import disable_api_server
 
-#: a small store: a node takes it from /dev/shm
+#: Object store size in bytes. It is small because each node allocates it in /dev/shm.
 STORE = 100 * 2**20
 
 SETTINGS = {
@@ -23,7 +23,7 @@ SETTINGS = {
 
 @contextmanager
 def cluster_of(*cpus: int) -> Iterator[Any]:
-    """Yield a ``ray.cluster_utils.Cluster`` on loopback: a head without CPUs, and a node for each number of CPUs."""
+    """Yield a ``ray.cluster_utils.Cluster`` on loopback: a head without CPUs and one node per entry of ``cpus``."""
     from ray.cluster_utils import Cluster
 
     assert not ray.is_initialized()

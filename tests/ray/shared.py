@@ -1,4 +1,4 @@
-"""The embedded Ray that files of tests share: to start one takes several seconds of both cores."""
+"""An embedded Ray instance shared between test files, because starting one takes several seconds."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ _held = ExitStack()
 
 
 def begin() -> None:
-    """Start it, with room for four actors, where it does not run yet."""
+    """Start the shared instance with capacity for four actors, unless Ray is already running."""
     if not ray.is_initialized():
         _held.enter_context(keep_connected(None, 4))
 
 
 def end() -> None:
-    """End it, where it runs."""
+    """Stop the shared instance if it is running."""
     _held.close()

@@ -1,4 +1,4 @@
-"""Addresses of Ray clusters: what is none is refused at once, whatever it answers."""
+"""Invalid or unreachable Ray addresses are rejected promptly."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def test_an_address_where_nothing_answers_is_refused_at_once() -> None:
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))  # taken, but not listening: connections are refused
         address = f"127.0.0.1:{closed.getsockname()[1]}"
-        with pytest.raises(InputError, match=rf"--ray-address: got '{address}', where nothing answers.*ray start"):
+        with pytest.raises(InputError, match=rf"--ray-address: got '{address}'.*not respond.*ray start"):
             connect(address, 1)
     assert not ray.is_initialized()
 
@@ -42,7 +42,7 @@ def test_what_is_no_ray_head_is_refused_instead_of_waited_for(answer: bytes, mon
 
         open_ones: list[socket.socket] = []
         threading.Thread(target=serve, daemon=True).start()
-        with pytest.raises(InputError, match="where something listens that is no Ray head; expected HOST:PORT"):
+        with pytest.raises(InputError, match=r"--ray-address: got '127.0.0.1:\d+'.*listening .*HOST:PORT"):
             connect(f"127.0.0.1:{server.getsockname()[1]}", 1)
         server.shutdown(socket.SHUT_RDWR)
     for connection in open_ones:
@@ -55,7 +55,7 @@ def test_ray_client_is_refused_before_a_folder_is_made(tmp_path: Path, monkeypat
     monkeypatch.setenv("RAY_ADDRESS", "ray://10.0.0.1:10001")
     settings = {"workload": {"name": "teacher"}, "optimizer": {"name": "adamw", "lr": 1}, "engine": {"name": "ray"}}
     for address, source in (("ray://10.0.0.1:10001", "--ray-address"), ("auto", "RAY_ADDRESS, for --ray-address auto")):
-        with pytest.raises(InputError, match=f"{source}: got 'ray://10.0.0.1:10001', and a run needs the head itself"):
+        with pytest.raises(InputError, match=f"{source}: got 'ray://10.0.0.1:10001'.*Ray Client"):
             run(Scenario.from_dict(settings), ray_address=address)
     assert not list(tmp_path.iterdir())
 

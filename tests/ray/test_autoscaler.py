@@ -1,4 +1,4 @@
-"""Clusters with an autoscaler: it brings nodes once somebody waits for them, or shows that it will not."""
+"""Runs wait for an autoscaler to add nodes, and fail once it is clear that it will not."""
 
 from __future__ import annotations
 
@@ -130,7 +130,5 @@ def test_a_run_waits_for_nodes_that_the_autoscaler_brings(head: Host, tmp_path: 
 def test_a_run_does_not_wait_for_more_nodes_than_there_can_be(head: Host, tmp_path: Path) -> None:
     status, news = run(head, tmp_path, actors=3)
     assert status == 2, news
-    assert f"its autoscaler has {IDLE_SECONDS} s to begin to bring nodes" in news
-    assert re.search(
-        r"got 3 actors, but the Ray cluster has \d CPUs .*, and its autoscaler brings no more for them", news
-    )
+    assert f"autoscaler has {IDLE_SECONDS} s" in news
+    assert re.search(r"engine.actors: got 3 actors, .* \d CPUs .*autoscaler is not", news)

@@ -1,4 +1,4 @@
-"""A run on a cluster of several nodes: blocks spread, files travel, values and bytes are those of one process."""
+"""Runs on a multi-node cluster: actor placement, file upload, and results identical to those of one process."""
 
 from __future__ import annotations
 
@@ -127,9 +127,7 @@ def test_blocks_are_spread_and_the_project_travels(project: Path, away: Callable
 def test_a_machine_that_is_no_node_is_told_at_once_how_to_be_one(address: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Ray itself would look for a node here for a minute."""
     monkeypatch.setattr("ray._private.services.find_node_ids", lambda: {"ab" * 28})  # of another cluster
-    with pytest.raises(
-        InputError, match=r"of which this machine is no node \(its nodes: .*ray start --address=.*:\d+ --n"
-    ):
+    with pytest.raises(InputError, match=r"not a node .*ray start --address=.*:\d+ --n"):
         connect(address, 1)
     assert not ray.is_initialized()
 
@@ -138,7 +136,7 @@ def test_a_machine_that_is_no_node_is_told_at_once_how_to_be_one(address: str, m
 def test_a_node_of_another_account_is_refused_with_what_to_do(address: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Ray would end this process from inside its C++, as it may write no log there."""
     monkeypatch.setattr("os.access", lambda path, mode: False)  # as for another account, which tests have none of
-    with pytest.raises(InputError, match=r"node on this machine belongs to another account.*`umask 0`.*ray job submit"):
+    with pytest.raises(InputError, match=r"another account.*`umask 0`.*ray job submit"):
         connect(address, 1)
     assert not ray.is_initialized()
 
@@ -174,25 +172,23 @@ def test_a_cluster_that_is_too_small_says_what_it_has(
     project: Path, address: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     chosen = scenario(project, {"name": "ray", "actors": 5}, mesh={"replicas": 5})
-    with pytest.raises(InputError, match=r"got 5 actors, but the Ray cluster has 4 CPUs.*write engine.actors=4"):
+    with pytest.raises(InputError, match=r"got 5 actors, .* 4 CPUs.*engine.actors=4"):
         run(chosen, out=project / "runs" / "small", progress=False, ray_address=address)
     threads = scenario(project, {"name": "ray", "actors": 4, "threads": 2})
-    with pytest.raises(InputError, match=r"got 4 actors of 2 CPUs each \(engine.threads\).*write engine.actors=2"):
+    with pytest.raises(InputError, match=r"got 4 actors .*2 CPUs .*engine.threads.*engine.actors=2"):
         run(threads, out=project / "runs" / "threads", progress=False, ray_address=address)
     # others hold the places: all or nothing, within a time limit
     connect(address, 1)
     try:
-        with pytest.raises(InputError, match="got 'cuda', but the Ray cluster has no GPU; expected 'cpu'"):
+        with pytest.raises(InputError, match=r"engine.device: got 'cuda'.*no GPU"):
             ray_places.ActorPlacement(1, 1, "cuda", embedded=False).reserve()
         other = ray_places.ActorPlacement(3, 1, "cpu", embedded=False)
         other.reserve()
         monkeypatch.setattr(ray_places, "PATIENCE_SECONDS", 0.2)
         monkeypatch.setattr(ray_places, "PLACE_SECONDS", 0.5)
-        with pytest.raises(
-            InputError, match=r"got 2 actors, .* no places for within .*: 1 of 4 CPUs are free on 3 nod"
-        ):
+        with pytest.raises(InputError, match=r"got 2 actors, .*within 0.5 s: 1 of 4 .* 3 nodes"):
             ray_places.ActorPlacement(2, 1, "cpu", embedded=False).reserve()
-        assert "simdist: waiting for places on the Ray cluster for 2 actors: 1 of 4" in capsys.readouterr().err
+        assert re.search("waiting .* 2 actors: 1 of 4", capsys.readouterr().err)
     finally:
         disconnect()
 
@@ -205,11 +201,11 @@ def test_a_working_directory_that_is_too_big_is_refused(
 
     (project / "big.bin").write_bytes(secrets.token_bytes(100_000))
     monkeypatch.setattr(packaging, "GCS_STORAGE_MAX_SIZE", 50_000)  # as if it were half a GiB
-    with pytest.raises(InputError, match=rf"working directory '{project}', which cannot be sent .*list in .rayignore"):
+    with pytest.raises(InputError, match=rf"working directory '{project}'.*uploaded.*\.rayignore"):
         connect(address, 1)
     monkeypatch.setattr(ray_shipping, "UPLOAD_WARNING_BYTES", 10_000)
     monkeypatch.setattr(ray_shipping, "UPLOAD_LIMIT_BYTES", 50_000)
-    with pytest.raises(InputError, match=r"^got 0 MB in the working directory .*/.rayignore leaves out"):
+    with pytest.raises(InputError, match=r"^got 0 MB .*/\.rayignore"):
         connect(address, 1)
     assert not ray.is_initialized()
 
@@ -224,9 +220,9 @@ def test_a_cluster_that_can_grow_is_waited_for(
     try:
         assert ray_places.ClusterGrowth().max_cpus() == 0
         monkeypatch.setattr(ray_places.ClusterGrowth, "max_cpus", lambda growth: 64.0)
-        with pytest.raises(InputError, match=r"got 6 actors, which the Ray cluster had no places for within 0.5 s"):
+        with pytest.raises(InputError, match=r"got 6 actors, .*within 0.5 s"):
             ray_places.ActorPlacement(6, 1, "cpu", embedded=False).reserve()
-        with pytest.raises(InputError, match=r"got 65 actors, but the Ray cluster has 4 CPUs"):
+        with pytest.raises(InputError, match=r"got 65 actors, .*has 4 CPUs"):
             ray_places.ActorPlacement(65, 1, "cpu", embedded=False).reserve()
     finally:
         disconnect()
@@ -286,7 +282,7 @@ def test_more_actors_than_cores_are_warned_of_with_what_to_write(capsys: pytest.
     assert capsys.readouterr().err == ""
     warn_if_crowded(count_cores() + 1, 1)
     said = capsys.readouterr().err
-    assert said.startswith(f"simdist: warning: engine.actors: got {count_cores() + 1} actors on {count_cores()} cores")
+    assert re.match(f"simdist: warning: engine.actors: got {count_cores() + 1} .* {count_cores()} cores", said)
     assert f"expected engine.actors={count_cores()}" in said
     warn_if_crowded(1, count_cores() + 1)
     assert f"expected engine.actors=1 and engine.threads={count_cores()}" in capsys.readouterr().err
@@ -298,7 +294,7 @@ def test_a_corpus_that_has_travelled_in_part_is_refused(project: Path, address: 
         (project / f"{name}.md").write_text(f"{name} line of text\n" * 300)
     (project / ".gitignore").write_text("b.md\n")
     gpt = {"name": "byte_gpt", "width": 8, "depth": 1, "heads": 1, "context": 8, "corpus": f"file:{project}/*.md"}
-    said = r"the data of file:.*\.md: got something else on the Ray node .*\.gitignore"
+    said = r"file:.*\.md: got different .*Ray node .*\.gitignore"
     with pytest.raises(InputError, match=said):
         run(scenario(project, {"name": "ray", "actors": 1}, workload=gpt), progress=False, ray_address=address)
     sweep = Sweep(base=scenario(project, {"name": "inline"}, workload=gpt), over={"seed": [0]})
@@ -319,7 +315,7 @@ def test_actors_do_not_start_again_with_code_that_was_edited(
     job = build_job(chosen, build_task(chosen))
     build_engine(chosen, job, address)  # as at the run's start
     (project / file).write_text((project / file).read_text().replace(" + ", " + 1 + "))
-    with pytest.raises(InputError, match=f"{named}: got something else"), build_engine(chosen, job, address):
+    with pytest.raises(InputError, match=f"{named}: got different"), build_engine(chosen, job, address):
         pass
 
 
@@ -331,4 +327,4 @@ def test_a_long_silence_is_told_once(
     with keep_connected(address, 1):
         late = ray.remote(lambda: __import__("time").sleep(0.3)).remote()
         assert ray_actors.ActorGroup([range(1)], "cpu", address).wait_for([late]) == [None]
-    assert capsys.readouterr().err.count("no answer for 0.01 s from Ray actor 0") == 1
+    assert capsys.readouterr().err.count("actor 0 for 0.01 s") == 1

@@ -1,4 +1,4 @@
-"""The Ray engine: bit for bit the inline engine for any number of actors, and clear words when something breaks."""
+"""The Ray engine matches the inline engine bitwise for any number of actors, and reports failures clearly."""
 
 from __future__ import annotations
 
@@ -275,9 +275,9 @@ def test_actors_talk_behind_the_back_of_the_users_code(fragile: Any, tmp_path: P
 @pytest.mark.slow
 @pytest.mark.usefixtures("cluster")
 def test_an_actor_that_dies_is_named_with_its_workers(fragile: Any, tmp_path: Path) -> None:
-    with pytest.raises(RunError, match="Ray actor 1, which held workers 2 to 3, died") as caught:
+    with pytest.raises(RunError, match=r"actor 1, .*workers 2 to 3, died") as caught:
         run(fragile("dies", steps=20), out=tmp_path / "run", progress=False)
-    assert "everything up to step 1 is in" in str(caught.value)
+    assert "step 1 are saved" in str(caught.value)
     saved = json.loads((tmp_path / "run" / "summary.json").read_text())
     assert (saved["status"], saved["steps"]) == ("failed", 1)
 
@@ -289,7 +289,7 @@ def test_an_actor_of_an_irregular_program_that_dies_is_named(fragile: Any, tmp_p
     chosen = fragile(
         "dies", steps=20, mesh={"replicas": 4}, schedule="async_server", optimizer={"name": "sgd", "lr": 0.1}
     )
-    with pytest.raises(WorkersLost, match=r"Ray actor 1, which held workers 2 to 3, died \(process"):
+    with pytest.raises(WorkersLost, match=r"actor 1, .*workers 2 to 3, died \(process"):
         run(chosen, out=tmp_path / "run", progress=False)
 
 
@@ -303,22 +303,22 @@ def test_an_actor_that_is_killed_from_outside_is_named(tmp_path: Path) -> None:
         for _ in engine.steps(1, 2000):
             ray.kill(engine._group._actors[0])  # type: ignore[attr-defined]  # as above
 
-    with engine, pytest.raises(WorkersLost, match="Ray actor 0, which held workers 0 to 1, died"):
+    with engine, pytest.raises(WorkersLost, match=r"actor 0, .*workers 0 to 1, died"):
         killed()
 
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("cluster")
 def test_a_mistake_in_a_users_code_says_what_and_where(fragile: Any, tmp_path: Path) -> None:
-    with pytest.raises(ProgramError, match="Ray actor 1 raised ZeroDivisionError: a mistake of the user"):
+    with pytest.raises(ProgramError, match=r"actor 1 .*ZeroDivisionError: a mistake of the user"):
         run(fragile("raises"), out=tmp_path / "run", progress=False)
 
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("cluster")
 def test_out_of_memory_in_an_actor_says_what_helps(fragile: Any, tmp_path: Path) -> None:
-    helps = r"ran out of memory \(can't allocate memory: .*\); what helps: engine.name 'stacked' .*fewer engine.actors"
-    with pytest.raises(RunError, match=f"Ray actor 1, which held workers 2 to 3, {helps}") as caught:
+    helps = r".*out of memory \(can't allocate .*engine.name 'stacked' .*fewer engine.actors"
+    with pytest.raises(RunError, match=f"actor 1, .*workers 2 to 3, {helps}") as caught:
         run(fragile("memory"), out=tmp_path / "run", progress=False)
     # it would run out again
     assert not isinstance(caught.value, WorkersLost)
@@ -344,7 +344,7 @@ class Parting(Program):
 def test_actors_whose_programs_disagree_end_at_once() -> None:
     ray.cloudpickle.register_pickle_by_value(sys.modules[__name__])
     wiring = WireCodecs.from_names(dict.fromkeys(("params", "grads", "factors", "statistics"), "fp32"))
-    message = r"workers of a lock-step program must ask .* have ended step 2"
+    message = r"lockstep .*workers 0 to 1 .*ended step 2"
     blocks = [range(2), range(2, 4)]
     with (
         RayEngine(Parting, MeshShape(1, 4), lambda: wiring, 0, blocks) as engine,
@@ -356,7 +356,7 @@ def test_actors_whose_programs_disagree_end_at_once() -> None:
 @pytest.mark.usefixtures("cluster")
 def test_more_actors_than_a_running_cluster_has_places_for_are_refused(tmp_path: Path) -> None:
     chosen = scenario({"name": "ray", "actors": 9}, mesh={"replicas": 9})
-    with pytest.raises(InputError, match=r"engine.actors: got 9 actors, but the Ray cluster has \d+ CPUs"):
+    with pytest.raises(InputError, match=r"engine.actors: got 9 actors, .*has \d+ CPUs"):
         run(chosen, out=tmp_path / "run", progress=False)
 
 

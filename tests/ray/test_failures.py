@@ -1,7 +1,8 @@
-"""What Ray says of a lost actor, in a sentence with the cause and what helps."""
+"""Ray's errors about lost actors are summarized in one line with the cause and a remedy."""
 
 from __future__ import annotations
 
+import re
 import socket
 
 import pytest
@@ -58,29 +59,23 @@ def died(text: str, creation: bool = False) -> exceptions.ActorDiedError:
 
 
 @pytest.mark.parametrize(
-    ("error", "words"),
+    ("error", "pattern"),
     [
-        (died(KILLED), "died (process 8064 on 10.0.0.7): it was killed, or crashed (dmesg there says"),
-        (died(NODE), "died with its node on 10.0.0.7, which is gone"),
-        (died("The actor is dead because it was killed by `ray.kill`."), "died: somebody ended it through Ray"),
-        (
-            exceptions.OutOfMemoryError(MONITOR),
-            "was killed by Ray's memory monitor: its node on 10.0.0.7 ran out of memory (7.11GB of 23.54GB used); HELP",
-        ),
+        (died(KILLED), r"died \(process 8064 on 10.0.0.7\).*dmesg"),
+        (died(NODE), "died .*node on 10.0.0.7.*gone"),
+        (died("The actor is dead because it was killed by `ray.kill`."), "died: .*through Ray"),
+        (exceptions.OutOfMemoryError(MONITOR), r"memory monitor.* 10.0.0.7 .*7.11GB of 23.54GB.*HELP"),
         # a later call of the same actor
-        (died(f"The actor died because\n{MONITOR}"), "was killed by Ray's memory monitor: its node on 10.0.0.7"),
-        (exceptions.ActorUnavailableError("Socket closed", None), "cannot be reached any more"),
-        (exceptions.LocalRayletDiedError(), "is lost with the Ray node that this process was connected to"),
-        (
-            PeerDisconnectedError("lost touch with actor 1 on 10.0.0.7 (timed out)"),
-            "lost touch with actor 1 on 10.0.0.7 (timed out)",
-        ),
-        (exceptions.NodeDiedError(TASK), "died with its node on 10.0.0.7, which is gone"),
+        (died(f"The actor died because\n{MONITOR}"), "memory monitor.* 10.0.0.7"),
+        (exceptions.ActorUnavailableError("Socket closed", None), "reachable"),
+        (exceptions.LocalRayletDiedError(), "lost .*Ray node"),
+        (PeerDisconnectedError("lost actor 1 (timed out)"), r"^lost actor 1 \(timed out\)"),
+        (exceptions.NodeDiedError(TASK), "died .*node on 10.0.0.7.*gone"),
     ],
 )
-def test_each_loss_is_told_in_one_line(error: Exception, words: str) -> None:
+def test_each_loss_is_told_in_one_line(error: Exception, pattern: str) -> None:
     said = describe_loss(error, "HELP")
-    assert said.startswith(words)
+    assert re.search(pattern, said), said
     assert "\n" not in said
     assert is_lost_error(error) or isinstance(error, PeerDisconnectedError)
     assert is_disconnect(error)
@@ -90,7 +85,7 @@ def test_mistakes_of_a_program_are_no_losses() -> None:
     for error in (ValueError("gloo"), RuntimeError("shapes differ"), MemoryError(), None):
         assert not is_lost_error(error)
         assert not is_disconnect(error)
-    closed = PeerDisconnectedError("lost touch with actor 1 on 10.0.0.7 (it has closed the connection)")
+    closed = PeerDisconnectedError("lost actor 1 (connection closed)")
     assert is_disconnect(closed)
     assert not is_lost_error(closed)
 
@@ -118,8 +113,8 @@ def test_a_node_that_is_gone_is_the_cause_whatever_ray_knows(monkeypatch: pytest
     lost, there = RayletAddress("10.0.0.7", 1), RayletAddress("10.0.0.8", 1)
     monkeypatch.setattr(ray_losses, "probe_dead_node", {lost: "10.0.0.7", there: None}.get)
     away = exceptions.ActorUnavailableError("Socket closed", None)
-    assert describe_loss(away, "", lost) == "died with its node 10.0.0.7, which does not answer any more"
-    assert describe_loss(away, "", there).startswith("cannot be reached")
+    assert re.match("died .*node 10.0.0.7", describe_loss(away, "", lost))
+    assert "reachable" in describe_loss(away, "", there)
     assert "memory monitor" in describe_loss(exceptions.OutOfMemoryError(MONITOR), "", lost)
 
 
@@ -155,5 +150,5 @@ def test_advice_speaks_of_keys_that_can_be_set() -> None:
     assert "a small engine.chunk" in format_memory_advice(True, None, 1)
     assert "engine.chunk" not in format_memory_advice(True, 1, 1)
     assert "engine.block 'stacked'" in format_memory_advice(False, None, 4)
-    assert "fewer engine.actors on a machine (here 4 in all" in format_memory_advice(False, None, 4)
+    assert re.search("fewer engine.actors .* 4 ", format_memory_advice(False, None, 4))
     assert "engine.actors" not in format_memory_advice(False, None, 1)

@@ -1,4 +1,4 @@
-"""A program that is forked from the server is as one that Python has just been started for, but quicker."""
+"""A process forked by the fork server behaves like a freshly started Python process, with modules preloaded."""
 
 from __future__ import annotations
 

@@ -40,7 +40,7 @@ log("processes", sys.orig_argv)
 
 DRIVER = """
 import contextlib, sys, ray
-from simdist.ray.cluster import kept_alive
+from simdist.ray.cluster import keep_connected
 from tests.ray.several_nodes import cluster_of
 
 try:  # Ray starts only if the mock is active; this raises the audit event without making the call
@@ -50,7 +50,7 @@ except ConnectionRefusedError:
     pass
 with contextlib.ExitStack() as stack:
     address = stack.enter_context(cluster_of(1)).address if sys.argv[1] == "cluster" else None
-    stack.enter_context(kept_alive(address, 1))
+    stack.enter_context(keep_connected(address, 1))
     assert ray.get(ray.remote(lambda: 7).remote()) == 7
 """
 

@@ -1,4 +1,4 @@
-"""``ray job submit`` of simdist commands to a running head: what travels, where results land, and to which bits."""
+"""Submitting simdist commands with ``ray job submit``: uploads, result locations and bitwise identical results."""
 
 from __future__ import annotations
 

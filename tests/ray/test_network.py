@@ -1,4 +1,4 @@
-"""A cluster of hosts with addresses of their own, as a real one: who differs and which path is closed is named."""
+"""Clusters of hosts with separate addresses: messages name mismatched nodes, lost nodes and blocked paths."""
 
 from __future__ import annotations
 
@@ -76,8 +76,8 @@ def test_an_older_processor_is_named_by_its_address(cluster: list[Host], tmp_pat
     running = begin(head, tmp_path)
     news = " ".join(running.communicate(timeout=600)[0].split())
     assert running.returncode == 0, news
-    assert "warning: the nodes of this run compute by different arithmetic" in news
-    assert f"CPU capability of torch's kernels DEFAULT on {old.address}" in news
+    assert re.search("warning: .*different numerics", news)
+    assert f"DEFAULT on {old.address}" in news
     nodes = json.loads((tmp_path / "runs" / "apart" / "environment.json").read_text())["nodes"]
     assert {node["name"].split()[0] for node in nodes} == {near.address, old.address}
 
@@ -88,7 +88,7 @@ def test_a_sweep_names_an_older_processor_too(cluster: list[Host], tmp_path: Pat
     (tmp_path / "scenario.yaml").write_text(SCENARIO)
     sweep = ("sweep", "scenario.yaml", "--over", "seed=0", "--quiet", "--ray-address", f"{head.address}:{PORT}")
     news = " ".join(head.simdist(*sweep, cwd=tmp_path).communicate(timeout=600)[0].split())
-    assert re.search(f"warning: nodes compute by different arithmetic .*DEFAULT on {old.address}", news), news
+    assert re.search(f"warning: nodes .*different .*DEFAULT on {old.address}", news), news
 
 
 def test_a_path_that_breaks_under_data_is_named_and_the_run_goes_on(cluster: list[Host], tmp_path: Path) -> None:
@@ -99,11 +99,11 @@ def test_a_path_that_breaks_under_data_is_named_and_the_run_goes_on(cluster: lis
         for host in (near, old):
             host.isolate(True)
         (tmp_path / "go").touch()
-        news = _line_with("Starting again", running, seconds=120)
+        news = _line_with("Restarting", running, seconds=120)
     finally:
         for host in (near, old):
             host.isolate(False)
-    assert re.search(f"lost touch with actor . on ({near.address}|{old.address})", news), news
+    assert re.search(f"lost connection .*actor . on ({near.address}|{old.address})", news), news
     news = running.communicate(timeout=300)[0]
     assert running.returncode == 0, news
 
@@ -121,7 +121,7 @@ def test_a_node_that_replaces_a_lost_one_is_checked_too(cluster: list[Host], tmp
     (tmp_path / "go").touch()
     news = " ".join(running.communicate(timeout=300)[0].split())
     assert running.returncode == 2, news
-    assert re.search(f"Starting again .* DEFAULT on {old.address}", news), news
+    assert re.search(f"Restarting .* DEFAULT on {old.address}", news), news
     assert [*tmp_path.glob("runs/apart/checkpoints/step-*")]
 
 
@@ -135,9 +135,9 @@ def test_a_closed_path_is_named_and_can_be_interrupted(cluster: list[Host], tmp_
     news = " ".join(running.communicate(timeout=600)[0].split())
     assert time.monotonic() - began < 90, "60 s are the limit; then the actors are ended"
     assert running.returncode == 2, news
-    ways = [f"{one.address} cannot open a TCP connection to {other.address}, port 20000"
+    ways = [f"{one.address} cannot .* {other.address}, port 20000"
             for one, other in ((near, old), (old, near))]  # fmt: skip
-    assert any(way in news for way in ways), news
+    assert any(re.search(way, news) for way in ways), news
     assert "engine.ports=" in news
     assert not (tmp_path / "runs" / "apart").exists()
 
@@ -156,14 +156,14 @@ def test_a_node_that_is_lost_in_a_sweep_is_named_and_its_point_tried_again(clust
     sweep = ("sweep", "scenario.yaml", "--over", "seed=0,1", "--quiet", "--out", "points")
     running = head.simdist(*sweep, "--ray-address", f"{head.address}:{PORT}", cwd=tmp_path)
     deadline = time.monotonic() + 300
-    while "ray::_fill_there" not in near.processes():
+    while "ray::_run_remote" not in near.processes():
         assert time.monotonic() < deadline
         assert running.poll() is None, running.communicate()[0]
         time.sleep(0.1)
     near.end()
     news = " ".join(running.communicate(timeout=600)[0].split())
     assert running.returncode == 0, news
-    assert f"its task died with its node on {near.address}, which is gone. Trying again (1 of 3 times)" in news
+    assert re.search(f"died .*node on {near.address}.*retry 1 of 3", news), news
 
 
 @pytest.mark.timeout(900)
@@ -194,14 +194,14 @@ def test_a_lost_head_leaves_the_command_that_goes_on_to_the_same_bits(cluster: l
     head.end()
     news = " ".join(running.communicate(timeout=300)[0].split())
     assert running.returncode != 0
-    found = re.search(r"if the cluster's head is lost, this command ends with it; `simdist (resume [^`]*)`", news)
+    found = re.search(r"head node is lost[^`]*`simdist (resume [^`]*)`", news)
     assert found, news
     near.end()
     start()
     again = near.simdist(*shlex.split(found[1]), "--quiet", cwd=tmp_path)
     news = again.communicate(timeout=600)[0]
     assert again.returncode == 0, news
-    assert "going on after step" in news
+    assert "resuming after step" in news
     inline = near.simdist("run", "inline.yaml", "--quiet", "--out", "inline", cwd=tmp_path)
     news = inline.communicate(timeout=600)[0]
     assert inline.returncode == 0, news

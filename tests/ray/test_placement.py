@@ -1,4 +1,4 @@
-"""The shards of a replica share a node wherever they can, and never wait for that."""
+"""The shards of a replica are placed on one node when possible, without waiting for such a node."""
 
 from __future__ import annotations
 

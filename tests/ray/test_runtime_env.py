@@ -1,4 +1,4 @@
-"""Paths in a scenario lead to a node's own copy of the working directory, or are refused with the reason."""
+"""Scenario paths resolve to each node's copy of the working directory, or are rejected with a reason."""
 
 from __future__ import annotations
 
@@ -69,9 +69,9 @@ def test_a_file_that_has_not_come_along_is_named_with_the_remedy(project: Path, 
     luggage = PortableConfig.pack({"corpus": f"file:{elsewhere}", "absent": "/no/such/file"})
     some = PortableConfig.pack({"corpus": f"file:{tmp_path}/else*.txt"})
     elsewhere.unlink()
-    with pytest.raises(InputError, match=r"else\*.txt', which is not on node 7"):
+    with pytest.raises(InputError, match=r"else\*.txt'.*not on node 7"):
         some.relocate(str(tmp_path), "node 7")
-    with pytest.raises(InputError, match=r"elsewhere.txt', which is not on node 7; expected a file below .*project"):
+    with pytest.raises(InputError, match=r"elsewhere.txt'.*not on node 7; expected .*project"):
         luggage.relocate(str(tmp_path), "node 7")
     # what the driver did not find either is refused where it is read, as on one machine
     assert PortableConfig.pack({"absent": "/no/such/file"}).relocate(str(tmp_path), "node 7") == {
@@ -93,7 +93,7 @@ def test_a_job_brings_along_what_it_says(project: Path, monkeypatch: pytest.Monk
 
 def test_a_working_directory_that_is_gone_is_refused(project: Path) -> None:
     shutil.rmtree(project)
-    with pytest.raises(InputError, match="the working directory is gone"):
+    with pytest.raises(InputError, match=r"working directory .*exists"):
         build_runtime_env()
 
 
@@ -136,9 +136,8 @@ def test_links_out_of_the_project_are_not_followed_and_told_once(
     assert "near.txt" in names
     assert not [name for name in names if "out" in name]
     [line] = capsys.readouterr().err.splitlines()
-    assert line.startswith(
-        "simdist: links that lead out of the working directory do not travel to the nodes: data/out;"
-    )
+    assert line.startswith("simdist: symlinks ")
+    assert "data/out;" in line
 
 
 def test_much_luggage_is_told_with_what_leaves_it_out(
@@ -150,8 +149,9 @@ def test_much_luggage_is_told_with_what_leaves_it_out(
     (project / "runs" / "old.bin").write_bytes(bytes(9_000_000))  # stays in any case
     build_runtime_env()
     said = capsys.readouterr().err
-    assert said.startswith("simdist: 3 MB of the working directory travel to every node (most: data 3 MB, ")
-    assert f"{project}/.rayignore leaves out" in said
+    assert said.startswith("simdist: uploading 3 MB ")
+    assert "data 3 MB" in said
+    assert f"{project}/.rayignore" in said
     # what it says helps
     (project / ".rayignore").write_text("corpus.bin\n")
     build_runtime_env()
@@ -164,7 +164,7 @@ def test_gigabytes_of_results_are_refused_before_ray_reads_them(project: Path) -
     for name in ("runs/old.bin", "results.bin"):
         with (project / name).open("wb") as file:
             file.truncate(5_000_000_000)  # sparse: it takes no room
-    with pytest.raises(InputError, match=r"got 5000 MB .* \(most: results.bin 5000 MB, .*/.rayignore leaves out what"):
+    with pytest.raises(InputError, match=r"got 5000 MB .*results.bin 5000 MB, .*/\.rayignore"):
         build_runtime_env()
     (project / ".rayignore").write_text("results.bin\n")
     assert build_runtime_env()["working_dir"] == str(project), "runs/ stays behind by itself"

@@ -1,9 +1,10 @@
-"""Calls that fill folders on Ray: what comes back, what is tried again and what is not, and how many run at a time."""
+"""Ray tasks that write result folders: file transfer, retries, cancellation and concurrency limits."""
 
 from __future__ import annotations
 
 import functools
 import os
+import re
 import signal
 import sys
 import time
@@ -92,7 +93,7 @@ def test_what_comes_into_the_place_of_results_meanwhile_stays_and_so_do_these(tm
     arrival = ray_travel.FolderReceiver(tmp_path / "point")
     arrival.write(("result", b"mine"))
     fill({"notes": b"precious"}, "", tmp_path / "point")
-    with pytest.raises(FileExistsError, match=r"came meanwhile; the results are in .*point.arrived"):
+    with pytest.raises(FileExistsError, match=r"point .*written to .*point.arrived"):
         arrival.commit(frozenset())
     assert {path.name: files_in(path) for path in tmp_path.iterdir()} == {
         "point": {"notes": b"precious"},
@@ -126,7 +127,8 @@ def test_a_task_that_is_lost_is_tried_again_and_leaves_nothing_behind(tmp_path: 
         FolderJob("other", functools.partial(fill, {"result": b"1"}, "")),
     ]
     assert dict(run_folder_jobs(calls, tmp_path, None, news.append, here=False)) == {"unlucky": "", "other": ""}
-    assert news == ["unlucky: its task died: its process was killed, or crashed. Trying again (1 of 3 times)"]
+    (line,) = news
+    assert re.match("unlucky: .*died.*retry 1 of 3", line)
     assert files_in(tmp_path / "unlucky") == {"result": b"whole"}
     assert not list(tmp_path.glob(".*"))
 
@@ -138,7 +140,8 @@ def test_a_task_that_is_lost_each_time_is_given_up(tmp_path: Path, monkeypatch: 
     (tmp_path / "deaths").mkdir()
     call = FolderJob("fatal", functools.partial(fill_and_die, tmp_path / "deaths", 9))
     ((name, problem),) = run_folder_jobs([call], tmp_path, None, news.append, here=False)
-    assert (name, problem) == ("fatal", "its task died: its process was killed, or crashed (1 new tries)")
+    assert name == "fatal"
+    assert re.search("died.*after 1 retr", problem)
     assert len(news) == 1
     assert len(list((tmp_path / "deaths").iterdir())) == 2
 
@@ -224,8 +227,8 @@ def test_whoever_stops_early_ends_the_tasks_which_tidy_up(
 @pytest.mark.parametrize(
     ("call", "message"),
     [
-        ({"cpus": 1000}, r"engine.threads: got 1000 for x, but the largest node .* has \d+ CPUs; expected at most"),
-        ({"cuda": True}, "engine.device: got 'cuda', but the Ray cluster has no GPU"),
+        ({"cpus": 1000}, r"engine.threads: got 1000 for x, .* \d+ CPUs"),
+        ({"cuda": True}, "engine.device: got 'cuda'.*no GPU"),
     ],
 )
 def test_what_no_node_can_take_is_refused_instead_of_waiting(
@@ -242,10 +245,10 @@ def test_a_cluster_that_may_grow_is_given_time(tmp_path: Path, monkeypatch: pyte
     monkeypatch.setattr(ray_tasks.ClusterGrowth, "max_cpus", lambda growth: 2000.0)  # as with an autoscaler
     news: list[str] = []
     nothing: Callable[[Path], str] = functools.partial(fill, {}, "")
-    with pytest.raises(InputError, match=r"got 1000 for x, .* \(no such node came within 0.5 s\)"):
+    with pytest.raises(InputError, match=r"got 1000 for x, .*within 0.5 s"):
         next(run_folder_jobs([FolderJob("x", nothing, cpus=1000)], tmp_path, None, news.append, here=False))
     assert len(news) == 1
-    assert news[0].startswith("Waiting for the cluster to grow: engine.threads: got 1000 for x")
+    assert re.match("Waiting .*engine.threads: got 1000 for x", news[0])
 
 
 @pytest.mark.slow

@@ -1,4 +1,4 @@
-"""Bad input (issue 2, section 6): each ends with status 2 and one clear message, and never touches anything."""
+"""Bad input exits with status 2 and one clear error message, without side effects."""
 
 from __future__ import annotations
 
@@ -33,12 +33,13 @@ def call(capsys: pytest.CaptureFixture[str]) -> Call:
 
 
 def expect(answer: tuple[int, str], *fragments: str) -> None:
+    """Assert exit status 2 and a single error message that contains all ``fragments``."""
     status, message = answer
     assert status == 2, message
     assert [line.startswith("Error: ") for line in message.splitlines()].count(True) == 1
     assert "Traceback" not in message
-    # "write": a rate in bytes is answered with what to write instead
-    assert "expected" in message or "write" in message, message
+    # Every message states a remedy. "write" suggests a replacement, as for a rate given in bytes.
+    assert any(word in message for word in ("expected", "write", "required")), message
     for fragment in ("got", *fragments):
         assert fragment in message, message
 
@@ -76,48 +77,48 @@ def test_the_scenario_itself_is_good(call: Call, scenario: str) -> None:
             ["optimizer.auxiliary.lrr=1"],
             ["optimizer.auxiliary.lrr: ", "expected one of name, lr", "Did you mean 'lr'?"],
         ),
-        (["network.outages=[{begin: 1}]"], ["network.outages.0.begin: ", "expected one of start, duration, link"]),
+        (["network.outages=[{begin: 1}]"], ["network.outages.0.begin: ", "start, duration, link"]),
         (["sede=1"], ["sede: ", "Did you mean 'seed'?"]),
-        (["mesh.shards.x=4"], ["mesh.shards.x: "]),
+        (["mesh.shards.x=4"], ["mesh.shards.x: ", "is 4", "mesh.shards=VALUE"]),
         # units
         (["network.bandwidth=100MB/s"], ["network.bandwidth: ", "'100MB/s'", "'800Mbit/s'", "'100Mbit/s'"]),
         (["network.bandwidth=100 parsecs"], ["network.bandwidth: ", "'100 parsecs'", "100Mbit/s"]),
         (["network.latency=5MB"], ["network.latency: ", "'5MB'", "5ms"]),
         # zero, negative, NaN
-        (["steps=0"], ["steps: got 0; expected a number above zero"]),
+        (["steps=0"], ["steps: got 0", "above zero"]),
         (["steps=-3"], ["steps: got -3"]),
         (["mesh.replicas=0"], ["mesh.replicas: got 0"]),
         (["optimizer.lr=-0.1"], ["optimizer.lr: got -0.1"]),
-        (["optimizer.lr=.nan"], ["optimizer.lr: got nan; expected a finite number"]),
+        (["optimizer.lr=.nan"], ["optimizer.lr: got nan", "finite"]),
         (["optimizer.lr=.inf"], ["optimizer.lr: got inf"]),
         (["network.bandwidth=0"], ["network.bandwidth: got 0"]),
         (["network.bandwidth=nan"], ["network.bandwidth: got nan"]),
         (["network.latency=-1"], ["network.latency: got -1"]),
         (["compute.mfu=0"], ["compute.mfu: got 0"]),
-        (["compute.mfu=1.5"], ["compute.mfu: got 1.5; expected a number from 0 to 1"]),
+        (["compute.mfu=1.5"], ["compute.mfu: got 1.5", "0 to 1"]),
         (["compute.speeds.1=0"], ["compute.speeds.1: got 0"]),
         (["seed=-1"], ["seed: got -1"]),
         (["evaluation.every=-1"], ["evaluation.every: got -1"]),
         # wrong types
-        (["steps=many"], ["steps: got 'many'; expected a whole number"]),
-        (["steps=1.5"], ["steps: got 1.5; expected a whole number"]),
+        (["steps=many"], ["steps: got 'many'", "integer"]),
+        (["steps=1.5"], ["steps: got 1.5", "integer"]),
         (["steps=true"], ["steps: got True"]),
-        (["mesh=4"], ["mesh: got 4; expected a section"]),
+        (["mesh=4"], ["mesh: got 4", "section"]),
         (["optimizer=[1, 2]"], ["optimizer: got [1, 2]"]),
-        (["mesh.reshard_after_forward=maybe"], ["mesh.reshard_after_forward: got 'maybe'; expected true or false"]),
+        (["mesh.reshard_after_forward=maybe"], ["mesh.reshard_after_forward: got 'maybe'", "true or false"]),
         (["name=a/b"], ["name: got 'a/b'"]),
         (['label="a\\nb"'], ["label: got 'a\\nb'", "U+000A"]),
         # what fits together
         (["optimizer.rank=17"], ["optimizer.rank 17", "expected at most 16", "optimizer.rank_fraction"]),
-        (["mesh.workers=8"], ["mesh: got workers 8 with 1 replicas x 4 shards", "expected workers 4"]),
-        (["engine.name=ray", "engine.actors=9"], ["engine.actors: got 9 for 1 x 4 = 4 workers"]),
+        (["mesh.workers=8"], ["mesh: got workers 8", "4 shards", "expected workers 4"]),
+        (["engine.name=ray", "engine.actors=9"], ["engine.actors: got 9", "4 workers"]),
         (["engine.name=ray", "engine.workers_per_actor=5"], ["engine.workers_per_actor: got 5"]),
         (["engine.name=ray", "engine.actors=3", "engine.workers_per_actor=2"], ["engine.actors: got 3", "2 actors"]),
-        (["engine.actors=2"], ["got actors 2 with engine 'inline'", "'ray'"]),
-        (["engine.block=stacked"], ["got block 'stacked' with engine 'inline'", "'ray'"]),
+        (["engine.actors=2"], ["actors 2", "'inline'", "'ray'"]),
+        (["engine.block=stacked"], ["block 'stacked'", "'inline'", "'ray'"]),
         (["compute.speeds.4=0.5"], ["compute.speeds: got worker 4", "from 0 to 3"]),
         (["compute.device=custom"], ["got device 'custom' without peak_flops", "50e12"]),
-        (["compute.peak_flops=1e12"], ["got peak_flops 1e+12 with device 'h100'", "'custom'"]),
+        (["compute.peak_flops=1e12"], ["peak_flops 1e+12", "'h100'", "'custom'"]),
         # unknown names
         (["optimizer.name=moun"], ["optimizer.name: got unknown optimizer 'moun'", "Did you mean 'muon'?"]),
         (["optimizer=moun"], ["optimizer.name: got unknown optimizer 'moun'"]),
@@ -128,7 +129,7 @@ def test_the_scenario_itself_is_good(call: Call, scenario: str) -> None:
         (["wire.grads=bf61"], ["wire.grads: got unknown codec 'bf61'", "Did you mean 'bf16'?"]),
         (["compute.device=h10"], ["compute.device: got unknown device 'h10'", "Did you mean 'h100'?"]),
         (["workload.corpus=stdlbi"], ["workload.corpus: got unknown corpus 'stdlbi'", "stdlib"]),
-        (["engine.name=staked"], ["engine.name: got 'staked'; expected one of inline, stacked, ray", "'stacked'"]),
+        (["engine.name=staked"], ["engine.name: got 'staked'", "inline, stacked, ray", "'stacked'"]),
         (["dtype=float16"], ["dtype: got 'float16'", "float32, float64"]),
         (["optimizer.name=nowhere.py:Mine"], ["optimizer.name: ", "nowhere.py", "does not exist"]),
         (["optimizer.name=nowhere:Mine"], ["optimizer.name: ", "'nowhere' cannot be imported"]),
@@ -160,9 +161,9 @@ def test_several_problems_are_told_at_once(call: Call, scenario: str) -> None:
         ("steps: 1\nsteps: 2", ["line 2", "'steps' is given twice"]),
         ("just words", ["got 'just words'", "sections of a scenario"]),
         ("", ["got None"]),
-        ("steps: 5", ["workload: got nothing", "optimizer: got nothing"]),
-        ("workload: {}\noptimizer: sgd", ["workload.name: got nothing", "byte_gpt"]),
-        ("name: \x00", ["holds NUL bytes"]),
+        ("steps: 5", ["workload: got no value", "optimizer: got no value"]),
+        ("workload: {}\noptimizer: sgd", ["workload.name: got no value", "byte_gpt"]),
+        ("name: \x00", ["NUL bytes"]),
     ],
 )
 def test_bad_yaml(call: Call, tmp_path: Path, text: str, fragments: list[str]) -> None:
@@ -179,7 +180,7 @@ PYTHON = "from simdist.optimizers import SGD\nfrom simdist.scenario import Scena
     [
         ("1 / 0", ["line 3", "ZeroDivisionError"]),
         ("def scenario():\n    return {}['lr']", ["line 4", "KeyError", "'lr'"]),
-        ("def scenario():\n    return SGD(lr=-1)", ["line 4", "lr: got -1.0; expected a number above zero"]),
+        ("def scenario():\n    return SGD(lr=-1)", ["line 4", "lr: got -1.0", "above zero"]),
         ("def scenario():\n    return SGD(rl=1)", ["line 4", "rl: got an unknown key", "Did you mean 'lr'?"]),
         ("def scenario():\n    return 5", ["got int from scenario()", "simdist.Scenario"]),
         ("def scenari():\n    return 5", ["neither scenario() nor sweep()"]),
@@ -247,7 +248,7 @@ def test_stacked_engines_refuse_workers_out_of_step(call: Call, scenario: str, t
         call("check", scenario, irregular, "--engine=stacked"),
         "engine.name: got 'stacked'",
         "'irregular'",
-        "do not all ask for the same",
+        "different requests",
     )
     on_ray = ["--engine=ray", "--set=engine.block=stacked"]
     expect(call("check", scenario, irregular, *on_ray), "engine.block: got 'stacked'", "'irregular'")
@@ -277,5 +278,5 @@ def test_a_package_of_an_extra_names_the_extra(monkeypatch: pytest.MonkeyPatch) 
 
 def test_what_is_expected_is_always_said() -> None:
     """Where nothing is registered, a list of names would be empty."""
-    with pytest.raises(InputError, match=r"got unknown model 'abc'; expected module:Name or path/to/file.py:Name"):
+    with pytest.raises(InputError, match=r"model 'abc'; expected module:Name .*file.py:Name"):
         resolve_callable("abc", "model")

@@ -1,4 +1,4 @@
-"""Whatever is typed or lies in a file gives an answer, soon, with status 2: numbers, texts and files of any kind."""
+"""Extreme numbers, strings and files are either accepted or rejected promptly with status 2."""
 
 from __future__ import annotations
 
@@ -66,15 +66,15 @@ def test_check_answers_whatever_is_typed(call: Call, scenario: str, keys: list[s
     typed = data.draw(st.lists(st.tuples(st.sampled_from(known), values), min_size=1, max_size=2))
     status, message = call("check", scenario, *(f"--set={key}={value}" for key, value in typed))
     assert status in (0, 2), message
-    assert "itself failed" not in message
+    assert "internal error" not in message
 
 
 LAUGHS = "a: &a [x, x, x, x, x, x, x, x, x]\n" + "".join(
     f"{name}: &{name} [{', '.join([f'*{before}'] * 9)}]\n" for before, name in zip("abcdefgh", "bcdefghi", strict=True)
 )
 UNFOLDING = {
-    "aliases of aliases": (LAUGHS, "aliases that stand for more than 100,000 values"),
-    "an alias inside of itself": ("a: &a [*a]", "inside of itself"),
+    "aliases of aliases": (LAUGHS, "more than 100,000 values"),
+    "an alias inside of itself": ("a: &a [*a]", "refers to itself"),
     "lists in lists": ("[" * 100_000, "more than 50 levels"),
     "sections in sections": ("".join(f"{' ' * i}a:\n" for i in range(500)), "more than 50 levels"),
     "levels by aliases": (
@@ -118,12 +118,12 @@ def test_json_unfolds_within_bounds(call: Call, scenario: str, tmp_path: Path, t
     [
         (["mesh.shards=1e9"], ["mesh", "1,000,000,000 workers", "at most 65,536"]),
         (["mesh.replicas=1000000"], ["4,000,000 workers"]),
-        (["workload.depth=10000000"], ["workload", "tensors of parameters"]),
-        (["workload.width=1000000000"], ["of memory at least", "this machine has", "simdist plan"]),
-        (["workload.hidden=1000000000"], ["of memory at least"]),
-        (["workload.batch=1000000000", "workload.repeat=true"], ["of memory at least"]),
-        (["mesh.replicas=10000", "workload.width=1024"], ["of memory at least", "10000 replicas"]),
-        (["steps=1000000000000"], ["steps 1,000,000,000,000", "of memory at least"]),
+        (["workload.depth=10000000"], ["workload", "parameter tensors"]),
+        (["workload.width=1000000000"], ["of memory", "this machine", "simdist plan"]),
+        (["workload.hidden=1000000000"], ["of memory"]),
+        (["workload.batch=1000000000", "workload.repeat=true"], ["of memory"]),
+        (["mesh.replicas=10000", "workload.width=1024"], ["of memory", "10000 replicas"]),
+        (["steps=1000000000000"], ["steps 1,000,000,000,000", "of memory"]),
         (["accumulate=1000000000"], ["accumulate", "micro-batches"]),
         (["network.host_count=1000000000"], ["network.host_count", "hosts"]),
         (["network.placement=[0, 1, 2, 1000000000]"], ["network.placement", "1,000,000,001 hosts"]),
@@ -131,9 +131,9 @@ def test_json_unfolds_within_bounds(call: Call, scenario: str, tmp_path: Path, t
         (["network.topology=random-geometric", "network.host_count=50000"], ["links between nodes"]),
         (["network.topology=fat-tree", "network.ports=1000000000"], ["network.ports", "links between nodes"]),
         (["network.topology=dragonfly", "network.routers=1000000000"], ["network.routers", "links between nodes"]),
-        (["workload={name: teacher, matrices: 1000000000}"], ["tensors of parameters"]),
-        (["workload={name: teacher, rows: 1000000000}"], ["of memory at least"]),
-        (["workload={name: digits, hidden: 1000000000}"], ["of memory at least"]),
+        (["workload={name: teacher, matrices: 1000000000}"], ["parameter tensors"]),
+        (["workload={name: teacher, rows: 1000000000}"], ["of memory"]),
+        (["workload={name: digits, hidden: 1000000000}"], ["of memory"]),
         (["network.latency=1e300"], ["network.latency: got 1e+300", "from 0 to 1e+15 seconds"]),
         (["network.bandwidth=1e-320"], ["network.bandwidth", "expected a rate from"]),
     ],
@@ -150,8 +150,8 @@ def test_absurd_sizes_are_refused_before_anything_is_built(
     [
         (["plan", "gpt2-124m", "--set=steps=1000000000"], "1,000,000,000 passes to plan"),
         (["plan", "gpt2-124m", "--set=mesh.shards=1000000"], "1,000,000 workers"),
-        (["plan", "llama3-320m", "--set=workload.context=9223372036854775807"], "more bytes than 64 bits can count"),
-        (["plan", "llama3-8b", "--set=workload.depth=1000000000"], "tensors of parameters"),
+        (["plan", "llama3-320m", "--set=workload.context=9223372036854775807"], "overflows 64 bits"),
+        (["plan", "llama3-8b", "--set=workload.depth=1000000000"], "parameter tensors"),
         (["plan", "gpt2-124m", "--set=accumulate=1000000000"], "micro-batches"),
         (
             ["plan", "gpt2-124m", *(f"--over={key}={','.join(map(str, range(1, 300)))}" for key in ("seed", "steps"))],
@@ -191,7 +191,7 @@ def test_what_is_no_regular_file_is_never_waited_for(call: Call, scenario: str, 
 @pytest.mark.parametrize("suffix", [".py", ".yaml"])
 def test_a_pipe_is_no_scenario(call: Call, tmp_path: Path, suffix: str) -> None:
     os.mkfifo(tmp_path / f"pipe{suffix}")
-    expect(call("check", str(tmp_path / f"pipe{suffix}")), "no regular file")
+    expect(call("check", str(tmp_path / f"pipe{suffix}")), "not a regular file")
 
 
 @pytest.mark.parametrize("reader", READERS[:-1])
@@ -200,7 +200,7 @@ def test_files_larger_than_the_memory_are_not_read(call: Call, scenario: str, tm
         file.truncate(1 << 42)  # a hole: it takes no room on the disk
     answer = call("check", scenario, f"--set={reader.format(tmp_path / 'large.yaml')}")
     (tmp_path / "large.yaml").unlink()  # pytest keeps its folders, and who copies them would write terabytes
-    expect(answer, "of memory at least")
+    expect(answer, "of memory")
 
 
 def npy(shape: str, descr: str = "'<u2'") -> bytes:
@@ -223,7 +223,7 @@ def test_headers_of_arrays_that_lie_are_refused(call: Call, scenario: str, tmp_p
 def test_a_compressed_text_that_unfolds_to_far_more_is_no_text(call: Call, scenario: str, tmp_path: Path) -> None:
     (tmp_path / "bomb.gz").write_bytes(gzip.compress(bytes(10_000_000)))
     changes = [f"--set=workload.corpus=file:{tmp_path / 'bomb.gz'}", "--set=workload.format=gzip"]
-    expect(call("check", scenario, *changes), "unfolds to more than 200 times its size")
+    expect(call("check", scenario, *changes), "bomb.gz", "200 times")
 
 
 def test_numbers_from_python_are_held_to_the_same(scenario: str) -> None:

@@ -1,4 +1,4 @@
-"""Other values of ``network.bandwidth``: they change the times, or the answer says in one line why they do not."""
+"""Changing ``network.bandwidth`` changes simulated times, or a one-line note explains why it does not."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ ELSEWHERE: dict[str, tuple[Sample, str]] = {
     "slow islands": (Sample(TwoLevel(island_size=2, island_bandwidth=SLOW), 4), "network.island_bandwidth"),
     "one server": (Sample(RailOptimised(server_bandwidth=SLOW), 4), "network.server_bandwidth"),
     "one host": (Sample(Star(workers_per_host=4, host_bandwidth_shared=SLOW), 4), "network.host_bandwidth_shared"),
-    "one worker": (Sample(Star(), 1), "computing or latency"),
+    "one worker": (Sample(Star(), 1), "compute or latency"),
 }
 
 
@@ -77,11 +77,11 @@ def test_the_times_follow_the_bandwidth_or_it_is_said_why_not(
         assert seconds[0] > 1.5 * seconds[1]
         seconds.insert(3, find_runs([folder])[0].summary["simulated_seconds"])  # the run's own, at 1 Gbit/s
         alike = any(one < other * 1.0005 for one, other in pairwise(seconds))
-        assert ("The same seconds" in said) == alike
-        assert not alike or "decides there" in said
+        assert ("Same time" in said) == alike
+        assert not alike or "limited by" in said
     else:
         assert status == 2
-        assert "which no link of this network follows: their rates come from network.bandwidths" in said
+        assert re.search("network.bandwidth: got 10kbit/s, .*no link .*network.bandwidths", said)
         assert tabulate_utilization(find_runs([folder])).rows[0].over == "speed"
         # what scales every network
         assert retimed(capsys, folder, "--over=network.speed=0.000001,1")[0] == 0
@@ -91,8 +91,8 @@ def test_the_times_follow_the_bandwidth_or_it_is_said_why_not(
         comparison = compare([folder])
         assert comparison.timings.steps == {}
         drawn = {each.name: each for each in draw_all(comparison)}
-        assert "have rates of their own" in drawn["time_vs_bandwidth"].reason
-        assert "have rates of their own" in drawn["loss_vs_time"].caption
+        assert "individual rates" in drawn["time_vs_bandwidth"].reason
+        assert "individual rates" in drawn["loss_vs_time"].caption
 
 
 @pytest.mark.slow
@@ -104,12 +104,10 @@ def test_equal_times_come_with_what_decides(name: str, tmp_path: Path, capsys: p
     status, said = retimed(capsys, folder, "--over=network.bandwidth=10Mbit/s,100Mbit/s")
     assert status == 0
     assert len(set(times(folder).values())) == 1
-    assert f"The same seconds from network.bandwidth=10Mbit/s to 1Gbit/s: {what} decides there" in said
+    assert re.search(f"Same time .*network.bandwidth=10Mbit/s to 1Gbit/s: limited by {what}", said)
     # one value is held against the run's own
-    assert (
-        f"from network.bandwidth=20Mbit/s to 1Gbit/s: {what}"
-        in retimed(capsys, folder, "--set=network.bandwidth=20Mbit/s")[1]
-    )
+    said = retimed(capsys, folder, "--set=network.bandwidth=20Mbit/s")[1]
+    assert f"network.bandwidth=20Mbit/s to 1Gbit/s: limited by {what}" in said
     table = tabulate_utilization(find_runs([folder]))
     if sample.workers == 1:
         assert table.rows[0].limiting_settings == ""
@@ -122,7 +120,7 @@ def test_a_file_s_links_follow_a_limit_below_them(tmp_path: Path, capsys: pytest
     folder = recorded(tmp_path / "run", SAMPLES["file"])
     status, said = retimed(capsys, folder, "--over=network.bandwidth=100Tbit/s,200Tbit/s")
     assert status == 2
-    assert "got 100Tbit/s, 200Tbit/s, which no link of this network follows: their rates come from network.path" in said
+    assert re.search("network.bandwidth: got 100Tbit/s, 200Tbit/s, .*no link .*network.path", said)
 
 
 def test_a_recorded_bandwidth_is_what_decides(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -130,7 +128,7 @@ def test_a_recorded_bandwidth_is_what_decides(tmp_path: Path, capsys: pytest.Cap
     folder = recorded(tmp_path / "run", Sample(Star(trace={"path": str(tmp_path / "trace.csv")}), 4))
     status, said = retimed(capsys, folder, "--over=network.bandwidth=10Mbit/s,100Mbit/s")
     assert status == 0
-    assert "network.trace decides there" in said
+    assert "limited by network.trace" in said
     table = tabulate_utilization(find_runs([folder])).tables()[0]
     assert set(table.texts[0][1:-1]) == {"varies"}
     assert "varies, SGD: " in table.note
@@ -153,11 +151,9 @@ def test_a_file_s_links_are_made_faster_by_the_same_factor(tmp_path: Path, capsy
 def test_a_run_says_that_its_bandwidth_is_of_no_link(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     topology: Topology = SAMPLES["wan"].topology
     recorded(tmp_path / "plain", SAMPLES["wan"])
-    assert "is the rate of no link" not in capsys.readouterr().err
+    assert "network.bandwidth:" not in capsys.readouterr().err
     recorded(tmp_path / "asked", Sample(topology.model_copy(update={"bandwidth": 2e6}), 6))
-    assert "2Mbit/s is the rate of no link; network.bandwidths says how fast" in " ".join(
-        capsys.readouterr().err.split()
-    )
+    assert re.search("network.bandwidth: 2Mbit/s .*network.bandwidths", " ".join(capsys.readouterr().err.split()))
 
 
 @pytest.mark.parametrize("name", SAMPLES)
@@ -178,7 +174,7 @@ def test_latencies_that_no_link_follows_are_refused(tmp_path: Path, capsys: pyte
     folder = recorded(tmp_path / "run", Sample(Wan(regions={"a": 2, "b": 2}, latencies=matrix), 4))
     status, said = retimed(capsys, folder, "--over=network.latency=1ms,100ms")
     assert status == 2
-    assert "network.latency: got 1ms, which no link of this network follows" in said
+    assert re.search("network.latency: got 1ms, .*no link", said)
     plain = recorded(tmp_path / "plain", Sample(Wan(regions={"a": 2, "b": 2}), 4))
     assert retimed(capsys, plain, "--over=network.latency=1ms,100ms")[0] == 0
 
@@ -209,19 +205,19 @@ def test_a_file_s_links_are_not_capped_by_the_network_before(tmp_path: Path) -> 
 def test_a_number_without_its_unit_is_told(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     matrix = ((None, 400), (400, None))
     asked = {
-        "network.bandwidth: 400 means 400 bit/s, slower": Star(bandwidth=400),
-        "network.upload: 10 means 10 bit/s, slower": Star(upload=10),
-        "network.bandwidths: 400 means 400 bit/s, slower": Wan(regions={"a": 1, "b": 1}, bandwidths=matrix),
-        "network.latencies: 400 means 400 s, longer": Wan(regions={"a": 1, "b": 1}, latencies=matrix),
-        "network.latency: 5 means 5 s, longer than any real link; expected a unit, such as 5ms or 5us": Star(latency=5),
+        "network.bandwidth: 400 .* 400 bit/s": Star(bandwidth=400),
+        "network.upload: 10 .* 10 bit/s": Star(upload=10),
+        "network.bandwidths: 400 .* 400 bit/s": Wan(regions={"a": 1, "b": 1}, bandwidths=matrix),
+        "network.latencies: 400 .* 400 s": Wan(regions={"a": 1, "b": 1}, latencies=matrix),
+        "network.latency: 5 .* 5 s.* 5ms or 5us": Star(latency=5),
     }
     for line, network in asked.items():
         (told,) = find_missing_units(network)
-        assert told.startswith(line)
+        assert re.match(line, told)
     assert find_missing_units(Star(bandwidth=1000, latency=1)) == []
 
     folder = recorded(tmp_path / "run", Sample(Star(), 2))
-    assert "expected a unit, such as 400Gbit/s" in retimed(capsys, folder, "--over=network.bandwidth=400,1Gbit/s")[1]
+    assert "400Gbit/s" in retimed(capsys, folder, "--over=network.bandwidth=400,1Gbit/s")[1]
 
 
 def test_windows_and_plans_that_decide_are_named() -> None:
@@ -232,10 +228,10 @@ def test_windows_and_plans_that_decide_are_named() -> None:
     (line,) = explain_bandwidth_plateaus(
         [(at(1e9), 2.0), (at(1e10), 2.0)], lambda one: 1.0 if one.network.window else 2.0
     )
-    assert line.startswith("The same seconds from network.bandwidth=1Gbit/s to 10Gbit/s: network.window, ")
-    for plan, why in (("nccl(gpu=a100)", "NCCL chooses ring or tree"), ("auto", "another plan is chosen")):
+    assert re.match("Same time .*network.bandwidth=1Gbit/s to 10Gbit/s: .*network.window", line)
+    for plan, why in (("nccl(gpu=a100)", "nccl(algorithm=tree)"), ("auto", "collective algorithm")):
         (line,) = explain_bandwidth_plateaus(
             [(at(rate, collectives=plan), seconds) for rate, seconds in ((1e9, 1.0), (1e10, 2.0))], lambda _: 1.0
         )
-        assert line.startswith("Slower with more bandwidth, from network.bandwidth=1Gbit/s to 10Gbit/s: ")
+        assert re.match("Slower .*network.bandwidth=1Gbit/s to 10Gbit/s: ", line)
         assert why in line

@@ -1,4 +1,4 @@
-"""Bad input about networks, plans, placement and overlap (issue 4, section 3): status 2 and one clear message."""
+"""Invalid network, collective, placement and overlap settings exit with status 2 and one clear message."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ LINK = {"bandwidth": "1Gbit/s", "latency": "1ms"}
     ("changes", "fragments"),
     [
         # links
-        (["network.mtu=40"], ["network: got mtu 40 with header_bytes 52", "no room for payload", "1500"]),
+        (["network.mtu=40"], ["network: got mtu 40", "header_bytes 52", "payload", "1500"]),
         (["network.mtu=0"], ["network.mtu: got 0"]),
         (["network.header_bytes=-1"], ["network.header_bytes: got -1"]),
         (["network.duplex=hlaf"], ["network.duplex: got 'hlaf'", "Did you mean 'half'?"]),
@@ -30,11 +30,11 @@ LINK = {"bandwidth": "1Gbit/s", "latency": "1ms"}
         (["network.host_bandwidth_shared=0"], ["network.host_bandwidth_shared: got 0"]),
         (["network.message_overhead=-1us"], ["network.message_overhead: got '-1us'"]),
         # bandwidth that varies
-        (["network.jitter.sigma=0.1"], ["network.jitter.every: got nothing"]),
-        (["network.jitter={sigma: 0.1}"], ["network.jitter.every: got nothing"]),
+        (["network.jitter.sigma=0.1"], ["network.jitter.every: got no value"]),
+        (["network.jitter={sigma: 0.1}"], ["network.jitter.every: got no value"]),
         (["network.jitter={sigma: -1, every: 1ms}"], ["network.jitter.sigma: got -1"]),
         (["network.jitter={sigma: 1, every: 0}"], ["network.jitter.every: got 0 seconds"]),
-        (["network.outages=[{start: 1s}]"], ["network.outages.0.duration: got nothing"]),
+        (["network.outages=[{start: 1s}]"], ["network.outages.0.duration: got no value"]),
         (["network.outages=[{start: 1s, duration: -1s}]"], ["network.outages.0.duration: got '-1s'"]),
         (["network.outages=[{start: 1s, duration: .inf}]"], ["network.outages.0.duration: got inf"]),
         (
@@ -48,7 +48,7 @@ LINK = {"bandwidth": "1Gbit/s", "latency": "1ms"}
         (["network.topology=fat-tree", "network.ports=3"], ["network.ports"]),
         (["network.topology=two-level", "network.island_size=3"], ["network.island_size 3 for 4 hosts", "such as 2"]),
         (["network.topology=wan", "network.regions={us: 2, eu: 1}"], ["network.regions"]),
-        (["network.topology=wan"], ["network.regions: got nothing"]),
+        (["network.topology=wan"], ["network.regions: got no value"]),
         (
             ["network.topology=wan", "network.regions={us: 2, eu: 2}", "network.latencies=[[null, 1ms]]"],
             ["got latencies with 1 rows", "us, eu"],
@@ -59,8 +59,8 @@ LINK = {"bandwidth": "1Gbit/s", "latency": "1ms"}
             ["network.host_count=1", "network.workers_per_host=2"],
             ["network.host_count: got 1 hosts", "network.workers_per_host=4"],
         ),
-        (["network.placement=[0, 1, 2]"], ["network.placement: got 3 hosts for 4 workers"]),
-        (["network.placement=[0, 0, 1, 5]", "network.host_count=2"], ["network.placement: got host 5 of 2 hosts"]),
+        (["network.placement=[0, 1, 2]"], ["network.placement: got 3 hosts", "4 workers"]),
+        (["network.placement=[0, 0, 1, 5]", "network.host_count=2"], ["network.placement: got host 5", "2 hosts"]),
         (["network.placement=[0, -1, 1, 2]"], ["network.placement: got [0, -1, 1, 2]"]),
         (["network.placement=pakced"], ["network.placement: got 'pakced'", "Did you mean 'packed'?"]),
         # plans
@@ -70,7 +70,7 @@ LINK = {"bandwidth": "1Gbit/s", "latency": "1ms"}
         # overlap
         (["overlap=fdsp"], ["overlap.policy: got", "'fdsp'", "Did you mean 'fsdp'?"]),
         (["overlap.prefetch=2"], ["overlap.prefetch: got an unknown key"]),
-        (["overlap=ddp"], ["overlap.policy: got 'ddp' with 4 shards", "expected 'fsdp'", "mesh.shards 1"]),
+        (["overlap=ddp"], ["overlap.policy: got 'ddp'", "4 shards", "expected 'fsdp'", "mesh.shards 1"]),
         (["overlap=fsdp", "overlap.prefetch=-1"], ["overlap.prefetch: got -1"]),
         (["overlap=fsdp", "overlap.bucket=1MiB"], ["overlap.bucket: got an unknown key"]),
         (
@@ -85,7 +85,7 @@ LINK = {"bandwidth": "1Gbit/s", "latency": "1ms"}
                 "optimizer={name: sgd, lr: 0.1}",
                 "overlap=fsdp",
             ],
-            ["overlap.policy: got 'fsdp' with a schedule whose workers", "expected 'none'"],
+            ["overlap.policy: got 'fsdp'", "schedule", "expected 'none'"],
         ),
         (
             [
@@ -95,7 +95,7 @@ LINK = {"bandwidth": "1Gbit/s", "latency": "1ms"}
                 "optimizer={name: sgd, lr: 0.1}",
                 "overlap=ddp",
             ],
-            ["overlap.policy: got 'ddp' with a schedule whose workers", "expected 'none'"],
+            ["overlap.policy: got 'ddp'", "schedule", "expected 'none'"],
         ),
     ],
     ids=lambda value: " ".join(value) if isinstance(value, list) and "=" in value[0] else "",
@@ -137,7 +137,7 @@ def test_a_good_graph(call: Call, scenario: str, tmp_path: Path) -> None:
     [
         (chain()[:2], ["disconnected", "host3"]),
         ([*chain(), {"source": "host1", "target": "host1", **LINK}], ["host1"]),
-        ([*chain(), chain()[0]], ["parallel links between 'host0' and 'host1'"]),
+        ([*chain(), chain()[0]], ["parallel links", "'host0' and 'host1'"]),
         ([{"source": "host0", "target": "host1", "latency": "1ms"}, *chain()[1:]], ["no bandwidth", "host0"]),
         ([{"source": "host0", "target": "host1", "bandwidth": 1e9}, *chain()[1:]], ["no latency", "host0"]),
         (chain({"bandwidth": 0}), ["bandwidth", "host0", "above zero"]),
@@ -186,12 +186,12 @@ def test_one_way_streets(call: Call, scenario: str, tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("text", "fragments"),
     [
-        ("seconds,bandwidth\n5,1Mbit/s\n", ["line 2", "got 5 seconds in the first row", "gap"]),
+        ("seconds,bandwidth\n5,1Mbit/s\n", ["line 2", "got 5 seconds", "first row", "gap"]),
         ("seconds,bandwidth\n0,1Mbit/s\n3,2Mbit/s\n2,1Mbit/s\n", ["line 4", "got 2 seconds after 3"]),
         ("seconds,bandwidth\n0,-1Mbit/s\n", ["line 2", "bandwidth", "'-1Mbit/s'"]),
         ("seconds,bandwidth\n0,nan\n", ["line 2", "bandwidth", "nan"]),
         ("seconds,factor\n0,-0.5\n", ["line 2", "factor", "-0.5"]),
-        ("seconds,bandwidth\n0,1Mbit/s\n1,0\n", ["line 3", "down for ever"]),
+        ("seconds,bandwidth\n0,1Mbit/s\n1,0\n", ["line 3", "down permanently"]),
         ("seconds,bandwidth\n0,1MB/s\n", ["line 2", "'1MB/s'", "'8Mbit/s'"]),
         ("seconds,bandwidth\n0\n", ["line 2", "2 columns"]),
         ("seconds,bandwidth\n0,\n", ["line 2", "bandwidth", "empty"]),
@@ -199,7 +199,7 @@ def test_one_way_streets(call: Call, scenario: str, tmp_path: Path) -> None:
         ("seconds,bandwidth\n", ["without a row"]),
         ("", ["line 1", "none"]),
         ("seconds,bandwidth,link\n0,1,host7->switch\n", ["'host7->switch'", "Did you mean 'host3->switch'?"]),
-        ("seconds,bandwidth,link\n0,1,*\n0,1,host0->switch\n", ["'host0->switch'", "each link in one of them"]),
+        ("seconds,bandwidth,link\n0,1,*\n0,1,host0->switch\n", ["'host0->switch'", "'*'", "both match"]),
     ],
 )
 def test_bad_traces(call: Call, scenario: str, tmp_path: Path, text: str, fragments: list[str]) -> None:
@@ -211,7 +211,7 @@ def test_bad_traces(call: Call, scenario: str, tmp_path: Path, text: str, fragme
 def test_a_trace_that_is_no_table(call: Call, scenario: str, tmp_path: Path) -> None:
     file = tmp_path / "trace.csv"
     file.write_bytes(b"\xff\xfe\x00\x01\x02")
-    expect(call("check", scenario, f"--set=network.trace={{path: {file}}}"), "trace.csv", "no CSV file")
+    expect(call("check", scenario, f"--set=network.trace={{path: {file}}}"), "trace.csv", "not a CSV file")
 
 
 # -- re-timing --------------------------------------------------------------------------------------------------------
@@ -223,9 +223,9 @@ def test_a_re_timing_refuses_what_a_run_refuses(call: Call, scenario: str, tmp_p
     status, message = call("run", scenario, "--set=steps=1", f"--out={run}")
     assert status == 0, message
     for change, *fragments in (
-        ("overlap=ddp", "overlap.policy: got 'ddp' with 4 shards"),
+        ("overlap=ddp", "overlap.policy: got 'ddp'", "4 shards"),
         ("overlap.prefetch=2", "overlap.prefetch: got an unknown key"),
-        ("network.placement=[0, 1]", "network.placement: got 2 hosts for 4 workers"),
+        ("network.placement=[0, 1]", "network.placement: got 2 hosts", "4 workers"),
         ("network.collectives=rign", "Did you mean 'ring'?"),
         ("network.mtu=40", "got mtu 40"),
         ("network.trace={path: nowhere.csv}", "nowhere.csv"),

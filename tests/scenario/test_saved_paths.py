@@ -1,4 +1,4 @@
-"""A saved scenario leads to the same files from every folder, however they were named."""
+"""Paths in a saved scenario resolve to the same files from any working directory."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Scenarios: choosing by name, resolved data that repeats the run, overrides in any order, learning rates."""
+"""Scenarios: lookup by name, serialization round trips, order-independent overrides and learning rate schedules."""
 
 from __future__ import annotations
 

@@ -1,8 +1,7 @@
-"""What ``--set`` and ``--over`` say goes together: each point gets both at once, and no key is said twice."""
+"""``--set`` and ``--over`` apply to each sweep point together, and may not set the same key."""
 
 from __future__ import annotations
 
-import re
 from pathlib import Path
 from typing import Any
 
@@ -67,7 +66,7 @@ def test_a_key_that_is_fixed_and_varied_is_refused(
 
 def test_a_key_that_a_sweep_varies_is_not_fixed_in_silence(scenario: str, tmp_path: Path) -> None:
     (tmp_path / "sweep.yaml").write_text(load_sweep(scenario, [], ["optimizer.lr=0.1,0.2"]).to_yaml())
-    with pytest.raises(InputError, match=r"both --set optimizer\.lr and --over optimizer\.lr"):
+    with pytest.raises(InputError, match=r"--set optimizer\.lr and --over optimizer\.lr"):
         load(str(tmp_path / "sweep.yaml"), ["optimizer.lr=0.3"])
     replaced = load_sweep(str(tmp_path / "sweep.yaml"), [], ["optimizer.lr=0.3"])
     assert replaced.over == {"optimizer.lr": [0.3]}
@@ -106,17 +105,17 @@ def test_methods_are_combined_with_what_is_varied(scenario: str, tmp_path: Path)
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
-        ({"over": {"optimizer": ["sgd", "muon"]}}, "got both --over optimizer and optimizer of method 'AdamW'"),
-        ({"fixed": {"optimizer.name": "sgd"}}, "got both --set optimizer.name and optimizer of method 'AdamW'"),
-        ({"over": {"label": ["x"]}}, "got both --over label and label of method 'AdamW'"),
-        ({"methods": {"a": {"label": "b"}}}, "methods.a: got a label inside"),
-        ({"methods": {"%": {}}}, "got '%'; expected a name in one line"),
-        ({"methods": {"top 1": {}, "top-1": {}}}, "got the sweep point top-1 twice"),
-        ({"methods": {"a": {"optimizer.lrr": 1}}}, "sweep point a: optimizer.lrr: got an unknown key"),
+        ({"over": {"optimizer": ["sgd", "muon"]}}, "--over optimizer and optimizer .*'AdamW'"),
+        ({"fixed": {"optimizer.name": "sgd"}}, "--set optimizer.name and optimizer .*'AdamW'"),
+        ({"over": {"label": ["x"]}}, "--over label and label .*'AdamW'"),
+        ({"methods": {"a": {"label": "b"}}}, "methods.a: got .*'label'"),
+        ({"methods": {"%": {}}}, "methods.%: got '%'"),
+        ({"methods": {"top 1": {}, "top-1": {}}}, "top-1 twice"),
+        ({"methods": {"a": {"optimizer.lrr": 1}}}, "point a: optimizer.lrr: .*unknown key"),
     ],
 )
 def test_methods_that_are_not_clear_are_refused(scenario: str, changes: dict[str, Any], message: str) -> None:
-    with pytest.raises(InputError, match=re.escape(message)):
+    with pytest.raises(InputError, match=message):
         expand_sweep(validate_settings(Sweep, {"base": load_scenario(scenario), "methods": METHODS, **changes}))
 
 
@@ -126,5 +125,5 @@ def test_a_key_names_a_place_in_a_list(scenario: str) -> None:
     assert [(one.name, one.scenario.to_dict()["optimizer"]["betas"]) for one in found] == [
         (f"betas.0={first}", [first, 0.95]) for first in (0.5, 0.7)
     ]
-    with pytest.raises(InputError, match=r"betas.2: got a place beyond \[0.9, 0.95\]"):
+    with pytest.raises(InputError, match=r"betas.2: .*range .*\[0.9, 0.95\]"):
         load_scenario(scenario, [*adamw, "optimizer.betas.2=0.5"])

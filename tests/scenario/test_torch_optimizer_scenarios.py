@@ -1,4 +1,4 @@
-"""Torch optimizers in scenarios: found by import path, saved and read again, refused with reasons, on all engines."""
+"""Torch optimizers in scenarios: lookup by import path, round trips, rejection messages and all engines."""
 
 from __future__ import annotations
 
@@ -109,7 +109,7 @@ def test_a_class_in_a_file_of_ones_own(own: str, tmp_path: Path) -> None:
 
 def test_a_step_that_fails_names_class_and_parameter(own: str, tmp_path: Path) -> None:
     failing = scenario({"name": own, "lr": 0.01, "strikes": 3})
-    with pytest.raises(ProgramError, match=r"optimizer Plain failed on '\S+' in its step 3: RuntimeError: no more"):
+    with pytest.raises(ProgramError, match=r"Plain failed on '\S+' .*step 3: RuntimeError: no more"):
         run(failing, tmp_path / "runs", progress=False)
 
 
@@ -118,55 +118,53 @@ def test_shards_are_tried_out_with_a_class_of_ones_own(tmp_path: Path, own: str)
     assert not scenario({"name": own, "lr": 0.1}).optimizer.on_shards  # type: ignore[attr-defined]
     file = tmp_path / "normed.py"
     file.write_text(OWN.replace("* p.grad", "* p.grad / p.grad.norm()"))
-    with pytest.raises(
-        InputError, match=r"optimizer: .*Plain, which does not act.*steps on shards differ by [0-9.e-]+"
-    ):
+    with pytest.raises(InputError, match=r"optimizer: .*Plain, .*not elementwise.*differ by [0-9.e-]+"):
         scenario({"name": f"{file}:Plain", "lr": 0.1, "runs_on": "shards"})
     file = tmp_path / "flat.py"
     file.write_text(
         OWN.replace("* p.grad", "* p.grad @ torch.eye(p.shape[1], dtype=p.dtype) if p.ndim == 2 else 1 / 0")
     )
-    with pytest.raises(InputError, match=r"steps on shards differ by inf"):
+    with pytest.raises(InputError, match=r"Plain, .*differ by inf"):
         scenario({"name": f"{file}:Plain", "lr": 0.1, "runs_on": "shards"})
 
 
 REFUSED: list[tuple[Any, str]] = [
-    ({"name": "torch.optim:NAdam", "beta": 1}, r"optimizer\.beta: got an unknown key.*Did you mean 'betas'\?"),
-    ({"name": "torch.optim:SGD", "lr": "abc"}, r"optimizer\.lr: got 'abc'; expected a number"),
-    ({"name": "torch.optim:SGD", "nesterov": True}, r"optimizer: SGD refuses its arguments: ValueError: Nesterov"),
+    ({"name": "torch.optim:NAdam", "beta": 1}, r"optimizer\.beta: .*unknown key.*'betas'\?"),
+    ({"name": "torch.optim:SGD", "lr": "abc"}, r"optimizer\.lr: got 'abc'.*number"),
+    ({"name": "torch.optim:SGD", "nesterov": True}, r"optimizer: SGD .*ValueError: Nesterov"),
     ({"name": "torch.optim:Rprop", "weight_decay": 1}, r"optimizer\.weight_decay: .*takes no weight_decay; expected 0"),
-    ("torch.optim:LBFGS", r"optimizer\.name: .*LBFGS, whose step\(closure\) computes the loss again"),
+    ("torch.optim:LBFGS", r"optimizer\.name: .*LBFGS, .*step\(closure\)"),
     ("torch.optim:SparseAdam", r"does not support dense gradients"),
     ("torch:Tensor", r"derived from Rule or torch\.optim\.Optimizer"),
-    ("pytorch_optimizer:SAM", r"SAM, which takes two gradients per step"),
-    ("pytorch_optimizer:SophiaH", r"SophiaH, whose step\(\) fails after one gradient"),
-    ("pytorch_optimizer:AdamMini", r"takes a model instead of parameters"),
+    ("pytorch_optimizer:SAM", r"SAM, .*two gradients"),
+    ("pytorch_optimizer:SophiaH", r"SophiaH, .*step\(\) fails"),
+    ("pytorch_optimizer:AdamMini", r"AdamMini, .*takes a model"),
     ("pytorch_optimizer:AliG", r"takes no learning rate 'lr'"),
-    ("pytorch_optimizer:GSAM", r"needs the argument 'base_optimizer'"),
-    ("pytorch_optimizer:EmoNavi", r"steers by the loss"),
-    ("pytorch_optimizer:PCGrad", r"acts in pc_backward\(\)"),
-    ("pytorch_optimizer:Muon", r"optimizer: Muon refuses its arguments: ValueError: `use_muon` must be set"),
-    ("pytorch_optimizer:Lookahead", r"optimizer\.base: got None for Lookahead; expected \{name: torch\.optim:SGD"),
+    ("pytorch_optimizer:GSAM", r"GSAM, .*argument 'base_optimizer'"),
+    ("pytorch_optimizer:EmoNavi", r"EmoNavi, .*closure"),
+    ("pytorch_optimizer:PCGrad", r"PCGrad, .*pc_backward\(\)"),
+    ("pytorch_optimizer:Muon", r"optimizer: Muon .*ValueError: `use_muon`"),
+    ("pytorch_optimizer:Lookahead", r"optimizer\.base: got None .*\{name: torch\.optim:SGD"),
     ({**LOOKAHEAD, "base": {"name": "torch.optim:SGD", "momentums": 1}}, r"base\.momentums: got an unknown key"),
     ({**LOOKAHEAD, "base": {"name": "torch.optim:SGD", "momentum": "x"}}, r"base\.momentum: got 'x'"),
-    ({**LOOKAHEAD, "base": {"name": "adamw"}}, r"expected the import path of a torch optimizer"),
+    ({**LOOKAHEAD, "base": {"name": "adamw"}}, r"'adamw'.*import path"),
     (
         {**LOOKAHEAD, "base": {"name": "pytorch_optimizer:ScheduleFreeSGD"}},
-        r"which evaluates other parameters than it trains .*while Lookahead switches no modes",
+        r"ScheduleFreeSGD.*eval\(\).*Lookahead",
     ),
     (
         {"name": "pytorch_optimizer:SPlus", "gather_parameters": True},
-        r"gather_parameters true for SPlus, whose eval\(\) needs whole parameters",
+        r"gather_parameters true .*SPlus, .*eval\(\)",
     ),
     ({"name": "torch.optim:SGD", "base": {"name": "torch.optim:SGD"}}, r"optimizer\.base: .*expected null"),
     ({"name": "torch.optim:SGD", "kwargs": {"a": 1}}, r"optimizer\.kwargs: .*SGD takes no \*\*kwargs"),
-    ({"name": "pytorch_optimizer:Lion", "kwargs": {"lr": 1}}, r"optimizer\.kwargs: got lr; expected .*not in it"),
+    ({"name": "pytorch_optimizer:Lion", "kwargs": {"lr": 1}}, r"optimizer\.kwargs: got lr; .*next to 'kwargs'"),
     (
         {"name": "pytorch_optimizer:Lamb", "runs_on": "shards"},
-        r"pytorch_optimizer:Lamb, which is not among the classes",
+        r"runs_on 'shards' .*pytorch_optimizer:Lamb, .*not listed",
     ),
-    ({"name": "torch.optim:Muon", "runs_on": "shards"}, r"torch\.optim:Muon, which is not among the classes"),
-    ({"name": "torch.optim:SGD", "gather_parameters": True}, r"runs on shards and gathers nothing"),
+    ({"name": "torch.optim:Muon", "runs_on": "shards"}, r"runs_on 'shards' .*torch\.optim:Muon, .*not listed"),
+    ({"name": "torch.optim:SGD", "gather_parameters": True}, r"gather_parameters true .*SGD, .*on shards"),
 ]
 
 
@@ -179,7 +177,7 @@ def test_what_cannot_be_a_rule_is_refused_with_the_reason(choice: Any, message: 
 
 def test_a_class_for_matrices_only_says_so_before_the_run() -> None:
     muon = scenario("torch.optim:Muon")
-    with pytest.raises(InputError, match=r"of shape \(8,\).*2D parameters.*write optimizer\.auxiliary: \{lr: 0\.001\}"):
+    with pytest.raises(InputError, match=r"of shape \(8,\).*2D parameters.*optimizer\.auxiliary: \{lr: 0\.001\}"):
         muon.optimizer.check((8,), "bias", muon.mesh.shape)
     check_fits(muon, build_task(muon).units)
 

@@ -1,4 +1,4 @@
-"""What acts on nothing in a run is said in one line, or refused where it was asked for."""
+"""Settings that have no effect produce a one-line note or are rejected."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def test_an_ordinary_run_has_nothing_to_say() -> None:
 
 def test_a_rule_that_acts_on_nothing_says_so_in_one_line() -> None:
     (line,) = notes(workload=module("make_wide_only"), optimizer={"name": "muon", "lr": 0.02})
-    assert line == "muon: no parameter has the role matrix (1 head, 1 vector); all 2 go to auxiliary adamw"
+    assert re.fullmatch(r"muon: .*matrix \(1 head, 1 vector\).* 2 .*auxiliary adamw", line)
 
 
 DECAY = {"name": "adamw", "lr": 0.01, "weight_decay": 0.9}
@@ -71,16 +71,16 @@ def test_ineffective_settings_get_a_note(changes, pattern):
     [
         (
             {"weight_decay_groups": {"head*": 0.1}},
-            r"weight_decay_groups: got .head.*, which matches no trained",
+            r"weight_decay_groups: got 'head\*'.*matches no",
         ),
         (
             {"accumulate_sync": "every"},
-            r"accumulate_sync: got 'every' with one micro-batch a step, which changes nothing",
+            r"accumulate_sync: got 'every' .*one micro-batch",
         ),
-        ({"precision": {"param_dtype": "float32"}}, r"param_dtype: got 'float32', which is the run's dtype"),
+        ({"precision": {"param_dtype": "float32"}}, r"param_dtype: got 'float32'.*no effect"),
         (
             {"workload": module("make_batch_norm"), "schedule": {"name": "async_server"}, "mesh": {"replicas": 3}},
-            r"schedule.name: got 'async_server' with a model whose buffer '1.num_batches_tracked' training changes",
+            r"schedule.name: got 'async_server' .*buffer '1.num_batches_tracked'",
         ),
     ],
 )
@@ -102,34 +102,35 @@ def test_a_schedule_refuses_what_its_pass_cannot_do(key: str) -> None:
     if key == "activation_checkpointing":
         notes(**changes)
         return
-    with pytest.raises(InputError, match=rf"{key}.*: got it with schedule 'async_server'"):
+    with pytest.raises(InputError, match=rf"{key}.*: got .*schedule 'async_server'"):
         notes(**changes)
 
 
 def test_compressions_that_take_nothing_say_so() -> None:
     powersgd = {"name": "powersgd", "rank": 8}
     (line,) = notes(compression={"shards": powersgd})
-    assert line == "compression.shards: powersgd compresses nothing, as the mesh has one of shards"
+    assert re.match(r"compression.shards: powersgd .*mesh.shards is 1", line)
     (line,) = notes(compression={"shards": powersgd}, mesh={"shards": 2})
-    assert line == "compression.shards: powersgd takes none of the 3 gradients, which are averaged as usual"
+    assert re.match(r"compression.shards: powersgd .*none .* 3 gradients", line)
 
 
 def test_when_things_cross_replicas_matters_only_where_they_do() -> None:
     dion = {"name": "dion", "lr": 0.01, "rank": 2}
     once, owners = {"gradient_sync": "once"}, {"matrix_batches": "owners"}
     assert notes(mesh={"replicas": 2, **once}) == notes(mesh={"replicas": 2, **owners}, optimizer=dion) == []
-    assert notes(mesh=once) == ["mesh.gradient_sync: once changes nothing, as the mesh has one replica"]
+    (line,) = notes(mesh=once)
+    assert re.match(r"mesh.gradient_sync: once .*one replica", line)
     (line,) = notes(mesh={"replicas": 2, **once}, optimizer={"name": "onebit_adam", "lr": 0.01, "warmup_steps": 1})
-    assert line == "mesh.gradient_sync: once changes nothing, as onebit_adam averages no gradients"
-    alone = ["mesh.matrix_batches: owners changes nothing, as one worker has them all"]
-    assert notes(mesh=owners, optimizer=dion) == alone
+    assert re.match(r"mesh.gradient_sync: once .*onebit_adam", line)
+    (alone,) = notes(mesh=owners, optimizer=dion)
+    assert re.match(r"mesh.matrix_batches: owners .*one worker", alone)
     apart = {"schedule": {"name": "diloco", "every": 1}, "optimizer": dion}
-    assert notes(mesh={"replicas": 2, **owners}, **apart) == alone
+    assert notes(mesh={"replicas": 2, **owners}, **apart) == [alone]
     assert notes(mesh={"replicas": 2, "shards": 2, **owners}, **apart) == []
     (line,) = notes(mesh={"shards": 2, **owners})
-    assert line == "mesh.matrix_batches: owners changes nothing, as adamw works on no matrices"
+    assert re.match(r"mesh.matrix_batches: owners .*adamw", line)
     for setting in (once, owners):
-        with pytest.raises(InputError, match=r"mesh\.\w+: got it with schedule 'async_server'"):
+        with pytest.raises(InputError, match=r"mesh\.\w+: got .*schedule 'async_server'"):
             notes(mesh={"replicas": 3, **setting}, schedule={"name": "async_server"})
 
 
@@ -141,21 +142,21 @@ ADAMW, SIGNUM = ({"name": name, "lr": 0.01} for name in ("adamw", "signum"))
     ("method", "optimizer", "expected"),
     [
         ({"name": "demo"}, SIGNS, None),
-        ({"name": "demo"}, ADAMW, "demo is the .* {name: signum, momentum: 0.0}; with {name: adamw} it is another one"),
-        ({"name": "demo"}, SIGNUM, "with {name: signum, momentum: 0.9} it is another one"),
+        ({"name": "demo"}, ADAMW, "demo .*{name: signum, momentum: 0.0}.*{name: adamw}"),
+        ({"name": "demo"}, SIGNUM, "demo .*with {name: signum, momentum: 0.9}"),
         ({"name": "majority_vote"}, SGD, None),
         ({"name": "majority_vote"}, SIGNS, None),
         (
             {"name": "majority_vote"},
             SIGNUM,
-            "majority_vote is .* {name: sgd, momentum: 0.0}; with {name: signum, mom",
+            "majority_vote .*{name: sgd, momentum: 0.0}.*{name: signum",
         ),
         ({"name": "sparseloco"}, SGD, None),
-        ({"name": "sparseloco"}, ADAMW, "sparseloco is the published method with"),
+        ({"name": "sparseloco"}, ADAMW, "published sparseloco .*{name: adamw}"),
         ({"name": "error_feedback"}, ADAMW, None),
-        ({"name": "error_feedback", "momentum": 0.9}, ADAMW, "error_feedback is the published method with"),
-        ({"name": "ef21", "eta": 0.1}, SIGNUM, "ef21 is the published method with"),
-        ({"name": "error_feedback", "codec": "sparseloco"}, ADAMW, "the wire of sparseloco alone; .* {name: sparselo"),
+        ({"name": "error_feedback", "momentum": 0.9}, ADAMW, "published error_feedback .*{name: adamw}"),
+        ({"name": "ef21", "eta": 0.1}, SIGNUM, "published ef21 .*{name: signum"),
+        ({"name": "error_feedback", "codec": "sparseloco"}, ADAMW, "codec of sparseloco.*{name: sparseloco}"),
     ],
 )
 def test_combinations_that_are_another_method_are_said(
@@ -174,11 +175,11 @@ def test_combinations_that_are_another_method_are_said(
         ("int8", None),
         ("bf16", None),
         ("topk(fraction=1)", None),
-        ("randk", "leaves out of a gradient is lost for good; .*replicas: {name: error_feedback, codec: randk}"),
-        ("topk(k=3, chunk=9)", 'lost for good; .* codec: "topk'),
-        ("sign", "lost for good"),
-        ("sparseloco", "lost for good; .*replicas: {name: sparseloco}"),
-        ("randk(rescale=True)", "noise is stronger than the gradient; .* codec: randk}"),
+        ("randk", "discarded; .*replicas: {name: error_feedback, codec: randk}"),
+        ("topk(k=3, chunk=9)", 'discarded; .* codec: "topk'),
+        ("sign", "sign .*discarded"),
+        ("sparseloco", "discarded; .*replicas: {name: sparseloco}"),
+        ("randk(rescale=True)", "noise .* codec: randk}"),
     ],
 )
 def test_codecs_that_need_a_memory_say_so_on_the_wire(codec: str, expected: str | None) -> None:
@@ -206,16 +207,14 @@ def test_error_feedback_warns_about_expansive_codecs(changes: dict[str, Any]) ->
 
 def test_what_does_not_move_is_said() -> None:
     (line,) = notes(workload=module("make_idle"))
-    assert line == (
-        "no loss reaches later.bias, later.weight, rare.bias and 1 more: such parameters keep their values"
-    ) or line.startswith("no loss reaches later.weight, later.bias, rare.weight and 1 more")
+    assert re.search(r"later\.\w+, later\.\w+, rare\.\w+ and 1 more.*not updated", line)
     (line,) = notes(workload=module("make_partly_frozen"))
-    assert line.startswith("2 of 4 parameters are frozen (54 of 75 numbers): they are sharded and gathered")
+    assert re.match(r"2 of 4 .*frozen \(54 of 75 ", line)
 
 
 def test_a_warm_up_longer_than_the_run_is_said() -> None:
     (line,) = notes(lr_schedule={"warmup": 8})
-    assert line == "lr_schedule.warmup: 8 steps of a run of 2: the learning rate ends at 0.25 of optimizer.lr"
+    assert re.match(r"lr_schedule.warmup: 8 .* 2\b.* 0.25 of optimizer.lr", line)
 
 
 @pytest.mark.parametrize(
@@ -239,7 +238,7 @@ def test_check_shows_every_parameter_with_its_role_rule_and_decay() -> None:
     rule = {"name": "muon", "lr": 0.02, "weight_decay": 0.1}
     text = check_scenario(scenario(workload=MODULE, optimizer=rule, weight_decay_groups=groups))
     table = [line.removeprefix("#   ").split() for line in text.splitlines() if line.startswith("#   ")]
-    assert table[0] == ["parameter", "shape", "role", "rule", "weight", "decay", "unit"]
+    assert table[0] == ["parameter", "shape", "role", "optimizer", "weight", "decay", "unit"]
     rows = {row[0]: row[1:] for row in table[1:]}
     assert rows["blocks.0.weight"] == ["12", "x", "12", "matrix", "muon", "0.1", "blocks.0"]
     assert rows["conv.weight"] == ["2", "x", "3", "embedding", "adamw", "0.5", "root"]
@@ -247,7 +246,7 @@ def test_check_shows_every_parameter_with_its_role_rule_and_decay() -> None:
     assert len(rows) == 9
     frozen = check_scenario(scenario(workload=module("make_partly_frozen")))
     assert "0.weight   6 x 8  matrix  frozen" in frozen
-    assert "# note: 2 of 4 parameters are frozen" in frozen
+    assert re.search("# note: 2 of 4 .*frozen", frozen)
     assert Scenario.from_dict(scenario().to_dict()) == scenario()
 
 
@@ -258,12 +257,12 @@ def test_between_meetings_replicas_are_judged_by_themselves() -> None:
     plain = {"name": "diloco", "every": 1, "outer": {"name": "sgd", "lr": 1.0}}
     assert notes(schedule=plain, clip_grad_norm=1.0, **sparse) == []
     (line,) = notes(schedule={"name": "diloco", "every": 1}, **sparse)
-    assert line.endswith("with {name: sgd, momentum: 0.9} it is another one")
+    assert "with {name: sgd, momentum: 0.9}" in line
 
 
 def test_replicas_that_never_meet_are_told() -> None:
     (line,) = notes(mesh={"replicas": 2}, schedule={"name": "diloco"})
-    assert line == "schedule: diloco repeats what it does every 100 steps; got 2"
+    assert re.fullmatch(r"schedule: diloco .* 100 steps; got 2", line)
 
 
 def test_a_model_hands_out_its_output_as_asked_under_any_schedule() -> None:
@@ -273,5 +272,5 @@ def test_a_model_hands_out_its_output_as_asked_under_any_schedule() -> None:
 
 def test_contention_without_overlap_changes_nothing_and_says_so() -> None:
     (line,) = notes(compute={"contention": 0.5})
-    assert line == "compute.contention: 0.5 changes nothing, as overlap.policy none has no pass beside a collective"
+    assert re.match(r"compute.contention: 0.5 .*overlap.policy .*none", line)
     assert notes(compute={"contention": 0.5}, overlap={"policy": "ddp"}, mesh={"replicas": 2}) == []

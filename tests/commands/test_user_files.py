@@ -1,10 +1,10 @@
-"""Files as other programs leave them, through the command line: read, or refused with status 2, one clear message, and
-what to write instead (issue 13, section 2)."""
+"""Files written by other programs are either read or rejected with status 2 and a suggested fix."""
 
 from __future__ import annotations
 
 import gzip
 import json
+import re
 from pathlib import Path
 
 import numpy as np
@@ -105,7 +105,7 @@ def test_files_that_are_no_text_are_refused_and_read_when_it_is_said_what_they_a
 ) -> None:
     (tmp_path / name).write_bytes(data)
     corpus = [f"--set=workload.corpus=file:{tmp_path / name}", "--set=workload.validation_batches=1"]
-    expect(call("check", scenario, *corpus), name, "no text", *fragments)
+    expect(call("check", scenario, *corpus), name, "not text", *fragments)
     assert call("check", scenario, *corpus, f"--set=workload.format={format}") == (0, "")
 
 
@@ -116,7 +116,8 @@ def test_tokens_of_gpt2_train_a_decoder_of_its_vocabulary(call: Call, scenario: 
     assert call("check", scenario, *given, "--set=workload.vocabulary=50257") == (0, "")
     expect(
         call("check", scenario, *given, "--set=workload.vocabulary=256"),
-        "tokens up to 50256 for a vocabulary of 256",
+        "50256",
+        "vocabulary of 256",
         "workload.vocabulary=50304",
     )
 
@@ -129,4 +130,4 @@ def test_check_says_what_a_folder_leaves_out(scenario: str, tmp_path: Path, caps
     given = [f"--set=workload.corpus=file:{tmp_path / 'texts'}", "--set=workload.validation_batches=1"]
     with pytest.raises(SystemExit):
         app(["check", scenario, *given], prog_name="simdist")
-    assert "9 files read, 5,760 bytes; left out: in UTF-16 or UTF-32: 1 (9.txt)" in capsys.readouterr().out
+    assert re.search(r"9 files .*5,760 bytes; left out: .*UTF-16.* 1 \(9.txt\)", capsys.readouterr().out)

@@ -1,6 +1,7 @@
-"""What a short command loads: start-up is most of a one-step run, so nothing is imported that it does not use.
+"""Short commands import only what they use, because startup dominates a one-step run.
 
-No clock is read. On an idle machine a one-step run took 1.5 to 1.8 s more than ``import torch`` by itself.
+The tests count modules instead of measuring time. On an idle machine, a one-step run took 1.5 to 1.8 s longer than
+``import torch`` alone.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The folder in which a page's commands and code run: the scenarios, cut to two steps, and files that readers bring."""
+"""The working directory for documentation examples: scenarios shortened to two steps, and sample user files."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import networkx as nx
 
 from tests.pages.blocks import ROOT, Block, blocks_of
 
-#: what makes runs short; all else is as readers have it
+#: Substitution that shortens runs to two steps; scenarios are otherwise unchanged.
 CUT = (r"\b(steps=|steps\": )\d+", r"\g<1>2")
 TEXT = "Shall I compare thee to a summer's day?\n" * 500
 MODEL = """
@@ -47,7 +47,7 @@ def scenario():
     model = Decoder(width=16, depth=1, heads=2, hidden=32, vocabulary=50304, context=16, batch=2)
     return Scenario(name="mine", steps=2, workload=model, optimizer=AdamW(lr=0.01))
 """
-#: files that pages name as the reader's own
+#: Files that the documentation assumes the reader has.
 BROUGHT = {
     "shakespeare.txt": TEXT,
     "gutenberg/1.txt": TEXT,
@@ -60,7 +60,7 @@ BROUGHT = {
     "my_file.py": OPTIMIZER,
     "my_model.py": MODEL,
 }
-#: files whose text is a YAML block of a page, which begins with a key: the file, and settings that read it
+#: Maps the first key of a YAML block to the file to save it as and the settings that read that file.
 SHOWN = {
     "forward": ("profile.yaml", ["compute.profile=profile.yaml"]),
     "hosts": ("net.yaml", ["network={topology: file, path: net.yaml}", "mesh.shards=3"]),
@@ -74,8 +74,8 @@ def key_of(block: Block) -> str:
     return block.text.partition(":")[0]
 
 
-def lay(folder: Path, page: str) -> None:
-    """Put into a folder what the blocks of a page take as given."""
+def populate(folder: Path, page: str) -> None:
+    """Create the files that a page's code blocks depend on."""
     for file in (ROOT / "scenarios").glob("*.py"):
         _write(folder / "scenarios" / file.name, re.sub(*CUT, file.read_text(encoding="utf-8")))
     for name, text in BROUGHT.items():
