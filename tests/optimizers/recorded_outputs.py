@@ -1,7 +1,7 @@
 """Recorded outputs of public implementations: three zero-initialized matrices after one step and after ten.
 
-The outputs were recorded once, at the commits in :data:`COMMITS`, on the gradients of :mod:`tests.reference_inputs`, with
-learning rate 0.1 and no weight decay. The code ran in float64 with downcasts disabled, since they would mask small
+The outputs were recorded once, at the commits in :data:`COMMITS`, on the gradients of :mod:`tests.reference_inputs`,
+with learning rate 0.1 and no weight decay. The code ran in float64 with downcasts disabled, since they would mask small
 errors. Each matrix is summarized by eight weighted sums (:func:`tests.reference_inputs.sums`). Random matrices were
 replaced by ``gradient(shape, 7)``. For ``adadion_v1``, ``muon_bp`` and ``numuon``, the single-matrix update was
 extracted from its class.
