@@ -8,8 +8,8 @@ from simdist.communication.descriptors import ComputeOp, StepOps
 from simdist.timing.compute.model import OPTIMIZER
 
 MISSING_COSTS_NOTE = (
-    "recorded before encoding, decoding and compressing had a price: here they take next to no time, and updates the "
-    "time of matrix products; run it again for their own (docs/costs.md)"
+    "recorded before simdist modeled the cost of compression, so compression takes almost no time and optimizer "
+    "updates run at the matmul rate; rerun it to include these costs (docs/costs.md)"
 )
 
 

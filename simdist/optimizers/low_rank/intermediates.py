@@ -8,7 +8,7 @@ from torch import Tensor
 
 
 class StepIntermediates(NamedTuple):
-    """Intermediate tensors of one step, passed to :meth:`LowRank.feed_back` and :meth:`LowRank.adapt`.
+    """Intermediate tensors of one step, passed to :meth:`LowRankOptimizer.feed_back` and :meth:`LowRankOptimizer.adapt`.
 
     Attributes:
         gathered: M = G + previous residual, ``[..., c, rows, n]``. It differs between replicas that exchange factors.
@@ -18,8 +18,8 @@ class StepIntermediates(NamedTuple):
         captured: W U^T, the low-rank approximation of M, ``[..., c, rows, n]``.
         squares: squared column norms of the full W, ``[..., c, 1, r]``, identical on all workers. None if the right
             factor did not compute them.
-        grad: G, shaped like ``gathered``. None unless :attr:`LowRank.keeps_gradient` is set or the step records
-            diagnostics.
+        grad: G, shaped like ``gathered``. None unless :attr:`LowRankOptimizer.keeps_gradient` is set or the step
+            records diagnostics.
     """
 
     gathered: Tensor
