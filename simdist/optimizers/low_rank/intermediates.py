@@ -8,7 +8,7 @@ from torch import Tensor
 
 
 class StepIntermediates(NamedTuple):
-    """Intermediate tensors of one step, passed to :meth:`LowRankOptimizer.feed_back` and :meth:`LowRankOptimizer.adapt`.
+    """Intermediate tensors of one step, passed to the hooks ``feed_back`` and ``adapt``.
 
     Attributes:
         gathered: M = G + previous residual, ``[..., c, rows, n]``. It differs between replicas that exchange factors.
