@@ -57,13 +57,15 @@ class CodingCost:
 class GradientReadiness:
     """Size of one parameter's gradient and the point in the backward pass at which it is ready.
 
+    A unit's backward pass may be split into segments. The root unit can have one before and one after all other units.
+
     Attributes:
         numbers: number of elements.
-        done: fraction of the FSDP unit's backward pass that has run when the gradient is ready.
-        passes_left: number of backward passes of the unit that follow that one. If the unit has too few passes, its
-            first is used. The root unit can have two: one before and one after all other units.
-        registered: 1-based position of the parameter in the model's registration order if a step can leave gradients
-            unused, otherwise 0.
+        done: fraction of the FSDP unit's current backward segment that has run when the gradient is ready.
+        passes_left: number of the unit's backward segments that run after the current one. If the unit has too few, the
+            gradient is ready in its first.
+        registered: 1-based position of the parameter in the model's registration order, which DDP uses to fill its
+            buckets if a step can leave parameters unused. 0 if no step can.
     """
 
     numbers: int
@@ -78,7 +80,7 @@ Checkpointing: TypeAlias = Literal["none", "selective", "full"]
 
 
 class RecomputeFractions(NamedTuple):
-    """Fraction of a unit's forward FLOPs that the backward pass recomputes, for each :data:`Checkpointing` mode.
+    """Fraction of an FSDP unit's forward FLOPs that each activation checkpointing mode recomputes during backward.
 
     The fraction for ``full`` can be below 1, because torch stops recomputing once it has all saved tensors, usually
     before the last matmul.

@@ -59,7 +59,7 @@ def redact_data(data: Any) -> Any:
 
 
 def redact_secrets(text: str, url: str) -> str:
-    """Redact a third-party message, which may also quote the secrets of ``url`` on their own."""
+    """Mask the URL credentials in a third-party error message, as well as any bare copies of the secrets in ``url``."""
     secrets = {form for found in _find_secrets(url) for form in (found, unquote(found), quote(unquote(found), safe=""))}
     text = redact(text)
     for secret in sorted(secrets - {""}, key=len, reverse=True):

@@ -56,7 +56,7 @@ class Diverged(RunError):
 
 
 class ProgramError(RunError):
-    """A violation of the engine's contract by a worker program, such as mismatched collectives or a wrong shape."""
+    """A bug in the code that each worker runs, such as mismatched collectives or a tensor of the wrong shape."""
 
 
 class DeadlockError(ProgramError):

@@ -43,9 +43,9 @@ _script_folders: set[Path] = set()
 
 
 def register_script(path: Path) -> None:
-    """Identify the modules beside a running script by path, as if :func:`load_file` had imported the script.
+    """Record a running script's folder, so that modules imported from it are referred to by their file paths.
 
-    Python finds them through ``sys.path[0]``, which Ray actors and a later ``simdist resume`` do not share.
+    Python finds these modules through ``sys.path[0]``, which Ray actors and a later ``simdist resume`` do not share.
     """
     _script_folders.add(path.resolve().parent)
 

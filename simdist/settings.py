@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 else:
 
     class Coerced:
-        """Run-time form of the type alias: subscripting it with ``T`` returns ``T`` for pydantic to validate."""
+        """Annotation for a field that stores a ``T`` but accepts other inputs. At run time, ``Coerced[T]`` is ``T``."""
 
         def __class_getitem__(cls, item: Any) -> Any:
             return item

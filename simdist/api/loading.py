@@ -17,7 +17,7 @@ def load(*places: str | Path) -> Run | Study:
     """Load the run in a folder, or all runs below one or more folders. No user code is imported.
 
     Returns:
-        A :class:`Run` if the only argument is a run folder, otherwise a :class:`Study`.
+        A :class:`Run` if the only argument is a run folder, otherwise a :class:`Study` (a sequence of runs).
 
     Raises:
         InputError: if a folder contains no runs or a corrupt run.
@@ -59,8 +59,10 @@ def report(
         runs: a run, a study, or folders that contain runs.
         out: folder for ``report.html`` and ``figures/``. Defaults to the closest folder that contains all runs.
         target: the loss used for time-to-target comparisons. Defaults to the highest final loss.
-        by: dotted keys that define a method. Defaults to all keys except the seed and tuned hyperparameters.
-        settings: overrides of ``network``, ``compute`` and ``overlap`` keys for the table of required bandwidths.
+        by: dotted config keys by which runs are grouped into the compared methods. Defaults to all keys except the seed
+            and tuned hyperparameters.
+        settings: overrides of ``network``, ``compute`` and ``overlap`` keys for the table of the bandwidth that each
+            method needs to keep its devices busy.
 
     Raises:
         InputError: if a folder contains no runs, or the report would overwrite a file that simdist did not write.

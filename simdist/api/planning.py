@@ -23,7 +23,8 @@ def plan(model: str | Scenario, settings: Mapping[str, Any] | None = None) -> Ru
         settings: overrides, as a mapping from dotted keys to values.
 
     Raises:
-        InputError: if the model is unknown, a setting is invalid, or the method depends on tensor values.
+        InputError: if the model is unknown, a setting is invalid, or the training method's communication cannot be
+            derived from shapes alone.
     """
     scenario, *others = build_plan_scenarios(model, settings or {}, {}).values()
     if others:

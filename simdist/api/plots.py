@@ -24,7 +24,8 @@ class Plots:
 
     Args:
         runs: the labeled run records.
-        folders: the folders of the original training runs, which also contain their retimings.
+        folders: the folders of the original training runs, which also contain their re-simulations under other
+            networks.
     """
 
     def __init__(self, runs: Sequence[Run], folders: Sequence[Path]) -> None:
@@ -33,7 +34,7 @@ class Plots:
 
     @cached_property
     def comparison(self) -> Comparison:
-        """The runs grouped by method, each timed under its own network."""
+        """The runs grouped by training method, each with the simulated times of the network it was configured with."""
         return compare_runs([replace(run, retimed=()) for run in align_runs(self._runs)])
 
     def loss_vs_steps(self, ax: Axes | None = None) -> Axes:
@@ -41,31 +42,31 @@ class Plots:
         return self._draw("loss_vs_steps", ax)
 
     def loss_vs_time(self, ax: Axes | None = None) -> Axes:
-        """Plot loss against simulated time, with each run under its own network."""
+        """Plot loss against simulated time, using the network that each run was configured with."""
         return self._draw("loss_vs_time", ax)
 
     def loss_vs_bytes(self, ax: Axes | None = None) -> Axes:
-        """Plot loss against the cumulative slow-link bytes of all workers, or total bytes if those are unknown."""
+        """Plot loss against all workers' cumulative bytes over the slow links, or over all links if that is unknown."""
         return self._draw("loss_vs_bytes", ax)
 
     def bytes_by_purpose(self, ax: Axes | None = None) -> Axes:
-        """Plot the bytes that all workers send per step, over the slow links and in total by purpose."""
+        """Plot all workers' bytes per step: over the slow links, and in total split by purpose, such as gradients."""
         return self._draw("bytes_by_purpose", ax)
 
     def time_split(self, ax: Axes | None = None) -> Axes:
-        """Plot step time split into compute, overlap and exposed communication."""
+        """Plot step time split into compute, communication overlapped with compute, and exposed communication."""
         return self._draw("time_split", ax)
 
     def nu_vs_steps(self, ax: Axes | None = None) -> Axes:
-        """Plot the spectral norm of the update direction against steps. Requires ``diagnostics.every``."""
+        """Plot nu, the spectral norm of the update direction, against steps. Requires ``diagnostics.every``."""
         return self._draw("nu_vs_steps", ax)
 
     def nu_vs_rank(self, ax: Axes | None = None) -> Axes:
-        """Plot the update's spectral norm against rank, for a sweep over rank. Requires ``diagnostics.every``."""
+        """Plot the update's spectral norm (nu) against a low-rank optimizer's rank. Requires ``diagnostics.every``."""
         return self._draw("nu_vs_rank", ax)
 
     def loss_by_rank(self, ax: Axes | None = None) -> Axes:
-        """Plot final loss against slow-link bytes per step, for a sweep over rank."""
+        """Plot final loss against bytes per step over the slow links, for a sweep over a low-rank optimizer's rank."""
         return self._draw("loss_by_rank", ax)
 
     def drift_vs_steps(self, ax: Axes | None = None) -> Axes:
@@ -73,11 +74,11 @@ class Plots:
         return self._draw("drift_vs_steps", ax)
 
     def pareto(self) -> Axes:
-        """Plot final loss against slow-link bytes, total bytes and simulated time."""
+        """Plot final loss against three costs: bytes over the network's slow links, total bytes and simulated time."""
         return self._draw("pareto", None)
 
     def time_vs_bandwidth(self, ax: Axes | None = None, *, target: float | None = None) -> Axes:
-        """Plot the simulated time to reach a target loss at each bandwidth that the runs were retimed at.
+        """Plot the simulated time to reach a target loss at each bandwidth at which the runs were re-simulated.
 
         Args:
             target: the loss to reach. Defaults to the highest final loss.

@@ -34,8 +34,8 @@ if TYPE_CHECKING:
 class Run:
     """The results of one run, backed by its folder. Tables are loaded on first access.
 
-    A retimed run is also a ``Run``: its times and bytes are those under the new network, and everything else comes from
-    the original training run.
+    A run re-simulated under another network (:meth:`retime`) is also a ``Run``: its times and bytes are those under the
+    new network, and everything else comes from the original training run.
 
     Args:
         record: the metadata read from the folder.
@@ -60,7 +60,7 @@ class Run:
 
     @cached_property
     def steps(self) -> DataFrame:
-        """One row per step (``steps.parquet``), including any columns added by ``on_step``."""
+        """One row per training step (``steps.parquet``), including any columns added by an ``on_step`` callback."""
         return read_frame(self.folder / "steps.parquet")
 
     @cached_property
@@ -70,7 +70,7 @@ class Run:
 
     @cached_property
     def diagnostics(self) -> DataFrame:
-        """One row per matrix and step selected by ``diagnostics.every`` (``diagnostics.parquet``)."""
+        """Optimizer diagnostics, one row per matrix every ``diagnostics.every`` steps (``diagnostics.parquet``)."""
         return read_frame(self._training_folder / "diagnostics.parquet")
 
     @property
@@ -103,7 +103,7 @@ class Run:
 
     @property
     def folders(self) -> list[Path]:
-        """A one-element list with the folder of the original training run."""
+        """A one-element list with the folder of the original training run, for symmetry with :attr:`Study.folders`."""
         return [self._training_folder]
 
     @property
@@ -182,7 +182,7 @@ class Study(Sequence[Run]):
 
     @cached_property
     def diagnostics(self) -> DataFrame:
-        """One row per run, step and matrix. See :attr:`Run.diagnostics`."""
+        """Optimizer diagnostics, one row per run, step and matrix. See :attr:`Run.diagnostics`."""
         return self._concat_tables("diagnostics")
 
     @cached_property
@@ -198,9 +198,9 @@ class Study(Sequence[Run]):
 
     @cached_property
     def methods(self) -> DataFrame:
-        """Means over seeds with 95% confidence intervals, one row per method at its best setting.
+        """Means over seeds with 95% confidence intervals, one row per training method at its best hyperparameters.
 
-        If there is only one method, each of its settings gets a row.
+        If there is only one method, each of its hyperparameter settings gets a row.
         """
         return frame_from_rows(method_table(self.plot.comparison).records())
 
@@ -265,7 +265,8 @@ def retime(runs: Run | Study | str | Path, settings: Mapping[str, Any] | None = 
         The retimed runs, ordered by run and then by combination. They are also saved in ``RUN/retimed``.
 
     Raises:
-        InputError: if a setting affects more than timing, or a run has no recording to retime.
+        InputError: if a setting affects more than timing, or a run has no recorded trace of its compute and
+            communication.
     """
     from simdist.runs.retime.runner import find_finished_runs, retime_run
 

@@ -117,7 +117,7 @@ def study(
     ray_address: str | None = None,
     trust: bool = False,
 ) -> Study:
-    """Run a study: tune every method with the same budget, train on fresh seeds, and retime under each network.
+    """Tune every method with the same budget, train it on fresh seeds, and simulate its timing under each network.
 
     Args:
         settings: the study's settings, the path of a Python file that defines ``study()``, or a study folder.

@@ -209,7 +209,7 @@ def normalize_grid(over: Mapping[str, Iterable[Any]]) -> dict[str, list[Any]]:
 
 @contextmanager
 def api_call_context(what: str, source: object, asked: Any, trust: bool) -> Iterator[None]:
-    """Set up an API call: apply the command line's rules for trusting user code, and reset the Ctrl-C state."""
+    """Wrap an API call: restrict imports of untrusted code as the CLI does, and forget any earlier Ctrl-C."""
     reject_during_import(f"simdist.{what}()")
     reset_interrupt_state()
     with block_bundled_imports(source, asked, trust) if isinstance(source, str | Path) else nullcontext():

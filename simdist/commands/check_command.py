@@ -1,4 +1,4 @@
-"""``simdist check``: build the model and the worker program to catch the errors that a run would raise at startup."""
+"""``simdist check``: build the model and the training loop without training, to catch a run's startup errors."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def check_command(path: str, overrides: Sequence[str], trusted: bool = False) ->
 
 
 def _check_file(path: str, overrides: Sequence[str]) -> str:
-    """Check everything that a file defines or, if there are overrides, only the scenario or sweep they apply to."""
+    """Validate every scenario, sweep and study in a file or, with ``overrides``, only the one that they apply to."""
     if overrides:
         loaded = load(path, overrides)
         return check_sweep(loaded) if isinstance(loaded, Sweep) else check_scenario(loaded)
@@ -106,12 +106,12 @@ def _parameter_table(task: Task, job: Job) -> list[str]:
 
 
 def _extract_notes(checked: str) -> list[str]:
-    """Extract the notes from the output of :func:`check_scenario`, indented to go below a point's name."""
+    """Extract the notes from the output of :func:`check_scenario`, indented for listing under one run of a sweep."""
     return [f"#    {line[1:]}" for line in checked.splitlines() if line.startswith("# note: ")]
 
 
 def check_sweep(sweep: Sweep) -> str:
-    """Check every point of a sweep, and return the sweep as YAML with the points as comments."""
+    """Validate every configuration of a sweep, and return the sweep as YAML with the configurations as comments."""
     sweep_points = expand_sweep(sweep)
     lines = []
     for point in sweep_points:
@@ -124,7 +124,7 @@ def check_sweep(sweep: Sweep) -> str:
 
 
 def check_and_format_study(study: StudySettings) -> str:
-    """Validate a study, and return it as YAML with its methods, networks and target as comments."""
+    """Validate a study, and return it as YAML with its methods, networks and target loss as comments."""
     lines = [f"# study {study.name}, methods: {len(study.methods)}, each on seeds {', '.join(map(str, study.seeds))}"]
     for method in check_study(study):
         grids = (study.tuning or TuningSettings()).grids(method.label)

@@ -36,7 +36,7 @@ for group in (training, analysis, setup):
 
 
 def _check_names() -> None:
-    """Check up front that the arguments and working directory can be written to result files.
+    """Check up front that the arguments and the working directory's path are valid text for recording in results.
 
     Raises:
         InputError: if the working directory was deleted or a name is not valid Unicode.
@@ -64,7 +64,7 @@ def common(
     completion: COMPLETION = None,
     debug: Annotated[bool, typer.Option("--debug", help="Show tracebacks (also: SIMDIST_DEBUG=1).")] = False,
 ) -> None:
-    """Run, retime and compare distributed training without a cluster."""
+    """Train, time and compare distributed methods without a cluster."""
     options["debug"] = debug or os.environ.get("SIMDIST_DEBUG", "") not in ("", "0")
     _check_names()
     remove_abandoned()

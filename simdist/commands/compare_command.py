@@ -44,7 +44,7 @@ def compare_command(one: Path, other: Path, names: tuple[str, str]) -> dict[str,
     """Print the differences between two runs and return them as plain data.
 
     Args:
-        one, other: run folders, or retiming folders inside a run.
+        one, other: run folders, or their subfolders with re-simulations under another network.
         names: the two paths as given on the command line.
 
     Raises:
@@ -107,7 +107,7 @@ def compare_command(one: Path, other: Path, names: tuple[str, str]) -> dict[str,
 
 
 def _read(folder: Path) -> Run:
-    """Read a run folder or a retiming folder as a run."""
+    """Read a run folder, or a subfolder with the run's re-simulation under another network."""
     if (folder / "network.yaml").is_file() and (folder.parents[1] / "scenario.yaml").is_file():
         return read_retimed_run(read_run(folder.parents[1]), folder)
     if not (folder / "scenario.yaml").is_file():

@@ -1,4 +1,4 @@
-"""``simdist doctor``: report the installation and hardware, and check a small run's bytes against the closed form."""
+"""``simdist doctor``: report the installation and hardware, and check a small run's bytes against FSDP's formula."""
 
 from __future__ import annotations
 
@@ -126,7 +126,7 @@ def _gpu() -> str:
 
 
 def _self_test() -> tuple[str, str, str]:
-    """Train on four emulated workers and compare the bytes sent with FSDP's closed form."""
+    """Train on four emulated workers and compare the bytes sent with the analytical byte count for FSDP."""
     scenario = Scenario.from_dict(SELF_TEST_SCENARIO)
     try:
         with locked_tempdir() as scratch:

@@ -134,7 +134,8 @@ def init_command(kind: str) -> None:
     """Write ``scenario.py``, or copy the examples or the documentation, into the current folder.
 
     Args:
-        kind: a key of :data:`MESHES`, ``examples`` or ``docs``.
+        kind: the starter scenario (``ddp``, ``fsdp``, ``hsdp``, or ``model`` for a custom model), ``examples`` or
+            ``docs``.
 
     Raises:
         InputError: if the kind is unknown, or the target exists or cannot be written.

@@ -31,7 +31,8 @@ def plan_command(model: str, changes: Sequence[str], over: Sequence[str], out: P
     If ``out`` is given, each estimate is also saved in a folder.
 
     Raises:
-        InputError: if the model is unknown, a setting is invalid, or the method depends on tensor values.
+        InputError: if the model is unknown, a setting is invalid, or the training method's communication cannot be
+            derived from shapes alone.
     """
     from rich.console import Console
 
@@ -66,7 +67,10 @@ def plan_command(model: str, changes: Sequence[str], over: Sequence[str], out: P
 
 
 def _resolve_model(model: str, varied: bool) -> str | Scenario | Sweep:
-    """Resolve ``MODEL`` to the sweep or study that it defines, unless ``--over`` varies a scenario that it defines."""
+    """Return the sweep to estimate if ``model`` is a file that defines a sweep or study, otherwise ``model`` itself.
+
+    If ``--over`` was given (``varied``) and the file also defines a scenario, ``model`` is returned unchanged.
+    """
     if not Path(model).exists():
         return model
     definitions = load_definitions(model)
@@ -77,7 +81,7 @@ def _resolve_model(model: str, varied: bool) -> str | Scenario | Sweep:
 
 
 def _make_estimator(points: Mapping[str, Scenario]) -> Callable[[str], RunEstimate]:
-    """Return a function that estimates a point by name and adds that name to any error."""
+    """Return a function that takes a name in ``points`` and estimates that scenario, naming it in any error."""
     plan = planner(points.values())
 
     def planned(name: str) -> RunEstimate:
@@ -92,10 +96,10 @@ def _make_estimator(points: Mapping[str, Scenario]) -> Callable[[str], RunEstima
 
 
 def _estimate_and_save(points: Mapping[str, Scenario], out: Path) -> dict[str, RunEstimate]:
-    """Estimate several points and save each in its own subfolder, leaving existing subfolders unchanged.
+    """Estimate several scenarios and save each in its own subfolder, leaving existing subfolders unchanged.
 
     Raises:
-        InputError: if ``out`` or a point's subfolder contains other results.
+        InputError: if ``out`` or one of these subfolders contains other results.
     """
     plans: dict[str, RunEstimate] = {}
     plan = _make_estimator(points)
@@ -181,7 +185,7 @@ def write_plan(planned: RunEstimate, folder: Path) -> None:
 
 
 def format_plan_header(plans: Sequence[RunEstimate]) -> str:
-    """Format the settings that the plans share, for display above the tables."""
+    """Format the settings that all estimates share, for display above the tables."""
     facts = [
         ("model", {f"{p.scenario.name} ({p.scenario.workload.name}), {p.parameters:,} parameters" for p in plans}),
         ("batch per worker", {f"{p.counted[0]:,} {p.counted[1]}" for p in plans}),

@@ -22,12 +22,16 @@ MIN_STEP_FRACTION = 0.05
 
 
 def planner(scenarios: Iterable[Scenario]) -> Callable[[Scenario], RunEstimate]:
-    """Return an estimator that also tries the other gradient dtype, unless the scenarios already differ in it."""
+    """Return the function that estimates each of the scenarios.
+
+    It also reports the step time with gradients reduced in bf16 instead of fp32, or the reverse, unless the scenarios
+    already differ in that dtype.
+    """
     return plan if len({scenario.codecs["grads"] for scenario in scenarios}) > 1 else plan_with_both_dtypes
 
 
 def plan_with_both_dtypes(scenario: Scenario) -> RunEstimate:
-    """Estimate a scenario and, if communication is significant, its step time with the other gradient dtype.
+    """Estimate a scenario, plus its step time with fp32 and bf16 gradient reduction swapped if that could matter.
 
     Raises:
         InputError: see :func:`simdist.runs.estimate.core.plan`.

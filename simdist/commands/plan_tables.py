@@ -1,4 +1,4 @@
-"""The tables of ``simdist plan``: time, FLOPs, bytes and memory, with one column per plan."""
+"""The tables of ``simdist plan``: estimated time, FLOPs, bytes and memory, with one column per configuration."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _TITLE_WIDTH, _COLUMN_WIDTH = 34, 13
 
 
 def build_plan_tables(plans: NamedPlans, width: int = 120) -> list[Table]:
-    """Build the tables for (name, plan) pairs, split to fit a terminal that is ``width`` characters wide."""
+    """Build the tables for (name, estimate) pairs, split to fit a terminal that is ``width`` characters wide."""
     from rich.table import Column, Table
     from rich.text import Text
 
@@ -46,7 +46,7 @@ def build_plan_tables(plans: NamedPlans, width: int = 120) -> list[Table]:
 
 
 def _cells(plan: RunEstimate, plans: NamedPlans) -> Iterator[tuple[str, str, str]]:
-    """Yield (section, quantity, text) cells for one plan, covering every row that any of ``plans`` needs."""
+    """Yield (section, row title, text) for the table column of one estimate, with every row that ``plans`` need."""
     all_plans = [entry for _, entry in plans]
     time, memory = "simulated time", plan.memory
     total, slow = math.fsum(plan.sent.values()), plan.bottleneck_bytes_per_step

@@ -52,12 +52,14 @@ def report_command(
     """Write the report, print its summary, and return the data of all its tables.
 
     Args:
-        changes: ``KEY=VALUE`` overrides for the table of required bandwidths.
+        changes: ``KEY=VALUE`` overrides for the table of the bandwidth that each method needs to keep its devices busy.
         shown: formats a path for display.
-        target: the loss to time the methods to; chosen automatically if None.
-        group_by: comma-separated keys that define a method; defaults to all keys that are not tuned.
+        target: the loss for time-to-target comparisons; chosen automatically if None.
+        group_by: comma-separated config keys by which runs are grouped into methods; defaults to all keys that are not
+            tuned.
         csv: a folder in which to write every table as CSV.
-        latex: whether to print LaTeX: the ``chosen`` tables, or one that fits a column of a paper.
+        latex: whether to print LaTeX: the ``chosen`` tables, or by default a compact table that fits one column of a
+            paper.
         chosen: comma-separated names of the tables to print instead of the summary, or ``all``.
         verbose: whether to print the detailed tables after the summary.
 

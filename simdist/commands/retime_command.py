@@ -24,10 +24,10 @@ from simdist.units import format_size, format_time
 def retime_command(
     path: Path, changes: list[str], over: list[str], out: Path | None, shown: Callable[[Path], str] = str
 ) -> dict[str, Any]:
-    """Retime a run or sweep under every combination of ``--over``, print a table, and return its data.
+    """Re-simulate a run or sweep under each network given by ``--over``, print a table, and return its data.
 
     Args:
-        out: folder for the retimings of a single run, one subfolder each. Defaults to ``RUN/retimed``.
+        out: folder for the results of a single run, with one subfolder per network. Defaults to ``RUN/retimed``.
         shown: formats a path for display.
 
     Raises:

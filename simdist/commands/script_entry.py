@@ -46,7 +46,7 @@ def main(
             defines ``sweep()``, else ``run``. A ``run`` with values to vary becomes a ``sweep``.
         out: folder for the results (``--out``).
         over: dotted keys and the values to vary in a sweep or plan (``--over``).
-        retime: network settings under which to retime the runs of a sweep (``--retime``).
+        retime: network settings under which to re-simulate the timing of a sweep's runs (``--retime``).
         report: whether a sweep also writes and summarizes its report (``--report``).
         args: command-line arguments; defaults to ``sys.argv[1:]``.
 
@@ -103,7 +103,7 @@ def _find_values(words: Sequence[str], option: str) -> list[str]:
 
 
 def _format_grid(option: str, grid: Grid, words: Sequence[str], fixed: Mapping[str, Any]) -> Iterator[str]:
-    """Yield a default grid as options, skipping the keys that the command line varies or fixes."""
+    """Yield ``{option}=KEY=V1,V2,...`` for each key of a script's default ``grid`` not set on the command line."""
     varied = parse_over(_find_values(words, option), option)
     given = {**fixed, **{key: values[0] for key, values in varied.items()}}
     for key, values in grid.items():

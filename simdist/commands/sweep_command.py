@@ -1,4 +1,4 @@
-"""``simdist sweep`` and ``simdist demo``: train every point, then optionally retime the runs and write a report."""
+"""``simdist sweep`` and ``demo``: train every configuration, then optionally simulate other networks and report."""
 
 from __future__ import annotations
 
@@ -34,22 +34,22 @@ def sweep_command(
     report: bool = False,
     verbose: bool = False,
 ) -> dict[str, Any]:
-    """Run a sweep, print its results, and return each point's summary along with the report's data, if any.
+    """Run a sweep, print its results, and return each run's summary along with the report's data, if any.
 
     Args:
         out: a folder or URL; defaults to ``runs/NAME``.
-        parallel: maximum number of concurrent points; defaults to one, or to the capacity of a cluster.
+        parallel: maximum number of concurrent runs; defaults to one, or to the capacity of a cluster.
         ray_address: address of a Ray cluster to run on.
         track: experiment trackers that receive each finished run.
         progress: whether to show progress bars.
         apart: whether to write progress to stderr instead of stdout.
-        retime: timing keys and the values under which to retime every run.
-        report: whether to write the report and print its summary in place of the table of points.
+        retime: network, compute or overlap keys, and the values under which to re-simulate every run's timing.
+        report: whether to write the report and print its summary in place of the table of runs.
         verbose: whether to print detailed tables too.
 
     Raises:
         InputError: if a setting is invalid, the folder holds other results, or a cluster or tracker is unavailable.
-        RunError: if any point failed.
+        RunError: if any run failed.
     """
     points = runner.expand_sweep(sweep)
     scenarios = [point.scenario for point in points]
@@ -99,7 +99,7 @@ def sweep_command(
 
 
 def _count_networks(scenarios: Sequence[Scenario], retime: Mapping[str, list[Any]]) -> int:
-    """Return the number of ``--retime`` combinations, validating them before any time is spent on training."""
+    """Return the number of networks that ``--retime`` asks to simulate, validating them before training starts."""
     try:
         check_timing_keys(retime)
         return max(len(expand_grid(scenario, retime)) for scenario in scenarios)

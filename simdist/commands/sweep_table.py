@@ -1,4 +1,4 @@
-"""The table that ends a sweep: bytes, loss and simulated time of each point."""
+"""The table printed at the end of a sweep: bytes, loss and simulated time of each run."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from simdist.units import format_size, format_time
 
 
 def print_sweep_table(outcomes: Sequence[PointOutcome], folder: Path, *, verbose: bool = False) -> None:
-    """Print one row per point of the sweep in ``folder``; ``verbose`` adds wall time and the bytes of the whole run."""
+    """Print one row per run of the sweep in ``folder``; ``verbose`` adds wall time and total bytes."""
     keys = list(outcomes[0].point.changes)
     titles = {**shorten_keys(keys), LABEL: "method"}
     columns = {titles[key]: label_differences([outcome.point.changes[key] for outcome in outcomes]) for key in keys}

@@ -62,7 +62,7 @@ def watch_command(path: Path, *, once: bool = False) -> list[dict[str, Any]]:
 
 
 def _view(path: Path, runs: Sequence[RunStatus], console: Console, most: int) -> Group | Text:
-    """Render a table of at most ``most`` runs, active ones first, followed by the overall progress."""
+    """Render a table of runs, active ones first and limited to ``most`` rows, followed by the overall progress."""
     if not runs:
         return Text(f"Waiting for a run in {path} (Ctrl-C to quit)")
     now, expected_runs = time.time(), count_expected_runs(path, runs)

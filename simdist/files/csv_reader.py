@@ -168,7 +168,7 @@ def digit_patterns(cells: Iterable[str]) -> set[str]:
 
 
 def read_table_text(path: Path, section: str) -> str:
-    """Read the text of a table file; errors refer to the setting ``<section>.path``."""
+    """Read the text of a CSV file. Errors name the config key that specified the file, ``{section}.path``."""
     return read_text(path, f"{section}.path", "CSV file", TABLE_LIMIT)
 
 

@@ -1,4 +1,4 @@
-"""Restrictions on importing code that a saved scenario references.
+"""Restrictions on importing code that a saved scenario (a run's configuration file) references.
 
 Scenarios refer to classes and functions by import path, and importing a module runs it. Every import by name therefore
 calls :func:`check_import_allowed` first. Code referenced from Python or on the command line is trusted. A saved
@@ -47,7 +47,7 @@ _gate: ContextVar[ImportPolicy | None] = ContextVar("gate", default=None)
 
 
 def check_url_allowed(url: str) -> None:
-    """Raise InputError if a read-only command would fetch a URL that only a saved scenario references."""
+    """Raise InputError if a read-only command such as ``report`` would fetch a URL from an untrusted saved config."""
     gate = _gate.get()
     if gate is not None and gate.blocked_folders is None:
         gate.blocked.append(url)
@@ -87,7 +87,10 @@ def check_import_allowed(where: str, path: str, *, called: bool = False) -> None
 
 @contextmanager
 def block_scenario_imports(asked: Any = ()) -> Iterator[ImportPolicy]:
-    """Block imports by name within the context, except those in ``asked``, the user's command-line values."""
+    """Within the context, block imports of code named in a saved config, unless the user also named it in ``asked``.
+
+    ``asked`` holds the values given on the command line.
+    """
     with _activate(ImportPolicy(_collect_modules(asked))) as gate:
         yield gate
 
@@ -175,7 +178,7 @@ def _install_dirs() -> list[Path]:
 
 
 def _is_installed(where: str) -> bool:
-    """Return whether a module or file is in the standard library or site-packages, except simdist and torch.nn."""
+    """Return whether a module or file is in the standard library or site-packages. False for simdist and torch.nn."""
     if where.endswith(".py"):
         return any(Path(os.path.realpath(where)).is_relative_to(folder) for folder in _install_dirs())
     if f"{where}.".startswith(("torch.nn.", "simdist.")):

@@ -67,7 +67,7 @@ def get_basename(url: str) -> str:
 
 
 def require_credentials(data: object) -> None:
-    """Raise InputError if a string or nested plain data has a redacted URL."""
+    """Raise InputError if a string or nested data contains a URL whose credentials were masked when it was saved."""
     if isinstance(data, Mapping | list | tuple):
         for item in data.values() if isinstance(data, Mapping) else data:
             require_credentials(item)
@@ -186,7 +186,7 @@ def download_temporary_copy(url: str) -> Iterator[Path]:
 
 @contextmanager
 def _translate_errors(url: str, action: str, kind: type[SimdistError]) -> Iterator[None]:
-    """Re-raise storage backend exceptions as ``kind``, with credentials redacted."""
+    """Re-raise storage backend exceptions as the exception class ``kind``, with credentials redacted."""
     try:
         yield
     except SimdistError:
@@ -206,7 +206,7 @@ def push(folder: Path, url: str, *, mirror: bool = True, below: str = ".") -> li
 
     Args:
         mirror: whether to delete previously uploaded files that no longer exist locally.
-        below: see :func:`open_url_folder`.
+        below: the destination subfolder, relative to the URL.
 
     Raises:
         InputError: if the URL is invalid.
@@ -258,7 +258,7 @@ def pull(url: str, folder: Path, wanted: Callable[[str], bool] = lambda name: Tr
     Args:
         folder: the local destination, created if needed. Files that are already up to date are left untouched.
         wanted: a predicate on relative paths that selects the files to download.
-        below: see :func:`open_url_folder`.
+        below: the subfolder to download, relative to the URL.
 
     Raises:
         InputError: if the URL is invalid, unreadable or empty.
@@ -325,7 +325,7 @@ def take_ownership(url: str) -> None:
 
 
 def check_ownership(url: str) -> None:
-    """Check that this process still owns a URL; do nothing if it never took ownership.
+    """Check that no other process has since marked itself as the URL's writer, if this one did so earlier.
 
     Raises:
         RunError: if another command has taken over the URL.
@@ -353,7 +353,7 @@ def list_local_files(folder: Path) -> list[str]:
 
 
 def _upload_order(name: str) -> int:
-    """Return a sort key that puts completion markers after all other files."""
+    """Return a sort key that uploads files that signal completion, such as ``summary.json``, after all others."""
     base = name.rpartition("/")[2]
     return _COMPLETION_MARKERS.index(base) + 1 if base in _COMPLETION_MARKERS else 0
 

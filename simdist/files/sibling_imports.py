@@ -31,7 +31,7 @@ USER_MODULE_PREFIX = "simdist_user_"
 
 
 def resolve_module_name(path: Path) -> str:
-    """Import the parent packages of a user file and return the file's private module name.
+    """Import the parent packages of a user's file and return a module name for it that is unique to its folder.
 
     Folders with an ``__init__.py`` are regular packages, rooted at the nearest ancestor without one.
 
@@ -104,7 +104,7 @@ def _import(
 
 
 def _find_package(root: str, file: str, top: str) -> str | None:
-    """Return the private package that provides the top-level module ``top``, or None to import it normally."""
+    """Return the synthetic package of the user folder that contains the module ``top``, or None for a normal import."""
     if top in sys.stdlib_module_names or top == "simdist":
         return None
     global_spec = _find_spec(top)

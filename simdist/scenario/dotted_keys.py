@@ -1,4 +1,4 @@
-"""Dotted scenario keys: the selector key of each section, and checks for conflicting overrides."""
+"""Dotted config keys such as ``optimizer.lr``: their canonical form, and checks for conflicting overrides."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def canonicalize_key(key: str, value: Any) -> str:
 
 
 def check_disjoint_keys(fixed: Mapping[str, Any], over: Mapping[str, Sequence[Any]]) -> None:
-    """Raise InputError if a key is both fixed and varied (directly or through its section), or is varied twice."""
+    """Raise InputError if a sweep varies a key (``over``) twice, or also sets it or its parent section in ``fixed``."""
     given = {leaf: f"--set {key}" for key, value in fixed.items() for leaf in _list_leaves(key, value)}
     seen: dict[str, str] = {}
     for key, values in over.items():
@@ -57,9 +57,9 @@ def check_disjoint_keys(fixed: Mapping[str, Any], over: Mapping[str, Sequence[An
 def check_method_keys(
     methods: Mapping[str, Mapping[str, Any]], fixed: Mapping[str, Any], over: Mapping[str, Sequence[Any]]
 ) -> None:
-    """Raise InputError if a method sets a key that is also fixed or varied for all methods.
+    """Raise InputError if one of a sweep's compared methods sets a key that ``fixed`` or ``over`` sets for all.
 
-    A key inside a section that a method sets as a whole is allowed, such as a learning rate for several optimizers.
+    A method may still set the key's parent section: each can choose its ``optimizer`` while ``optimizer.lr`` is swept.
     """
     given = {_SECTION_OF.get(key, key): f"--set {key}" for key in fixed}
     given |= {_SECTION_OF.get(key, key): f"--over {key}" for key in over}
@@ -78,7 +78,7 @@ def check_method_keys(
 
 
 def _list_leaves(key: str, value: Any) -> list[str]:
-    """Return the dotted keys that a value sets. The other keys of a section can still be varied."""
+    """Return the dotted keys of the leaves of ``value``, a scalar or nested mapping assigned to ``key``."""
     if not isinstance(value, Mapping) or not value:
         return [canonicalize_key(key, value)]
     return [leaf for name, inner in value.items() for leaf in _list_leaves(f"{key}.{name}", inner)]

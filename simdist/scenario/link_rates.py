@@ -85,7 +85,7 @@ def _contains_rate(annotation: Any) -> bool:
 
 
 def depends_on_bandwidth(network: Topology, workers: int, others: Iterable[float]) -> bool:
-    """Return whether setting ``network.bandwidth`` to any of ``others`` (bit/s) changes the rate of some link."""
+    """Return whether setting ``network.bandwidth`` to any rate in ``others`` (bit/s) changes some link's rate."""
     hosts = network.hosts_needed(workers)
 
     def rates(topology: Topology) -> list[float]:
@@ -100,7 +100,7 @@ def check_bandwidth_used(scenarios: Sequence[S], own: float) -> None:
 
     Args:
         scenarios: the scenarios with the requested bandwidths.
-        own: the original bandwidth in bit/s.
+        own: the value of ``network.bandwidth`` before the sweep, in bit/s.
 
     Raises:
         InputError: if the link rates are the same at every bandwidth. The message names the settings that fix them.
@@ -122,7 +122,7 @@ def check_bandwidth_used(scenarios: Sequence[S], own: float) -> None:
 
 
 def check_latency_used(scenarios: Sequence[S], own: float) -> None:
-    """Reject values of ``network.latency`` that change no link relative to the original latency ``own``.
+    """Reject a sweep over ``network.latency`` that changes no link. ``own`` is the original value in seconds.
 
     Raises:
         InputError: if the link latencies stay the same.
@@ -145,7 +145,7 @@ def explain_bandwidth_plateaus(priced: Sequence[tuple[S, float]], seconds: Calla
 
     Args:
         priced: scenarios with their simulated times in seconds.
-        seconds: simulates the time of another scenario, to identify the bottleneck.
+        seconds: function that returns the simulated time of a modified scenario, used to find the bottleneck.
     """
     groups: dict[str, dict[float, tuple[S, float]]] = {}
     for scenario, duration in priced:
@@ -191,11 +191,13 @@ def _describe_plateau(scenario: S, duration: float, first: float, last: float, s
 
 
 def find_limiting_settings(scenario: S, better: Callable[[S], bool], times: float) -> str | None:
-    """Name the link settings other than ``network.bandwidth`` that limit a scenario, or return None if none does.
+    """Name the link settings other than ``network.bandwidth`` that are the bottleneck, or return None if none is.
+
+    Each candidate is found by speeding up its links and asking ``better`` whether that helped.
 
     Args:
-        better: returns whether a modified scenario reaches the goal that this one misses.
-        times: the factor by which links are sped up for the test.
+        better: function that returns whether a copy of the scenario with faster links is fast enough.
+        times: the factor by which the link rates of such a copy are multiplied.
     """
     speed = (scenario.network.speed or 1.0) * times
     if not better(override(scenario, {"network.speed": speed})):

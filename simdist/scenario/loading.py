@@ -38,12 +38,12 @@ __all__ = [
 def load(
     path: str, overrides: Sequence[str] = (), prefer: Literal["scenario", "sweep"] = "scenario"
 ) -> Scenario | Sweep:
-    """Load a scenario or sweep and apply overrides. For a sweep, the overrides apply to every point.
+    """Load a scenario or sweep and apply overrides. For a sweep, the overrides apply to every run.
 
     Args:
         path: a Python file, a YAML file, or a run or sweep folder.
         overrides: ``KEY=VALUE`` strings.
-        prefer: the function to call if a Python file defines both.
+        prefer: which to call if a Python file defines both ``scenario()`` and ``sweep()``.
 
     Raises:
         InputError: if the file or an override is invalid.
@@ -54,12 +54,13 @@ def load(
 
 
 def load_sweep(path: str, overrides: Sequence[str], over: Sequence[str]) -> Sweep:
-    """Load a sweep, or build one from a scenario, and apply the fixed and varied keys.
+    """Load a sweep, or build one from a single scenario, and apply the command line's ``--set`` and ``--over``.
 
     Args:
         path: a Python file, a YAML file, or a run or sweep folder.
-        overrides: ``KEY=VALUE`` strings that apply to every point.
-        over: ``KEY=V1,V2,...`` strings. They replace the values of a key that the sweep already varies.
+        overrides: ``KEY=VALUE`` strings that apply to every run of the sweep.
+        over: ``KEY=V1,V2,...`` strings with the values to sweep. They replace the values of a key that the sweep
+            already varies.
 
     Raises:
         InputError: if the file or an option is invalid, or nothing is varied.
@@ -84,13 +85,14 @@ def load_scenario(path: str, overrides: Sequence[str] = ()) -> Scenario:
 
 
 def extend_sweep(sweep: Sweep, fixed: Mapping[str, Any], over: Mapping[str, list[Any]]) -> Sweep:
-    """Return a copy of a sweep with additional fixed and varied keys.
+    """Return a copy of a sweep with more overrides for all runs (``fixed``) and more keys to vary (``over``).
 
-    A fixed key in a section that is also varied is applied per point, because the keys can depend on each other: an
-    optimizer is invalid without its learning rate. Other fixed keys are applied to the base scenario immediately.
+    A fixed key in a section that is also varied is applied to each run together with the varied values, because the
+    keys can depend on each other: an optimizer is invalid without its learning rate. Other fixed keys are applied to
+    the base scenario immediately.
 
     Raises:
-        InputError: if a key is both fixed and varied, there are too many points, or a fixed value is invalid.
+        InputError: if a key is both fixed and varied, there are too many runs, or a fixed value is invalid.
     """
     over = {**sweep.over, **over}
     check_disjoint_keys(fixed, over)
@@ -151,7 +153,7 @@ def read_data(path: str) -> dict[str, Any]:
 
 
 def is_study(data: Mapping[str, Any]) -> bool:
-    """Return whether plain data describes a study rather than a sweep or a scenario."""
+    """Return whether parsed YAML describes a study (tuning followed by a comparison) and not a sweep or scenario."""
     return "base" in data and bool({"tuning", "seeds", "networks", "target", "quick"} & data.keys())
 
 

@@ -1,7 +1,8 @@
 """Warnings for valid settings that differ from the published method whose name they use.
 
-Each component declares its requirements: a compressor lists its reference optimizers in ``Aggregation.completed_by``,
-and a codec states in ``Codec.memory`` whether it needs error feedback.
+Each component declares its requirements: a gradient compressor lists the optimizers used in its paper in
+``Aggregation.completed_by``, and a codec (a stateless tensor encoding) states in ``Codec.memory`` whether it needs
+error feedback.
 """
 
 from __future__ import annotations
@@ -64,7 +65,7 @@ def _format_mapping(settings: Mapping[str, Any]) -> str:
 
 
 def _check_codec_only(axis: str, method: Aggregation) -> list[str]:
-    """Warn if a compressor uses only the codec of a method that also exists as a full compressor."""
+    """Warn if gradient compression borrows only the encoding of a published method that is also available in full."""
     codec = getattr(method, "codec", None)
     name = get_cached_codec(codec).name if isinstance(codec, str) else method.name
     if name == method.name or name not in compressions.names():

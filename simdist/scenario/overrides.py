@@ -86,7 +86,9 @@ INTRA_SERVER_KEYS = {
 
 
 def override(scenario: S, changes: Mapping[str, Any]) -> S:
-    """Return a copy of a scenario with dotted-key overrides applied. Changing a section's class resets that section.
+    """Return a copy of a scenario with overrides such as ``{"optimizer.lr": 0.01}`` applied.
+
+    Selecting another component, as with ``optimizer.name``, resets its section to that component's defaults.
 
     Raises:
         InputError: if a key is unknown or a value is invalid.

@@ -116,7 +116,7 @@ class Scenario(Settings):
         optimizer: the optimizer and its hyperparameters.
         schedule: when workers compute and synchronize.
         lr_schedule: the learning rate schedule.
-        wire: the codec for each kind of payload sent between workers.
+        wire: the encoding (codec) of each kind of tensor sent between workers.
         compression: stateful gradient compression, or a robust aggregator that replaces the gradient mean.
         attack: how malicious or faulty workers corrupt their gradients; null means that all workers are honest.
         network: the network topology and the collective algorithms.
@@ -253,7 +253,7 @@ class Scenario(Settings):
 
     @property
     def codecs(self) -> dict[str, str]:
-        """The codec for each kind of payload: the one set in ``wire``, or else the payload's own dtype."""
+        """The encoding of each kind of tensor sent, such as gradients: as set in ``wire``, or else its own dtype."""
         params = self.precision.param_dtype or self.dtype
         dtypes = {
             "params": params,
@@ -269,8 +269,9 @@ class Scenario(Settings):
     def computes_in(self) -> MatmulDtype:
         """The dtype of the matmul inputs in the forward and backward passes, which determines their simulated speed.
 
-        This is ``precision.param_dtype`` if set. Otherwise it is the dtype of ``wire.params`` if that is narrower than
-        ``dtype``, because FSDP mixed precision computes in the dtype in which it gathers. Otherwise it is ``dtype``.
+        This is ``precision.param_dtype`` if set. Otherwise it is the dtype in which parameters are sent
+        (``wire.params``) if that is narrower than ``dtype``, because FSDP mixed precision computes in the dtype in
+        which it gathers. Otherwise it is ``dtype``.
         """
         if self.precision.param_dtype is not None or self.wire.params is None:
             return self.precision.param_dtype or self.dtype
@@ -308,9 +309,9 @@ class Sweep(Settings):
     Attributes:
         base: the scenario to which the overrides are applied.
         methods: the methods to compare, each a label with overrides by dotted key, such as ``{"sign": {"wire.grads":
-            "sign", "optimizer.lr": 0.001}}``. Each is combined with every point of ``over``.
+            "sign", "optimizer.lr": 0.001}}``. Each is combined with every combination of the values in ``over``.
         over: lists of values to sweep, by dotted key, such as ``{"optimizer.lr": [0.01, 0.02]}``.
-        fixed: overrides by dotted key that are applied to every point together with those of ``over``, such as one
+        fixed: overrides by dotted key that are applied to every run together with those of ``over``, such as one
             learning rate for all swept optimizers, or one optimizer for all swept learning rates.
         name: part of the output folder's name.
     """
@@ -366,7 +367,7 @@ def check_machine(scenario: Scenario) -> None:
 
 
 def check_fits(scenario: Scenario, units: Sequence[Unit]) -> None:
-    """Check the network and compute files against the workers, and the parameters against the mesh and optimizer.
+    """Check that the network and compute settings fit the worker count and model, and the optimizer the parameters.
 
     Args:
         scenario: the scenario to validate.
@@ -381,7 +382,7 @@ def check_fits(scenario: Scenario, units: Sequence[Unit]) -> None:
 
 
 def check_optimizer_fits(scenario: Scenario, units: Sequence[Unit]) -> None:
-    """Raise InputError if the optimizer cannot update a trainable matrix of ``units`` on the scenario's mesh."""
+    """Raise InputError if the optimizer cannot update a trainable matrix of the FSDP ``units`` on this mesh."""
     mesh = scenario.mesh.shape
     for param in (param for unit in units for param in unit.params):
         if param.role == "matrix" and param.moves:

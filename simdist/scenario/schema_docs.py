@@ -76,7 +76,8 @@ _FORMATTERS: Mapping[str, Callable[[float], str]] = {
 def describe_settings(settings: type[BaseModel]) -> list[SettingDoc]:
     """Return the documentation of a class's settings in field order, with dotted names for nested sections.
 
-    The class's selector key is omitted, as are the keys of nested sections whose class is selected by name.
+    The key that selects the class itself, such as ``name``, is omitted. So are the keys of nested sections whose class
+    is selected by such a key.
     """
     selector = next((kind.key for kind in KINDS if issubclass(settings, kind.base)), None)
     hints, meanings = typing.get_type_hints(settings, include_extras=True), _collect_descriptions(settings)

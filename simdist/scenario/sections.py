@@ -24,10 +24,11 @@ DtypeName = Literal["float32", "bfloat16", "float16"]
 
 
 class WireSettings(Settings):
-    """The codec for each kind of payload (``simdist list codecs``). Null sends a tensor in its own dtype.
+    """The encoding (codec) of each kind of tensor that workers send; see ``simdist list codecs``.
 
-    Parameters then use ``precision.param_dtype``, gradients use ``precision.reduce_dtype`` or else ``param_dtype``, and
-    both fall back to the run's ``dtype``. Statistics use at least float32.
+    Null sends a tensor in its own dtype. Parameters then use ``precision.param_dtype``, gradients use
+    ``precision.reduce_dtype`` or else ``param_dtype``, and both fall back to the run's ``dtype``. Statistics use at
+    least float32.
 
     Attributes:
         params: codec for all-gathered parameters.
@@ -121,7 +122,7 @@ class CompressionSettings(Settings):
 
 
 def run_section_check(section: str, check: Callable[[int], None], number: int) -> None:
-    """Run a section's check of a worker count, and re-raise its error as a ValueError prefixed with ``section``."""
+    """Call ``check`` on the worker count ``number``; re-raise InputError as ValueError under the key ``section``."""
     try:
         check(number)
     except InputError as error:

@@ -1,6 +1,7 @@
 """The settings that determine simulated time: mesh, network, compute and overlap.
 
-These sections are part of every scenario. They can also be loaded alone, without PyTorch, to retime a recorded run.
+These sections are part of every scenario. They can also be loaded alone, without PyTorch, to re-simulate a recorded run
+under another network.
 """
 
 from __future__ import annotations
@@ -39,8 +40,9 @@ class MeshSettings(Settings):
             synchronizes replicas through low-rank factors (as in microsoft/dion, where FSDP only shards), and
             ``by_unit`` otherwise.
         matrix_batches: how a matrix optimizer batches its work. Null processes all matrices at once and sends their
-            factors together (like the megabatches of Muon, NorMuon and Dion2 in microsoft/dion). ``owners`` batches one
-            equally shaped matrix per owner, with three batches in flight (like Dion in microsoft/dion).
+            factors together (like the megabatches of Muon, NorMuon and Dion2 in microsoft/dion). ``owners`` forms
+            batches of equally shaped matrices, one for each worker that computes a matrix's update, with three batches
+            in flight (like Dion in microsoft/dion).
     """
 
     replicas: PositiveInt = 1
@@ -81,7 +83,7 @@ OverlapSetting: TypeAlias = Annotated[Coerced[SerializeAsAny[Overlap]], BeforeVa
 
 
 class HasTimingConfig(Protocol):
-    """An object that provides timing settings: a :class:`Conditions` or a full scenario."""
+    """An object with mesh, network, compute and overlap settings: a :class:`Conditions` or a full scenario."""
 
     @property
     def mesh(self) -> MeshSettings: ...
@@ -100,7 +102,7 @@ class HasTimingConfig(Protocol):
 
 
 class Conditions(Settings):
-    """The mesh, network, compute and overlap sections of a scenario, which suffice to retime a recorded run."""
+    """The mesh, network, compute and overlap settings, which suffice to re-simulate the timing of a recorded run."""
 
     #: The kinds of sections whose class is selected by name.
     kinds: ClassVar[tuple[ComponentKind, ...]] = (NETWORK, OVERLAP, STRAGGLERS)
@@ -130,7 +132,7 @@ def check_timing_config(timed: HasTimingConfig, timeless: bool = True) -> None:
     """Raise ValueError if the mesh, compute and overlap settings are inconsistent.
 
     Args:
-        timeless: whether the schedule's values are independent of timing
+        timeless: whether training results are independent of simulated time, such as the order in which messages arrive
             (:class:`simdist.schedules.schedule.Schedule`).
     """
     mesh = f"{timed.mesh.replicas} x {timed.mesh.shards} = {timed.workers} workers"

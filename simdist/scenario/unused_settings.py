@@ -151,7 +151,10 @@ def _format_roles(updated: list[ParamSpec]) -> str:
 
 
 def _note_cycles(scenario: Scenario, planned: bool) -> list[str]:
-    """Warn if the run is shorter than the schedule's or optimizer's cycle, or an estimate covers a partial cycle."""
+    """Warn if the run is shorter than the period of its schedule or optimizer, such as DiLoCo's sync interval.
+
+    For an estimate without training (``planned``), also warn if the steps are not a whole number of periods.
+    """
     steps, notes = scenario.steps, []
     for key, method in (("schedule", scenario.schedule), ("optimizer", scenario.optimizer)):
         if steps < method.cycle or (planned and steps % method.cycle):
@@ -175,7 +178,7 @@ def _note_warmup(scenario: Scenario) -> list[str]:
 
 
 def _note_auxiliary(rule: Rule, updated: list[ParamSpec]) -> list[str]:
-    """Warn if every parameter falls back to the auxiliary optimizer."""
+    """Warn if the chosen matrix optimizer updates no parameter, so that all use its fallback, such as AdamW."""
     assigned = [param for param in updated if rule.rule_for(param.role) is rule]
     if not updated or any(rule.suited(param.shape) is rule for param in assigned):
         return []
@@ -263,7 +266,7 @@ def _note_bandwidth(scenario: Scenario) -> list[str]:
 
 
 def _note_compute_dtype(scenario: Scenario) -> list[str]:
-    """Report the compute dtype if ``wire.params`` may affect it differently than the user expects."""
+    """Report the compute dtype if the encoding of gathered parameters (``wire.params``) may affect it unexpectedly."""
     wire, dtype = scenario.wire.params, scenario.computes_in
     rates = scenario.compute.rates
     slower = rates["training", dtype] < rates["training", "bfloat16"]
@@ -298,7 +301,7 @@ def _note_contention(scenario: Scenario) -> list[str]:
 
 
 def describe_measured_times(scenario: Scenario, task: Task, compute: ComputeModel) -> Iterator[str]:
-    """Yield notes on the work that a compute profile does not cover, and on the codecs that use measured times."""
+    """Yield notes on the work that the user's measured compute times omit, and on the codecs with measured times."""
     if compute.profile is not None:
         profile = ProfileFile(compute.source, compute.profile)
         missing = profile.list_unmeasured([unit.name for unit in task.units], scenario.optimizer.name)

@@ -1,4 +1,4 @@
-"""Readable messages for pydantic errors, with the dotted key, the value, the expectation and a spelling hint."""
+"""Readable messages for pydantic errors, with the dotted key, the given and expected values, and a spelling hint."""
 
 from __future__ import annotations
 

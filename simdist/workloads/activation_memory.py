@@ -116,7 +116,7 @@ def measure_footprint(
     constants: Iterable[Tensor] = (),
     checkpointing: Checkpointing = "none",
 ) -> Footprint:
-    """Measure the memory footprint of ``function(params, x)`` on the meta device.
+    """Measure the activation memory of a forward and backward pass of ``function(params, x)`` on the meta device.
 
     Args:
         shapes: Parameter shapes by name.

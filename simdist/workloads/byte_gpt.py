@@ -46,14 +46,15 @@ class ByteGPT(Workload):
         mlp: MLP type: ``swiglu`` (three matrices) or ``relu2`` (two).
         hidden: Hidden size of the MLP. If null, 4 x width for ``relu2``, and 8/3 x width rounded up to a multiple of 32
             for ``swiglu``, which gives about the same parameter count.
-        corpus: Training text: ``stdlib``, ``torch``, ``kjv``, ``file:PATH`` (a text file, folder or glob pattern), or a
-            URL.
+        corpus: Training text: ``stdlib`` or ``torch`` (their Python sources), ``kjv`` (King James Bible), ``file:PATH``
+            (a text file, folder or glob pattern), or a URL.
         format: Format of the corpus files: ``auto``, ``text``, ``bytes``, ``gzip``, an encoding, ... (docs/data.md).
-        parts: Whether file names define the training and validation splits: ``auto``, ``named`` or ``joined``
-            (docs/data.md).
+        parts: Whether file names such as ``val.txt`` define the splits: ``auto`` (if unambiguous), ``named`` (always)
+            or ``joined`` (never) (docs/data.md).
         field: Column that holds the text in Parquet, ``.jsonl`` or saved Hugging Face datasets.
         validation_batches: Number of fixed validation batches of 8 sequences, evenly spaced over the held-out data.
-        repeat: Whether to suppress the note that one step samples more examples than the training set contains.
+        repeat: Whether to suppress the warning shown when one step samples more examples than the training set
+            contains.
     """
 
     loss_unit: ClassVar[str] = "nats per byte"
@@ -108,7 +109,7 @@ class ByteGPT(Workload):
         return task
 
     def block_specs(self, index: int) -> tuple[ParamSpec, ...]:
-        """Return the parameter specs of block ``index``, in forward order."""
+        """Return the name, shape and optimizer role of the parameters of block ``index``, in forward order."""
         d, h = self.width, self.hidden_size
         shapes: dict[str, tuple[int, ...]] = {"norm1": (d,)}
         shapes |= {f"attn.{name}": (d, d) for name in ("q", "k", "v", "out")}
@@ -121,7 +122,7 @@ class ByteGPT(Workload):
         )
 
     def root_specs(self) -> tuple[ParamSpec, ...]:
-        """Return the parameter specs of the embedding, the final norm and the output head."""
+        """Return the name, shape and optimizer role of the embedding, the final norm and the output head."""
         return (
             ParamSpec("embed", (VOCABULARY, self.width), "embedding"),
             ParamSpec("norm", (self.width,), "vector"),
@@ -130,7 +131,7 @@ class ByteGPT(Workload):
 
 
 class ByteGPTTask(Task):
-    """Task of the ``byte_gpt`` workload. A batch is ``(tokens,)``, int64 [batch, context + 1]."""
+    """The ``byte_gpt`` model with its corpus loaded. A batch is ``(tokens,)``, int64 [batch, context + 1]."""
 
     joins = vectorises = True  # the loss is a mean over sequences of equal length
 
@@ -185,7 +186,10 @@ class ByteGPTTask(Task):
 def _footprints(
     settings: ByteGPT, dtype: torch.dtype, output_dtype: torch.dtype, checkpointing: Checkpointing
 ) -> tuple[Footprint, ...]:
-    """Measure the memory footprints. Cached, because plans for several optimizers or networks share one model."""
+    """Measure the activation memory of the embedding, of each block, and of the output head with the loss.
+
+    Cached, because estimates for several optimizers or networks share one model.
+    """
     meta = torch.device("meta")
     tokens = torch.empty(settings.batch, settings.context, dtype=torch.int64, device=meta)
     x = torch.empty(settings.batch, settings.context, settings.width, dtype=dtype, device=meta, requires_grad=True)
@@ -219,7 +223,7 @@ def _init_std(spec: ParamSpec, depth: int) -> float:
 
 
 def _tables(settings: ByteGPT, dtype: torch.dtype, device: torch.device) -> parts.PositionTables:
-    """Return the rotary tables and an additive causal mask (-inf above the diagonal)."""
+    """Return the cosines and sines of the rotary embeddings, and an additive causal mask (-inf above the diagonal)."""
     # Computed on the CPU, so that every device gets the same bits.
     cos, sin, future = parts.make_position_tables(
         settings.context, settings.width // settings.heads, _ROTARY_BASE, torch.float64, torch.device("cpu")
@@ -235,7 +239,7 @@ def _norm(x: Tensor, gain: Tensor) -> Tensor:
 
 
 def _attend(q: Tensor, k: Tensor, v: Tensor, mask: Tensor) -> Tensor:
-    """Compute unfused causal attention over [batch, heads, context, size]; ``mask`` is -inf above the diagonal.
+    """Compute unfused attention over [batch, heads, context, head_dim]; ``mask`` is -inf above the diagonal.
 
     ``F.scaled_dot_product_attention`` is avoided: its fused CPU kernel has no ``torch.func.vmap`` batching rule, and
     the kernels that have one round differently.
@@ -270,7 +274,7 @@ def _read_out(params: dict[str, Tensor], x: Tensor) -> Tensor:
 
 
 def _units(settings: ByteGPT) -> tuple[Unit, ...]:
-    """Return the root unit and one unit per block. FLOPs are counted on one sequence and scaled by the batch size."""
+    """Return the root FSDP unit and one per block, with FLOPs counted on one sequence and scaled to the batch."""
     x = torch.zeros(1, settings.context, settings.width, requires_grad=True)
     tables = _tables(settings, torch.float32, x.device)
     target = torch.zeros(settings.context, dtype=torch.int64)

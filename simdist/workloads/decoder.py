@@ -57,15 +57,16 @@ class Decoder(Workload):
         tied: Whether the output head shares the embedding matrix.
         attention: Attention kernel assumed for FLOP and memory counts: ``fused`` recomputes the scores in the backward
             pass, ``written_out`` saves them. Does not affect the loss.
-        corpus: Training data: ``stdlib``, ``torch``, ``kjv``, or ``file:PATH`` (a text or token file, a folder or a
-            glob pattern).
+        corpus: Training data: ``stdlib`` or ``torch`` (their Python sources), ``kjv`` (King James Bible), or
+            ``file:PATH`` (a text or token file, a folder or a glob pattern).
         format: Format of the corpus files: ``auto``, ``text``, ``tokens``, ``uint16``, ``gzip``, an encoding, ...
             (docs/data.md).
-        parts: Whether file names define the training and validation splits: ``auto``, ``named`` or ``joined``
-            (docs/data.md).
+        parts: Whether file names such as ``val.txt`` define the splits: ``auto`` (if unambiguous), ``named`` (always)
+            or ``joined`` (never) (docs/data.md).
         field: Column that holds the text in Parquet, ``.jsonl`` or saved Hugging Face datasets.
         validation_batches: Number of fixed validation batches of 8 sequences, taken from the held-out data.
-        repeat: Whether to suppress the note that one step samples more examples than the training set contains.
+        repeat: Whether to suppress the warning shown when one step samples more examples than the training set
+            contains.
     """
 
     loss_unit: ClassVar[str] = "nats per token"
@@ -145,7 +146,7 @@ class Decoder(Workload):
         return task
 
     def block_specs(self, prefix: str) -> tuple[ParamSpec, ...]:
-        """Return the parameter specs of one block in forward order, with ``prefix`` prepended to each name."""
+        """Return the name (after ``prefix``), shape and optimizer role of one block's parameters, in forward order."""
         d, h, kv = self.width, self.hidden, self.kv * (self.width // self.heads)
         layers = {"attn.q": (d, d), "attn.k": (kv, d), "attn.v": (kv, d), "attn.out": (d, d)}
         mlp = {"mlp.gate": (h, d)} if self.mlp == "swiglu" else {}
@@ -154,7 +155,7 @@ class Decoder(Workload):
         return tuple(ParamSpec(prefix + name, shape, role) for name, shape, role in specs)
 
     def root_specs(self) -> tuple[ParamSpec, ...]:
-        """Return the parameter specs of the token and position embeddings, the final norm and the output head."""
+        """Return the name, shape and optimizer role of the embeddings, the final norm and the output head."""
         table = (self.vocabulary, self.width)
         specs: list[tuple[str, tuple[int, ...], Role]] = [("embed.weight", table, "embedding")]
         if self.positions == "learned":
@@ -178,9 +179,9 @@ class Decoder(Workload):
 
 
 class DecoderTask(Task):
-    """Task of the ``decoder`` workload. A batch is ``(tokens,)``, int64 [batch, context + 1].
+    """The ``decoder`` model with its corpus loaded. A batch is ``(tokens,)``, int64 [batch, context + 1].
 
-    With ``text=None`` the task has no data and supports only ``simdist plan``.
+    With ``text=None`` there is no corpus, so only cost estimates (``simdist plan``) are possible.
     """
 
     joins = vectorises = True  # the loss is a mean over sequences of equal length
@@ -279,7 +280,7 @@ def _read_out(settings: Decoder, params: dict[str, Tensor], x: Tensor) -> Tensor
 
 
 def _units(settings: Decoder) -> tuple[Unit, ...]:
-    """Return the root unit and one unit per block. FLOPs are counted on one block and one sequence, then scaled."""
+    """Return the root FSDP unit and one per block, with FLOPs counted on one sequence and scaled to the batch."""
     x = torch.empty(1, settings.context, settings.width, device=META, requires_grad=True)
     targets = torch.empty(1, settings.context, dtype=torch.int64, device=META)
     tables = _tables(settings, torch.float32, META)

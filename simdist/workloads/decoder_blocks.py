@@ -1,8 +1,8 @@
 """Functional building blocks of a decoder-only transformer: norms, attention and MLPs.
 
-The residual stream has shape ``[batch, context, width]``. Keys and values have shape ``[batch, kv, context, size]``.
-Queries have shape ``[batch, kv, group, context, size]``: each of the ``kv`` key/value heads is shared by ``group``
-query heads (grouped-query attention, arXiv 2305.13245).
+The residual stream has shape ``[batch, context, width]``. Keys and values have shape ``[batch, kv_heads, context,
+head_dim]``. Queries have shape ``[batch, kv_heads, group, context, head_dim]``: each key/value head is shared by
+``group`` query heads (grouped-query attention, arXiv 2305.13245).
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ class PositionTables(NamedTuple):
     """Position-dependent constants of attention.
 
     Attributes:
-        cos: cosines of the rotary angles, [context, size / 2].
-        sin: sines of the rotary angles, [context, size / 2].
+        cos: cosines of the rotary angles, [context, head_dim / 2].
+        sin: sines of the rotary angles, [context, head_dim / 2].
         mask: causal mask, [context, context]. :func:`make_position_tables` makes it boolean, true above the diagonal.
     """
 
@@ -47,7 +47,7 @@ def make_position_tables(
 
 
 def apply_rotary(x: Tensor, at: PositionTables) -> Tensor:
-    """Apply rotary embeddings to ``x`` [..., context, size], pairing element i with element i + size/2."""
+    """Apply rotary embeddings to ``x`` [..., context, head_dim], pairing element i with element i + head_dim / 2."""
     a, b = x.chunk(2, dim=-1)
     return torch.cat((a * at.cos - b * at.sin, a * at.sin + b * at.cos), dim=-1)
 
@@ -109,7 +109,7 @@ def transformer_block(
     Args:
         params: The ``.weight`` and optional ``.bias`` of ``norm1``, ``attn.{q,k,v,out}``, ``norm2`` and
             ``mlp.{gate,up,down}``. The MLP is SwiGLU if ``mlp.gate`` is present, otherwise GELU.
-        at: Rotary tables, or None to skip rotary embeddings.
+        at: Cosines and sines of the rotary angles, or None to skip rotary embeddings.
     """
     h = apply_norm(x, params, "norm1")
     q, k, v = (linear(h, params, f"attn.{name}") for name in ("q", "k", "v"))

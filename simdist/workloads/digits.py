@@ -29,8 +29,8 @@ VALIDATION_FRACTION = 0.2
 class Digits(Workload):
     """ReLU MLP on scikit-learn's handwritten digits (extra `digits`), MNIST or Fashion-MNIST.
 
-    The input layer has the role ``embedding`` and the output layer the role ``head``. The ``depth`` square layers
-    between them have the role ``matrix`` and form one FSDP unit each.
+    Optimizers treat the input layer as an ``embedding`` and the output layer as the ``head``. Each of the ``depth``
+    square layers between them is a hidden ``matrix`` and forms its own FSDP unit.
 
     Attributes:
         images: Folder with MNIST-format files, such as ``/usr/share/datasets/fashion-mnist``. If null, scikit-learn's
@@ -40,7 +40,8 @@ class Digits(Workload):
         batch: Number of images per worker and step.
         validation_batches: Number of fixed validation batches of 8 images, limited by the size of the held-out 20% (44
             batches for the digits).
-        repeat: Whether to suppress the note that one step samples more examples than the training set contains.
+        repeat: Whether to suppress the warning shown when one step samples more examples than the training set
+            contains.
     """
 
     loss_unit: ClassVar[str] = "nats per image"
@@ -72,7 +73,7 @@ class Digits(Workload):
 
 
 class DigitsTask(Task):
-    """Task of the ``digits`` workload. A batch is ``(images [batch, pixels] in 0..1, labels [batch])``."""
+    """The ``digits`` model with its data loaded. A batch is ``(images [batch, pixels] in 0..1, labels [batch])``."""
 
     joins = vectorises = True  # the loss is a mean over images
 

@@ -32,7 +32,7 @@ def normalize_model_name(name: str) -> str:
 
 
 def is_architecture(name: str) -> bool:
-    """Return whether ``name`` is an architecture, as opposed to a Hub model or a local folder."""
+    """Return whether ``name`` is a bare model type such as ``gpt2``, as opposed to a Hub model or a local folder."""
     return "/" not in name
 
 
@@ -43,7 +43,8 @@ def load_config(name: str, revision: str, changes: Mapping[str, Any], *, on_byte
         name: An architecture, which starts from its default configuration, or a Hub model or folder.
         revision: Revision of a model on huggingface.co.
         changes: Overrides, keyed by configuration attribute.
-        on_bytes: Whether an architecture defaults to a 256-byte vocabulary without special tokens.
+        on_bytes: Whether the model trains on raw bytes. An architecture then defaults to a vocabulary of 256 without
+            special tokens.
 
     Raises:
         InputError: If transformers is not installed, the model is unknown or not a causal language model, or an

@@ -69,23 +69,26 @@ class ModuleWorkload(Workload):
         examples: Number of examples to read from an iterable dataset. If null, all of them.
         units: Patterns of the submodules that become FSDP units (``encoder.*``). If null, the children of the outermost
             ModuleList and Sequential containers.
-        roles: Mapping from parameter name patterns to roles, overriding the inferred ones (``simdist check`` shows
-            them). Matmul and convolution weights default to ``matrix``, the last such weight to ``head``, lookup tables
-            and input convolutions to ``embedding``, and everything else to ``vector``. Use ``stacked`` for a stack of
-            matrices (experts); other parameters with more than two dimensions are flattened.
+        roles: Mapping from parameter name patterns to roles, which select each parameter's optimizer, overriding the
+            inferred ones (``simdist check`` shows them). Matmul and convolution weights default to ``matrix``, the last
+            such weight to ``head``, lookup tables and input convolutions to ``embedding``, and everything else to
+            ``vector``. Use ``stacked`` for a stack of matrices (experts); other parameters with more than two
+            dimensions are flattened.
         split: Mapping from parameter name patterns to the number of matrices fused along dimension 0. Each matrix
             becomes a separate parameter (use 3 for the q, k and v of ``in_proj_weight``).
         unreached: Patterns of parameters that never receive a gradient and so keep their values. If null, they are
             detected in a few trial passes.
-        changing: Patterns of buffers that training updates only occasionally, which the trial passes may miss.
-        joins: Whether engines may concatenate several workers' batches into one pass, which speeds up the ``stacked``
-            engine. Requires a loss that is an equally weighted mean of independent per-example losses. Checked against
-            separate losses in steps 1, 2, 4, 8, ...
+        changing: Patterns of buffers that training updates only occasionally, so that the trial passes before the run
+            may not see them change.
+        joins: Whether several emulated workers' batches may be concatenated into one pass, which speeds up the
+            ``stacked`` engine. Requires a loss that is an equally weighted mean of independent per-example losses.
+            Checked against separate losses in steps 1, 2, 4, 8, ...
         validation: Function that returns a validation dataset of the same form as ``dataset``. If null, part of
             ``dataset`` is held out, with the same augmentation as in training.
         validation_fraction: Fraction of the dataset held out for validation. The split is the same for every seed.
         validation_batches: Number of fixed validation batches of 8 examples, limited by the available data.
-        repeat: Whether to suppress the note that one step samples more examples than the training set contains.
+        repeat: Whether to suppress the warning shown when one step samples more examples than the training set
+            contains.
     """
 
     name: str = "module"
@@ -145,7 +148,7 @@ class ModuleWorkload(Workload):
 
 
 class ModuleTask(Task):
-    """Task that runs a user's module on collated batches.
+    """A user's module, loss and data, ready to compute losses and gradients for the emulated workers.
 
     All workers share one module instance. Before each pass, :class:`ModuleStateLoader` copies the worker's parameters
     and buffers into the module.
@@ -301,7 +304,7 @@ class ModuleTask(Task):
         return loss
 
     def run(self, params: dict[str, Tensor], buffers: Mapping[str, Tensor], micro: MicroBatch) -> Tensor:
-        """Load ``params`` and ``buffers`` into the module and return the training loss of ``micro``."""
+        """Load ``params`` and ``buffers`` into the module and return the training loss of the micro-batch ``micro``."""
         self._set_mode(training=True)
         self._values.load(params, buffers)
         return self._run(micro.data, params)
@@ -333,7 +336,8 @@ class ModuleTask(Task):
         """Return the updated buffers after a pass.
 
         Raises:
-            RunError: If the pass changed a parameter, buffer or RNG that stayed constant in the initial probe.
+            RunError: If the pass changed a parameter, buffer or RNG that stayed constant in the trial passes before
+                training.
         """
         for name in self._values.modified_params(params, buffers):
             raise RunError(

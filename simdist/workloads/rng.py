@@ -1,8 +1,9 @@
 """Deterministic random numbers for user models and datasets.
 
 User code draws from the global RNGs of torch, NumPy and :mod:`random`. Around each call into user code, these RNGs are
-seeded from a key (run seed, purpose, slot and step) and restored afterwards. The numbers are therefore the same on
-every engine, with any number of actors and after a resume, and other code's random streams are unaffected.
+seeded from a key (run seed, purpose, step, and the index of the worker's micro-batch) and restored afterwards. The
+numbers are therefore the same however the workers are executed, with any number of Ray actors and after a resume, and
+other code's random streams are unaffected.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ GENERATOR_TYPES = (torch.Generator, np.random.Generator, np.random.RandomState, 
 
 @dataclass
 class RngUsage:
-    """Record of RNG use in a :func:`seed_global_rngs` context; ``used`` is set on exit if ``watched`` was true."""
+    """Result of :func:`seed_global_rngs`. With ``watched=True``, ``used`` tells on exit whether numbers were drawn."""
 
     used: bool = False
 
@@ -48,7 +49,7 @@ def seed_global_rngs(key: str, *, watched: bool = False) -> Iterator[RngUsage]:
     """Seed the global RNGs from ``key`` and restore their states on exit.
 
     Args:
-        key: Name of the random stream, such as ``"0/module/3/17"`` (seed, purpose, step, slot).
+        key: Name of the random stream, such as ``"0/module/3/17"`` (seed, purpose, step, micro-batch).
         watched: Whether to record in the yielded object if any random numbers were drawn.
     """
     seed, usage = seed_from_key(key), RngUsage()

@@ -1,8 +1,8 @@
 """Synthetic matrix regression with a known optimum and a configurable spectrum, used to test invariants cheaply.
 
-For each matrix X (rows x columns) the loss is ½ ||(X - X*) A^½||², where A is symmetric and has the configured
-eigenvalues in a random basis. The gradient (X - X*) A has approximately that spectrum. A worker's batch adds linear
-terms <N, X - X*>, where N is the sum of per-step noise and a fixed per-worker offset.
+For each matrix X (rows x columns) the loss is ½ ||(X - X*) A^½||², where X* is the optimum, and A is symmetric and has
+the configured eigenvalues in a random basis. The gradient (X - X*) A has approximately that spectrum. A worker's batch
+adds linear terms <N, X - X*>, where N is the sum of per-step noise and a fixed per-worker offset.
 """
 
 from __future__ import annotations
@@ -30,13 +30,14 @@ class Teacher(Workload):
         rows: Number of rows of each matrix (fan-out), and the length of the bias.
         columns: Number of columns of each matrix (fan-in).
         matrices: Number of matrices. Each is a separate FSDP unit.
-        bias: Whether to add one vector parameter. It forms the root unit; without it there is no root unit.
-        spectrum: Eigenvalues of the curvature matrix A. A number p means 1, 2^-p, 3^-p, ... (0 gives all ones). A list
-            gives the leading eigenvalues and sets the rest to zero, which fixes the rank of the gradients.
+        bias: Whether to add one vector parameter. It forms the root FSDP unit; without it there is no root unit.
+        spectrum: Eigenvalues of the quadratic loss's curvature matrix. A number p means 1, 2^-p, 3^-p, ... (0 gives all
+            ones). A list gives the leading eigenvalues and sets the rest to zero, which fixes the rank of the
+            gradients.
         noise: Standard deviation of the noise in each gradient element, before division by sqrt(batch). Gradients are
             exact if ``noise`` and ``heterogeneity`` are both 0.
         heterogeneity: Scale of a fixed per-worker gradient offset. Workers 2k and 2k + 1 get opposite offsets, so the
-            optimum is unchanged for an even number of workers. With ``accumulate``, each micro-batch counts as a
+            optimum is unchanged for an even number of workers. With gradient accumulation, each micro-batch counts as a
             worker.
         batch: Number of noise samples per worker and step.
     """
@@ -61,7 +62,7 @@ class Teacher(Workload):
         return self
 
     def eigenvalues(self) -> Tensor:
-        """Return the eigenvalues of A, float64 [columns]."""
+        """Return the eigenvalues of the quadratic loss's curvature matrix, float64 [columns]."""
         if isinstance(self.spectrum, tuple):
             given = torch.tensor(self.spectrum, dtype=torch.float64)
             return torch.cat((given, torch.zeros(self.columns - len(given), dtype=torch.float64)))
@@ -78,15 +79,15 @@ class Teacher(Workload):
 
 
 class TeacherTask(Task):
-    """Task of the ``teacher`` workload.
+    """Synthetic matrix regression with a quadratic loss and a known optimum (the ``teacher`` workload).
 
-    A batch holds the coefficients of the linear terms: [batch, matrices, rows, columns] for the matrices and, if there
-    is a bias, [batch, rows] for the bias.
+    A batch holds gradient noise, as the coefficients of linear terms added to the loss: [batch, matrices, rows,
+    columns] for the matrices and, if there is a bias, [batch, rows] for the bias.
 
     Attributes:
         optimum: The parameters that minimize the loss.
-        optimal_loss: The loss at the optimum, without noise and heterogeneity.
-        root_a: A^½, [matrices, columns, columns].
+        optimal_loss: The loss at the optimum, without noise and per-worker gradient offsets.
+        root_a: Square roots of the loss's curvature matrices, [matrices, columns, columns].
     """
 
     joins = vectorises = True  # the loss is linear in a mean over samples
@@ -133,7 +134,11 @@ class TeacherTask(Task):
         return linear.to(self._device, self._dtype)
 
     def loss(self, params: dict[str, Tensor], batch: tuple[Tensor, ...]) -> Tensor:
-        """Return ½ Σ ||(X - X*) A^½||² + ½ ||b - b*||² + the batch's mean linear term, which is 0 at the optimum."""
+        """Return the quadratic loss plus a linear noise term from the batch. Both are 0 at the optimum.
+
+        The quadratic loss is ½ Σ ||(X - X*) A^½||² + ½ ||b - b*||² for the matrices X with curvature A and the bias b.
+        A star marks the optimum.
+        """
         dtype = params["matrices.0"].dtype
         total = torch.zeros((), dtype=self.output_dtype or dtype, device=self._device)
         for i in range(self.settings.matrices):

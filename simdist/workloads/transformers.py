@@ -38,7 +38,8 @@ class Transformers(Workload):
     """Any Hugging Face causal language model, trained from scratch or fine-tuned; needs the extra ``transformers``.
 
     The model keeps its original parameter names and is handled like a ``module`` workload (docs/models.md): its blocks
-    are FSDP units, tied weights are one parameter, and dropout is seeded by (seed, step, slot).
+    are FSDP units, tied weights are one parameter, and dropout is seeded from the run's seed, the step and the worker's
+    micro-batch.
 
     Attributes:
         model: An architecture (``gpt2``, ``llama``, ...) with its default configuration, a model on huggingface.co
@@ -51,22 +52,24 @@ class Transformers(Workload):
             vocabulary of 256) if ``model`` is an architecture.
         context: Sequence length in tokens.
         batch: Number of sequences per worker and step.
-        corpus: Training data: ``stdlib``, ``torch``, ``kjv``, or ``file:PATH`` (a text or token file, a folder or a
-            glob pattern).
+        corpus: Training data: ``stdlib`` or ``torch`` (their Python sources), ``kjv`` (King James Bible), or
+            ``file:PATH`` (a text or token file, a folder or a glob pattern).
         format: Format of the corpus files: ``auto``, ``text``, ``tokens``, ``uint16``, ``gzip``, an encoding, ...
             (docs/data.md).
-        parts: Whether file names define the training and validation splits: ``auto``, ``named`` or ``joined``
-            (docs/data.md).
+        parts: Whether file names such as ``val.txt`` define the splits: ``auto`` (if unambiguous), ``named`` (always)
+            or ``joined`` (never) (docs/data.md).
         field: Column that holds the text in Parquet, ``.jsonl`` or saved Hugging Face datasets.
         units: Patterns of the submodules that become FSDP units (``model.layers.*``). If null, the transformer blocks.
-        roles: Mapping from parameter name patterns to roles, overriding the inferred ones (``simdist check`` shows
-            them).
+        roles: Mapping from parameter name patterns to optimizer roles (``matrix``, ``embedding``, ...), overriding the
+            inferred ones (``simdist check`` shows them).
         split: Mapping from parameter name patterns to the number of matrices fused along dimension 0. Each matrix
             becomes a separate parameter.
-        joins: Whether engines may concatenate several workers' batches into one pass, which speeds up the ``stacked``
-            engine. Requires a model without dropout. Checked against separate losses in steps 1, 2, 4, 8, ...
+        joins: Whether several emulated workers' batches may be concatenated into one pass, which speeds up the
+            ``stacked`` engine. Requires a model without dropout. Checked against separate losses in steps 1, 2, 4, 8,
+            ...
         validation_batches: Number of fixed validation batches of 8 sequences, taken from the held-out data.
-        repeat: Whether to suppress the note that one step samples more examples than the training set contains.
+        repeat: Whether to suppress the warning shown when one step samples more examples than the training set
+            contains.
     """
 
     loss_unit: ClassVar[str] = "nats per token"

@@ -1,7 +1,7 @@
 """Workload interface: parameters grouped into FSDP units, per-worker batches, a functional loss and FLOP counts.
 
 A :class:`Workload` holds settings. :meth:`Workload.build` loads the data and returns a :class:`Task`, which holds the
-tensors. Engines access a model only through this interface.
+tensors. The engines that execute the emulated workers access a model only through this interface.
 """
 
 from __future__ import annotations
@@ -88,7 +88,7 @@ class Unit(LegacyUnit):
 
 
 class Footprint(NamedTuple):
-    """Activation memory of one forward segment for one worker's batch, in bytes.
+    """Activation memory in bytes of one segment (an uninterrupted piece of an FSDP unit's call) on one worker.
 
     Each value is relative to the memory in use when the segment starts. The forward pass starts once the input exists,
     and the backward pass once the output gradient has replaced the output.
@@ -109,23 +109,22 @@ class Footprint(NamedTuple):
 
 
 class Task(LegacyTask, ABC):
-    """A workload with its data loaded, on one device and in one dtype.
+    """A workload (model, data and loss) with its data loaded, on one device and in one dtype.
 
     Attributes:
         units: The FSDP units in forward order, root first. Every parameter belongs to exactly one.
-        stretches: The segments of a forward pass in execution order, including the root's computation. None means one
-            segment per unit, with the root last.
+        stretches: The segments (uninterrupted pieces of unit calls) of a forward pass in execution order, including the
+            root's computation. None means one segment per unit, with the root last.
         data_hash: SHA-256 of the training data, recorded in ``environment.json``.
         samples_per_step: Number of examples (for text, bytes or tokens) in one worker's batch.
-        unit: Name of the unit of ``samples_per_step``.
+        unit: What ``samples_per_step`` counts, such as ``tokens``.
         examples: Number of distinct training examples, or None if unlimited.
         validation: Fixed validation batches, identical on all workers and independent of the training batch size.
-        joins: Whether engines may concatenate several workers' batches along dimension 0 into one pass. The loss of the
-            concatenation must equal the mean of the separate losses for all parameter values, and the model must not
-            draw random numbers. Losses that weight examples (padding), mix them or sum over them do not qualify.
+        joins: Whether several emulated workers' batches may be concatenated along dimension 0 into one pass. The loss
+            of the concatenation must equal the mean of the separate losses for all parameter values, and the model must
+            not draw random numbers. Losses that weight examples (padding), mix them or sum over them do not qualify.
         vectorises: Whether the loss is safe under ``torch.func.vmap``.
-        audited: Whether ``joins`` was declared by the user, so that engines periodically check it against separate
-            losses.
+        audited: Whether ``joins`` was declared by the user, so that it is periodically checked against separate losses.
         output_dtype: The dtype to which the model's output is cast before the loss, or None for no cast.
         skips: Whether a step may leave a parameter without a gradient. The parameter is then not updated, as with
             ``grad=None`` in ``torch.optim``.
@@ -167,7 +166,7 @@ class Task(LegacyTask, ABC):
     def batch(self, slot: int, step: int) -> Any:
         """Return the batch for ``slot`` in ``step``. Tensor shapes must be the same for all slots.
 
-        A slot is a worker or, with ``accumulate``, one micro-batch of a worker (see
+        A slot is a worker or, with gradient accumulation, one micro-batch of a worker (see
         :class:`simdist.program.objective.RngKey`). Examples depend only on their position in the step's global batch:
         slot 1 with batch size 4 gets examples 4 to 7, the same as slots 2 and 3 with batch size 2.
         """
@@ -191,16 +190,19 @@ class Task(LegacyTask, ABC):
         return None
 
     def footprints(self, dtype: torch.dtype, checkpointing: Checkpointing) -> Sequence[Footprint] | None:
-        """Return the activation memory of each forward segment in :attr:`stretches`, or None if unknown.
+        """Return the activation memory of each segment of the forward pass (:attr:`stretches`), or None if unknown.
 
         Args:
             dtype: The dtype of the forward and backward passes.
-            checkpointing: The activation checkpointing mode of every unit except the root.
+            checkpointing: The activation checkpointing mode of every FSDP unit except the root.
         """
         return derive_footprints(self.units, dtype.itemsize, checkpointing != "none")
 
     def around(self, draw: RngKey) -> AbstractContextManager[object]:
-        """Return the context manager for a forward and backward pass, for example to seed RNGs from ``draw``."""
+        """Return a context manager to wrap one forward and backward pass, such as one that seeds the global RNGs.
+
+        ``draw`` identifies the pass's step and micro-batch.
+        """
         return nullcontext()
 
     def judge(self, params: dict[str, Tensor], buffers: dict[str, Tensor], batch: Any) -> Tensor:
@@ -223,7 +225,7 @@ class Size(NamedTuple):
 
     @classmethod
     def of(cls, specs: Iterable[ParamSpec], times: int = 1) -> Size:
-        """Return the size of ``times`` copies of the given parameters."""
+        """Return the tensor and element counts of the parameters ``specs``, multiplied by ``times``."""
         sizes = [math.prod(spec.shape) for spec in specs]
         return cls(times * len(sizes), times * sum(sizes))
 
@@ -241,10 +243,10 @@ class Workload(Settings, ABC):
 
     @abstractmethod
     def build(self, seed: int, dtype: torch.dtype, device: torch.device) -> Task:
-        """Load the data and return the task.
+        """Load the data and return the :class:`Task`, which provides initial parameters, batches and the loss.
 
-        ``simdist plan`` passes the ``meta`` device. The task then needs only its units and :meth:`Task.initial`, and no
-        data.
+        To estimate costs without training, ``simdist plan`` passes the ``meta`` device. The task then needs only its
+        FSDP units and :meth:`Task.initial`, and no data.
 
         Raises:
             InputError: If the data is missing, empty or too short.

@@ -34,7 +34,7 @@ def retime(
     out: OUT = None,
     as_json: JSON = False,
 ) -> dict[str, Any]:
-    """Retime a recorded run under other networks, without training."""
+    """Re-simulate a run's timing under other networks."""
     from simdist.commands.retime_command import retime_command
     from simdist.results.io.staging import open_results
 

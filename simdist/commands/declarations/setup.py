@@ -44,7 +44,7 @@ def check(
     as_json: JSON = False,
     trust: Annotated[bool, typer.Option("--trust", help="Load code stored with a saved scenario.")] = False,
 ) -> dict[str, Any]:
-    """Validate a scenario and print it with every default.
+    """Validate a scenario and print it with defaults filled in.
 
     Without --set, the file's sweep() and study() are validated too. Code named by a YAML file or run folder is loaded
     only with --trust; otherwise the saved settings are printed.
@@ -82,8 +82,8 @@ def list_things(
 def doctor(as_json: JSON = False) -> dict[str, Any]:
     """Check the installation and train for a few seconds.
 
-    Reports versions, cores, memory, GPU, Ray and extras, then checks the byte counts of a small run against the closed
-    form. Exits with status 2 and a remedy if a check fails.
+    Reports versions, cores, memory, GPU, Ray and extras, then checks the byte counts of a small run against FSDP's
+    formula. Exits with status 2 and a remedy if a check fails.
     """
     from simdist.commands.doctor_command import doctor_command
 

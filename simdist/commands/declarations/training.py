@@ -50,8 +50,8 @@ def demo(
 ) -> dict[str, Any]:
     """Compare four optimizers from 10 Mbit/s to 10 Gbit/s.
 
-    Trains AdamW, Muon, Dion and Orth-Dion on eight emulated workers (a few minutes), retimes the runs and writes a
-    report to runs/bandwidth_vs_convergence. Finished runs are reused.
+    Trains AdamW, Muon, Dion and Orth-Dion on eight emulated workers (a few minutes), simulates each bandwidth and
+    writes a report to runs/bandwidth_vs_convergence. Finished runs are reused.
     """
     from simdist.commands.init_command import find_examples
     from simdist.commands.sweep_command import sweep_command
@@ -180,7 +180,7 @@ def sweep(
 ) -> dict[str, Any]:
     """Train every combination of the given values.
 
-    Finished points are skipped, so rerunning the command resumes the sweep.
+    Finished runs are skipped, so rerunning the command resumes the sweep.
     """
     from simdist.files.import_trust import block_bundled_imports
     from simdist.scenario.loading import load_sweep, parse_over, parse_set
@@ -228,10 +228,10 @@ def tune(
     as_json: JSON = False,
     trust: TRUST = False,
 ) -> dict[str, Any]:
-    """Tune hyperparameters on separate seeds.
+    """Tune hyperparameters with a growing grid search.
 
-    --over gives the initial grid, most important key first. The grid grows until the best value is bracketed. All
-    trials are kept, and rerunning the command resumes the search.
+    --over gives the initial grid, most important key first. The grid grows until the best value is bracketed. Report
+    final results on other seeds. All trials are kept, and rerunning the command resumes the search.
     """
     from simdist.commands.tune_command import tune_command
     from simdist.files.import_trust import block_bundled_imports

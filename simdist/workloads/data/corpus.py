@@ -52,11 +52,12 @@ class Corpus:
     """A sequence of bytes or tokens, split into training and validation data.
 
     Attributes:
-        name: The specification from which the corpus was loaded.
+        name: The corpus as the user specified it, such as ``stdlib`` or ``file:PATH``.
         training: A 1-D CPU tensor of uint8 bytes or integer tokens. A single token file is memory-mapped, not copied.
         validation: The last :data:`VALIDATION_FRACTION` of the data, or the files named as validation data.
         sha256: Hash of both splits in order, as little-endian integers, preceded by the training length if file names
-            define the split. Runs record it because ``stdlib`` and ``torch`` depend on the installed versions.
+            define the split. Runs record it because the corpora of Python and PyTorch sources depend on the installed
+            versions.
         unit: ``bytes`` or ``tokens``.
         max_token: The largest byte or token value, or -1 if the corpus is empty.
         notes: Messages for the user about the files read and skipped.
@@ -92,7 +93,7 @@ class Corpus:
 
         Args:
             vocabulary: The model's vocabulary size.
-            instead: Template of the setting to suggest, with ``{}`` for a sufficient vocabulary size.
+            instead: The fix to suggest in the error message, with ``{}`` for a sufficient vocabulary size.
         """
         if self.max_token < vocabulary:
             return
@@ -115,7 +116,7 @@ class Corpus:
 
 
 def check_corpus_spec(spec: str) -> str:
-    """Validate a corpus specification and return it with any file path made absolute. No data is read.
+    """Validate a corpus name, URL or ``file:PATH`` and return it with any file path made absolute. No data is read.
 
     Raises:
         InputError: If the corpus name is unknown.
@@ -134,15 +135,16 @@ def load_corpus(spec: str, format: str = "auto", parts: SplitMode = "auto", fiel
     """Load a built-in corpus, or text, tabular or token files.
 
     Args:
-        spec: ``stdlib``, ``torch``, ``kjv``, ``file:PATH`` (a file, folder or glob pattern), or an fsspec URL.
+        spec: ``stdlib`` or ``torch`` (their Python sources), ``kjv`` (King James Bible), ``file:PATH`` (a file, folder
+            or glob pattern), or an fsspec URL.
         format: The file format; see :mod:`simdist.workloads.data.corpus_formats`.
-        parts: Whether file names define the splits: ``auto`` (if unambiguous), ``named`` (always) or ``joined``
-            (never).
+        parts: Whether file names such as ``val.txt`` define the training and validation splits: ``auto`` (if
+            unambiguous), ``named`` (always) or ``joined`` (never).
         field: The column that holds the text in tabular files.
 
     Raises:
-        InputError: If the name or format is unknown, an extra or file is missing, a file does not match the format, or
-            the corpus is empty.
+        InputError: If the name or format is unknown, an optional dependency or a file is missing, a file does not match
+            the format, or the corpus is empty.
     """
     check_corpus_spec(spec)
     check_format(format)

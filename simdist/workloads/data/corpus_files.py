@@ -45,7 +45,7 @@ def read_corpus_files(
         path: A file, folder or glob pattern.
         spec: The corpus as the user specified it, for messages.
         format: A format accepted by :func:`simdist.workloads.data.corpus_formats.check_format`.
-        parts: Whether file names define the splits.
+        parts: Whether file names such as ``val.txt`` define the training and validation splits.
         field: The column that holds the text in tabular files.
 
     Raises:
@@ -125,7 +125,7 @@ def _read_single_file(member: FileEntry, spec: str, format: str, field: str) -> 
 
 
 def _note_unused_validation(member: FileEntry, spec: str) -> tuple[str, ...]:
-    """Return a note if a training token file has a sibling validation file, which is not read."""
+    """Return a message for the user if a training token file has a validation file next to it that is not read."""
     if split_of(member.name) != "training":
         return ()
     others = sorted(path.name for path in member.path.parent.glob(f"*{member.path.suffix}"))

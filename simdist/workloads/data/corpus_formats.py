@@ -68,7 +68,10 @@ def check_format(format: str) -> str:
 
 
 def has_rows(path: Path, format: str, field: str, whole: bool) -> bool:
-    """Return whether to read a file as rows. ``whole`` is true if the user named its folder, not a file or pattern."""
+    """Return whether to read a file as a table (Parquet, Arrow, JSON rows) with its text in the column ``field``.
+
+    ``whole`` is true if the user specified the file's entire folder instead of the file or a glob pattern.
+    """
     encoded = format not in _FORMATS
     if format == "rows" and not whole:
         return True

@@ -30,7 +30,11 @@ class LoadedFile(NamedTuple):
 
 
 def read_listing(listing: FileListing, spec: str, format: str, field: str) -> tuple[list[LoadedFile], list[LoadedFile]]:
-    """Read all listed files and return (text files in hash order, token files in name order), recording skips."""
+    """Read all files in ``listing`` and return (text files, token files).
+
+    Text files are ordered by the hash of their names, and token files by name. Unusable files are added to
+    ``listing.skipped``.
+    """
     texts: list[LoadedFile] = []
     rows: list[LoadedFile] = []
     tokens: list[LoadedFile] = []
@@ -77,10 +81,11 @@ def read_listing(listing: FileListing, spec: str, format: str, field: str) -> tu
 
 
 def _check_saved_once(rows: list[LoadedFile], spec: str) -> None:
-    """Reject shard sets with different shard counts, which ``save_to_disk`` leaves behind when it overwrites data.
+    """Reject a mix of old and new dataset shards, which Hugging Face's ``save_to_disk`` leaves when it overwrites.
 
     Raises:
-        InputError: If there are two sets, since duplicated text would leak into the validation split.
+        InputError: If file names disagree on the shard count (``-of-00002``, ``-of-00003``). The duplicated text would
+            leak into the validation split.
     """
     saved: dict[str, tuple[str, str]] = {}
     for entry in rows:
@@ -115,7 +120,8 @@ def _check_skipped_data(listing: FileListing, spec: str, possible_data: SkippedF
     """Avoid training on a README when the real data in the folder is compressed or consists of raw tokens.
 
     Raises:
-        InputError: If the skipped files have at least ``read`` bytes, or one is named like a split (``train.bin``).
+        InputError: If the skipped files are at least as large as the text that was read (``read`` bytes), or one of
+            them is named like a split (``train.bin``).
     """
     sizes = {member.name: member.path.stat().st_size for member in listing.members}
     names = [name for names in possible_data.names.values() for name in names]

@@ -103,7 +103,7 @@ class DatasetBatches:
         return x.to(self._device, self._dtype)
 
     def batch(self, slot: int, step: int) -> Any:
-        """Return the batch for ``slot`` in ``step``, sampled with replacement by position in the global batch.
+        """Return batch number ``slot`` (one per worker and micro-batch) of ``step``, sampled with replacement.
 
         Raises:
             RunError: If the shapes differ from those of the first batch, or the dataset raises, uses its own random
@@ -166,7 +166,7 @@ class DatasetBatches:
         return tree_map(lambda x: self._ready(x) if isinstance(x, Tensor) else x, batch)
 
     def _load_and_collate(self, index: Sequence[int], keys: Sequence[str]) -> Any:
-        """Load and collate examples, seeding the global RNGs from each example's key."""
+        """Load and collate the examples at ``index``, seeding the global RNGs from each one's string in ``keys``."""
         items: list[Any] = []
         if not self._draws:
             # Most datasets draw no random numbers. Seeding once per batch confirms that faster than once per example.
@@ -230,7 +230,7 @@ class DatasetBatches:
                 raise self._nondeterminism_error("the collated batch differs between two loads with the same seed")
 
     def _recheck_example(self, step: int) -> None:
-        """Check one example per step against its initial hash, cycling through the checked examples."""
+        """Reload one example per step and check that it has not changed since the start of the run."""
         if step == self._last_checked_step or not self._initial_hashes:
             return
         self._last_checked_step = step

@@ -15,7 +15,7 @@ _EXAMPLES = 2
 
 
 class FileEntry(NamedTuple):
-    """A file's path, and its name relative to the requested folder."""
+    """A file's path, and its name relative to the folder being listed."""
 
     path: Path
     name: str
@@ -81,7 +81,8 @@ def list_files(path: Path) -> FileListing | None:
 def shuffle_key(member: FileEntry) -> bytes:
     """Return the hash of a file's name, as a sort key that shuffles files deterministically.
 
-    In alphabetical order, the held-out last tenth would consist of a few unrepresentative folders.
+    The last tenth of a corpus is held out for validation. In alphabetical order, it would consist of a few
+    unrepresentative folders.
     """
     return hashlib.blake2b(os.fsencode(member.name), digest_size=16).digest()
 

@@ -96,13 +96,13 @@ def infer_token_dtype(head: bytes) -> str | None:
 
 
 def _has_small_high_bits(numbers: npt.NDArray[np.int64]) -> bool:
-    """Return whether the high 16 bits are small relative to the low 16, unlike for two uint16 tokens read as one."""
+    """Return whether 32-bit values look like token IDs, whose high 16 bits are small, and not like uint16 pairs."""
     upper, lower = numbers >> 16, numbers & 0xFFFF
     return bool(len(numbers) and np.count_nonzero(lower > upper.max()) >= _MIN_EVIDENCE)
 
 
 def _looks_big_endian(pairs: npt.NDArray[Any]) -> bool:
-    """Return whether byte pairs look big-endian: the first byte is smaller, being limited to vocabulary size / 256."""
+    """Return whether byte pairs look like big-endian uint16 tokens, whose first (high) byte is smaller on average."""
     different = np.unique(pairs, axis=0)
     first, second = different.mean(axis=0)
     return len(different) >= 256 and 1.15 * first < second

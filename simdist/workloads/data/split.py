@@ -20,8 +20,8 @@ def split_indices(
     """Return the indices of the training examples and of each validation batch.
 
     The split does not depend on the run's seed, batch size or worker count, so validation losses are comparable across
-    runs. All validation batches have the same size, at most ``most``. A ``validation_fraction`` of 0 gives no
-    validation batches. A fraction of 1, meant for validation-only datasets, puts every example in both splits.
+    runs. All validation batches have the same size, which the argument ``most`` limits. A ``validation_fraction`` of 0
+    gives no validation batches. A fraction of 1, meant for validation-only datasets, puts every example in both splits.
 
     Raises:
         InputError: If a nonzero ``validation_fraction`` holds out no example.
@@ -71,7 +71,7 @@ class TensorBatches:
         self.validation = [tuple(tensor[index].to(device) for tensor in ready) for index in validation]
 
     def batch(self, slot: int, step: int) -> tuple[Tensor, ...]:
-        """Return the batch for ``slot`` in ``step``, sampled with replacement by position in the global batch."""
+        """Return batch number ``slot`` (one per worker and micro-batch) of ``step``, sampled with replacement."""
         index = sample_indices(self._seed, "batch", step, slot * self._batch, self._batch, self.examples)
         return tuple(tensor[index.to(self._device)] for tensor in self._training)
 

@@ -49,8 +49,9 @@ class DetectedSplits(NamedTuple):
         training: Training files.
         validation: Validation files, possibly none.
         test: Test files, which are used for neither training nor validation.
-        auxiliary: Unmarked files of another type, such as documentation and vocabularies.
-        unclear: Unmarked files with the same extension as the splits, which may be data.
+        auxiliary: Files with no split keyword in their name and of another type than the data, such as documentation
+            and vocabularies.
+        unclear: Files with no split keyword but with the same extension as the data, so they may be data too.
     """
 
     training: tuple[str, ...]
@@ -103,13 +104,13 @@ def detect_splits(names: Sequence[str]) -> DetectedSplits | None:
 
 
 def split_of(name: str) -> SplitName | None:
-    """Return the split that a single path indicates, or None if it indicates none or several."""
+    """Return the dataset split that a path names, as in ``val.bin``, or None if it names none or several."""
     parts = frozenset[SplitName]().union(*(marker.parts for marker in _path_markers(name) if marker))
     return next(iter(parts)) if len(parts) == 1 else None
 
 
 def _path_markers(name: str) -> list[_SplitMarker | None]:
-    """Return the split marker of each path component. The file name of a metadata file has no marker."""
+    """Parse the split keyword, such as ``train``, of each path component; None if absent or for a metadata file."""
     *folders, filename = name.split("/")
     return [*map(_parse_marker, folders), None if is_metadata_file(filename) else _parse_marker(filename)]
 

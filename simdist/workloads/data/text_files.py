@@ -1,7 +1,8 @@
 """Reading of text files as bytes, with decompression, transcoding and detection of binary files.
 
 A file counts as text if it has no NUL bytes and few other control characters. Any byte-oriented encoding is accepted,
-since the models operate on bytes. Other files are rejected with a specific reason, unless the format covers them.
+since the models operate on bytes. Other files are rejected with a specific reason, unless the ``format`` setting says
+how to read them (``gzip``, ``utf-16``, ``bytes``).
 """
 
 from __future__ import annotations
@@ -76,7 +77,7 @@ def read_text_bytes(path: Path, format: str) -> Bytes:
             :data:`COMPRESSIONS`, or an encoding to convert to UTF-8.
 
     Raises:
-        NoText: If the file is not text or does not match the format.
+        NotTextError: If the file is not text or does not match the format.
         OSError: If the file cannot be read.
     """
     size = path.stat().st_size
@@ -121,7 +122,7 @@ def _decode(data: bytes, format: str) -> str:
     """Decode ``data``, with extra checks because many codecs accept any bytes and silently produce wrong characters.
 
     Raises:
-        NoText: If the data is in another encoding. The reason names that encoding if it is known.
+        NotTextError: If the data is in another encoding. The reason names that encoding if it is known.
     """
     encoding = codecs.lookup(format).name
     mark = detect_byte_order_mark(data[:SIGNATURE_BYTES])

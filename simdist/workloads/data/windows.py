@@ -32,7 +32,7 @@ class WindowSampler:
         self._batch, self._seed, self._device = batch, seed, device
 
     def batch(self, slot: int, step: int) -> Tensor:
-        """Return the windows for ``slot`` in ``step``, sampled with replacement by position in the global batch."""
+        """Return batch number ``slot`` (one per worker and micro-batch) of ``step``, as windows at random offsets."""
         starts = sample_indices(self._seed, "batch", step, slot * self._batch, self._batch, self.examples)
         return self._training[starts.to(self._device)[:, None] + self._window].long()
 

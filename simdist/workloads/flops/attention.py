@@ -1,8 +1,8 @@
 """FLOP formulas for fused attention kernels.
 
-For each query-key pair in each head, the score takes ``d`` multiply-adds and the weighted value ``d_v``. By convention,
-pairs excluded by a causal or block mask are counted too. With grouped-query attention, each query head costs as much as
-with its own key head.
+Let ``d`` be the head size of queries and keys, and ``d_v`` that of values. For each query-key pair in each head, the
+score takes ``d`` multiply-adds and the weighted value ``d_v``. By convention, pairs excluded by a causal or block mask
+are counted too. With grouped-query attention, each query head costs as much as with its own key head.
 
 The backward pass computes the required gradients of the values (``d_v``), scores (``d_v``), queries (``d``) and keys
 (``d``), up to twice the forward cost. Fused kernels also recompute the scores. That matmul is excluded from model FLOPs
@@ -29,13 +29,13 @@ def _query_and_key(op: Operation) -> tuple[Tensor, Tensor]:
 
 
 def _heads_first(op: Operation) -> int:
-    """Count query-key pairs for the layout [..., heads, length, size]."""
+    """Count query-key pairs for the layout [..., heads, length, head_dim]."""
     q, k = _query_and_key(op)
     return shape_numel(q.shape[:-1]) * k.shape[-2]
 
 
 def _heads_last(op: Operation) -> int:
-    """Count query-key pairs for [batch, length, heads, size], or for packed sequences [1, tokens, heads, size].
+    """Count query-key pairs for [batch, length, heads, head_dim] or packed sequences [1, tokens, heads, head_dim].
 
     On the meta device the sequence boundaries are unreadable, so all key sequences are assumed to have maximum length.
     """
@@ -51,7 +51,7 @@ def _heads_last(op: Operation) -> int:
 
 
 def _cudnn_pairs(op: Operation) -> int:
-    """Count query-key pairs for cuDNN, which takes either the heads-first or the packed layout."""
+    """Count query-key pairs for cuDNN, which takes either [batch, heads, length, head_dim] or packed sequences."""
     return _heads_first(op) if _first_argument(op, "cum_seq_q") is None else _heads_last(op)
 
 
@@ -79,12 +79,12 @@ def _scores(op: Operation, pairs: _Pairs) -> float:
 
 
 def attention_flops(query: Tensor, key: Tensor, value: Tensor) -> float:
-    """Return the forward FLOPs of attention in the heads-first layout. The backward pass takes twice as many."""
+    """Return the forward FLOPs of attention over [..., heads, length, head_dim]. Backward takes twice as many."""
     return _forward(Operation({"query": query, "key": key, "value": value}, None), _heads_first)
 
 
 def _fast_path(op: Operation) -> float:
-    """Count the fused inference fast path of ``nn.TransformerEncoderLayer`` or ``nn.MultiheadAttention``."""
+    """Return the FLOPs of the fused inference path of ``nn.TransformerEncoderLayer`` or ``nn.MultiheadAttention``."""
     given: dict[str, Any] = dict(op.arguments)
     q = given["query"] if "query" in given else given["src"]
     k = given.get("key", q)

@@ -15,18 +15,21 @@ from simdist.workloads.flops.operation import Formula, Operation, first_output, 
 
 
 def _forward(op: Operation, x: str, transposed: bool | None = None) -> float:
-    """Count a convolution whose input is the argument ``x``. If ``transposed`` is None, read it from the arguments."""
+    """Return a convolution's forward FLOPs. ``x`` is the name of its input argument.
+
+    If ``transposed`` is None, the operator's own ``transposed`` argument is used.
+    """
     is_transposed = op.arguments["transposed"] if transposed is None else transposed
     return _kernel_flops(op.arguments[x] if is_transposed else first_output(op.out), op.arguments["weight"])
 
 
 def _kernel_flops(positions: Tensor, weight: Tensor) -> float:
-    """Count a kernel [channels, ...] applied at every element of ``positions`` [batch, channels, ...]."""
+    """Return the FLOPs of applying one filter of ``weight`` per element of ``positions`` [batch, channels, ...]."""
     return multiply_adds(positions.numel() * (weight.numel() // weight.shape[0]), positions)
 
 
 def _backward(op: Operation) -> float:
-    """Count the requested input and weight gradients. The bias gradient is a sum and counts as zero."""
+    """Return the FLOPs of a convolution's requested input and weight gradients. The bias gradient counts as zero."""
     given = op.arguments
     positions = given["input"] if given["transposed"] else given["grad_output"]
     num_grads: int = sum(given["output_mask"][:2])
@@ -34,7 +37,7 @@ def _backward(op: Operation) -> float:
 
 
 def _time_batch_channel(op: Operation) -> float:
-    """Count ``conv_tbc``, with input [time, batch, in] and weight [kernel, in, out]."""
+    """Return the FLOPs of ``conv_tbc``, with input [time, batch, in] and weight [kernel, in, out]."""
     taps, channels, _ = op.arguments["weight"].shape
     return multiply_adds(first_output(op.out).numel() * taps * channels, op.arguments["weight"])
 

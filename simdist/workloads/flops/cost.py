@@ -21,7 +21,7 @@ class PassCost(NamedTuple):
 
     Attributes:
         again: Fractions of the forward FLOPs that activation checkpointing recomputes.
-        gradients: The parameter gradients, in the order in which they become ready.
+        gradients: When each parameter's gradient becomes ready during the backward pass, earliest first.
     """
 
     forward: float
@@ -34,7 +34,7 @@ class PassCost(NamedTuple):
         return PassCost(self.forward * count, self.backward * count, self.again, self.gradients)
 
     def unit(self, name: str, specs: tuple[ParamSpec, ...]) -> Unit:
-        """Return an FSDP unit with this cost and the given parameters. The name ``root`` marks the root unit."""
+        """Return an FSDP unit with these FLOPs and the parameters ``specs``. It is the root unit if named ``root``."""
         return Unit(
             name, specs, self.forward, self.backward, name == "root", again=self.again, gradients=self.gradients
         )
@@ -46,7 +46,7 @@ def cost_of(
     x: Tensor,
     before: Collection[str] = (),
 ) -> PassCost:
-    """Measure the cost of ``function(params, x)`` with zero-valued parameters on the device of ``x``.
+    """Measure the FLOPs of ``function(params, x)`` with zero-valued parameters on the device of ``x``.
 
     The backward count comes from a real backward pass to the parameters and, if it requires grad, to ``x``. It includes
     the scores that fused attention kernels recompute.
@@ -55,8 +55,8 @@ def cost_of(
     because torch's meta kernels import the compiler, which takes over a second per process.
 
     Args:
-        before: Names of parameters that are used before all other units, such as embeddings. Their gradients become
-            ready last.
+        before: Names of parameters that are used at the very start of the model, such as embeddings. Their gradients
+            become ready last.
     """
     params = {name: torch.zeros(shape, device=x.device, requires_grad=True) for name, shape in shapes.items()}
     leaves = [*params.values(), *([x] if x.requires_grad else [])]
@@ -88,7 +88,8 @@ def again(flops: float, needed: float, spared: float) -> RecomputeFractions:
     Args:
         flops: Total forward FLOPs.
         needed: Forward FLOPs up to the last tensor saved for backward.
-        spared: The share of ``needed`` whose outputs selective checkpointing saves, in FLOPs.
+        spared: The FLOPs within ``needed`` that selective checkpointing does not recompute, because it saves their
+            outputs.
     """
     return RecomputeFractions(0.0, (needed - spared) / flops, needed / flops) if flops else RecomputeFractions()
 

@@ -2,7 +2,7 @@
 
 One multiply-add is 2 FLOPs. Elementwise operations (norms, activations, rotary embeddings, residual sums, gathers,
 softmax) count as zero: they are a few percent of a transformer's arithmetic, and their memory-bandwidth cost is covered
-by ``compute.mfu``.
+by the assumed model FLOPs utilization (the setting ``compute.mfu``).
 
 The counter measures model FLOPs, so the result does not depend on the device or its kernels. Recomputation by the
 module (``torch.utils.checkpoint``) counts, but recomputation inside a kernel does not (see
@@ -55,7 +55,7 @@ class FlopCounter(TorchDispatchMode):
     takes over a second in every process that builds a workload.
 
     Args:
-        owner: Function that returns an integer ID to which the current operation is attributed.
+        owner: Function that returns an integer ID for the part of the model that is running. Counts are kept per ID.
         again: Whether to count the scores that fused attention recomputes in the backward pass.
 
     Attributes:
@@ -159,7 +159,7 @@ class FlopCounter(TorchDispatchMode):
         return formula(op) + (again(op) if again is not None else 0.0)
 
     def note(self, name: str, size: float, flops: float | None = None) -> None:
-        """Record work that the dispatcher does not see: ``size`` bytes moved, and ``flops`` (None if unknown)."""
+        """Record work that bypasses PyTorch's dispatcher: ``size`` bytes moved and ``flops`` (None if unknown)."""
         owner = self._owner()
         self.moved[owner] += size
         if flops is None:
@@ -242,7 +242,7 @@ def _total_bytes(value: Any) -> float:
 
 
 def unknown_work(counters: Iterable[FlopCounter]) -> str | None:
-    """Return a note listing the uncounted operations and their share of the bytes moved, or None if there are none."""
+    """Return a warning that lists operations without a FLOP formula and their share of memory traffic, or None."""
     unknown: dict[str, tuple[int, float]] = {}
     total = 0.0
     for counter in counters:

@@ -14,7 +14,12 @@ from simdist.workloads.flops.counter import FlopCounter
 
 
 class BackwardSnapshot(NamedTuple):
-    """State of a backward pass when a gradient became ready: FLOPs so far per owner ID, and the last active owner."""
+    """Progress of a backward pass at the moment when a gradient became ready.
+
+    Attributes:
+        flops: Backward FLOPs so far, keyed by the ID of the model part that ran them.
+        owner: ID of the model part that ran last.
+    """
 
     flops: Mapping[int, float]
     owner: int
@@ -26,7 +31,7 @@ class Completions:
     Args:
         leaves: The parameters by name.
         counter: The FLOP counter of the backward pass.
-        running: Function that returns the current owner ID.
+        running: Function that returns the ID of the model part that is running.
 
     Attributes:
         seen: A snapshot for each gradient produced, in order of readiness.
@@ -55,7 +60,7 @@ class Completions:
         self.seen[name] = BackwardSnapshot(dict(self._counter.by_owner), self._running())
 
     def alone(self) -> dict[str, GradientReadiness]:
-        """Return the readiness of each gradient, treating the whole pass as a single segment of one unit."""
+        """Return each gradient's size and the fraction of the whole backward pass's FLOPs done when it became ready."""
         total = self._counter.flops
         return {
             name: GradientReadiness(self._leaves[name].numel(), sum(snapshot.flops.values()) / total if total else 1.0)

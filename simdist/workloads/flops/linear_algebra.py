@@ -34,7 +34,7 @@ def _scale_for_dtype(flops: float, x: Tensor) -> float:
 
 
 def _matrix(op: Operation, name: str) -> tuple[Tensor, int, int, int]:
-    """Return the argument ``name`` with its number of matrices, rows and columns."""
+    """Return the operator's argument ``name``, a batch of matrices, as (tensor, batch size, rows, columns)."""
     x = op.arguments[name]
     m, n = x.shape[-2:]
     return x, shape_numel(x.shape[:-2]), m, n
@@ -51,7 +51,7 @@ def _householder_product(op: Operation) -> float:
 
 
 def _ormqr(op: Operation) -> float:
-    """Count ORMQR, the product of Q with a matrix. ``n`` is the matrix dimension that is not contracted."""
+    """Return the FLOPs of ``torch.ormqr``, which multiplies a matrix by the Q factor of a QR factorization."""
     _, count, rows, k = _matrix(op, "self")
     c = op.arguments["input3"]
     n = c.shape[-1 if op.arguments.get("left", True) else -2]
@@ -67,7 +67,7 @@ def _svd(op: Operation) -> float:
 
 
 def _pseudoinverse(op: Operation) -> float:
-    """Count an SVD followed by a matmul of the singular vectors."""
+    """Return the FLOPs of a pseudoinverse: an SVD followed by a matmul of the singular vectors."""
     x, count, m, n = _matrix(op, "self")
     return _scale_for_dtype(count * (count_svd(m, n, False, True) + 2.0 * m * n * min(m, n)), x)
 
@@ -78,7 +78,7 @@ def _eigh(op: Operation) -> float:
 
 
 def _least_squares(op: Operation) -> float:
-    """Count a QR factorization, plus Q^T b and a triangular solve for each right-hand side."""
+    """Return the FLOPs of least squares: QR, then a product with Q and a triangular solve per right-hand side."""
     x, count, m, n = _matrix(op, "self")
     long, short = max(m, n), min(m, n)
     sides = first_output(op.out).numel() // n
@@ -86,7 +86,7 @@ def _least_squares(op: Operation) -> float:
 
 
 def _square(op: Operation, name: str, cubes: float) -> float:
-    """Count ``cubes * n^3`` FLOPs for each ``n x n`` matrix."""
+    """Return the FLOPs of an operator that takes ``cubes * n^3`` for each ``n x n`` input matrix."""
     x, count, _, n = _matrix(op, name)
     return _scale_for_dtype(count * cubes * n**3, x)
 
@@ -97,14 +97,14 @@ def _factorization(op: Operation, name: str, factor: Callable[[int, int], float]
 
 
 def _solve(op: Operation, name: str, triangles: int, lu: bool = False) -> float:
-    """Count ``triangles`` triangular solves per right-hand side, plus an LU factorization if ``lu`` is true."""
+    """Return the FLOPs of a linear solve: ``triangles`` triangular solves per right-hand side, plus LU if ``lu``."""
     x, count, _, n = _matrix(op, name)
     sides = first_output(op.out).numel() // n if n else 0
     return _scale_for_dtype(lu * count * count_lu(n, n) + triangles * count_triangular_solve(n, sides), x)
 
 
 def _transform(op: Operation, real: bool, outwards: bool) -> float:
-    """Count an FFT. The transform length is read from the output if ``outwards`` is true, otherwise from the input."""
+    """Return the FLOPs of an FFT, taking its length from the output if ``outwards`` is true, else from the input."""
     x = first_output(op.out) if outwards else op.arguments["self"]
     length = shape_numel(x.shape[dim] for dim in op.arguments["dim"])
     return (2.5 if real else 5.0) * x.numel() * math.log2(max(length, 1))

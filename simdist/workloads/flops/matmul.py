@@ -24,7 +24,7 @@ def _stored_elements(x: Tensor) -> int:
 
 
 def _product(op: Operation, left: str, right: str) -> float:
-    """Count ``left @ right``, where the operands may be batched or vectors."""
+    """Return the FLOPs of ``left @ right``, where the operands may be batched or vectors."""
     a, b = op.arguments[left], op.arguments[right]
     if b.layout is not torch.strided:
         # Each stored element of b is multiplied once per row of a.
@@ -34,7 +34,7 @@ def _product(op: Operation, left: str, right: str) -> float:
 
 
 def _matmul(op: Operation) -> float:
-    """Count a ``torch.matmul`` that is not decomposed, as happens for nested tensors and in inference mode."""
+    """Return the FLOPs of a ``torch.matmul`` that is not decomposed, as for nested tensors and in inference mode."""
     a, b = op.arguments["self"], op.arguments["other"]
     pieces = zip(a.unbind(), b.unbind(), strict=True) if a.is_nested and b.is_nested else [(a, b)]
     return sum(multiply_adds(x.numel() * (y.shape[-1] if y.ndim > 1 else 1), x) for x, y in pieces)
@@ -46,7 +46,7 @@ def _matmul_backward(op: Operation) -> float:
 
 
 def _outer_backward(op: Operation) -> float:
-    """Count ``mul`` as zero, except in the backward pass of a dot or matrix-vector product.
+    """Count ``mul`` as zero FLOPs, except in the backward pass of a dot or matrix-vector product.
 
     There, ``mul`` computes the outer product that would be a matmul if both operands were matrices.
     """
@@ -58,17 +58,17 @@ def _outer_backward(op: Operation) -> float:
 
 
 def _addbmm_flops(op: Operation) -> float:
-    """Count ``addbmm``, the sum of a batch of matmuls."""
+    """Return the FLOPs of ``addbmm``, the sum of a batch of matmuls."""
     return multiply_adds(op.arguments["batch1"].numel() * op.arguments["batch2"].shape[-1], op.arguments["batch1"])
 
 
 def _outer(op: Operation) -> float:
-    """Count ``x + a b^T`` as one multiply-add per matrix element."""
+    """Return the FLOPs of adding an outer product to a matrix: one multiply-add per matrix element."""
     return multiply_adds(op.arguments["vec1"].numel() * op.arguments["vec2"].numel(), op.arguments["vec1"])
 
 
 def _grouped(op: Operation) -> float:
-    """Count a grouped matmul, as used by mixture-of-experts layers.
+    """Return the FLOPs of a grouped matmul, as used by mixture-of-experts layers.
 
     The groups partition the rows, the columns or the contracted dimension, so the total equals one ungrouped matmul.
     """
@@ -78,7 +78,7 @@ def _grouped(op: Operation) -> float:
 
 
 def _linear(op: Operation) -> float:
-    """Count ``x W^T`` for a weight of shape (out, in)."""
+    """Return the FLOPs of a linear layer with a weight of shape (out, in)."""
     return multiply_adds(op.arguments["input"].numel() * op.arguments["weight"].shape[0], op.arguments["input"])
 
 
@@ -90,7 +90,7 @@ def _linear_backward(op: Operation) -> float:
 
 
 def _linear_cross_entropy(op: Operation) -> float:
-    """Count the logits and the gradients that the fused linear cross entropy of torch 2.13 computes in one call."""
+    """Return the FLOPs of torch 2.13's fused linear cross entropy, which computes logits and gradients in one call."""
     matmuls = 1 + bool(op.arguments.get("compute_input_grad")) + bool(op.arguments.get("compute_linear_weight_grad"))
     return matmuls * multiply_adds(
         op.arguments["input"].numel() * op.arguments["linear_weight"].shape[0], op.arguments["input"]
@@ -98,9 +98,10 @@ def _linear_cross_entropy(op: Operation) -> float:
 
 
 def _trilinear(op: Operation) -> float:
-    """Count a trilinear contraction in PyTorch's order: the first two operands, then the third.
+    """Return the FLOPs of a trilinear contraction in PyTorch's order: the first two operands, then the third.
 
-    ``F.bilinear`` on N examples takes ``N out in1 in2 + N out in2`` multiply-adds.
+    ``F.bilinear`` with a weight of shape (out, in1, in2) takes ``out * in1 * in2 + out * in2`` multiply-adds per
+    example.
     """
     given = op.arguments
     tensors = [given[f"i{i}"] for i in (1, 2, 3)]
@@ -117,7 +118,7 @@ def _trilinear(op: Operation) -> float:
 
 
 def _distances(op: Operation) -> float:
-    """Count the distances between P and R points in D dimensions as the equivalent matmul: ``P R D`` multiply-adds."""
+    """Return the FLOPs of ``cdist`` as for the equivalent matmul: one multiply-add per pair of points and dimension."""
     a, b = op.arguments["x1"], op.arguments["x2"]
     return multiply_adds(_pairs(a, b) * a.shape[-1], a)
 
@@ -128,13 +129,13 @@ def _pairs(a: Tensor, b: Tensor) -> int:
 
 
 def _pairwise_distances(op: Operation) -> float:
-    """Count ``pdist``: each pair of points once in the forward pass and twice in the backward pass."""
+    """Return the FLOPs of ``pdist``, counting each pair of points once in the forward pass and twice in backward."""
     n, dims = op.arguments["self"].shape
     return multiply_adds(n * (n - 1) // 2 * dims * (2 if "grad" in op.arguments else 1), op.arguments["self"])
 
 
 def _sampled(op: Operation) -> float:
-    """Count a matmul that is evaluated only at the stored positions of a sparse matrix."""
+    """Return the FLOPs of a matmul that is evaluated only at the stored positions of a sparse matrix."""
     return multiply_adds(_stored_elements(op.arguments["self"]) * op.arguments["mat1"].shape[-1], op.arguments["mat1"])
 
 
@@ -151,7 +152,7 @@ def _sparse_reduced_backward(op: Operation) -> float:
 
 
 def _weighted_bags(op: Operation) -> float:
-    """Count an embedding bag: one multiply-add per element with per-sample weights, otherwise zero."""
+    """Return the FLOPs of an embedding bag: one multiply-add per element with per-sample weights, otherwise zero."""
     if op.arguments.get("per_sample_weights") is None:
         return 0.0
     rows = op.arguments["weight"] if "weight" in op.arguments else op.arguments["grad"]
@@ -159,7 +160,7 @@ def _weighted_bags(op: Operation) -> float:
 
 
 def _bag_weights_backward(op: Operation) -> float:
-    """Count one inner product of an embedding row and a gradient for each per-sample weight."""
+    """Return the FLOPs of the gradient of an embedding bag's per-sample weights: one inner product per weight."""
     return multiply_adds(op.arguments["indices"].numel() * op.arguments["weight"].shape[-1], op.arguments["weight"])
 
 

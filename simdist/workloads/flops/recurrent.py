@@ -22,7 +22,8 @@ class _Direction(NamedTuple):
     Attributes:
         first: Number of tokens in the first time step.
         projection: The hidden-state projection of an LSTM with ``proj_size``.
-        wants: Whether a gradient is needed for ``w_ih``, ``w_hh``, the projection, and any of the direction's tensors.
+        wants: Four flags for whether a gradient is needed: of ``w_ih``, of ``w_hh``, of the projection, and of at least
+            one tensor of this direction.
     """
 
     first: int

@@ -45,7 +45,7 @@ class RecordWork(Protocol):
 
 
 class UntracedOpsMode(TorchFunctionMode):
-    """Function mode that reports work bypassing the dispatcher to the ``note`` callback."""
+    """Torch function mode that reports work bypassing PyTorch's dispatcher to the callback ``note``."""
 
     def __init__(self, note: RecordWork) -> None:
         super().__init__()

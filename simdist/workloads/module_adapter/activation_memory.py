@@ -1,4 +1,4 @@
-"""Activation memory of a module's forward segments, measured in one forward and backward pass on the meta device."""
+"""Activation memory of a user's module by FSDP unit call, measured in one training pass on the meta device."""
 
 from __future__ import annotations
 
@@ -28,10 +28,10 @@ def module_footprints(
     dtype: torch.dtype,
     checkpointing: Checkpointing,
 ) -> tuple[Footprint, ...] | None:
-    """Return the memory footprint of each forward segment, or None if the module cannot run on the meta device.
+    """Return the activation memory of each of ``stretches``, or None if the module cannot run on the meta device.
 
     Args:
-        stretches: The forward segments.
+        stretches: The forward pass as a sequence of segments, each an uninterrupted piece of one FSDP unit's call.
         batch: One worker's batch, in its original dtypes.
         run: Function that computes the loss of one worker's batch on the meta device.
         dtype: The parameter dtype to measure with.
@@ -77,7 +77,7 @@ def _cast_parameters(module: nn.Module, dtype: torch.dtype) -> Iterator[None]:
 
 @contextmanager
 def _checkpointed(module: nn.Module, units: Sequence[str], checkpointing: Checkpointing) -> Iterator[None]:
-    """Temporarily apply activation checkpointing to the ``forward`` method of each unit."""
+    """Temporarily apply activation checkpointing to the ``forward`` method of each FSDP unit."""
     changed: list[tuple[nn.Module, Any]] = []
     try:
         for name in units:
@@ -94,7 +94,7 @@ def _checkpointed(module: nn.Module, units: Sequence[str], checkpointing: Checkp
 
 
 class _PartMemoryTracker(LiveMemoryTracker):
-    """Live-memory tracker that records statistics separately for each :class:`CallPart`."""
+    """Tracker of the start, peak and end memory of each part, an uninterrupted piece of one FSDP unit's call."""
 
     def __init__(self, module: nn.Module, owners: UnitTracker) -> None:
         super().__init__([*module.parameters(), *module.buffers()])
@@ -111,7 +111,7 @@ class _PartMemoryTracker(LiveMemoryTracker):
         return out
 
     def enter(self, part: int) -> None:
-        """Start or resume recording for the given part."""
+        """Attribute further allocations to the piece of an FSDP unit's call that has the index ``part``."""
         # The previous operation's temporaries have been freed by now.
         self.end()
         self.running = part
@@ -119,7 +119,7 @@ class _PartMemoryTracker(LiveMemoryTracker):
         self.reset_peak()
 
     def end(self) -> None:
-        """Record the live bytes at the end of the running part."""
+        """Record the currently allocated bytes as the end memory of the part of the model that was running."""
         if self.running in self.seen:
             self.seen[self.running][2] = self.live_bytes
 

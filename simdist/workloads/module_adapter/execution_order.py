@@ -1,4 +1,4 @@
-"""Execution order of a module's FSDP units, expressed as forward segments with their FLOPs."""
+"""Execution order of a module's FSDP units, as segments (uninterrupted pieces of a unit's call) with their FLOPs."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ T = TypeVar("T", bound=Hashable)
 
 
 def sum_by_unit(sizes: Mapping[int, float], parts: Sequence[CallPart]) -> dict[str, float]:
-    """Sum per-part values, keyed by index into ``parts``, for each unit."""
+    """Sum ``sizes`` by FSDP unit. Each key is an index into ``parts``, the pieces of the units' calls."""
     totals: dict[str, float] = defaultdict(float)
     for index, size in sizes.items():
         totals[parts[index].unit] += size
@@ -24,7 +24,7 @@ def sum_by_unit(sizes: Mapping[int, float], parts: Sequence[CallPart]) -> dict[s
 def part_flops(
     forward: Mapping[int, float], backward: Mapping[int, float], parts: Sequence[CallPart], count: int
 ) -> dict[CallPart, tuple[float, float]]:
-    """Return the (forward, backward) FLOPs of each part of a forward pass.
+    """Return the (forward, backward) FLOPs of each part, an uninterrupted piece of one FSDP unit's call.
 
     Args:
         count: Number of leading ``parts`` that belong to the forward pass. The rest are checkpoint recomputation, whose
@@ -46,7 +46,10 @@ def build_segments(
     home: Mapping[str, str],
     differentiated: Collection[tuple[str, int]],
 ) -> tuple[ForwardSegment, ...]:
-    """Build the forward segments from several passes, averaging FLOPs and including every part that any pass ran.
+    """Combine several measured passes into one sequence of forward segments, averaging their FLOPs.
+
+    A segment, like a measured part, is an uninterrupted piece of one FSDP unit's call. A part is included if any pass
+    ran it.
 
     Args:
         passes: For each pass, the (forward, backward) FLOPs of each part, in forward order.
@@ -80,7 +83,7 @@ def _mean(flops: Sequence[tuple[float, float]]) -> tuple[float, float]:
 
 
 def _merge_adjacent(stretches: Sequence[ForwardSegment]) -> tuple[ForwardSegment, ...]:
-    """Merge adjacent segments that belong to the same unit call."""
+    """Merge adjacent segments of a forward pass that belong to the same call of an FSDP unit."""
     result: list[ForwardSegment] = []
     for segment in stretches:
         previous = result[-1] if result else None
@@ -93,7 +96,7 @@ def _merge_adjacent(stretches: Sequence[ForwardSegment]) -> tuple[ForwardSegment
 
 
 def segment_indices(parts: Sequence[CallPart], count: int, stretches: Sequence[ForwardSegment]) -> list[int]:
-    """Return the index of the forward segment that each part belongs to.
+    """Map each piece of an FSDP unit's call in ``parts`` to its index in ``stretches``, the forward pass's segments.
 
     Args:
         count: Number of leading ``parts`` that belong to the forward pass. The rest are checkpoint recomputation.
@@ -116,7 +119,7 @@ def segment_indices(parts: Sequence[CallPart], count: int, stretches: Sequence[F
 
 
 def merge_sequences(routes: Sequence[tuple[T, ...]]) -> tuple[T, ...]:
-    """Merge sequences into the longest one, inserting each missing item after its original predecessor."""
+    """Return the longest sequence with the items it lacks inserted, each after its predecessor in its own sequence."""
     result = list(sorted(routes, key=len)[-1])
     known = set(result)
     for sequence in routes:

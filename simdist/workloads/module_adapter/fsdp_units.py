@@ -40,7 +40,7 @@ class MeasuredUnits(NamedTuple):
 
     Attributes:
         units: The root unit if it has parameters, then the other units in order of first call, then unused units.
-        stretches: The forward segments, in execution order.
+        stretches: The forward pass in execution order, as uninterrupted pieces of the units' calls.
         notes: Messages for the user about uncounted operations and about batches that differ in cost.
         bytes_moved: Bytes read and written by each unit's (forward, backward) operations. Fused kernels would move
             less.
@@ -76,7 +76,7 @@ def measure_units(
     Args:
         losses: Functions that each run the module on one batch and return the loss.
         params: The module's parameters. Those that require grad are differentiated.
-        specs: The parameter specs.
+        specs: The name, shape and optimizer role of each parameter.
         names: Names of the submodules to treat as units.
     """
     passes = [_measure_pass(module, losses[0], params, names)]
@@ -151,13 +151,13 @@ class _PassStats(NamedTuple):
     """Measurements of one forward and backward pass.
 
     Attributes:
-        calls: Unit names in forward call order, excluding checkpoint recomputation.
+        calls: FSDP unit names in forward call order, excluding checkpoint recomputation.
         differentiated: The (unit, call index) pairs that the backward pass ran through.
-        parts: The parts that ran, including checkpoint recomputation.
+        parts: The uninterrupted pieces of unit calls that ran, including checkpoint recomputation.
         ahead: Number of leading ``parts`` that belong to the forward pass.
         flops: The (forward, backward) FLOPs of each forward part.
         needed: Forward FLOPs of each unit up to the last tensor saved for backward.
-        spared: The share of ``needed`` whose outputs selective activation checkpointing saves, in FLOPs.
+        spared: The FLOPs within ``needed`` that selective activation checkpointing does not recompute.
         read: Bytes read and written by forward operations, per unit.
         written: Bytes read and written by backward operations, per unit.
         completions: The points at which gradients became ready.
@@ -177,7 +177,7 @@ class _PassStats(NamedTuple):
     completions: Completions
 
     def seen(self, stretches: Sequence[ForwardSegment]) -> RecordedBackward:
-        """Return the gradient readiness of this pass, mapped onto the given forward segments."""
+        """Return when each gradient became ready, relative to the segments of the forward pass in ``stretches``."""
         return RecordedBackward(
             self.completions.seen, segment_indices(self.parts, self.ahead, stretches), self.backward.by_owner
         )
@@ -242,7 +242,7 @@ def _measure_pass(
 
 
 def _forward_work(module: nn.Module, loss: Callable[[], Tensor], names: Sequence[str]) -> tuple[tuple[str, ...], float]:
-    """Run one forward pass and return the units called and the total FLOPs."""
+    """Run one forward pass and return the FSDP units called and the total FLOPs."""
     tracker, counter = UnitTracker(module, names), FlopCounter()
     with tracker.track(), counter:
         loss()
@@ -268,7 +268,7 @@ def _run_backward(value: Tensor, params: Mapping[str, Tensor], module: nn.Module
 
 
 def _charged_unit(name: str, present: Sequence[str]) -> str:
-    """Return the innermost unit in ``present`` that is or contains ``name``, or the first one if there is none."""
+    """Return the innermost FSDP unit in ``present`` that is or contains the submodule ``name``, else ``present[0]``."""
     enclosing = [other for other in present if name == other or name.startswith(f"{other}.")]
     return max(enclosing, key=len, default=present[0])
 

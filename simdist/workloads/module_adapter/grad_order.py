@@ -16,8 +16,11 @@ from simdist.workloads.workload import InOrder, ParamSpec
 class RecordedBackward(NamedTuple):
     """Gradient readiness recorded during one backward pass.
 
+    A part is an uninterrupted piece of one FSDP unit's call in this pass. Segments are the corresponding pieces of the
+    model's average pass.
+
     Attributes:
-        gradients: A snapshot for each parameter, in the order in which the gradients became ready.
+        gradients: For each parameter, the progress of the pass when its gradient became ready, earliest first.
         segment_of_part: The forward segment index of each part of the pass.
         flops: The total backward FLOPs of each part.
     """
@@ -27,7 +30,10 @@ class RecordedBackward(NamedTuple):
     flops: Mapping[int, float]
 
     def fraction_done(self, flops: Mapping[int, float], stretch: int) -> float:
-        """Return the fraction of a segment's backward FLOPs that is complete, given the per-part ``flops`` so far."""
+        """Return the completed fraction of the backward FLOPs of the pass's segment with index ``stretch``.
+
+        ``flops`` holds the backward FLOPs done so far, with the same keys as :attr:`flops`.
+        """
 
         def own(flops: Mapping[int, float]) -> float:
             return sum(size for part, size in flops.items() if self.segment_of_part[part] == stretch)
@@ -43,14 +49,14 @@ def gradients_in_order(
     passes: Sequence[RecordedBackward],
     stretches: Sequence[ForwardSegment],
 ) -> InOrder:
-    """Return the gradients of one unit in the order in which they become ready.
+    """Return the gradients of one FSDP unit in the order in which they become ready during the backward pass.
 
     Args:
-        specs: The unit's parameter specs.
+        specs: The names and shapes of the unit's parameters.
         numbered: The 1-based registration index of each module parameter. Specs called ``name.0``, ``name.1``, ... are
-            parts of the parameter ``name``.
+            slices of the fused parameter ``name``.
         passes: Recorded backward passes. Each gradient's timing comes from the first pass that produced it.
-        stretches: The forward segments.
+        stretches: The forward pass in execution order, as uninterrupted pieces of the units' calls.
     """
     indices: dict[str, list[int]] = {}
     for index, spec in enumerate(specs):
@@ -75,7 +81,10 @@ def gradients_in_order(
 
 
 def _readiness(recorded: RecordedBackward, snapshot: BackwardSnapshot, segments: Sequence[int]) -> GradientReadiness:
-    """Return the point at which a gradient becomes ready, relative to its unit's ``segments``."""
+    """Convert ``snapshot``, taken when a gradient became ready, to a point in its own FSDP unit's backward pass.
+
+    ``segments`` holds the indices of the pieces of the forward pass that belong to that unit.
+    """
     current = recorded.segment_of_part[snapshot.owner]
     later = sum(index < current for index in segments)
     if current in segments:

@@ -64,7 +64,7 @@ class ParamLayout:
         }
 
     def values(self) -> dict[str, Tensor]:
-        """Return detached views of the module's parameters by stored name, split but not flattened."""
+        """Return detached views of the module's parameters by name, with fused ones split and no kernel flattened."""
         return {
             part: piece.detach()
             for name, parts in self.parts.items()
@@ -76,15 +76,15 @@ class ParamLayout:
         }
 
     def is_trainable(self, part: str) -> bool:
-        """Return whether the stored tensor ``part`` belongs to a parameter that requires grad."""
+        """Return whether ``part``, the name of a parameter or of a slice of a fused one, requires grad."""
         return self.module_params[self.owner(part)].requires_grad
 
     def owner(self, part: str) -> str:
-        """Return the name of the module parameter that the stored tensor ``part`` belongs to."""
+        """Return the name of the module parameter behind ``part``, which names that parameter or a slice of it."""
         return part if part in self.module_params else part.rpartition(".")[0]
 
     def to_module_params(self, held: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        """Reassemble stored tensors into the module's names and shapes, skipping parameters with missing parts."""
+        """Undo the splitting and flattening of parameters, skipping those for which a slice is missing."""
         params = {}
         for name, parts in self.parts.items():
             if all(part in held for part in parts):
@@ -147,7 +147,7 @@ def _default_units(module: nn.Module) -> Iterator[str]:
 
 
 def unit_of(parameter: str, units: list[str]) -> str:
-    """Return the innermost unit that holds the parameter, or ``"root"``."""
+    """Return the innermost FSDP unit that holds the parameter, or ``"root"``."""
     holders = [name for name in units if parameter.startswith(f"{name}.")]
     return max(holders, key=len, default="root")
 
@@ -159,7 +159,7 @@ def param_specs(
     unreached: Collection[str],
     sometimes: Collection[str] = (),
 ) -> list[ParamSpec]:
-    """Return a :class:`ParamSpec` for each stored tensor.
+    """Return the name, shape and optimizer role of each parameter, or of each slice if a fused parameter is split.
 
     Args:
         uses: The inferred role of each module parameter

@@ -39,7 +39,8 @@ class ModuleShapes(Workload):
         inputs: Function that returns one worker's inputs, as a tensor or a tuple of tensors. If null, the module's
             ``example_inputs()`` method is used.
         units: Patterns of the submodules that become FSDP units, as in :class:`simdist.workloads.ModuleWorkload`.
-        roles: Mapping from parameter name patterns to roles, overriding the inferred ones.
+        roles: Mapping from parameter name patterns to optimizer roles (``matrix``, ``embedding``, ...), overriding the
+            inferred ones.
         split: Mapping from parameter name patterns to the number of matrices fused along dimension 0.
     """
 
@@ -78,7 +79,7 @@ class ModuleShapes(Workload):
 
 
 class ModuleShapesTask(Task):
-    """Task with a module's units and parameter shapes, but no data or loss."""
+    """A module's FSDP units and parameter shapes without data or a loss, which suffice to estimate its costs."""
 
     def __init__(self, settings: ModuleShapes, module: nn.Module, inputs: tuple[Any, ...]) -> None:
         self.data_hash = "none (plan)"

@@ -58,7 +58,7 @@ _VIEWS = frozenset(
 
 
 class InferredRole(NamedTuple):
-    """The inferred role of a parameter; ``stacked`` is true for a stack of matrices."""
+    """A parameter's inferred optimizer role (matrix, embedding, head or vector) and whether it is a matrix stack."""
 
     role: Role
     stacked: bool = False
@@ -86,7 +86,7 @@ def unfreeze_parameters(module: nn.Module) -> Iterator[None]:
 
 
 def infer_roles(value: Tensor, leaves: Mapping[str, Tensor], module: nn.Module) -> dict[str, InferredRole]:
-    """Infer the role of each parameter from the autograd graph of ``value``.
+    """Classify each parameter as a hidden matrix, embedding, head or vector from the autograd graph of ``value``.
 
     Args:
         value: The loss or another output of a forward pass.
@@ -216,7 +216,10 @@ class _Graph:
         return uses
 
     def _is_weight(self, node: Any, leaf: Tensor) -> bool:
-        """Return whether a value combined with ``leaf`` is a constant, a smaller tensor or derived from parameters."""
+        """Return whether an autograd node that is combined with the parameter ``leaf`` is not an activation.
+
+        Constants, tensors smaller than ``leaf`` and values derived only from parameters qualify.
+        """
         if node is None or getattr(node, "variable", None) is not None or _output_numel(node) < leaf.numel():
             return True
         if _kind(node) in _LOOKUPS or (

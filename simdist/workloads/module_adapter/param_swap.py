@@ -33,7 +33,7 @@ class ModuleStateLoader:
     def load(self, params: Mapping[str, Tensor], buffers: Mapping[str, Tensor]) -> None:
         """Copy values into the module, without keeping references to them. Buffers not listed are left unchanged.
 
-        ``buffers`` may also contain parameters that the forward pass modifies, under their stored names.
+        ``buffers`` may also contain parameters that the forward pass modifies, under the same names as in ``params``.
         """
         with torch.no_grad():
             for name, value in self.layout.to_module_params(_with_overrides(params, buffers)).items():

@@ -1,7 +1,7 @@
 """Trial passes that inspect the runtime behavior of a user's module before training.
 
-A worker's loss must depend only on its parameters, buffers, batch and seeded random numbers. Otherwise engines would
-disagree with each other, and the emulation would not match real distributed training.
+A worker's loss must depend only on its parameters, buffers, batch and seeded random numbers. Otherwise results would
+depend on how the workers are executed, and the emulation would not match real distributed training.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ NUM_PROBE_BATCHES = 4
 
 
 class ProbedTask(Protocol):
-    """The part of :class:`simdist.workloads.module.ModuleTask` that the probe uses."""
+    """The interface of :class:`simdist.workloads.module.ModuleTask` that the trial passes before training use."""
 
     joins: bool
     validation: Sequence[Any]
@@ -49,13 +49,13 @@ class ProbedTask(Protocol):
 
 @dataclass(frozen=True)
 class ProbeResult:
-    """Results of probing a module.
+    """Findings of the trial passes that inspect a user's module before training.
 
     Attributes:
         buffers: The initial values of all buffers.
         changing: Names of the buffers and parameters that the forward pass modifies (weight averages, clamping).
-        unreached: Stored parameters that received no gradient from any batch.
-        sometimes_unreached: Stored parameters that received no gradient from at least one batch.
+        unreached: Names of the parameters that received no gradient from any batch.
+        sometimes_unreached: Names of the parameters that received no gradient from at least one batch.
         generators: Unused random generators owned by the module or the loss, with state checksums, by attribute path.
     """
 
@@ -73,12 +73,13 @@ def probe_module(
 
     Args:
         values: The accessor for the module's parameters and buffers.
-        start: The initial parameters, by stored name.
+        start: The initial parameters by name, with fused ones split.
 
     Raises:
         InputError: If the module or the loss raises, keeps state outside buffers, uses its own random generator,
-            modifies trainable parameters depending on the batch, or produces sparse gradients. Also if ``joins`` is set
-            for a module that updates buffers or draws random numbers.
+            modifies trainable parameters depending on the batch, or produces sparse gradients. Also if ``joins``
+            (concatenating several workers' batches into one pass) is set for a module that updates buffers or draws
+            random numbers.
     """
     module, layout = task.module, values.layout
     original_params = dict(module.named_parameters())
@@ -148,7 +149,7 @@ def _modified_params(values: ModuleStateLoader, params: dict[str, Tensor]) -> di
 
 
 def _check_modified_params(values: ModuleStateLoader, passes: list[dict[str, Tensor]]) -> set[str]:
-    """Return the stored names of the parameters that any of the passes modified.
+    """Return the names of the parameters that any trial pass modified, with one name per slice of a fused parameter.
 
     Raises:
         InputError: If a trainable parameter's new value depends on the batch, which would make replicas diverge.
@@ -165,7 +166,10 @@ def _check_modified_params(values: ModuleStateLoader, passes: list[dict[str, Ten
 
 
 def _siblings_of_used(missed: set[str], sometimes: set[str]) -> set[str]:
-    """Return the names in ``missed`` that match a name in ``sometimes`` up to layer indices, such as idle experts."""
+    """Return the unused parameters (``missed``) whose names match one in ``sometimes`` except for layer indices.
+
+    ``sometimes`` holds the parameters that only some batches use. A match suggests an expert that happened to be idle.
+    """
     kinds = {_LAYER_INDEX.sub(".*", name) for name in sometimes}
     return {name for name in missed if _LAYER_INDEX.sub(".*", name) in kinds}
 
@@ -285,7 +289,8 @@ def user_generator_message(where: str) -> str:
 class _BatchNormWrites(TorchDispatchMode):
     """Dispatch mode that records the running statistics updated by batch norm.
 
-    The update is otherwise undetectable on meta: there are no values, and the operator's schema declares no mutation.
+    The update is otherwise undetectable on the meta device: there are no values, and the operator's schema declares no
+    mutation.
     """
 
     def __init__(self) -> None:

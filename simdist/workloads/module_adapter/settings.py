@@ -12,7 +12,7 @@ from simdist.workloads.module_adapter.layout import RoleSetting
 
 
 class ModuleSettings(Protocol):
-    """Settings that control how a module is called, partitioned into units and evaluated."""
+    """Settings that control how a user's module is called, partitioned into FSDP units and evaluated."""
 
     @property
     def model(self) -> str: ...
@@ -55,7 +55,7 @@ class BatchSource(Protocol):
     def notes(self) -> tuple[str, ...]: ...
 
     def batch(self, slot: int, step: int) -> Any:
-        """Return the training batch for ``slot`` in ``step``."""
+        """Return training batch number ``slot`` (one per worker and micro-batch) of ``step``."""
 
     def sha256(self) -> str:
         """Return the SHA-256 of all data."""

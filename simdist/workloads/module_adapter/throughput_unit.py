@@ -12,7 +12,7 @@ _CHANNELS = (1, 3, 4)
 
 
 def infer_throughput_unit(batch: Any) -> tuple[int, str]:
-    """Return the size of a batch and its unit.
+    """Return the size of a batch and what it counts: tokens, images or examples.
 
     An integer input of shape [examples, length] counts as tokens, unless the batch also has per-example tensors such as
     class labels. In that case each sequence is one example.

@@ -23,7 +23,7 @@ ROOT = "root"
 
 
 class CallPart(NamedTuple):
-    """An uninterrupted part of one unit call, which lasts until a nested unit is called or the call returns.
+    """An uninterrupted part of one call to an FSDP unit, which lasts until a nested unit is called or it returns.
 
     Attributes:
         call: Zero-based index among the calls of this unit.
@@ -36,13 +36,14 @@ class CallPart(NamedTuple):
 
 
 class UnitTracker:
-    """Tracker that uses module hooks to identify the running unit during forward and backward passes.
+    """Tracker that uses module hooks to identify the running FSDP unit during forward and backward passes.
 
     Args:
         names: Names of the submodules that are units.
 
     Attributes:
-        parts: The parts of the forward pass in order, followed by those recomputed during the backward pass.
+        parts: The uninterrupted pieces of unit calls in forward order, followed by those recomputed during the backward
+            pass.
         calls: Unit names in call order.
         differentiated: The (unit, call index) pairs whose outputs received a gradient.
     """
@@ -77,11 +78,11 @@ class UnitTracker:
                 hook.remove()
 
     def latest_part(self) -> int:
-        """Return the index of the part that ran most recently."""
+        """Return the index in :attr:`parts` of the piece of an FSDP unit's call that ran most recently."""
         return self._latest
 
     def current_part(self) -> int:
-        """Return the index of the part whose forward or backward computation is running."""
+        """Return the index in :attr:`parts` of the piece of an FSDP unit's call now running, forward or backward."""
         running = len(self.parts) - 1
         if not self._call_stack:
             node = torch._C._current_autograd_node()
@@ -91,7 +92,7 @@ class UnitTracker:
         return running
 
     def _claim(self, part: int) -> None:
-        """Assign the autograd nodes created since the previous call to ``part``."""
+        """Attribute the autograd nodes created since this method last ran to the entry ``part`` of :attr:`parts`."""
         now = _get_sequence_nr()
         if now > self._seen:
             if not self._owners or self._owners[-1] != part:
