@@ -167,13 +167,13 @@ def _total_steps(folder: Path) -> int:
 
 
 def count_expected_runs(path: Path, runs: Sequence[RunStatus]) -> float:
-    """Return the number of runs that a sweep folder will hold when complete.
+    """Return the number of runs that a sweep or study folder will hold when complete.
 
     Args:
-        runs: the runs already in the folder. A study's tuning trials all exist by the time its sweep starts.
+        runs: the runs already in the folder, from which a study's tuning trials are counted once its final runs start.
 
     Returns:
-        The count; infinity for a study or tuning whose count is still open; 0 for any other folder.
+        The count; infinity for a study or tuning whose count is not yet known; 0 for any other folder.
 
     Raises:
         InputError: if ``sweep.yaml`` is damaged.

@@ -1,1 +1,1 @@
-"""Run orchestration: setup, execution, checkpointing, resuming, retiming, estimates and sweeps."""
+"""Run orchestration: setup, execution, checkpoints, resuming, re-simulation on other networks, estimates, sweeps."""

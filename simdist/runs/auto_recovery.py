@@ -20,7 +20,8 @@ def retry_on_worker_loss(session: Session, attempt: Callable[[], T], where: str)
     """Call ``attempt`` and return its result, retrying up to ``engine.retries`` times when workers are lost.
 
     Args:
-        attempt: runs from the last checkpoint or from the start. The result is bitwise identical either way.
+        attempt: function that trains from the last checkpoint, or from step 1 if there is none. The result is bitwise
+            identical either way.
         where: description of the restart point, used in the log message.
 
     Raises:

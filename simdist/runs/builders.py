@@ -1,4 +1,4 @@
-"""Builders for a scenario's task, job, worker program and engine."""
+"""Builders that turn a scenario into its loaded model and data, training job, per-worker program and engine."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def build_task(scenario: Scenario) -> Task:
     """Validate the scenario and load its model and data.
 
     Runs use :func:`simdist.runs.preparation.prepare_run` instead, which makes the same checks and keeps the timing
-    models that it builds for them.
+    models that it builds along the way.
 
     Raises:
         InputError: if the machine, data, mesh or optimizer is incompatible with the scenario.
@@ -59,7 +59,7 @@ def load_task(scenario: Scenario) -> Task:
 
 
 def configure_task(scenario: Scenario, task: Task) -> Task:
-    """Apply the scenario's output dtype to ``task``, validate the task and return it.
+    """Apply the scenario's output dtype to ``task`` (the loaded model and data), validate it and return it.
 
     Raises:
         InputError: if the task's parameters or examples are incompatible with the scenario.
@@ -76,7 +76,7 @@ def _set_output_dtype(scenario: Scenario, task: Task) -> None:
 
 @trap_exit(InputError)
 def build_job(scenario: Scenario, task: Task, planned: bool = False, *, compute: ComputeModel | None = None) -> Job:
-    """Return the :class:`Job` from which the scenario's schedule builds the worker program.
+    """Return the :class:`Job`: the model, data, optimizer, mesh and training settings that every worker needs.
 
     Args:
         planned: whether the job is for ``simdist plan``, which does not train.
@@ -129,14 +129,15 @@ def build_precision(scenario: Scenario) -> Precision:
 
 
 def build_wiring(scenario: Scenario) -> WireCodecs:
-    """Return the codec for each kind of payload, as configured under ``wire``."""
+    """Return the codec for each kind of communicated tensor (gradients, parameters, ...), from ``scenario.wire``."""
     return WireCodecs.from_names(scenario.codecs, scenario.seed, torch_dtype(scenario.computes_in))
 
 
 def resolve_num_threads(scenario: Scenario) -> int:
     """Return the number of PyTorch threads per process.
 
-    The default is one, so that results do not depend on the core count. The stacked engine uses PyTorch's default.
+    The default is one, so that results do not depend on the core count. The ``stacked`` engine, which batches all
+    workers in one process, uses PyTorch's default.
     """
     if scenario.engine.threads is not None:
         return scenario.engine.threads
@@ -144,7 +145,7 @@ def resolve_num_threads(scenario: Scenario) -> int:
 
 
 def build_engine(scenario: Scenario, job: Job, ray_address: str | None = None, squeeze: bool = False) -> Engine:
-    """Return the engine for a lockstep scenario, without starting it.
+    """Return the engine, not yet started, for a scenario whose workers all issue the same operations (lockstep).
 
     Args:
         ray_address: address of a running Ray cluster, for the ``ray`` engine.
@@ -179,7 +180,7 @@ def build_engine(scenario: Scenario, job: Job, ray_address: str | None = None, s
 
 
 def build_event_engine(scenario: Scenario, job: Job, ray_address: str | None = None) -> EventEngine:
-    """Return the engine for an event-driven scenario, without starting it."""
+    """Return the engine, not yet started, for a scenario whose workers issue different operations (event-driven)."""
     mesh, wiring, engine = scenario.mesh.shape, build_wiring(scenario), scenario.engine
     if engine.name == "ray":
         from simdist.ray.event_engine import RayEventEngine
@@ -207,12 +208,12 @@ def assign_actor_blocks(scenario: Scenario) -> list[range]:
 
 
 def build_program(scenario: Scenario, job: Job) -> Program:
-    """Return the worker program defined by the scenario's schedule."""
+    """Return the training loop that each worker runs, as defined by the scenario's schedule (such as DiLoCo)."""
     return adapt_program(scenario.schedule.program(job))
 
 
 def build_script(scenario: Scenario, job: Job) -> ProgramSpec:
-    """Return the worker program together with the settings that an event-driven engine needs to run it."""
+    """Bundle the workers' training loop with the step count and whether its results are independent of timing."""
     return ProgramSpec(build_program(scenario, job), scenario.steps, scenario.schedule.timeless)
 
 

@@ -26,7 +26,7 @@ class RunCallbacks:
     Attributes:
         on_step: called after each step, before the next step starts.
         on_end: called with the final parameters, keyed by name.
-        track: names of the trackers that receive every row (see :mod:`simdist.tracking`).
+        track: names of the trackers that receive every step's metrics (see :mod:`simdist.tracking`).
     """
 
     on_step: OnStep | None = None
@@ -40,7 +40,7 @@ class RunCallbacks:
             raise InputError(f"on_step: got {self.on_step!r}; expected a function that takes a row of steps.parquet")
 
     def call_on_step(self, row: Mapping[str, Any]) -> tuple[bool, dict[str, float]]:
-        """Call ``on_step`` and return whether to stop the run, along with extra columns for ``row``.
+        """Call the user's ``on_step`` and return whether to stop the run, and extra columns for the step's ``row``.
 
         Raises:
             RunError: if the callback raises or returns an invalid value.

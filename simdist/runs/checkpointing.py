@@ -48,7 +48,7 @@ class RunCheckpointer:
 
     Args:
         run: the run folder.
-        tell: callback that logs a message.
+        tell: callback that logs a message to the user.
         saved: callback invoked after each checkpoint is written.
     """
 
@@ -117,7 +117,8 @@ class RunCheckpointer:
             blocks: the serialized worker states, consumed one at a time.
 
         Raises:
-            RunError: if the disk is full, or if ``checkpoint.every`` is set and the program's state is not plain data.
+            RunError: if the disk is full, or if ``checkpoint.every`` is set and a worker's state cannot be serialized
+                as plain data.
         """
         step, seconds = record.step, record.session.wall_seconds
         recorder = record.session.recorder
@@ -143,7 +144,7 @@ class RunCheckpointer:
         return float("inf") if seconds is None else time.monotonic() + seconds
 
     def restore(self, checkpoint: Checkpoint, engine: Engine, record: LockstepRecord) -> None:
-        """Restore a newly created engine and record from ``checkpoint``.
+        """Load ``checkpoint`` into a new engine (worker states) and run record (metrics and simulated clock).
 
         Raises:
             InputError: if the replayed times differ from the saved ones, or the engine cannot load the states.
@@ -179,5 +180,5 @@ class RunCheckpointer:
 
 
 def get_saved_parts(checkpoint: Checkpoint) -> list[SerializedBlock]:
-    """Return a checkpoint's blocks in the form that ``engine.restore`` accepts."""
+    """Return a checkpoint's serialized worker states in the form that ``engine.restore`` accepts."""
     return [SerializedBlock(workers, data) for workers, data in checkpoint.blocks]

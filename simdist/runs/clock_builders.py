@@ -14,7 +14,7 @@ from simdist.timing.step_time import StepSimulator
 
 
 def build_collectives(timed: HasTimingConfig) -> Collectives:
-    """Return the collective algorithm or library profile selected by ``network.collectives``."""
+    """Return the collective algorithm, or the model of a library such as NCCL, that ``network.collectives`` names."""
     return collectives_named(timed.network.collectives)
 
 
@@ -38,7 +38,7 @@ def build_step_simulator(timed: HasTimingConfig, compute: ComputeModel | None = 
 
 
 def build_link_traffic(timed: HasTimingConfig, network: Network, key: str = "bandwidth") -> LinkTraffic:
-    """Return a byte counter for the links whose rate is set by ``network.<key>`` (by default, the slow links)."""
+    """Return a byte counter for the links whose rate is set by ``network.<key>`` (default ``network.bandwidth``)."""
     mesh = timed.mesh.shape
     return LinkTraffic(timed.network, network, (mesh.replicas, mesh.shards), key)
 
@@ -67,7 +67,7 @@ def build_compute(timed: HasTimingConfig) -> ComputeModel:
 
 
 def build_timeline(timed: HasTimingConfig) -> EventClock:
-    """Return the simulated clock for an event-driven run."""
+    """Return the simulated clock for an event-driven run, in which each worker advances on its own."""
     mesh = timed.mesh.shape
     return EventClock(
         timed.network.network(mesh.workers),

@@ -18,8 +18,8 @@ def save_on_failure(session: Session, release_folder: Callable[[], None]) -> Ite
     """Save partial results if the run ends early, and re-raise the error with instructions for resuming.
 
     Args:
-        release_folder: called instead of saving if the run is rejected or interrupted before its first step, so that a
-            newly created folder is free for the next attempt.
+        release_folder: called instead of saving if the run fails validation or is interrupted before its first step, so
+            that a newly created folder is free for the next attempt.
     """
     try:
         yield

@@ -1,4 +1,4 @@
-"""Checks that every process of a run reads the same data and code as the driver.
+"""Checks that every process of a run reads the same data and code as the driver, the process that launched it.
 
 Inputs can differ if a path refers to a different file on another node, if part of a folder was not uploaded, or if a
 file was edited before lost actors were restarted.

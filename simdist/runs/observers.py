@@ -33,7 +33,7 @@ class SweepObserver:
         self.restart()
 
     def restart(self, *, open_end: bool = False) -> None:
-        """Reset the counters. ``open_end`` means that the total number of runs is unknown."""
+        """Reset the counts of expected and finished runs. ``open_end`` means that the total is unknown."""
         self._expected = self._ended = 0
         self._open_end = open_end
 
@@ -46,7 +46,7 @@ class SweepObserver:
         self._expected += runs
 
     def set_future_steps(self, least: int, most: int) -> None:
-        """Set bounds on the number of steps that will follow the next announced runs."""
+        """Set the minimum and maximum number of training steps that remain beyond the runs passed to :meth:`expect`."""
 
     def set_phase(self, what: str) -> None:
         """Show a startup phase, such as starting Ray. An empty string clears it."""
@@ -56,7 +56,7 @@ class SweepObserver:
         return _ForwardingObserver(self, name)
 
     def step(self, name: str, row: Mapping[str, Any]) -> None:
-        """Handle the latest row of a run in this process."""
+        """Handle the latest ``steps.parquet`` row of a run that executes in this process."""
 
     def end(self, name: str, steps: int, told: str) -> None:
         """Report that a run has ended or was skipped."""

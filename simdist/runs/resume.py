@@ -41,8 +41,8 @@ def resume(
 
     Args:
         folder: the run folder.
-        changes: overrides by dotted key. Only execution settings, ``steps`` and timing settings may change. Changing
-            timing settings retimes the completed steps.
+        changes: overrides by dotted key. Only ``steps``, execution settings (such as ``engine``) and ``network``,
+            ``compute`` and ``overlap`` may change. The last three also recompute the completed steps' simulated times.
         progress, ray_address, publish, shown, hooks: see :func:`simdist.runs.runner.run`.
 
     Returns:

@@ -1,4 +1,4 @@
-"""Validation of configuration changes before a run is resumed or retimed."""
+"""Validation of configuration changes before a run is resumed or re-simulated on another network."""
 
 from __future__ import annotations
 
@@ -19,7 +19,10 @@ TIMING_SECTIONS = ("network", "compute", "overlap")
 
 
 def check_timing_keys(keys: Iterable[str]) -> None:
-    """Raise InputError if a dotted key is not a timing setting that retiming can change."""
+    """Raise InputError for any dotted key that ``simdist retime`` cannot change.
+
+    It can change keys under ``network`` (except ``network.mode``), ``compute`` and ``overlap``.
+    """
     for key in keys:
         section = key.split(".", 1)[0]
         if section not in TIMING_SECTIONS:
@@ -43,7 +46,8 @@ def find_incompatible_changes(
         was: the scenario of the completed steps, as plain data.
         now: the scenario to resume with.
         step: the last completed step.
-        code_then, code_now: SHA-256 of each user file, by path (:func:`simdist.registry.hash_loaded_files`).
+        code_then, code_now: SHA-256 of each user source file by path, for ``was`` and ``now``
+            (:func:`simdist.registry.hash_loaded_files`).
     """
     differences = []
     # Values of a timing-dependent schedule depend on the network. In a non-uniform schedule, ``steps`` cannot change

@@ -1,7 +1,8 @@
 """``simdist run``: execution of one scenario into a run folder.
 
 A run validates the scenario and builds its job (:mod:`simdist.runs.preparation`), executes the steps with the lockstep
-or event-driven driver, and records the results. ``simdist resume`` shares these steps.
+loop (all workers issue the same operations) or the event-driven loop (they do not), and records the results. ``simdist
+resume`` uses the same code.
 """
 
 from __future__ import annotations
@@ -51,7 +52,7 @@ def run(
         progress: whether to show a progress bar and a final summary, or an observer to receive progress instead.
         ray_address: address of a running Ray cluster, for the ``ray`` engine.
         publish: called with the run folder after each checkpoint and at the end, even if the run fails.
-        shown: returns the display name of the run folder, such as the URL for which it is a local staging folder.
+        shown: function that returns the name to print for the run folder, such as the URL that it is uploaded to.
         hooks: callbacks and trackers. A callback may stop the run.
 
     Raises:
@@ -89,7 +90,7 @@ def execute_run(
     """Execute a run from its latest checkpoint and return its folder, whose lock the caller must hold.
 
     Args:
-        give_back: called to release the folder if the run is rejected or interrupted before its first step.
+        give_back: called to release the folder if the run fails validation or is interrupted before its first step.
         shown, hooks: see :func:`run`.
 
     Raises:

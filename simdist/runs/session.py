@@ -1,4 +1,4 @@
-"""The state of a run in progress, shared by the lockstep and event-driven drivers."""
+"""The state of a run in progress, shared by the lockstep and event-driven training loops."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class Session:
 
     Attributes:
         step_simulator: the step-time model, which also selects the algorithm for each collective.
-        ledger, trace: filled in by the driver.
+        ledger, trace: the transfer log and the Perfetto trace, filled in by the training loop.
         extra: additional entries for ``summary.json``.
         last_saved: returns the step of the last checkpoint, or 0 if there is none.
         publish: called after a checkpoint or the final result has been written.
@@ -77,7 +77,7 @@ class Session:
         self._sent = 0
 
     def restore_rows(self, steps: list[dict[str, Any]], diagnostics: list[dict[str, Any]]) -> None:
-        """Restore the rows of a checkpoint. Wall time continues from the last row unless more has already elapsed."""
+        """Restore a checkpoint's per-step metrics. Wall time continues from theirs unless more has already elapsed."""
         self.recorder.replace_rows(steps, diagnostics)
         if steps:  # an event-driven run may have no complete step after a network change
             self._start_time = min(self._start_time, time.monotonic() - steps[-1]["wall_seconds"])
@@ -98,7 +98,7 @@ class Session:
         self.progress.log(news)
 
     def record_nodes(self, holder: BaseEngine, after_step: int) -> None:
-        """Record the nodes that run the steps after ``after_step``, and warn if their numerics differ.
+        """Record the machines that run the steps after ``after_step``, and warn if they round floats differently.
 
         Raises:
             InputError: instead of the warning, if ``engine.other_arithmetic`` is ``refuse``.
@@ -197,7 +197,7 @@ def _describe_val_loss(rows: Sequence[Mapping[str, Any]], evaluation_of: str) ->
     """Describe which parameters the last validation loss was measured on. A run may stop between evaluations.
 
     Args:
-        evaluation_of: the value of ``evaluation.of``.
+        evaluation_of: the setting ``evaluation.of``, which selects the parameters to evaluate.
     """
     measured = [row["step"] for row in rows if row["val_loss"] is not None]
     if not measured:

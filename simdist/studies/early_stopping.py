@@ -1,8 +1,9 @@
 """Early stopping of tuning trials that diverge while their loss is still finite.
 
-A trial stops once its training loss has stayed above the first step's loss for a fifth of all steps. The margin must
-exceed half the range of those losses, because a slowly learning run may have had an easy first batch. No other trial
-stops early: intermediate losses predict final ones poorly, since high learning rates look bad until they decay.
+A trial stops once its training loss has stayed above the first step's loss for a fifth of all steps. The gap to the
+first loss must exceed half the range of the losses in that stretch, because a slowly learning run may have had an easy
+first batch. No other trial stops early: intermediate losses predict final ones poorly, since high learning rates look
+bad until they decay.
 """
 
 from __future__ import annotations

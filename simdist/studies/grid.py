@@ -50,7 +50,7 @@ class TuningGrid:
         return _is_number(self.values[0]) and _is_number(self.values[-1])
 
     def extrapolate(self, inner: float, end: float) -> float | None:
-        """Return the next value past the edge ``end`` of the grid, or None if there is no valid one.
+        """Return the next value beyond ``end``, the grid's smallest or largest value, or None if none is valid.
 
         Args:
             inner: the grid value next to ``end``.

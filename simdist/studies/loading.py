@@ -66,7 +66,7 @@ def load_definitions(path: str) -> dict[str, Scenario | Sweep | StudySettings]:
 
 
 def find_study_folder(path: str, *, quick: bool = False) -> Path | None:
-    """Return the folder in which to resume a study, or None if ``path`` is a file or ``quick`` is set."""
+    """Return ``path`` if it is a folder in which to resume a study; None if it is not a folder or ``quick`` is set."""
     return Path(path) if Path(path).is_dir() and not quick else None
 
 

@@ -36,7 +36,7 @@ class StudyEstimate:
 
 
 def rehearse(study: StudySettings, methods: Sequence[Candidate]) -> StudyEstimate:
-    """Train each method for a few steps, retime it under the study's networks, and estimate the study's total cost.
+    """Train each method for a few steps, simulate it on the study's networks, and estimate the study's total cost.
 
     Raises:
         InputError: if a method fails.

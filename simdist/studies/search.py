@@ -6,9 +6,9 @@ of the best configuration, until none improves it or the budget is spent. Within
 key is therefore bracketed by worse ones.
 
 With decoupled weight decay, the effective decay is ``lr * weight_decay``. If both keys are searched, ``weight_decay``
-is scaled inversely with ``lr``, and its grid refers to the middle learning rate.
+is scaled inversely with ``lr``, and its grid values are those used at the middle learning rate of the ``lr`` grid.
 
-Grid values are tried on the first seed first. A configuration skips the other seeds if it trails the best by more than
+Each grid value first runs on one seed. It skips the other seeds if its loss exceeds the best by more than
 :data:`PRUNE_MARGIN` times the best run's loss reduction since step 1, which is far more than the variation between
 seeds.
 """
@@ -102,13 +102,13 @@ class CoordinateSearch:
 
     @property
     def run_count_range(self) -> tuple[int, int]:
-        """The number of runs in the first pass over all grids without pruning, and the maximum number of runs."""
+        """The planned number of runs (each initial grid value once on every seed), and the most the budget allows."""
         first = 1 + sum(len(grid.values) - 1 for grid in self._grids.values())
         return first * len(self._seeds), self._budget * len(self._seeds)
 
     @property
     def remaining_runs(self) -> tuple[int, int]:
-        """The number of runs left after the pending batch: if the first pass finds the best, and at most."""
+        """The runs left after those in ``asked``, as (number if the initial grids suffice, maximum within budget)."""
         if self.result is not None:
             return 0, 0
         first, most = self.run_count_range
@@ -145,7 +145,7 @@ class CoordinateSearch:
         )
 
     def _descend(self, key: str, spare: int) -> _SearchSteps:
-        """Move along one key toward lower loss until the best value is bracketed or the budget is spent.
+        """Move one hyperparameter toward lower loss until its best value beats both neighbors or trials run out.
 
         Args:
             spare: number of trials to reserve for other keys.

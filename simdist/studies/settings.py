@@ -44,7 +44,7 @@ class TuningSettings(Settings):
 
     Attributes:
         over: dotted keys and their initial grids for all methods, most important key first. A numeric grid is extended
-            geometrically until the best value is bracketed.
+            geometrically until the best value is no longer at its edge.
         methods: grids for individual methods, by label. They add to or replace the grids in ``over``.
         seeds: the seeds on which each configuration is tried.
         trials: maximum number of configurations per method.
@@ -71,8 +71,8 @@ class StudySettings(Settings):
             method as the baseline.
         tuning: the hyperparameter search. If null, the methods are compared without tuning.
         seeds: the seeds of the final runs. They must differ from the tuning seeds.
-        networks: timing keys such as ``network.bandwidth``, each with a list of values. Every run is retimed under
-            every combination.
+        networks: timing keys such as ``network.bandwidth``, each with a list of values. Every run is re-simulated,
+            without retraining, under every combination.
         target: the loss used for time-to-target comparisons. If null, the report chooses one.
         quick: the overrides that ``--quick`` applies, by dotted study key, such as ``base.steps``, ``seeds`` or
             ``tuning.trials``.
@@ -109,7 +109,7 @@ class StudySettings(Settings):
 
     @property
     def untuned(self) -> Sweep:
-        """A sweep of the study's methods, with each tuned key set to the first value of its grid."""
+        """A sweep of the study's methods, with each tuned hyperparameter set to the first value of its grid."""
         tuning = self.tuning or TuningSettings()
         first = {label: {key: values[0] for key, values in tuning.grids(label).items()} for label in self.methods}
         methods = {label: {**keys, **first[label]} for label, keys in self.methods.items()}

@@ -1,4 +1,4 @@
-"""Detection of results left in a folder by an earlier version of a study, which must not reach its report."""
+"""Detection of results that a study's folder holds from before the study was edited, to keep them out of reports."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def check_existing_runs(study: StudySettings, methods: Sequence[Candidate], out:
 
 
 def check_existing_tuning(tuning: TuningSettings, methods: Sequence[Candidate], out: Path) -> None:
-    """Check that overwriting a folder's ``tuning.json`` loses no result for a method or key that is no longer tuned.
+    """Check that overwriting ``tuning.json`` would not drop results for methods or keys that are no longer tuned.
 
     Raises:
         InputError: if a result would be lost.

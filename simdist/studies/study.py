@@ -1,4 +1,4 @@
-"""Execution of a study: tune each method, train the chosen settings on fresh seeds, and retime the runs.
+"""Execution of a study: tune each method, train the best settings on new seeds, and simulate other networks.
 
 All results go into one folder, and repeating the call resumes an interrupted study::
 

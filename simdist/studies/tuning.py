@@ -54,7 +54,8 @@ class Candidate:
     Attributes:
         scenario: the base scenario with the method's overrides and the first value of each tuned key.
         search: the search over the tuned keys, or None if there are none.
-        stored: existing trial folders, which may be named after a former label, by their canonical tuned values.
+        stored: hyperparameter values (as canonical JSON) -> name of an existing trial folder, which may use an earlier
+            label of the method.
     """
 
     label: str
@@ -89,7 +90,7 @@ class Candidate:
 def build_candidates(
     base: Scenario, methods: Mapping[str, Mapping[str, Any]], tuning: TuningSettings
 ) -> list[Candidate]:
-    """Validate each method and its grid values, and return the methods with their searches set up.
+    """Validate each method and its hyperparameter grids, and return one ready-to-tune ``Candidate`` per method.
 
     Raises:
         InputError: if a method or one of its grids is invalid.
@@ -203,7 +204,7 @@ def tune(
 
 
 def find_method(run: Path, methods: Sequence[Candidate], tuning: TuningSettings, *, trial: bool) -> Candidate | None:
-    """Return the method of a stored run: the one with its label, or else one that differs only in label."""
+    """Return the method that a saved run belongs to: the one with the run's label, else one with the same settings."""
     label = read_yaml(run / "scenario.yaml").get(LABEL)
     if labeled := [method for method in methods if method.label == label]:
         return labeled[0]

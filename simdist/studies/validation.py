@@ -14,7 +14,7 @@ from simdist.studies.tuning import Candidate, build_candidates
 
 
 def check_study(study: StudySettings) -> list[Candidate]:
-    """Check that every method of a study can be trained and retimed, and return the methods.
+    """Check that each method of a study can be trained and then simulated on its networks; return the methods.
 
     Raises:
         InputError: if a method, grid or network is invalid.

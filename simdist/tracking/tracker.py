@@ -31,7 +31,7 @@ class RunMetadata:
     """Metadata that a tracker receives before a run's first step.
 
     Attributes:
-        name: the point's name for a run in a sweep, otherwise the scenario's label or the folder's name.
+        name: the run's name within its sweep, or outside a sweep, the scenario's label or the folder's name.
         group: the name of the enclosing sweep or study, or an empty string.
         folder: the run folder.
         scenario: the resolved scenario as plain data.

@@ -1,4 +1,4 @@
-"""Maps of the fastest method by bandwidth and target loss, and by bandwidth and worker count.
+"""Grids that show which training method is fastest, by bandwidth and target loss or by bandwidth and worker count.
 
 Between the simulated bandwidths, log time is interpolated linearly in log bandwidth.
 """
@@ -31,8 +31,8 @@ EARLY_FRACTION = 0.25
 class BandwidthSpan:
     """A bandwidth range (bit/s) and the methods that may be fastest in it.
 
-    Methods not in ``candidates`` are significantly slower. ``candidates`` is empty if no method reaches the target
-    loss, or if no method is significantly slower.
+    ``candidates`` lists those methods; all others are significantly slower than the fastest. ``candidates`` is empty if
+    no method reaches the target loss, or if no method is significantly slower.
     """
 
     low: float
@@ -74,14 +74,14 @@ class WorkerMap:
 
 
 def build_target_map(comparison: Comparison, targets: Column | None = None) -> TargetMap | None:
-    """Rank the shown methods for each target loss and bandwidth.
+    """Rank the plotted methods by simulated time to reach a loss, over a grid of target losses and bandwidths.
 
     Args:
         targets: target losses. By default they range from the lowest loss that a method reaches with every seed to the
             best loss after a quarter of training.
 
     Returns:
-        The map, or None if there are fewer than two methods or common bandwidths.
+        None if there are fewer than two methods, or fewer than two bandwidths at which all runs were simulated.
     """
     common = comparison.timings.common
     if len(comparison.shown) < 2 or len(common) < 2:
@@ -109,9 +109,10 @@ def _default_targets(comparison: Comparison) -> Column:
 
 
 def build_worker_map(comparison: Comparison) -> WorkerMap | None:
-    """Rank the methods by time to the target for each worker count; return None unless several counts qualify.
+    """Rank the methods by time to the target loss, separately for each worker count.
 
-    Method labels omit the mesh, so that a method has the same label at every worker count.
+    Returns None unless at least two worker counts each have several methods simulated at several bandwidths. Method
+    labels omit the device mesh, so that a method has the same label at every worker count.
     """
     by_workers: dict[int, list[Method]] = {}
     without_mesh = [{**modernize_scenario(method.runs[0].scenario), "mesh": {}} for method in comparison.methods]
@@ -131,7 +132,10 @@ def build_worker_map(comparison: Comparison) -> WorkerMap | None:
 
 
 def find_bandwidth_spans(rates: Column, ranking: Ranking, row: int) -> list[BandwidthSpan]:
-    """Split one row of a map into ascending bandwidth ranges that have the same candidates for fastest method."""
+    """Split the bandwidths ``rates`` into ascending ranges within which the same methods may be fastest.
+
+    ``ranking`` has shape [target losses, bandwidths], and ``row`` selects the target loss.
+    """
     verdicts = [ranking.at(row, at) for at in range(len(rates))]
     firsts = [
         tuple(name for name in ranking.names if name not in verdict.behind) if verdict and verdict.behind else ()
@@ -161,7 +165,10 @@ def _rank_on_grid(methods: Sequence[Method], timed: Timings, targets: Column, ra
 
 
 def _interpolate(values: Column, knots: Column, at: Column) -> Column:
-    """Interpolate ``values`` [rows, knots] linearly to shape [rows, at]; an infinite neighbor gives infinity."""
+    """Linearly interpolate each row of ``values`` from the x positions ``knots`` to the x positions ``at``.
+
+    The result is infinite wherever one of the two neighboring values is.
+    """
     right = np.clip(np.searchsorted(knots, at), 1, len(knots) - 1)
     share = (at - knots[right - 1]) / (knots[right] - knots[right - 1])
     low, high = values[:, right - 1], values[:, right]

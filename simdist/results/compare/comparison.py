@@ -36,8 +36,9 @@ class Comparison:
     Attributes:
         runs: all runs.
         methods: the runs grouped by method.
-        shown: the methods drawn in figures: all if they fit, else the baseline and those with the lowest final loss.
-        timings: simulated times by bandwidth, for the best setting of each shown method.
+        shown: the methods drawn in figures: all of them, or if there are too many, the baseline and those with the
+            lowest final loss.
+        timings: simulated times by bandwidth, for the best hyperparameters of each shown method.
         target: the loss at which times and bytes are compared.
         unfinished: run folders without results yet.
         tunings: tuning results found alongside the runs.
@@ -57,7 +58,7 @@ class Comparison:
         """Return warnings about runs that are not comparable with the others.
 
         Args:
-            beside: if given, unfinished runs are named relative to this folder.
+            beside: if given, the paths of unfinished runs are printed relative to this folder.
         """
         names = [str(path if beside is None else os.path.relpath(path, beside)) for path in self.unfinished]
         return list_warnings(self.runs, names)
@@ -69,13 +70,17 @@ class Comparison:
 
     @cached_property
     def well_tuned(self) -> bool:
-        """Whether every shown method was tuned on several seeds with a clear, bracketed optimum."""
+        """Whether every plotted method was tuned on several seeds, with an untied optimum inside its tuning grid."""
         known = {label for one in self.tunings for label, tuned in one.data.methods.items() if tuned.is_clear_optimum}
         return {*map(modernize_label, known)} >= {method.label for method in self.shown}
 
     @cached_property
     def panel_networks(self) -> dict[str, Mapping[Run, StepColumns]]:
-        """Step columns by network name and run, for up to three common bandwidths or else each run's own network."""
+        """Per-step metrics as network name -> run -> columns, with one network per figure panel.
+
+        The networks are up to three bandwidths at which all runs were simulated. If there is no such bandwidth, a
+        single entry holds each run on the network it was trained with.
+        """
         rates = self.timings.panel_bandwidths()
         if rates:
             return {rate_label(rate): self.timings.at_bandwidth(rate) for rate in rates}
@@ -83,24 +88,27 @@ class Comparison:
 
     @cached_property
     def networks(self) -> Mapping[str, Mapping[Run, StepColumns]]:
-        """Like :attr:`panel_networks`, but with all common bandwidths."""
+        """Per-step metrics as network name -> run -> columns, for every bandwidth at which all runs were simulated.
+
+        If there is no such bandwidth, a single entry holds each run on the network it was trained with.
+        """
         return {
             rate_label(rate): self.timings.at_bandwidth(rate) for rate in self.timings.common
         } or self.panel_networks
 
     @property
     def shown_runs(self) -> list[Run]:
-        """The runs of the best setting of each shown method."""
+        """The runs of each plotted method with its best hyperparameters."""
         return [run for method in self.shown for run in method.runs]
 
     @property
     def first_runs(self) -> dict[str, Run]:
-        """The first run of each shown method, for data that is seed-independent or cannot be averaged."""
+        """The first run of each plotted method, for data that is seed-independent or cannot be averaged."""
         return {method.label: method.runs[0] for method in self.shown}
 
     @property
     def seeds(self) -> int:
-        """The largest number of seeds among the shown methods."""
+        """The largest number of seeds that any plotted method was run with."""
         return max(len(method.runs) for method in self.shown)
 
     @property
@@ -115,7 +123,7 @@ class Comparison:
 
     @cached_property
     def final_losses(self) -> dict[str, dict[int, float]]:
-        """Method -> seed -> final loss (infinity if diverged), for shown methods with completed runs."""
+        """Method -> seed -> final loss (infinity if diverged), for plotted methods with completed runs."""
         return {method.label: losses for method in self.shown if (losses := method.settings[0].losses)}
 
     @cached_property
@@ -125,7 +133,10 @@ class Comparison:
 
     @cached_property
     def low_target(self) -> Target | None:
-        """A second target, the lowest loss that two methods reach, if that is below the automatic target."""
+        """A harder target loss: the lowest that two methods reach with every seed.
+
+        None if the user set the main target loss, or if this one would not be lower.
+        """
         return None if self.target.by_hand or not self.target.exists else find_lower_target(self.shown, self.target)
 
     @property
@@ -140,11 +151,14 @@ class Comparison:
 
     @cached_property
     def log_times(self) -> dict[str, dict[int, Column]]:
-        """The result of :meth:`log_times_to` for the main target."""
+        """Method -> seed -> log simulated seconds to reach the target loss, with one value per figure panel."""
         return self.log_times_to(self.target)
 
     def log_times_to(self, target: Target) -> dict[str, dict[int, Column]]:
-        """Return method -> seed -> log simulated seconds to ``target`` (infinity if never), for each network."""
+        """Return method -> seed -> log simulated seconds to reach the loss ``target`` (infinity if never).
+
+        Each value is an array with one entry per network in :attr:`panel_networks`.
+        """
         times = log_seconds_to_targets(
             self.shown, np.array([target.loss]), [*self.panel_networks.values()], target.kind
         )
@@ -152,22 +166,28 @@ class Comparison:
 
     @cached_property
     def log_bytes(self) -> dict[str, dict[int, float]]:
-        """Method -> seed -> log of the bytes sent per worker up to the target; infinity if never reached."""
+        """Method -> seed -> log of the bytes sent per worker until the target loss is reached (infinity if never)."""
         return self._log_at_target(lambda run: sent_per_worker(run.steps))
 
     @cached_property
     def log_slow_link_bytes(self) -> dict[str, dict[int, float]]:
-        """Like :attr:`log_bytes`, for the slow-link bytes of all workers; requires :attr:`uses_slow_links`."""
+        """Method -> seed -> log of the bytes that all workers send over the slow links to reach the target loss.
+
+        Slow links are those whose rate is ``network.bandwidth``. Valid only if :attr:`uses_slow_links` is true.
+        """
         return self._log_at_target(lambda run: accumulate_slow_link_bytes(run, self.timings.conditions))
 
     @cached_property
     def traffic(self) -> dict[str, dict[str, float]]:
-        """Mean bytes per step of the shown methods, summed over workers: ``slow-link`` (if known), then ``total``."""
+        """Mean bytes per step of all workers, as kind -> method -> bytes.
+
+        The kinds are ``slow-link`` (links whose rate is ``network.bandwidth``; only if known) and ``total``.
+        """
         return measure_traffic(self.shown, self.timings.conditions)
 
     @property
     def uses_slow_links(self) -> bool:
-        """Whether slow-link bytes are known, and nonzero for at least one shown method."""
+        """Whether the traffic on links limited by ``network.bandwidth`` is known, and nonzero for a plotted method."""
         return any(self.traffic.get("slow-link", {}).values())
 
     def _log_at_target(self, column: Callable[[Run], Column]) -> dict[str, dict[int, float]]:
@@ -187,7 +207,8 @@ def compare(paths: Sequence[Path], target: float | None = None, by: Sequence[str
 
     Args:
         target: overrides the automatically chosen target loss.
-        by: dotted scenario keys that define a method; by default all keys that are not tuned.
+        by: dotted scenario keys on which runs must agree to count as one method; by default all except the seed, tuned
+            hyperparameters and execution settings such as the engine.
 
     Raises:
         InputError: if a path has no readable run with a recorded step, or no run has a key in ``by``.

@@ -53,7 +53,7 @@ class RunIdentity:
 
     Attributes:
         method: the method's label.
-        setting: this run's values for the tuned keys that vary within its method.
+        setting: this run's values of the hyperparameters that vary among its method's runs.
         seed: the run's seed.
     """
 
@@ -63,7 +63,7 @@ class RunIdentity:
 
     @property
     def setting_label(self) -> str:
-        """The setting as a short label; empty if the method has only one setting."""
+        """The hyperparameter values as a short label; empty if all runs of the method use the same values."""
         return format_hyperparameters(self.setting)
 
 
@@ -80,8 +80,8 @@ def identify_runs(scenarios: Sequence[Mapping[str, Any]], by: Sequence[str] | No
     """Return the method, hyperparameter setting and seed of each scenario.
 
     Args:
-        by: dotted keys or sections that define a method; by default all keys except the seed, tuned hyperparameters and
-            execution settings.
+        by: dotted keys or config sections on which scenarios must agree to count as one method; by default all keys
+            except the seed, tuned hyperparameters and execution settings.
 
     Raises:
         InputError: if no scenario has a key in ``by``.
@@ -114,7 +114,7 @@ def identify_runs(scenarios: Sequence[Mapping[str, Any]], by: Sequence[str] | No
 
 
 def label_runs(scenarios: Sequence[Mapping[str, Any]], folders: Sequence[str]) -> list[str]:
-    """Label each run by its method, adding the setting, seed and folder name where needed to distinguish runs."""
+    """Label each run with its method, adding hyperparameters, seed and folder name where needed to tell runs apart."""
     identities = identify_runs(scenarios)
     seeds: dict[str, set[int]] = {}
     for place in identities:
@@ -131,7 +131,7 @@ def label_runs(scenarios: Sequence[Mapping[str, Any]], folders: Sequence[str]) -
 
 
 def _flatten_scenario(scenario: Mapping[str, Any]) -> dict[str, Any]:
-    """Flatten a scenario to dotted keys, omitting ``None`` values and no-op wire casts."""
+    """Flatten a scenario to dotted keys, omitting ``None`` values and communication dtypes that change nothing."""
     native = _NATIVE.get(str(scenario.get("dtype", "float32")))
     return {
         key: value
@@ -197,7 +197,7 @@ def _describe_differences(choices: Sequence[FlatSettings], labeled: bool) -> lis
 
 
 def _join_parts(words: Mapping[str, str], choice: FlatSettings, labeled: bool) -> str:
-    """Join label parts in order: the optimizer and its options, additions such as compression, then conditions."""
+    """Join the parts of a method's label: optimizer, then compression and the like, then mesh, network and so on."""
     parts: dict[str, list[str]] = {}
     for key, text in words.items():
         if text:
@@ -211,7 +211,10 @@ def _join_parts(words: Mapping[str, str], choice: FlatSettings, labeled: bool) -
 
 
 def _primary_parts(choice: FlatSettings) -> dict[str, str]:
-    """Return the label parts that are always shown if they differ: optimizer, compression, wire codecs, schedule."""
+    """Return the label text for the settings that always name a method if they differ between methods.
+
+    These are the optimizer, the compression, the communication codecs and the schedule.
+    """
     parts = {"optimizer": display_name(str(choice.get("optimizer.name", "")))}
     for section in ("compression.replicas", "compression.shards", "schedule"):
         name = display_name(str(choice.get(f"{section}.name", "")))
@@ -223,9 +226,9 @@ def _primary_parts(choice: FlatSettings) -> dict[str, str]:
 
 
 def _secondary_parts(choices: Sequence[FlatSettings]) -> dict[str, list[str]]:
-    """Return a label part per method for each remaining key that varies.
+    """Return dotted key -> label text per method, for varying keys other than those of :func:`_primary_parts`.
 
-    A part is empty if the key is constant among the methods that select the same implementation.
+    The text is empty if all methods with the same implementation (for example the same optimizer) agree on the key.
     """
     parts = {}
     for key in sorted({key for one in choices for key in one if not _PRIMARY_KEYS.fullmatch(key)}, key=_key_priority):

@@ -77,7 +77,7 @@ LABEL_DEFINITIONS = {
 
 
 def join_words(words: Sequence[str], conjunction: str = "and", limit: int | None = None) -> str:
-    """Join words as in a sentence, in at most ``limit`` items.
+    """Join words as in a sentence; a list longer than ``limit`` ends in "and N others".
 
     >>> join_words("abc", "or"), join_words("a"), join_words("abcde", limit=3)
     ('a, b or c', 'a', 'a, b and 3 others')

@@ -60,7 +60,7 @@ def choose_loss_kind(runs: Sequence[Run], points: int = 2) -> LossKind:
     Unfinished runs are ignored unless no run finished.
 
     Args:
-        points: minimum number of evaluations; 1 is enough to compare final losses.
+        points: the number of validation evaluations that each run needs; 1 is enough to compare final losses.
     """
     considered = [run for run in runs if run.finished] or runs
     measured = all(np.isfinite(run.steps["val_loss"]).sum() >= points for run in considered)
@@ -68,7 +68,7 @@ def choose_loss_kind(runs: Sequence[Run], points: int = 2) -> LossKind:
 
 
 def loss_curve(steps: StepColumns, kind: LossKind) -> tuple[Any, Column]:
-    """Return the row indices and values, each [points], of the validation loss or the smoothed training loss."""
+    """Return the validation or smoothed training loss as two 1-D arrays: ``steps.parquet`` row indices and losses."""
     if kind == "validation":
         rows = np.flatnonzero(np.isfinite(steps["val_loss"]))
         return rows, steps["val_loss"][rows]
@@ -103,7 +103,10 @@ def find_crossings(losses: Column, targets: Column) -> Column:
 
 
 def value_at_targets(steps: StepColumns, x: Column, targets: Column, kind: LossKind) -> Column:
-    """Return column ``x`` interpolated where the loss first reaches each target; infinity if it never does."""
+    """Return the value of ``x`` at the point where the loss first reaches each of ``targets``; infinity if never.
+
+    ``x`` holds one value per step, such as cumulative seconds or bytes, and is interpolated linearly.
+    """
     rows, losses = loss_curve(steps, kind)
     if not len(rows):
         return np.full(len(targets), np.inf)
@@ -163,12 +166,12 @@ class Target:
 
 
 def choose_target(runs: Sequence[Run], loss: float | None = None) -> Target:
-    """Choose the highest final loss of the runs as the target, so that every method reaches it.
+    """Choose the target loss for comparing runs: the highest of their final losses, so that every method reaches it.
 
     Unfinished runs are excluded, as are runs whose loss did not improve, which would make the target trivial.
 
     Args:
-        loss: overrides the choice.
+        loss: a user-specified target to use instead.
 
     Raises:
         InputError: if ``loss`` is not finite.

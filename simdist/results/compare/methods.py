@@ -27,10 +27,10 @@ class HyperparameterSetting:
     """One hyperparameter setting of a method: runs that differ only in their seed.
 
     Attributes:
-        values: this setting's values for the tuned keys that vary within the method.
+        values: the values of those hyperparameters that vary among the method's runs.
         runs: one run per seed, sorted by seed.
         repeats: duplicate runs of the same seeds, excluded from statistics.
-        kind: the loss by which settings are compared.
+        kind: whether settings are compared by validation or training loss.
     """
 
     values: Mapping[str, Any]
@@ -45,7 +45,7 @@ class HyperparameterSetting:
 
     @cached_property
     def losses(self) -> dict[int, float]:
-        """Final loss by seed (infinity if the run diverged); other unfinished runs are omitted."""
+        """Final loss by seed: infinity if the run diverged, and no entry if it is unfinished for another reason."""
         return {run.seed: final_loss(run, self.kind) for run in self.runs if run.finished or run.diverged}
 
     @property
@@ -68,7 +68,7 @@ class Method:
 
     @property
     def runs(self) -> tuple[Run, ...]:
-        """The runs of the best setting, one per seed."""
+        """The runs with the best hyperparameters, one per seed."""
         return self.settings[0].runs
 
     @property
@@ -98,7 +98,7 @@ class Method:
 
     @property
     def grid_edges(self) -> list[str]:
-        """Descriptions of the best setting's values that lie on the edge of the tuning grid."""
+        """A description of each best hyperparameter value that is the smallest or largest one tried."""
         best = self.settings[0].values
         edges = []
         for key, value in best.items():
@@ -113,7 +113,10 @@ class Method:
         return edges
 
     def _tried_values(self, key: str) -> set[float]:
-        """Return the values tried for ``key`` with the other keys at their best, or overall if that gives only one."""
+        """Return the values tried for hyperparameter ``key`` while the other hyperparameters were at their best.
+
+        If there is only one such value, return all values tried for ``key``.
+        """
         other_values = [canonical_json({**setting.values, key: None}) for setting in self.settings]
         matching = [
             setting
@@ -124,7 +127,7 @@ class Method:
         return {value for setting in tried if isinstance(value := setting.values.get(key), int | float)}
 
     def split_settings(self) -> list[Method]:
-        """Return each setting as a separate method, sorted by hyperparameter values."""
+        """Return one :class:`Method` per hyperparameter setting of this method, sorted by the values."""
         ordered = sorted(self.settings, key=lambda setting: [_sortable(value) for value in setting.values.values()])
         return [replace(self, label=setting.label or self.label, settings=(setting,)) for setting in ordered]
 
@@ -133,8 +136,8 @@ def group_methods(runs: Sequence[Run], by: Sequence[str] | None = None) -> list[
     """Group runs into methods, in order of first occurrence.
 
     Args:
-        by: dotted scenario keys that define a method; by default all keys except the seed, tuned hyperparameters and
-            execution settings.
+        by: dotted scenario keys on which runs must agree to count as one method; by default all keys except the seed,
+            tuned hyperparameters and execution settings.
 
     Raises:
         InputError: if no scenario has a key in ``by``.

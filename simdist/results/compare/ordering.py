@@ -42,7 +42,10 @@ def _read_sweep(folder: Path) -> dict[str, Any]:
 
 
 def _matches(settings: Mapping[str, Any], key: str, value: Any) -> bool:
-    """Return whether resolved settings match a swept value, which may name a section or give some of its keys."""
+    """Return whether a run's flattened ``settings`` have the swept ``value`` at ``key``.
+
+    If ``key`` is a config section, ``value`` may be the implementation's name or a mapping of some of its keys.
+    """
     if isinstance(value, Mapping):
         return flatten_config({key: value}).items() <= settings.items()
     names = (key, *(f"{key}.{choice}" for choice in ("name", "topology", "policy")))

@@ -25,8 +25,8 @@ class Verdict:
 
     Attributes:
         leader: the method with the lowest mean.
-        runner_up: the runner-up; empty if there is only one method.
-        lead: ``runner_up`` minus ``leader``, paired by seed.
+        runner_up: the method with the second-lowest mean; empty if there is only one method.
+        lead: the runner-up's value minus the leader's, paired by seed.
         tied: the methods that are not significantly worse than ``leader``.
         behind: the methods that are significantly worse than ``leader``.
     """
@@ -83,8 +83,9 @@ def rank_methods(
     """Rank methods by their mean over seeds and test each lead for significance.
 
     Args:
-        values: method -> seed -> array [...]; lower is better. Infinity means that the seed never reached the target;
-            the test replaces it by the method's largest finite value, as a lower bound.
+        values: method -> seed -> cost of reaching a target loss, as arrays of one common shape; lower is better.
+            Infinity means that the seed never reached it; the significance test then uses the method's largest finite
+            value as a lower bound.
         losses: method -> seed -> final loss. If given, a method that misses the target with any seed is significantly
             worse than one that always reaches it only if its final loss is significantly higher too.
     """
@@ -110,7 +111,10 @@ def rank_methods(
 def compare_pair(
     other: str, one: str, values: Mapping[str, Mapping[int, Any]], losses: Mapping[str, Mapping[int, float]] | None
 ) -> tuple[Interval[Column], Any]:
-    """Return ``other - one`` paired by seed, and a mask [...] of where it is significantly positive."""
+    """Return method ``other`` minus method ``one``, paired by seed, and a mask of where ``other`` is worse.
+
+    The mask is true only for significant differences. See :func:`rank_methods` for ``values`` and ``losses``.
+    """
     seeds = [seed for seed in values[one] if seed in values[other]]
     shape = np.shape(next(iter(values[one].values())))
     if not seeds:
@@ -184,7 +188,7 @@ def find_fastest_regions(seconds: Mapping[str, Mapping[float, float]]) -> list[F
 
 
 def find_crossovers(seconds: Mapping[str, Mapping[float, float]]) -> list[tuple[float, str, str]]:
-    """Return (bandwidth, fastest method below, fastest method above) for each crossover, ascending."""
+    """Return each bandwidth at which the fastest method changes, as ascending (bandwidth, method below, above)."""
     return [(after.low, before.label, after.label) for before, after in pairwise(find_fastest_regions(seconds))]
 
 

@@ -15,7 +15,10 @@ from simdist.results.formats.csv_writer import write_csv
 
 
 def measure_time_to_target(comparison: Comparison) -> dict[str, Any]:
-    """Return seconds and bytes to the target as JSON data: geometric means over seeds, if every seed reaches it."""
+    """Return each method's simulated seconds and bytes to reach the target loss, as JSON data.
+
+    Values are geometric means over seeds, and are given only if every seed reaches the target.
+    """
     target = comparison.target
     seconds: dict[str, dict[float, float]] = {}
     for method in comparison.shown:

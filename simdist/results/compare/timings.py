@@ -1,4 +1,4 @@
-"""Simulated times of the compared runs at several bandwidths, collected from the runs and their retimings."""
+"""Simulated times of the compared runs at several bandwidths, from training and from later re-simulations."""
 
 from __future__ import annotations
 
@@ -23,7 +23,8 @@ class Timings:
     """Simulated times by run and bandwidth, with all other network and compute settings held equal.
 
     Attributes:
-        steps: run -> bandwidth in bit/s -> step columns. Runs without a single network bandwidth are omitted.
+        steps: run -> bandwidth in bit/s -> ``steps.parquet`` columns. Runs whose links have individual rates are
+            omitted.
         common: the bandwidths available for every run, ascending.
         conditions: the network, compute and overlap settings shared by all runs, or None if they differ.
     """
@@ -33,24 +34,24 @@ class Timings:
     conditions: Mapping[str, Any] | None
 
     def panel_bandwidths(self) -> tuple[float, ...]:
-        """Return the lowest, the middle and the highest of the common bandwidths (fewer if there are fewer)."""
+        """Return the lowest, middle and highest of the bandwidths at which all runs were simulated, without repeats."""
         count = len(self.common)
         return tuple(dict.fromkeys(self.common[at] for at in (0, count // 2, count - 1))) if count else ()
 
     def at_bandwidth(self, rate: float) -> dict[Run, StepColumns]:
-        """Return the step columns of every run at one of the common bandwidths."""
+        """Return every run's per-step metrics at a bandwidth at which all runs were simulated."""
         return {run: by_rate[rate] for run, by_rate in self.steps.items()}
 
 
 def log_seconds_to_targets(
     methods: Sequence[Method], targets: Column, under: Sequence[Mapping[Run, StepColumns]], kind: LossKind
 ) -> dict[str, dict[int, Column]]:
-    """Return method -> seed -> log simulated seconds to each target, of shape [targets, networks].
+    """Return method -> seed -> log simulated seconds to each target loss, of shape [targets, networks].
 
     A target that is never reached gives infinity.
 
     Args:
-        under: for each network, the step columns of every run.
+        under: for each network, every run's ``steps.parquet`` columns as simulated on that network.
     """
     times: dict[str, dict[int, Column]] = {}
     for method in methods:
@@ -63,7 +64,7 @@ def log_seconds_to_targets(
 
 
 def merge_repeated_runs(runs: Sequence[Run]) -> list[Run]:
-    """Merge runs that repeat the same training at different bandwidths into one run with retimings.
+    """Merge runs that repeat the same training at different bandwidths into one run that has times for each.
 
     Runs are merged if their settings differ only in bandwidth and their final parameters are bitwise equal. With
     asynchronous workers, bandwidth changes the parameters, so such runs stay separate.
@@ -92,10 +93,11 @@ def merge_repeated_runs(runs: Sequence[Run]) -> list[Run]:
 
 
 def collect_timings(runs: Sequence[Run]) -> Timings:
-    """Collect the times of runs and their retimings under conditions that differ only in bandwidth.
+    """Collect the runs' simulated times at every available bandwidth, with all other timing settings held equal.
 
-    If there are several sets of conditions, the one that covers the most runs, then the most bandwidths, is used; ties
-    go to the first run's own conditions. A run without times under that set keeps its own network.
+    Times come from training and from ``simdist retime``. If they span several combinations of the other network,
+    compute and overlap settings, the one that covers the most runs, then the most bandwidths, is used; ties go to the
+    first run's own. A run without times under that combination keeps its own network.
     """
     tables: dict[str, dict[Run, dict[float, StepColumns]]] = {}
     conditions_by_key: dict[str, Mapping[str, Any]] = {}
@@ -119,7 +121,7 @@ def collect_timings(runs: Sequence[Run]) -> Timings:
 
 
 def key_without_bandwidth(conditions: Mapping[str, Any]) -> str:
-    """Return a string key that is equal for conditions that differ only in bandwidth."""
+    """Return a string that is equal for network, compute and overlap settings that differ only in bandwidth."""
     # Ignore the mode, because a paced run follows the same simulated clock. Ignore null values, because they mark
     # disabled features that other versions may not have.
     network = {

@@ -1,4 +1,4 @@
-"""Bytes by method, summed over all workers: those that cross the slow links, and the total."""
+"""Bytes that each method sends: in total, and over the slow links (those whose rate is ``network.bandwidth``)."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ BYTES_NOTE = "Bytes are summed over all workers. Slow links are those whose rate
 
 
 def get_slow_link_bytes(run: Run, conditions: Mapping[str, Any] | None) -> float | None:
-    """Return a run's slow-link bytes per step, or None if unknown.
+    """Return the bytes per step that a run sends over links whose rate is ``network.bandwidth``, or None if unknown.
 
     Args:
-        conditions: the network that the run is compared on (default: its own). A retiming on another topology has
-            other slow links.
+        conditions: the network settings to count under (default: the run's own). The count differs if the run was
+            re-simulated on another topology.
     """
     if conditions is None or (key := key_without_bandwidth(conditions)) == key_without_bandwidth(run.conditions):
         return run.bottleneck_bytes_per_step
@@ -34,7 +34,10 @@ def get_slow_link_bytes(run: Run, conditions: Mapping[str, Any] | None) -> float
 def measure_traffic(
     methods: Sequence[Method], conditions: Mapping[str, Any] | None = None
 ) -> dict[str, dict[str, float]]:
-    """Return mean bytes per step by method: ``slow-link`` (if known for every run), then ``total``."""
+    """Return mean bytes per step of all workers, as kind -> method -> bytes.
+
+    The kinds are ``slow-link`` (links whose rate is ``network.bandwidth``; only if known for every run) and ``total``.
+    """
     total = {method.label: fmean(run.total_bytes_per_step for run in method.runs) for method in methods}
     slow = {method.label: [get_slow_link_bytes(run, conditions) for run in method.runs] for method in methods}
     if any(None in sizes for sizes in slow.values()):
@@ -43,10 +46,10 @@ def measure_traffic(
 
 
 def accumulate_slow_link_bytes(run: Run, conditions: Mapping[str, Any] | None) -> Column:
-    """Return cumulative slow-link bytes, shape [steps].
+    """Return the cumulative bytes sent over links whose rate is ``network.bandwidth``, shape [steps].
 
-    Exact on the run's own topology. A retiming on another topology stores only the mean per step, so every step gets
-    the same share of its total.
+    The result is exact on the run's own topology. A re-simulation on another topology stores only the mean per step, so
+    the same fraction of every step's bytes is assumed to cross these links.
     """
     slow = get_slow_link_bytes(run, conditions)
     if slow == run.bottleneck_bytes_per_step and (exact := run.cumulative_bottleneck_bytes) is not None:

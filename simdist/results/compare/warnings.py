@@ -73,9 +73,9 @@ def list_warnings(runs: Sequence[Run], without_result: Sequence[str] = ()) -> li
 
 
 def describe_revisions(runs: Sequence[Run]) -> list[str]:
-    """Return a paragraph if the runs differ in numerics revision, and one if any changed revision when resumed.
+    """Return warnings if the runs were trained, or resumed, with simdist versions that compute different losses.
 
-    An older run counts only if a later correction can affect its scenario.
+    A run from an older version is flagged only if one of the later changes can affect its scenario.
     """
     trained = [run for run in runs if run.summary.get("engine") != "plan" and run.training_environment]
     revisions = {run: infer_revision(run.training_environment) for run in trained}
@@ -119,7 +119,7 @@ def _join_names(names: Sequence[str]) -> str:
 def list_caveats(
     methods: Sequence[Method], shown: Sequence[Method], target: Target, tunings: Sequence[TuningRecord] = ()
 ) -> list[str]:
-    """Return caveats on the statistics of a comparison, such as few seeds or an unbracketed tuning grid.
+    """Return caveats on the statistics of a comparison, such as few seeds or an optimum at the tuning grid's edge.
 
     Args:
         methods: all compared methods.
@@ -166,7 +166,7 @@ def _starts_below_target(method: Method, target: Target) -> bool:
 
 
 def _reached_during_decay(methods: Sequence[Method], target: Target) -> Mapping[str, float]:
-    """Return the fraction of training done at the target, for methods that reach it during learning-rate decay."""
+    """Return method -> fraction of training done on reaching the target loss, if that is during LR decay."""
     fractions: dict[str, float] = {}
     if not target.exists:
         return fractions
@@ -185,6 +185,6 @@ def _reached_during_decay(methods: Sequence[Method], target: Target) -> Mapping[
 
 
 def _tuned_on_reported_seeds(method: Method) -> bool:
-    """Return whether the best setting was selected on any of the seeds that it is reported with."""
+    """Return whether the best hyperparameters were selected on any of the seeds used for the reported results."""
     best, *others = method.settings
     return any(other.losses.keys() & best.losses.keys() for other in others)

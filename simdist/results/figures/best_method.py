@@ -75,7 +75,7 @@ def plot_best_by_target(comparison: Comparison, found: TargetMap) -> Figure:
 
 @with_style
 def plot_best_by_workers(found: Mapping[int, tuple[Column, Ranking]]) -> Figure:
-    """Draw the fastest method by bandwidth, with a row for each worker count."""
+    """Draw which method reaches the target loss first at each bandwidth, with a row for each worker count."""
     figure, [axes] = new_figure(1.6 + 0.45 * len(found))
     names = dict.fromkeys(name for _, ranking in found.values() for name in ranking.names)
     styles = dict(zip(names, itertools.cycle(zip(LINE_STYLES, HATCHES, strict=True)), strict=False))
@@ -113,7 +113,7 @@ def _fill_region(axes: Axes, found: TargetMap, where: Any, color: Any, hatch: st
 
 
 def _label_region(axes: Axes, found: TargetMap, where: Any, name: str) -> None:
-    """Label a region at the point farthest from its border, if the name fits."""
+    """Write a method's name in its region of the plot, at the point farthest from the border, if the name fits."""
     from scipy.ndimage import binary_erosion, distance_transform_edt
 
     # a character is about 1/70 of the axes' width, and a text line 1/16 of their height

@@ -1,4 +1,4 @@
-"""Bytes per step: over the slow links, and in total by purpose."""
+"""Bar chart of bytes per step: over the links limited by ``network.bandwidth``, and in total by purpose."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _WORDS = {
 
 
 def traffic_name(purpose: str, axis: str) -> str:
-    """Return the display name of a ledger purpose and mesh axis.
+    """Return the display name for the traffic of one purpose (such as gradient reduction) on one mesh axis.
 
     >>> traffic_name("param_gather", "shards")
     'parameter gather (shards)'
@@ -31,9 +31,10 @@ def traffic_name(purpose: str, axis: str) -> str:
 
 
 def slow_link_shares(comparison: Comparison, runs: Sequence[Run]) -> dict[Run, float]:
-    """Return the fraction of each run's bytes that crosses the slow links.
+    """Return the fraction of each run's bytes that crosses the links whose rate is ``network.bandwidth``.
 
-    The result is empty if any fraction is unknown or zero, in which case a logarithmic axis shows totals instead.
+    The result is empty if any fraction is unknown or zero, so that plots with a logarithmic byte axis can fall back to
+    total bytes.
     """
     sizes = {run: get_slow_link_bytes(run, comparison.timings.conditions) for run in runs}
     shares = {run: size / run.total_bytes_per_step for run, size in sizes.items() if size}
@@ -42,7 +43,10 @@ def slow_link_shares(comparison: Comparison, runs: Sequence[Run]) -> dict[Run, f
 
 @with_style
 def plot_bytes_by_purpose(comparison: Comparison) -> Figure:
-    """Draw each method's slow-link bytes above its total, which is stacked by purpose and mesh axis (first seed)."""
+    """Draw each method's bytes per step (first seed) as a bar stacked by purpose and mesh axis.
+
+    A second bar above it shows the bytes on links whose rate is ``network.bandwidth``, if they differ from the total.
+    """
     tables = [
         {key: size * run.summary.get("workers", 1) for key, size in run.bytes_by_purpose.items()}
         for run in comparison.first_runs.values()

@@ -64,7 +64,7 @@ class ReportFigure:
 
 
 def draw_all(comparison: Comparison, used: UtilizationTable | None = None) -> list[ReportFigure]:
-    """Draw every figure for which the shown methods have data, and give a reason for each omitted one.
+    """Draw every report figure for which there is data, and give a reason for each omitted one.
 
     Args:
         used: the methods' compute utilization by bandwidth, if computed.

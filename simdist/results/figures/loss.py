@@ -41,7 +41,7 @@ XValuesFn = Callable[[StepColumns], Column]
 
 @with_style
 def plot_loss_vs_steps(comparison: Comparison) -> Figure:
-    """Draw the compared loss against steps as bold lines, with each run's training loss as a faint line."""
+    """Draw each method's mean loss against steps as a bold line, with each run's training loss as a faint line."""
     kind = comparison.target.kind
     figure, [axes] = new_figure(3.9)
     styles = assign_styles(comparison)
@@ -68,7 +68,7 @@ def plot_loss_vs_steps(comparison: Comparison) -> Figure:
 
 @with_style
 def plot_loss_vs_bytes(comparison: Comparison) -> Figure:
-    """Draw loss against cumulative slow-link bytes, or against total bytes if those are unknown."""
+    """Draw loss against cumulative bytes on the links limited by ``network.bandwidth``, or total bytes if unknown."""
     kind = comparison.target.kind
     shares = slow_link_shares(comparison, comparison.shown_runs)
     slow = {run: accumulate_slow_link_bytes(run, comparison.timings.conditions) for run in shares}
@@ -89,7 +89,7 @@ def plot_loss_vs_bytes(comparison: Comparison) -> Figure:
 
 @with_style
 def plot_loss_vs_time(comparison: Comparison) -> Figure:
-    """Draw the compared loss against simulated time, with panels for the lowest, middle and highest bandwidth.
+    """Draw each method's loss against simulated time, with panels for the lowest, middle and highest bandwidth.
 
     If the runs share no bandwidth, a single panel shows each run on its own network. The time axes are logarithmic if
     the slowest run takes more than four times as long as the fastest.
@@ -144,7 +144,7 @@ def loss_limits(steps: Sequence[StepColumns], kind: LossKind) -> tuple[float, fl
 def mean_loss_curve(
     method: Method, tables: Mapping[Run, StepColumns], kind: LossKind, x: XValuesFn
 ) -> tuple[Column, Interval[Column]]:
-    """Return a method's x values and losses, each [points], averaged over seeds at the steps that all measured."""
+    """Return a method's loss curve as 1-D arrays (x, loss), averaged over seeds at the steps that all seeds logged."""
     per_seed = []
     for run in method.averaged_runs:
         rows, losses = loss_curve(tables[run], kind)

@@ -86,7 +86,7 @@ def log_times_by_bandwidth(comparison: Comparison) -> dict[str, tuple[Column, In
 
 
 def _label_fastest(axes: Axes, found: Sequence[BandwidthSpan], styles: Mapping[str, LineStyle]) -> None:
-    """Label each bandwidth range with its fastest methods, using markers where the names do not fit."""
+    """Label each bandwidth range with its fastest methods, using their plot markers where the names do not fit."""
     left, right = axes.get_xlim()
     for span in found:
         shade = "#d0d0d0" if span.method else "#e6e6e6" if span.candidates else "#f6f6f6"
@@ -187,7 +187,10 @@ def _trim_flat_ends(curve: Mapping[float, float]) -> dict[float, float]:
 
 @with_style
 def plot_time_split(comparison: Comparison) -> Figure:
-    """Draw each method's mean step time on its own network, split into compute, overlap and exposed communication."""
+    """Draw each method's mean step time as a bar: compute only, overlapped communication, exposed communication.
+
+    Each method is shown on the network it was trained with.
+    """
     figure, [axes] = new_figure(1.5 + 0.42 * len(comparison.shown))
     busy, exposed, hidden = (
         np.nan_to_num(

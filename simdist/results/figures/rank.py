@@ -1,4 +1,7 @@
-"""Figures for a sweep over rank: the geometric mismatch of arXiv 2605.16341, and final loss against traffic."""
+"""Figures for a sweep over the rank of a low-rank method: update spectral norm, and final loss against bytes.
+
+The spectral norm of the update direction is called nu, the "geometric mismatch" of arXiv 2605.16341.
+"""
 
 from __future__ import annotations
 
@@ -28,12 +31,18 @@ from simdist.results.io.schemas import Column
 
 
 def find_rank_sweep(comparison: Comparison) -> OrderedSweep | None:
-    """Return the sweep over an optimizer's or compressor's rank, including methods that other figures omit."""
+    """Return the methods that differ only in their low-rank setting (``rank`` or ``rank_fraction``), or None.
+
+    All methods are considered, including those that other figures omit.
+    """
     return find_sweep(comparison.methods, (".rank", ".rank_fraction"))
 
 
 def collect_nu(sweep: OrderedSweep) -> dict[str, dict[float, Column]]:
-    """Return series name -> rank -> all finite values of nu, pooled over seeds, logged steps and matrices."""
+    """Return curve name -> rank -> all finite values of nu, the spectral norm of the update direction.
+
+    Values are pooled over seeds, logged steps and matrices.
+    """
     found: dict[str, dict[float, Column]] = {}
     for name, points in sweep.series.items():
         for rank, method in points.items():
@@ -44,7 +53,10 @@ def collect_nu(sweep: OrderedSweep) -> dict[str, dict[float, Column]]:
 
 
 def nu_bounds(sweep: OrderedSweep) -> dict[float, float]:
-    """Return sqrt(r) for each swept value, with r the largest rank of any matrix, where the runs record it."""
+    """Return swept rank setting -> sqrt(largest rank of any matrix), the upper bound on the update's spectral norm.
+
+    Settings whose runs did not record the rank are omitted.
+    """
     bounds: dict[float, float] = {}
     for points in sweep.series.values():
         for value, method in points.items():
@@ -57,7 +69,10 @@ def nu_bounds(sweep: OrderedSweep) -> dict[float, float]:
 
 @with_style
 def plot_nu_vs_rank(sweep: OrderedSweep) -> Figure:
-    """Draw the mean and range of nu against rank, with the sqrt(r) bound for unit-norm columns."""
+    """Draw the mean and range of nu, the spectral norm of the update direction, against the update's rank.
+
+    A reference line shows sqrt(rank), the upper bound for a factor with unit-norm columns.
+    """
     figure, [axes] = new_figure(3.7)
     styles, measured = line_styles([*sweep.series]), collect_nu(sweep)
     for name, points in measured.items():
@@ -82,7 +97,10 @@ def has_loss_and_traffic(method: Method) -> bool:
 
 @with_style
 def plot_loss_by_rank(comparison: Comparison, sweep: OrderedSweep) -> Figure:
-    """Draw final loss against slow-link bytes per step: a line per series, and a point per method outside the sweep."""
+    """Draw final loss against bytes per step, joining with a line the methods that differ only in rank.
+
+    Other methods are single points. Bytes are counted on the links whose rate is ``network.bandwidth``, if known.
+    """
     figure, [axes] = new_figure(3.9)
     lines = {
         name: {f"r = {_format_rank(sweep, rank)}": method for rank, method in points.items()}

@@ -22,7 +22,8 @@ class OrderedSweep:
 
     Attributes:
         key: the dotted scenario key that varies.
-        series: series name -> value (ascending) -> method; each series has at least two values.
+        series: name -> value of ``key`` (ascending) -> method. A series is two or more methods that differ only in
+            ``key``.
     """
 
     key: str
@@ -30,17 +31,19 @@ class OrderedSweep:
 
     @property
     def values(self) -> list[float]:
-        """The distinct values of the key, ascending."""
+        """The distinct values of the swept setting, ascending."""
         return sorted({value for points in self.series.values() for value in points})
 
     @property
     def methods(self) -> list[Method]:
-        """The methods of all series."""
         return [method for points in self.series.values() for method in points.values()]
 
 
 def find_sweep(methods: Sequence[Method], suffixes: tuple[str, ...] = ("",)) -> OrderedSweep | None:
-    """Return the sweep that covers the most methods, among keys ending in one of ``suffixes``, or None."""
+    """Find the numeric setting along which the most methods can be lined up; return None if there is none.
+
+    Only dotted scenario keys that end in one of ``suffixes`` are considered.
+    """
     varied = find_differing_settings([method.runs[0].scenario for method in methods])
     keys = [key for key in varied if key.endswith(suffixes) and key != "seed"]
     # A user's label names either a whole series ("Dion") or one point of it ("Dion r=8").

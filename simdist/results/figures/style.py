@@ -131,7 +131,7 @@ BAR_STYLES = (
 
 
 def line_styles(labels: Sequence[str], places: Sequence[int] = ()) -> dict[str, LineStyle]:
-    """Assign a style to each label, in order or by the indices in ``places``."""
+    """Assign a line style to each label: the next of ``LINE_STYLES``, or the one at its index in ``places``."""
     return {label: LINE_STYLES[at % len(LINE_STYLES)] for label, at in zip(labels, places or count(), strict=False)}
 
 
@@ -146,7 +146,7 @@ def assign_styles(comparison: Comparison) -> dict[str, LineStyle]:
 
 
 def _order_colors(styles: Mapping[str, LineStyle], sweep: OrderedSweep) -> dict[str, LineStyle]:
-    """Color swept values from dark to light; with several series, dashes and markers identify the series."""
+    """Color methods from dark to light by their swept value; dashes and markers tell several sweeps apart."""
     ramp = matplotlib.colormaps["viridis"](np.linspace(0, 0.85, len(sweep.values)))  # yellow is too faint on white
     colors = dict(zip(sweep.values, map(to_hex, ramp), strict=True))
     patterns, spare, ordered = itertools.cycle(LINE_STYLES), itertools.cycle(_BASELINE_COLORS), {}
@@ -354,7 +354,7 @@ def size_label(size: float) -> str:
 
 
 def marker_spacing(points: int) -> tuple[int, int]:
-    """Return matplotlib's ``markevery`` (start, step) for about eight markers, the last one on the last point."""
+    """Return Matplotlib's ``markevery`` (start, step) for about eight markers, the last one on the last point."""
     step = max(1, math.ceil(points / 8))
     return (points - 1) % step, step
 

@@ -63,9 +63,9 @@ class Checkpoint:
         step: the step after which the checkpoint was written.
         scenario: the run's scenario, as plain data.
         code: path -> sha256 of each user source file that the run executed.
-        clock: state of the virtual clock.
+        clock: state of the simulated clock.
         wall_seconds: the run's wall-clock time so far.
-        blocks: the worker range and serialized state of each block.
+        blocks: (range of workers, their serialized state) for each ``block-N.pt`` file.
         format: the format version in which the checkpoint was written.
     """
 
@@ -80,7 +80,7 @@ class Checkpoint:
     format: int = FORMAT
 
     def timing_mismatch_error(self) -> InputError:
-        """Build the error for a checkpoint whose steps no longer give the same simulated times."""
+        """Build the error for when replaying the checkpoint's steps gives other simulated times than it stored."""
         return InputError(
             f"checkpoint {self.folder}: the simulated times of its {self.step} steps have changed since it was "
             "written; expected the same version of simdist (see environment.json) and unchanged network and compute "
@@ -96,7 +96,8 @@ class CheckpointManager:
         scenario: the run's current scenario, as plain data.
         code: path -> sha256 of each user source file that the run executes.
         keep: the number of most recent checkpoints to keep.
-        readable: callback that validates a block's bytes and raises InputError if they cannot be loaded.
+        readable: callback that validates the bytes of a worker state file and raises InputError if they cannot be
+            loaded.
 
     Raises:
         InputError: if the checkpoint folder is a symlink.
@@ -129,10 +130,11 @@ class CheckpointManager:
         blocks: Iterable[tuple[range, bytes]],
         recorded: RunHistory,
     ) -> None:
-        """Write a checkpoint, then delete those beyond ``keep`` and any later ones left by an abandoned attempt.
+        """Write a checkpoint; keep only the ``keep`` newest, and delete later ones left by an abandoned attempt.
 
         Args:
-            blocks: consumed one at a time, so that only one block needs to be in memory.
+            blocks: the serialized state of each range of workers; consumed one at a time, so that only one needs to be
+                in memory.
 
         Raises:
             OSError: if writing fails, for example on a full disk. Earlier checkpoints are left untouched.

@@ -52,7 +52,10 @@ _UNAFFECTED = "the ledger and simulated times are unaffected, unless the method'
 
 
 def latest_fingerprint(environment: Mapping[str, Any]) -> NumericsFingerprint:
-    """Return the numerics fingerprint of a run's latest steps; empty if an older version did not record it."""
+    """Return the CPU and torch build properties that determined rounding in a run's latest steps.
+
+    The result is empty if the run comes from an older version that did not record them.
+    """
     fingerprint: NumericsFingerprint = environment.get("arithmetic") or {}
     for change in environment.get("arithmetic_changes") or []:
         fingerprint = change["arithmetic"]
@@ -62,7 +65,7 @@ def latest_fingerprint(environment: Mapping[str, Any]) -> NumericsFingerprint:
 def record_nodes(
     environment: Mapping[str, Any], nodes: Sequence[NodeInfo], after_step: int
 ) -> tuple[dict[str, Any], list[str]]:
-    """Record which nodes compute the steps after ``after_step``, and check that their numerics match.
+    """Record which machines compute the steps after ``after_step``, and check that they round floats identically.
 
     Args:
         environment: the contents of ``environment.json`` so far.
@@ -70,7 +73,7 @@ def record_nodes(
         after_step: 0 for a new run, else the step of the checkpoint being resumed.
 
     Returns:
-        The updated environment, and warnings about differing numerics.
+        The updated environment, and warnings about machines that round differently.
     """
     current = merge_fingerprints([node.arithmetic for node in nodes])
     kept = [change for change in environment.get("arithmetic_changes") or [] if change["after_step"] < after_step]

@@ -62,7 +62,7 @@ class FolderClaim:
     Attributes:
         path: the folder.
         created: whether the folder was created for this command.
-        resuming: whether the folder already holds results of the same kind, which are being resumed.
+        resuming: whether the folder already holds results of the same kind (such as a sweep), which are being resumed.
         descriptor: the open file descriptor that holds the lock.
     """
 
@@ -85,7 +85,7 @@ class FolderClaim:
 
     @contextmanager
     def initializing(self) -> Iterator[None]:
-        """Flag the folder as incomplete while the block writes its marker files; roll back on any error.
+        """Flag the folder as incomplete while the ``with`` body writes its first files; undo them on any error.
 
         Raises:
             InputError: if the files could not be written.
@@ -103,7 +103,7 @@ class FolderClaim:
             raise
 
     def roll_back(self) -> None:
-        """Roll back a new claim: delete the written files, and the folder too if it was created for this claim."""
+        """Delete the files written to a new output folder, and the folder too if this command created it."""
         if not self.resuming:
             _clear(self.path)
             if self.created:
@@ -112,12 +112,13 @@ class FolderClaim:
 
 @contextmanager
 def claim_folder(path: Path, kind: FolderKind, *, several: bool = False, made: bool = False) -> Iterator[FolderClaim]:
-    """Create and lock an output folder for the duration of the block, without overwriting any results.
+    """Create and lock an output folder for the duration of the ``with`` block, without overwriting any results.
 
-    An existing folder is accepted if it is :func:`is_vacant`.
+    An existing folder is accepted if it is empty or simdist left it incomplete.
 
     Args:
-        several: also accept an existing multi-run folder of the same kind, in order to resume it.
+        several: also accept an existing multi-run folder (such as a sweep) of the requested kind, in order to resume
+            it.
         made: whether the caller has just created the folder.
 
     Raises:
@@ -158,7 +159,7 @@ def is_vacant(path: Path) -> bool:
 
 
 def _check_resumable(path: Path, kind: FolderKind, several: bool, advice: str) -> None:
-    """Reject a nonempty folder unless it holds multi-run results of the same kind that may be resumed."""
+    """Raise InputError unless a nonempty folder holds a sweep, study or tuning that this command may resume."""
     existing = detect_folder_kind(path)
     if existing is None:
         raise InputError(
@@ -199,7 +200,7 @@ def create_unique_folder(base: Path) -> Path:
 
 @contextmanager
 def lock_folder(path: Path, patience: float = 0.0) -> Iterator[int]:
-    """Lock a folder for the duration of the block and yield its file descriptor.
+    """Lock a folder for the duration of the ``with`` block and yield its file descriptor.
 
     Args:
         patience: seconds to wait if another process holds the lock.

@@ -71,7 +71,7 @@ class PerfettoTrace:
         return self._steps >= MAX_TRACE_STEPS
 
     def add_step(self, step: int, times: StepTimes) -> None:
-        """Add each worker's tasks in one lockstep step, unless the trace is full."""
+        """Add each worker's computations and collectives in one synchronous step, unless the trace is full."""
         if self.full:
             return
         self._steps += 1
@@ -130,7 +130,7 @@ class PerfettoTrace:
     # -- events ------------------------------------------------------------------------------------------------------
 
     def _rows(self) -> dict[str, int]:
-        """Number the rows, compute first and then by name, so that similar runs get the same layout."""
+        """Number the trace's rows, compute first and then by name, so that similar runs get the same layout."""
         names = sorted({span.row for span in self._spans}, key=lambda row: (row != COMPUTE, row))
         return {name: number for number, name in enumerate(names)}
 
@@ -163,7 +163,7 @@ class PerfettoTrace:
             }
 
     def _counter_events(self) -> tuple[list[dict[str, Any]], str, dict[str, float]]:
-        """Return counter events for the busiest links, a description of that selection, and all links' mean loads."""
+        """Return trace counter events for the busiest links, a note on which are shown, and each link's mean load."""
         if not self._uses:
             return [], self._no_links, {}
         seconds = np.unique(np.concatenate([use.seconds for use in self._uses]))

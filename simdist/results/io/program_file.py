@@ -1,8 +1,8 @@
-"""Serialization of ``program.json``, the log of a run's operations that allows retiming without retraining.
+"""Serialization of ``program.json``, the operation log from which a run can be re-simulated on another network.
 
-For lockstep runs, ``structures`` lists the distinct steps and ``steps`` holds one index per step. For asynchronous
-runs, ``waves`` lists the distinct waves (sets of operations that a worker issues together), and ``workers`` holds each
-worker's wave indices and step reports.
+For lockstep runs (all workers issue the same operations), ``structures`` lists the distinct steps and ``steps`` holds
+one index per step. For asynchronous runs, ``waves`` lists the distinct waves (sets of operations that a worker issues
+together), and ``workers`` holds each worker's wave indices and step reports.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ _AXES = ("replicas", "shards", "workers")
 
 
 class ProgramFile:
-    """The operations of each step of a lockstep run, with identical steps stored once."""
+    """The operations of each step of a run whose workers all issue the same ones; identical steps are stored once."""
 
     def __init__(self) -> None:
         self._indices: dict[StepOps, int] = {}

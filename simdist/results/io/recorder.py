@@ -1,4 +1,4 @@
-"""Writers for the files of a run folder: steps, ledger, diagnostics, summary and environment."""
+"""Writers for the files of a run folder: step metrics, transfer log (ledger), diagnostics, summary, environment."""
 
 from __future__ import annotations
 
@@ -73,7 +73,8 @@ class Recorder:
 
         Args:
             scenario_yaml: the resolved scenario.
-            environment: the seed, data hash and numerics fingerprint; versions and host are added here.
+            environment: the seed, the data hash, and the machine properties that affect rounding; versions and host are
+                added here.
         """
         self._environment = {
             "format_version": FORMAT_VERSION,
@@ -109,14 +110,14 @@ class Recorder:
         self._folder_stat = self.folder.stat()
 
     def record_nodes(self, nodes: Sequence[NodeInfo], after_step: int, *, refuse: bool) -> list[str]:
-        """Write the nodes that compute the steps after ``after_step`` to ``environment.json``; return any warnings.
+        """Record in ``environment.json`` which machines run the steps after ``after_step``; return any warnings.
 
         Args:
             nodes, after_step: see :func:`simdist.results.io.environment.record_nodes`.
-            refuse: treat differing numerics as an error.
+            refuse: treat machines that round floats differently as an error instead of a warning.
 
         Raises:
-            InputError: if ``refuse`` is set and the numerics differ. Nothing is written in that case.
+            InputError: if ``refuse`` is set and the machines differ in that way. Nothing is written in that case.
         """
         environment, warnings = record_nodes(self._environment, nodes, after_step)
         if warnings and refuse:
@@ -153,12 +154,15 @@ class Recorder:
 
     @property
     def arithmetic(self) -> dict[str, Any]:
-        """The numerics fingerprint entries of ``environment.json``, for ``summary.json``."""
+        """The entries of ``environment.json`` on machine properties that affect rounding, for ``summary.json``."""
         return {key: self._environment[key] for key in ("arithmetic", "arithmetic_changes") if key in self._environment}
 
     @property
     def revisions(self) -> dict[str, Any]:
-        """Format version and numerics revisions, for ``summary.json``, from which retimings inherit them."""
+        """The entries of ``environment.json`` that version the folder format and simdist's numerical behavior.
+
+        They are copied to ``summary.json``, so that re-simulations of the run on other networks inherit them.
+        """
         keys = ("format_version", "numerics_revision", "numerics_changes")
         return {key: self._environment[key] for key in keys if key in self._environment}
 
@@ -255,7 +259,7 @@ def read_rows(path: Path) -> list[dict[str, Any]]:
 
 
 def write_ledger(path: Path, ledger: Ledger) -> None:
-    """Write ``ledger.parquet``."""
+    """Write the log of all transfers to ``ledger.parquet``."""
     pq.write_table(pa.table(ledger.columns(), schema=LEDGER_SCHEMA), path)
 
 

@@ -1,4 +1,4 @@
-"""Tables for retimings: a run's steps and ledger are built once, then written with each network's times."""
+"""Parquet tables for re-simulating a run on other networks: built once, then written with each network's times."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ class StepsTable:
 
 
 class LedgerTable:
-    """A ledger as an Arrow table, which can be written repeatedly with different start and end times."""
+    """A run's transfer log as an Arrow table, which can be written repeatedly with different start and end times."""
 
     def __init__(self, ledger: Ledger) -> None:
         columns: dict[str, Any] = ledger.columns()

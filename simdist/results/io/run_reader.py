@@ -1,4 +1,4 @@
-"""Discovery and loading of run folders and their retimings.
+"""Discovery and loading of run folders, including their re-simulations on other networks (retimings).
 
 Columns are NumPy arrays with one value per recorded step, and NaN where a value was not measured. Simulated time is
 always kept separate from wall-clock time.
@@ -51,8 +51,8 @@ class Retiming:
         path: the folder ``RUN/retimed/<label>``.
         bandwidth: the network's bandwidth in bit/s.
         conditions: the resolved network, compute and overlap settings.
-        steps: the run's step columns with the new times.
-        bottleneck_bytes_per_step: as :attr:`Run.bottleneck_bytes_per_step`, on this network; None if not recorded.
+        steps: the run's ``steps.parquet`` columns with the new times.
+        bottleneck_bytes_per_step: bytes of all workers on the links whose rate is ``bandwidth``; None if unknown.
     """
 
     path: Path
@@ -71,8 +71,8 @@ class Run:
         scenario: the resolved scenario, upgraded to the current keys for comparison with other runs.
         summary: the contents of ``summary.json``.
         steps: the columns of ``steps.parquet``, each of shape [recorded steps].
-        retimed: retimings with a single bandwidth, sorted by bandwidth and then by folder name.
-        outdated: folders of retimings that were made before the run was resumed.
+        retimed: re-simulations on other single-bandwidth networks, sorted by bandwidth, then by folder name.
+        outdated: folders of re-simulations that were made before the run was resumed.
         label: a display name that distinguishes the run from those it was loaded with.
         original: the scenario as stored; None if it equals ``scenario``.
     """
@@ -88,7 +88,7 @@ class Run:
 
     @property
     def saved(self) -> Mapping[str, Any]:
-        """The scenario as stored."""
+        """The scenario as stored on disk, before any upgrade to the current keys."""
         return self.original or self.scenario
 
     @property
@@ -98,16 +98,16 @@ class Run:
 
     @cached_property
     def bottleneck_bytes_per_step(self) -> float | None:
-        """Bytes that all workers together send over the slow links in an average step; None if unknown."""
+        """Mean bytes per step of all workers on the links whose rate is ``network.bandwidth``; None if unknown."""
         if "bottleneck_bytes_per_step" in self.summary:
             return self.summary.get("bottleneck_bytes_per_step")
         return None if self._recovered_bytes is None else float(self._recovered_bytes.mean())
 
     @cached_property
     def cumulative_bottleneck_bytes(self) -> Column | None:
-        """Slow-link bytes of all workers up to each step, shape [recorded steps]; None if unknown.
+        """Cumulative bytes of all workers on links whose rate is ``network.bandwidth``, per step; None if unknown.
 
-        Where the steps cannot be recovered from ``program.json``, each has the run's average share of slow-link bytes.
+        If ``program.json`` cannot supply exact counts, the same fraction of every step's bytes is assumed to use them.
         """
         slow, sent = self.bottleneck_bytes_per_step, self.steps["sent_bytes_total"]
         if slow is None:
@@ -168,7 +168,7 @@ class Run:
 
     @cached_property
     def training_environment(self) -> dict[str, Any]:
-        """:attr:`environment` of the run that computed the losses, also if this is one of its retimings."""
+        """``environment.json`` of the run that did the training, even if this one only re-simulates its times."""
         path = self.path.parent.parent / "environment.json"
         retimed = (self.path / "network.yaml").is_file() and path.exists()
         return read_json(path, Environment) if retimed else self.environment
@@ -197,16 +197,16 @@ class Run:
         return float(np.mean(self.steps[column]))
 
     def ledger(self, columns: Sequence[str] | None = None) -> Any:
-        """Read all or the given columns of ``ledger.parquet`` as a pyarrow table; the result is not cached."""
+        """Read all or the given columns of the transfer log ``ledger.parquet`` as a pyarrow table, without caching."""
         return read_table(self.path / "ledger.parquet", columns)
 
     @cached_property
     def bytes_by_purpose(self) -> dict[tuple[str, ...], float]:
-        """Mean bytes per worker per step, by ledger purpose and mesh axis."""
+        """Mean bytes per worker per step, by purpose (such as gradient reduction) and mesh axis."""
         return self.bytes_by("purpose", "axis")
 
     def bytes_by(self, *columns: str) -> dict[tuple[str, ...], float]:
-        """Return the mean bytes per worker per step, grouped by the given ledger columns, largest first.
+        """Return the mean bytes per worker per step, grouped by the given ``ledger.parquet`` columns, largest first.
 
         Totals are divided by the worker count, so a message from a single worker is averaged over all workers too.
         """
@@ -252,7 +252,7 @@ def find_runs(paths: Sequence[Path]) -> list[Run]:
 
 
 def align_runs(runs: Sequence[Run]) -> list[Run]:
-    """Remove differences between the runs' settings that only reflect which release stored them."""
+    """Remove differences between the runs' settings that arise only because different simdist versions saved them."""
     current = [run.scenario for run in runs if run.scenario == run.saved]
     aligned = list(runs)
     for at, run in enumerate(runs):
@@ -269,7 +269,7 @@ def _align_retimings(
 
 
 def read_retimed_run(run: Run, folder: Path) -> Run:
-    """Return a run with the network, times and summary of one of its retimings."""
+    """Return a run with the network, times and summary of one of its ``simdist retime`` results."""
     conditions = read_yaml(folder / "network.yaml")
     return Run(
         folder,
@@ -287,7 +287,7 @@ def find_unfinished(paths: Sequence[Path]) -> list[Path]:
 
 
 def read_run(folder: Path) -> Run:
-    """Load one run folder and its retimings; the ledger and diagnostics are read on demand."""
+    """Load a run folder and its ``simdist retime`` results; the transfer log and diagnostics are read on demand."""
     check_folder(folder)
     saved = read_yaml(folder / "scenario.yaml")
     scenario = upgrade_scenario(saved)
@@ -305,7 +305,7 @@ def read_run(folder: Path) -> Run:
 
 
 def _read_retiming(folder: Path) -> Retiming | None:
-    """Load a retiming; return None if its network has no single bandwidth."""
+    """Load one ``simdist retime`` result; return None if its network has no single bandwidth."""
     saved = read_yaml(folder / "network.yaml")
     conditions = get_conditions(saved)
     bandwidth = get_bandwidth(conditions)
@@ -321,7 +321,7 @@ def _read_retiming(folder: Path) -> Retiming | None:
 
 
 def _is_current(retiming: Retiming, summary: Mapping[str, Any], steps: StepColumns) -> bool:
-    """Return whether a retiming still matches its run, which may have been resumed since."""
+    """Return whether a ``simdist retime`` result still matches its run, which may have been resumed since."""
     if not np.array_equal(retiming.steps["step"], steps["step"]):
         return False
     summary_path = retiming.path / "summary.json"

@@ -63,7 +63,7 @@ class Summary(FileSchema):
 
 
 class ArithmeticChange(FileSchema):
-    """A change of numerics fingerprint on resume; an item of ``arithmetic_changes`` in ``environment.json``."""
+    """An item of ``arithmetic_changes`` in ``environment.json``: a resume on a machine that rounds differently."""
 
     after_step: Count
     arithmetic: dict[str, Any]
@@ -77,7 +77,7 @@ class CodeChange(FileSchema):
 
 
 class NumericsChange(FileSchema):
-    """A change of numerics revision on resume; an item of ``numerics_changes`` in ``environment.json``."""
+    """An item of ``numerics_changes`` in ``environment.json``: a resume under a simdist version with other losses."""
 
     after_step: Count
     revision: Count

@@ -1,4 +1,4 @@
-"""Recover the slow-link bytes of every step from the operations in a run's ``program.json``."""
+"""Per-step bytes on the slow links (those whose rate is ``network.bandwidth``), recomputed from ``program.json``."""
 
 from __future__ import annotations
 
@@ -28,14 +28,14 @@ from simdist.timing.step_time import StepSimulator
 
 
 def recover_slow_link_bytes(folder: Path, scenario: Mapping[str, Any], steps: int) -> Column | None:
-    """Return the bytes of all workers that crossed the slow links in each step; shape [steps].
+    """Return the bytes that all workers sent in each step over links whose rate is ``network.bandwidth``.
 
-    The result is None if the network has no slow links or cannot be rebuilt without importing user code, or if the
-    recorded operations are missing or do not reproduce the stored ledger.
+    The result has shape [steps]. It is None if the network has no such links or cannot be rebuilt without importing
+    user code, or if the recorded operations are missing or do not reproduce the stored ``ledger.parquet``.
 
     Args:
-        folder: a run, or one of its retimings.
-        scenario: the saved settings, with those of the retiming applied.
+        folder: a run folder, or one of its ``simdist retime`` results.
+        scenario: the saved settings, including any that ``simdist retime`` changed.
     """
     try:
         with block_scenario_imports():
@@ -81,7 +81,7 @@ def _list_step_entries(program: ProgramFile, ledger: Ledger) -> Iterator[tuple[i
 def _list_worker_entries(
     transcript: EventLog, ledger: Ledger, planner: AlgorithmSelector
 ) -> Iterator[tuple[int, LedgerEntry]]:
-    """Yield (step, ledger entry) per transfer, using the step of the sender or of the collective's group rank 0."""
+    """Yield (step, ledger entry) for each transfer; the step is the sender's, or a collective's first rank's."""
     for worker, waves in enumerate(transcript.wave_indices):
         step = 1
         for turn, wave in enumerate(waves):

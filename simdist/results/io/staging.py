@@ -45,7 +45,7 @@ class OutputLocation:
 
     @property
     def local_folder(self) -> Path:
-        """The local folder, which must be set; it always is for fetched results or an explicit location."""
+        """The local results folder; asserts that it is set, as it is for downloaded results or a given ``--out``."""
         assert self.folder is not None
         return self.folder
 
@@ -179,7 +179,9 @@ def open_results(
 def open_all_results(
     where: Sequence[str], out: Path | None, tell: Callable[[str], None] = lambda text: None
 ) -> Iterator[tuple[list[Path], Callable[[str | Path], str]]]:
-    """Apply :func:`open_results` to several locations; yield their local folders and a function mapping paths to URLs.
+    """Open several result folders or URLs like :func:`open_results`.
+
+    Yields their local folders, and a function that replaces local paths in a text by the URLs they came from.
 
     Args:
         out: the output folder; required if there are several locations and any is a URL.

@@ -1,4 +1,4 @@
-"""The column definitions of ``steps.parquet``, shared by writers, readers, retiming and trackers."""
+"""The column definitions of ``steps.parquet``, shared by writers, readers, ``simdist retime`` and trackers."""
 
 from __future__ import annotations
 
@@ -10,8 +10,9 @@ class StepColumn(NamedTuple):
 
     Attributes:
         chart: the metric name used by experiment trackers.
-        needed: the requirement on a valid file: a value in ``every row``, just the ``column``, or ``nothing``. New
-            columns must use ``nothing``, because older runs lack them; they then read as not measured.
+        needed: what a valid file must contain: ``"every row"`` (no nulls), ``"column"`` (nulls allowed) or
+            ``"nothing"`` (the column is optional). New columns must be optional, because older runs lack them; they
+            then read as not measured.
         type: the Arrow type name.
     """
 

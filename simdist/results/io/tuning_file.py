@@ -36,7 +36,7 @@ class SavedTrial(FileSchema):
 
 
 class MethodTuning(FileSchema):
-    """The tuning result of one method: its trials, the chosen values, and whether the grid brackets each value."""
+    """The tuning result of one method: its trials, the chosen values, and whether each beat its grid neighbors."""
 
     chosen: dict[str, Any]
     bracketed: dict[str, bool] = Field(default_factory=dict)
@@ -49,14 +49,14 @@ class MethodTuning(FileSchema):
 
     @property
     def tied_trials(self) -> list[SavedTrial]:
-        """The other trials that trail the best by at most one standard deviation of the per-seed differences."""
+        """The other trials that lose to the best by at most one standard deviation of the per-seed loss gaps."""
         return [
             one for one in self.trials if self.best is not None and one is not self.best and _is_tied(self.best, one)
         ]
 
     @property
     def is_clear_optimum(self) -> bool:
-        """Whether the optimum is clear: tried on several seeds, bracketed on all sides, and not tied with any trial."""
+        """Whether the best trial ran on several seeds, beat its grid neighbors on all sides, and is tied with none."""
         tried = self.best is not None and len(self.best.seeds) > 1
         return tried and all(self.bracketed.values()) and not self.tied_trials
 
@@ -115,7 +115,7 @@ def read_tunings(paths: Sequence[Path]) -> list[TuningRecord]:
 
 
 def quick_study_name(run: Path) -> str:
-    """Return the name of the run's study if that is a quick version, else an empty string."""
+    """Return the name of the run's study if it was run with ``--quick``, else an empty string."""
     file = run.parent.parent / "study.yaml"
     try:
         name = str(read_yaml(file).get("name")) if file.exists() else ""

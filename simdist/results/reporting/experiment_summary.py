@@ -18,7 +18,10 @@ _CORPORA = {"stdlib": "Python standard library sources", "torch": "PyTorch sourc
 
 
 def describe_experiment(comparison: Comparison) -> dict[str, str]:
-    """Describe the model, data, mesh, network and rank, by heading; headings that do not apply are omitted."""
+    """Return heading -> short description of the model, data, device mesh, network and low-rank settings.
+
+    Headings that do not apply are omitted.
+    """
     settings = [flatten_config(run.scenario) for run in comparison.shown_runs]
     steps = _list_values(f"{count:,}" for count in sorted({one.get("steps", 1) for one in settings}))
     seeds = _list_values(map(str, sorted({len(method.runs) for method in comparison.shown})))
@@ -34,7 +37,7 @@ def describe_experiment(comparison: Comparison) -> dict[str, str]:
 
 
 def define_labels(comparison: Comparison) -> list[str]:
-    """Return a one-sentence definition for each shown label that needs one."""
+    """Return a one-sentence definition for each plotted method whose label needs one."""
     return [
         f"{label} {definition}."
         for label, definition in LABEL_DEFINITIONS.items()
@@ -82,7 +85,7 @@ def _describe_meshes(settings: Iterable[Mapping[str, Any]]) -> str:
 
 
 def _describe_network(comparison: Comparison) -> str:
-    """Describe the network that the reported times belong to, which may come from a retiming."""
+    """Describe the network on which the reported times were simulated, which may differ from the one in training."""
     timed = comparison.timings
     conditions = (
         [timed.conditions] if timed.common and timed.conditions else [r.conditions for r in comparison.shown_runs]

@@ -34,7 +34,11 @@ _MIN_LABEL_WIDTH = 12
 
 
 def state_conclusion(comparison: Comparison) -> str:
-    """Return two sentences: which method reaches the target first at which bandwidth, then final loss and bytes."""
+    """Return the report's two-sentence conclusion.
+
+    The first says which method reaches the target loss first at which bandwidth; the second covers final loss and
+    bytes.
+    """
     count = len(comparison.shown)
     scope = f"Among the {count} methods shown: " if count < len(comparison.methods) else ""
     if describe_revisions(comparison.runs):
@@ -43,7 +47,7 @@ def state_conclusion(comparison: Comparison) -> str:
 
 
 def build_headline_table(comparison: Comparison) -> Table:
-    """Return a row per shown method: final loss, bytes per step, and mean time to the target at up to 3 bandwidths."""
+    """Return a row per plotted method: final loss, bytes per step, time to the target loss at up to 3 bandwidths."""
     target, traffic = comparison.target, comparison.traffic
     header = ["method", "final loss", *(f"{kind} bytes" for kind in traffic)]
     rows: list[Row] = [
@@ -175,13 +179,13 @@ def _describe_bytes(comparison: Comparison) -> str:
 
 
 def _choose_reference(comparison: Comparison, others: dict[str, float]) -> str:
-    """Choose the method to compare the leaders with: the baseline if it is among the others, else the runner-up."""
+    """Choose the method in ``others`` to compare the winners with: the baseline if present, else the best one."""
     baseline = comparison.baseline
     return baseline.label if baseline and baseline.label in others else min(others, key=others.__getitem__)
 
 
 def _is_doubtful(comparison: Comparison, verdict: Verdict | None, leaders: list[str]) -> bool:
-    """Whether another method is not significantly behind; false for a single seed, which has its own caveat."""
+    """Whether a method outside ``leaders`` is statistically tied with the best; always False with a single seed."""
     return verdict is not None and comparison.seeds > 1 and not {*verdict.tied} <= {*leaders}
 
 

@@ -71,7 +71,7 @@ def write_report(comparison: Comparison, folder: Path, used: UtilizationTable | 
     """Write ``report.html`` and ``figures/`` (including ``tables.md``) to a folder; return the report's path.
 
     Args:
-        used: the shown methods' compute utilization by bandwidth; None omits those tables and figures.
+        used: the plotted methods' compute utilization by bandwidth; None omits those tables and figures.
 
     Raises:
         InputError: if the folder cannot be written.

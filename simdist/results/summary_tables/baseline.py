@@ -18,7 +18,7 @@ from simdist.results.summary_tables.comparison import Row, to_target_cell
 
 
 def baseline_table(comparison: Comparison) -> Table:
-    """Tabulate each method's final loss difference from the baseline, and its speedup to the target per network."""
+    """Tabulate each method against the baseline: final loss difference, and speedup to the target loss per network."""
     baseline, target = comparison.baseline, comparison.target
     others = [method for method in comparison.shown if method is not baseline]
     if baseline is None or not others:

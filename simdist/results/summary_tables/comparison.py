@@ -54,7 +54,10 @@ def winners_table(comparison: Comparison) -> Table:
 
 
 def _criteria(comparison: Comparison) -> Iterator[tuple[Cell | str, Verdict, Cell, str]]:
-    """Yield (criterion, verdict, best value, comparative); the comparative is empty if the lead is a difference."""
+    """Yield (criterion, ranking, best value, word) for each row of the table of best methods.
+
+    The word, such as "faster", describes a lead that is a ratio; it is empty if the lead is a difference.
+    """
     if verdict := comparison.final_loss_verdict:
         losses = comparison.final_losses[verdict.leader]
         kind = comparison.final_kind
@@ -135,7 +138,7 @@ def _describe_significance(verdict: Verdict, well_tuned: bool) -> str:
 
 
 def method_table(comparison: Comparison) -> Table:
-    """Return a row for each shown method: final losses, bytes, and times to the target."""
+    """Return a table with a row for each plotted method: final losses, bytes, and times to the target loss."""
     target, places = comparison.target, list(comparison.panel_networks)
     tuned = any(len(method.settings) > 1 for method in comparison.shown)
     # if the target uses a different kind of loss than the final values, add a column for that kind
@@ -180,7 +183,9 @@ def _seeds_cell(method: Method) -> Cell:
 
 
 def to_target_cell(method: Method, logs: Sequence[float], units: Sequence[tuple[float, str]]) -> Cell:
-    """Return a cell with the geometric mean cost to the target, or the number of seeds reaching it if not all do.
+    """Return a table cell with the geometric mean, over seeds, of the time or bytes to reach the target loss.
+
+    If some seeds never reach it, the cell shows how many do.
 
     Args:
         logs: the log of the time or bytes to the target, per seed; infinity if never reached.
@@ -194,7 +199,7 @@ def to_target_cell(method: Method, logs: Sequence[float], units: Sequence[tuple[
 
 
 def time_tables(comparison: Comparison) -> list[Table]:
-    """Return two tables of simulated time by method and common bandwidth: to the target, and for the whole run."""
+    """Return two tables of simulated time by method and bandwidth: to reach the target loss, and for the whole run."""
     rates, target = comparison.timings.common, comparison.target
     under = [comparison.timings.at_bandwidth(rate) for rate in rates]
     header, reached, whole = ["method", *map(rate_label, rates)], list[Row](), list[Row]()

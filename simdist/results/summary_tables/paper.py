@@ -13,7 +13,7 @@ from simdist.results.summary_tables.base import SIZE_SCALES, TIME_SCALES, choose
 
 
 def paper_table(comparison: Comparison) -> str:
-    """Return a LaTeX ``table`` (booktabs) with one row per shown method.
+    """Return a LaTeX ``table`` (booktabs) of losses, bytes and times, with one row per plotted method.
 
     In a column with significant differences, the best value and those not significantly worse are bold.
     """
@@ -61,7 +61,7 @@ def paper_table(comparison: Comparison) -> str:
 
 
 def _format_head(titles: Sequence[tuple[str, str]], first_time: int) -> list[str]:
-    """Return the two heading rows. The columns from ``first_time`` on share their upper heading."""
+    """Return the table's two header rows; the time columns, from index ``first_time`` on, share one upper heading."""
     upper, lower = ([escape_latex(title[line]) for title in titles] for line in (0, 1))
     # A paper's column is narrow, so rates are stacked above their units.
     stacks = [r"\\".join(map(escape_latex, place.split())) for _, place in titles[first_time:]]

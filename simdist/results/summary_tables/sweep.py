@@ -1,4 +1,4 @@
-"""Terminal tables for sweeps and retimings, with one row per combination of swept values."""
+"""Terminal tables for ``simdist sweep`` and ``simdist retime``, with one row per combination of swept values."""
 
 from __future__ import annotations
 

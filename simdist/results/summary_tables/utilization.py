@@ -34,7 +34,8 @@ class UtilizationCurve:
         curve: bandwidth in bit/s (ascending) -> step time in seconds.
         needed: utilization (0 to 1) -> minimum bandwidth in bit/s that achieves it; None if unreachable.
         within: relative slowdown over ``ideal_seconds`` -> minimum bandwidth that stays within it.
-        limiting_settings: a description of other link settings that make a target unreachable; empty if there are none.
+        limiting_settings: a description of link settings other than bandwidth that make a utilization unreachable;
+            empty if there are none.
         samples: training samples per step, in a unit shared by all runs of a table.
         over: whether ``curve``, ``needed`` and ``within`` use bandwidths or speed factors.
         own_network_seconds: step time in seconds on the run's own network, if its rates vary over time.
@@ -67,7 +68,7 @@ class UtilizationTable:
     """Compute utilization against bandwidth for several runs.
 
     Attributes:
-        rows: one entry per run that could be retimed.
+        rows: one entry per run that could be re-simulated at other bandwidths.
         left_out: label -> reason, for each omitted run.
         overrides: overrides applied to the runs' settings, as ``key=value``.
         comparable: whether all runs train the same model on the same kind of samples, so throughput is comparable.
@@ -91,7 +92,7 @@ class UtilizationTable:
 
     @property
     def bandwidth_rows(self) -> list[UtilizationCurve]:
-        """The rows with a curve over ``network.bandwidth``."""
+        """The rows whose curve varies ``network.bandwidth``, as opposed to a speed factor on all links."""
         return [row for row in self.rows if row.over == "bandwidth" and row.curve]
 
     def _needed_table(self) -> Table:

@@ -1,8 +1,9 @@
 """Dry-run estimates of communication volume, step time and memory, computed from tensor shapes alone.
 
 The scenario's real worker programs, codecs, collective algorithms, network and clock run on meta tensors
-(:mod:`simdist.engines.meta`), so the model does not need to fit in memory. The ledger and times match those of a real
-run unless control flow depends on tensor values; see :func:`simdist.linalg.control_flow.decide` for that case.
+(:mod:`simdist.engines.meta`), so the model does not need to fit in memory. The logged transfers and times match those
+of a real run unless control flow depends on tensor values; see :func:`simdist.linalg.control_flow.decide` for that
+case.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ class RunEstimate:
     Attributes:
         parameters: total number of parameter elements in the model.
         samples: examples (tokens, for text) in one worker's micro-batch. A step has ``accumulate`` micro-batches.
-        counted: the same batch size in the workload's throughput unit, as ``(count, unit)``.
+        counted: the micro-batch size in the unit used to report throughput, as ``(count, unit)``.
         recording: all operations that the workers requested, as stored in ``program.json``.
         ops: one worker's operation descriptors for each step.
         times: the simulated times of each step.
@@ -54,8 +55,10 @@ class RunEstimate:
         memory: the memory estimate for one worker.
         passes: ``(begin, end)`` of each forward and backward pass in the first step, in order.
         notes: caveats to show with the results.
-        otherwise: an alternative gradient codec and the step time with it, if that choice is significant.
-        bottleneck_bytes_per_step: bytes that all workers send over the slow links, or None if there are no such links.
+        otherwise: (another ``wire.grads`` codec, the step time with it), if switching would change the step time
+            noticeably.
+        bottleneck_bytes_per_step: bytes that all workers send over links whose rate is ``network.bandwidth``; None if
+            there are none.
     """
 
     scenario: Scenario
@@ -108,13 +111,13 @@ class RunEstimate:
 
     @cached_property
     def collectives(self) -> dict[str, float]:
-        """Mean number of collectives per step on each mesh axis. In HSDP, the replica axis crosses the slow links."""
+        """Mean number of collectives per step on each mesh axis (replicas or shards)."""
         axes = sorted({axis for timing in self.times for axis in timing.collectives})
         return {axis: sum(timing.collectives[axis] for timing in self.times) / self.steps for axis in axes}
 
     @cached_property
     def flops(self) -> dict[str, float]:
-        """Mean FLOPs per worker and step, by purpose, including :data:`COMPRESSION_PURPOSES`."""
+        """Mean FLOPs per worker and step, by purpose (forward, backward, ...), including those spent on compression."""
         totals: dict[str, float] = defaultdict(float)
         for op in self._computing:
             totals[op.purpose] += op.flops / self.steps
@@ -122,7 +125,7 @@ class RunEstimate:
 
     @cached_property
     def busy(self) -> dict[str, float]:
-        """Mean compute seconds per step for a worker of relative speed 1, by purpose."""
+        """Mean compute seconds per step by purpose (forward, backward, ...), for a worker at nominal speed."""
         model = build_compute(self.scenario)
         totals: dict[str, float] = defaultdict(float)
         for ops in self.ops:
@@ -132,7 +135,7 @@ class RunEstimate:
 
     @cached_property
     def compressing(self) -> float:
-        """Mean seconds per step that a worker of relative speed 1 spends encoding, decoding and compressing."""
+        """Mean seconds per step that a worker at nominal speed spends encoding, decoding and compressing."""
         model = build_compute(self.scenario)
         coding = (
             model.roofline(work)
@@ -149,7 +152,7 @@ class RunEstimate:
 
     @cached_property
     def sent(self) -> dict[tuple[str, str], float]:
-        """Mean bytes sent per worker and step, keyed by ``(purpose, axis)``."""
+        """Mean bytes sent per worker and step, keyed by (purpose, mesh axis)."""
         totals: dict[tuple[str, str], float] = defaultdict(float)
         columns = self.ledger.columns()
         for purpose, axis, size in zip(columns["purpose"], columns["axis"], columns["sent_bytes_total"], strict=True):

@@ -141,7 +141,10 @@ def estimate_memory(
 
 
 def resolve_compute_dtype(scenario: Scenario) -> torch.dtype:
-    """Return the compute dtype of the forward and backward passes, as defined in the module docstring."""
+    """Return the dtype of the forward and backward passes.
+
+    This is ``precision.param_dtype`` if set, else the dtype that ``wire.params`` casts to, else the run's dtype.
+    """
     if scenario.precision.param_dtype is not None:
         return torch_dtype(scenario.precision.param_dtype)
     return _wire_dtype(scenario, "params")
@@ -155,13 +158,13 @@ def resolve_reduce_dtype(scenario: Scenario) -> torch.dtype:
 
 
 def _wire_dtype(scenario: Scenario, role: str) -> torch.dtype:
-    """Return the dtype that the codec for ``role`` casts to, or the run's dtype if the codec is not a cast."""
+    """Return the dtype in which tensors of ``role`` (such as "params") are sent; the run's dtype if not a cast."""
     codec = codec_named(scenario.codecs[role])
     return codec.dtype if isinstance(codec, Cast) else scenario.torch_dtype
 
 
 def _peak_optimizer_bytes(ops: Sequence[StepOps]) -> float:
-    """Return the most bytes that the optimizer's collectives carry in one wave (a batch of concurrent operations)."""
+    """Return the most bytes that the optimizer sends in one batch of collectives issued together."""
     waves = (wave for step in ops for wave in step)
     return max(
         (

@@ -42,11 +42,12 @@ SERVER_DEFAULTS: dict[str, dict[str, Any]] = {
 def build_plan_scenarios(
     model: str | Scenario | Sweep, fixed: Mapping[str, Any], varied: Mapping[str, list[Any]]
 ) -> dict[str, Scenario]:
-    """Return one scenario per combination of values, keyed by a name suitable for tables and folders.
+    """Return a ``simdist plan`` scenario for each combination of the ``varied`` values, keyed by a short name.
 
-    For a sweep, each method is combined with all values; seeds are dropped because they do not affect an estimate. An
-    optimizer selected by name gets defaults for its required settings (:meth:`Rule.to_plan`). Unless ``steps`` is
-    overridden, it is set to one full cycle of the schedule and optimizer (usually 1), even for a scenario file.
+    The ``fixed`` overrides apply to all of them. If ``model`` is a sweep, each of its methods is combined with all
+    values; seeds are dropped because they do not affect an estimate. An optimizer selected by name gets defaults for
+    its required settings (:meth:`Rule.to_plan`). Unless ``steps`` is overridden, it is set to the period after which
+    the schedule and optimizer repeat their operations (usually 1), even for a scenario file.
 
     Raises:
         InputError: if the model is unknown or a combination is not a valid scenario.
@@ -110,7 +111,7 @@ def _as_sweep(model: str | Scenario | Sweep) -> Sweep:
 
 
 def _expand_optimizer(changes: Mapping[str, Any], base: Scenario) -> dict[str, Any]:
-    """Return ``changes`` with a newly selected optimizer expanded to a full section, including required settings."""
+    """If the overrides ``changes`` switch to another optimizer, add defaults for that optimizer's required settings."""
     chosen = changes.get("optimizer", changes.get("optimizer.name"))
     section = {"name": chosen} if isinstance(chosen, str) else chosen
     if not isinstance(section, Mapping) or "name" not in section:

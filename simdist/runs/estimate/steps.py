@@ -1,7 +1,7 @@
 """Step estimates from running worker programs on meta tensors against the simulated clock.
 
-For a uniform schedule, one worker represents all workers. Otherwise, every worker's program is run. A *wave* is a batch
-of operations that a worker requests together.
+If all workers issue the same operations (a *uniform* schedule), one worker represents them all. Otherwise, every
+worker's program is run. A *wave* is a batch of operations that a worker requests together.
 """
 
 from __future__ import annotations
@@ -86,7 +86,7 @@ class StepEstimates(NamedTuple):
 
 
 def estimate_uniform_steps(scenario: Scenario, job: Job) -> StepEstimates:
-    """Estimate the steps of a uniform schedule by running one representative worker."""
+    """Estimate the steps of a run whose workers all issue the same operations, by running just one of them."""
     pricer = build_step_simulator(scenario)
     ops, held = _record_steps(scenario, job)
     # Keep only the chosen algorithms, so that the ledger does not keep the step-time model's large caches alive.
@@ -160,7 +160,7 @@ def _state_structure(state: Any) -> Hashable:
 
 
 class _WorkerAccounting(StepAccounting):
-    """Accounting that also records one selected worker's operations and their times, by step."""
+    """An event-loop listener that records transfers and step times, plus one selected worker's operations by step."""
 
     def follow(self, worker: int) -> None:
         self._followed = worker
@@ -188,7 +188,10 @@ class _WorkerAccounting(StepAccounting):
 
 
 def estimate_per_worker_steps(scenario: Scenario, job: Job) -> StepEstimates:
-    """Estimate the steps of a timing-independent, non-uniform schedule by running every worker."""
+    """Estimate the steps of a run whose workers issue different operations, by running every worker.
+
+    The operations must not depend on timing.
+    """
     mesh, seed, workers = scenario.mesh.shape, scenario.seed, range(scenario.workers)
     PLANNED_WORKER_PASS_LIMIT.check(mesh.workers * scenario.steps * scenario.accumulate, "mesh, steps")
     script, recording, timeline = build_script(scenario, job), EventLog(mesh.workers), build_timeline(scenario)

@@ -1,1 +1,1 @@
-"""The driver for event-driven runs, whose workers make different requests."""
+"""The training loop for event-driven runs, whose workers issue different operations (as in gossip or async SGD)."""

@@ -1,4 +1,4 @@
-"""Event-loop listeners that fill the ledger, the rows of ``steps.parquet`` and the trace."""
+"""Event-loop listeners that record a run's transfers, its ``steps.parquet`` rows and its Perfetto trace."""
 
 from __future__ import annotations
 
@@ -74,9 +74,9 @@ class EventAccounting(ABC):
     def on_report(self, worker: int, report: StepMetrics) -> None: ...
 
     def finish(self, trace: PerfettoTrace | None) -> dict[str, Any]:
-        """Add the events of the traced steps to ``trace``, and return the byte counts for the summary.
+        """Add the recorded events to the Perfetto ``trace``, and return the byte counts for ``summary.json``.
 
-        The counts are the ledger's totals, so they include transfers after the last step.
+        The counts cover all transfers, including those after the last step.
         """
         if trace is not None:
             for event in sorted(self._traced, key=lambda event: event.start):
@@ -89,7 +89,10 @@ class EventAccounting(ABC):
         }
 
     def _row(self, step: int, seconds: float, busy: float, sent: int, report: dict[str, Any]) -> None:
-        """Add the row for ``step``. ``seconds`` and ``busy`` (mean compute time per worker) are cumulative."""
+        """Add the ``steps.parquet`` row for ``step``.
+
+        ``seconds`` (simulated time) and ``busy`` (mean compute time per worker) are totals since the start of the run.
+        """
         self.step = step
         if step == MAX_TRACE_STEPS:
             self._trace_until = seconds
@@ -104,9 +107,9 @@ class EventAccounting(ABC):
 
 
 class ArrivalAccounting(EventAccounting):
-    """Accounting for timing-dependent programs, in which the reporting worker defines the steps.
+    """Records transfers and step times for runs whose results depend on timing, such as asynchronous SGD.
 
-    A transfer is attributed to the step in progress when it completes, which is the last reported step plus one.
+    A step ends whenever a worker reports metrics. A transfer is attributed to the step in progress when it completes.
     """
 
     _sent = 0
@@ -135,11 +138,11 @@ class _StepEnd(NamedTuple):
 
 
 class StepAccounting(EventAccounting):
-    """Accounting for timing-independent programs, in which each worker steps at its own pace.
+    """Records transfers and step times for runs whose workers step at their own pace without affecting results.
 
     A transfer is attributed to the step in which its sender (or a collective's first rank) requested it. A step's row
     is added once every worker has finished the step or exited, and all of the step's transfers have completed. Steps,
-    bytes and ledger order are therefore independent of the network.
+    bytes and the order of logged transfers are therefore independent of the network.
 
     Attributes:
         last_step: the last step to record. In a stopped run, some workers may have advanced beyond it.

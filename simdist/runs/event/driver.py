@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 def run_events(session: Session, ray_address: str | None) -> tuple[dict[str, torch.Tensor] | None, int]:
-    """Run an event-driven scenario and return the final parameters and the peak memory in bytes.
+    """Train a scenario whose workers advance independently; return the final parameters and peak memory in bytes.
 
     The run resumes from the latest intact checkpoint in the run folder, if there is one.
 

@@ -31,12 +31,13 @@ if TYPE_CHECKING:
 class EventRecord:
     """The event loops of a run, with the steps, bytes and simulated time recorded since step 1.
 
-    For a timing-independent schedule, values are computed first, in any order, and the requests are then timed by the
-    same replay loop that ``simdist retime`` uses. Otherwise, the simulated clock determines which worker runs next.
+    If results do not depend on timing, one loop computes the tensors, in any worker order, and a second loop then
+    simulates the time of the recorded operations. The second is the replay loop that ``simdist retime`` uses.
+    Otherwise, the simulated clock determines which worker runs next.
 
     Args:
-        parcels: references to the payloads that were in flight at the checkpoint.
-        hold: pacing callback; see :class:`EventLoop`.
+        parcels: references to the messages that were sent but not yet received at the checkpoint.
+        hold: callback that slows the run down to simulated time; see :class:`EventLoop`.
 
     Attributes:
         program: the log of all worker requests.
@@ -87,11 +88,15 @@ class EventRecord:
 
     @property
     def parcels(self) -> Mapping[OpPosition, Any]:
-        """References to the payloads in flight."""
+        """References to the messages that have been sent but not yet received."""
         return self._value_loop.parcels
 
     def advance(self) -> bool:
-        """Simulate the time of one more step, or else advance the workers once. Return False when all have finished."""
+        """Do the next piece of work; return False once all workers have finished.
+
+        This simulates the time of a step that is already computed or, if there is none, lets the workers compute
+        further.
+        """
         if self._simulate_step():
             return True
         if not self._value_loop.awake:
@@ -106,7 +111,7 @@ class EventRecord:
         return True
 
     def _simulate_step(self) -> bool:
-        """Simulate pending requests, stopping at the next step boundary so that a checkpoint can be saved.
+        """Simulate the time of pending operations, stopping at the end of a step so that a checkpoint can be saved.
 
         Returns:
             whether a step was completed.
@@ -126,7 +131,7 @@ class EventRecord:
         self.session.recorder.diagnostics(step, self._ranks.consume_reports([row]))
 
     def _restore(self, checkpoint: Checkpoint) -> None:
-        """Replay the requests up to ``checkpoint`` to rebuild the clock, ledger and rows.
+        """Replay the operations recorded in ``checkpoint`` to rebuild the clock, transfer log and per-step metrics.
 
         If the network was changed, a different number of steps may be complete at that point.
         """
@@ -150,7 +155,10 @@ class EventRecord:
 
 
 class DiagnosticsListener:
-    """An event-loop listener that forwards only diagnostics, for use when a second loop simulates time."""
+    """An event-loop listener that forwards optimizer diagnostics and ignores transfers and step times.
+
+    It is attached to the loop that computes tensors when a separate loop simulates time.
+    """
 
     def __init__(self, books: EventAccounting) -> None:
         self._accounting = books

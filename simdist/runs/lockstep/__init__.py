@@ -1,1 +1,1 @@
-"""The driver for lockstep runs, whose workers all make the same requests."""
+"""The training loop for lockstep runs, whose workers all issue the same operations in the same order."""

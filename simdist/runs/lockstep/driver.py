@@ -1,6 +1,6 @@
-"""The training loop for lockstep runs, in which all workers make the same requests.
+"""The training loop for lockstep runs, whose workers all issue the same operations in the same order.
 
-If an actor or node is lost, the run restarts from the last checkpoint with new actors and produces bitwise identical
+If a Ray actor or node is lost, the run restarts from the last checkpoint with new actors and produces bitwise identical
 results.
 """
 
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 
 def run_lockstep(session: Session, ray_address: str | None) -> tuple[dict[str, torch.Tensor] | None, int]:
-    """Run a lockstep scenario and return the final parameters and the peak memory in bytes.
+    """Train with all workers issuing the same operations; return the final parameters and peak memory in bytes.
 
     The run resumes from the latest intact checkpoint in the run folder, if there is one.
 

@@ -1,4 +1,4 @@
-"""Progress of a lockstep run, and its reconstruction from a checkpoint."""
+"""Progress of a lockstep run (all workers issue the same operations), and its reconstruction from a checkpoint."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 class LockstepRecord:
-    """The steps, bytes and simulated time of a lockstep run, recorded since step 1.
+    """The metrics, bytes and simulated time since step 1 of a run whose workers all issue the same operations.
 
     Attributes:
         step: the last recorded step.
@@ -44,7 +44,7 @@ class LockstepRecord:
         self.session.add_row(sent, {"step": outcome.step, **outcome.report, **times})
 
     def restore(self, recorded: RunHistory) -> None:
-        """Rebuild the rows, ledger, clock and trace by replaying a checkpoint's recorded operations."""
+        """Rebuild the per-step metrics, transfer log, clock and trace by replaying a checkpoint's operations."""
         rows = []
         assert isinstance(recorded.program, ProgramFile)
         for row, ops in zip(recorded.steps, recorded.program.ops(), strict=True):
@@ -53,7 +53,7 @@ class LockstepRecord:
         self.session.restore_rows(rows, recorded.diagnostics)
 
     def _record_step(self, step: int, ops: StepOps) -> dict[str, float]:
-        """Simulate a step, add it to the ledger and trace, and return its time columns."""
+        """Simulate a step's timing, add it to the transfer log and trace, and return its ``steps.parquet`` times."""
         times = self.clock.advance(ops)
         self.program.add(ops)
         self.session.ledger.add_step(step, ops, collective_times(ops, times))

@@ -18,8 +18,8 @@ MAX_TRACED_MESSAGES = 20_000
 class StepTracer:
     """A writer that appends the steps of a run to a Perfetto trace, in order.
 
-    Most steps are timed in closed form, but link utilization needs an event-level simulation. A traced step is
-    therefore replayed, unless its timing is identical to that of the previous step.
+    Step times usually come from formulas, but link utilization requires simulating each transfer. A traced step is
+    therefore simulated again in that way, unless its timing is identical to that of the previous step.
     """
 
     def __init__(self, trace: PerfettoTrace, pricer: StepSimulator) -> None:

@@ -1,4 +1,4 @@
-"""Readers for the inputs to retiming: a run's recorded steps and its timing settings.
+"""Readers for what ``simdist retime`` needs to re-simulate a run: its recorded operations and timing settings.
 
 The rest of the scenario is ignored, so its optimizer, workload and codecs are never imported.
 """
@@ -50,7 +50,10 @@ def read_timing_config(run: Path, given: Mapping[str, Iterable[Any]] | None = No
 
 
 def _drop_replaced_section(data: dict[str, Any], key: str, values: Iterable[Any]) -> None:
-    """Remove a section that references user code if ``key`` replaces it, keeping the keys common to all choices."""
+    """Delete from ``data`` a config section that names user code, if the override ``key`` selects something else.
+
+    That code then need not be imported. Keys that apply to every implementation of the section are kept.
+    """
     for section, (choice, shared) in SECTION_SELECTORS.items():
         *outer, last = section.split(".")
         inside: Any = data
@@ -78,7 +81,7 @@ def reject_time_overflow(run: Path) -> Iterator[None]:
 
 
 def read_recorded_steps(run: Path, conditions: Conditions) -> list[StepOps]:
-    """Return the operation descriptors of each step of a lockstep run.
+    """Return the recorded operations of each step, for a run whose workers all issued the same ones (lockstep).
 
     Raises:
         InputError: if ``program.json`` is missing, corrupt, not from a lockstep run, or inconsistent with the mesh.

@@ -1,7 +1,7 @@
-"""Replay of a recorded run under different timing settings.
+"""Replay of a recorded run under different network, compute or overlap settings.
 
-The recorded requests go through the same clocks, ledger and writers as in training, so the simulated times are bitwise
-identical to those of a full run.
+The recorded operations go through the same clocks, transfer log and writers as in training, so the simulated times are
+bitwise identical to those of a full run.
 """
 
 from __future__ import annotations
@@ -44,12 +44,12 @@ class ReplayResult:
 
     Attributes:
         columns: the ``steps.parquet`` columns that replace those of the original run.
-        table: the ledger.
+        table: the ledger, a log with one row per transfer.
         times: the start and end time of each ledger row, with shape [2, rows].
         sha256: the ledger's hash.
         trace: a trace of the first steps, if requested.
-        network: the network built from ``conditions``.
-        transfers: see :meth:`simdist.communication.ledger.Ledger.count_transfers`.
+        network: the network that the run was replayed on.
+        transfers: (ledger entry, number of rows) for each group of rows that send the same messages.
     """
 
     columns: dict[str, list[Any]]
@@ -62,7 +62,7 @@ class ReplayResult:
     transfers: Sequence[tuple[LedgerEntry, int]]
 
     def count_link_bytes(self, key: str = "bandwidth") -> float | None:
-        """Return the bytes per step that cross the links of ``network.<key>``; None if it controls no link."""
+        """Return the bytes per step on the links whose rate is ``network.<key>``; None if there are no such links."""
         traffic = build_link_traffic(self.conditions, self.network, key)
         return traffic.count_per_step(self.transfers, len(self.columns["simulated_seconds"]))
 
@@ -108,7 +108,7 @@ class RecordedRun(ABC):
         """Return the run's simulated duration under ``conditions``, in seconds."""
 
     def summarize(self, priced: ReplayResult) -> dict[str, Any]:
-        """Return the contents of ``summary.json`` for a retimed run."""
+        """Return the contents of ``summary.json`` for a replay of the run under other timing settings."""
         seconds, sent = priced.columns["simulated_seconds"], priced.columns["sent_bytes_per_worker"]
         return {
             **self.summary,
@@ -122,13 +122,13 @@ class RecordedRun(ABC):
 
 
 def load_recorded_run(folder: Path, conditions: Conditions) -> RecordedRun:
-    """Load a finished run for retiming.
+    """Load a finished run so that it can be re-simulated under other network, compute or overlap settings.
 
     Args:
         conditions: the run's timing settings, from :func:`simdist.runs.retime.inputs.read_timing_config`.
 
     Raises:
-        InputError: if ``folder`` does not contain a run that can be retimed.
+        InputError: if ``folder`` does not contain a run that can be re-simulated.
     """
     recording = read_program(folder / "program.json")
     if isinstance(recording, ProgramFile):
@@ -138,7 +138,7 @@ def load_recorded_run(folder: Path, conditions: Conditions) -> RecordedRun:
 
 @dataclass(frozen=True)
 class _CachedLedger:
-    """The ledger and bytes per step for one choice of collective algorithms, shared by all networks that select it."""
+    """The transfer log and bytes per step for one choice of collective algorithms, reused across networks."""
 
     table: LedgerTable
     sha256: str
@@ -147,7 +147,7 @@ class _CachedLedger:
 
 
 class RecordedLockstepRun(RecordedRun):
-    """A recorded lockstep run, in which all workers made the same requests."""
+    """A recorded run whose workers all issued the same operations, ready for replay on other networks."""
 
     def __init__(self, folder: Path, conditions: Conditions) -> None:
         super().__init__(folder)
@@ -183,7 +183,10 @@ class RecordedLockstepRun(RecordedRun):
         return trace
 
     def _build_ledger(self, conditions: Conditions, pricer: StepSimulator) -> _CachedLedger:
-        """Build the ledger for the algorithms that ``pricer`` selects, cached because they rarely vary."""
+        """Build the transfer log for the collective algorithms that the step simulator ``pricer`` selects.
+
+        The result is cached, because most networks select the same algorithms.
+        """
         plans = tuple(pricer.plans(ops) for ops in self._structures)
         if plans not in self._ledgers:
             ledger = Ledger(conditions.mesh.shape, pricer.plans)
@@ -214,7 +217,7 @@ def _count_collectives(ops: StepOps) -> int:
 
 
 class RecordedEventRun(RecordedRun):
-    """A recorded event-driven run whose values do not depend on timing."""
+    """A recorded run whose workers issued different operations, and whose results do not depend on timing."""
 
     def __init__(self, folder: Path, transcript: EventLog) -> None:
         super().__init__(folder)

@@ -36,10 +36,10 @@ LOCK_TIMEOUT_SECONDS = 60.0
 
 
 def _write_retimed(recorded: RecordedRun, priced: ReplayResult, folder: Path) -> dict[str, Any]:
-    """Write a retimed run to ``folder`` and return its summary.
+    """Write the results of re-simulating a run on one network to ``folder``, and return their summary.
 
     Raises:
-        InputError: if ``folder`` contains something other than a retimed run.
+        InputError: if ``folder`` contains something other than an earlier ``simdist retime`` result.
     """
     summary = recorded.summarize(priced)
     resolved = priced.conditions.to_dict()
@@ -63,14 +63,15 @@ def _write_retimed(recorded: RecordedRun, priced: ReplayResult, folder: Path) ->
 
 @dataclass(frozen=True)
 class RetimingResults:
-    """The results of retiming one run under several networks.
+    """The results of re-simulating one run under several networks.
 
     Attributes:
         run: the folder of the original run.
         rows: the overrides and the resulting summary for each network.
         folders: the output folder for each network.
         notes: remarks on the settings that determine the simulated times.
-        link_bytes: for each network, bytes per step on the links of each changed rate other than ``network.bandwidth``.
+        link_bytes: for each network, and each overridden link rate other than ``network.bandwidth``, the bytes per step
+            on the links that have that rate.
     """
 
     run: Path
@@ -83,10 +84,12 @@ class RetimingResults:
 def retime_run(
     run: Path, over: Mapping[str, list[Any]], target: Path | None = None, *, explained: bool = False
 ) -> RetimingResults:
-    """Retime a finished run for every combination of values in ``over``, writing one folder per combination.
+    """Re-simulate a finished run's times, without training, for every combination of values in ``over``.
+
+    Each combination is written to its own folder.
 
     Args:
-        over: lists of values by dotted timing key (:data:`simdist.runs.resume_validation.TIMING_SECTIONS`).
+        over: lists of values by dotted key under ``network``, ``compute`` or ``overlap``.
         target: the parent of the output folders. Defaults to ``RUN/retimed``.
         explained: whether to add notes on why more bandwidth does not help. This costs a few extra simulations.
 
@@ -170,7 +173,7 @@ def find_finished_runs(path: Path) -> list[Path]:
 
 
 def _check_output_folder(folder: Path) -> None:
-    """Raise InputError if ``folder`` or its parent contains anything other than retimed runs."""
+    """Raise InputError if ``folder`` or its parent contains anything other than ``simdist retime`` results."""
     if folder.parent.is_symlink() and detect_folder_kind(folder.parent.parent) is not None:
         raise InputError(
             f"got {str(folder.parent)!r}, a symlink inside a run folder; expected a real folder, or --out DIR"

@@ -112,7 +112,7 @@ def _describe_workload(scenario: Mapping[str, Any], workers: int) -> tuple[str, 
 
 
 def _analyze_run(scenario: Conditions, program: Sequence[StepOps], checkpointed: bool) -> UtilizationCurve:
-    """Return a run's mean step time by bandwidth, naming any other bottleneck if a target cannot be reached.
+    """Return a run's mean step time by bandwidth, and any other link setting that caps its compute utilization.
 
     Raises:
         InputError: if no computation is labeled as forward or backward.
@@ -164,14 +164,14 @@ def search_bandwidths(
     longer: Sequence[float] = SLOWDOWN_TARGETS,
     grid: Sequence[float] | None = None,
 ) -> UtilizationCurve:
-    """Find the lowest bandwidth at which the step time meets each target.
+    """Find the lowest bandwidth that achieves each given compute utilization and stays within each given slowdown.
 
     Step time is not monotonic in bandwidth, because algorithm selection changes and collectives can contend. A target
-    therefore counts as met at bandwidth X only if it is also met at every higher bandwidth that was tried.
+    therefore counts as met at a bandwidth only if it is also met at every higher bandwidth that was tried.
 
     Args:
         seconds: function from a bandwidth in bit/s to the step time.
-        useful, free: see :class:`UtilizationCurve`.
+        useful, free: seconds per step in forward and backward passes, and step time with instantaneous communication.
         targets: compute utilizations to reach.
         longer: allowed slowdowns, as fractions of the step time with instantaneous communication.
         grid: bandwidths that are always tried. Defaults to :data:`BANDWIDTH_GRID`.
@@ -183,9 +183,9 @@ def search_bandwidths(
 
 
 def _find_min_bandwidth(seconds: Callable[[float], float], curve: dict[float, float], most: float) -> float | None:
-    """Bisect for the lowest bandwidth from which a step takes at most ``most`` seconds, or return None.
+    """Bisect for the lowest bandwidth at and above which a step takes at most ``most`` seconds, or return None.
 
-    Every bandwidth tried is added to ``curve``.
+    ``seconds`` maps a bandwidth to the step time. Every bandwidth tried is added to ``curve`` with its step time.
     """
     missed = [bandwidth for bandwidth, taken in curve.items() if taken > most]
     if not missed:

@@ -1,4 +1,4 @@
-"""Expansion of a parameter grid over a scenario or over timing settings."""
+"""Expansion of a sweep's value lists into all combinations, applied to a scenario or only to its timing settings."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def expand_grid(
 
 
 def use_existing_folder_names(points: Sequence[GridPoint[S]], out: Path) -> list[GridPoint[S]]:
-    """Rename the points whose folders already exist in ``out`` under the longer names of version 0.1."""
+    """Give sweep points the longer folder names that simdist 0.1 used, if such folders already exist in ``out``."""
     former = [former_folder_name(point.changes) for point in points]
     return [
         replace(point, name=name) if (out / name).is_dir() else point

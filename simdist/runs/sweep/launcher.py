@@ -27,7 +27,7 @@ def open_launcher(
     publish: PublishFn = lambda folder: None,
     rule: EarlyStoppingRule | None = None,
 ) -> Iterator[Launcher]:
-    """Yield a function that runs sweep points, and keep one Ray connection open for all points that need it.
+    """Yield a function that executes a sweep's runs (points), keeping one Ray connection open for all that need it.
 
     Args:
         scenarios: the scenarios of the points.

@@ -34,7 +34,7 @@ def shorten_keys(keys: Sequence[str]) -> dict[str, str]:
 
 
 def value_label(value: Any) -> str:
-    """Format a value as a short label. A settings section shows its name and its explicitly set keys."""
+    """Format a value as a short label. A config section, such as an optimizer, shows its name and explicit keys."""
     value = redact_data(_explicit_fields(value))
     if isinstance(value, Mapping):
         name = [str(value[key]) for key in _CHOICES if key in value]
@@ -46,7 +46,7 @@ def value_label(value: Any) -> str:
 
 
 def label_differences(values: Sequence[Any]) -> list[str]:
-    """Return a label for each value, omitting settings that all sections of the same name share.
+    """Return a label for each swept value, omitting settings shared by all values with the same ``name``.
 
     >>> sgd = {"name": "sgd", "lr": 1.0, "momentum": 0.9}
     >>> label_differences([sgd, {**sgd, "lr": 2.0}, "muon"])
@@ -100,7 +100,10 @@ def former_folder_name(changes: Mapping[str, Any]) -> str:
 
 
 def _with_hash(text: str, whole: str, value: Any, digits: int = 6) -> str:
-    """Sanitize ``text`` for a folder name, and append a hash of ``value`` if the result differs from ``whole``."""
+    """Turn ``text`` into a valid folder name, appending a hash of ``value`` if information was lost.
+
+    ``whole`` is the unabridged text; any difference from it counts as a loss.
+    """
     name = _sanitize(text)[:_MAX_NAME_LENGTH].strip("-.")
     if name == whole.replace("/", "-"):
         return name

@@ -2,7 +2,7 @@
 
 A point with a local engine is a task that reserves ``engine.threads`` CPUs (one by default). A point with the ``ray``
 engine is a task that reserves none and starts its actors on the same cluster; such a point starts only when there are
-CPUs for all its actors. Values, bytes and simulated times match those of a sequential sweep.
+CPUs for all its actors. Losses, bytes and simulated times match those of a sequential sweep.
 """
 
 from __future__ import annotations
@@ -122,7 +122,7 @@ class _NumericsCheck:
 
 
 def _data_hash(scenario: Scenario) -> str | None:
-    """Return the hash of a point's data on this machine, or None if the data cannot be read here."""
+    """Return the hash of a sweep point's training data on this machine, or None if it cannot be read here."""
     try:
         with trap_exit(InputError):
             return scenario.workload.build(scenario.seed, scenario.torch_dtype, torch.device("cpu")).data_hash

@@ -99,7 +99,7 @@ class SweepProgress(SweepObserver):
 
 
 class _TimeLeft(ProgressColumn):
-    """Remaining wall time, extrapolated from the steps so far. Retiming is not included."""
+    """Remaining wall time, extrapolated from the training steps so far. Re-simulation on other networks is excluded."""
 
     max_refresh = 0.5
 

@@ -1,4 +1,4 @@
-"""Execution of sweeps, with one run folder per point. Finished points are skipped."""
+"""Execution of sweeps, with one run folder per point (combination of values). Finished points are skipped."""
 
 from __future__ import annotations
 
@@ -118,7 +118,7 @@ def is_point_finished(folder: Path, wanted: Mapping[str, Any], *, or_diverged: b
 
 
 def _reject_symlink(folder: Path) -> Literal[False]:
-    """Return False (not finished) after checking that ``folder`` is safe to write to.
+    """Raise InputError if ``folder`` is a symlink; otherwise return False, the caller's value for "not finished".
 
     Raises:
         InputError: if ``folder`` is a symlink, because its target may belong to another sweep.
@@ -134,7 +134,7 @@ def _reject_symlink(folder: Path) -> Literal[False]:
 def diff_saved_scenario(folder: Path, wanted: Mapping[str, Any], free: Collection[str] = ()) -> str:
     """Describe how the run saved in ``folder`` differs from the scenario ``wanted``, or return an empty string.
 
-    Execution settings are ignored.
+    Settings that do not affect results, such as ``engine``, are ignored.
 
     Args:
         free: further keys or sections to ignore.
@@ -179,7 +179,7 @@ def match_renamed(wanted: Sequence[Point], sweep: Sweep, out: Path) -> dict[str,
     """Find the runs of methods whose label has changed, so that they are neither retrained nor reported twice.
 
     Returns:
-        each renamed point, keyed by its default folder name, with the name of its existing folder.
+        expected folder name -> the sweep point, with its name changed to that of the existing folder.
     """
     missing = [point for point in wanted if LABEL in point.changes and is_vacant(out / point.name)]
     # Execution settings identify a run only if the sweep varies them.
@@ -208,7 +208,7 @@ def match_renamed(wanted: Sequence[Point], sweep: Sweep, out: Path) -> dict[str,
 
 
 def relabel(folder: Path, label: str | None) -> None:
-    """Change the label of a saved run. The scenario hash excludes it, so the run can still be retimed and resumed."""
+    """Change the label of a saved run. The scenario hash excludes it, so the run does not count as edited."""
     file = folder / "scenario.yaml"
     saved = read_yaml(file)
     if saved.get(LABEL) != label:
@@ -277,7 +277,7 @@ def run_points(
     board: SweepObserver,
     ended: Callable[[Path], None] = lambda folder: None,
 ) -> list[PointOutcome]:
-    """Run the points that are not listed in ``ready``. The caller must hold the lock on ``out``.
+    """Run the sweep points that have not finished yet. The caller must hold the lock on the sweep folder ``out``.
 
     Args:
         ready: the names of the finished points.
