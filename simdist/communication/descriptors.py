@@ -1,7 +1,8 @@
 """Tensor-free descriptors of compute and communication requests, used for byte accounting and timing.
 
-A wave is a set of requests that a worker issues together. A lockstep step is recorded as ``StepOps``, a tuple of waves
-that is identical on all workers. Timing needs no tensors, so a recorded run can be retimed on any network.
+A wave is a set of requests that a worker issues together. A synchronous training step is recorded as ``StepOps``, a
+tuple of waves that is identical on all workers. Timing needs no tensors, so a recorded run can be re-simulated under
+any network.
 """
 
 from __future__ import annotations
@@ -52,16 +53,16 @@ class CollectiveOp:
         purpose: ``param_gather``, ``grad_reduce``, ``optimizer``, ``outer_sync``, ...
         tensor: human-readable name of the data.
         codec: name of the codec that encoded the payload.
-        payload_bytes: encoded size S of the full buffer: the gathered output of an all-gather, the input of a reduction
+        payload_bytes: encoded size of the full buffer: the gathered output of an all-gather, the input of a reduction
             or broadcast, or the local buffer of an all-to-all.
         root: source rank of a broadcast.
         encode: per-rank computation that produces the payload, if any.
         decode: per-rank computation that recovers the result, if any.
-        gradients: the gradients of unit ``tensor`` that make up the payload, in proportion to their element counts.
-            Empty unless each can be sent separately as soon as it is ready.
+        gradients: the gradients of the FSDP unit ``tensor``, which share the payload in proportion to their element
+            counts. Empty unless each can be sent separately as soon as it is ready.
         number_bytes: bytes per element of those gradients before encoding.
-        then: the second collective of a two-stage reduction. Set only in event logs; lockstep steps put it in a
-            separate wave.
+        then: the second collective of a two-stage reduction. Set only in the logs of asynchronous runs; synchronous
+            steps list it as a separate, later operation.
     """
 
     op: str
@@ -89,7 +90,7 @@ class SleepOp:
 class SendOp:
     """A point-to-point send. If ``wait`` is true, the sender blocks until the message arrives.
 
-    ``encode`` runs on the sender and ``decode`` on the receiver (see :class:`CollectiveOp`).
+    ``encode`` is the sender's computation that produces the payload, and ``decode`` the receiver's that recovers it.
     """
 
     to: int
@@ -120,6 +121,9 @@ StepOps: TypeAlias = "tuple[WaveOps, ...]"
 
 
 def split_wave_stages(wave: WaveOps) -> StepOps:
-    """Return a wave of requests, followed by a wave of its second-stage collectives (``then``) if it has any."""
+    """Split requests issued together into two stages: the requests, then their follow-up collectives (``then``).
+
+    The second stage is omitted if it is empty.
+    """
     second = tuple(op.then for op in wave if isinstance(op, CollectiveOp) and op.then is not None)
     return (wave, second) if second else (wave,)

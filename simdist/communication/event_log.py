@@ -13,11 +13,11 @@ StepMetrics: TypeAlias = "tuple[int, dict[str, Any]]"
 
 
 class WorkerTurn(NamedTuple):
-    """The output of a worker between being resumed and blocking again.
+    """What an asynchronous worker reports and requests from being resumed until it blocks again.
 
     Attributes:
-        reports: the steps that it completed, with their metrics.
-        ops: the wave of requests that it issued, or None if its program finished.
+        reports: the training steps that it completed, with their metrics.
+        ops: the compute and communication requests that it issued together, or None if its program finished.
     """
 
     reports: Sequence[StepMetrics]
@@ -32,7 +32,7 @@ class EventLog:
     Attributes:
         waves: the distinct waves.
         wave_indices: for each worker, the indices of the waves that it issued.
-        reports: for each worker, the completed steps keyed by turn index.
+        reports: for each worker, the completed steps keyed by the number of waves that it had issued before.
         ended: the workers whose programs have finished.
     """
 
@@ -44,7 +44,7 @@ class EventLog:
         self.ended: set[int] = set()
 
     def add(self, worker: int, turn: WorkerTurn) -> None:
-        """Append a turn to a worker's log."""
+        """Append the steps that a worker completed, and the requests that it issued, since it was last resumed."""
         if turn.reports:
             self.reports[worker][len(self.wave_indices[worker])] = list(turn.reports)
         if turn.ops is None:
@@ -53,14 +53,14 @@ class EventLog:
         self.wave_indices[worker].append(self.intern_wave(turn.ops))
 
     def intern_wave(self, ops: WaveOps) -> int:
-        """Return the index of a wave in ``waves``, appending the wave if it is new."""
+        """Return the index in ``waves`` of a set of requests issued together, appending the set if it is new."""
         index = self._indices.setdefault(ops, len(self.waves))
         if index == len(self.waves):
             self.waves.append(ops)
         return index
 
     def get_turn(self, worker: int, number: int) -> WorkerTurn | None:
-        """Return a worker's turn at a zero-based index, or None if it has not been recorded yet."""
+        """Return what a worker did after its ``number``-th resumption (from 0), or None if not recorded yet."""
         issued = self.wave_indices[worker]
         if number == len(issued) and worker not in self.ended:
             return None

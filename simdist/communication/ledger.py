@@ -1,4 +1,4 @@
-"""The communication ledger: one row per collective or message, with byte counts from the encoded payloads."""
+"""The ledger: a run's communication log, with one row per collective or message and its encoded byte counts."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ COLUMNS = (
 
 @dataclass(frozen=True)
 class LedgerEntry:
-    """A ledger row without its step and timestamps.
+    """One collective or message in the communication log, without its training step and timestamps.
 
     Attributes:
         payload_bytes: size of the full buffer (see :class:`simdist.communication.descriptors.CollectiveOp`).
@@ -63,7 +63,7 @@ class LedgerEntry:
 
     @property
     def routing_key(self) -> tuple[object, ...]:
-        """A key shared by entries that send the same messages, valid while those entries are alive.
+        """A key shared by log entries that send the same messages; valid until they are garbage-collected.
 
         Algorithms are compared by identity because hashing them is slow.
         """
@@ -74,7 +74,7 @@ class Ledger:
     """A record of all communication in a run. Identical steps share their entries, so recording is cheap.
 
     Args:
-        plans: maps a step to the algorithm of each group, for each of the step's collectives in order.
+        plans: maps a step's operations to the algorithm of each process group, for each of its collectives in order.
     """
 
     def __init__(self, mesh: MeshShape, plans: Callable[[StepOps], Sequence[Sequence[Plan]]]) -> None:
@@ -89,7 +89,7 @@ class Ledger:
     def make_collective_entry(
         self, op: CollectiveOp, plans: Sequence[Plan], workers: tuple[int, ...] = ()
     ) -> LedgerEntry:
-        """Build the entry of a collective on all groups of its axis, or on the single group ``workers``."""
+        """Build the log entry of a collective on all process groups of its mesh axis, or only on ``workers``."""
         size = self.mesh.size(op.axis)
         counts = Counter(plans)
         total = sum(n * self._sent(plan, op.op, op.payload_bytes, size, op.root) for plan, n in counts.items())
@@ -112,7 +112,6 @@ class Ledger:
 
     @staticmethod
     def make_send_entry(op: SendOp, sender: int = 0) -> LedgerEntry:
-        """Return the entry of a point-to-point message."""
         sent, ends = op.payload_bytes, (sender, op.to)
         return LedgerEntry("send", op.purpose, op.tensor, "", 2, 1, sent, float(sent), sent, op.codec, "direct", ends)
 
@@ -123,11 +122,11 @@ class Ledger:
         )
 
     def list_entries(self, ops: StepOps) -> tuple[LedgerEntry, ...]:
-        """Return the entries of a lockstep step without recording them."""
+        """Return the log entries for the collectives of a synchronous training step, without recording them."""
         return self._entries(ops)
 
     def add_step(self, step: int, ops: StepOps, times: Iterable[tuple[float, float]]) -> None:
-        """Record the collectives of a lockstep step, given the (start, end) time of each in order."""
+        """Record the collectives of a synchronous training step, given the (start, end) time of each in order."""
         for entry, (start, end) in zip(self._entries(ops), times, strict=True):
             self._rows.append((step, entry, start, end))
 

@@ -18,10 +18,10 @@ _PROBE_FACTOR = 0.9999
 
 
 def find_links(topology: Topology, network: Network, key: str = "bandwidth") -> frozenset[int]:
-    """Return the indices of the links that become slower when a rate setting is lowered.
+    """Return the indices of the links whose bandwidth is set by the topology setting ``key``.
 
-    Rebuilding the network with a lower rate needs no cooperation from a user-defined topology, and it separates links
-    that follow the setting from links that merely have the same rate.
+    They are found by rebuilding the network with that setting slightly lowered. This works for any user-defined
+    topology, and it excludes links that merely have the same rate.
 
     Args:
         topology: the settings that ``network`` was built from.
@@ -47,8 +47,8 @@ def _lower(rate: Any) -> Any:
 class LinkCut:
     """A set of links, with fast queries for which worker-to-worker routes cross it.
 
-    Workers that are disconnected without these links must cross them. All other pairs need a route lookup, done once
-    per pair of host classes. A class is a set of hosts with the same kind of access link to the same switch.
+    If removing the links disconnects two workers, their route must cross them. Other pairs need a route lookup, which
+    is shared by hosts that attach to the same switch in the same way.
 
     Args:
         links: indices into ``network.links``.
@@ -71,11 +71,11 @@ class LinkCut:
         return not self._links.isdisjoint(self._network.route(source, target).links)
 
     def separates(self, groups: Index) -> bool:
-        """Return whether removing the links disconnects all workers within each row of ``groups`` [groups, members]."""
+        """Return whether, without these links, no two workers in the same row of ``groups`` could reach each other."""
         return bool(np.diff(np.sort(self._component[groups])).all())
 
     def mask_pairs(self, source: Index, target: Index) -> Mask:
-        """Return :meth:`crosses` for two arrays of workers of the same shape."""
+        """Return whether the route from each worker in ``source`` to the one in ``target`` uses one of the links."""
         mask: Mask = self._component[source] != self._component[target]
         undecided = ~mask & (source != target)
         source, target = source[undecided], target[undecided]
@@ -87,7 +87,7 @@ class LinkCut:
         return mask
 
     def count_senders(self, group: Index) -> Index:
-        """Count, for each worker of a group, the other workers whose route to it crosses the links; shape [members]."""
+        """Count, for each worker in ``group``, the others in it whose route to that worker uses one of the links."""
         component = self._component[group]
         counts = np.zeros(len(group), dtype=np.intp)
         for label in np.unique(component):

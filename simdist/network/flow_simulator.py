@@ -1,8 +1,8 @@
 """Flow-level simulation of transfers over shared links.
 
-This is a fluid model (SimGrid's CM02 without correction factors). A flow occupies all links of its route at once at its
-max-min fair rate (:mod:`simdist.network.max_min_fairness`), and its last byte arrives ``latency`` after it is sent.
-Sizes are in bytes, rates in bit/s and times in seconds.
+This is a fluid model (the SimGrid simulator's CM02 model without correction factors). A flow occupies all links of its
+route at once at its max-min fair rate (:mod:`simdist.network.max_min_fairness`), and its last byte arrives ``latency``
+after it is sent. Sizes are in bytes, rates in bit/s and times in seconds.
 """
 
 from __future__ import annotations
@@ -21,14 +21,17 @@ from simdist.network.max_min_fairness import RELATIVE_TOLERANCE, FlowIncidence, 
 
 
 class WindowLimit(NamedTuple):
-    """A transport window limit: sending S bytes takes at least ``pace * S - ahead`` seconds."""
+    """The effect of a cap on unacknowledged bytes: sending S bytes takes at least ``pace * S - ahead`` seconds.
+
+    ``pace`` is the round-trip time divided by the cap, and ``ahead`` is half the round-trip time.
+    """
 
     pace: float = 0.0
     ahead: float = 0.0
 
     @classmethod
     def from_round_trip(cls, size: float, way: float) -> WindowLimit:
-        """Build the limit for a window of ``size`` bytes and a round-trip time of ``way`` seconds.
+        """Build the limit for at most ``size`` bytes in flight and a round-trip time of ``way`` seconds.
 
         Delivering S bytes takes S / ``size`` round trips. Half a round trip is subtracted because the route's latency
         already covers the final one-way trip.
@@ -50,7 +53,7 @@ class Route(NamedTuple):
         links: indices into the network's capacities.
         latency: seconds from sending the last byte to its arrival, including software overhead.
         word: seconds for an acknowledgment to return to the sender, equal to the link latency alone.
-        window: the connection's transport window limit.
+        window: the effect of the connection's cap on bytes in flight, such as TCP's window.
     """
 
     links: Links
@@ -60,7 +63,7 @@ class Route(NamedTuple):
 
 
 def compute_window_seconds(windows: Sequence[WindowLimit], sizes: npt.ArrayLike) -> Floats:
-    """Return the minimum send time in seconds that each window imposes on the corresponding message size."""
+    """Return the minimum seconds to send each of ``sizes`` bytes under the matching cap on bytes in flight."""
     pace, ahead = np.array(windows, dtype=np.float64).reshape(-1, 2).T
     seconds: Floats = pace * np.asarray(sizes, dtype=np.float64) - ahead
     return seconds
@@ -209,7 +212,10 @@ class FlowSimulator:
         return None if upcoming == math.inf else upcoming
 
     def advance(self, to: float) -> list[int]:
-        """Advance to time ``to`` and return the arrived flow IDs, ordered by arrival and then send completion."""
+        """Advance to time ``to`` and return the IDs of the flows that arrived, in order of arrival.
+
+        Ties are ordered by when the flows finished sending.
+        """
         arrived: list[int] = []
         while (upcoming := self.next_time()) is not None and upcoming <= to:
             self._now = upcoming

@@ -45,7 +45,7 @@ class LinkDefaults(NamedTuple):
 
 
 def check_unitless_values(links: Iterable[tuple[str, Mapping[str, Any]]], defaults: LinkDefaults) -> None:
-    """Reject unitless link values that are implausible as bit/s or seconds.
+    """Reject link bandwidths and latencies without a unit that are implausible as bit/s or seconds.
 
     Files written with networkx often use Mbit/s and ms without stating the unit.
 

@@ -109,7 +109,7 @@ class LinkSettings(LinkAliases):
         return float(self.initial_window * ((self.mtu or _DEFAULT_MTU) - self.header_bytes))
 
     def window_over(self, latency: float) -> WindowLimit:
-        """Return the transport window limit for a path with the given one-way latency in seconds."""
+        """Return how the cap on bytes in flight slows a connection with the given one-way latency in seconds."""
         round_trip = 2 * latency
         if self.window is None and round_trip < LONG_ROUND_TRIP_SECONDS:
             return WindowLimit()

@@ -58,8 +58,9 @@ class FlowIncidence:
         """Return the max-min fair rate of each flow, or infinity for a flow that crosses no link.
 
         Each iteration saturates all bottleneck links at once. A link is a bottleneck if its equal share of the
-        remaining capacity is the smallest on the route of every flow that crosses it. That share is final, so it need
-        not wait for lower rates elsewhere (bottleneck structure: Ros-Giralt et al., POMACS 3(3), 2019).
+        remaining capacity is the smallest on the route of every flow that crosses it. That share is its flows' final
+        rate, even if lower rates elsewhere are still undecided (bottleneck structure: Ros-Giralt et al., POMACS 3(3),
+        2019).
         """
         rates = np.full(self.flows, np.inf)
         flow_of, link_of = self.flow_of, self.link_of

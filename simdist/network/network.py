@@ -141,7 +141,10 @@ class Network:
 
     @cached_property
     def ends(self) -> AccessPoints | None:
-        """Each worker's attachment to the network, or None with ECMP or if access links differ in latency."""
+        """The switch and links by which each worker's host attaches to the network.
+
+        None with multi-path (ECMP) routing, or if the hosts' links differ in latency.
+        """
         if self._routing != "shortest":
             return None
         # A host can be another host's only neighbor. The flag separates that role from the host as its own site.
@@ -164,7 +167,7 @@ class Network:
 
 
 def _capacities(graph: nx.DiGraph[str], duplex: str) -> tuple[list[str], Floats, dict[tuple[str, str], int]]:
-    """Return the name and bandwidth of each capacity, and a map from directed edges to capacity indices."""
+    """Return each link's name and bandwidth, and each directed edge's link index (shared if half-duplex)."""
     names: list[str] = []
     bandwidths: list[float] = []
     link_of: dict[tuple[str, str], int] = {}

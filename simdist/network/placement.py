@@ -106,7 +106,7 @@ class PlacementSettings(Settings):
         return tuple(next(order) for _ in range(workers))
 
     def _spread_order(self, clusters: Sequence[int]) -> Iterator[int]:
-        """Yield host indices in ``spread`` order, each one ``workers_per_host`` times in total."""
+        """Yield host indices round-robin over the clusters and their hosts, each ``workers_per_host`` times."""
         by_cluster: dict[int, list[int]] = {}
         for host, cluster in enumerate(clusters):
             by_cluster.setdefault(cluster, []).append(host)

@@ -143,7 +143,7 @@ class Topology(PlacementSettings, LinkSettings, ABC):
     def join_host(self, graph: nx.DiGraph[str], host: str, switch: str, widening: float = 1.0) -> None:
         """Connect a host to a switch with an uplink (``upload``) and a downlink (``bandwidth``).
 
-        Both bandwidths are multiplied by ``widening``.
+        Both bandwidths are multiplied by ``widening``, for example to give the upper levels of a tree faster links.
         """
         upload = self.bandwidth if self.upload is None else self.upload
         graph.add_edge(host, switch, bandwidth=upload * widening, latency=self.latency)

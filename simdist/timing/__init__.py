@@ -1,1 +1,1 @@
-"""Time simulation from operation descriptors, without tensors: devices, overlap, collectives and clocks."""
+"""Simulation of how long compute and communication take, from operation sizes and FLOP counts, without tensors."""

@@ -1,4 +1,4 @@
-"""Counting of the ledger bytes that cross the slow links, or the links of another bandwidth setting."""
+"""Counting of the bytes that cross the links of one bandwidth setting, by default ``network.bandwidth``."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ from simdist.timing.event.types import MeshGroups
 
 
 class LinkTraffic:
-    """Counter of the bytes in ledger entries that cross the links of one bandwidth setting.
+    """Counter of a run's logged bytes that cross the links whose rate is given by one bandwidth setting.
 
     A message counts once, however many of these links are on its route, so the sum never exceeds the bytes sent.
 
     Args:
         topology: the settings that ``network`` was built from.
-        mesh: (replicas, shards).
-        key: the rate setting that selects the links; ``bandwidth`` selects the slow links.
+        mesh: number of replicas and of shards.
+        key: name of that setting; the default, ``bandwidth``, selects the links that reports call the slow links.
     """
 
     def __init__(self, topology: Topology, network: Network, mesh: tuple[int, int], key: str = "bandwidth") -> None:
@@ -36,21 +36,24 @@ class LinkTraffic:
 
     @property
     def has_links(self) -> bool:
-        """Whether the setting controls any link."""
+        """Whether the chosen bandwidth setting determines the rate of any link."""
         return self._cut is not None
 
     def count(self, entry: LedgerEntry) -> int:
-        """Return the bytes of one ledger entry that cross the links."""
+        """Return the bytes of one logged collective or message that cross the links of the chosen setting."""
         key = entry.routing_key
         if key not in self._counts:
             self._counts[key] = entry, 0 if self._cut is None else self._count_entry(self._cut, entry)
         return self._counts[key][1]
 
     def count_per_step(self, transfers: Iterable[tuple[LedgerEntry, int]], steps: int) -> float | None:
-        """Return the bytes of all workers in an average step, or None if the setting controls no link.
+        """Return the bytes per training step, summed over workers, that cross the chosen setting's links.
+
+        Returns None if the setting determines the rate of no link.
 
         Args:
-            transfers: the result of :meth:`simdist.communication.ledger.Ledger.count_transfers`.
+            transfers: each distinct transfer and its count, from
+                :meth:`simdist.communication.ledger.Ledger.count_transfers`.
         """
         if not self.has_links:
             return None

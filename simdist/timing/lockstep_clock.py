@@ -1,4 +1,7 @@
-"""Simulated clock of a lockstep run, used both during training and for retiming."""
+"""Simulated clock of a run in which all workers execute the same operations in every step (lockstep).
+
+It is used both during training and to re-simulate a stored run under another network.
+"""
 
 from __future__ import annotations
 
@@ -49,7 +52,7 @@ class ExposedTimeTracker:
 
 
 class LockstepClock:
-    """Clock that accumulates the simulated durations of consecutive lockstep steps."""
+    """Clock that adds up the simulated durations of training steps in which all workers run the same operations."""
 
     def __init__(self, pricer: StepSimulator) -> None:
         self._pricer = pricer

@@ -1,7 +1,7 @@
 """Paced runs, which sleep so that wall-clock time follows simulated time.
 
-After each wave of a lockstep run, the pacer waits until the elapsed wall-clock time reaches the simulated time. A
-machine that computes more slowly than the simulated device simply falls behind.
+After each set of concurrent operations in a synchronous run, the pacer waits until the elapsed wall-clock time reaches
+the simulated time. A machine that computes more slowly than the simulated device simply falls behind.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ def guard_long_sleeps(sleep: Callable[[float], None]) -> Callable[[float], None]
 
 
 class Pacer:
-    """Callback that sleeps after each wave until the wall clock reaches the wave's simulated end time.
+    """Callback that sleeps after each set of operations until the wall clock reaches their simulated end time.
 
     Args:
         clock: returns the wall-clock time in seconds.
@@ -59,7 +59,10 @@ class Pacer:
         self._last: StepOps = ()
 
     def __call__(self, ops: StepOps) -> None:
-        """Sleep until the simulated end of the partial step ``ops``; if ``ops`` has not grown, a new step starts."""
+        """Sleep until the simulated end of ``ops``, the operations of the current training step so far.
+
+        If ``ops`` is no longer than in the previous call, it starts a new step.
+        """
         now = self._clock()
         if self._origin is None:
             self._origin = now

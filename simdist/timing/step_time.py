@@ -1,8 +1,8 @@
-"""Simulation of a recorded lockstep step on a network, from operation descriptors alone.
+"""Simulation of the duration of a synchronous training step on a network, from operation sizes alone.
 
 Two methods give the same times to within 1e-12: a closed-form evaluation, used if collectives provably do not contend
-for links, and an event-driven replay. ``retime`` and the engines both use :class:`StepSimulator`, so their times are
-equal.
+for links, and an event simulation. Training runs and ``retime``, which re-simulates a stored run under another network,
+both use :class:`StepSimulator`, so their times are equal.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ Interval: TypeAlias = "tuple[float, float]"
 
 @dataclass(frozen=True, eq=False)
 class StepTiming:
-    """Detailed simulated times of one step, in seconds from the start of the step (lag zero).
+    """Detailed simulated times of one training step, in seconds from when the first worker starts it.
 
     To chain steps, add ``advance`` to the start time and pass ``lag_after`` to the next call of
     :meth:`StepSimulator.simulate`. The slowest worker's clock is then at start + ``duration``.
@@ -47,7 +47,8 @@ class StepTiming:
         finish: time at which each worker finishes.
         advance: time at which the first worker finishes, which is the start of the next step.
         lag_after: each worker's delay relative to ``advance`` (zero or more).
-        waves: for each wave and item, the earliest start and the latest end over all workers or groups.
+        waves: each operation's earliest start and latest end over all workers, nested like the step: one tuple per set
+            of operations issued together.
         compute_seconds: compute time, averaged over workers, excluding the kernels of collectives.
         hidden_comm_seconds: compute time that overlapped with the worker's communication, averaged over workers.
         graph: the step's task graph.
@@ -68,7 +69,7 @@ class StepTiming:
 
 @dataclass(frozen=True, eq=False)
 class _PreparedStep:
-    """Time-independent data of a step: its task graph, and each group's algorithm for every collective in order."""
+    """The parts of a step that do not depend on its start time: its task graph and its collectives' algorithms."""
 
     costs: TimedGraph
     plans: tuple[tuple[Plan, ...], ...]
@@ -80,15 +81,16 @@ class _PreparedStep:
 
 
 class StepSimulator:
-    """Simulator for the timing of lockstep steps, in which every worker runs the same operations.
+    """Simulator for the timing of synchronous training steps, in which every worker runs the same operations.
 
     Args:
         network: routes and links between the workers.
-        mesh: (replicas, shards).
-        collectives: the collective algorithm, or a profile that selects one.
+        mesh: number of replicas and of shards.
+        collectives: the collective algorithm, or a rule (such as NCCL's) that selects one per collective.
         compute: model of the workers' compute times.
         overlap: policy for overlapping communication with computation.
-        exact: always replay steps in full instead of using the closed form; tests compare the two.
+        exact: always simulate every message event by event, without the faster closed-form and symmetry shortcuts,
+            which give the same times.
     """
 
     #: Maximum total number of elements in the cached step timings.
@@ -118,7 +120,7 @@ class StepSimulator:
         self._cached_elements = 0
 
     def plans(self, step: StepOps) -> tuple[tuple[Plan, ...], ...]:
-        """Return each group's algorithm for every collective of a step, in order."""
+        """Return, for every collective of a step in order, the algorithm that each process group uses."""
         return self._look_up(step).plans
 
     def simulate(
@@ -150,7 +152,7 @@ class StepSimulator:
     def replay_link_usage(
         self, step: StepOps, watch: Callable[[float, Floats], None], lag: tuple[float, ...], number: int, clock: float
     ) -> None:
-        """Replay a step, calling ``watch(time, bit/s in use on each link)`` whenever the link usage changes."""
+        """Simulate a step, calling ``watch(time, bit/s in use on each link)`` whenever the link usage changes."""
         prepared = self._look_up(step)
         seconds = prepared.costs.scale_durations(self._compute.slowness_at_step(number))
         FlowReplay(prepared.costs.graph, self.network, self.planner, seconds, np.array(lag), clock, watch).run()
@@ -198,7 +200,6 @@ class StepSimulator:
         return FlowReplay(graph, self.network, self.planner, seconds, lag, clock, lump=not self._exact).run()
 
     def _cache_timing(self, key: tuple[object, ...], timing: StepTiming) -> None:
-        """Cache a timing, evicting the oldest entries if the cache is too large."""
         self._cached_elements += 2 * timing.begin.size + len(timing.waves)
         while self._timings and self._cached_elements > self._MAX_CACHED:
             oldest = self._timings.pop(next(iter(self._timings)))
@@ -265,9 +266,9 @@ def _mean(values: Floats) -> float:
 
 
 def _round_lag(lag: float, duration: float) -> float:
-    """Round a lag to about 1e-13 of the step duration, so that a converged lag is identical in every step.
+    """Round a worker's start delay to about 1e-13 of the step duration, so that it settles on one exact value.
 
-    Otherwise the last bits would keep changing, and the timing cache would never hit.
+    Otherwise the last bits would keep changing, and the cache of step times would never hit.
     """
     grid = math.ldexp(1.0, math.frexp(duration)[1] - 44)
     return round(lag / grid) * grid if grid else lag  # the grid underflows to zero for tiny durations

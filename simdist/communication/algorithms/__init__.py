@@ -1,4 +1,4 @@
-"""Collective algorithms (:class:`Plan`) and profiles, which select an algorithm for each collective.
+"""Collective algorithms (:class:`Plan`) and *profiles*: rules, such as NCCL's, that pick one per collective.
 
 Importing this package registers the built-in ones. To add one, create a module and import it here.
 """
@@ -61,7 +61,7 @@ __all__ = [
 
 
 def collectives_named(text: str) -> Collectives:
-    """Build the collective algorithm or profile for a ``network.collectives`` value.
+    """Build the collective algorithm, or the rule for selecting one, that a ``network.collectives`` value names.
 
     Args:
         text: a name or import path with optional settings in parentheses, such as ``ring``, ``gloo``,

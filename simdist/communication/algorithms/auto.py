@@ -1,4 +1,4 @@
-"""The ``auto`` profile, which selects the fastest algorithm for each collective."""
+"""``network.collectives=auto``, which selects the fastest algorithm for each collective."""
 
 from __future__ import annotations
 

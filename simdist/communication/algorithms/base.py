@@ -1,8 +1,8 @@
-"""Base classes for collective algorithms and for the profiles that select among them.
+"""Base classes for collective algorithms and for *profiles*: rules, such as NCCL's, that select among them.
 
-An algorithm (:class:`Plan`) lists the byte ranges that each rank sends in each step. It handles neither tensor values
-nor time. The steps become rounds of messages, and each round is a barrier within its group: it starts once all messages
-of the previous round have arrived. Pipelined algorithms also provide a stream
+An algorithm (:class:`Plan`) lists the byte ranges that each rank sends in each round of messages (called a step in
+:class:`Phase`). It handles neither tensor values nor time. Each round is a barrier within its process group: it starts
+once all messages of the previous round have arrived. Pipelined algorithms also provide a timing model without barriers
 (:mod:`simdist.communication.algorithms.streaming`).
 
 Throughout this package, S is the payload in bytes (see :class:`simdist.communication.descriptors.CollectiveOp`), n or
@@ -38,7 +38,8 @@ class GroupShape(NamedTuple):
 
     Attributes:
         members: number of ranks.
-        islands: island index of each rank. An island is a set of nearby workers; all zeros means a flat group.
+        islands: island index of each rank. An island is a set of nearby workers; all zeros means that the group has no
+            such hierarchy.
         servers: server index of each rank; empty if every rank has its own server.
         cards: index of the NIC that each rank uses on its server; empty if every rank has its own server.
     """
@@ -50,12 +51,12 @@ class GroupShape(NamedTuple):
 
     @classmethod
     def flat(cls, members: int) -> GroupShape:
-        """Return the layout of a group whose ranks are all on one island."""
+        """Return the layout of a process group with no hierarchy: all ranks are equally near each other."""
         return cls(members, (0,) * members)
 
 
 class Collectives(Settings, ABC):
-    """Base class of ``network.collectives`` values: a fixed algorithm, or a profile that selects algorithms.
+    """Base class of ``network.collectives`` values: a fixed algorithm, or a rule that selects one per collective.
 
     Pydantic fields of a subclass are its user settings.
 
@@ -73,9 +74,9 @@ class Collectives(Settings, ABC):
 
     @property
     def meets(self) -> float | None:
-        """The start skew between workers in seconds if sends use a rendezvous protocol, or None for eager sends.
+        """None if point-to-point sends start at once; else the assumed skew between workers' starts, in seconds.
 
-        With a rendezvous, a point-to-point send waits until the matching receive is posted
+        In the second case, a send waits until the matching receive is posted
         (:mod:`simdist.timing.collectives.rendezvous`). Workers that start within the skew count as simultaneous.
         """
         return None
@@ -85,12 +86,15 @@ class Plan(Collectives):
     """Base class of collective algorithms, which define the messages of each collective and hold no state.
 
     Attributes:
-        name: the value recorded in the ledger's ``plan`` column.
+        name: the value recorded in the ``plan`` column of the run's communication log (the ledger).
     """
 
     @abstractmethod
     def phases(self, op: str, payload_bytes: int, members: int, root: int) -> tuple[Phase, ...]:
-        """Return the byte ranges transferred in each step of a collective on two or more ranks."""
+        """Return the byte ranges that the ranks send in each round of a collective on ``members`` >= 2 ranks.
+
+        Consecutive rounds that follow one pattern, such as a ring reduce-scatter, form one :class:`Phase`.
+        """
 
     @abstractmethod
     def sent(self, op: str, payload_bytes: int, members: int, root: int = 0) -> tuple[int, ...]:
@@ -107,21 +111,22 @@ class Plan(Collectives):
         return build(self, op, payload_bytes, members, root)
 
     def in_flight(self, op: str) -> int:
-        """Return the number of segments per round that are in flight at once.
+        """Return the number of pipelined segments into which each round of messages is split.
 
-        With 1, each round is a barrier. Otherwise a round is split into that many segments, whose latencies overlap.
+        With 1, each round is a barrier. Otherwise that many segments are in flight at once, and their latencies
+        overlap.
         """
         return 1
 
     def stream(self, op: str, payload_bytes: int, members: int, root: int) -> Stream | None:
-        """Return the timing model of a pipelined collective, or None if its rounds are barriers.
+        """Return the timing model of a fully pipelined collective, or None if it is timed round by round.
 
-        A stream affects only the duration. Byte counts always come from :meth:`phases`.
+        The model affects only the duration. Byte counts always come from :meth:`phases`.
         """
         return None
 
     def asks(self, op: str) -> bool:
-        """Return whether a sender waits for the acknowledgment of an earlier segment before sending more data.
+        """Return whether a sender waits for the acknowledgment of earlier pipelined data before sending more.
 
         The acknowledgment adds the latency of the return path. Empty messages do not wait. This matters only when
         several segments are in flight (:meth:`in_flight`).
@@ -138,7 +143,7 @@ class Plan(Collectives):
         return self.on(group)
 
     def on(self, group: GroupShape) -> Plan:
-        """Return this algorithm specialized for a group's layout. The default ignores the layout."""
+        """Return this algorithm adapted to where a process group's ranks are placed; by default, unchanged."""
         return self
 
 
@@ -146,7 +151,7 @@ collectives: Registry[type[Collectives]] = Registry("collectives")
 
 
 def validate_custom_plan(plan: Plan, op: str, payload_bytes: int, members: int, root: int) -> None:
-    """Raise InputError unless a user-defined algorithm's ``sent`` matches the bytes in its ``phases``.
+    """Raise InputError unless a user-defined algorithm's ``sent()`` equals the bytes that its ``phases()`` move.
 
     Built-in algorithms are skipped because the test suite checks this invariant for them.
     """

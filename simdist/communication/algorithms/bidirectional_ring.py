@@ -15,8 +15,8 @@ from simdist.communication.algorithms.transfers import IntArray, Moves, Phase, c
 class BidirectionalRing(Plan):
     """Two concurrent rings in opposite directions, each carrying half of every chunk.
 
-    The byte total equals that of ``ring``, spread over twice as many links. For payload S and n ranks, where chunk j
-    has size c_j and halves a_j and b_j:
+    The byte total equals that of ``ring``, spread over twice as many links. For payload S and n ranks, where rank j's
+    chunk has c_j bytes, split into halves of a_j and b_j:
 
     ============== ============================================== ==================
     operation      bytes sent by rank i                           rounds
@@ -24,7 +24,7 @@ class BidirectionalRing(Plan):
     reduce_scatter S - c_i                                        n - 1
     all_gather     S - a_(i+1) - b_(i-1)                          n - 1
     all_reduce     the sum of both                                2 (n - 1)
-    all_to_all     S - c_i (pairwise, to i + k and i - k)         floor(n/2)
+    all_to_all     S - c_i (to i + k and i - k in round k)        floor(n/2)
     broadcast      root: 2 S; the two chain ends: 0; others: S    n - 1 + floor(n/2)
     ============== ============================================== ==================
 
@@ -71,7 +71,7 @@ def _chunk_midpoints(cut: IntArray) -> IntArray:
 
 
 def _merge_rings(one: Phase, other: Phase) -> Phase:
-    """Run two rings with equal step counts concurrently, merging transfers between the same two ranks."""
+    """Run two rings with equally many rounds concurrently, merging transfers between the same two ranks."""
     first, second = one.moves(0), other.moves(0)
     source, target = np.concatenate([first.source, second.source]), np.concatenate([first.target, second.target])
     order = np.lexsort((target, source))

@@ -22,8 +22,8 @@ from simdist.communication.algorithms.transfers import Phase, chunk_offsets
 class BinomialTree(Plan):
     """A binomial tree that reduces or gathers to the root, then broadcasts or scatters, without pipelining.
 
-    The root is rank 0 except in a broadcast. For payload S and n ranks, consider a rank with k children whose subtree
-    (including itself) owns t bytes of chunks:
+    The root is rank 0 except in a broadcast. Each of the n ranks owns one chunk of the payload S. For a rank with k
+    children, whose subtree (including itself) owns t bytes:
 
     ============== ============================================================== ==============
     operation      bytes sent                                                     rounds

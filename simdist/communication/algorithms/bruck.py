@@ -15,7 +15,7 @@ from simdist.communication.algorithms.transfers import IntArray, Moves, Phase, c
 class Bruck(Plan):
     """Bruck's algorithm: each rank sends to the ranks 1, 2, 4, ... away, in ceil(log2 n) rounds for any n.
 
-    For payload S, n ranks and chunk sizes c_j, summed over rounds k = 0, 1, ...:
+    For payload S and n ranks, where rank j's chunk has c_j bytes, summed over rounds k = 0, 1, ...:
 
     ============== ============================================================= ==================
     operation      bytes sent by rank i                                          rounds
@@ -67,7 +67,7 @@ class Bruck(Plan):
 
 
 def _gather(cut: IntArray) -> Phase:
-    """Return the all-gather phase: in round k, rank i sends chunks i to i + 2^k - 1 (mod n) to rank i - 2^k."""
+    """Return Bruck's all-gather: in round k, rank i sends up to 2^k chunks, from chunk i on, to rank i - 2^k."""
     n = len(cut) - 1
     member = np.arange(n)
 
@@ -84,7 +84,7 @@ def _gather(cut: IntArray) -> Phase:
 
 
 def _exchange(payload_bytes: int, cut: IntArray) -> Phase:
-    """Return the all-to-all phase: in round k, chunks whose distance has bit k set move forward by 2^k ranks."""
+    """Return Bruck's all-to-all: in round k, a chunk moves 2^k ranks on if bit k of its total distance is set."""
     n = len(cut) - 1
 
     def moves(step: int) -> Moves:

@@ -19,7 +19,7 @@ from simdist.communication.algorithms.transfers import IntArray, chunk_offsets
 def build_channel_chains(
     members: int, servers: tuple[int, ...], cards: tuple[int, ...]
 ) -> tuple[tuple[IntArray, ...], ...]:
-    """Return the ranks of each server for each channel, rotated to start at the first rank on the channel's NIC.
+    """Return, for each NCCL channel, the ranks of every server, rotated to start at a rank on the channel's NIC.
 
     The server with the fewest NICs determines the number of channels. A group on one server, or with one rank per
     server, has a single channel.
@@ -41,7 +41,7 @@ def build_channel_chains(
 
 @lru_cache(maxsize=64)
 def build_channel_rings(members: int, servers: tuple[int, ...], cards: tuple[int, ...]) -> IntArray:
-    """Return the rank order of each channel's ring; shape [channels, members].
+    """Return the rank order of each NCCL channel's ring; shape [channels, ranks].
 
     A ring traverses consecutive servers in alternating directions. It therefore crosses between NICs with the same
     index (one rail), and each NIC has one incoming and one outgoing ring. With an odd number of servers, the hop back
@@ -61,7 +61,7 @@ def _first_indices(cards: list[int]) -> list[int]:
 
 
 def split_chunks_by_channel(cut: IntArray, channels: int) -> tuple[IntArray, IntArray]:
-    """Split each chunk across channels and return the start and stop offsets; shape [channels, chunks] each.
+    """Split the chunks at byte offsets ``cut`` by NCCL channel; return starts and stops, each [channels, chunks].
 
     >>> low, high = split_chunks_by_channel(np.array([0, 5, 9]), 2)
     >>> low.tolist(), high.tolist()
@@ -74,6 +74,6 @@ def split_chunks_by_channel(cut: IntArray, channels: int) -> tuple[IntArray, Int
 
 
 def split_payload_by_channel(payload_bytes: int, channels: int, pieces: int) -> IntArray:
-    """Return the offsets that split a payload by channel and then into pieces; shape [channels, pieces + 1]."""
+    """Return byte offsets that split a payload by NCCL channel and then into pieces; shape [channels, pieces + 1]."""
     edges = chunk_offsets(payload_bytes, channels)
     return np.array([low + chunk_offsets(high - low, pieces) for low, high in pairwise(edges.tolist())])

@@ -1,4 +1,4 @@
-"""Direct algorithm, which has the fewest rounds."""
+"""Collective algorithm in which every rank sends directly to all destinations at once."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from simdist.communication.algorithms.transfers import Moves, Phase, chunk_offse
 class Direct(Plan):
     """Direct sends to all destinations in one round (two for all-reduce); latency-optimal for small payloads.
 
-    For payload S, n ranks and chunk sizes c_i (S/n if n divides S):
+    For payload S and n ranks, where rank i's chunk has c_i bytes (S/n if n divides S):
 
     ============== ============================== ======
     operation      bytes sent by rank i           rounds

@@ -35,7 +35,7 @@ class DoubleBinaryTree(Plan, TreeAliases):
     directions overlap. For trees of height h and p pieces per half:
 
     ============== ======================================================== ===========
-    operation      bytes sent by a rank                                     steps
+    operation      bytes sent by a rank                                     rounds
     ============== ======================================================== ===========
     all_reduce     per tree, S/2 to its parent (if any) and to each child   2 h + p - 1
     broadcast      root: S, feeding two trees over the other ranks;         h + p
@@ -43,12 +43,14 @@ class DoubleBinaryTree(Plan, TreeAliases):
     others         as in ``ring``, because NCCL has no trees for them
     ============== ======================================================== ===========
 
-    Pieces are streamed (:mod:`simdist.communication.algorithms.streaming`). A step lasts one piece's transfer time and
-    latency is paid once per level, unless ``slots`` is so small that connections wait for acknowledgments.
+    Rounds have no barrier between them (:mod:`simdist.communication.algorithms.streaming`). A round lasts one piece's
+    transfer time and latency is paid once per level, unless ``slots`` is so small that connections wait for
+    acknowledgments.
 
-    If S is odd, the first half gets the extra byte. Each island forms a chain, starting at its first rank in one tree
-    and at its last rank in the other, and the trees connect the chain heads. On servers with several NICs, each NIC has
-    its own pair of trees and share of the payload, with chains that start at that NIC's rank, as in NCCL.
+    If S is odd, the first half gets the extra byte. Each island (a set of nearby workers, such as a server) forms a
+    chain, starting at its first rank in one tree and at its last rank in the other, and the trees connect the chain
+    heads. On servers with several NICs, each NIC has its own pair of trees and share of the payload, with chains that
+    start at that NIC's rank, as in NCCL.
 
     Source: Sanders, Speck & Träff 2009, "Two-tree algorithms for full bandwidth broadcast, reduction and scan"; NCCL
     2.30.7, src/graph/trees.cc (``ncclGetDtree``). The defaults match NCCL's Simple protocol, whose 4 MiB buffer has
@@ -118,7 +120,7 @@ class DoubleBinaryTree(Plan, TreeAliases):
 
 @lru_cache(maxsize=64)
 def _all_reduce(members: int, homes: tuple[int, ...], cards: tuple[int, ...]) -> TreeEdges:
-    """Return the reduce and broadcast edges of all trees; channel c uses trees 2c and 2c + 1."""
+    """Return the reduce and broadcast edges of all trees, numbered so that NCCL channel c has trees 2c and 2c + 1."""
     rows: list[tuple[int, int, int, bool, int]] = []
     channels = build_channel_chains(members, homes, cards)
     for channel, arrays in enumerate(channels):

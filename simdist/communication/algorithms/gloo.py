@@ -1,4 +1,4 @@
-"""The ``gloo`` profile, which models the algorithms of PyTorch's ProcessGroupGloo for all payload sizes.
+"""``network.collectives=gloo``, which models the algorithms of PyTorch's ProcessGroupGloo for all payload sizes.
 
 Based on gloo commit cc44198 (gloo/allreduce.cc, allgather.cc, broadcast.cc, alltoall.cc) and PyTorch's
 torch/csrc/distributed/c10d/ProcessGroupGloo.cpp.
@@ -52,7 +52,8 @@ class GlooRing(Plan):
 
     Two segments of a chunk are in flight at a time, and the receiver signals that it is ready for segment k + 2 once
     segment k has arrived. Every two segments thus cost a round trip, so with short segments and high latency a pass
-    takes 2 (n - 1) one-way latencies. Each pass starts with a round of empty messages, the first ready notifications.
+    around the ring takes 2 (n - 1) one-way latencies. Each pass starts with a round of empty messages, the first ready
+    notifications.
     """
 
     name: ClassVar[str] = "gloo_ring"
@@ -91,9 +92,10 @@ class GlooRing(Plan):
 class GlooPair(Plan):
     """The gloo all-gather between two ranks when one starts late; other operations use :class:`GlooRing`.
 
-    Each rank sends its chunk in two halves. Rank 0 starts after rank 1's ready notifications have arrived, so its own
-    notification for each half queues behind its data. This delays rank 1 by half a chunk, and the exchange takes three
-    half-chunk transfer times instead of two. The result is the same whichever rank is late.
+    Each rank sends its chunk in two halves, each only after the receiver has notified it that it is ready. Rank 0
+    starts after rank 1's notifications have arrived, so its own notification for each half queues behind its data. This
+    delays rank 1 by half a chunk, and the exchange takes three half-chunk transfer times instead of two. The result is
+    the same whichever rank is late.
     """
 
     name: ClassVar[str] = "gloo_pair"
@@ -122,13 +124,14 @@ class GlooPair(Plan):
 
 
 class GlooDirect(Plan):
-    """The gloo all-to-all, in which rank i posts all sends (to i + k) and receives (from i - k) at once.
+    """The gloo all-to-all, in which each of n ranks posts all its sends and receives at once.
 
-    If the ranks start together, all data moves in one round. If rank i starts late, the others' ready notifications
-    have already arrived and it sends to all of them at once. Its own notifications to ranks i + 1 to i + n // 2 queue
-    behind that data, which all finishes together on the shared link, so those ranks can send to it only afterward. On
-    uniform links with T seconds per message, this takes (n - 1 + n // 2) T instead of (n - 1) T. Other operations use
-    ``direct``.
+    Rank i posts a send to i + k and a receive from i - k for k = 1, 2, ... Data is sent only after the receiver has
+    notified the sender that it is ready. If the ranks start together, all data moves in one round. If rank i starts
+    late, the others' ready notifications have already arrived and it sends to all of them at once. Its own
+    notifications to ranks i + 1 to i + n // 2 queue behind that data, which all finishes together on the shared link,
+    so those ranks can send to it only afterward. On uniform links with T seconds per message, this takes (n - 1 + n //
+    2) T instead of (n - 1) T. Other operations use ``direct``.
 
     Attributes:
         late: whether rank 0 starts after the other ranks' ready notifications have arrived.
@@ -158,8 +161,9 @@ class GlooTree(Plan):
     The root sends the full payload S to the ranks at distances 1, 2, 4, ... On uniform links, fair sharing makes these
     copies arrive together, so a broadcast to 2^k ranks takes k + (k - 1) + ... + 1 transfer times instead of k.
 
-    The rank at distance d sends S to each d + 2^j < n with 2^j > d, and each tree level is one round. Only the root
-    waits for ready notifications; those for later levels have already arrived. Other operations use :class:`GlooRing`.
+    Among n ranks, the one at distance d from the root sends S to each d + 2^j < n with 2^j > d, and each tree level is
+    one round. Only the root waits for its receivers' "ready to receive" notifications; those for later levels have
+    already arrived. Other operations use :class:`GlooRing`.
     """
 
     name: ClassVar[str] = "gloo_tree"
@@ -205,9 +209,9 @@ class Gloo(Collectives):
     broadcast      ``gloo_tree`` (gloo/broadcast.cc)
     ============== ==================================================================================
 
-    Real ranks never start at the same instant. If the latency is below the start skew, the last rank finds the others
-    ready, and its own ready notifications queue behind its data. An all-to-all or a two-rank all-gather then takes up
-    to twice as long, so these two operations can be faster at a higher latency.
+    Real ranks never start at the same instant. If the latency is below the start skew ``apart``, the last rank finds
+    the others ready, and its own "ready to receive" notifications queue behind its data. An all-to-all or a two-rank
+    all-gather then takes up to twice as long, so these two operations can be faster at a higher latency.
 
     Attributes:
         apart: start skew, the seconds between the first and the last rank entering a collective; 0 for no skew.
@@ -243,7 +247,7 @@ _DEFAULT_ALGORITHMS: dict[str, Plan] = {
 
 
 class _LatencyProbe(Plan):
-    """A round of empty messages to the next rank, used to measure the latency of a ready notification."""
+    """A round of empty messages to the next rank, used to measure the latency of gloo's "ready to receive" signal."""
 
     name: ClassVar[str] = "word"
 
@@ -269,13 +273,13 @@ def compute_gloo_offsets(payload_bytes: int, members: int) -> IntArray:
 
 
 def _notify_ready(members: int, hop: int) -> Phase:
-    """Return a round of ready notifications: an empty message from each rank i to rank i + ``hop``."""
+    """Return a round of "ready to receive" notifications: an empty message from each rank i to rank i + ``hop``."""
     ranks, zeros = np.arange(members), np.zeros(members, dtype=np.int64)
     return Phase(1, lambda _: Moves(ranks, (ranks + hop) % members, zeros, zeros))
 
 
 def _prepend_ready(phase: Phase) -> tuple[Phase, Phase]:
-    """Prepend a round of ready notifications from the receivers of a phase's first step."""
+    """Prepend a round in which each receiver in the first round of ``phase`` tells its sender that it is ready."""
 
     def moves(_: int) -> Moves:
         first = phase.moves(0)

@@ -27,9 +27,10 @@ from simdist.communication.algorithms.transfers import IntArray, Moves, Phase, c
 class HalvingDoubling(Plan):
     """Recursive halving and doubling: a ring's byte count in log2 n rounds per pass if n is a power of two.
 
-    Otherwise the n ranks are folded to a core of m, the largest power of two below n, as in MPICH. In each of the first
-    n - m pairs, the even rank sends its whole payload S to the odd rank and later receives the result, which costs 2 S
-    per pair. Let w be the bytes that a core rank sends during doubling, S (m - 1)/m if m divides S:
+    Here n is the number of ranks. For other n, only a *core* of m ranks takes part, where m is the largest power of two
+    below n, as in MPICH. In each of the first n - m pairs, the even rank sends its whole payload S to the odd rank and
+    later receives the result, which costs 2 S per pair. Let w be the bytes that a core rank sends during doubling, S (m
+    - 1)/m if m divides S:
 
     ============== ======================== ============================ ==============
     operation      sent by a core rank      extra bytes per pair         rounds
@@ -41,8 +42,8 @@ class HalvingDoubling(Plan):
     broadcast      its subtree + w          S from a core rank           2 log2 m (+ 1)
     ============== ======================== ============================ ==============
 
-    c is the even rank's chunk. A block is one of m parts of S in an all-reduce, and otherwise the chunks of the ranks
-    that a core rank represents.
+    The rounds in parentheses apply if m < n. c is the size of the even rank's chunk. A block is one of m parts of S in
+    an all-reduce, and otherwise the chunks of the ranks that a core rank represents.
 
     A broadcast is a binomial scatter and a doubling all-gather among the m ranks nearest the root (van de Geijn), which
     then forward the payload to the rest. An all-reduce exchanges the largest halves with the nearest partners (MPICH's
@@ -120,5 +121,5 @@ def _broadcast(ranks: IntArray, payload_bytes: int) -> tuple[Phase, ...]:
 
 
 def _single_step(source: IntArray, target: IntArray, start: IntArray, stop: IntArray) -> tuple[Phase, ...]:
-    """Return a one-step phase with the given transfers, or no phase if there are none."""
+    """Return a tuple with one single-round phase of the given transfers, or an empty tuple if there are none."""
     return (Phase(1, lambda _: Moves(source, target, start, stop)),) if len(source) else ()

@@ -1,4 +1,4 @@
-"""Recursive halving and doubling on 2^k ranks, and the folding of other group sizes to a power of two.
+"""Recursive halving and doubling on 2^k ranks, and the reduction of other group sizes to a power of two.
 
 Follows Thakur, Rabenseifner & Gropp 2005, "Optimization of collective communication operations in MPICH", section 4.
 """
@@ -13,10 +13,12 @@ from simdist.communication.algorithms.transfers import IntArray, Moves, Phase
 
 
 class Folding(NamedTuple):
-    """A reduction of a group to a power-of-two core, in which the first even ranks delegate to the next odd rank.
+    """A choice of 2^k *core* ranks that run a collective for a group whose size may not be a power of two.
+
+    Each of the first few even ranks stays outside the core and delegates to the next odd rank.
 
     Attributes:
-        core: the remaining ranks. Their count is the largest power of two that does not exceed the group size.
+        core: the ranks that take part. Their count is the largest power of two that does not exceed the group size.
         first: for each core rank, the lowest rank that it represents: itself or its even partner.
         even: the ranks outside the core.
         odd: the core rank that represents each rank in ``even``.
@@ -29,7 +31,10 @@ class Folding(NamedTuple):
 
     @classmethod
     def for_group_size(cls, members: int) -> Folding:
-        """Fold a group as MPICH does (src/mpi/coll/allreduce/allreduce_intra_reduce_scatter_allgather.c)."""
+        """Choose the 2^k ranks that run a collective on behalf of ``members`` ranks, as MPICH does.
+
+        See src/mpi/coll/allreduce/allreduce_intra_reduce_scatter_allgather.c.
+        """
         size = 1 << (members.bit_length() - 1)
         even = np.arange(0, 2 * (members - size), 2)
         alone = np.arange(2 * len(even), members)
@@ -37,11 +42,11 @@ class Folding(NamedTuple):
         return cls(np.concatenate([odd, alone]), np.concatenate([even, alone]), even, odd)
 
     def fold(self, payload_bytes: int) -> tuple[Phase, ...]:
-        """Return the step, if needed, that adds the payload of each rank outside the core to its partner's."""
+        """Return the round, if needed, in which ranks that sit out the collective add their payload to a partner's."""
         return tuple(phase.mirrored() for phase in self.unfold(payload_bytes))
 
     def unfold(self, payload_bytes: int) -> tuple[Phase, ...]:
-        """Return the step, if needed, that copies the result to the ranks outside the core."""
+        """Return the round, if needed, that copies the result back to the ranks that sat out the collective."""
         if not len(self.even):
             return ()
         zeros = np.zeros_like(self.even)
@@ -51,7 +56,8 @@ class Folding(NamedTuple):
 def halving_reduce_scatter(ranks: IntArray, cut: IntArray) -> Phase:
     """Return a recursive-halving reduce-scatter on 2^k ranks, after which ``ranks[c]`` holds the sum of chunk c.
 
-    Each step halves both the distance between partners and the bytes that they exchange.
+    Each round halves both the distance between partners and the bytes that they exchange. ``cut`` holds the chunks'
+    byte offsets.
     """
     return doubling_all_gather(ranks, cut).mirrored()
 
@@ -69,7 +75,10 @@ def doubling_all_gather(ranks: IntArray, cut: IntArray) -> Phase:
 
 
 def count_doubling_bytes(cut: IntArray) -> IntArray:
-    """Return the bytes that each position sends when doubling, which equal those it receives when halving."""
+    """Return the bytes that each rank sends in a recursive-doubling all-gather of chunks at byte offsets ``cut``.
+
+    They equal the bytes that it receives in a recursive-halving reduce-scatter.
+    """
     position = np.arange(len(cut) - 1)
     reaches = [1 << step for step in range((len(cut) - 1).bit_length() - 1)]
     windows = [cut[position // reach * reach + reach] - cut[position // reach * reach] for reach in reaches]

@@ -1,8 +1,8 @@
-"""The ``mpi`` profile, which selects algorithms by MPICH's thresholds.
+"""``network.collectives=mpi``, which selects algorithms by MPICH's thresholds.
 
 The thresholds come from Thakur, Rabenseifner & Gropp 2005 and the defaults of MPICH 5.1.0a1 (commit 6a79bf6) in
-src/mpi/coll/cvars.txt and maint/tuning/coll/mpir/generic.json. Groups are treated as flat. MPICH's shared-memory
-variants (``_smp``), which it uses for empty messages and on request, are not modeled.
+src/mpi/coll/cvars.txt and maint/tuning/coll/mpir/generic.json. The placement of ranks on servers is ignored. MPICH's
+shared-memory variants (``_smp``), which it uses for empty messages and on request, are not modeled.
 """
 
 from __future__ import annotations

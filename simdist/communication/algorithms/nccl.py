@@ -1,4 +1,4 @@
-"""The ``nccl`` profile: multi-NIC rings, trees, NVLS and PAT, selected and timed with NCCL's cost model."""
+"""``network.collectives=nccl``: NCCL's collective algorithms, selected and timed with NCCL's own cost model."""
 
 from __future__ import annotations
 
@@ -50,8 +50,9 @@ class Nccl(Collectives, NcclAliases):
     ============== ======================================================================================
 
     Durations come from :mod:`simdist.communication.algorithms.nccl_model`, evaluated at the simulated network's
-    bandwidth and latency. As in NCCL, selection uses the bandwidth but ignores propagation delay. PAT (NCCL 2.23 and
-    later) sends the same bytes as ``bruck``.
+    bandwidth and latency. As in NCCL, selection uses the bandwidth but ignores propagation delay. PAT (parallel
+    aggregated trees, NCCL 2.23 and later) sends the same bytes as ``bruck``. ``nvls`` reduces inside the NVLink
+    switches.
 
     Two terms are added to NCCL's model: pipeline fill makes ``nvls`` up to 25% slower, and an all-to-all costs one hop
     plus PAT's per-rank latency. In-network reduction (CollNet, SHARP), latencies reported by network plugins, and copy
@@ -154,7 +155,11 @@ class NcclTree(DoubleBinaryTree):
 
 
 class NcclPat(Bruck):
-    """NCCL's parallel aggregated trees (PAT): the bytes and peers of ``bruck``, timed with equal bytes per peer."""
+    """NCCL's parallel aggregated trees (PAT) for all-gather and reduce-scatter.
+
+    The bytes and peers are those of Bruck's algorithm. For timing, each peer is assumed to get the same number of
+    bytes.
+    """
 
     gpu: Gpu
     far: bool = True
@@ -195,7 +200,7 @@ class NcclAllToAll(Direct):
 
 
 def _supports_nvls(servers: tuple[int, ...], cards: tuple[int, ...]) -> bool:
-    """Return whether all servers have the same number of ranks and, across several servers, one NIC per rank."""
+    """Return whether NVLink SHARP applies: equally many ranks per server and, across servers, one NIC per rank."""
     sizes = Counter(servers)
     return len(set(sizes.values())) == 1 and (len(sizes) == 1 or len(set(cards)) * len(sizes) == len(servers))
 
@@ -223,8 +228,8 @@ def _sample_offsets(members: int) -> tuple[int, ...]:
     """Return the rank offsets used to estimate the link load of an all-to-all.
 
     An all-to-all has one message from each rank i to i + k for every offset k, or 16 million for 4,096 ranks. Above 64
-    ranks, a sample of offsets gives the link loads within 2%, and exactly on a star. The sample is evenly spread but
-    has no fixed stride, which could hit only one rail.
+    ranks, a sample of offsets gives the link loads within 2%, and exactly on a single switch. The sample is evenly
+    spread but has no fixed stride, which could hit only the NICs with one index.
     """
     if members <= _MAX_OFFSETS + 1:
         return tuple(range(1, members))

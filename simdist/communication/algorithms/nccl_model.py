@@ -5,7 +5,8 @@ takes the bandwidth from its channel search; here it comes from ``carrying``, th
 to transfer the bytes. NCCL's constant hop latency includes a short cable, so a hop costs the larger of that constant
 and the simulated latency.
 
-Bandwidths are in GB/s and latencies in microseconds. Per-protocol tuples are ordered LL, LL128, Simple.
+Bandwidths are in GB/s and latencies in microseconds. Per-protocol tuples follow NCCL's wire protocols in the order LL,
+LL128, Simple.
 """
 
 from __future__ import annotations
@@ -107,7 +108,7 @@ class NcclCostModel(NamedTuple):
         return self.channels * (2 if fast else 1)
 
     def ring_seconds(self, op: str, protocol: int, payload_bytes: int, carrying: float, hops: HopLatencies) -> float:
-        """Return the duration of a ring collective, given its raw transfer time ``carrying`` in seconds."""
+        """Return a ring collective's duration, given the seconds ``carrying`` that the links need for its bytes."""
         rounds = 2 if op == "all_reduce" else 1
         steps, between = rounds * (self.members - 1), rounds * (self.servers - 1)
         total = payload_bytes * (1 if op == "broadcast" else steps / self.members) / 1e9
@@ -136,7 +137,7 @@ class NcclCostModel(NamedTuple):
         """Whether trees enter and leave a server through the same GPU.
 
         This holds with one GPU per server, and on H100 and later with one NIC per GPU. Sources: src/graph/search.cc,
-        and NCCL's logs for 1, 2, 4 and 8 GPUs per server (autoparallel's table).
+        and NCCL's logs for 1, 2, 4 and 8 GPUs per server (as tabulated in Meta's autoparallel project).
         """
         nic_per_gpu = self.servers > 1 and self.channels * self.servers == self.members
         return nic_per_gpu and (self.servers == self.members or self.gpu in ("h100", "b200"))
@@ -167,7 +168,7 @@ class NcclCostModel(NamedTuple):
         return seconds + latency * 1e-6
 
     def pat_seconds(self, carrying: float, hops: HopLatencies) -> float:
-        """Return the duration of a PAT all-gather or reduce-scatter with one rank per server."""
+        """Return the seconds of an all-gather or reduce-scatter by parallel aggregated trees (one rank per server)."""
         depth = self.servers.bit_length() - 1
         latency = (
             _BASE["pat"][SIMPLE]
@@ -187,12 +188,12 @@ class NcclCostModel(NamedTuple):
 
     @property
     def nvls_units(self) -> int:
-        """The effective NVLS load on each GPU's NVLink, in units of half of one GPU's share of the payload."""
+        """The load of an NVLink SHARP all-reduce on each GPU's NVLink, in units of payload / (2 x GPUs per server)."""
         efficiency = 2 * NVLS_EFFICIENCY[self.gpu] * (self.channels - 1) / self.channels
         return max(1, round(2 * self.channels * 2 * (self.members - 1) / self.members / efficiency))
 
     def nvls_seconds(self, payload_bytes: int, carrying: float, hops: HopLatencies) -> float:
-        """Return the duration of an NVLS all-reduce, including the trees between servers."""
+        """Return the seconds of an NVLink SHARP (in-switch) all-reduce, including the trees between servers."""
         latency, min_seconds = hops.intra_server_hop(_NVLS_WITHIN), 0.0
         if self.servers > 1:
             max_rate = self.channels * _NVLS_TREE[self.gpu][self.servers > 2]
@@ -207,7 +208,10 @@ class NcclCostModel(NamedTuple):
         return modeled + min(fill_seconds, _MAX_FILL_FRACTION * modeled)
 
     def _nvls_bytes_in_flight(self, payload_bytes: int) -> int:
-        """Return the NVLS bytes in flight: one piece per head and thread block (calcCollChunking, src/enqueue.cc)."""
+        """Return the bytes in flight in an NVLink SHARP all-reduce: one piece per thread block of each local GPU.
+
+        Follows ``calcCollChunking`` in NCCL's src/enqueue.cc.
+        """
         at_once = _NVLS_BLOCKS[self.gpu] * self.channels
         piece = _NVLS_PIECE // (2 if self.servers >= 4 else 1)
         rules = ((64, 2**16), (8, 2**15), (2, 2**14)) if self.servers == 1 else ((4, 2**16), (1, 2**15))
@@ -235,9 +239,10 @@ class HopLatencies(NamedTuple):
 
     @classmethod
     def from_edges(cls, latency: Floats, crossing: BoolArray, *, known: bool) -> HopLatencies:
-        """Average the intra-server and inter-server edge latencies (seconds) separately.
+        """Average the connections' latencies (seconds) separately within servers and, where ``crossing``, between.
 
-        A mean is zero if there are no such edges. Both are zero if ``known`` is false.
+        A mean is zero if there are no such connections. Both are zero if ``known`` is false, as during NCCL's algorithm
+        selection, which ignores the network's latency.
         """
         if not known:
             return cls(0.0, 0.0)

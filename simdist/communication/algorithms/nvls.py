@@ -26,7 +26,8 @@ class Nvls(Plan):
     """An all-reduce that reduces and multicasts in the NVLink switches, and uses binary trees between servers.
 
     Each GPU is the head of one share of the payload S: it receives its server's sum of that share and later distributes
-    the result. Heads with the same index are on one rail and reduce across servers over a double binary tree.
+    the result. Heads with the same index use NICs with the same index and reduce across servers over a double binary
+    tree.
 
     With m GPUs per server, rank i sends each local peer that peer's share and later its own share s_i, for a total of S
     + (m - 2) s_i. In each of the two trees it also sends s_i / 2 to its parent and to each child. These counts are
@@ -37,7 +38,7 @@ class Nvls(Plan):
     Attributes:
         servers: server index of each rank. All servers must have the same number of ranks.
         gpu: GPU model.
-        far: whether to include the network's latency.
+        far: whether to include the network's latency. True for timing, False for algorithm selection.
     """
 
     name: ClassVar[str] = "nvls"
@@ -92,7 +93,7 @@ class Nvls(Plan):
 
 @lru_cache(maxsize=64)
 def _heads(servers: tuple[int, ...]) -> tuple[IntArray, IntArray]:
-    """Return the ranks arranged as [heads, servers], and each rank's head index (its position in its server)."""
+    """Return the ranks arranged as [GPUs per server, servers], and each rank's position in its server."""
     heads = np.argsort(np.array(servers), kind="stable").reshape(len(set(servers)), -1).T
     head_index = np.empty(len(servers), dtype=np.int64)
     head_index[heads] = np.arange(len(heads))[:, None]
@@ -101,7 +102,7 @@ def _heads(servers: tuple[int, ...]) -> tuple[IntArray, IntArray]:
 
 @lru_cache(maxsize=64)
 def _trees(servers: tuple[int, ...]) -> TreeEdges:
-    """Return the reduce and broadcast edges of every head's double binary tree across servers."""
+    """Return the reduce and broadcast edges of the double binary trees across servers, one per local GPU index."""
     heads, _ = _heads(servers)
     rows = [
         (int(ranks[source]), int(ranks[target]), delay, adds, 2 * head + tree)
@@ -114,10 +115,10 @@ def _trees(servers: tuple[int, ...]) -> TreeEdges:
 
 @lru_cache(maxsize=64)
 def _connections(servers: tuple[int, ...], units: int) -> tuple[Edges, BoolArray]:
-    """Return edges that reproduce the link load of NVLS, and a mask of those between servers.
+    """Return rank pairs that reproduce the link load of an NVLink SHARP all-reduce, and a mask of inter-server ones.
 
-    Every edge carries half of a head's share. Each tree edge appears once, and each GPU has ``units`` edges through its
-    NVLink switch.
+    Every pair carries payload / (2 x GPUs per server) bytes. Each tree edge appears once, and each GPU has ``units``
+    pairs through its NVLink switch.
     """
     heads, _ = _heads(servers)
     source, target = np.tile(heads.ravel(), units), np.tile(np.roll(heads, -1, axis=0).ravel(), units)

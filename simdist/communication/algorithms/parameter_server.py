@@ -14,7 +14,7 @@ from simdist.communication.algorithms.transfers import IntArray, Moves, Phase, c
 class ParameterServer(Plan):
     """A parameter server: one rank collects all data and sends the results back.
 
-    The server s is rank 0, or the root of a broadcast. For payload S, n ranks and chunk sizes c_j:
+    The server s is rank 0, or the root of a broadcast. For payload S and n ranks, where rank j's chunk has c_j bytes:
 
     ============== ================== ============================== ======
     operation      sent by client i   sent by the server             rounds
@@ -73,7 +73,7 @@ class ParameterServer(Plan):
 def _send_except(
     source: IntArray, target: IntArray, base: IntArray, low: IntArray, high: IntArray, payload_bytes: int
 ) -> Moves:
-    """Return transfers of whole buffers except the range ``low`` to ``high``, as two pieces each."""
+    """Return transfers of each whole buffer except its bytes ``low:high``: one for the part before, one for after."""
     start, stop = np.stack([base, base + high], 1), np.stack([base + low, base + payload_bytes], 1)
     return Moves(np.repeat(source, 2), np.repeat(target, 2), start.ravel(), stop.ravel())
 

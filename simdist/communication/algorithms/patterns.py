@@ -13,12 +13,12 @@ from simdist.communication.algorithms.transfers import IntArray, Messages, Moves
 
 
 def ring_reduce_scatter(ranks: IntArray, low: IntArray, high: IntArray, hop: int = 1) -> Phase:
-    """Return an (n - 1)-step ring reduce-scatter that leaves position c the sum of bytes ``low[c]:high[c]``."""
+    """Return a ring reduce-scatter after which ``ranks[i]`` holds the sum of the bytes ``low[i]:high[i]``."""
     return _ring_pass(ranks, low, high, hop, 1)
 
 
 def ring_all_gather(ranks: IntArray, low: IntArray, high: IntArray, hop: int = 1) -> Phase:
-    """Return an (n - 1)-step ring all-gather in which position c contributes bytes ``low[c]:high[c]``."""
+    """Return a ring all-gather in which ``ranks[i]`` contributes the bytes ``low[i]:high[i]``."""
     return _ring_pass(ranks, low, high, hop, 0)
 
 
@@ -42,7 +42,7 @@ def _ring_pass(ranks: IntArray, low: IntArray, high: IntArray, hop: int, late: i
 
 
 def merge_concurrent_phases(phases: Sequence[Phase]) -> Phase:
-    """Merge phases with equal step counts to run concurrently, with one message per rank pair and step."""
+    """Merge equally long sequences of rounds to run concurrently, with one message per rank pair and round."""
     if len(phases) == 1:
         return phases[0]
 
@@ -63,7 +63,7 @@ def merge_concurrent_phases(phases: Sequence[Phase]) -> Phase:
 
 
 def pairwise_exchange(payload_bytes: int, cut: IntArray) -> Phase:
-    """Return an all-to-all of n - 1 steps, where rank i sends to rank i + 1 + s in step s."""
+    """Return an all-to-all in which rank i sends to rank i + k in round k; ``cut`` holds the chunks' byte offsets."""
     n = len(cut) - 1
     member = np.arange(n)
     buffer = member * payload_bytes
@@ -78,7 +78,7 @@ def pairwise_exchange(payload_bytes: int, cut: IntArray) -> Phase:
 def chain_broadcast(ranks: IntArray, cut: IntArray) -> Phase:
     """Return a pipelined broadcast along the chain ``ranks``, with the payload split at the offsets ``cut``.
 
-    Each rank forwards a piece one step after receiving it.
+    Each rank forwards a piece one round after receiving it.
     """
     pieces = len(cut) - 1
 
@@ -104,7 +104,7 @@ def binomial_broadcast(ranks: IntArray, payload_bytes: int) -> Phase:
 
 
 def binomial_scatter(ranks: IntArray, cut: IntArray) -> Phase:
-    """Return a binomial-tree scatter from ``ranks[0]`` that delivers chunk c to position c."""
+    """Return a binomial-tree scatter from ``ranks[0]`` that gives ``ranks[i]`` the bytes ``cut[i]:cut[i + 1]``."""
 
     def moves(step: int) -> Moves:
         source, target, last = _branches(len(ranks), step)
@@ -114,25 +114,25 @@ def binomial_scatter(ranks: IntArray, cut: IntArray) -> Phase:
 
 
 def tree_depth(members: int) -> int:
-    """Return ceil(log2(members)), the number of steps in a binomial tree."""
+    """Return ceil(log2(members)), the number of rounds in a binomial tree."""
     return (members - 1).bit_length()
 
 
 def find_subtree_ends(members: int) -> IntArray:
-    """Return the exclusive end of each position's binomial subtree, which spans ``position:end``."""
+    """Return ``end`` such that the subtree of node i in a binomial tree consists of the nodes ``i:end[i]``."""
     position = np.arange(members)
     lowest_bit = np.where(position == 0, 1 << tree_depth(members), position & -position)
     return np.minimum(position + lowest_bit, members)
 
 
 def count_children(members: int) -> IntArray:
-    """Return the number of children of each position in a binomial tree."""
+    """Return the number of children of each node in a binomial tree."""
     descendants = find_subtree_ends(members) - np.arange(members) - 1
     return np.array([int(count).bit_length() for count in descendants], dtype=np.int64)
 
 
 def _branches(members: int, step: int) -> tuple[IntArray, IntArray, IntArray]:
-    """Return the sources, targets and target subtree ends of one step of a binomial tree."""
+    """Return the senders and receivers in one round of a binomial tree, and where each receiver's subtree ends."""
     reach = 1 << (tree_depth(members) - 1 - step)
     source = np.arange(0, members - reach, 2 * reach)
     target = source + reach

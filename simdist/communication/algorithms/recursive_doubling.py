@@ -17,7 +17,9 @@ from simdist.communication.algorithms.transfers import IntArray, Moves, Phase
 class RecursiveDoubling(Plan):
     """Recursive doubling: ranks at distance 1, 2, 4, ... exchange full payloads, in log2 n all-reduce rounds.
 
-    The n ranks are first folded to a power-of-two core of m, as in ``halving_doubling``. For payload S:
+    Of the n ranks, only a *core* of m takes part, where m is the largest power of two up to n. Each other rank is
+    *folded* into a partner: it sends the partner its payload and gets the result back, in two extra rounds. For payload
+    S:
 
     ============== ============================================================= =====================
     operation      bytes sent                                                    rounds

@@ -29,7 +29,7 @@ from simdist.communication.algorithms.transfers import IntArray, Phase, chunk_of
 class Ring(Plan):
     """The NCCL-style ring: each of n ranks sends 1/n of the payload per round for n - 1 rounds (all-reduce: twice).
 
-    For payload S and chunk sizes c_i (S/n if n divides S):
+    For payload S, where rank i's chunk has c_i bytes (S/n if n divides S):
 
     ============== ================================= ====================
     operation      bytes sent by rank i              rounds
@@ -37,7 +37,7 @@ class Ring(Plan):
     reduce_scatter S - c_i                           n - 1
     all_gather     S - c_(i+1)                       n - 1
     all_reduce     2 S - c_i - c_(i+1)               2 (n - 1)
-    all_to_all     S - c_i (pairwise, to i + k)      n - 1
+    all_to_all     S - c_i (to i + k in round k)     n - 1
     broadcast      S; 0 by the last rank of the ring 2 (n - 1)
     ============== ================================= ====================
 
@@ -97,8 +97,8 @@ class Ring(Plan):
 class MultiChannelRing(Ring):
     """One ring per NIC of a server, each carrying an equal share of every chunk.
 
-    A rank sends as many bytes as in a single ring, with i + 1 meaning its successor in each ring. For payload S, n
-    ranks and k NICs per server, each NIC sends (n - 1)/n S/k, or twice that for an all-reduce
+    A rank sends as many bytes as in a single ring (:class:`Ring`, whose rank i + 1 is here the successor in each ring).
+    For payload S, n ranks and k NICs per server, each NIC sends (n - 1)/n S/k, or twice that for an all-reduce
     (:mod:`simdist.communication.algorithms.channels`). The rings are pipelined
     (:mod:`simdist.communication.algorithms.streaming`), since every round would otherwise wait for the slowest link.
 

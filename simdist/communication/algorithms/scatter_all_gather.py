@@ -21,8 +21,8 @@ from simdist.communication.algorithms.transfers import Phase, chunk_offsets
 class ScatterAllGather(Plan):
     """A broadcast made of a binomial scatter and a ring all-gather; other operations use ``ring``.
 
-    For payload S, n ranks and chunk sizes c_j, the rank at distance d from the root first sends the chunks of its
-    descendants and then S - c_(d+1). This takes ceil(log2 n) + n - 1 rounds.
+    The payload S is split among the n ranks into chunks of c_j bytes. The rank at distance d from the root first sends
+    the chunks of its descendants and then S - c_(d+1). This takes ceil(log2 n) + n - 1 rounds.
 
     Source: MPICH, src/mpi/coll/bcast/bcast_intra_scatter_ring_allgather.c. As in MPICH, the all-gather resends chunks
     that a rank already received during the scatter.

@@ -22,7 +22,9 @@ Floats: TypeAlias = "npt.NDArray[np.float64]"
 
 @dataclass(frozen=True, eq=False)
 class Edges:
-    """The connections of a pipelined collective, with one entry per channel and connection; compared by identity.
+    """The sender-receiver connections of a pipelined collective; instances are compared by identity.
+
+    A pair of ranks appears once for each ring or tree that connects it.
 
     Attributes:
         source, target: sending and receiving ranks; shape [edges].

@@ -1,4 +1,4 @@
-"""Data structures for the steps of a collective algorithm: byte-range transfers, phases and rounds.
+"""Data structures that describe which byte ranges the ranks send in each round (*step*) of a collective.
 
 Transfers refer to byte addresses, so that any schedule can be checked for correct delivery however it splits the
 payload. An all-reduce, all-gather, reduce-scatter or broadcast of S bytes uses addresses 0 to S, and rank c owns chunk
@@ -29,7 +29,7 @@ Rounds: TypeAlias = "tuple[tuple[Round, int], ...]"
 
 
 class Moves(NamedTuple):
-    """The transfers of one step, as arrays: rank ``source`` sends the bytes ``start:stop`` to rank ``target``.
+    """One round of a collective, as arrays: rank ``source`` sends the bytes ``start:stop`` to rank ``target``.
 
     The target adds the data to its own at those addresses if ``adds`` is true, and overwrites it otherwise. Consecutive
     transfers between the same two ranks form one message.
@@ -57,9 +57,9 @@ class Moves(NamedTuple):
 
 
 class SizeRotation(NamedTuple):
-    """A rotation of message sizes around a ring whose senders and receivers stay fixed.
+    """The message sizes of a ring collective, which shift by ``hop`` positions around the ring in every round.
 
-    In step s, message i of n has ``sizes[(i - hop * (s + late)) % n]`` bytes.
+    In round s, message i has ``sizes[(i - hop * (s + step_offset)) % len(sizes)]`` bytes.
     """
 
     sizes: IntArray
@@ -69,7 +69,7 @@ class SizeRotation(NamedTuple):
 
 @dataclass(frozen=True)
 class Phase:
-    """A sequence of steps of a collective algorithm that follow one communication pattern.
+    """Consecutive rounds of messages (*steps*) of a collective that follow one pattern, such as a ring all-gather.
 
     Attributes:
         steps: number of steps.
@@ -77,7 +77,7 @@ class Phase:
         alike: whether all steps send identical messages, so that simulating one is enough.
         turn: an optional description of how message sizes rotate between steps. It must agree with ``moves`` and avoids
             simulating thousands of steps individually.
-        totals: an optional closed form of :meth:`sum_messages`.
+        totals: optionally returns the total bytes per rank pair (:meth:`sum_messages`) without visiting each step.
         exchange: if every rank sends each other rank j ``exchange[j]`` bytes in total, these sizes; shape [members].
             This avoids enumerating all pairs when counting bytes.
     """
@@ -90,7 +90,7 @@ class Phase:
     exchange: IntArray | None = None
 
     def sum_messages(self) -> Iterator[Messages]:
-        """Yield batches of messages that add up to the total bytes between each pair of ranks over all steps."""
+        """Yield batches of messages that add up to the total bytes between each pair of ranks over all rounds."""
         if self.totals is not None:
             yield from self.totals()
         elif self.alike and self.steps:
@@ -100,7 +100,7 @@ class Phase:
             yield from (self.moves(step).messages() for step in range(self.steps))
 
     def rounds(self) -> Iterator[tuple[Round, int]]:
-        """Yield the steps as (round, repeat count) pairs."""
+        """Yield each round's (source, target, bytes) messages, paired with how many times in a row it is sent."""
         builder = _RoundBuilder()
         if self.alike and self.steps:
             yield builder.build(self.moves(0)), self.steps
@@ -144,7 +144,7 @@ def chunk_sizes(payload_bytes: int, members: int) -> tuple[int, ...]:
 
 
 class _RoundBuilder:
-    """A converter from steps to rounds that reuses message tuples while sources and targets stay the same.
+    """Converter from transfer arrays to message tuples, which it reuses while senders and receivers stay the same.
 
     A ring of 1,000 ranks with unequal chunks has millions of messages, but only two distinct ones per rank.
     """

@@ -41,7 +41,7 @@ class TreeEdges:
 
     Attributes:
         source, target: sending and receiving ranks.
-        delay: number of steps between a piece's start and its transfer over the edge.
+        delay: number of rounds between a piece entering the tree and its transfer over the edge.
         adds: True for reduce edges (upward), False for broadcast edges (downward).
         tree: index of the edge's tree.
         trees: number of trees.
@@ -79,7 +79,10 @@ class TreeEdges:
 
 
 def connect_chains(chains: Sequence[Sequence[int]], parents: Sequence[int], members: int) -> list[int]:
-    """Return each rank's parent in a tree that connects the first ranks of ``chains`` according to ``parents``."""
+    """Return each rank's parent in a tree built from ``chains``, lists in which each rank is the next one's parent.
+
+    ``parents[i]`` is the chain whose first rank is the parent of chain i's first rank, or -1 for the root.
+    """
     parent = [-1] * members
     for chain, above in zip(chains, parents, strict=True):
         parent[chain[0]] = -1 if above == -1 else chains[above][0]
@@ -116,7 +119,7 @@ def compute_depths(parent: Sequence[int]) -> list[int]:
 
 
 def build_pipeline_phases(edges: TreeEdges, payload_bytes: int, chunk: int) -> tuple[Phase, ...]:
-    """Return the phases that pipeline a payload over tree edges in pieces of ``chunk`` bytes.
+    """Return the rounds that pipeline a payload over tree edges in pieces of ``chunk`` bytes, grouped into phases.
 
     A long enough pipeline has three phases: fill, a steady state of identical rounds, and drain.
     """

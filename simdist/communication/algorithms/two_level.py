@@ -18,14 +18,14 @@ from simdist.communication.algorithms.transfers import IntArray, Moves, Phase, c
 class TwoLevel(Plan):
     """Hierarchical rings within and then between islands, which minimize the bytes on the slow links.
 
-    On islands of m ranks, each rank exchanges only its S/m part of the payload S with other islands. Rank c owns chunk
-    c and has a proxy on every other island: the rank at the same position, modulo that island's size. Islands may
-    differ in size. With one island, or one rank per island, this is a plain ring.
+    An island is a set of nearby workers. On islands of m ranks, each rank exchanges only its S/m part of the payload S
+    with other islands. Rank c owns chunk c and has a proxy on every other island: the rank at the same position, modulo
+    that island's size. Islands may differ in size. With one island, or one rank per island, this is a plain ring.
 
     For g islands of at most m ranks, with log2 g rounded up:
 
     ============== ==================================================================== =======================
-    operation      steps                                                                rounds
+    operation      stages                                                               rounds
     ============== ==================================================================== =======================
     reduce_scatter ring within islands to the proxies, ring of proxies to the owner     (m - 1) + (g - 1)
     all_gather     the reverse of reduce_scatter                                        (g - 1) + (m - 1)
@@ -44,7 +44,8 @@ class TwoLevel(Plan):
     broadcast      S - p_(i-1) within, k p_i to k islands; the root also sends S - p_i
     ============== ==================================================================
 
-    Modeled on Horovod's hierarchical collectives and NCCL's per-rail rings; the all-to-all follows NCCL's PXN.
+    Modeled on Horovod's hierarchical collectives and NCCL's per-rail rings; the all-to-all follows NCCL's PXN, which
+    forwards through a local GPU before crossing the network.
 
     Attributes:
         islands: island index of each rank; set automatically from the placement.
@@ -94,14 +95,15 @@ class TwoLevel(Plan):
 
 
 class _IslandLayout:
-    """The assignment of ranks to islands, which are numbered in order of first appearance.
+    """The assignment of ranks to islands (sets of nearby workers), numbered in order of first appearance.
 
     Attributes:
         island: island index of each rank.
         place: position of each rank within its island.
         size: size of each rank's island.
         count: number of islands.
-        proxy: proxy of each rank on each island (the rank itself on its own island); shape [islands, members].
+        proxy: the rank that handles each rank's chunk on each island (the rank itself on its own island); shape
+            [islands, members].
         before, after: predecessor and successor of each rank in its island's ring.
     """
 
@@ -122,7 +124,7 @@ class _IslandLayout:
 
     @cached_property
     def proxy_mask(self) -> npt.NDArray[np.bool_]:
-        """A mask of the chunks for which each rank holds its island's partial sum; shape [members, chunks]."""
+        """Whether a rank sums a chunk on behalf of its island (its set of nearby workers); shape [ranks, chunks]."""
         held: npt.NDArray[np.bool_] = self.proxy[self.island] == np.arange(self.members)[:, None]
         return held
 
@@ -134,7 +136,7 @@ def _sort_moves(source: IntArray, target: IntArray, start: IntArray, stop: IntAr
 
 
 def _reduce_within(shape: _IslandLayout, cut: IntArray) -> Phase:
-    """Return the ring reduce-scatter within each island, which leaves each chunk's partial sum on its proxy."""
+    """Return a ring reduce-scatter within each island of nearby workers, leaving each chunk's sum on one local rank."""
     size = shape.size[:, None]
     send_step = (shape.place[:, None] - 1 - shape.place[None, :] % size) % size
     send_step[send_step == size - 1] = -1  # A rank keeps the chunks for which it is the proxy.
@@ -147,7 +149,7 @@ def _reduce_within(shape: _IslandLayout, cut: IntArray) -> Phase:
 
 
 def _reduce_between(shape: _IslandLayout, cut: IntArray) -> Phase:
-    """Return the ring reduce-scatter across islands, which passes each chunk through its proxies to its owner."""
+    """Return a ring reduce-scatter across islands of nearby workers, which adds up each chunk's per-island sums."""
     chunk = np.arange(shape.members)
 
     def moves(step: int) -> Moves:
@@ -158,7 +160,7 @@ def _reduce_between(shape: _IslandLayout, cut: IntArray) -> Phase:
 
 
 def _scatter_from(root: int, shape: _IslandLayout, cut: IntArray) -> Phase:
-    """Return the step in which the root sends each chunk to that chunk's proxy on the root's island."""
+    """Return the round in which the root scatters the chunks over its own island (its set of nearby workers)."""
     target = shape.proxy[shape.island[root]]
     chunk = np.flatnonzero(target != root)
 
@@ -169,7 +171,7 @@ def _scatter_from(root: int, shape: _IslandLayout, cut: IntArray) -> Phase:
 
 
 def _broadcast_between(root: int, shape: _IslandLayout, cut: IntArray) -> Phase:
-    """Return the binomial-tree broadcast from the proxies on the root's island to those on all other islands."""
+    """Return a binomial-tree broadcast of each chunk from the root's island of nearby workers to the other islands."""
     chunk = np.arange(shape.members)
 
     def moves(step: int) -> Moves:
@@ -183,7 +185,7 @@ def _broadcast_between(root: int, shape: _IslandLayout, cut: IntArray) -> Phase:
 
 
 def _exchange_within(shape: _IslandLayout, cut: IntArray) -> Phase:
-    """Return the first all-to-all phase, in which each rank sends its chunk for rank d to d's local proxy."""
+    """Return stage 1 of a hierarchical all-to-all: each rank sends every chunk to the nearby rank that forwards it."""
     origin, destination = (grid.ravel() for grid in np.indices((shape.members, shape.members)))
     proxy = shape.proxy[shape.island[origin], destination]
     send_step = (shape.place[proxy] - shape.place[origin]) % shape.size[origin] - 1
@@ -199,7 +201,7 @@ def _exchange_within(shape: _IslandLayout, cut: IntArray) -> Phase:
 
 
 def _exchange_between(shape: _IslandLayout, cut: IntArray) -> Phase:
-    """Return the second all-to-all phase, in which proxies forward chunks to their destinations, island by island."""
+    """Return stage 2 of a hierarchical all-to-all: chunks cross to their destinations, one remote island per round."""
     origin, destination = (grid.ravel() for grid in np.indices((shape.members, shape.members)))
     proxy = shape.proxy[shape.island[origin], destination]
     send_step = (shape.island[destination] - shape.island[origin]) % shape.count - 1

@@ -22,11 +22,11 @@ class Dragonfly(Topology):
     and at most a h + 1 groups fit. Hosts fill the routers in order, and the last group has all its routers even if some
     are unused.
 
-    With g groups, channel c of group i leads from router c // h to group (i + c + 1) mod g (the relative arrangement of
-    Hastings et al., Cluster 2015). If g < a h + 1, the last channels are unused. Besides the two host links, a shortest
-    path has at most one local, one global and another local link. Its latency is 4 ``latency`` + ``global_latency``,
-    unless a detour through a third group is shorter. The bisection bandwidth is ``global_bandwidth`` * floor(g/2) *
-    ceil(g/2).
+    With g groups, global link c of group i leads from router c // h to group (i + c + 1) mod g (the relative
+    arrangement of Hastings et al., Cluster 2015). If g < a h + 1, the last global links are unused. Besides the two
+    host links, a shortest path has at most one local, one global and another local link. Its latency is 4 ``latency`` +
+    ``global_latency``, unless a detour through a third group is shorter. The bisection bandwidth is
+    ``global_bandwidth`` * floor(g/2) * ceil(g/2).
 
     Attributes:
         routers: number of routers per group.

@@ -17,13 +17,13 @@ class FatTree(Topology):
     """A three-level fat tree with multiple paths between pods; each host has its own uplink and downlink.
 
     Follows Al-Fares, Loukissas & Vahdat, SIGCOMM 2008. With k-port switches there are k pods of k/2 edge and k/2
-    aggregation switches, and (k/2)² core switches. Hosts fill the k³/4 slots in order. Aggregation switch a of every
-    pod connects to core switches a k/2 to (a + 1) k/2 - 1.
+    aggregation switches, and (k/2)² core switches. Hosts fill the k³/4 slots in order. Aggregation switch j of every
+    pod connects to the j-th set of k/2 core switches.
 
-    A path takes 2 ``latency`` under one edge switch, 4 within a pod (k/2 paths) and 6 between pods ((k/2)² paths). If
-    the paths are used evenly, the bisection bandwidth is ``bandwidth`` * k³/8 / ``oversubscription``. ECMP assigns
-    paths pseudorandomly, so some pairs still collide on a link. ``routing=shortest`` sends all traffic through the
-    first switches.
+    A path has 2 hops of ``latency`` under one edge switch, 4 within a pod (k/2 paths) and 6 between pods ((k/2)²
+    paths). If the paths are used evenly, the bisection bandwidth is ``bandwidth`` * k³/8 / ``oversubscription``. ECMP
+    assigns paths pseudorandomly, so some pairs still collide on a link. ``routing=shortest`` sends all traffic through
+    the first switches.
 
     Attributes:
         ports: ports per switch (k), an even number; null uses the smallest that fits all hosts.

@@ -16,9 +16,9 @@ class RailOptimised(Topology):
     """Multi-GPU servers with NVLink inside and one switch per rail between them; ``bandwidth`` is per NIC.
 
     For placement, each GPU counts as one host. Server s holds GPUs s * ``server_size`` to (s + 1) * ``server_size`` -
-    1, connected by NVSwitch; the last server may be partly filled. NIC c of every server connects to rail switch c.
-    With fewer NICs than GPUs, adjacent GPUs share one. There is no spine, so traffic changes rails inside a server
-    (NCCL's PXN), as in the rail-only network of Wang et al., Hot Interconnects 2024.
+    1, connected by NVSwitch; the last server may be partly filled. Rail c is NIC c of every server and the switch that
+    connects them. With fewer NICs than GPUs, adjacent GPUs share one. No spine switch joins the rails, so traffic
+    changes rails inside a server (NCCL's PXN), as in the rail-only network of Wang et al., Hot Interconnects 2024.
 
     The latency between GPUs is 2 ``server_latency`` within a server, 2 ``latency`` on the same rail, and the sum of
     both otherwise. A shared NIC sits behind a switch, which adds one ``server_latency``. The bisection bandwidth of S

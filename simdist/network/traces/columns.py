@@ -103,7 +103,9 @@ class TraceColumn:
             raise ValueError(f"got {cell!r}; expected a number with a smaller exponent") from error
 
     def parse_cells(self, cells: Sequence[str], origin: Decimal) -> list[float]:
-        """Return :meth:`parse_cell` minus ``origin`` for each cell, converting a uniform column at once.
+        """Parse a column's cells like :meth:`parse_cell` and return them as floats, with ``origin`` subtracted.
+
+        Cells that all have the same unit are converted in bulk.
 
         Raises:
             ValueError, ArithmeticError: for an invalid cell.

@@ -36,7 +36,8 @@ def compute_binned_rates(times: npt.NDArray[np.int64], path: str, width: float) 
     """Convert packet times in milliseconds to average rates over bins of ``width`` seconds.
 
     The last bin may be shorter. Packets at the final timestamp count toward the first bin, since that time starts the
-    next period. All bits are preserved: the sum of rate * bin width is 12,000 times the number of packets.
+    next period. All bits are preserved: the sum of rate * bin width is 12,000 bits (1,500 bytes) times the number of
+    packets.
 
     Raises:
         InputError: if the trace is empty or has zero duration, or ``width`` is not a whole number of milliseconds.
@@ -68,9 +69,9 @@ def compute_binned_rates(times: npt.NDArray[np.int64], path: str, width: float) 
 
 
 def parse_bare_times(text: str) -> npt.NDArray[np.int64] | None:
-    """Return the milliseconds of a valid trace made of digits and line feeds only; None for any other text.
+    """Return the packet times in ms of a valid mahimahi trace with only digits and newlines; else None.
 
-    With one line per packet, ten minutes at 100 Mbit/s are five million lines: too many to read as a table.
+    With one line per packet, ten minutes at 100 Mbit/s are five million lines: too many for the general CSV parser.
     """
     if not text[:1].isdigit() or any(part.encode().translate(None, b"0123456789\n") for part in (text[:100], text)):
         return None
@@ -79,7 +80,7 @@ def parse_bare_times(text: str) -> npt.NDArray[np.int64] | None:
 
 
 def parse_times(sheet: CsvTable) -> npt.NDArray[np.int64]:
-    """Return the milliseconds in a table of one column.
+    """Return the packet times in milliseconds of a mahimahi trace that was read as a one-column table.
 
     Raises:
         InputError: for a line that is not an integer, or is less than the previous one.

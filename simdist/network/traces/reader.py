@@ -81,7 +81,7 @@ def read_trace_file(trace: BandwidthTrace) -> ParsedTrace:
 
 @lru_cache(maxsize=1)
 def _parse(trace: BandwidthTrace, text: str) -> ParsedTrace:
-    """Parse a trace. The result is cached because validation, the run and each retiming rebuild the network."""
+    """Parse a bandwidth trace; cached because validating, running and re-simulating each rebuild the network."""
     times = mahimahi.parse_bare_times(text) if trace.format in ("auto", "mahimahi") else None
     if times is None:
         is_header = _is_header if trace.format in ("auto", "csv") else None
@@ -115,7 +115,7 @@ def _parse_table(trace: BandwidthTrace, sheet: CsvTable, format: TraceFormat) ->
 
 
 def _detect_format(sheet: CsvTable) -> TraceFormat:
-    """Detect the format from the first row: one number is mahimahi, several are ``columns``, and text is ``csv``."""
+    """Detect the trace format from row 1: ``mahimahi`` (one number), ``columns`` (several) or ``csv`` (a header)."""
     if not sheet.headings or not all(cell[:1] in "+-.0123456789" for cell in sheet.headings):
         return "csv"
     return "mahimahi" if len(sheet.headings) == 1 else "columns"
@@ -206,7 +206,7 @@ def _group_series(
 
 
 def _parse_column(sheet: CsvTable, spec: TraceColumn, cells: list[str], origin: Decimal) -> Floats:
-    """Return a column in bit/s, seconds or factors, minus ``origin``."""
+    """Parse a column into bit/s, seconds or dimensionless factors, and subtract ``origin`` from each value."""
     with suppress(ValueError, ArithmeticError):
         values = np.array(spec.parse_cells(cells, origin))
         if values.min() >= 0 and values.max() < math.inf and (spec.kind != "factor" or values.max() <= _MAX_FACTOR):

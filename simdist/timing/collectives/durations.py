@@ -22,7 +22,7 @@ _LinkMask: TypeAlias = "npt.NDArray[np.bool_]"
 
 @dataclass(frozen=True, eq=False)
 class GroupDurations:
-    """Duration and link usage of one collective, for each group of a mesh axis.
+    """Duration and link usage of one collective, for each process group of a mesh axis.
 
     Attributes:
         seconds: duration for each group.
@@ -47,7 +47,7 @@ class CollectiveTimer:
     """Calculator of closed-form collective durations, cached if link capacities are constant.
 
     Attributes:
-        planner: selects the collective algorithm of each group.
+        planner: selects the collective algorithm of each process group.
 
     Args:
         network: routes and links between the workers.
@@ -62,13 +62,14 @@ class CollectiveTimer:
 
     @property
     def num_links(self) -> int:
-        """Number of links in the network."""
         return len(self._network.links)
 
     def compute_durations(
         self, axis: str, op: str, payload_bytes: int, root: int, starts: Floats, clock: float
     ) -> GroupDurations | None:
-        """Return the per-group durations of one collective, or None if they have no closed form.
+        """Return one collective's duration in each process group, or None if it needs an event simulation.
+
+        That is the case if groups share links and either do not progress identically or link capacities vary.
 
         Args:
             starts: start time of each group, in seconds after ``clock``.
@@ -112,7 +113,7 @@ class CollectiveTimer:
     def _on_varying_links(
         self, axis: str, op: str, payload_bytes: int, root: int, starts: Floats, clock: float
     ) -> GroupDurations | None:
-        """Time a collective segment by segment, starting at ``clock``, on links whose capacities vary over time."""
+        """Time a collective on links whose capacities vary over time; return None if process groups share a link."""
         groups = self.planner.groups.by_axis[axis]
         plans = self.planner.select_plans(axis, op, payload_bytes, root)
         rounds = [build_timed_rounds(plan, op, payload_bytes, len(groups[0]), root) for plan in plans]

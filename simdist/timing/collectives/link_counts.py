@@ -26,9 +26,10 @@ _BATCH_SIZE = 2**20
 
 
 class CountedRouteSet:
-    """Drop-in replacement for :class:`simdist.timing.collectives.route_sets.RouteSet` that uses per-link counts.
+    """Timer for a very large set of concurrent messages that uses only the number of messages on each link.
 
-    The times are equal up to rounding. It falls back to per-message routes if message sizes differ or the counts do not
+    It replaces :class:`simdist.timing.collectives.route_sets.RouteSet`, which routes each message individually, and
+    gives the same times up to rounding. It falls back to that class if message sizes differ or the counts do not
     determine the result.
     """
 
@@ -41,7 +42,7 @@ class CountedRouteSet:
 
     @cached_property
     def exact(self) -> RouteSet:
-        """The equivalent per-message route set, built on first use."""
+        """The fallback that routes and times each message individually, built on first use."""
         source, target = self._source.astype(np.int64), self._target.astype(np.int64)
         return RouteSet(self._network, self._groups, source, target)
 
@@ -54,14 +55,14 @@ class CountedRouteSet:
         )
 
     def mark_used_links(self, used: npt.NDArray[np.bool_]) -> None:
-        """Set the entries of ``used`` (shape [groups, links]) for the links that each group uses."""
+        """Set ``used[group, link]`` to true for every link that a process group's messages cross."""
         if self._counts is None:
             self.exact.mark_used_links(used)
         else:
             used |= self._counts.crossings > 0
 
     def time_segment(self, size: IntArray) -> SegmentTimes:
-        """Return each group's departure and arrival times for messages of the given sizes in bytes."""
+        """Return when each process group's last message leaves and arrives, given each message's size in bytes."""
         counts = self._counts
         if counts is None or not counts.decide or size.min() != size.max():
             return self.exact.time_segment(size)
@@ -70,7 +71,7 @@ class CountedRouteSet:
         return SegmentTimes(left, arrived, arrived + counts.word, empty=not size[0])
 
     def time_rotation(self, turn: SizeRotation, steps: int) -> SegmentTimes:
-        """Return :meth:`time_segment` for every step of a rotating size pattern; shapes [steps, groups]."""
+        """Time ``steps`` rounds of a ring whose message sizes rotate as in ``turn``; shapes [rounds, groups]."""
         if np.all(turn.sizes == turn.sizes[0]) and self._counts is not None and self._counts.decide:
             left, arrived, acknowledged, empty = self.time_segment(turn.sizes)
             return SegmentTimes(
@@ -84,11 +85,11 @@ class _Counts:
     """Per-link message counts and the timing parameters derived from them.
 
     Attributes:
-        crossings: number of messages of each group on each link; shape [groups, links].
+        crossings: number of messages of each process group on each link; shape [groups, links].
         rate: rate of the slowest messages, in bit/s.
         latency: highest message latency of each group, in seconds; shape [groups].
         word: acknowledgment latency of the highest-latency message, in seconds; shape [groups].
-        windows: the most restrictive connection window of each group.
+        windows: the most restrictive limit on bytes in flight among each group's connections.
         decide: whether the counts determine the times: in every group, a highest-latency message is among the slowest,
             and no message has a longer round trip.
     """
@@ -132,7 +133,7 @@ class _Counts:
 
 
 class _Sample(NamedTuple):
-    """A representative message of a group, from worker ``one`` to worker ``other``."""
+    """A representative message in process group ``group``, from worker ``one`` to worker ``other``."""
 
     group: int
     one: int
@@ -148,7 +149,10 @@ def _count(
     crossings: npt.NDArray[np.int32],
     seen: dict[int, _Sample],
 ) -> None:
-    """Add a batch of messages to ``crossings``, and one sample per group and switch-to-switch path to ``seen``."""
+    """Add the messages from workers ``one`` to workers ``other`` to the counts ``crossings[group, link]``.
+
+    ``seen`` collects one representative message per process group and switch-to-switch path.
+    """
     remote = one != other
     group, one, other = group[remote], one[remote], other[remote]
     between_hosts = ends.host[one] != ends.host[other]

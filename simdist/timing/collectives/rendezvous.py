@@ -17,7 +17,7 @@ SendFn: TypeAlias = "Callable[[int, int, int, Callable[[], None]], None]"
 
 @dataclass(slots=True, eq=False)
 class _Offer:
-    """A message that is ready to be sent; ``behind`` holds the notifications that are queued behind it."""
+    """A message that is ready to be sent; ``behind`` holds the "ready to receive" notifications queued behind it."""
 
     source: int
     op: SendOp
@@ -83,7 +83,7 @@ class Rendezvous:
             self._notify(receiver, op.source, partial(self._on_notification, receiver, op))
 
     def release(self) -> None:
-        """Start all messages that are still waiting for a notification."""
+        """Start all sends that still wait for their receiver to post a matching receive."""
         for receiver in sorted(self._offers):
             for offer in self._offers.pop(receiver):
                 self._start(offer)

@@ -1,4 +1,4 @@
-"""Cache of route sets, which collectives of all payload sizes share."""
+"""Cache of the network routes of each sender-receiver pattern, shared by collectives of all payload sizes."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _Key: TypeAlias = "tuple[object, ...]"
 
 
 class RouteCache:
-    """Size-bounded cache of route sets that evicts the oldest entries first.
+    """Size-bounded cache of the routes of each sender-receiver pattern; the oldest entries are evicted first.
 
     Args:
         network: routes and links; capacities must be constant.
@@ -39,7 +39,7 @@ class RouteCache:
         self._last: _Key = ()
 
     def get_routes(self, groups: Index, source: IntArray, target: IntArray) -> AnyRouteSet:
-        """Return the route set for messages from the ``source`` to the ``target`` group ranks in each group."""
+        """Return the routes of the messages from ranks ``source`` to ranks ``target`` in every process group."""
         key = _key(groups, source, target)
         self._update_size(self._last)  # the last entry may have grown by building its per-message routes
         routes = self._known.get(key)
@@ -64,7 +64,7 @@ class RouteCache:
 
 
 def _key(groups: Index, source: IntArray, target: IntArray) -> _Key:
-    """Return a cache key made of digests, because a route set may have millions of messages."""
+    """Return a cache key made of digests of the arrays, which may describe millions of messages."""
     digests = (hashlib.blake2b(np.ascontiguousarray(column).data).digest() for column in (groups, source, target))
     # The shape distinguishes two groups of two from one group of four with the same workers.
     return (groups.shape, *digests)

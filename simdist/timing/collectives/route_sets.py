@@ -2,7 +2,7 @@
 
 Messages affect each other only if they share a link, directly or through other messages. The messages therefore split
 into independent *clusters*. Equivalent clusters (same link capacities and latencies) are simulated once per distinct
-row of message sizes. On a switched network, most clusters of a ring are a single message.
+combination of message sizes. On a switched network, most clusters of a ring are a single message.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ Index: TypeAlias = "npt.NDArray[np.intp]"
 
 
 class SegmentTimes(NamedTuple):
-    """Completion times of a segment's messages for each group, in seconds from the start of the segment.
+    """Completion times of a batch of concurrent messages in each process group, in seconds from its start.
 
     Attributes:
-        departed: time at which the last message has left its links; shape [groups], or [steps, groups] for a sequence
-            of segments.
+        departed: time at which the last message has left its links; shape [groups], or [rounds, groups] for a sequence
+            of batches.
         arrived: time at which all messages have arrived.
         acknowledged: time at which all senders can have received an acknowledgment.
         empty: whether all messages have zero bytes.
@@ -40,13 +40,13 @@ class SegmentTimes(NamedTuple):
 
 
 class _ClusterClass:
-    """A class of equivalent clusters.
+    """Clusters (sets of messages that share links) with the same link structure, capacities and latencies.
 
     Attributes:
         routes: routes of the messages of one representative cluster, in order.
         messages: message indices of each cluster, numbered group by group; shape [clusters, messages per cluster].
-        groups: the group of each entry of ``messages``.
-        starts: position within the group at which each cluster starts; shape [clusters].
+        groups: the process group of each entry of ``messages``.
+        starts: index of each cluster's first message among its group's messages; shape [clusters].
         offsets: position of each message relative to the cluster's start; shape [messages per cluster].
     """
 
@@ -67,7 +67,10 @@ class _ClusterClass:
         self._rate = min((float(capacities[link]) for link in self.routes[0].links), default=math.inf)
 
     def left(self, sizes: IntArray) -> Floats:
-        """Return the time at which each message has left its links; shapes [rows, messages per cluster]."""
+        """Return the seconds until each message of a cluster has left its links, for each row of byte ``sizes``.
+
+        The input and the result have shape [rows, messages per cluster].
+        """
         if len(self.routes) == 1:
             alone: Floats = np.maximum(sizes * 8.0 / self._rate, compute_window_seconds([self.routes[0].window], sizes))
             return alone
@@ -92,7 +95,7 @@ class _Cluster(NamedTuple):
 
 
 class RouteSet:
-    """The routes of one message pattern in several groups that start together.
+    """The network routes of one sender-receiver pattern, sent by several process groups that start together.
 
     Args:
         groups: the workers of each group; shape [groups, members].
@@ -125,11 +128,11 @@ class RouteSet:
         return 1024 * len(self._latency)
 
     def mark_used_links(self, used: npt.NDArray[np.bool_]) -> None:
-        """Set the entries of ``used`` (shape [groups, links]) for the links that each group uses."""
+        """Set ``used[group, link]`` to true for every link that a process group's messages cross."""
         used[self._crossing_group, self._crossed] = True
 
     def time_segment(self, size: IntArray) -> SegmentTimes:
-        """Return each group's departure and arrival times for messages of the given sizes in bytes."""
+        """Return when each process group's last message leaves and arrives, given each message's size in bytes."""
         left = np.zeros(len(self._latency))
         for cluster_class in self._classes:
             left[cluster_class.messages] = cluster_class.left(size[cluster_class.messages % len(size)])
@@ -138,11 +141,10 @@ class RouteSet:
         return SegmentTimes(last[0], last[1], last[2], empty=not size.any())
 
     def time_rotation(self, turn: SizeRotation, steps: int) -> SegmentTimes:
-        """Return :meth:`time_segment` for every step of a rotating size pattern; shapes [steps, groups].
+        """Time ``steps`` rounds of a ring whose message sizes rotate as in ``turn``; shapes [rounds, groups].
 
-        As the sizes rotate, a cluster's row of sizes changes only when one of its messages reaches a different size,
-        which is rare. Each cluster class is therefore simulated once per distinct row, and a step takes as long as the
-        slowest row that any cluster has in that step.
+        Rotation rarely changes the sizes within a cluster (messages that share links). Equivalent clusters are
+        therefore simulated once per distinct combination of sizes, and a round lasts as long as its slowest cluster.
         """
         shift = turn.hop * (np.arange(steps) + turn.step_offset) % len(turn.sizes)
         #: Shape [3, steps, groups]: departure, arrival and acknowledgment times.
@@ -160,12 +162,14 @@ class RouteSet:
         return SegmentTimes(times[0], times[1], times[2], empty=not turn.sizes.any())
 
     def _views(self, turn: SizeRotation) -> Iterator[tuple[dict[int, Index], Index, Floats]]:
-        """Yield timing data for each cluster class, split into the parts that belong to a single group.
+        """Yield the times of each kind of cluster (messages that share links) as ring message sizes rotate.
+
+        A cluster that spans several process groups is split by group.
 
         Yields:
-            The start positions of the clusters, by group; the first start position at which each row of sizes applies;
-            and, for each row, the departure, arrival and acknowledgment time of the part's last message, with shape
-            [rows, 3].
+            The ring position of each cluster's first message, by group; the first position at which each distinct
+            combination of sizes applies; and the last message's departure, arrival and acknowledgment time for each
+            combination, with shape [combinations, 3].
         """
         n = len(turn.sizes)
         changes = np.flatnonzero(turn.sizes != np.roll(turn.sizes, 1))
@@ -189,7 +193,7 @@ class RouteSet:
 
 
 def _latest_times(views: Sequence[tuple[Index, Index, Floats]], shift: Index, places: int) -> Floats:
-    """Return the latest times over all clusters for each rotation; shape [3, shifts]."""
+    """Return the last departure, arrival and acknowledgment for each ``shift`` of a ring's sizes; shape [3, shifts]."""
     latest = np.zeros((3, len(shift)))
     for starts, first, times in views:
         # Number of clusters that start before each position, over two laps to handle wraparound.
@@ -203,7 +207,7 @@ def _latest_times(views: Sequence[tuple[Index, Index, Floats]], shift: Index, pl
 
 
 def _singleton_clusters(routes: Sequence[Route], per_group: int) -> Iterator[_Cluster]:
-    """Yield one cluster per message, for messages that share no links."""
+    """Yield each message as its own independent cluster, for the case in which no two messages share a link."""
     return (_Cluster((route,), (number,), number % per_group, (0,)) for number, route in enumerate(routes))
 
 
@@ -237,7 +241,7 @@ def _clusters(routes: Sequence[Route], per_group: int) -> Iterator[_Cluster]:
 
 
 def _equivalence_key(cluster: _Cluster, capacities: Sequence[float], per_group: int) -> object:
-    """Return a key shared by equivalent clusters: their latencies, link structure and link capacities."""
+    """Return a key that is equal for message clusters with the same latencies, link structure and capacities."""
     if len(cluster.routes) == 1:  # only the bottleneck link matters
         (route,) = cluster.routes
         return *route[1:], min([capacities[link] for link in route.links], default=math.inf)

@@ -1,10 +1,10 @@
-"""Pipelining of one group's collective into segments, and the conditions for starting each segment.
+"""Splitting of a collective's rounds of messages into pipelined segments, and when each segment may start.
 
 A collective algorithm is a sequence of rounds. If the library keeps several segments in flight (two for gloo, more for
 NCCL), each round is split into that many segments, which hides latency. A segment may start once the previous segment
 has left and the segment ``in_flight`` positions earlier has arrived. If the sender needs an acknowledgment (``asks``),
-it also waits for the return trip. With one segment in flight, rounds act as barriers. A streamed collective is a single
-segment that arrives a fixed time after it has left.
+it also waits for the return trip. With one segment in flight, rounds act as barriers. A fully pipelined collective,
+such as NCCL's, is a single segment that arrives a fixed time after it has left.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from simdist.network.flow_simulator import Route
 
 
 def split_round(transfers: Round, in_flight: int) -> tuple[Round, ...]:
-    """Split a round into ``in_flight`` segments whose sizes differ by at most one byte per message.
+    """Split each (source, target, bytes) message of a round into ``in_flight`` nearly equal segments.
 
     >>> split_round(((0, 1, 5), (1, 0, 4)), 2)
     (((0, 1, 3), (1, 0, 2)), ((0, 1, 2), (1, 0, 2)))
@@ -31,7 +31,7 @@ def split_round(transfers: Round, in_flight: int) -> tuple[Round, ...]:
 
 
 def iter_segments(rounds: Rounds, in_flight: int) -> Iterator[Round]:
-    """Yield the segments of all rounds, in order."""
+    """Yield the messages of all rounds in order, with each round split into ``in_flight`` pipelined segments."""
     for transfers, repeat in rounds:
         parts = split_round(transfers, in_flight)
         for _ in range(repeat):
@@ -39,7 +39,7 @@ def iter_segments(rounds: Rounds, in_flight: int) -> Iterator[Round]:
 
 
 class _PendingCounts:
-    """Queue of segments with the number of pending messages in each."""
+    """Queue that counts the unfinished messages in each pipelined segment of a collective."""
 
     def __init__(self) -> None:
         self._open: deque[int] = deque()
@@ -50,7 +50,7 @@ class _PendingCounts:
         return len(self._open)
 
     def add(self, messages: int) -> int:
-        """Append a segment and return its index."""
+        """Append a segment that has ``messages`` unfinished messages, and return its index."""
         self._open.append(messages)
         number = self._oldest + len(self._open) - 1
         self._drop_completed()
@@ -68,11 +68,11 @@ class _PendingCounts:
 
 
 class SegmentPipeline:
-    """State machine that releases the segments of a collective as earlier messages leave and arrive.
+    """State machine that starts the segments (pipelined slices of rounds) of a collective as earlier ones progress.
 
     Attributes:
         in_flight: maximum number of segments in flight.
-        tail: latency and window that replace those of the messages' own routes, or None to keep them.
+        tail: latency and limit on bytes in flight that replace those of the messages' own routes, or None to keep them.
         asks: whether a nonempty segment waits for the acknowledgment of an earlier segment.
     """
 

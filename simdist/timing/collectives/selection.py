@@ -27,12 +27,13 @@ class AlgorithmSelector:
     Attributes:
         groups: the groups of workers along each mesh axis.
         route_cache: cached routes of collectives that are timed round by round.
-        load_cache: cached link loads of streamed collectives.
+        load_cache: cached link loads of fully pipelined collectives, which are timed as one transfer.
 
     Args:
         network: provides the worker placement, which topology-aware algorithms use.
-        mesh: (replicas, shards).
-        collectives: a fixed algorithm, or a profile that chooses one by operation, payload size and group.
+        mesh: number of replicas and of shards.
+        collectives: a fixed algorithm, or a rule (such as NCCL's) that chooses one by operation, payload size and
+            group.
     """
 
     def __init__(self, network: Network, mesh: tuple[int, int], collectives: Collectives) -> None:
@@ -48,7 +49,7 @@ class AlgorithmSelector:
         self._slow_start_delays: dict[tuple[str, str, int, int], Floats] = {}
 
     def select_plans(self, axis: str, op: str, payload_bytes: int, root: int = 0) -> tuple[Plan, ...]:
-        """Return the collective algorithm of each group of an axis, in group order."""
+        """Return the algorithm that each process group of a mesh axis uses for a collective, in group order."""
         key = (axis, op, payload_bytes, root)
         plans = self._chosen.get(key)
         if plans is None:
@@ -62,7 +63,7 @@ class AlgorithmSelector:
         return plans
 
     def task_delays(self, task: GraphTask) -> Floats | None:
-        """Return each group's TCP slow-start delay for a collective task in seconds, or None if none applies."""
+        """Return each process group's TCP slow-start delay for a collective in seconds, or None if none applies."""
         op = task.collective
         if op is None or not task.first or self._network.first_window == np.inf:
             return None
@@ -84,7 +85,7 @@ class AlgorithmSelector:
         return self._slow_start_delays[key]
 
     def build_pipeline(self, axis: str, op: str, payload_bytes: int, root: int, number: int) -> SegmentPipeline:
-        """Return the segment schedule of a collective for group ``number`` of an axis."""
+        """Return the object that paces a collective's messages in process group ``number`` of a mesh axis."""
         plan = self.select_plans(axis, op, payload_bytes, root)[number]
         members = len(self.groups.by_axis[axis][number])
         rounds = build_timed_rounds(plan, op, payload_bytes, members, root)
@@ -92,9 +93,10 @@ class AlgorithmSelector:
         return SegmentPipeline(rounds, plan.in_flight(op), tails[number], asks=plan.asks(op))
 
     def stream_tails(self, axis: str, op: str, payload_bytes: int, root: int) -> tuple[Route | None, ...]:
-        """Return each group's tail: the extra latency and window of a streamed collective, as a route without links.
+        """Return, per process group, the latency and minimum duration of a fully pipelined collective.
 
-        The entry is None for a group whose algorithm is timed round by round.
+        Both are stored in a route without links; the latency runs from the last byte leaving to the end of the
+        collective. The entry is None for a group whose algorithm is timed round by round.
         """
         plans = self.select_plans(axis, op, payload_bytes, root)
         tails: list[Route | None] = [None] * len(plans)
@@ -132,6 +134,6 @@ def _shape(network: Network, group: Sequence[int]) -> GroupShape:
 
 
 def _renumber(islands: Sequence[object]) -> tuple[int, ...]:
-    """Renumber labels from 0 in order of first appearance, so that equivalent groups have equal shapes."""
+    """Renumber labels from 0 in order of first appearance, so that process groups with the same layout are equal."""
     numbers: dict[object, int] = {}
     return tuple(numbers.setdefault(island, len(numbers)) for island in islands)

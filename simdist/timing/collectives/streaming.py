@@ -1,9 +1,9 @@
-"""Durations of streamed collectives, in which all connections carry equal amounts of data concurrently.
+"""Durations of fully pipelined (*streamed*) collectives, whose connections all carry equal data concurrently.
 
 The busiest link determines the transfer time. The rest of the duration, mostly latency, is modeled as a *tail* after
 the last byte has left. The lowest max-min fair rate is that of the link with the least capacity per message, and the
 messages on that link keep this rate until they finish. The last byte therefore leaves when that link is done, both in
-the closed-form evaluation and in the replay.
+the closed-form evaluation and in the event simulation.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from simdist.timing.collectives.route_sets import Index
 
 
 def build_timed_rounds(plan: Plan, op: str, payload_bytes: int, members: int, root: int = 0) -> Rounds:
-    """Return the rounds of messages used to time a collective; a streamed collective is a single round."""
+    """Return the rounds of messages used to time a collective; a fully pipelined one is a single round."""
     stream = plan.stream(op, payload_bytes, members, root) if members > 1 else None
     if stream is None:
         return plan.rounds(op, payload_bytes, members, root)
@@ -33,11 +33,12 @@ def build_timed_rounds(plan: Plan, op: str, payload_bytes: int, members: int, ro
 
 
 class StreamLoads:
-    """Link loads caused by the connections of a streamed collective, for groups that start together.
+    """Load that a fully pipelined collective puts on the network links, for process groups that start together.
 
     Attributes:
-        alone: seconds per byte carried by each connection if only one group is active; shape [groups].
-        together: seconds per byte if all groups are active; shape [groups].
+        alone: seconds for all of a group's connections to send one byte each, if no other group is active; shape
+            [groups].
+        together: the same if all groups are active; shape [groups].
         used: mask of the links that each group uses; shape [groups, links].
     """
 
@@ -65,7 +66,7 @@ class StreamLoads:
 
     @cached_property
     def _group_classes(self) -> tuple[Index, Index]:
-        """A representative group of each equivalence class, and the class of each group."""
+        """One representative of each set of process groups with equal loads and latencies, and each group's set."""
         _, first, kind = np.unique(
             np.column_stack([self.alone, self._near, self._latency, self._ahead]),
             axis=0,
@@ -75,21 +76,21 @@ class StreamLoads:
         return first, kind.reshape(-1)
 
     def concurrent_seconds(self, stream: Stream) -> Floats:
-        """Return each group's duration in seconds if all groups start together; shape [groups]."""
+        """Return the collective's seconds in each process group if all groups start together; shape [groups]."""
         return np.maximum(self.together * stream.size + self._tails(stream), self.seconds(stream))
 
     def tails(self, stream: Stream) -> list[Route]:
-        """Return each group's tail, as a route without links.
+        """Return, per process group, the collective's latency and minimum duration, stored in a route without links.
 
-        The route's latency is the time from the last byte leaving to the end of the collective. Its window keeps the
-        collective from ending sooner than on an idle network; time spent waiting for busy links counts toward this
+        The route's latency is the time from the last byte leaving to the end of the collective. Its ``window`` keeps
+        the collective from ending sooner than on an idle network; time spent waiting for busy links counts toward this
         minimum.
         """
         times = zip(self._tails(stream).tolist(), self.seconds(stream).tolist(), strict=True)
         return [Route((), tail, window=WindowLimit(0.0, tail - least)) for tail, least in times]
 
     def seconds(self, stream: Stream) -> Floats:
-        """Return each group's duration in seconds if no other group is active; shape [groups]."""
+        """Return the collective's seconds in each process group if no other group is active; shape [groups]."""
         return self._durations(stream, windows=not stream.as_known)
 
     def _tails(self, stream: Stream) -> Floats:
@@ -106,14 +107,14 @@ class StreamLoads:
         return np.array(durations)[kind]
 
     def _window_limited_seconds(self, stream: Stream, group: int) -> float:
-        """Return the minimum transfer time that the connection windows allow for a group's stream."""
+        """Return a process group's minimum transfer time, given the limit on bytes in flight per connection."""
         ahead = self._ahead[group]
         pace = np.maximum(self._pace[group], 2 * ahead / stream.window) / stream.connections
         return float((pace * stream.size - ahead).max())
 
 
 class StreamLoadCache:
-    """Cache of link loads, which streamed collectives of all payload sizes share."""
+    """Cache of the link loads of fully pipelined collectives, shared by all payload sizes."""
 
     _MAX_CACHED = 64
 
@@ -122,7 +123,10 @@ class StreamLoadCache:
         self._cache: dict[tuple[Edges, bytes], StreamLoads] = {}
 
     def get_loads(self, groups: Index | Sequence[Sequence[int]], edges: Edges) -> StreamLoads:
-        """Return the link loads of the connections ``edges`` in ``groups`` (shape [groups, members])."""
+        """Return the link loads when every process group sends over the rank pairs ``edges``.
+
+        ``groups`` holds the workers of each group; shape [groups, ranks].
+        """
         index: npt.NDArray[np.intp] = np.asarray(groups, dtype=np.intp)
         key = edges, index.tobytes()
         if key not in self._cache:

@@ -2,9 +2,9 @@
 
 A connection that was idle sends its initial window and doubles it after each round trip (RFC 5681, 3.1), until sending
 one window takes a full round trip. Linux resets the window of a connection that is idle for longer than the
-retransmission timeout, which is at least 200 ms (RFC 5681, 4.1). In a lockstep step, the first collective of each kind
-on an axis therefore pays for slow start and later ones do not. Asynchronous workers use the simulated idle time
-instead.
+retransmission timeout, which is at least 200 ms (RFC 5681, 4.1). In a synchronous training step, the first collective
+of each kind on a mesh axis therefore pays for slow start and later ones do not. Asynchronous workers use the simulated
+idle time instead.
 """
 
 from __future__ import annotations
@@ -59,11 +59,12 @@ def compute_message_delay(network: Network, source: int, target: int, size: int)
 def compute_collective_delays(first: float, phases: Sequence[Phase], book: RouteCache, groups: Index) -> Floats:
     """Return each group's slow-start delay, in seconds, for a collective whose connections were all idle.
 
-    Each round is delayed according to its largest message, sent at the rate of the round as a whole.
+    Each round of messages is delayed according to its largest message, sent at the rate of the round as a whole.
 
     Args:
-        first: initial window in bytes.
-        groups: the workers of each group; shape [groups, members].
+        first: initial TCP congestion window in bytes.
+        book: cache of network routes.
+        groups: the workers of each process group; shape [groups, members].
     """
     seconds = np.zeros(len(groups))
     if math.isinf(first):

@@ -1,4 +1,4 @@
-"""Departure and arrival times of a collective's segments on an otherwise idle network."""
+"""Departure and arrival times of a collective's messages on an otherwise idle network."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ TIME_RTOL = 1e-13
 
 
 class CollectiveProgress:
-    """Per-group progress of a collective through its segments.
+    """Each process group's progress through the segments (pipelined slices of rounds) of a collective.
 
     See :mod:`simdist.timing.collectives.segments` for the conditions under which a segment may start.
 
@@ -48,12 +48,15 @@ class CollectiveProgress:
         self._acknowledgments: deque[Floats] = deque(maxlen=in_flight)
 
     def next_start(self, *, empty: bool = False) -> Floats:
-        """Return each group's start time for the next segment; an empty segment needs no acknowledgment."""
+        """Return when each process group may send its next batch of messages.
+
+        An ``empty`` batch (zero bytes) does not wait for the acknowledgment of earlier ones.
+        """
         before = self._arrivals if empty else self._acknowledgments
         return self._free if len(before) < self.in_flight else np.maximum(self._free, before[0])
 
     def add_segment(self, spans: SegmentTimes) -> None:
-        """Advance by one segment."""
+        """Advance each process group past one batch of messages, whose times ``spans`` are relative to its start."""
         start = self.next_start(empty=spans.empty)
         self._free = start + spans.departed
         self.end_times = np.maximum(self.end_times, start + spans.arrived)
@@ -64,7 +67,7 @@ class CollectiveProgress:
         self._arrivals.append(self.end_times)
 
     def repeat_round(self, parts: Sequence[SegmentTimes], repeat: int) -> None:
-        """Advance by ``repeat`` repetitions of one round, given as its segments."""
+        """Advance by ``repeat`` identical rounds; ``parts`` holds the times of each pipelined slice of one round."""
         self._update_spread(parts)
         if self.in_flight == 1:  # rounds are barriers, so all repetitions take the same time
             self._advance(repeat * parts[0].arrived)
@@ -74,7 +77,7 @@ class CollectiveProgress:
                 self.add_segment(spans)
 
     def add_rounds(self, parts: Sequence[SegmentTimes]) -> None:
-        """Advance by several rounds, given as segments whose times have shape [rounds, groups]."""
+        """Advance by several rounds; ``parts`` holds the times of each pipelined slice, shape [rounds, groups]."""
         self._update_spread(parts)
         if self.in_flight == 1:
             self._advance(parts[0].arrived.sum(axis=0))
@@ -99,20 +102,22 @@ class CollectiveProgress:
 
     @property
     def in_sync(self) -> bool:
-        """Whether the groups have had the same times in every segment, up to rounding."""
+        """Whether all process groups have had the same message times so far, up to rounding."""
         return self.max_spread <= TIME_RTOL
 
 
 def run_phases(
     phases: Sequence[Phase], book: RouteCache, groups: Index, course: CollectiveProgress
 ) -> Iterator[AnyRouteSet]:
-    """Advance ``course`` through an algorithm's phases, for groups that start together on idle, constant links.
+    """Simulate a collective algorithm's rounds for process groups that start together on idle, constant links.
 
     Args:
+        book: cache of network routes.
         groups: the workers of each group; shape [groups, members].
+        course: accumulates each group's times; updated in place.
 
     Yields:
-        The route set of each round, or sequence of rounds, after it has been simulated.
+        The routes of each round, or sequence of rounds, after it has been simulated.
     """
     for phase in phases:
         if not phase.steps:
@@ -133,14 +138,14 @@ def run_phases(
 
 
 def _split_sizes(size: IntArray, in_flight: int) -> list[IntArray]:
-    """Split message sizes into segments, like :func:`simdist.timing.collectives.segments.split_round`."""
+    """Split each message size into ``in_flight`` pipelined parts that differ by at most one byte."""
     return [size // in_flight + (part < size % in_flight) for part in range(in_flight)]
 
 
 def simulate_round(
     network: Network, groups: Sequence[Sequence[int]], transfers: Round, clock: float = 0.0
 ) -> SegmentTimes:
-    """Simulate one round for groups that start together on idle links, and return its completion times."""
+    """Return the completion times of one round of messages, for process groups that start together on idle links."""
     flows = [(group[source], group[target], size) for group in groups for source, target, size in transfers]
     routes = [network.route(source, target) for source, target, _ in flows]
     arrived = drain(network.sharing, routes, [size for *_, size in flows], clock)
@@ -151,7 +156,10 @@ def simulate_round(
 
 
 def simulate_uncontended(network: Network, group: Sequence[int], rounds: Rounds, course: CollectiveProgress) -> float:
-    """Return one group's duration for ``rounds`` on an otherwise idle network; ``course`` must be unused."""
+    """Return the seconds that one process group needs for ``rounds`` of messages on an otherwise idle network.
+
+    ``course`` accumulates the times and must be newly created.
+    """
     for transfers, repeat in rounds:
         course.repeat_round(
             [simulate_round(network, [group], part) for part in split_round(transfers, course.in_flight)], repeat

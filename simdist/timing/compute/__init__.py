@@ -1,1 +1,1 @@
-"""Time models of computation: device specifications, profiles and stragglers."""
+"""Time models of computation: device specifications, measured times and stragglers."""

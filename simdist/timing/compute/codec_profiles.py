@@ -1,8 +1,8 @@
-"""Parsing of ``compute.codec``: estimated, free or measured encoding and decoding times.
+"""Parsing of ``compute.codec``, which sets whether payload encoding and decoding is estimated, free or measured.
 
-Measured times come from a YAML or JSON file. Its keys are codec names as shown by ``simdist list codecs`` and the
-ledger, with or without settings. Each entry maps element counts to durations. If every worker decodes n messages, the
-elements of all n count::
+Measured times come from a YAML or JSON file. Its keys are codec names as shown by ``simdist list codecs`` and the run's
+communication log, with or without settings. Each entry maps element counts to durations. If every worker decodes n
+messages, the elements of all n count::
 
     topk: {encode: {1e6: 0.3ms, 1e8: 8ms}, decode: {1e6: 20us, 1e8: 1.1ms}}
     int8(bucket=256): {encode: {1e8: 300us}}

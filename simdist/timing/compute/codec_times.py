@@ -1,4 +1,4 @@
-"""Measured encoding and decoding times, which replace the roofline estimate."""
+"""Measured times of encoding and decoding communication payloads, which replace the roofline estimate."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ Measurements: TypeAlias = "tuple[tuple[float, float], ...]"
 
 @dataclass(frozen=True)
 class CodecTimes:
-    """Encoding and decoding times of a worker with relative speed 1.
+    """Times that a worker with relative speed 1 takes to encode and decode communication payloads.
 
     Attributes:
         measured: measurements by codec name and direction (``encode`` or ``decode``). ``topk`` matches any settings,
@@ -28,7 +28,7 @@ class CodecTimes:
     free: bool = False
 
     def seconds(self, op: ComputeOp) -> float | None:
-        """Return the duration of an operation in seconds, or None if it must be estimated from the device."""
+        """Return the seconds of an encode, decode or compression operation, or None to use the roofline estimate."""
         if not op.numbers:
             return None
         exact = op.what if "(" in op.what else f"{op.what}()"
@@ -44,7 +44,7 @@ FREE_CODEC_TIMES = CodecTimes({}, free=True)
 
 
 def interpolate_seconds(points: Measurements, numbers: float) -> float:
-    """Return the seconds for ``numbers`` elements, interpolated linearly between measurements.
+    """Return the seconds for ``numbers`` elements, interpolated linearly in (elements, seconds) ``points``.
 
     Below the smallest measurement the time is constant, as kernel launches dominate. Above the largest it grows
     proportionally.

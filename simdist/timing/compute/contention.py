@@ -32,7 +32,8 @@ class ContentionModel:
     Args:
         network: routes and links between the workers.
         planner: selects the collective algorithm of each group.
-        compute: provides the lost fraction and the link rate at which that fraction applies.
+        compute: provides the fraction of a collective's duration that overlapping compute loses, and the link rate at
+            which that fraction applies.
     """
 
     def __init__(self, network: Network, planner: AlgorithmSelector, compute: ComputeModel) -> None:
@@ -42,7 +43,7 @@ class ContentionModel:
         self._durations: dict[tuple[str, str, int, int], float] = {}
 
     def kernel_seconds(self, task: GraphTask) -> float:
-        """Return the seconds of compute time that a collective task takes from each of its workers."""
+        """Return the seconds of compute time that a collective's GPU kernels take from each of its workers."""
         op = task.collective
         assert op is not None
         return self._share(op.axis, op.op, op.root, task.payload_bytes) * self._seconds(
@@ -61,7 +62,7 @@ class ContentionModel:
         return share * min(1.0, bus_bytes / (links * seconds)) if seconds else share
 
     def _seconds(self, axis: str, op: str, payload_bytes: int, root: int) -> float:
-        """Return a collective's shortest duration on an idle network, trying one group per algorithm."""
+        """Return a collective's shortest duration on an idle network, over one process group per algorithm in use."""
         key = (axis, op, payload_bytes, root)
         if key not in self._durations:
             groups, plans = self._planner.groups.by_axis[axis], self._planner.select_plans(*key)
@@ -73,16 +74,16 @@ class ContentionModel:
 
 
 def add_kernel_tasks(graph: StepGraph, seconds: Callable[[GraphTask], float]) -> tuple[StepGraph, dict[int, float]]:
-    """Add a kernel task for each collective that overlaps with a forward or backward pass.
+    """Add a compute task for the GPU kernels of each collective that overlaps with a forward or backward pass.
 
-    A kernel task becomes ready together with its collective. Tasks that wait for all outstanding work also wait for
-    kernel tasks.
+    The added task becomes ready together with its collective. Tasks that wait for all outstanding work also wait for
+    it.
 
     Args:
         seconds: returns the compute time that a collective takes from its workers.
 
     Returns:
-        The new graph, and the duration of each kernel task by task index.
+        The new graph, and the duration of each added task by task index.
     """
     tasks: list[GraphTask] = []
     kernel_seconds: dict[int, float] = {}

@@ -41,13 +41,13 @@ class DeviceSpec:
         peaks: peak matmul FLOP/s by operand dtype; ``float32`` is plain IEEE arithmetic.
         memory_bytes_per_second: peak memory bandwidth, or None if memory is never the bottleneck.
         memory_bytes: memory size, or None if it depends on the host machine.
-        source: source of the three values above.
+        source: citation for the peaks, memory bandwidth and memory size.
         matmul_efficiency: fraction of the peak that large matmuls reach, such as those of Newton-Schulz.
         factorization_rate: float32 FLOP/s of QR, Cholesky and similar factorizations when per-column overhead is
             negligible.
         launch: minimum seconds per kernel in a sequence of small kernels.
-        contention: fraction of a collective's duration that concurrent passes lose if the collective runs at the rate
-            ``links``.
+        contention: fraction of a collective's duration that overlapping forward and backward passes lose if the
+            collective runs at the rate ``links``.
         links: bytes per second per direction that collectives move through one device of a server, or None if unknown.
     """
 
@@ -62,7 +62,10 @@ class DeviceSpec:
     links: float | None
 
     def matmul_dtype(self, format: MatmulDtype) -> MatmulDtype:
-        """Return the dtype in which matmuls of dtype ``format`` run; ``""`` selects the fastest with 16+ bits."""
+        """Return the dtype in which this device runs matmuls requested in ``format``.
+
+        An unsupported dtype falls back to a supported one, and ``""`` selects the fastest with at least 16 bits.
+        """
         if not format:
             return max((dtype for dtype in self.peaks if dtype != "float8"), key=lambda dtype: self.peaks[dtype])
         while format not in self.peaks:
@@ -114,7 +117,7 @@ _CHOLESKY = SourcedValue(8.2e12, "64 Cholesky factors of 2048 x 2048 in 22.2 ms:
 
 
 def _estimate_factorization_rate(float32: float) -> SourcedValue:
-    """Estimate a cuSOLVER GPU's factorization rate from its float32 peak, using the H100's ratio of 8.2 / 67."""
+    """Estimate a GPU's cuSOLVER FLOP/s from its float32 peak, assuming an H100's ratio (8.2 of 67 TFLOP/s)."""
     return SourcedValue(float(f"{float32 * 8.2 / 67:.2g}"), "guess: the same fraction of the float32 peak as on H100")
 
 

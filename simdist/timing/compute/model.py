@@ -37,8 +37,8 @@ class ComputeModel:
         rates: FLOP/s by (kind of work, dtype); see :mod:`simdist.compute_types`.
         launch_seconds: minimum time per kernel.
         codecs: measured encoding and decoding times that replace the roofline estimate.
-        contention: fraction of a collective's duration that concurrent passes lose if the collective runs at the rate
-            ``links``.
+        contention: fraction of a collective's duration that overlapping forward and backward passes lose if the
+            collective runs at the rate ``links``.
         links: bytes per second through a worker at which contention saturates; None applies ``contention`` at any rate.
     """
 
@@ -74,13 +74,13 @@ class ComputeModel:
         return max(arithmetic, op.memory_bytes / self.memory_bytes_per_second, launches)
 
     def step_seconds(self, step: StepOps) -> dict[tuple[int, int], float]:
-        """Return the seconds of each compute operation in a step at relative speed 1, keyed by (wave, item).
+        """Return the seconds of each compute operation of a training step on a worker with relative speed 1.
 
-        A measured time is divided among the operations that it covers, in proportion to their roofline times (equally
-        if those are all zero).
+        Keys are (i, j) for the operation ``step[i][j]``. A measured time is divided among the operations that it
+        covers, in proportion to their roofline times (equally if those are all zero).
 
         Raises:
-            InputError: if the profile names a unit that is not in the step.
+            InputError: if the measured times name an FSDP unit that is not in the step.
         """
         ops = {
             (wave, item): op
@@ -107,11 +107,13 @@ class ComputeModel:
         return seconds
 
     def check_same_passes(self, step: StepOps, known: tuple[ComputeOp, ...]) -> tuple[ComputeOp, ...]:
-        """Return a step's forward and backward operations, or ``known`` (from earlier steps) if it has none.
+        """Check that ``step`` has the same forward and backward operations as earlier steps (``known``).
+
+        Returns:
+            The step's forward and backward operations, or ``known`` if it has none.
 
         Raises:
-            InputError: if a profile is set and the passes differ from ``known``, since a profile describes one fixed
-                step.
+            InputError: if they differ and measured times (``compute.profile``) are used, which describe one fixed step.
         """
         passes = tuple(op for wave in step for op in wave if isinstance(op, ComputeOp) and op.purpose in PASSES)
         if self.profile is not None and passes and known and passes != known:
@@ -122,7 +124,7 @@ class ComputeModel:
         return passes or known
 
     def coding_seconds(self, ops: WaveOps) -> float:
-        """Return the total seconds of a wave's encode or decode operations at relative speed 1."""
+        """Return the total seconds of the given encode or decode operations on a worker with relative speed 1."""
         return math.fsum(self.roofline(op) for op in ops if isinstance(op, ComputeOp))
 
     def slowness_at_step(self, step: int) -> tuple[float, ...]:
@@ -133,7 +135,7 @@ class ComputeModel:
 
 
 def check_units(profile: Profile, units: Iterable[str], source: str) -> None:
-    """Raise InputError, prefixed with ``source``, if the profile names a unit that is not in ``units``."""
+    """Raise InputError, prefixed with ``source``, if the measured times name an FSDP unit that is not in ``units``."""
     known = sorted(units)
     for purpose, unit in profile:
         if purpose in PASSES and unit is not None and unit not in known:
@@ -144,7 +146,7 @@ def check_units(profile: Profile, units: Iterable[str], source: str) -> None:
 
 
 def _profile_key(op: ComputeOp, profile: Profile) -> tuple[str, str | None] | None:
-    """Return the key of the profile entry that covers an operation, or None if there is none."""
+    """Return the key of the measured time in ``profile`` that covers an operation, or None if there is none."""
     exact = (op.purpose, op.tensor if op.purpose in PASSES else op.method)
     # An unnamed optimizer entry covers everything outside the forward and backward passes.
     fallback = (op.purpose if op.purpose in PASSES else OPTIMIZER, None)

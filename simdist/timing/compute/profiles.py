@@ -2,7 +2,7 @@
 
 A profile is a YAML or JSON file with one worker's compute times for one step::
 
-    forward: {root: 0.8ms, blocks.0: 2.1ms}   # per unit, or in total: forward: 5ms
+    forward: {root: 0.8ms, blocks.0: 2.1ms}   # per FSDP unit, or in total: forward: 5ms
     backward: 9.7ms
     optimizer: {adamw: 1.5ms, muon: 4ms}    # the full update, by optimizer.name
 
@@ -30,17 +30,17 @@ _EXPECTED = "expected seconds under forward, backward or optimizer"
 
 @dataclass(frozen=True)
 class ProfileFile:
-    """A parsed compute profile and the path of its file."""
+    """Measured compute times (a profile) and the path of the file that they were read from."""
 
     path: str
     seconds: Profile
 
     def check_units(self, units: Iterable[str]) -> None:
-        """Raise InputError if the profile names a unit that is not in ``units``."""
+        """Raise InputError if the file has a time for an FSDP unit that is not in ``units``."""
         check_units(self.seconds, units, self.path)
 
     def list_unmeasured(self, units: Iterable[str], optimizer: str) -> list[str]:
-        """Describe the passes and the optimizer update of a run that the profile does not cover."""
+        """List which of the forward pass, backward pass and optimizer update have no measured time in the file."""
         missing, all_units = [], list(units)
         for purpose in PASSES:
             unmeasured = [unit for unit in all_units if {(purpose, unit), (purpose, None)}.isdisjoint(self.seconds)]
@@ -51,7 +51,7 @@ class ProfileFile:
 
 
 def read_profile(path: str) -> ProfileFile:
-    """Read a compute profile from a YAML or JSON file.
+    """Read measured forward, backward and optimizer times from a YAML or JSON file.
 
     Raises:
         InputError: if the file is unreadable or empty, or has an unknown key or an invalid or negative time; the

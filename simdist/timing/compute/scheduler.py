@@ -1,8 +1,8 @@
 """Preemptive priority scheduling of a step's compute tasks on each worker's device.
 
-A device runs one task at a time. Among the ready tasks, the earliest in the graph runs, and preempted tasks resume
-afterward. Streams on a real GPU instead run concurrently and slow each other down: all work finishes at the same time
-as in this model, but the earlier task finishes somewhat later.
+A device runs one task at a time. Among the ready tasks, the one with the lowest index in the task graph runs, and
+preempted tasks resume afterward. Streams on a real GPU instead run concurrently and slow each other down: all work
+finishes at the same time as in this model, but the earlier task finishes somewhat later.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from simdist.timing.event.transport import SimulatedTransport
 
 
 class VectorizedScheduler:
-    """Vectorized compute scheduler for all workers; tasks must be added in graph order."""
+    """Preemptive scheduler of compute tasks, vectorized over workers; tasks added earlier have priority."""
 
     def __init__(self, workers: int) -> None:
         #: Per scheduled task: start and end on each worker, and the latest end.
@@ -57,7 +57,9 @@ class VectorizedScheduler:
 
 
 class DeviceScheduler:
-    """Event-driven compute scheduler for one worker, equivalent to :class:`VectorizedScheduler`.
+    """Event-driven preemptive scheduler of one worker's compute tasks; a lower task index has priority.
+
+    It gives the same times as :class:`VectorizedScheduler`.
 
     Args:
         over: callback invoked with a task's index and start time when the task ends.

@@ -133,7 +133,7 @@ class ComputeSettings(Settings):
         return self
 
     def check(self, workers: int, units: Collection[str]) -> None:
-        """Validate the profile, straggler and codec files that these settings refer to.
+        """Validate the files of measured compute times, codec times and stragglers that these settings name.
 
         Args:
             workers: number of workers.
@@ -182,7 +182,10 @@ class ComputeSettings(Settings):
 
     @property
     def rates(self) -> dict[tuple[str, str], float]:
-        """FLOP/s at relative speed 1, by kind of work and dtype (see :mod:`simdist.compute_types`)."""
+        """FLOP/s of a worker with relative speed 1, keyed by (kind of work, dtype).
+
+        Kinds of work are ``training``, ``elementwise`` and so on; see :mod:`simdist.compute_types`.
+        """
         sheet, rates = self.sheet, dict[tuple[str, str], float]()
         float32_peak = sheet.peak("float32")
         products = sheet.matmul_efficiency.value if self.products is None else self.products
@@ -208,12 +211,12 @@ class ComputeSettings(Settings):
 
     @property
     def lost_share(self) -> float:
-        """Fraction of a full-rate collective's duration that overlapping passes lose."""
+        """Fraction of a collective's duration that overlapping compute loses if it runs at the full link rate."""
         return self.sheet.contention.value if self.contention is None else self.contention
 
     @property
     def memory_bytes_per_second(self) -> float | None:
-        """Effective memory bandwidth (peak x mbu) at relative speed 1, or None if it is never the bottleneck."""
+        """Achieved memory bandwidth (peak x utilization ``mbu``) of a worker with speed 1, or None if unlimited."""
         peak = self.sheet.memory_bytes_per_second
         return None if peak is None else peak * self.mbu
 

@@ -1,9 +1,9 @@
 """Straggler models: per-step slowdown factors for each worker.
 
 A worker's slowdown factor multiplies all of its compute time in a step; sleeps and transfers are unaffected. The factor
-depends only on the step, the worker and the settings, so a run and its retiming see the same stragglers. For workers
-that do not run in lockstep, the k-th computation counts as step k. Use ``compute.speeds`` for workers that are always
-slower.
+depends only on the step, the worker and the settings, so re-simulating a run under another network gives the same
+stragglers. For asynchronous workers, the k-th computation counts as step k. Use ``compute.speeds`` for workers that are
+always slower.
 """
 
 from __future__ import annotations

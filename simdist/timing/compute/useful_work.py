@@ -16,11 +16,12 @@ from simdist.timing.compute.model import PASSES, ComputeModel
 def useful_seconds(program: Sequence[StepOps], model: ComputeModel, *, checkpointed: bool = False) -> float:
     """Return the simulated seconds of useful compute in the given steps, averaged over workers.
 
-    The result does not depend on the network.
+    Useful compute is the forward and backward passes, without recomputation, optimizer or compression work. The result
+    does not depend on the network.
 
     Args:
-        checkpointed: whether the run used activation checkpointing. Older recordings merge the recomputed forward pass
-            into the backward pass; it is then detected by its memory traffic.
+        checkpointed: whether the run used activation checkpointing. Runs stored by older versions merge the recomputed
+            forward pass into the backward pass; it is then detected by its memory traffic and subtracted.
     """
     steps = {id(step): step for step in program}  # most steps are the same object
     useful = {key: _useful_step_seconds(step, model.step_seconds(step), checkpointed) for key, step in steps.items()}

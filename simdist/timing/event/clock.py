@@ -1,15 +1,15 @@
 """Event-driven simulated clock for asynchronous workers, with one clock per worker.
 
 Workers submit *waves*: sets of operations that are in flight together. A worker submits one wave at a time if its next
-action depends on the result, or else a whole step, whose waves may overlap. Both become a task graph, like a lockstep
-step. In addition:
+action depends on the result, or else a whole step, whose waves may overlap. Both become a graph of tasks with
+dependencies, which runs under these rules:
 
-- A collective starts in a group once its last rank has issued it. The k-th collective on an axis must be the same on
-  all ranks of the group.
+- A collective starts in a process group once its last rank has issued it. The k-th collective on a mesh axis must be
+  the same on all ranks of the group.
 - Collectives of one task that start together are fused: their payloads add up, latency is paid once, and they end
-  together. Each still has its own event and ledger row.
+  together. Each still has its own event and row in the communication log.
 - Messages go through :mod:`simdist.timing.event.mailbox` and are decoded when the rest of their wave has finished.
-- Diagnostic collectives synchronize workers but take no time.
+- Collectives that only collect diagnostics synchronize workers but take no time.
 
 Times are in seconds. The wall clock is never read, and ties are broken by (time, worker, counter).
 """
@@ -64,12 +64,12 @@ __all__ = ["Event", "EventClock", "OpPosition", "OpResult", "Wakeup"]
 
 
 class EventClock(GraphExecutor):
-    """Discrete-event simulator that times the waves of operations submitted by workers.
+    """Discrete-event simulator that times the operations submitted by asynchronous workers.
 
     Args:
         network: routes and links between the workers.
-        mesh: (replicas, shards).
-        collectives: the collective algorithm, or a profile that selects one.
+        mesh: number of replicas and of shards.
+        collectives: the collective algorithm, or a rule (such as NCCL's) that selects one per collective.
         compute: model of the workers' compute times.
         start: start time of each worker (default: zero).
         carrier: transport for messages (default: simulated over the network's links).
@@ -119,7 +119,7 @@ class EventClock(GraphExecutor):
         return self._carrier.now
 
     def clock(self, worker: int) -> float:
-        """Return the time at which the worker last woke up."""
+        """Return the simulated time at which the worker's last submitted operations completed, or its start time."""
         return self._clocks[worker]
 
     def pop_events(self) -> list[Event]:
@@ -136,14 +136,15 @@ class EventClock(GraphExecutor):
         return self._usage[worker].hidden
 
     def submit(self, worker: int, ops: WaveOps, step: int = 1) -> int:
-        """Submit an awake worker's next wave at that worker's current time, and return the wave's number.
+        """Submit a set of operations that a worker issues together, and return how many sets it issued before.
 
-        A worker woken by :meth:`advance` must submit its next wave, if any, before the next call to :meth:`advance`.
-        For straggler models, each wave that computes counts as one step.
+        They start at the worker's current time, and it must have none pending. A worker woken by :meth:`advance` must
+        submit its next ones, if any, before the next call to :meth:`advance`. For straggler models, each submission
+        that computes counts as one step.
 
         Raises:
-            ProgramError: if a collective differs from the one issued by the other ranks of its group, or a message is
-                sent to a worker that does not exist.
+            ProgramError: if a collective differs from the one issued by the other ranks of its process group, or a
+                message is sent to a worker that does not exist.
         """
         number = self._waves[worker]
         self._computed[worker] += any(isinstance(op, ComputeOp) for op in ops)
@@ -151,7 +152,10 @@ class EventClock(GraphExecutor):
         return number
 
     def submit_step(self, worker: int, waves: StepOps, step: int) -> None:
-        """Submit all waves of a step at once; they return no results, and straggler models use ``step``."""
+        """Submit a worker's whole training step at once, as ``waves``: consecutive sets of concurrent operations.
+
+        The operations return no results. The step number ``step`` selects the straggler slowdown.
+        """
         self._submit(worker, waves, step, step, 0)
 
     def advance(self) -> list[Wakeup]:
@@ -305,7 +309,11 @@ class EventClock(GraphExecutor):
                     self._end(worker, number, start)
 
     def _record_event(self, collective: PendingCollective, start: float, plan: Plan) -> None:
-        """Record a collective's event; a split one is recorded after its last part, with the largest part's plan."""
+        """Record a finished collective's event.
+
+        If it was split, as into DDP buckets, one event is recorded after the last part, with the largest part's
+        algorithm.
+        """
         places = tuple(self._submissions[worker].place(collective.present[worker][1]) for worker in collective.group)
         first = self._submissions[collective.group[0]]
         wave, item = at = collective.present[first.worker][1]

@@ -50,7 +50,7 @@ class GraphExecutor(ABC):
 
     @abstractmethod
     def _communicate(self, worker: int, number: int) -> None:
-        """Start a communication task, and arrange for :meth:`_end` to be called when it completes."""
+        """Start communication task ``number`` on a worker; implementations call :meth:`_end` when it completes."""
 
     @abstractmethod
     def _on_task_end(self, worker: int, number: int, begun: float) -> None:

@@ -1,7 +1,7 @@
 """Simulation of point-to-point messages: departure, arrival and matching with receives.
 
-A message departs immediately, unless the collectives profile (gloo) makes it wait for the matching receive. Messages
-with the same (sender, receiver, tag) are delivered in order.
+A message departs immediately, unless the simulated library (gloo) makes it wait for the matching receive. Messages with
+the same (sender, receiver, tag) are delivered in order.
 """
 
 from __future__ import annotations
@@ -36,7 +36,8 @@ class Mailbox:
     """Point-to-point message service that buffers delivered messages until a receive matches them.
 
     Args:
-        meets: start skew in seconds for :class:`Rendezvous`, or None if sends do not wait for receives.
+        meets: None if sends start at once. Otherwise they wait for the matching receive, and this is the assumed skew
+            in seconds between workers' start times (see :class:`Rendezvous`).
         on_wire: callback invoked with the sender and 1 when a message departs, or -1 when it arrives.
     """
 
@@ -78,12 +79,12 @@ class Mailbox:
             self._rendezvous.post_receive(worker, op)
 
     def release(self) -> None:
-        """Start all messages that still wait for a matching receive, which will never be posted."""
+        """Start all sends that still wait for a matching receive, once no more receives will be posted."""
         if self._rendezvous is not None:
             self._rendezvous.release()
 
     def match_receives(self) -> bool:
-        """Match pending receives with delivered messages, and return whether any receiver was checked.
+        """Match pending receives with delivered messages; return False if there was nothing new to check.
 
         Messages delivered at the same time are matched in order of sender index.
         """
@@ -112,7 +113,7 @@ class Mailbox:
         self._carrier.call_after(wait, partial(self._carrier.send_message, source, target, size, arrived))
 
     def _arrive(self, message: _Message) -> None:
-        """Mark a message as arrived, and deliver the arrived messages of its channel in send order."""
+        """Mark a message as arrived, and deliver arrived messages with its sender, receiver and tag in send order."""
         source, target, now = message.place.worker, message.op.to, self._carrier.now
         message.arrived = True
         self._on_wire(source, -1)

@@ -1,4 +1,4 @@
-"""State of the waves that workers have submitted to the event clock: their task graphs and their progress."""
+"""Task graphs and progress of the operations that asynchronous workers have submitted to the simulated clock."""
 
 from __future__ import annotations
 
@@ -30,12 +30,15 @@ from simdist.timing.overlap import Overlap
 
 @dataclass(frozen=True)
 class PreparedWaves:
-    """The task graph of a sequence of waves, independent of the submitting worker and the time.
+    """The task graph of submitted operations, independent of the submitting worker and the time.
+
+    Operations come in *waves* (sets issued together), and a position is (wave index, index within the wave).
 
     Attributes:
-        origins: for each wave of the graph, the submitted wave that it is a phase of and the offset of its items.
-        turns: for each collective, by position and task, the number of earlier collectives on its axis.
-        asked: total number of collectives by axis.
+        origins: for each wave of the graph, the submitted wave that it came from and the offset of its operations in
+            it. A wave with two-stage reductions becomes two waves.
+        turns: for each collective, by position and task index, the number of earlier collectives on its mesh axis.
+        asked: total number of collectives by mesh axis.
         parts: number of tasks that the collective at each position is split into.
     """
 
@@ -48,7 +51,9 @@ class PreparedWaves:
 
 @dataclass(slots=True)
 class Submission:
-    """Progress of a worker's current submission, which belongs to ``step`` and starts at wave number ``wave``.
+    """Progress of the operations that one worker has submitted and is waiting for.
+
+    They belong to training step ``step``. ``wave`` counts the sets of operations that the worker issued before them.
 
     Attributes:
         talks: running communication tasks, each with its unfinished collectives.
@@ -65,7 +70,7 @@ class Submission:
     carried: dict[step_items.StepPosition, list[tuple[int, Event]]] = field(default_factory=dict)
 
     def place(self, at: step_items.StepPosition) -> OpPosition:
-        """Convert a position in the graph to a position in the worker's program."""
+        """Convert an operation's position within this submission to its position in all that the worker issued."""
         wave, first = self.prepared.origins[at[0]]
         return OpPosition(self.worker, self.wave + wave, first + at[1])
 
@@ -76,7 +81,10 @@ class Submission:
 
 @dataclass(slots=True, eq=False)
 class PendingCollective:
-    """One group's collective; ``present`` maps each worker that has issued it to its task index and position."""
+    """A process group's unfinished collective.
+
+    ``present`` maps each worker that has issued it to its task index and its position in that worker's submission.
+    """
 
     op: CollectiveOp
     group: tuple[int, ...]
@@ -87,7 +95,7 @@ class PendingCollective:
 def prepare_waves(
     waves: StepOps, overlap: Overlap, compute: ComputeModel, contention: ContentionModel
 ) -> PreparedWaves:
-    """Build the timed task graph of a sequence of waves and number its collectives."""
+    """Build the timed task graph of ``waves`` (sets of operations issued together) and number its collectives."""
     step: list[WaveOps] = []
     origins: list[step_items.StepPosition] = []
     for number, wave in enumerate(waves):

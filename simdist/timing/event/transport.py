@@ -83,7 +83,7 @@ class SimulatedTransport:
         self._start(self._network.route(source, target), size, arrived)
 
     def send_collective(self, group: Sequence[int], segments: SegmentPipeline, over: Callable[[], None]) -> None:
-        """Send a group's collective segment by segment, and call ``over`` when all segments have arrived."""
+        """Send a process group's collective in pipelined ``segments``, and call ``over`` when all have arrived."""
         while (started := segments.start()) is not None:
             number, transfers = started
             needs_ack = segments.asks and any(size for *_, size in transfers)

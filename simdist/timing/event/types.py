@@ -18,7 +18,7 @@ DIAGNOSTIC = "diagnostic"
 
 
 class OpPosition(NamedTuple):
-    """Position of an operation in a worker's program: worker, wave number (from 0) and index within the wave."""
+    """Identifier of an operation: number ``item`` in the ``wave``-th set that ``worker`` issued together, from 0."""
 
     worker: int
     wave: int
@@ -30,15 +30,15 @@ class Event:
     """A completed operation with its simulated start and end time.
 
     Attributes:
-        op: the operation's descriptor.
+        op: the operation's description, without tensors.
         kind: ``collective``, ``send``, ``receive``, ``compute`` or ``sleep``.
         places: position of the operation in each issuing worker's program; in group rank order for a collective.
         start: start time; for a collective, the time at which its last rank issued it.
         end: end time; for a send, the delivery time.
         message: for a receive, the position of the matched send.
-        turn: for a collective, the number of collectives that its ranks issued earlier on the same axis.
+        turn: for a collective, the number of collectives that its ranks issued earlier on the same mesh axis.
         plan: for a collective, the algorithm that executed it.
-        step: the step in which the first worker in ``places`` issued the operation.
+        step: the training step in which the first worker in ``places`` issued the operation.
     """
 
     op: Op
@@ -62,7 +62,7 @@ OpResult: TypeAlias = "Event | OpPosition | None"
 
 
 class Wakeup(NamedTuple):
-    """A worker whose wave completed at ``time``, with one result per operation of the wave."""
+    """A worker whose submitted operations completed at ``time``, with one result per operation."""
 
     worker: int
     time: float
@@ -80,7 +80,7 @@ class WorkerUsage:
     _since: float = 0.0
 
     def change(self, now: float, computing: int = 0, talking: int = 0) -> None:
-        """Record a change, at time ``now``, in the number of running compute and communication tasks."""
+        """At time ``now``, add ``computing`` and ``talking`` to the counts of running compute and transfer tasks."""
         if self._computing and self._communicating:
             self.hidden += now - self._since
         self._computing += computing

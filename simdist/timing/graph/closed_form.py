@@ -2,7 +2,7 @@
 
 The evaluation assumes that collectives do not contend with each other, and checks this afterward. If no two collectives
 use a link at the same time, the computed times are exact, by induction over the start times. Otherwise there is no
-result, and the graph must be replayed flow by flow (:mod:`simdist.timing.graph.flow_replay`).
+result, and the graph needs an event simulation of each transfer (:mod:`simdist.timing.graph.flow_replay`).
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ class TaskTimes:
 
 
 class ClosedFormEvaluator:
-    """Closed-form evaluator for one task graph.
+    """Calculator of the start and end times in a task graph, valid if no two collectives contend for a link.
 
     Args:
         seconds: duration of each compute or sleep task, and zero for collectives; shape [tasks, workers].
@@ -58,7 +58,7 @@ class ClosedFormEvaluator:
         self._links = times.num_links
 
     def run(self) -> TaskTimes | None:
-        """Return the task times, or None if collectives contend for a link and the graph must be replayed."""
+        """Return the task times, or None if collectives contend for a link, which needs an event simulation."""
         tasks = self._graph.tasks
         shape = (len(tasks), len(self._lag))
         begin, end = np.empty(shape), np.empty(shape)
@@ -81,7 +81,7 @@ class ClosedFormEvaluator:
         return TaskTimes(begin, end, finish) if self._is_uncontended() else None
 
     def _time_collective(self, task: GraphTask, ready: Floats, begin: Floats, end: Floats) -> bool:
-        """Write a collective's times into ``begin`` and ``end``; return False if they have no closed form."""
+        """Write a collective's per-worker times into ``begin`` and ``end``; False means it needs event simulation."""
         op = task.collective
         assert op is not None
         groups = self._groups.index[op.axis]

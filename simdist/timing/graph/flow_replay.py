@@ -1,4 +1,4 @@
-"""Event-driven replay of a task graph, in which concurrent transfers are flows that share links fairly.
+"""Event simulation (*replay*) of a step's task graph, in which concurrent transfers share links fairly.
 
 The replay times steps whose collectives contend for links. It is also the reference implementation for
 :mod:`simdist.timing.graph.closed_form`.
@@ -29,7 +29,7 @@ from simdist.timing.graph.tasks import GraphTask, StepGraph
 
 @dataclass(slots=True, eq=False)
 class _GroupCollective:
-    """One group's collective: the number of ranks that have reached it, and its remaining segments."""
+    """A process group's collective in progress: how many ranks have reached it, and the messages left to send."""
 
     number: int
     group: tuple[int, ...]
@@ -52,8 +52,8 @@ class FlowReplay(GraphExecutor):
         lag: time at which each worker starts the step; shape [workers].
         clock: absolute simulated time at the start of the step.
         watch: callback invoked with (time, bit/s in use on each link) whenever the link usage changes.
-        lump: simulate one representative of each class of equivalent workers, groups and messages. This is faster and
-            gives the same times.
+        lump: simulate one representative of each set of workers, process groups and messages that behave identically.
+            This is faster and gives the same times.
     """
 
     def __init__(
@@ -86,7 +86,7 @@ class FlowReplay(GraphExecutor):
         """Return the start and end time of each task on each worker.
 
         Raises:
-            RunError: if a transfer waits for a link that never recovers, or there are too many messages to replay.
+            RunError: if a transfer waits for a link that never recovers, or there are too many messages to simulate.
         """
         if self._like is None:
             self._check_replay_size()
@@ -103,7 +103,7 @@ class FlowReplay(GraphExecutor):
         return TaskTimes(self._begins[:, columns], self._ends[:, columns], finish[columns])
 
     def _check_replay_size(self) -> None:
-        """Raise RunError if replaying the step would take days."""
+        """Raise RunError if the step has so many messages that simulating each one would take days."""
         messages, workers = 0, len(self._lag)
         for task in self._graph.tasks:
             if task.collective is not None and not task.is_diagnostic:
@@ -149,7 +149,7 @@ class FlowReplay(GraphExecutor):
             self._end(worker, collective.number, begun)
 
     def _segments(self, number: int, index: int) -> SegmentPipeline:
-        """Return the segment schedule of collective task ``number`` for group ``index``."""
+        """Return the object that paces the messages of collective task ``number`` in process group ``index``."""
         task = self._graph.tasks[number]
         op = task.collective
         assert op is not None
@@ -164,7 +164,7 @@ class FlowReplay(GraphExecutor):
 
 
 def build_task_rounds(task: GraphTask, planner: AlgorithmSelector, index: int) -> tuple[Plan, Rounds]:
-    """Return the algorithm and the rounds of messages of a collective task for group ``index``."""
+    """Return the algorithm and the rounds of messages of a collective task for process group ``index``."""
     op = task.collective
     assert op is not None
     plan = planner.select_plans(op.axis, op.op, task.payload_bytes, op.root)[index]
@@ -176,7 +176,7 @@ def build_task_rounds(task: GraphTask, planner: AlgorithmSelector, index: int) -
 def find_symmetry(
     graph: StepGraph, network: Network, planner: AlgorithmSelector, seconds: Floats, lag: Floats
 ) -> StepSymmetry | None:
-    """Return the equivalence classes of a step's workers and messages, or None if there is no symmetry.
+    """Group a step's workers and messages that have identical timing, or return None if all are distinct.
 
     Args:
         seconds: duration of each compute or sleep task; shape [tasks, workers].

@@ -15,7 +15,7 @@ from simdist.timing.graph.tasks import StepGraph
 
 
 def split_at_barriers(graph: StepGraph) -> Iterator[tuple[slice, StepGraph]]:
-    """Yield each section of a graph as a slice of task indices and the corresponding subgraph.
+    """Split a task graph at its barriers, and yield each section as a slice of task indices and a subgraph.
 
     On each worker, every task of a section depends on all tasks of the earlier sections.
     """
@@ -44,14 +44,15 @@ def simulate_sections(
     lag: Floats,
     run: Callable[[StepGraph, Floats, Floats], TaskTimes],
 ) -> TaskTimes | None:
-    """Simulate sections in sequence, or return None if the workers do not all finish a section at the same time.
+    """Simulate the sections of a task graph between barriers one after another, and return the task times.
 
-    If all workers finish a section together, none of its traffic is still in flight when the next section starts.
+    Returns None unless all workers finish each section but the last together, which guarantees that none of its traffic
+    is still in flight when the next one starts.
 
     Args:
         seconds: duration of each compute or sleep task; shape [tasks, workers].
         lag: time at which each worker starts the step; shape [workers].
-        run: simulates one section, given its graph, task durations and lag.
+        run: simulates one section, given its graph, task durations and each worker's start time.
     """
     begin, end, finish = np.zeros_like(seconds), np.zeros_like(seconds), lag
     for number, (tasks, graph) in enumerate(parts):

@@ -1,4 +1,4 @@
-"""Operations of a recorded step, which can be split so that several tasks each run a part."""
+"""Operations of a training step, which can be split into parts, such as a collective across DDP buckets."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ StepPosition: TypeAlias = "tuple[int, int]"
 
 
 class StepItem(NamedTuple):
-    """An operation of a recorded step, or the part of it that one task runs.
+    """An operation of a training step, or a part of one, such as a collective's share of a DDP bucket.
 
     Attributes:
-        op: descriptor of the part.
-        share: for a compute operation, the part's fraction of the recorded operation's duration.
+        op: description of the operation, with sizes scaled to the part.
+        share: for a compute operation, the part's fraction of the whole operation's duration.
     """
 
     place: StepPosition

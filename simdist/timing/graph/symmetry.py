@@ -1,10 +1,11 @@
-"""Symmetry reduction: replay one representative of each class of equivalent workers, groups, messages and links.
+"""Faster event simulation that covers only one of each set of equivalent workers, groups, messages and links.
 
-Colors are refined until the partition is *equitable*: messages of one color belong to groups of one color and cross
-links of the same colors, all links of a color carry equally many messages of each color, and so on (Grohe, Kersting,
-Mladenov & Selman 2014, "Dimension reduction via colour refinement"). Max-min fair rates depend only on capacities and
-on the number of messages per link, so all messages of one color have the same rate. By induction over the events of the
-replay, they also have the same times. The reduction is exact.
+Each of these gets a *color* that labels its set. Colors are refined until the partition is *equitable*: messages of one
+color belong to process groups of one color and cross links of the same colors, all links of a color carry equally many
+messages of each color, and so on (Grohe, Kersting, Mladenov & Selman 2014, "Dimension reduction via colour
+refinement"). Max-min fair rates depend only on capacities and on the number of messages per link, so all messages of
+one color have the same rate. By induction over the events of the simulation, they also have the same times. The
+reduction is exact.
 """
 
 from __future__ import annotations
@@ -32,12 +33,12 @@ RankPairs: TypeAlias = "tuple[tuple[int, int], ...]"
 
 @dataclass(frozen=True)
 class MessagePattern:
-    """The sender-receiver pairs that some groups of an axis use in a round.
+    """The sender-receiver rank pairs of one round of a collective, and the process groups that use them.
 
     Attributes:
-        groups: indices, within the axis, of the groups whose algorithm uses this pattern.
+        groups: indices, within the mesh axis, of the groups whose algorithm uses this pattern.
         uniform: whether all messages have the same size in every round with this pattern. If not, each message of a
-            group gets its own color.
+            group is treated as distinct by the symmetry search.
     """
 
     axis: str
@@ -52,7 +53,7 @@ class MessagePattern:
 
 
 class StepSymmetry:
-    """Equivalence classes of the workers, groups, messages and links of one step.
+    """Classes of workers, process groups, messages and links that behave identically in one training step.
 
     Attributes:
         worker_of: the class of each worker; shape [workers].
@@ -60,8 +61,8 @@ class StepSymmetry:
         sharing: fair-rate model over one representative link per class.
 
     Args:
-        patterns: all message patterns of the step.
-        ways: per axis and group, a hashable description of the group's collective algorithms.
+        patterns: the sender-receiver pairs of all rounds of the step's collectives.
+        ways: per mesh axis and process group, a hashable description of the group's collective algorithms.
         seconds: duration of each compute or sleep task; shape [tasks, workers].
         lag: time at which each worker starts the step; shape [workers].
     """
@@ -114,11 +115,14 @@ class StepSymmetry:
 
     @property
     def messages(self) -> range:
-        """Indices of the message classes."""
+        """The index range of the classes of messages with identical timing."""
         return range(len(self._routes))
 
     def group(self, axis: str, of_class: int) -> tuple[int, tuple[int, ...]]:
-        """Return the index of the representative group of a worker class, and the worker classes in that group."""
+        """Return the process group that is simulated on behalf of a class of equivalent workers.
+
+        The result is the group's index on the mesh axis and the classes of the workers in it.
+        """
         cached = self._group_cache.get((axis, of_class))
         if cached is None:
             workers = self._groups.group_of(axis, int(self.representatives[of_class]))
@@ -128,7 +132,10 @@ class StepSymmetry:
         return cached
 
     def reduce_round(self, axis: str, number: int, transfers: Round) -> Round:
-        """Reduce a group's round to one message per class, with the class index as both source and target."""
+        """Keep one message of each class with identical timing in a round of process group ``number``.
+
+        Each result is (class, class, bytes): the class index stands in for both source and target.
+        """
         if not transfers:
             return ()
         pairs = tuple(message[:2] for message in transfers)
@@ -138,14 +145,17 @@ class StepSymmetry:
         return tuple((index, index, size) for index, size in sizes.items())
 
     def route(self, source: int, target: int) -> Route:
-        """Return the route of a message class; each link is repeated once per message of the class that crosses it."""
+        """Return the route for a class of equivalent messages, whose index is both ``source`` and ``target``.
+
+        A link is listed once per message of the class that crosses it.
+        """
         assert source == target
         return self._routes[target]
 
 
 @dataclass(eq=False)
 class _PatternMessages:
-    """The messages of one pattern, with their groups, initial and current colors, and link crossings."""
+    """All messages of one sender-receiver pattern, with their process groups, links and colors (class labels)."""
 
     axis: str
     group: Index
@@ -180,13 +190,13 @@ class _PatternMessages:
         )
 
     def colour(self, group: Mapping[str, Colors], links: Colors) -> None:
-        """Refine the message colors by the colors of their groups and links."""
+        """Split the classes (colors) of messages by the classes of their process groups and links."""
         crossed = np.zeros(len(self.alike), dtype=np.uint64)
         np.add.at(crossed, self.message, _hash(links[self.link] + _hash(self.hop)))
         self.colours = _refine(_refine(self.alike, group[self.axis][self.group]), crossed)
 
     def classes(self, link: Index, class_of: Index, routes: list[Route]) -> Index:
-        """Append one route per message class to ``routes``, and return the class of each message.
+        """Append one route per class of equivalent messages to ``routes``, and return each message's class.
 
         Args:
             link: a representative link of each link class.
@@ -213,7 +223,7 @@ class _PatternMessages:
 
 
 def _first_of_color(colors: Colors) -> Index:
-    """Return, for each element, the index of the first element with the same color."""
+    """Return, for each element, the index of the first element with the same color (class label)."""
     _, first, which = np.unique(colors, return_index=True, return_inverse=True)
     return first[which.reshape(-1)]
 
@@ -224,7 +234,7 @@ def _assign_colors(values: Sequence[object]) -> Colors:
 
 
 def _hash(colors: Colors) -> Colors:
-    """Hash colors to 64 bits (splitmix64: Steele, Lea & Flood 2014), so that sums distinguish multisets."""
+    """Hash class labels to 64 bits (splitmix64: Steele, Lea & Flood 2014), so that sums distinguish multisets."""
     mixed = (colors + np.uint64(1)) * np.uint64(0x9E3779B97F4A7C15)
     mixed = (mixed ^ (mixed >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)
     mixed = (mixed ^ (mixed >> np.uint64(27))) * np.uint64(0x94D049BB133111EB)
@@ -232,5 +242,5 @@ def _hash(colors: Colors) -> Colors:
 
 
 def _refine(colors: Colors, more: Colors) -> Colors:
-    """Refine colors by a second set of labels."""
+    """Return new class labels that are equal only where both ``colors`` and ``more`` are equal."""
     return _hash(_hash(colors) + more)

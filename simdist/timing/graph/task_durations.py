@@ -1,4 +1,7 @@
-"""Conversion of a step's operations to a task graph with compute and sleep durations, shared by both clocks."""
+"""Conversion of a training step's operations to a task graph with compute and sleep durations.
+
+Both the synchronous and the asynchronous simulation use it.
+"""
 
 from __future__ import annotations
 
@@ -40,10 +43,10 @@ class TimedGraph:
 def build_timed_graph(
     step: StepOps, overlap: Overlap, compute: ComputeModel, contention: ContentionModel
 ) -> TimedGraph:
-    """Build the task graph of a sequence of waves and estimate the durations of its local tasks.
+    """Build the task graph of a training step and estimate the durations of its compute and sleep tasks.
 
     Raises:
-        InputError: if the compute profile names a unit that is not in the step.
+        InputError: if the measured compute times name an FSDP unit that is not in the step.
     """
     graph, kernels = overlap.graph(step), dict[int, float]()
     if compute.contention:

@@ -28,18 +28,18 @@ _PENDING_DECODE = ComputeOp(0.0, purpose="decode")
 
 @dataclass(frozen=True)
 class GraphTask:
-    """A unit of work that a worker runs on a stream.
+    """A node of a training step's task graph: work that a worker runs on one CUDA-like stream.
 
     Attributes:
         ops: a single operation; or fused collectives with equal (axis, op, root), whose payloads add up and whose
             latency is paid once (as in NCCL group calls and DDP buckets); or all encode or all decode operations of a
-            wave.
-        places: (wave, item) position of each operation in the recorded step; empty for encoding and decoding. Tasks
-            that share a position each run a part of that operation, and ``ops`` holds the parts.
+            wave (a set of operations issued together).
+        places: (wave index, index within the wave) of each operation in the step; empty for encoding and decoding.
+            Tasks that share a position each run a part of that operation, and ``ops`` holds the parts.
         stream: name of the stream; tasks on one stream run sequentially, in graph order.
         after: indices of the same worker's tasks that must end first.
         share: for a split compute operation, this task's fraction of its duration.
-        first: whether this is the step's first collective of its kind on its axis, which pays for TCP slow start.
+        first: whether this is the step's first collective of its kind on its mesh axis, which pays for TCP slow start.
         overlaps_passes: whether this is a collective that is meant to overlap with forward or backward passes.
     """
 
@@ -53,13 +53,13 @@ class GraphTask:
 
     @cached_property
     def collective(self) -> CollectiveOp | None:
-        """The first collective, which determines the axis, op and root; None for other kinds of task."""
+        """The task's first collective, whose axis, op and root the others share; None for other kinds of task."""
         first = self.ops[0]
         return first if isinstance(first, CollectiveOp) else None
 
     @cached_property
     def is_diagnostic(self) -> bool:
-        """Whether this is a diagnostic collective, which synchronizes workers but sends no data."""
+        """Whether this collective only collects diagnostics: it synchronizes workers but costs no bytes or time."""
         return self.collective is not None and self.collective.purpose == DIAGNOSTIC
 
     @cached_property
@@ -73,7 +73,7 @@ class GraphTask:
 
     @property
     def row(self) -> str:
-        """Display name of the stream, which related single-task streams share."""
+        """The stream's name for display, without the task number that makes a single-task stream unique."""
         return self.stream.partition(_INDEX_SEPARATOR)[0]
 
 
@@ -105,7 +105,7 @@ class StepGraph:
 
 
 class GraphBuilder(LegacyGraphBuilder):
-    """Builder that converts the waves of a recorded step to a task graph."""
+    """Builder that converts the operations of a training step to a graph of tasks on CUDA-like streams."""
 
     def __init__(self, step: StepOps) -> None:
         self.step = step
@@ -113,7 +113,7 @@ class GraphBuilder(LegacyGraphBuilder):
         self._kinds: set[tuple[str, str]] = set()
 
     def items(self, wave: int) -> list[StepItem]:
-        """Return the operations of a wave as unsplit items."""
+        """Return the operations issued together as ``step[wave]``, each with its position in the step."""
         return [StepItem((wave, item), op) for item, op in enumerate(self.step[wave])]
 
     def add(
@@ -123,7 +123,7 @@ class GraphBuilder(LegacyGraphBuilder):
         stream: Callable[[CollectiveOp], str],
         compute: str = COMPUTE,
     ) -> tuple[int, ...]:
-        """Add the operations of several waves as if they were one wave; see :meth:`add_items`."""
+        """Add tasks for all operations in ``step[i]`` for i in ``waves``, run concurrently; see :meth:`add_items`."""
         return self.add_items([item for wave in waves for item in self.items(wave)], after, stream, compute)
 
     def add_items(
@@ -133,13 +133,13 @@ class GraphBuilder(LegacyGraphBuilder):
         stream: Callable[[CollectiveOp], str],
         compute: str = COMPUTE,
     ) -> tuple[int, ...]:
-        """Add tasks for items that are in flight together, and return the indices of the final tasks.
+        """Add tasks for operations that run concurrently, and return the indices of the tasks that end them.
 
         Args:
-            after: indices of the tasks that all items depend on.
+            after: indices of the tasks that all of the operations depend on.
             stream: returns the stream name for a collective.
             compute: display name for compute tasks. With ``COMPUTE`` they run sequentially on the main stream. With any
-                other name, each gets its own stream, and the added tasks overlap with the passes.
+                other name, each gets its own stream, and the added tasks overlap with the forward and backward passes.
         """
         all_ops = [item.op for item in items]
         encodes = tuple(op.encode for op in all_ops if isinstance(op, CollectiveOp | SendOp) and op.encode is not None)
@@ -200,7 +200,7 @@ def private_stream(row: str, number: int) -> str:
 
 
 def parallel_stream(op: CollectiveOp) -> str:
-    """Return a stream name that lets a collective run in parallel with the other collectives of its wave."""
+    """Return a stream name that lets a collective run in parallel with the others that are issued together."""
     return f"{op.op} on {op.axis} from {op.root}{' (free)' if op.purpose == DIAGNOSTIC else ''}"
 
 

@@ -14,7 +14,7 @@ from simdist.timing.overlap.passes import RecordedPass
 
 
 class PassPoint(NamedTuple):
-    """A point in the computation: the index of a pass and its completed fraction, from 0 to 1."""
+    """A point in a step: ``number`` indexes an FSDP unit's forward or backward pass, ``done`` is its fraction run."""
 
     number: int
     done: float
@@ -42,7 +42,7 @@ class _GradientPart(NamedTuple):
 
 
 class _UnitReductions(NamedTuple):
-    """The reductions of one unit that cannot be split across buckets; ``size`` is in bytes."""
+    """The gradient reductions of one FSDP unit that must stay in a single DDP bucket; ``size`` is in bytes."""
 
     ready: PassPoint
     size: int
@@ -53,12 +53,12 @@ BucketEntry = TypeVar("BucketEntry", _GradientPart, _UnitReductions)
 
 
 def build_buckets(step: StepOps, passes: Sequence[RecordedPass], first: int, limit: int) -> list[Bucket]:
-    """Return the DDP buckets for a sequence of passes, in reduction order.
+    """Return the DDP gradient buckets for a sequence of forward and backward passes, in reduction order.
 
     A bucket closes when it reaches its size in bytes: ``first`` for the first bucket, then ``limit``. Gradients fill
     buckets by their size before encoding, in the order in which they become ready. If a step may leave parameters
-    unused, DDP keeps its initial buckets, which are filled in parameter registration order and reduced in reverse.
-    Units whose gradients are not sent individually use separate buckets, filled by payload size.
+    unused, DDP keeps its initial buckets, which are filled in parameter registration order and reduced in reverse. FSDP
+    units whose gradients can only be sent as a whole go into separate buckets, filled by payload size.
     """
     parts, units = _collect_reductions(step, passes)
     keeps_initial = any(part.gradient.registered for part in parts)
@@ -82,7 +82,10 @@ def build_buckets(step: StepOps, passes: Sequence[RecordedPass], first: int, lim
 
 
 def split_reduction_rounds(step: StepOps, passes: Sequence[RecordedPass]) -> list[list[RecordedPass]]:
-    """Split passes before each forward pass that follows a reduction, since DDP's backward waits for reductions."""
+    """Split a list of passes wherever a forward pass follows a gradient reduction.
+
+    DDP's backward waits for all of its reductions, so no bucket spans such a split.
+    """
     groups: list[list[RecordedPass]] = [[]]
     for current in passes:
         forward = current.compute is not None and not _backward_units(step, current.compute)
@@ -105,7 +108,10 @@ def _fill_buckets(loads: Sequence[BucketEntry], first: int, limit: int) -> list[
 
 
 def _slice_collectives(parts: Sequence[_GradientPart], sent: Counter[StepPosition]) -> tuple[StepItem, ...]:
-    """Return the slices of the collectives that carry ``parts``, and advance the element offsets in ``sent``."""
+    """Return the slice of each collective that carries the gradients ``parts`` of one bucket.
+
+    ``sent`` counts each collective's elements that are already in buckets, and is updated.
+    """
     before = sent.copy()
     for part in parts:
         sent[part.item.place] += part.gradient.numbers
@@ -118,7 +124,7 @@ def _slice_collectives(parts: Sequence[_GradientPart], sent: Counter[StepPositio
 def _collect_reductions(
     step: StepOps, passes: Sequence[RecordedPass]
 ) -> tuple[list[_GradientPart], list[_UnitReductions]]:
-    """Return the individual gradients and the unsplittable units that the passes need to reduce."""
+    """Return what the passes reduce: gradients that can be bucketed singly, and FSDP units that must stay whole."""
     parts: list[_GradientPart] = []
     units: list[_UnitReductions] = []
     backward: dict[str, list[int]] = {}  # each unit's backward passes since the last forward pass
@@ -144,12 +150,15 @@ def _collect_reductions(
 
 
 def _backward_units(step: StepOps, wave: int) -> list[str]:
-    """Return the names of the units whose backward pass runs in a wave."""
+    """Return the names of the FSDP units whose backward pass is among the operations ``step[wave]``."""
     return [op.tensor for op in step[wave] if isinstance(op, ComputeOp) and op.purpose == "backward"]
 
 
 def _split_gradients(item: StepItem, backward: dict[str, list[int]]) -> list[_GradientPart]:
-    """Return the gradients of a collective; ``backward`` maps each unit to its backward passes so far."""
+    """Split a collective into its gradients, each with the point at which it is ready.
+
+    ``backward`` maps each FSDP unit to the indices of its backward passes so far.
+    """
     op = item.op
     assert isinstance(op, CollectiveOp)
     total_elements = sum(gradient.numbers for gradient in op.gradients)

@@ -15,10 +15,10 @@ from simdist.units import Bytes
 class DDP(PassOverlap):
     """PyTorch DDP's schedule: gradients fill buckets during backward, and each full bucket is reduced at once.
 
-    A bucket closes when it reaches its size, even in the middle of a unit. Buckets are reduced one after another,
-    overlapping with the rest of the backward pass (Li et al. 2020, PyTorch Distributed, section 3.2.3). The buckets are
-    those that DDP uses from the third step on, after rebuilding them in the observed gradient order. Bytes stay
-    attributed to their unit in the ledger. All later work waits for all buckets.
+    A bucket closes when it reaches its size, even in the middle of an FSDP unit (a block of layers). Buckets are
+    reduced one after another, overlapping with the rest of the backward pass (Li et al. 2020, PyTorch Distributed,
+    section 3.2.3). The buckets are those that DDP uses from the third step on, after rebuilding them in the observed
+    gradient order. Bytes stay attributed to their unit in the communication log. All later work waits for all buckets.
 
     Attributes:
         bucket: bucket size in bytes of gradients before encoding (``bucket_cap_mb``).

@@ -1,4 +1,4 @@
-"""FSDP overlap policy: all-gathers overlap with earlier passes, and reductions with later ones."""
+"""FSDP overlap policy: a block's all-gather and gradient reduction run while other blocks compute."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ class FSDP(PassOverlap):
     """PyTorch FSDP2's schedule: all-gathers are prefetched, and reduce-scatters overlap with backward.
 
     With ``prefetch`` = 1 (FSDP2's default: implicit in forward, ``BACKWARD_PRE`` in backward), the issue order is:
-    gather 1, gather 2, pass 1, gather 3, pass 2, reduce 2, gather 4, pass 3, ... Each mesh axis has one communicator,
-    whose collectives run sequentially in that order. Communicators of different axes (such as HSDP's all-reduce over
-    replicas) run concurrently and share links. The optimizer waits for all reductions, and its own operations do not
-    overlap across waves.
+    gather 1, gather 2, pass 1, gather 3, pass 2, reduce 2, gather 4, pass 3, ..., where pass k is the k-th forward or
+    backward computation of an FSDP unit. Each mesh axis has one communicator, whose collectives run sequentially in
+    that order. Communicators of different axes (such as HSDP's all-reduce over replicas) run concurrently and share
+    links. The optimizer waits for all reductions, and its own operations overlap only if they are issued together.
 
     The dependencies follow the CUDA stream synchronization of ``torch.distributed.fsdp._fully_shard`` (2.13): memory
     limits how far gathers run ahead, and a backward pass waits for all reduce-scatters except the latest, whose buffer
@@ -49,7 +49,7 @@ class FSDP(PassOverlap):
         ends: list[int] = list(before)
 
         def gather_up_to(number: int, ahead: int) -> None:
-            """Issue the gathers for all passes up to index ``number``, plus ``ahead`` more."""
+            """Issue the parameter all-gathers for all passes up to index ``number``, and prefetch ``ahead`` more."""
             target = sum(consumer <= number for consumer in gathering) + ahead
             for place in range(len(gathered), min(target, len(gathering))):
                 consumer = gathering[place]

@@ -11,8 +11,7 @@ from simdist.timing.overlap.policy import Overlap, overlaps
 class NoOverlap(Overlap):
     """Sequential execution: all communication is exposed, so times are easy to check by hand.
 
-    Each wave waits for the previous one. Operations within a wave, which the program awaits together, still run in
-    parallel.
+    Operations that the program issues together still run in parallel, but each such set waits for the previous one.
     """
 
     policy: str = "none"

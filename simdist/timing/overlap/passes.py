@@ -1,4 +1,4 @@
-"""Splitting of a recorded step into per-unit passes, each with its preceding gathers and following reductions."""
+"""Splitting of a step into each FSDP unit's forward and backward passes, with their all-gathers and reductions."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ COMPRESSION_STREAM = "compression"
 @accept_old_arguments(init_pass)
 @dataclass
 class RecordedPass:
-    """One unit's forward or backward pass, as indices of waves in the recorded step.
+    """One FSDP unit's forward or backward pass, as indices of the step's waves (sets of operations issued together).
 
     Attributes:
         gathers: the waves that gather the unit's parameters before the pass.
@@ -37,7 +37,10 @@ class RecordedPass:
 
 @dataclass
 class BarrierWave:
-    """A wave outside any pass, such as the optimizer update or diagnostics; it acts as a barrier."""
+    """Operations outside the forward and backward passes, such as the optimizer update, which act as a barrier.
+
+    ``wave`` is their index among the step's sets of operations issued together.
+    """
 
     wave: int
 
@@ -46,7 +49,10 @@ StepSection: TypeAlias = "list[RecordedPass] | BarrierWave"
 
 
 class PassOverlap(Overlap, LegacyPassOverlap):
-    """Base class for policies that overlap only forward and backward passes; all other waves run sequentially."""
+    """Base class for policies that overlap communication only with forward and backward passes.
+
+    The rest of the step, such as the optimizer update, runs sequentially.
+    """
 
     def graph(self, step: StepOps) -> StepGraph:
         builder = GraphBuilder(step)
@@ -59,7 +65,7 @@ class PassOverlap(Overlap, LegacyPassOverlap):
         return builder.graph()
 
     def needs_timeless(self, timeless: bool) -> str | None:
-        """Return an error message if the schedule depends on timing (``timeless`` is false), or else None."""
+        """Return an error message if training depends on message arrival order (``timeless`` is false), else None."""
         if timeless:
             return None
         return (
@@ -69,11 +75,14 @@ class PassOverlap(Overlap, LegacyPassOverlap):
 
     @abstractmethod
     def add_passes(self, builder: GraphBuilder, passes: list[RecordedPass], before: tuple[int, ...]) -> tuple[int, ...]:
-        """Add consecutive passes that depend on the tasks ``before``; return the tasks that later work waits for."""
+        """Add tasks for consecutive forward and backward passes that start after the tasks ``before``.
+
+        Returns the indices of the tasks that later work must wait for.
+        """
 
 
 def split_into_passes(step: StepOps) -> list[StepSection]:
-    """Split a step into sequences of consecutive passes and the waves between them, in order."""
+    """Split a step, in order, into runs of forward and backward passes and the other operations between them."""
     result: list[StepSection] = []
     gathers: list[int] = []
     for number, wave in enumerate(step):

@@ -14,7 +14,8 @@ from simdist.timing.graph.tasks import StepGraph
 class Overlap(Settings, LegacyOverlap, ABC):
     """Base class for policies that decide which communication overlaps with computation in a step.
 
-    The policy affects neither training results nor byte counts, so it can be changed when retiming a run.
+    The policy affects neither training results nor byte counts, so it can be changed when a stored run's time is
+    re-simulated.
 
     Attributes:
         policy: name of the overlap policy.
@@ -24,7 +25,7 @@ class Overlap(Settings, LegacyOverlap, ABC):
 
     @property
     def gathered_ahead(self) -> int:
-        """Number of units whose parameters are prefetched while another unit runs; used for memory estimates."""
+        """Number of FSDP units whose parameters are prefetched while another runs; used for memory estimates."""
         return 0
 
     @abstractmethod
@@ -37,8 +38,8 @@ class Overlap(Settings, LegacyOverlap, ABC):
 
         Args:
             shards: size of the mesh's shard axis.
-            timeless: whether the schedule is independent of timing, so that a whole step is known before it is
-                simulated.
+            timeless: whether the training schedule is independent of message arrival order, so that a whole step's
+                operations are known before it is simulated.
         """
 
 
