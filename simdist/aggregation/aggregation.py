@@ -50,13 +50,13 @@ class Aggregation(Settings, ABC):
         """Return whether the method applies to a tensor of this shape; other tensors are averaged normally.
 
         Args:
-            shape: shape of the exchanged tensor: this worker's (padded) rows on ``replicas``, or the rows of all ranks
-                on ``shards``.
+            shape: shape of the exchanged tensor: this worker's (padded) shard when reducing over ``replicas``, or the
+                rows of all ranks when reducing over ``shards``.
         """
         return True
 
     def completed_by(self) -> tuple[Mapping[str, Any], ...]:
-        """Return the optimizer settings under which this matches the published method; empty if any optimizer does.
+        """Return the optimizer settings to pair this method with to match its paper; empty if any optimizer does.
 
         This matters for methods with built-in momentum, where an optimizer with momentum would apply it twice.
         """
@@ -73,16 +73,16 @@ class Aggregation(Settings, ABC):
         """Aggregate the gradients and return the results and new states, keyed by parameter name.
 
         Args:
-            gradients: this worker's gradients, each ``[..., *shape]``, or ``[..., members, *shape]`` with one slice per
-                rank when scattering. If :attr:`whole` is set, this covers every parameter that the method applies to;
-                otherwise it can be a subset.
+            gradients: this worker's gradients, each ``[..., *shape]``, or ``[..., ranks, *shape]`` with one slice per
+                rank in a reduce-scatter. If :attr:`whole` is set, this covers every parameter that the method applies
+                to; otherwise it can be a subset.
             states: the state for each gradient.
             links: the reduction context (axis, step, padding) for each gradient.
 
         Returns:
             The aggregated gradients, each ``[..., *shape]``, and the new states. Gradients must be bitwise identical on
-            all ranks, or be this rank's slice when scattering. Their padding rows are discarded, but padding in a state
-            must stay zero (:meth:`ReductionContext.clean`).
+            all ranks, or be this rank's slice in a reduce-scatter. Their padding rows are discarded, but padding in a
+            state must stay zero (:meth:`ReductionContext.clean`).
         """
 
     def memory(self, state: Any, link: ReductionContext) -> dict[str, Tensor]:

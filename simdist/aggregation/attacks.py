@@ -74,7 +74,10 @@ class Attack(Settings, ABC):
 
     @abstractmethod
     async def instead(self, x: Tensor, scene: AttackContext) -> Tensor:
-        """Return the corrupted version of ``x``. Every worker calls this, so it may use collectives."""
+        """Return the gradient that an attacker submits in place of ``x``.
+
+        Honest workers call this too, so it may use collectives.
+        """
 
 
 attacks: Registry[type[Attack]] = Registry("attack")
@@ -82,7 +85,7 @@ attacks: Registry[type[Attack]] = Registry("attack")
 
 @attacks.register("sign_flip")
 class SignFlip(Attack):
-    """Sign flip: attackers submit the negated gradient, ``-scale G``.
+    """Sign flip: attackers submit their gradient times ``-scale``.
 
     Attributes:
         scale: factor on the negated gradient.
@@ -150,7 +153,10 @@ class ALittleIsEnough(Attack):
             )
 
     def _default_z(self, workers: int) -> float:
-        """Return the paper's z: enough honest workers lie beyond it to form a majority with the attackers."""
+        """Return the paper's default shift, in standard deviations, of the attackers' gradient from the honest mean.
+
+        It is the largest shift at which the attackers and the honest workers beyond them still form a majority.
+        """
         honest = workers - self.workers
         needed = workers // 2 + 1 - self.workers
         return NormalDist().inv_cdf((honest - needed) / honest) if 0 < needed < honest else 0.0

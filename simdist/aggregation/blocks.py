@@ -35,7 +35,7 @@ class BlockPartition:
         return torch.Size(self.sides).numel()
 
     def split(self, x: Tensor) -> Tensor:
-        """Split ``[..., *shape]`` into blocks ``[..., num_blocks, a, b]`` (``[..., num_blocks, a]`` for vectors)."""
+        """Split a shard into blocks ``[..., blocks, height, width]`` (vectors: ``[..., blocks, length]``)."""
         if len(self.shape) == 1:
             vector: Tensor = x.unflatten(-1, (-1, *self.sides))
             return vector

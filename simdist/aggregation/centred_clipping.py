@@ -14,7 +14,8 @@ from simdist.settings import PositiveFloat, PositiveInt
 class CentredClipping(FullGradientAggregator):
     """Centered clipping: averages gradients after clipping their distance to the last aggregate (arXiv 2012.10333).
 
-    ``v <- v + mean (x_i - v) min(1, radius / |x_i - v|)``, starting from the previous step's v (initially zero).
+    ``v <- v + mean (x_i - v) min(1, radius / |x_i - v|)``, where x_i is rank i's gradient and the aggregate v starts
+    from the previous step's (initially zero).
 
     With n ranks and d elements of b bytes, each worker sends ``(n - 1) d b`` bytes. With F shards, each iteration also
     all-reduces n scalars over the shards.

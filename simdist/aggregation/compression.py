@@ -1,7 +1,7 @@
 """Base class for stateful gradient compression, applied to each tensor independently.
 
-A method encodes its own payloads, and the ledger counts their bytes. The compression error stays in the method's state,
-which is expected to differ between workers.
+A method encodes its own payloads, and their bytes are counted as sent. The compression error stays in the method's
+state, which is expected to differ between workers.
 """
 
 from __future__ import annotations

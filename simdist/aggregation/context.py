@@ -19,7 +19,7 @@ class ReductionContext:
     It belongs to one worker or to a cohort (all workers simulated together in batched tensors).
 
     Attributes:
-        axis: the mesh axis, labeled for the ledger.
+        axis: the mesh axis to reduce over, labeled so that its bytes are logged under this gradient.
         worker: the worker handle, with the same label.
         name: parameter name.
         shape: shape of this worker's shard of the parameter, (rows, ...).
@@ -46,7 +46,7 @@ class ReductionContext:
 
     @property
     def dims(self) -> int:
-        """Number of gradient dimensions, excluding worker dimensions but including the slice one if scattering."""
+        """Number of dimensions of one worker's gradient: the shard's, plus one for the ranks in a reduce-scatter."""
         return len(self.shape) + self.scatter
 
     @property
@@ -84,11 +84,11 @@ class ReductionContext:
         )
 
     async def passes(self, what: str, x: Tensor, count: float, kernels: int) -> None:
-        """Record elementwise compute that reads or writes ``count`` tensors of the size and dtype of ``x``."""
+        """Record the cost of ``count`` elementwise passes (reads or writes) over a gradient with the dtype of ``x``."""
         await self.compute(what, count * self.numel, count * self.numel * x.dtype.itemsize, kernels)
 
     def flat(self, x: Tensor) -> Tensor:
-        """Flatten a gradient to ``[..., length]``, or to ``[..., members, length]`` when scattering."""
+        """Flatten a gradient to ``[..., length]``, or to ``[..., ranks, length]`` in a reduce-scatter."""
         return x.flatten(-len(self.shape))
 
     def shaped(self, flat: Tensor) -> Tensor:

@@ -15,7 +15,10 @@ from simdist.program import together
 
 
 class CoordinatewiseAggregator(RobustAggregator):
-    """Base class for coordinate-wise aggregation: each rank reduces one slice, at the cost of an all-reduce."""
+    """Base class for robust methods that aggregate each element independently, such as the median.
+
+    Each rank reduces one slice of the gradient, so the traffic equals that of an all-reduce.
+    """
 
     async def agreed(self, gradients: Tensors, last: Tensors, links: ReductionContexts) -> dict[str, Tensor]:
         results = await together(*(self._aggregate_tensor(x, links[name]) for name, x in gradients.items()))
@@ -37,11 +40,11 @@ class CoordinatewiseAggregator(RobustAggregator):
 
     @abstractmethod
     def middle(self, ordered: Tensor) -> Tensor:
-        """Reduce ``[..., members, length]``, sorted in ascending order over the ranks, to ``[..., length]``."""
+        """Reduce ``[..., ranks, length]``, sorted in ascending order over the ranks, to ``[..., length]``."""
 
 
 def compute_trimmed_mean(ordered: Tensor, wrong: int) -> Tensor:
-    """Average sorted values ``[..., members, length]`` over the ranks, dropping ``wrong`` values at each end."""
+    """Average values sorted over the ranks, ``[..., ranks, length]``, without the ``wrong`` lowest and highest."""
     return average(ordered.narrow(-2, wrong, ordered.shape[-2] - 2 * wrong))
 
 
@@ -63,7 +66,8 @@ class Median(CoordinatewiseAggregator):
 class TrimmedMean(BoundedFaultAggregator, CoordinatewiseAggregator):
     """Coordinate-wise trimmed mean: drops the f smallest and f largest values of each element (arXiv 1803.01498).
 
-    Tolerates ``f < n/2`` faulty ranks; at the maximum f it equals the median. Sends the same bytes as ``median``.
+    Tolerates ``f < n/2`` faulty ranks out of n (f is the ``faulty`` setting); at the maximum f it equals the median.
+    Sends the same bytes as ``median``.
     """
 
     name: str = "trimmed_mean"
@@ -80,7 +84,8 @@ class TrimmedMean(BoundedFaultAggregator, CoordinatewiseAggregator):
 class MeanAroundMedian(BoundedFaultAggregator, CoordinatewiseAggregator):
     """Mean around the median (Meamed): averages the n - f values nearest to the median (arXiv 1802.10116).
 
-    Applied per element. Tolerates ``f < n/2`` faulty ranks. Sends the same bytes as ``median``.
+    Applied per element. Tolerates ``f < n/2`` faulty ranks out of n (f is the ``faulty`` setting). Sends the same bytes
+    as ``median``.
     """
 
     name: str = "mean_around_median"

@@ -26,13 +26,13 @@ class DeMoState(NamedTuple):
 class DeMo(Compression):
     """DeMo: sends the largest DCT coefficients of each worker's momentum; FlexDeMo if sharded (arXiv 2411.19870).
 
-    ``delta <- decay delta + w G``. The ``k`` largest DCT coefficients of each chunk are sent and subtracted from delta.
-    Each coefficient is averaged over the workers that sent it, where an exact zero counts as not sent. The result is in
-    units of ``w G``. The reference implementation steps along its sign; use optimizer ``signum`` with momentum 0 for
-    that.
+    The momentum is ``delta <- decay delta + w G``, for the gradient G and the factor w that ``weight`` selects. The
+    ``k`` largest DCT coefficients of each chunk are sent and subtracted from delta. Each coefficient is averaged over
+    the workers that sent it, where an exact zero counts as not sent. The result is in units of ``w G``. The reference
+    implementation steps along its sign; use optimizer ``signum`` with momentum 0 for that.
 
     Chunks are a x b, with a and b the largest divisors of the two sides up to ``chunk`` (see :class:`BlockPartition`).
-    With n ranks, each worker sends ``(n - 1) chunks k (b_index + b_value)`` bytes.
+    With n ranks, each worker sends ``(n - 1) chunks k (index bytes + value bytes)`` bytes.
 
     Attributes:
         decay: decay rate of the momentum.

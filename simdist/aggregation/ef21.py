@@ -18,9 +18,9 @@ class EF21State(NamedTuple):
     """EF21 state, as flattened tensors.
 
     Attributes:
-        own: this worker's gradient estimate g_i.
-        mean: g, the mean of all ranks' g_i (on ``shards``, only this rank's slice).
-        momentum: v_i; empty without momentum.
+        own: this worker's gradient estimate.
+        mean: the mean of all ranks' estimates (only this rank's slice when reducing over ``shards``).
+        momentum: moving average of this worker's gradients; empty without momentum.
         started: 0 before the first step, then 1.
     """
 
@@ -34,12 +34,12 @@ class EF21State(NamedTuple):
 class EF21(Compression):
     """EF21: each worker sends the compressed difference between its gradient and an estimate (arXiv 2106.05203).
 
-    Worker i sends ``c_i = C(v_i - g_i)`` and updates ``g_i += c_i``. The optimizer receives ``g += mean c_i``, which
-    always equals the mean of the g_i. ``v_i = (1 - eta) v_i + eta G_i``. Plain EF21 (eta 1) stalls on noisy gradients;
-    ``eta`` below 1 gives EF21-SGDM.
+    Worker i keeps a momentum ``v_i = (1 - eta) v_i + eta G_i`` of its gradient G_i, and an estimate g_i of it. It sends
+    ``c_i = C(v_i - g_i)`` and updates ``g_i += c_i``. The optimizer receives ``g += mean c_i``, which always equals the
+    mean of the g_i. Plain EF21 (eta 1) stalls on noisy gradients; ``eta`` below 1 gives EF21-SGDM.
 
-    With two-shot and rounding codecs, the mean returns in the run's dtype, because rounding it again would permanently
-    separate g from the mean of the g_i. As for error feedback, the codec should be a contraction.
+    If the codec's collective sends the mean back, it does so in the run's dtype, because rounding it again would
+    permanently separate g from the mean of the g_i. As for error feedback, the codec should be a contraction.
 
     Attributes:
         codec: compressor C; see ``error_feedback`` for the collective that each codec uses.

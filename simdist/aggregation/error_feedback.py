@@ -19,7 +19,8 @@ class ErrorFeedbackState(NamedTuple):
 
     Attributes:
         error: residual of this worker's gradient, flattened.
-        sum_error: residual of the slice mean that this worker encodes for the all-gather, ``[..., slice]``.
+        sum_error: error from compressing the slice of the mean that this worker computes and all-gathers, ``[..., slice
+            length]``.
         momentum: decayed sum of the gradients, flattened.
     """
 
@@ -32,9 +33,9 @@ class ErrorFeedbackState(NamedTuple):
 class ErrorFeedback(Compression):
     """Error feedback for any codec: adds the compression error to the next gradient (EF14; arXiv 1901.09847).
 
-    For each tensor: ``p = G + decay e``; send ``c = C(p)``; ``e = p - c``. The optimizer receives the mean of all c. It
-    applies the learning rate afterward, so residuals are not rescaled when the rate changes. This covers EF-top-k and
-    EF-sign.
+    For each gradient G with residual e: ``p = G + decay e``; send ``c = C(p)``; ``e = p - c``. The optimizer receives
+    the mean of all c. It applies the learning rate afterward, so residuals are not rescaled when the rate changes. This
+    covers EF-top-k and EF-sign.
 
     The codec should be a contraction. Codecs that scale values up to be unbiased (``randk(rescale=True)``) would make
     the residual grow without bound and are rejected.
@@ -42,8 +43,8 @@ class ErrorFeedback(Compression):
     Attributes:
         codec: compressor C. Linear codecs (casts, ``randk``) are all-reduced. ``gather`` codecs (``topk``) are
             all-gathered, ``(n - 1) s`` bytes for n ranks and s bytes per message. ``two_shot`` codecs (``sign``,
-            ``int8``) send each slice to its owner and gather the means. On ``shards``, each slice is a separate message
-            to its owner.
+            ``int8``) send each slice to the rank that averages it (its owner) and gather the means. When reducing over
+            ``shards``, each slice is a separate message to its owner.
         decay: factor on the residual. At 1 no error is lost (the sums telescope); smaller values forget old errors.
         momentum: momentum correction from Deep Gradient Compression (arXiv 1712.01887): compress ``u = momentum u + G``
             instead of G. That paper's momentum factor masking and clipping are not implemented.
@@ -86,7 +87,7 @@ class ErrorFeedback(Compression):
     async def _exchange(
         self, codec: Codec, p: Tensor, sum_error: Tensor, link: ReductionContext
     ) -> tuple[Tensor, Tensor, Tensor]:
-        """Return the mean, this worker's own decoded message, and the new residual of the slice that it owns."""
+        """Return the mean, this worker's own decoded message, and the new residual of the slice that it averages."""
         if codec.reduction == "sum":
             mean, own = await summed(codec, p, link)
         elif link.scatter:

@@ -26,8 +26,8 @@ class Members:
     dtypes.
 
     Attributes:
-        gradients: flattened gradients ``[..., members, length]``, keyed by parameter name.
-        worker: worker handle, labeled for the distance collectives.
+        gradients: flattened gradients ``[..., ranks, length]``, keyed by parameter name.
+        worker: worker handle used to sum partial distances over shards.
         numbers: total number of elements in one rank's gradients.
         method: name of the aggregation method, used as the compute label.
     """
@@ -51,7 +51,7 @@ class Members:
         return next(iter(self.gradients.values())).shape[-2]
 
     async def distances(self, point: Tensors) -> Tensor:
-        """Return each rank's Euclidean distance to ``point``, ``[..., members]``; non-finite if its gradient is.
+        """Return each rank's Euclidean distance to ``point``, ``[..., ranks]``; non-finite if its gradient is.
 
         Args:
             point: tensors ``[..., length]``, keyed by parameter name.
@@ -64,7 +64,7 @@ class Members:
         return whole.sqrt()
 
     async def between(self) -> Tensor:
-        """Return the pairwise squared distances ``[..., members, members]``, with NaN replaced by infinity."""
+        """Return the pairwise squared distances ``[..., ranks, ranks]``, with NaN replaced by infinity."""
         squares: list[Tensor] = []
         for x in self.gradients.values():
             wide = x.double()
@@ -79,7 +79,7 @@ class Members:
         """Return the weighted sum of the ranks' gradients, ``[..., length]`` per parameter.
 
         Args:
-            weights: ``[..., members]``. Gradients with zero weight are ignored, even if they are not finite.
+            weights: ``[..., ranks]``. Gradients with zero weight are ignored, even if they are not finite.
         """
         await self._compute(2.0, 1)
         each = weights.unsqueeze(-1)
@@ -114,8 +114,9 @@ class FullGradientAggregator(RobustAggregator):
 
     @abstractmethod
     async def chosen(self, members: Members, last: Tensors) -> Tensors:
-        """Return the aggregated gradient, ``[..., length]`` per parameter.
+        """Combine all ranks' gradients into one, a flat ``[..., length]`` tensor per parameter name.
 
         Args:
-            last: the previous step's aggregate (initially zeros); empty unless :attr:`follows` is set.
+            last: the previous step's aggregate (initially zeros); empty unless the class sets :attr:`follows` to keep
+                it.
         """

@@ -14,8 +14,8 @@ from simdist.settings import PositiveFloat, PositiveInt
 class GeometricMedian(FullGradientAggregator):
     """Geometric median (RFA): the point that minimizes the sum of distances to all gradients (arXiv 1912.13445).
 
-    Runs smoothed Weiszfeld iterations from zero: ``z <- sum b_i x_i / sum b_i`` with ``b_i = 1 / max(smoothing, |z -
-    x_i|)``. Tolerates corrupted gradients from fewer than half of the ranks.
+    Runs smoothed Weiszfeld iterations on the ranks' gradients x_i, from z = 0: ``z <- sum w_i x_i / sum w_i`` with
+    ``w_i = 1 / max(smoothing, |z - x_i|)``. Tolerates corrupted gradients from fewer than half of the ranks.
 
     With n ranks and d elements of b bytes, each worker sends ``(n - 1) d b`` bytes. With F shards, each iteration also
     all-reduces n scalars over the shards.

@@ -36,10 +36,10 @@ def sign_unpacking_cost(sent: Messages, written: int) -> CodingCost:
 class MajorityVote(Compression):
     """signSGD/Signum with majority vote: workers exchange bit-packed signs and votes (arXiv 1810.05291).
 
-    ``m_i <- beta m_i + (1 - beta) G_i``. Each slice's owner counts the signs of the m_i and returns the majority. The
-    optimizer receives +1 or -1 for every element, so optimizer ``sgd`` gives Signum. One bit has no third value, so
-    ties, zeros and NaNs all count as +1. A worker with non-finite gradients is therefore outvoted, and only its loss
-    shows the problem.
+    Each worker sends the signs of its momentum, ``m <- beta m + (1 - beta) gradient``. Each rank counts the signs for
+    one slice of the tensor and returns the majority. The optimizer receives +1 or -1 for every element, so optimizer
+    ``sgd`` gives Signum. One bit has no third value, so ties, zeros and NaNs all count as +1. A worker with non-finite
+    gradients is therefore outvoted, and only its loss shows the problem.
 
     With n ranks and d elements, each worker sends ``2 (n-1)/n d/8`` bytes over replicas, or half of that over shards,
     where it needs the votes for its own rows only. If enabled on both axes, shards vote first and replicas vote on the

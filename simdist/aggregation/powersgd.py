@@ -18,12 +18,12 @@ from simdist.settings import NonNegativeInt, PositiveFloat, PositiveInt
 
 
 class PowerSGDState(NamedTuple):
-    """PowerSGD state: the error-feedback residual and the previous factors.
+    """PowerSGD state for an m x n gradient at rank r: the error-feedback residual and the previous factors.
 
     Attributes:
         error: residual, m x n; differs between workers.
-        left: P, m x r, identical on all ranks; empty unless ``alternate`` is set.
-        right: Q, n x r, identical on all ranks.
+        left: left factor, m x r, identical on all ranks; empty unless ``alternate`` is set.
+        right: right factor, n x r, identical on all ranks.
         step: number of reductions so far.
     """
 
@@ -37,15 +37,16 @@ class PowerSGDState(NamedTuple):
 class PowerSGD(Compression):
     """PowerSGD: all-reduces two rank-r factors instead of the gradient, with error feedback (arXiv 1905.13727).
 
-    ``D = G + e``; ``P = orth(mean D Q)``; ``Q = mean D^T P``; ``e = D - P Q^T``. The optimizer receives ``P Q^T``. D is
-    this worker's rows as an m x n matrix, with all dimensions after the first flattened. On a ring of w ranks, each
-    worker sends ``2 (w - 1)/w (m + n) r b`` bytes, where b is the element size of ``wire.factors``. Only the averaged
-    factors are used, so all ranks get the same result, and e also captures any rounding of the factors.
+    For the gradient G and residual e: ``D = G + e``; ``P = orth(mean D Q)``; ``Q = mean D^T P``; ``e = D - P Q^T``. The
+    optimizer receives ``P Q^T``. D is this worker's rows as an m x n matrix, with all dimensions after the first
+    flattened. On a ring of w ranks, each worker sends ``2 (w - 1)/w (m + n) r b`` bytes, where b is the element size of
+    ``wire.factors``. Only the averaged factors are used, so all ranks get the same result, and e also captures any
+    rounding of the factors.
 
     Vectors are averaged normally, as are matrices that compress too little (``min_rate``) or are smaller than the rank.
 
-    Use on ``shards`` goes beyond the paper: P and Q of the full matrix are all-reduced instead of the reduce-scatter.
-    Each worker then keeps a full-size residual, which defeats the memory savings of sharding.
+    Reducing over ``shards`` goes beyond the paper: P and Q of the full matrix are all-reduced instead of the
+    reduce-scatter. Each worker then keeps a full-size residual, which defeats the memory savings of sharding.
 
     Attributes:
         rank: number of columns r of the factors.
@@ -85,7 +86,7 @@ class PowerSGD(Compression):
         return PowerSGDState(matrix.clone(), left, right, torch.zeros((), dtype=torch.int64))
 
     def _sample_factor(self, link: ReductionContext, matrix: Tensor, side: int, step: int | None = None) -> Tensor:
-        """Sample a Gaussian factor for dimension ``side``, identical on all ranks and zero in padding rows."""
+        """Sample a Gaussian factor along dimension ``side`` of ``matrix``, equal on all ranks, zero in padding rows."""
         drawn = normal((matrix.shape[side], self.rank), link.worker.seed, f"powersgd/{link.name}", step=step)
         factor: Tensor = link.worker.ops.alike(drawn.to(matrix))
         if side == -2 and link.real is not None:
@@ -115,7 +116,6 @@ class PowerSGD(Compression):
         return result.reshape(*result.shape[:-2], *link.shape), state
 
     async def _record_cost(self, target: Tensor, step: int, link: ReductionContext) -> None:
-        """Record the compute cost of one compression step."""
         (m, n), rank, width = target.shape[-2:], self.rank, target.dtype.itemsize
         format = to_matmul_dtype(target.dtype)
         if self.error_feedback:
@@ -151,9 +151,10 @@ class PowerSGD(Compression):
 
 
 def _rescale(q: Tensor) -> Tensor:
-    """Scale each Q by a power of two to a magnitude near 1, so that D Q cannot overflow.
+    """Scale each right factor by a power of two to a magnitude near 1, so that the next matmul cannot overflow.
 
-    Q is as large as the gradients, so D Q would be as large as their square. Only the span of Q matters.
+    The factor is as large as the gradients, so its product with them would be as large as their square. Only its span
+    matters.
     """
     exponent = q.abs().amax((-2, -1), keepdim=True).frexp().exponent
     # Clamp the exponent because ldexp multiplies by a float32.
@@ -170,7 +171,7 @@ def _replace_zero_columns(new: Tensor, old: Tensor) -> Tensor:
 
 
 def _as_matrix(x: Tensor, link: ReductionContext) -> Tensor:
-    """View a gradient as one matrix; when scattering, the slices are concatenated along the rows."""
+    """View a gradient as one matrix; in a reduce-scatter, the ranks' slices are concatenated along the rows."""
     rows = x.flatten(-len(link.shape) + 1) if len(link.shape) > 2 else x
     return rows.flatten(-3, -2) if link.scatter else rows
 

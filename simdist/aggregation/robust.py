@@ -35,9 +35,9 @@ class RobustAggregator(Aggregation):
     Faulty ranks submit corrupted gradients but run the aggregation itself correctly.
 
     Attributes:
-        beta: decay rate of each worker's momentum, ``m <- beta m + (1 - beta) G``, which is aggregated instead of the
-            gradient. Averaging over steps exposes attacks that hide in one step's noise (arXiv 2012.10333). 0 disables
-            momentum.
+        beta: decay rate of each worker's momentum, ``m <- beta m + (1 - beta) gradient``, which is aggregated instead
+            of the gradient. Averaging over steps exposes attacks that hide in one step's noise (arXiv 2012.10333). 0
+            disables momentum.
     """
 
     beta: Fraction = 0.0
@@ -69,7 +69,8 @@ class RobustAggregator(Aggregation):
         """Return the robust aggregate of the ranks' gradients, with shapes as in :meth:`Aggregation.combine`.
 
         Args:
-            last: the previous step's result (initially zeros); empty tensors unless :attr:`follows` is set.
+            last: the previous step's result (initially zeros); empty tensors unless the class sets :attr:`follows` to
+                keep it.
         """
 
     def completed_by(self) -> tuple[Mapping[str, Any], ...]:
@@ -94,7 +95,7 @@ class BoundedFaultAggregator(RobustAggregator):
         """Return the largest number of faulty ranks that the method tolerates in a group of this size."""
 
     def wrong(self, members: int) -> int:
-        """Return f, the number of ranks assumed to be faulty."""
+        """Return how many of ``members`` ranks are assumed faulty: ``faulty``, or else the most that are tolerated."""
         return self.bears(members) if self.faulty is None else self.faulty
 
     def check_members(self, members: int) -> None:

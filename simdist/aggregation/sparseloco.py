@@ -25,18 +25,19 @@ class SparseLoCoState(NamedTuple):
 class SparseLoCo(Compression):
     """SparseLoCo: 2-bit top-k per 64 x 64 block, with a decaying error-feedback residual (arXiv 2508.15706).
 
-    ``e <- decay e + G``. The ``k`` largest elements of each block of e are encoded with
-    :class:`simdist.codecs.sparseloco.SparseLoCo`, sent, and subtracted from e. Each element is averaged over the
-    workers that sent it, where a value that decodes to exactly zero counts as not sent. Blocks are a x b, with a and b
-    the largest divisors of the two sides up to ``block`` (length a for vectors). With n ranks, each worker sends ``(n -
-    1) (ceil(12 kept / 8) + ceil(2 kept / 8) + 24)`` bytes per tensor.
+    The residual e accumulates the input G: ``e <- decay e + G``. The ``k`` largest elements of each block of e are
+    encoded with :class:`simdist.codecs.sparseloco.SparseLoCo`, sent, and subtracted from e. Each element is averaged
+    over the workers that sent it, where a value that decodes to exactly zero counts as not sent. Blocks are a x b, with
+    a and b the largest divisors of the two sides up to ``block`` (length a for vectors). With n ranks, each worker
+    sends ``(n - 1) (ceil(12 kept / 8) + ceil(2 kept / 8) + 24)`` bytes for a tensor of which ``kept`` elements are
+    selected.
 
-    The paper uses this in an outer step: G is the parameter change over H local steps, and SGD with learning rate 1
-    applies the result. If gradients are reduced at every step, G is the gradient and the optimizer's learning rate
+    The paper uses this in an outer step: G is the parameter change over several local steps, and SGD with learning rate
+    1 applies the result. If gradients are reduced at every step, G is the gradient and the optimizer's learning rate
     applies.
 
-    The decay and quantization bins follow templar's settings, and k lies between CCLoco's 32 and templar's 128. Templar
-    also clips workers to their median norm; CCLoco does not.
+    The decay and quantization bins follow the reference implementation tplr-ai/templar, and k lies between
+    tplr-y/CCLoco's 32 and templar's 128. Templar also clips workers to their median norm; CCLoco does not.
 
     Attributes:
         decay: decay rate of the residual e.

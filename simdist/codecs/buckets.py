@@ -39,8 +39,9 @@ def merge_buckets(rows: Tensor, length: int) -> Tensor:
 def compute_scale(peak: Tensor, top: float, scale_format: ScaleFormat) -> Tensor:
     """Return the smallest scale ``s`` representable in ``scale_format`` such that ``s * top >= peak``.
 
-    Rounding to nearest could give a smaller scale, which would clip the peak. The scale is zero for a zero peak. It is
-    infinite or NaN if the peak is, or if it overflows the format, so that divergence stays visible.
+    ``peak`` is a bucket's largest magnitude and ``top`` the largest quantized value. Rounding to nearest could give a
+    smaller scale, which would clip the peak. The scale is zero for a zero peak. It is infinite or NaN if the peak is,
+    or if it overflows the format, so that divergence stays visible.
     """
     dtype = _DTYPES[scale_format]
     scale = (peak.double() / top).to(dtype)
@@ -69,7 +70,8 @@ def divide_by_scale(rows: Tensor, scale: Tensor) -> Tensor:
 def round_to_integers(z: Tensor, rounding: Rounding, noise: Noise) -> Tensor:
     """Round to integers, either to nearest (ties to even) or up with probability equal to the fractional part.
 
-    The noise is compared with the fractional part rather than added to the value, so integers never change.
+    In stochastic rounding, the noise is compared with the fractional part rather than added to the value, so integers
+    never change.
     """
     if rounding == "nearest":
         return z.round()

@@ -22,7 +22,7 @@ class Float32(Cast):
 class BFloat16(Cast):
     """Cast to bfloat16: 2 bytes per element, 8 significant bits and the range of float32.
 
-    Sums are accumulated in the run's dtype, or in bfloat16 with ``accumulate=wire``.
+    Sums are accumulated in the run's dtype, or in bfloat16 if ``accumulate=wire`` is set.
     """
 
     name: ClassVar[str] = "bf16"

@@ -30,17 +30,18 @@ class Noise(Protocol):
     """A codec's source of randomness: ``noise(shape)`` returns float32 samples, uniform in [0, 1).
 
     The stream is keyed by the run's seed, the step, the transfer and, for ``random = "own"``, the worker, so every
-    engine draws the same numbers. ``decode`` receives the sender's stream from its start. It can therefore regenerate
-    random values instead of receiving them, by drawing the same shapes in the same order. A codec with ``random =
-    "no"`` must not draw.
+    execution engine draws the same numbers. ``decode`` receives the sender's stream from its start. It can therefore
+    regenerate random values instead of receiving them, by drawing the same shapes in the same order. A codec with
+    ``random = "no"`` must not draw.
     """
 
     def __call__(self, shape: Sequence[int], /) -> Tensor:
-        """Draw uniform samples for the messages ``x``.
+        """Draw uniform samples in [0, 1) for a batch of messages.
 
         Args:
-            shape: The leading dimensions of ``x``, followed by the number of samples per message; for example,
-                ``x.shape``. A draw that ``decode`` repeats must have exactly one dimension after the leading ones.
+            shape: The leading dimensions of the tensor being encoded, followed by the number of samples per message;
+                for example, that tensor's shape. A draw that ``decode`` repeats must have exactly one dimension after
+                the leading ones.
         """
         ...
 
@@ -88,9 +89,9 @@ class Codec(Settings, ABC):
     Attributes:
         name: The codec's name in scenarios and in the ledger's ``codec`` column.
         reduction: The method for reducing encoded messages. ``sum``: payloads can be summed hop by hop, so any
-            collective algorithm works. ``two_shot``: an all-to-all sends each slice to its owner, which decodes, sums
-            in the run's dtype and encodes the sum for an all-gather. ``gather``: every rank receives all payloads and
-            sums them.
+            collective algorithm works. ``two_shot``: an all-to-all sends each slice to one rank, which decodes, sums in
+            the run's dtype and encodes the sum for an all-gather. ``gather``: every rank receives all payloads and sums
+            them.
         pointwise: Whether elements are encoded independently into a single tensor of the same shape. Inputs of any
             shape are then passed without flattening.
         random: Whether encoding draws from ``noise``: ``no``, a separate stream per rank (``own``), or one stream for
@@ -137,11 +138,11 @@ class Codec(Settings, ABC):
 
     @cached_property
     def sizes_seen(self) -> dict[tuple[int, torch.dtype], int]:
-        """The first observed payload size in bytes for each message length and dtype."""
+        """Cache of payload bytes by (message length, dtype), used to detect data-dependent payload sizes."""
         return {}
 
     def _check_payload_size(self, payload: Payload, x: Tensor) -> None:
-        """Reject data-dependent payload sizes, because engines batch and pad messages in different ways.
+        """Reject data-dependent payload sizes, because execution engines batch and pad messages in different ways.
 
         Raises:
             InputError: If the size differs from that of an earlier message with the same length and dtype.
@@ -185,7 +186,7 @@ class Codec(Settings, ABC):
         return dtype
 
     def returned(self, total: Tensor, noise: Callable[[], Noise] | None = None) -> Tensor:
-        """Return the all-reduce output for ``total``, the sum of decoded messages ``[..., length]``.
+        """Return what an all-reduce delivers to each rank when the decoded messages sum to ``total``.
 
         Used only with ``reduction = "sum"``. By default the sum is encoded and decoded like any message. Override this
         if a second encoding would do more than change the dtype, because a real all-reduce returns the sum of the
@@ -258,7 +259,7 @@ def _validate_cost(codec: Codec, method: str, cost: Any, numbers: int) -> Coding
 
 
 def silent(shape: Sequence[int]) -> Tensor:
-    """Raise on any draw. This is the noise source for codecs that declare ``random = "no"``."""
+    """A noise source that raises if called, for codecs that declare ``random = "no"``."""
     raise AssertionError(f"a codec that declares random = 'no' drew noise of shape {tuple(shape)}")
 
 
@@ -274,7 +275,7 @@ class Cast(Codec):
 
     Attributes:
         accumulate: The dtype in which sums are accumulated. ``run`` uses the run's dtype, like an all-to-all followed
-            by local sums. ``wire`` rounds to the wire dtype after every addition, like a native low-precision
+            by local sums. ``wire`` rounds to the dtype being sent after every addition, like a native low-precision
             reduction. Additions follow a pairwise tree over the ranks; a ring would round differently.
     """
 

@@ -1,4 +1,4 @@
-"""Setting types for codecs, which accept a codec or its name and store a validated string."""
+"""Types for config fields that hold a codec. They accept a codec or its name and store a validated string."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from simdist.settings import Coerced
 
 
 def get_cached_codec(text: str) -> Codec:
-    """Return a cached :func:`simdist.codecs.codec_named`, for lookups on the hot path."""
+    """Return the codec for a string such as ``int8(bucket=256)``, cached to avoid parsing it at every step."""
     # Key the cache by class too, because rerunning a notebook cell redefines the class under the same name.
     return _cached_codec(text, codecs.get(parse_call("codec", text)[0]) if text.startswith(MAIN) else None)
 
@@ -26,7 +26,7 @@ def _cached_codec(text: str, typed: Any) -> Codec:
 
 
 def _as_text(value: Any) -> Any:
-    """Convert a codec instance or class to its scenario string. Other values are returned unchanged."""
+    """Convert a codec instance or class to a string such as ``int8(bucket=256)``; return other values unchanged."""
     if inspect.isclass(value) and issubclass(value, Codec):
         value = value()
     return value.as_text() if isinstance(value, Codec) else value

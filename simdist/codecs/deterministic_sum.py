@@ -9,8 +9,8 @@ from torch.nn.functional import pad
 def tree_sum(x: Tensor) -> Tensor:
     """Sum ``[..., length]`` over its last dimension in float64, by repeatedly adding the two halves.
 
-    The order of ``torch.sum`` depends on strides and on the other dimensions, so a worker would compute different
-    scales alone than in a stacked cohort.
+    The order of ``torch.sum`` depends on strides and on the other dimensions, so a worker's quantization scales would
+    depend on whether it is simulated alone or batched with other workers.
     """
     x = x.double()
     while x.shape[-1] > 1:

@@ -26,7 +26,7 @@ from simdist.settings import PositiveInt
 
 
 class IntegerCodec(Codec, ABC):
-    """Base class for integer codecs: ``code = round(x / s)`` and ``xhat = s * code``, with one scale s per bucket.
+    """Base class for integer codecs: send ``round(x / s)`` with one scale s per bucket, and multiply by s to decode.
 
     A message of ``length`` elements takes ``ceil(length bits / 8) + ceil(length / bucket) b_scale`` bytes, where
     b_scale is 4 (fp32) or 2 (bf16). Codes range from ``-top`` to ``top = 2^(bits-1) - 1``. The error per element is

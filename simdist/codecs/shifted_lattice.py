@@ -26,12 +26,14 @@ def _validate_bits(bits: int) -> int:
 class ShiftedLattice(Codec):
     """QSDP weight quantization: a randomly shifted lattice, 1 byte per element by default (arXiv 2302.02390).
 
-    ``xhat = s (round(x / s - u) + u)``, where ``s = max|x| / (2^(bits-1) - 1)`` and u is uniform in [-1/2, 1/2), both
-    per bucket. The receiver regenerates u from the shared seed. The result is unbiased over u, with an error of at most
-    s / 2. A message of ``length`` elements takes ``ceil(length bits / 8) + ceil(length / bucket) b_scale`` bytes.
+    An element x decodes to ``s (round(x / s - u) + u)``, where ``s = max|x| / (2^(bits-1) - 1)`` and u is uniform in
+    [-1/2, 1/2), both per bucket. The receiver regenerates u from the shared seed. The result is unbiased over u, with
+    an error of at most s / 2. A message of ``length`` elements takes ``ceil(length bits / 8) + ceil(length / bucket)
+    b_scale`` bytes, with b_scale bytes per scale.
 
-    This codec is intended for ``wire.params``: repeated gathers in a step use the same u and give the same weights.
-    Zeros in a nonzero bucket decode to ``s u``, so do not use it where zero padding enters a computation.
+    This codec is intended for parameter all-gathers (``wire.params``): repeated gathers in a step use the same u and
+    give the same weights. Zeros in a nonzero bucket decode to ``s u``, so do not use it where zero padding enters a
+    computation.
 
     Only the random shift is confirmed by the paper's abstract. The scale, bucket size, bit width and the rest of the
     formula have not been checked against the paper.

@@ -15,13 +15,13 @@ from simdist.compute_types import CodingCost
 
 @codecs.register("sign")
 class Sign(Codec):
-    """Scaled sign ``(||x||_1 / d) sign(x)``, 1 bit per element; use with error feedback (arXiv 1901.09847).
+    """Scaled sign: 1 bit per element times the mean magnitude; use with error feedback (arXiv 1901.09847).
 
-    This is the compressor of EF-signSGD. A message of ``length`` elements takes ``ceil(length / 8) + 4`` bytes.
-    ``sign(0)`` is +1, and an all-zero message has scale 0. The error is ``||C(x) - x||^2 = ||x||^2 - ||x||_1^2 / d``.
+    This is the compressor of EF-signSGD. A message x of d elements takes ``ceil(d / 8) + 4`` bytes. ``sign(0)`` is +1,
+    and an all-zero message has scale 0. The squared error is ``||x||^2 - ||x||_1^2 / d``.
 
-    As a stateless wire codec, each slice of a two-shot reduction has its own scale. With error feedback, all slices
-    that a worker sends share one scale, and the padding of the last slice counts toward d.
+    A reduction sends one slice of the message to each rank. Without error feedback, each slice has its own scale. With
+    error feedback, all slices that a worker sends share one scale, and the padding of the last slice counts toward d.
 
     Attributes:
         norm: ``l1`` scales by ``||x||_1 / d``. ``l2`` scales by ``||x||_2 / sqrt(d)``, as in 1-bit Adam (arXiv

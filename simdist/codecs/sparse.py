@@ -46,7 +46,7 @@ class SparseCodec(Codec, ABC):
         return "optional" if self.k is None and self.fraction == 1 else "needed"
 
     def cast_values(self, values: Tensor) -> Tensor:
-        """Cast kept values to the wire dtype. In fp16, finite values saturate and infinities are preserved."""
+        """Cast kept values to the dtype that is sent. In fp16, finite values saturate and infinities are preserved."""
         dtype = _DTYPES[self.values]
         if dtype == torch.float16:
             limit = torch.finfo(dtype).max
@@ -58,9 +58,10 @@ class SparseCodec(Codec, ABC):
 class TopK(SparseCodec):
     """Top-k by magnitude (1% by default), sent with indices; use with error feedback (arXiv 1809.07599, 1901.09847).
 
-    A message takes ``kept (b_value + b_index)`` bytes, where ``b_index`` is 4 (int32) or 8 (int64). Packed indices take
-    ``ceil(kept ceil(log2 chunk) / 8)`` bytes in total. Ties go to the lowest index, so all engines select the same
-    elements. Up to rounding of the values, ``||C(x) - x||^2 <= (1 - k/d) ||x||^2``.
+    Each of the ``kept`` elements takes the bytes of its value plus 4 (int32) or 8 (int64) for its index. Packed indices
+    take ``ceil(kept ceil(log2 chunk) / 8)`` bytes in total. Ties go to the lowest index, so all execution engines
+    select the same elements. Up to rounding of the values, keeping k of the d elements of x leaves a squared error of
+    at most ``(1 - k/d) ||x||^2``.
 
     Attributes:
         chunk: Select independently within each chunk of this many elements; ``k`` and the indices are then per chunk.
@@ -108,13 +109,13 @@ class TopK(SparseCodec):
 class RandomK(SparseCodec):
     """Random-k (1% by default): all workers draw the same indices, so only values are sent (arXiv 1809.07599).
 
-    A message takes ``kept b_value`` bytes. The codec is linear, so all-reduce and reduce-scatter treat the payload as a
-    dense tensor of ``kept`` elements. Indices are redrawn for every message in every step. A message that contains a
-    NaN or an infinity anywhere is sent as NaN, so that divergence stays visible.
+    The payload is the k values kept from the d elements of a message x. The codec is linear, so all-reduce and
+    reduce-scatter treat the payload as a dense tensor. Indices are redrawn for every message in every step. A message
+    that contains a NaN or an infinity anywhere is sent as NaN, so that divergence stays visible.
 
     Attributes:
-        rescale: Multiply by d/k to make the codec unbiased. The default, False, suits error feedback and gives ``E
-            ||C(x) - x||^2 = (1 - k/d) ||x||^2``.
+        rescale: Multiply by d/k to make the codec unbiased. The default, False, suits error feedback and gives an
+            expected squared error of ``(1 - k/d) ||x||^2``.
     """
 
     name: ClassVar[str] = "randk"

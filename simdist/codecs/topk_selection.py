@@ -39,7 +39,9 @@ class TopKChunks:
 
     @classmethod
     def of(cls, length: int, chunk: int | None, fraction: float, k: int | None) -> TopKChunks:
-        """Create the chunking that keeps ``k`` elements per chunk, or ``fraction`` of them (rounded up), at most all.
+        """Split ``length`` elements into chunks that each keep ``k`` elements, or else the given ``fraction``.
+
+        The count is rounded up and capped at the chunk size. A ``chunk`` of None makes the whole message one chunk.
 
         >>> TopKChunks.of(30, None, 0.1, None).kept, TopKChunks.of(30, 10, 0.01, 3).total
         (3, 9)
@@ -77,7 +79,7 @@ class TopKChunks:
         return (self.chunk - 1).bit_length()
 
     def largest(self, x: Tensor) -> tuple[Tensor, Tensor]:
-        """Return the top-k values of ``x`` ``[..., length]`` and their within-chunk indices, both ``[..., total]``."""
+        """Return the largest-magnitude values per chunk of ``x`` and their within-chunk indices, ``[..., kept]``."""
         edge = self.full_chunks * self.chunk
         rows = x[..., :edge].unflatten(-1, (self.full_chunks, self.chunk))
         positions = topk_indices(rows, self.kept)

@@ -19,11 +19,11 @@ class Channel(Protocol):
 
     @property
     def axis(self) -> Axis:
-        """The mesh axis to communicate over, labeled for the ledger."""
+        """The mesh axis to communicate over, labeled so that its bytes are logged under this tensor."""
 
     @property
     def worker(self) -> Worker:
-        """The worker handle."""
+        """The worker that takes part in the exchange, or the batch of workers simulated together."""
 
     @property
     def key(self) -> str:
@@ -59,7 +59,10 @@ class MeanChannel:
 
 
 def over_replicas(worker: Worker, name: str, part: str, step: int, real: Tensor | None = None) -> MeanChannel:
-    """Return a channel over the replicas for ``part`` of tensor ``name``, keeping the worker's ledger purpose."""
+    """Return a channel for exchanging ``part`` (such as a factor) of tensor ``name`` between replicas.
+
+    Its traffic is logged under the worker's current purpose. ``real`` masks the non-padding elements.
+    """
     label = worker.mesh.workers.label
     named = worker.labelled(label.purpose, f"{name}:{part}", label.wire)
     return MeanChannel(named.mesh.replicas, named, f"{label.purpose}/{name}:{part}", step, real)

@@ -36,7 +36,7 @@ def sender_noise(codec: Codec, channel: Channel, what: str = "") -> Noise:
 
 
 def receiver_noise(codec: Codec, channel: Channel, slices: int = 0, what: str = "") -> Noise:
-    """Return the noise source for decoding the messages of all ranks, ``[..., members, length]``.
+    """Return a noise source that replays every sender's random numbers, to decode ``[..., ranks, length]``.
 
     Args:
         slices: number of slices that each sender encoded together, of which this rank received one; 0 for unsliced

@@ -12,7 +12,7 @@ from simdist.program import Axis
 
 
 def encoded(axis: Axis, encoding: str, encode: CodingCost | None = None, decode: CodingCost | None = None) -> Axis:
-    """Return ``axis`` labeled with an encoding name for the ledger and with the costs of encoding and decoding."""
+    """Return a copy of ``axis`` whose collectives are logged under ``encoding`` and charged these coding costs."""
     return axis.labelled(replace(axis.label, encoding=encoding, encode=encode, decode=decode))
 
 
@@ -25,7 +25,7 @@ def coded(
     encodes: bool = True,
     decodes: bool = True,
 ) -> Axis:
-    """Return ``axis`` labeled with a codec's name and its encoding and decoding costs.
+    """Return a copy of ``axis`` whose collectives are logged under ``codec`` and charged its coding costs.
 
     Args:
         own: messages that this worker encodes.

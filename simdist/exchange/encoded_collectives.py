@@ -35,11 +35,11 @@ async def gathered(
     """Encode ``x``, all-gather the payloads and decode them.
 
     Args:
-        part: ledger label, which also separates this message's noise from that of other parts.
+        part: label under which the bytes are logged; messages with different labels get independent codec noise.
         summed: whether the caller sums the messages, which a real implementation would fuse with decoding.
 
     Returns:
-        The decoded messages of all ranks, ``[..., members, length]``, and this worker's own, ``[..., length]``.
+        The decoded messages of all ranks, ``[..., ranks, length]``, and this worker's own, ``[..., length]``.
     """
     length = x.shape[-1]
     payload = codec.to_wire(x, sender_noise(codec, channel, part))
@@ -56,12 +56,12 @@ async def dealt(codec: Codec, x: Tensor, channel: Channel, whole: bool = False) 
     """Encode one slice per rank, exchange the slices with an all-to-all and decode them.
 
     Args:
-        x: this worker's slices, ``[..., members, length]``.
+        x: this worker's slices, ``[..., ranks, length]``.
         whole: encode the slices as parts of one message (:meth:`simdist.codecs.Codec.encode_slices`) rather than as
             separate messages.
 
     Returns:
-        The slices received from all ranks, ``[..., members, length]``, and this worker's own decoded slices.
+        The slices received from all ranks, ``[..., ranks, length]``, and this worker's own decoded slices.
     """
     length = x.shape[-1]
     payload = codec.to_wire(x, sender_noise(codec, channel), slices=whole)
@@ -77,8 +77,8 @@ async def dealt(codec: Codec, x: Tensor, channel: Channel, whole: bool = False) 
 async def summed(codec: Codec, x: Tensor, channel: Channel, exact: bool = False) -> tuple[Tensor, Tensor]:
     """Average ``x`` over the ranks with a linear codec, whose payloads can be summed without decoding.
 
-    Sums accumulate in the codec's ``sum_dtype``. If that is the wire dtype, this is a plain all-reduce or
-    reduce-scatter. Otherwise each slice is sent to its owner, summed there and gathered back, for the same number of
+    Sums accumulate in the codec's ``sum_dtype``. If that is the dtype being sent, this is a plain all-reduce or
+    reduce-scatter. Otherwise each slice is sent to one rank, summed there and gathered back, for the same number of
     bytes.
 
     Args:
@@ -128,7 +128,7 @@ async def summed(codec: Codec, x: Tensor, channel: Channel, exact: bool = False)
 
 
 async def returned(slice_mean: Tensor, length: int, channel: Channel, decode: CodingCost | None = None) -> Tensor:
-    """All-gather the owners' slices ``[..., slice]`` into the full ``[..., length]``, in the run's dtype.
+    """All-gather each rank's slice of the mean, uncompressed, into the full tensor ``[..., length]``.
 
     Args:
         decode: cost of any decoding that remains after the all-gather.
@@ -138,10 +138,10 @@ async def returned(slice_mean: Tensor, length: int, channel: Channel, decode: Co
 
 
 async def exact_mean(codec: Codec, x: Tensor, channel: Channel) -> tuple[Tensor, Tensor]:
-    """Return the mean of all ranks' decoded messages and this worker's own, using the codec's reduction.
+    """Average ``x`` over the ranks, compressing each rank's message with ``codec`` but not the resulting mean.
 
-    Slice means return from their owners in the run's dtype. Rounding them again would permanently separate an estimate
-    that accumulates these means (as in EF21) from the mean of the ranks' own estimates.
+    Returns the mean and this worker's own decoded message. Rounding the mean would permanently separate an estimate
+    that accumulates such means (as in EF21) from the mean of the ranks' own estimates.
     """
     if codec.reduction == "sum":
         return await summed(codec, x, channel, exact=True)
@@ -158,13 +158,13 @@ async def exact_mean(codec: Codec, x: Tensor, channel: Channel) -> tuple[Tensor,
 
 
 async def two_shot(codec: Codec, x: Tensor, error: Tensor, channel: Channel) -> tuple[Tensor, Tensor, Tensor]:
-    """Average ``x`` with a two-shot all-reduce that is compressed in both directions.
+    """Average ``x`` with a two-shot all-reduce (all-to-all, then all-gather), compressed in both directions.
 
-    The owner of each slice encodes the slice's mean as a separate message and keeps the compression error as a
-    residual, as in 1-bit Adam (arXiv 2102.02888).
+    Each rank averages one slice, encodes that mean as a separate message and keeps the compression error as a residual,
+    as in 1-bit Adam (arXiv 2102.02888).
 
     Args:
-        error: residual of the slice that this worker owns, ``[..., ceil(length / members)]``.
+        error: residual of the slice that this worker averages, ``[..., ceil(length / ranks)]``.
 
     Returns:
         The decoded mean and this worker's own decoded message, both ``[..., length]``, and the new residual.
@@ -177,7 +177,7 @@ async def two_shot(codec: Codec, x: Tensor, error: Tensor, channel: Channel) -> 
 
 
 def cut(x: Tensor, members: int) -> Tensor:
-    """Split messages ``[..., length]`` into zero-padded slices ``[..., members, ceil(length / members)]``."""
+    """Split messages ``[..., length]`` into zero-padded slices ``[..., ranks, ceil(length / ranks)]``."""
     slices: Tensor = pad(x, (0, -x.shape[-1] % members)).unflatten(-1, (members, -1))
     return slices
 
@@ -188,7 +188,7 @@ def uncut(slices: Tensor, length: int) -> Tensor:
 
 
 def clean_slice(x: Tensor, length: int, channel: Channel) -> Tensor:
-    """Zero the padding elements in this rank's slice ``[..., slice]`` of a message of ``length`` elements."""
+    """Zero the padding elements in ``x``, this rank's slice of a message of ``length`` elements."""
     if channel.real is None and length % channel.axis.size == 0:
         return x
     real = channel.worker.ops.alike(x.new_ones(length, dtype=torch.bool)) if channel.real is None else channel.real
@@ -197,7 +197,7 @@ def clean_slice(x: Tensor, length: int, channel: Channel) -> Tensor:
 
 
 def total(messages: Tensor) -> Tensor:
-    """Sum ``[..., members, length]`` over the ranks, sequentially in rank order.
+    """Sum ``[..., ranks, length]`` over the ranks, sequentially in rank order.
 
     ``Tensor.sum`` is avoided because its summation order can depend on the leading dimensions.
     """
@@ -210,15 +210,15 @@ def total(messages: Tensor) -> Tensor:
 
 
 def average(messages: Tensor) -> Tensor:
-    """Average ``[..., members, length]`` over the ranks, summing in rank order."""
+    """Average ``[..., ranks, length]`` over the ranks, summing in rank order."""
     return total(messages) / messages.shape[-2]
 
 
 def senders_mean(messages: Tensor) -> Tensor:
-    """Average each element of ``[..., members, length]`` over the ranks that sent a nonzero value (0 if none)."""
+    """Average each element of ``[..., ranks, length]`` over the ranks that sent a nonzero value (0 if none)."""
     return total(messages) / (messages != 0).sum(-2).clamp(min=1)
 
 
 def as_it_is(axis: Axis, dtype: torch.dtype) -> Axis:
-    """Return ``axis`` labeled for ``packed`` payloads that are unencoded tensors of ``dtype``."""
+    """Return a copy of ``axis`` whose collectives are logged as uncompressed ``dtype``, with no coding cost."""
     return encoded(axis, native(dtype))

@@ -27,7 +27,7 @@ class Cost:
     Attributes:
         flops: floating-point operations.
         numbers: elements read from or written to memory.
-        work: kind of arithmetic.
+        work: kind of arithmetic, such as matmul, factorization or elementwise.
         kernels: kernel launches.
         format: dtype of the arithmetic; "" means the dtype of the algorithm's input.
     """
@@ -59,8 +59,8 @@ def matmul_cost(m: int, n: int, k: int, matrices: float = 1) -> Cost:
 def newton_schulz_cost(m: int, n: int, steps: int, matrices: float = 1, symmetric: bool = False) -> Cost:
     """Return the cost of ``steps`` quintic Newton-Schulz iterations.
 
-    With sides s <= l, each iteration takes 2 s^2 l FLOPs for ``A = Y Y^T``, 2 s^3 for ``A A`` and 2 s^2 l for the final
-    matmul with Y.
+    For a matrix Y with sides s <= l, each iteration takes 2 s^2 l FLOPs for ``A = Y Y^T``, 2 s^3 for ``A A`` and 2 s^2
+    l for the final matmul with Y.
 
     Args:
         symmetric: whether the kernels compute only half of the two symmetric matmuls.
@@ -74,7 +74,7 @@ def newton_schulz_cost(m: int, n: int, steps: int, matrices: float = 1, symmetri
 
 
 def householder_qr_cost(rows: int, columns: int, matrices: float = 1) -> Cost:
-    """Return the cost of a Householder QR of an m x r matrix: 2 m r^2 - 2/3 r^3 FLOPs each for R and Q."""
+    """Return the cost of Householder QRs: ``2 rows columns^2 - 2/3 columns^3`` FLOPs each for R and Q, per matrix."""
     flops = count_qr(rows, columns)
     return Cost(
         matrices * flops,
@@ -103,13 +103,13 @@ def cholesky_qr_cost(rows: int, columns: int, matrices: float = 1, passes: int =
 
 
 def svd_cost(m: int, n: int, matrices: float = 1) -> Cost:
-    """Return the cost of a thin SVD with both factors, via QR: 6 l s^2 + 20 s^3 FLOPs for sides s <= l."""
+    """Return the cost of a thin SVD with both factors, via QR: ``6 long short^2 + 20 short^3`` FLOPs per matrix."""
     short, flops = min(m, n), count_svd(m, n)
     return Cost(matrices * flops, matrices * 3 * m * n, "factorisation", math.ceil(matrices) * 12 * short)
 
 
 def krylov_cost(m: int, n: int, k: int, width: int, iterations: int, matrices: float = 1) -> tuple[Cost, ...]:
-    """Return the costs of randomized block Krylov with blocks of ``width`` columns.
+    """Return the costs of a rank-k truncated SVD by randomized block Krylov, with blocks of ``width`` columns.
 
     They cover the matmuls, the QRs, the projection, its small SVD, and the final sum of singular pairs.
     """

@@ -30,7 +30,7 @@ def count_qr(m: int, n: int, mode: str = "reduced") -> float:
 
 
 def count_svd(m: int, n: int, full: bool = False, vectors: bool = True) -> float:
-    """Return the FLOPs of an R-SVD with full, thin or no singular vectors."""
+    """Return the FLOPs of an m x n SVD that starts with a QR (R-SVD), with full, thin or no singular vectors."""
     long, short = max(m, n), min(m, n)
     if not vectors:
         return 2.0 * long * short**2 + 2.0 * short**3

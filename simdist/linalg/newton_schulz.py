@@ -15,7 +15,7 @@ CoefficientSet = Literal["jordan", "microsoft", "polar_express"]
 
 @dataclass(frozen=True)
 class Coefficients:
-    """Coefficients of the iteration ``Y <- a Y + (b A + c A^2) Y``, where ``A = Y Y^T``.
+    """Coefficients of the Newton-Schulz iteration on a matrix Y: ``Y <- a Y + (b A + c A^2) Y``, ``A = Y Y^T``.
 
     Attributes:
         steps: one (a, b, c) per iteration; the last is repeated for any further iterations.
@@ -76,9 +76,9 @@ def newton_schulz(
 ) -> Tensor:
     """Return an approximate polar factor of each matrix ``[..., m, n]``, in the dtype of ``x``.
 
-    Tall matrices are transposed so that A is the smaller Gram matrix. The iteration runs in ``dtype`` (default: that of
-    ``x``). The resulting singular values are only close to one; how close depends on the coefficients. Zero matrices
-    stay zero.
+    Tall matrices are transposed so that the iteration uses the smaller Gram matrix. The iteration runs in ``dtype``
+    (default: that of ``x``). The resulting singular values are only close to one; how close depends on the
+    coefficients. Zero matrices stay zero.
     """
     table = COEFFICIENTS[coefficients]
     tall = x.shape[-2] > x.shape[-1]

@@ -22,17 +22,17 @@ def orthonormalize(p: Tensor) -> Tensor:
     """Return an orthonormal basis for the columns of each ``p`` (``[..., n, r]``, r <= n).
 
     This uses Householder QR and is deterministic. Column signs are arbitrary; they cancel in a low-rank update because
-    W = M U flips with U. microsoft/dion's randomized Cholesky QR is faster on GPUs, but returns the same columns up to
-    sign and so gives the same update.
+    the other factor's columns flip with them. microsoft/dion's randomized Cholesky QR is faster on GPUs, but returns
+    the same columns up to sign and so gives the same update.
 
-    All-zero matrices stay zero. So do trailing zero columns, which pad a stack whose matrices differ in rank.
+    All-zero matrices stay zero. So do trailing zero columns, which pad a batch whose matrices differ in rank.
     """
     q = reduced_q(p)
     return torch.where(leading_columns_mask(p), q, torch.zeros_like(q))
 
 
 def leading_columns_mask(x: Tensor) -> Tensor:
-    """Return a mask ``[..., 1, r]`` that is False for the trailing zero columns of each matrix (NaN is nonzero).
+    """Return a mask ``[..., 1, cols]`` that is False for the trailing zero columns of each matrix (NaN is nonzero).
 
     >>> leading_columns_mask(torch.tensor([[0.0, 1.0, 0.0, 0.0]])).squeeze().tolist()
     [True, True, False, False]
@@ -48,6 +48,8 @@ def is_nonzero_matrix(x: Tensor) -> Tensor:
 
 class GramFactor(NamedTuple):
     """Cholesky factor of a column-normalized Gram matrix ``W^T W``, with dependent columns dropped.
+
+    A column is dependent if it lies in the span of earlier columns of the r-column matrix W, up to rounding.
 
     Attributes:
         lower: lower triangular with positive diagonal, float64 ``[..., r, r]``; dropped columns are unit vectors.
@@ -67,24 +69,27 @@ class GramFactor(NamedTuple):
 
     @property
     def upper(self) -> Tensor:
-        """The factor R of ``W = Q R`` over the kept columns, float64 ``[..., r, r]``.
+        """The triangular factor R in the QR of the original matrix, over the kept columns, as float64.
 
-        Rows and columns of dropped columns are those of the identity, so R omits their components along the kept
-        columns.
+        For a dropped column j, row j and column j of R are those of the identity, so R omits that column's components
+        along the kept ones.
         """
         norms = torch.where(self.keep, 1 / torch.where(self.keep, self.weight, 1.0), 1.0)
         return mask_with_identity(self.keep, self.lower.mT * norms)
 
     @property
     def orthogonality_error(self) -> Tensor:
-        """Estimated distance of Q^T Q from the identity, ``[..., 1, 1]``: precision times the Gram conditioning."""
+        """Estimated distance of ``Q^T Q`` from the identity for the Q that :meth:`solve` returns, ``[..., 1, 1]``.
+
+        It is the Gram matrix's rounding error divided by its smallest eigenvalue after column scaling.
+        """
         scaled = mask_with_identity(self.keep, self.lower.mT)
         smallest = torch.linalg.svdvals(scaled)[..., -1:, None].square()
         # With no kept columns there is no error, even though an all-zero matrix appears to have the lowest precision.
         return torch.where(self.keep.any(dim=-1, keepdim=True), self.precision / smallest, 0.0)
 
     def solve(self, w: Tensor) -> Tensor:
-        """Return ``Q = w R^-1`` in float64, with zeros in the dropped columns."""
+        """Return the orthonormal factor ``Q = w R^-1`` of ``w = Q R`` in float64, with zeros in the dropped columns."""
         columns = w.double() * self.weight
         q = torch.linalg.solve_triangular(self.lower.mT, columns, upper=True, left=False)
         return torch.where(self.keep, q, torch.zeros_like(q))
@@ -102,8 +107,8 @@ def mask_with_identity(keep: Tensor, square: Tensor) -> Tensor:
 def infer_precision(x: Tensor) -> Tensor:
     """Return the epsilon ``[..., 1, 1]`` of the coarsest dtype that represents all entries of each matrix exactly.
 
-    A communicated tensor is only as precise as its wire dtype. Optimizers have no access to that dtype, so it is
-    inferred from the values.
+    A communicated tensor is only as precise as the dtype in which it was sent. Optimizers have no access to that dtype,
+    so it is inferred from the values.
 
     >>> float(infer_precision(torch.tensor([[1 / 3]], dtype=torch.float64).float().double())) == 2.0**-23
     True
@@ -125,7 +130,7 @@ def factorize_gram(
     """Factorize a Gram matrix ``W^T W`` (``[..., r, r]``) so that ``W R^-1`` has orthonormal columns.
 
     Columns are first scaled to unit norm, because Cholesky's error depends on the scaled condition number. That makes
-    it harmless that column norms of Dion's W differ by factors of up to 7000.
+    it harmless that column norms in Dion differ by factors of up to 7000.
 
     A column is dropped if it is zero, is rounding noise relative to the whole matrix, or depends on earlier columns,
     since normalizing it would only amplify noise. All columns are dropped if the Gram matrix overflowed or saturated in
@@ -175,11 +180,12 @@ def factorize_gram(
 
 
 def stabilize_gram_factor(plain: GramFactor, gram: Tensor, last: bool) -> GramFactor:
-    """Return ``plain``, the factor of ``gram``, or a shifted factor where a 16-bit Gram matrix is too coarse.
+    """Refactorize ``gram`` with a diagonal shift where 16-bit rounding makes its factor ``plain`` unreliable.
 
     A 16-bit Gram matrix cannot distinguish nearly parallel columns from dependent ones, and float16 also loses very
-    small and very large columns. Shifted Cholesky QR (arXiv 1809.11085) keeps ``W R^-1`` bounded and improves its
-    conditioning. Unless this is the ``last`` pass, all columns are kept and the next pass decides which to drop.
+    small and very large columns. Shifted Cholesky QR (arXiv 1809.11085) keeps the resulting Q bounded and improves its
+    conditioning. Unless this is the ``last`` Cholesky QR pass, all columns are kept and the next pass decides which to
+    drop. Other matrices keep ``plain``.
     """
     finite = torch.isfinite(gram).all(dim=-1, keepdim=True).all(dim=-2, keepdim=True)
     shifts = finite & (plain.precision > torch.finfo(torch.float32).eps)

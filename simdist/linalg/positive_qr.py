@@ -1,4 +1,4 @@
-"""QR of unsharded matrices with a positive diagonal of R, and the polar-type factors computed from R.
+"""QR of unsharded matrices with a positive diagonal of R, and polar factors computed from that R.
 
 All functions work in float64 and accept any leading batch dimensions. LAPACK is deterministic, so workers that hold the
 same R (from an all-reduced Gram matrix) get the same singular vectors without a broadcast.
@@ -17,7 +17,7 @@ from simdist.linalg.orthonormalize import infer_precision, mask_with_identity
 
 
 class PositiveQR(NamedTuple):
-    """A factorization ``W = Q R`` with positive diag(R), in which noise and dependent columns are dropped.
+    """A factorization ``W = Q R`` with positive diag(R), without columns that are dependent or only rounding noise.
 
     Attributes:
         q: orthonormal columns, float64 ``[..., m, r]``; dropped columns are zero.
@@ -77,17 +77,18 @@ def _gram_schmidt(columns: Tensor, min_norm: Tensor, above_noise: Tensor) -> Pos
 
 
 def polar_from_r(upper: Tensor) -> Tensor:
-    """Return the orthogonal polar factor of each R: ``Q polar(R) = polar(Q R) = W (W^T W)^(-1/2)``."""
+    """Return the polar factor of each R from a QR; multiplying Q by it gives the polar factor of ``Q R``."""
     left, _, right = torch.linalg.svd(upper)
     result: Tensor = left @ right
     return result
 
 
 def interpolate_from_r(upper: Tensor, tau: float) -> Tensor:
-    """Return ``R B^(-1/2)`` for each R, where ``B = (1-tau) diag(R^T R) + tau R^T R``.
+    """Return the matrix that Q of ``W = Q R`` is multiplied by to blend column normalization and the polar factor.
 
-    Multiplying Q by the result gives ``W B^(-1/2)``. ``B^(-1/2)`` is computed from the SVD of the stacked square roots
-    of B's two terms, because forming B would square the condition number.
+    The result is ``R B^(-1/2)`` with ``B = (1-tau) diag(R^T R) + tau R^T R``, so the product is ``W B^(-1/2)``: W with
+    unit-norm columns at ``tau`` 0, and its polar factor at 1. ``B^(-1/2)`` is computed from the SVD of the stacked
+    square roots of B's two terms, because forming B would square the condition number.
     """
     norms = torch.linalg.vector_norm(upper, dim=-2)
     both = torch.cat([math.sqrt(1 - tau) * torch.diag_embed(norms), math.sqrt(tau) * upper], dim=-2)

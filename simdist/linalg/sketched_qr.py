@@ -12,7 +12,9 @@ from torch import Tensor
 
 
 def sketch_rows(columns: int) -> int:
-    """Return the number of rows of the sketch: 1.25 times ``columns``, rounded up to a multiple of 128.
+    """Return the rows of the random sketch in randomized Cholesky QR: at least 1.25 times ``columns``.
+
+    The count is rounded up to a multiple of 128.
 
     >>> sketch_rows(16), sketch_rows(102), sketch_rows(103)
     (128, 128, 256)

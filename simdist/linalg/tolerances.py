@@ -14,9 +14,10 @@ _GAP = 4
 
 
 def estimate_noise_floor(m: int, n: int, dtype: torch.dtype) -> float:
-    """Return the error of matmuls and factorizations along one direction, relative to the Frobenius norm.
+    """Estimate the rounding error that computing with an m x n matrix leaves in any one singular direction.
 
-    They accumulate in float32 or wider, whatever ``dtype`` stores their results.
+    The result is relative to the Frobenius norm. Matmuls and factorizations accumulate in float32 or wider, whatever
+    ``dtype`` stores their results.
 
     >>> [f"{estimate_noise_floor(side, side, torch.bfloat16):.1e}" for side in (256, 2048)]
     ['4.8e-07', '3.2e-07']

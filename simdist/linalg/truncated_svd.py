@@ -1,7 +1,8 @@
 """The sum of a matrix's top k singular pairs, ``sum_{i <= k} u_i v_i^T``, by SVD or randomized block Krylov.
 
-``D = U_k V_k^T`` maximizes ``<M, D>`` over ``{||D||_op <= 1, ||D||_* <= k}``. The maximum is the Ky Fan k norm, the sum
-of the k largest singular values. With k = min(m, n), D is the polar factor that Newton-Schulz approximates.
+For an m x n matrix M, this sum ``D = U_k V_k^T`` maximizes ``<M, D>`` over ``{||D||_op <= 1, ||D||_* <= k}``. The
+maximum is the Ky Fan k norm, the sum of the k largest singular values. With k = min(m, n), D is the polar factor that
+Newton-Schulz approximates.
 """
 
 from __future__ import annotations
@@ -19,25 +20,25 @@ from simdist.linalg.upcast import reduced_q, upcast_to_float32
 
 
 def leading_pairs(x: Tensor, k: int) -> Tensor:
-    """Return ``U_k V_k^T`` for each matrix ``[..., m, n]``, with k <= min(m, n).
+    """Return each m x n matrix's rank-k truncated SVD with the singular values set to one, ``U_k V_k^T``.
 
-    Pairs whose singular value is rounding noise are dropped, so a matrix of rank below k gives a partial isometry of
-    that rank. Zero matrices and zero rows stay exactly zero. Non-finite matrices give NaN.
+    Requires k <= min(m, n). Pairs whose singular value is rounding noise are dropped, so a matrix of rank below k gives
+    a partial isometry of that rank. Zero matrices and zero rows stay exactly zero. Non-finite matrices give NaN.
     """
     return _leading(upcast_to_float32(x), k)[0].to(x.dtype)
 
 
 def polar(x: Tensor) -> Tensor:
-    """Return the polar factor ``U V^T = (M M^T)^(-1/2) M`` of each matrix ``[..., m, n]``, with the pseudo-inverse."""
+    """Return the polar factor ``U V^T`` of each matrix from its SVD, omitting directions with zero singular value."""
     return leading_pairs(x, min(x.shape[-2:]))
 
 
 class KrylovResult(NamedTuple):
-    """Result of block Krylov.
+    """Result of a truncated SVD of an m x n matrix by block Krylov iteration.
 
     Attributes:
-        pairs: approximation of ``U_k V_k^T``, ``[m, n]``.
-        basis: singular vectors on the longer side, ``[max(m, n), w]``, by descending singular value.
+        pairs: approximate sum of ``u v^T`` over the top singular pairs, ``[m, n]``.
+        basis: singular vectors on the longer side, ``[max(m, n), vectors]``, by descending singular value.
     """
 
     pairs: Tensor
@@ -45,12 +46,12 @@ class KrylovResult(NamedTuple):
 
 
 def krylov_leading_pairs(x: Tensor, k: int, start: Tensor, iterations: int) -> KrylovResult:
-    """Approximate ``U_k V_k^T`` by randomized block Krylov (Musco & Musco, arXiv 1504.05477, Algorithm 2).
+    """Approximate the sum of ``u v^T`` over the top k singular pairs by randomized block Krylov.
 
-    Let A be M or M^T, whichever is wide. The result is the best approximation within the span of ``[A S, (A A^T) A S,
-    ..., (A A^T)^q A S]``, and is exact if that span is the whole space. Each block is orthonormalized before the next
-    matmul, which preserves the span and improves precision. For rank k or more, the result D always has ``||D||_op =
-    1`` and ``||D||_* = k``.
+    This is Algorithm 2 of Musco & Musco (arXiv 1504.05477). Let A be ``x`` or its transpose, whichever is wide. The
+    result is the best approximation within the span of ``[A S, (A A^T) A S, ..., (A A^T)^q A S]``, and is exact if that
+    span is the whole space. Each block is orthonormalized before the next matmul, which preserves the span and improves
+    precision. If ``x`` has rank k or more, the result always has operator norm 1 and nuclear norm k.
 
     Args:
         x: matrices ``[..., m, n]``.
@@ -73,7 +74,7 @@ def krylov_leading_pairs(x: Tensor, k: int, start: Tensor, iterations: int) -> K
 
 
 def _leading(x: Tensor, k: int) -> tuple[Tensor, Tensor]:
-    """Return ``U_k V_k^T`` and all right singular vectors ``[..., n, min(m, n)]``."""
+    """Return the sum of ``u v^T`` over the top k singular pairs, and all right singular vectors as columns."""
     finite = torch.isfinite(x).all(dim=-1, keepdim=True).all(dim=-2, keepdim=True)
     matrix = torch.where(finite, x, torch.zeros_like(x))
     u, s, vt = torch.linalg.svd(matrix, full_matrices=False)

@@ -20,19 +20,20 @@ from simdist.settings import Fraction
 class AdaOrthDion(RightFactorSettings, AdaptiveRankOptimizer):
     """Orth-Dion with a per-matrix rank that tracks the effective rank (arXiv 2605.16341, blog post).
 
-    Applies to hidden matrices. The authors publish only the ingredients: an effective rank computed from the existing
-    factors, a moving average, and rounding to multiples of 8. **The formula and its constants are unconfirmed.** This
-    class combines :class:`simdist.optimizers.orth_dion.OrthDion` with the rank controller of the authors' AdaDion V1
-    and V2 (``low_rank/rank_controller.py``), using V2's constants.
+    Applies to hidden-layer weight matrices. The authors publish only the ingredients: an effective rank computed from
+    the existing factors, a moving average, and rounding to multiples of 8. **The formula and its constants are
+    unconfirmed.** This class combines :class:`simdist.optimizers.orth_dion.OrthDion` with the rank controller of the
+    authors' AdaDion V1 and V2 (``low_rank/rank_controller.py``), using V2's constants.
 
     The ``ada_orth_dion`` in the authors' repository is a different algorithm: a single-GPU rewrite of V2 that decays
-    the momentum twice (mu M + G, then minus (1 - mu) P R^T) and does not fix the signs of its QR.
+    the momentum twice (by the factor mu, then by subtracting 1 - mu times its low-rank approximation) and does not fix
+    the signs of its QR.
 
-    All right factors of Orth-Dion are supported except ``exact_svd``.
+    ``right_factor`` accepts every Orth-Dion value except ``exact_svd``.
 
     Attributes:
-        error_feedback: residual update, from Orth-Dion's ``paper`` or its authors' ``code`` (see
-            :class:`simdist.optimizers.orth_dion.OrthDion`).
+        error_feedback: formula for the residual update: that of the Orth-Dion ``paper`` or of its authors' ``code``
+            (see :class:`simdist.optimizers.orth_dion.OrthDion`).
         beta: error-feedback coefficient, as in Orth-Dion.
     """
 

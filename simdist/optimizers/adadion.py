@@ -1,4 +1,4 @@
-"""AdaDion V1 and V2: Dion with an adaptive rank (code only, by the authors of arXiv 2605.16341).
+"""AdaDion V1 and V2: Dion with an adaptive rank (from code by the authors of arXiv 2605.16341).
 
 Sources: ansschh/structdion ``torchtitan/.../ortho_matrix/ada_dion/adadion.py`` (V1) and ansschh/adadion-cifar
 ``benchmark/adadion_v2/adadion_v2.py`` (V2). See ``low_rank/rank_controller.py`` for the controller settings and
@@ -28,7 +28,7 @@ class _AdaDion(AdaptiveRankOptimizer):
     """Base class for AdaDion V1 and V2: Dion's step at the rank chosen by the controller.
 
     Attributes:
-        mu: fraction of the captured low-rank component that stays in the momentum.
+        mu: fraction of the momentum's low-rank approximation that stays in the momentum after each step.
     """
 
     mu: Decay = 0.95
@@ -43,12 +43,13 @@ class _AdaDion(AdaptiveRankOptimizer):
 class AdaDionV1(_AdaDion):
     """Dion with a per-matrix rank set by effective rank and approximation error (structdion code, V1).
 
-    Applies to hidden matrices. Quality control is enabled, which all-reduces two scalars per matrix per step. The rank
-    starts at 64 and is capped at 256, both clamped to the matrix size. V starts with unit-norm columns.
+    Applies to hidden-layer weight matrices. Measuring the error (``quality_control``) all-reduces two scalars per
+    matrix per step. The rank starts at 64 and is capped at 256, both clamped to the matrix size. The power iteration's
+    basis starts with unit-norm columns.
 
     Without sharding, the factor on the shorter side is orthonormalized, as in V1. With sharding it is the factor on the
-    column side, whereas V1 uses the sharded rows of wide matrices. V1 samples its Q per worker; simdist uses one RNG
-    stream for all meshes.
+    column side, whereas V1 uses the sharded rows of wide matrices. V1 samples its random basis per worker; simdist uses
+    one RNG stream for all meshes.
     """
 
     name: Literal["adadion_v1"] = "adadion_v1"
@@ -69,9 +70,10 @@ class AdaDionV1(_AdaDion):
 class AdaDionV2(_AdaDion):
     """Dion with a per-matrix rank that tracks the effective rank (adadion-cifar code, V2).
 
-    Applies to hidden matrices. By default only the active columns are sent; ``wire_form: pad_to_cap`` reproduces V2's
-    FSDP code. The rank starts at 0.25 of the shorter side and is capped at 0.7 of it, both rounded up (the paper draft
-    rounds the cap down). Without sharding, the factor on the longer side is orthonormalized, as in Dion.
+    Applies to hidden-layer weight matrices. By default only the factor columns in use are sent; ``wire_form:
+    pad_to_cap`` pads them to the maximum rank, as V2's FSDP code does. The rank starts at 0.25 of the shorter side and
+    is capped at 0.7 of it, both rounded up (the paper draft rounds the cap down). Without sharding, the factor on the
+    longer side is orthonormalized, as in Dion.
     """
 
     name: Literal["adadion_v2"] = "adadion_v2"

@@ -1,4 +1,4 @@
-"""AdaDion V3: adaptive rank with per-mode error feedback (code only, by the authors of arXiv 2605.16341)."""
+"""AdaDion V3: Dion with adaptive rank and per-direction error feedback (code by the authors of arXiv 2605.16341)."""
 
 from __future__ import annotations
 
@@ -49,15 +49,18 @@ class AdaDionV3State(NamedTuple):
 class AdaDionV3(AdaptiveRankOptimizer):
     """Dion with adaptive rank and per-mode error feedback (Pro-Place/ansh-orth-dion code, V3).
 
-    Applies to hidden matrices. A mode is one column of U. The residual update is ``R <- M - W diag(b) U^T``, where b
-    grows with the persistence of the gradient along each mode (:mod:`simdist.optimizers.low_rank.mode_persistence`). In
-    the first step b equals ``beta``. After a matrix changes rank, its persistence update skips one step, as in V3. The
-    rank starts at 64 and changes without a rate limit.
+    Applies to hidden-layer weight matrices. M = G + R is the gradient plus the error-feedback residual, and ``W U^T``
+    is its low-rank approximation. A mode is one column of the orthonormal factor U. The residual update is ``R <- M - W
+    diag(b) U^T``, where each mode's b grows with its persistence: how similar the gradient along it is from step to
+    step (:mod:`simdist.optimizers.low_rank.mode_persistence`). In the first step b equals ``beta``. After a matrix
+    changes rank, its persistence update skips one step, as in V3. The rank starts at 64 and changes without a rate
+    limit.
 
     Relation to V3's single-GPU code:
 
-    - ``U = orth(M V)`` is on the row side, as in V3. With sharding it is on the column side, because rows are sharded.
-    - As in V3, ``auxiliary`` also trains matrices with a side smaller than ``rank`` or an aspect ratio above 16.
+    - U has one row per matrix row, as in V3. With sharding it has one per matrix column, because rows are sharded.
+    - As in V3, the ``auxiliary`` AdamW also trains matrices with a side smaller than ``rank`` or an aspect ratio above
+      16.
     - V3 keeps its rank fixed by default. To reproduce that, set ``rank_min`` and ``rank_max`` to ``rank``.
     - V3's five warmup steps apply to the learning rate, so they belong in ``lr_schedule``.
     - V3 defines a damped partial orthogonalization but never calls it; simdist omits it.
@@ -68,7 +71,7 @@ class AdaDionV3(AdaptiveRankOptimizer):
     and G.
 
     Attributes:
-        beta: mean fraction of the captured low-rank component that is removed from the residual.
+        beta: mean fraction of the low-rank approximation that is removed from the residual.
         persistence_decay: decay rate of the moving average of each mode's persistence.
         sharpness: slope of the sigmoid that maps persistence to the removed fraction.
         align_modes: match modes between steps by direction and sign; V3 matches them by index.
@@ -131,7 +134,7 @@ class AdaDionV3(AdaptiveRankOptimizer):
     async def _update_modes(
         self, stack: Stack, worker: Worker, seen: StepIntermediates, state: Any, active: Tensor
     ) -> ModeHistory:
-        """Return this step's mode directions and their updated persistence."""
+        """Return the gradient's direction along each column of the left factor, and how stable it is over steps."""
         cost = matmul_cost(stack.rows, seen.u.shape[-1], stack.shape[1], stack.count)
         await record_compute(worker, "modes", self.multiplies_in(seen.gradient), cost)
         q = seen.gradient @ seen.u

@@ -13,7 +13,7 @@ from simdist.settings import PositiveFloat
 
 
 class AdamWState(NamedTuple):
-    """AdamW state: first and second moment estimates, and the step count (see :meth:`Stack.counter`)."""
+    """AdamW state: first and second moment estimates, and the step count."""
 
     mean: Tensor
     square: Tensor
@@ -62,8 +62,8 @@ class AdamW(AdamWBase):
     ``m <- b1 m + (1-b1) g``; ``v <- b2 v + (1-b2) g^2``;
     ``x <- (1 - lr wd) x - lr (m / (1-b1^t)) / (sqrt(v / (1-b2^t)) + eps)``.
 
-    The update is elementwise, so it needs no communication between shards. The default betas are the usual ones for
-    language models and differ from PyTorch's.
+    Here x is the parameter, g its gradient and t the step. The update is elementwise, so it needs no communication
+    between shards. The default betas are the usual ones for language models and differ from PyTorch's.
     """
 
     name: str = "adamw"

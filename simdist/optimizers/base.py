@@ -43,13 +43,14 @@ class Stack:
 
     Attributes:
         names: names of the parameters, in stack order.
-        shape: unsharded shape of one parameter: (m, n) for matrices, (m,) for vectors.
-        rows: rows in one worker's shard, ceil(m / shards). The last shards are padded with rows that stay zero.
+        shape: unsharded shape of one parameter.
+        rows: rows in one worker's shard, ``ceil(shape[0] / shards)``. The last shards are padded with rows that stay
+            zero.
         count: length of the stack. Entries beyond ``len(names)`` are all-zero dummies, which count toward bytes sent.
         decay: weight decay for this stack; True means the optimizer's ``weight_decay``.
         keys: name of each entry, None for dummies. If each shard holds different matrices, this lists the entries of
             all shards (``shards x count``).
-        title: label for the ledger's ``tensor`` column.
+        title: label for the ``tensor`` column of the ledger (the log of bytes sent).
         skips: whether individual parameters can skip steps and so need their own step counts (:meth:`counter`).
         turned: whether this stack describes transposed matrices (:meth:`transposed`).
     """
@@ -69,7 +70,7 @@ class Stack:
     def of(
         cls, names: Sequence[str], shape: tuple[int, ...], rows: int, count: int, mesh: MeshShape, decay: float
     ) -> Stack:
-        """Create a stack in which every shard holds some rows of each parameter."""
+        """Create a stack of ``count`` entries in which every shard holds ``rows`` rows of each parameter."""
         dummies = count - len(names)
         title = "+".join(names) + (f"+{dummies} dummies" if dummies else "")
         return cls(tuple(names), shape, rows, count, mesh, decay, (*names, *(None,) * dummies), title)
@@ -81,11 +82,14 @@ class Stack:
 
     @property
     def local_numel(self) -> int:
-        """Number of elements of the stack on one worker, including padding rows and dummies."""
+        """Number of elements of the stack on one worker, including padding rows and all-zero dummy entries."""
         return self.count * self.rows * math.prod(self.shape[1:])
 
     def counter(self, x: Tensor) -> Tensor:
-        """Return a zero step counter: a scalar, or ``[..., count, 1, ...]`` if parameters can skip steps."""
+        """Return a zero step counter: a scalar, or one per stacked parameter if parameters can skip steps.
+
+        Per-parameter counters have shape ``[..., count, 1, ...]`` and broadcast against the parameters ``x``.
+        """
         if not self.skips:
             return torch.zeros((), dtype=torch.float64)
         lead = x.ndim - 1 - len(self.shape)
@@ -93,14 +97,14 @@ class Stack:
 
     @property
     def padding(self) -> float:
-        """Fraction of the stack's entries that are dummies, averaged over shards."""
+        """Fraction of the stack's entries that are all-zero dummies rather than parameters, averaged over shards."""
         return self.keys.count(None) / len(self.keys)
 
     def per_matrix(self, like: Tensor, worker: Worker, make: Callable[[str], Tensor]) -> Tensor:
-        """Stack ``make(name)`` for every matrix into ``[..., count, *result shape]``, with zeros for dummies.
+        """Call ``make(name)`` for every matrix and stack the results, with zeros for dummy (padding) entries.
 
-        The values do not depend on the mesh. The result has as many leading worker dimensions as ``like`` (``[...,
-        count, rows, n]``).
+        The values do not depend on the mesh. The result is ``[..., matrices, *result shape]``, with as many leading
+        dimensions as ``like`` (``[..., matrices, rows, cols]``).
         """
         values = [make(key) for key in self.keys if key is not None]
         stacked = like.new_zeros((len(self.keys), *values[0].shape))
@@ -112,13 +116,14 @@ class Stack:
 class Rule(Settings, ABC):
     """Base class for optimizers; its fields are the hyperparameters.
 
-    An optimizer receives this worker's rows of a :class:`Stack`: tensors of shape ``[..., count, rows, n]``, or ``[...,
-    count, rows]`` for vectors.
+    An optimizer receives this worker's rows of a :class:`Stack` (a batch of same-shape parameters): tensors of shape
+    ``[..., parameters, rows, cols]``, or ``[..., parameters, rows]`` for vectors. Any leading dimensions index workers
+    that are simulated together.
 
     Attributes:
         lr: learning rate; ``lr_schedule`` scales it at each step.
-        weight_decay: decoupled weight decay, ``(1 - lr wd) x``, applied to hidden matrices only. Defaults to 0 for
-            every optimizer, regardless of the reference implementation (docs/catalogue.md).
+        weight_decay: decoupled weight decay, ``(1 - lr wd) x``, applied only to hidden-layer weight matrices. Defaults
+            to 0 for every optimizer, regardless of the reference implementation (docs/catalogue.md).
     """
 
     name: str
@@ -149,7 +154,7 @@ class Rule(Settings, ABC):
 
     @property
     def matrix_decay(self) -> float:
-        """Weight decay of hidden matrices that have no per-parameter override."""
+        """Weight decay of hidden-layer weight matrices that have no per-parameter override."""
         return self.weight_decay
 
     @property
@@ -158,14 +163,14 @@ class Rule(Settings, ABC):
         return 1
 
     def multiple(self, mesh: MeshShape) -> int:
-        """Return the multiple to which a stack's length is padded with dummies (1 means no padding)."""
+        """Return the multiple to which the number of stacked parameters is padded with zero entries (1: no padding)."""
         return 1
 
     def check(self, shape: tuple[int, ...], name: str, mesh: MeshShape) -> None:
         """Raise InputError if a parameter of this unsharded shape is unsupported, e.g. too small for the rank."""
 
     def check_stacked(self, name: str) -> None:
-        """Raise InputError if the optimizer does not support different matrices on each shard (stacked experts)."""
+        """Raise InputError if the optimizer cannot handle shards that hold different matrices, such as MoE experts."""
 
     def syncs_replicas(self, shape: tuple[int, ...], mesh: MeshShape) -> bool:
         """Return whether the optimizer synchronizes replicas itself, e.g. by exchanging low-rank factors.
@@ -179,17 +184,23 @@ class Rule(Settings, ABC):
         return self
 
     def suited(self, shape: tuple[int, ...]) -> Rule:
-        """Return the optimizer for a parameter of this unsharded shape; called after :meth:`rule_for`."""
+        """Return the optimizer for a parameter of this unsharded shape: this one, unless a subclass delegates it.
+
+        Called on the optimizer that :meth:`rule_for` selected for the parameter's role.
+        """
         return self
 
     def decayed(self, stack: Stack, x: Tensor, lr: float) -> Tensor:
-        """Return ``(1 - lr wd) x``: decoupled weight decay, using ``lr`` without any shape-dependent scale."""
+        """Return ``(1 - lr * decay) x``: decoupled weight decay at the stack's rate, with no shape-dependent scale."""
         decay = self.weight_decay if stack.decay is True else stack.decay
         return x * (1.0 - lr * decay) if decay > 0 else x
 
     @abstractmethod
     def init(self, stack: Stack, x: Tensor, worker: Worker) -> Any:
-        """Return the initial state for parameters ``x``: a NamedTuple of tensors (worker dimensions optional)."""
+        """Return the initial state for parameters ``x``: a NamedTuple of tensors.
+
+        The tensors may omit the leading dimensions of ``x`` that index workers.
+        """
 
     @abstractmethod
     async def update(
@@ -198,8 +209,8 @@ class Rule(Settings, ABC):
         """Take one optimizer step and return the new parameters and state.
 
         ``grad`` holds this worker's rows of the gradient. It is averaged over shards, and also over replicas unless
-        :meth:`syncs_replicas` is True. ``lr`` is the scheduled learning rate. ``worker`` is already labeled for the
-        ledger. If ``worker.measures`` is set, record diagnostics with ``worker.observe``.
+        :meth:`syncs_replicas` is True. ``lr`` is the scheduled learning rate. Collectives issued through ``worker`` are
+        already labeled as optimizer traffic. If ``worker.measures`` is set, record diagnostics with ``worker.observe``.
         """
 
     def evaluated(self, stack: Stack, x: Tensor, state: Any, worker: Worker) -> Tensor:

@@ -1,4 +1,4 @@
-"""Helpers that record the compute cost of optimizer updates in the same way for every schedule."""
+"""Helpers that record the compute cost of optimizer updates, shared by all training schedules."""
 
 from __future__ import annotations
 
@@ -41,7 +41,8 @@ async def apply_update(
     """Call :meth:`Rule.update` and record its elementwise cost as one fused kernel.
 
     The memory traffic is the minimum for any update: gradients are read, and parameters and state are read and written.
-    Dummies are excluded. The optimizer itself records any compute beyond :attr:`Rule.operations`.
+    Dummy matrices that only pad the batch are excluded. The optimizer itself records any compute beyond its per-element
+    FLOPs (:attr:`Rule.operations`).
 
     Raises:
         ProgramError: if the update modifies its inputs or uses torch's global RNG (see

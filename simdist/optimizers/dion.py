@@ -16,21 +16,21 @@ from simdist.optimizers.spectral import Scale
 class Dion(LowRankOptimizer):
     """Dion: low-rank updates from one warm-started power iteration, with decoupled momentum (arXiv 2504.05295).
 
-    Applies to hidden matrices. With ``B = M + G`` and its low-rank approximation ``W U^T`` (see
-    ``low_rank/power_iteration.py``): ``M <- B - (1-mu) W U^T``; ``X <- (1 - lr wd) X - lr sqrt(m/n) colnorm(W) U^T``.
-    This equals Orth-Dion with ``right_factor: colnorm``, ``error_feedback: code`` and beta = 1 - mu. V starts as an
-    unnormalized Gaussian.
+    Applies to hidden-layer weight matrices X (m x n). Let ``B = M + G`` be the momentum plus the gradient, with the
+    low-rank approximation ``W U^T`` (see ``low_rank/power_iteration.py``): ``M <- B - (1-mu) W U^T``; ``X <- (1 - lr
+    wd) X - lr sqrt(m/n) colnorm(W) U^T``. This equals Orth-Dion with ``right_factor: colnorm``, ``error_feedback:
+    code`` and beta = 1 - mu. The power iteration's basis starts as an unnormalized Gaussian.
 
     microsoft/dion orthonormalizes with ``left_factor: rcqr``. The default here, Householder QR, gives the same update
     and is cheaper on small matrices. ``average_buffers_every`` and ``cleared: own`` limit the drift between the
     replicas' momentum buffers; they are not part of the published algorithm.
 
     Without sharding, the factor on the longer side (the rows of a square matrix) is orthonormalized, as in
-    microsoft/dion. Its columns have max(m, n) elements and are all-gathered from their owners even when replicas
-    exchange gradients. Set ``left_side: columns`` to get the same result on every mesh.
+    microsoft/dion. Its columns have max(m, n) elements and are all-gathered from the workers that compute them even
+    when replicas exchange gradients. Set ``left_side: columns`` to get the same result on every mesh.
 
     Attributes:
-        mu: fraction of the captured low-rank component that stays in the momentum.
+        mu: fraction of the momentum's low-rank approximation that stays in the momentum after each step.
     """
 
     right: ClassVar[RightFactorSettings] = RightFactorSettings(right_factor="colnorm")

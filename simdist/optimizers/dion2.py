@@ -13,7 +13,7 @@ from simdist.program import Worker
 
 
 class Dion2State(NamedTuple):
-    """Dion2 state: this worker's rows of the momentum, a gradient sum in which only selected slices decay."""
+    """Dion2 state: this worker's rows of the momentum, a gradient sum in which only selected rows or columns decay."""
 
     momentum: Tensor
 
@@ -22,13 +22,13 @@ class Dion2State(NamedTuple):
 class Dion2(SubmatrixOptimizer):
     """Dion2: Muon-style orthogonalization of only the largest momentum rows or columns (arXiv 2512.16928).
 
-    ``M <- M + G``; I is the ``fraction`` of M's slices (rows or columns) with the largest L1 norms;
-    ``X[I] <- X[I] - lr scale orth(M[I])``; ``M[I] <- ef_decay M[I]``.
+    For weights X, momentum M and gradient G: ``M <- M + G``; I is the ``fraction`` of M's slices (rows or columns) with
+    the largest L1 norms; ``X[I] <- X[I] - lr scale orth(M[I])``; ``M[I] <- ef_decay M[I]``.
 
     ``select_dim="rows"`` with ``scope="global"`` gives the same result on every mesh. With ``fraction=1`` this is Muon
     with ``nesterov=False``, ``convention="sum"`` and mu = ``ef_decay``. The defaults match the class in microsoft/dion,
-    except for its weight decay of 0.01 and its ``ns_dtype="bfloat16"``. Its training configs also use a fraction of
-    0.5.
+    except for its weight decay of 0.01 and its ``ns_dtype="bfloat16"``. Training configs in that repository also
+    include a fraction of 0.5.
 
     Attributes:
         ef_decay: factor applied to the selected momentum slices after each step.

@@ -1,12 +1,13 @@
 """Dion3, or NorDion2 (microsoft/dion ``nordion2.py``): Dion2 on rows, followed by row normalization.
 
-Let O be the orthogonalized selected rows I, scattered into a zero tensor ``[c, rows, n]``, and v one scalar per row:
+Let O be the orthogonalized selected rows I, scattered into a zero tensor ``[matrices, rows, cols]``, and v a running
+second moment with one scalar per row:
 
     s = mean over columns of O^2;  v[I] <- beta2 v[I] + (1 - beta2) s[I]
     O <- O / (sqrt(v) + 1e-8), rescaled to its previous Frobenius norm
 
 v is per row and needs no communication. The rescaling does, as in NorMuon. ``rescale="exact"`` preserves the norm of
-the full matrix by all-reducing two scalars per matrix over F shards, ``2 (F-1)/F * 2 c`` elements per worker.
+the full matrix by all-reducing two scalars per matrix over F shards, ``2 (F-1)/F * 2`` elements per worker and matrix.
 ``rescale="shard"`` preserves the norm of each shard, as microsoft/dion does; it sends nothing, but its result depends
 on the number of shards.
 """
@@ -25,7 +26,7 @@ from simdist.program import Worker
 
 
 class Dion3State(NamedTuple):
-    """Dion3 state for this worker's rows: momentum ``[c, rows, n]`` and second moment v ``[c, rows, 1]``."""
+    """Dion3 state for this worker's rows: the momentum, and a second moment with one scalar per row."""
 
     momentum: Tensor
     row_squares: Tensor
@@ -36,9 +37,9 @@ class Dion3(SubmatrixOptimizer):
     """Dion3 (NorDion2): Dion2's row selection with NorMuon's row normalization (microsoft/dion nordion2.py).
 
     This is Dion2 with rows always selected and ``mu`` in place of ``ef_decay``. Each orthogonalized row is divided by
-    the square root of ``v <- beta2 v + (1 - beta2) mean square``, and the result is rescaled to its previous Frobenius
-    norm. The defaults match the class in microsoft/dion, except for ``rescale`` and its weight decay of 0.01. That code
-    is the only source; it is unconfirmed whether the Dion2 paper (arXiv 2512.16928) describes this variant.
+    the square root of a moving average of its mean square, and the result is rescaled to its previous Frobenius norm.
+    The defaults match the class in microsoft/dion, except for ``rescale`` and its weight decay of 0.01. That code is
+    the only source; it is unconfirmed whether the Dion2 paper (arXiv 2512.16928) describes this variant.
 
     Attributes:
         mu: factor applied to the selected momentum rows after each step.

@@ -1,6 +1,7 @@
 """EF21-Muon (arXiv 2510.00643): Muon on a momentum estimate that is updated by compressed differences.
 
-Replica j keeps its own momentum M_j and an estimate G_j of it. Every replica also keeps G = mean G_j:
+Replica j keeps its own momentum M_j and an estimate G_j of it. Every replica also keeps G = mean G_j. X is the
+parameter, W the copy of it that the model uses, C and C_s are compressors, and NS is Newton-Schulz orthogonalization:
 
     M_j <- mu M_j + (1 - mu) grad_j(W)      (the paper's beta is 1 - mu)
     R_j  = C(M_j - G_j);  G_j += R_j;  G += mean R_j
@@ -11,17 +12,18 @@ at W, which gives the same cycle. There is no server: all replicas compute bitwi
 gathered messages.
 
 The compressor C acts on this worker's rows of one matrix, including padding, so results depend on the number of shards.
-Newton-Schulz (NS) acts on full matrices (:mod:`simdist.optimizers.matrix_gather`). A single replica sends nothing but
-still applies C, as the formula requires.
+NS acts on full matrices (:mod:`simdist.optimizers.matrix_gather`). A single replica sends nothing but still applies C,
+as the formula requires.
 
-The exchange replaces the gradient all-reduce over R replicas. Bytes sent per worker and matrix (excluding dummies),
-where s is the size of one encoded message:
+The exchange replaces the gradient all-reduce over R replicas. Dummy (padding) matrices are not sent. Bytes sent per
+worker and matrix (``rows`` x n on this worker, d elements), where s is the size of one encoded message:
 
 - ``exchange="gather"``: ``(R-1) s``. With a rank r there are two messages, of ``rows r`` and ``n r`` elements.
 - ``exchange="codec"``: the codec's own reduction (:func:`simdist.exchange.exact_mean`). ``topk`` is all-gathered as
-  above; ``randk`` and casts are all-reduced. ``natural``, ``int8`` and ``sign`` send each slice to its owner as a
-  separate message (the signs of one matrix share one scale), and the means return in the run's dtype. That costs
-  ``(R-1) (s' + d' b)``, where s' is the encoded size of a slice of d' = ceil(d / R) elements of b bytes each.
+  above; ``randk`` and casts are all-reduced. ``natural``, ``int8`` and ``sign`` send each slice to the replica that
+  averages it, as a separate message (the signs of one matrix share one scale), and the means return in the run's dtype.
+  That costs ``(R-1) (s' + d' b)``, where s' is the encoded size of a slice of d' = ceil(d / R) elements of b bytes
+  each.
 
 Not confirmed against the paper: the compressor settings, the low-rank approximation method (here one power iteration
 from the previous right factor), and the initial G_j (``start``).
@@ -54,14 +56,15 @@ from simdist.settings import PositiveInt
 
 
 class EF21MuonState(NamedTuple):
-    """EF21-Muon state. All fields except ``basis`` and ``step`` hold this worker's rows, ``[c, rows, n]``.
+    """EF21-Muon state. Fields other than ``basis`` and ``step`` hold this worker's rows of each matrix.
 
     Attributes:
-        momentum: M_j, this replica's momentum.
-        own: G_j, the estimate of M_j.
-        estimate: G = mean G_j, identical on all replicas.
-        model: X if a ``server`` codec makes it differ from the model weights W; otherwise empty.
-        basis: previous right factor of M_j - G_j, ``[c, n, r]``; empty if ``rank`` is not set.
+        momentum: this replica's momentum.
+        own: the estimate of that momentum, built from this replica's compressed messages.
+        estimate: the mean of ``own`` over replicas, identical on all of them.
+        model: the exact parameters if the model uses a copy compressed by the ``server`` codec; otherwise empty.
+        basis: previous right factor of the low-rank approximation of ``momentum - own``, ``[matrices, cols, rank]``;
+            empty if ``rank`` is not set.
         step: number of steps taken (a scalar).
     """
 
@@ -81,20 +84,22 @@ class EF21Muon(MuonBase):
     unconfirmed details. The momentum is a moving average without a Nesterov term, as in the paper. With a lossless
     compressor this is Muon.
 
-    Newton-Schulz pushes even the smallest singular values of the estimate G to 1, which amplifies compression noise.
-    The diagnostics record the distance between G and the mean momentum, and the conditioning of both.
+    Newton-Schulz pushes even the smallest singular values of the momentum estimate to 1, which amplifies compression
+    noise. The diagnostics record the distance between that estimate and the mean momentum, and the conditioning of
+    both.
 
     Attributes:
         mu: momentum factor; the paper's beta is ``1 - mu``.
-        codec: compressor C, such as ``topk(fraction=0.1)`` or ``natural``. With ``rank``, it encodes the factors
-            instead (None means fp32). It should be a contraction, which excludes ``randk(rescale=True)``.
+        codec: compressor for the differences, such as ``topk(fraction=0.1)`` or ``natural``. With ``rank``, it encodes
+            the factors instead (None means fp32). It should be a contraction, which excludes ``randk(rescale=True)``.
         rank: if set, compress this worker's rows to two factors of this rank with one power iteration.
         warm_start: start the power iteration from the previous factor; if false, from a new Gaussian at every step.
         exchange: ``gather`` all-gathers the messages; ``codec`` uses the codec's own reduction.
-        start: initial estimate G_j: ``zero``, or ``dense`` for the first momentum. ``dense`` all-reduces that momentum
-            in the run's dtype so that G starts at the mean of the G_j.
-        server: codec C_s for the server's broadcast: the model W tracks X through compressed differences. The broadcast
-            is not recorded in the ledger. None means W = X.
+        start: each replica's initial momentum estimate: ``zero``, or ``dense`` for the first momentum. ``dense``
+            all-reduces that momentum in the run's dtype so that the shared estimate starts at the mean of the replicas'
+            own.
+        server: codec for the paper's server broadcast: the model's weights track the exact parameters through
+            compressed differences. The broadcast's bytes are not counted. None uses the exact parameters.
     """
 
     name: str = "ef21_muon"
@@ -177,7 +182,10 @@ class EF21Muon(MuonBase):
     async def _exchange_differences(
         self, stack: Stack, difference: Tensor, state: EF21MuonState, worker: Worker
     ) -> tuple[Tensor, Tensor, Tensor]:
-        """Return the mean of the R_j, this worker's R_j (both ``[..., c, rows, n]``) and the next basis."""
+        """Compress ``difference`` (the momentum minus its estimate) and average it over replicas.
+
+        Returns the mean, this worker's own compressed difference, and the next basis for low-rank compression.
+        """
         codec, step, real = self.compressor, int(state.step), non_padding_mask(stack, difference, worker)
         if self.rank is not None:
             cost = low_rank_cost(stack, self.rank)
@@ -199,7 +207,10 @@ class EF21Muon(MuonBase):
         return torch.where(real, mean, 0), torch.where(real, own, 0), basis
 
     def _apply_server_update(self, stack: Stack, x: Tensor, model: Tensor, step: int, worker: Worker) -> Tensor:
-        """Return ``W + C_s(X - W)``, which every replica computes identically from the server's RNG stream."""
+        """Move the model weights ``x`` toward the exact parameters ``model`` by their compressed difference.
+
+        Every replica computes the same result, because the ``server`` codec draws from a shared RNG stream.
+        """
         assert self.server is not None
         codec, decoded = get_cached_codec(self.server), []
         for name, message in _flat_matrices(stack, model - x):
@@ -214,6 +225,6 @@ async def _gathered_mean(codec: Codec, x: Tensor, channel: Channel) -> tuple[Ten
 
 
 def _flat_matrices(stack: Stack, x: Tensor) -> Iterator[tuple[str, Tensor]]:
-    """Yield the name and flattened ``[..., rows * n]`` view of each non-dummy matrix; one column broadcasts to n."""
+    """Yield each parameter's name and its matrix in ``x``, flattened; a single column is first broadcast to all."""
     flat = x.expand(*x.shape[:-1], stack.shape[1]).flatten(-2)
     yield from ((name, flat[..., i, :]) for i, name in enumerate(stack.names))

@@ -1,4 +1,4 @@
-"""EF21-Muon diagnostics. Measuring adds no bytes to the ledger and no simulated time."""
+"""Diagnostics of EF21-Muon's momentum estimate. Measuring them costs no simulated bytes or time."""
 
 from __future__ import annotations
 
@@ -15,7 +15,8 @@ async def record_estimate_diagnostics(
 ) -> None:
     """Record one diagnostics row per matrix after the step.
 
-    All tensor arguments hold this worker's rows, ``[..., c, rows, n]``. The columns are:
+    All tensor arguments hold this worker's rows, ``[..., matrices, rows, cols]``. M_j is replica j's momentum, G_j its
+    compressed estimate, and G the running mean of the G_j that all replicas share. The recorded values are:
 
     - ``estimate_error``: ``||G - mean M_j||_F / ||mean M_j||_F``, the remaining compression error;
     - ``invariant``: ``||G - mean G_j||_F / ||G||_F``, which should be rounding error only;

@@ -1,9 +1,9 @@
 """Low-rank compressor for EF21-Muon: each replica factorizes its own difference and all-gathers the factors.
 
-Let D = M_j - G_j (this worker's rows of one matrix) and let Q be the previous right factor. Then ``P = orth(D Q)``,
-``Q' = D^T P`` and ``C(D) = P Q'^T``. C is a projection of D and therefore a contraction. Q', with rescaled columns,
-becomes the next Q. Factors of different workers cannot be summed, so they are all-gathered over R replicas: ``(R-1)
-(rows + n) r`` elements sent per worker and matrix.
+Let D (``rows`` x n) be this worker's rows of the momentum minus its estimate, and Q (n x r) the previous right factor.
+Then ``P = orth(D Q)``, ``Q' = D^T P`` and the compressed difference is ``P Q'^T``. It is a projection of D and
+therefore a contraction. Q', with rescaled columns, becomes the next Q. Factors of different workers cannot be summed,
+so they are all-gathered over R replicas: ``(R-1) (rows + n) r`` elements sent per worker and matrix.
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ from simdist.program.random import normal
 
 
 def sample_basis(stack: Stack, rank: int, x: Tensor, worker: Worker, step: int | None = None) -> Tensor:
-    """Return Gaussian right factors Q, ``[..., c, n, r]``, identical on all workers and zero for dummies."""
+    """Return Gaussian right factors ``[..., matrices, cols, rank]``, equal on all workers, zero for dummy matrices."""
     shape = (stack.shape[1], rank)
     return stack.per_matrix(x, worker, lambda name: normal(shape, worker.seed, f"ef21_muon/Q/{name}", step=step))
 
 
 def low_rank_cost(stack: Stack, rank: int) -> tuple[Cost, ...]:
-    """Return the cost of compressing a stack: two matmuls with D, a QR, and rebuilding every replica's C(D)."""
+    """Return the cost of low-rank compression: two matmuls, a QR, and multiplying out every replica's factors."""
     rows, n = stack.rows, stack.shape[1]
     return (
         matmul_cost(rows, rank, n, 2 * stack.count),
@@ -42,15 +42,17 @@ async def all_gather_low_rank(
     """Compress each difference to low rank and all-gather the factors over replicas.
 
     Args:
-        stack: the stack being updated.
-        difference: D, this worker's rows.
-        basis: Q; its leading dimensions match those of ``difference`` or have size 1.
-        codec: encodes the factors. C(D) is the product of the decoded factors.
+        stack: the batch of same-shape parameters being updated.
+        difference: this worker's rows of the momentum minus its estimate.
+        basis: right factor that starts the power iteration; its leading dimensions match those of ``difference`` or
+            have size 1.
+        codec: encodes the factors. The compressed difference is the product of the decoded factors.
         step: step number, which seeds the codec's noise.
-        worker: worker handle, labeled for the ledger.
+        worker: worker that issues the collectives.
 
     Returns:
-        The mean of C(D) over replicas, this worker's C(D) (both ``[..., c, rows, n]``), and the next Q.
+        The mean compressed difference over replicas, this worker's own (both ``[..., matrices, rows, cols]``), and the
+        next ``basis``.
     """
     left = orthonormalize(difference @ basis)
     right = difference.mT @ left
@@ -72,13 +74,13 @@ async def all_gather_low_rank(
 
 
 def _product(left: Tensor, right: Tensor, rank: int) -> Tensor:
-    """Return the flattened ``P Q^T``, ``[..., rows * n]``, from flattened factors."""
+    """Multiply flattened left and right factors into the flattened matrix ``left @ right.T``."""
     product: Tensor = left.unflatten(-1, (-1, rank)) @ right.unflatten(-1, (-1, rank)).mT
     return product.flatten(-2)
 
 
 def stack_matrices(stack: Stack, messages: list[Tensor]) -> Tensor:
-    """Stack flattened matrices ``[..., rows * n]`` into ``[..., c, rows, n]``, appending zeros for dummies."""
+    """Stack flattened matrices into ``[..., matrices, rows, cols]``, padded with zero matrices to ``stack.count``."""
     real = torch.stack(messages, -2)
     dummies = real.new_zeros(*real.shape[:-2], stack.count - len(messages), real.shape[-1])
     whole: Tensor = torch.cat([real, dummies], -2).unflatten(-1, (stack.rows, stack.shape[1]))

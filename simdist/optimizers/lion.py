@@ -21,7 +21,8 @@ class LionState(NamedTuple):
 class Lion(Rule):
     """Lion: elementwise steps of equal magnitude along the sign of an interpolated momentum (arXiv 2302.06675).
 
-    ``x <- (1 - lr wd) x - lr sign(b1 m + (1-b1) g)``; ``m <- b2 m + (1-b2) g``, with ``sign(0) = 0``.
+    For parameter x, gradient g and momentum m: ``x <- (1 - lr wd) x - lr sign(b1 m + (1-b1) g)``; ``m <- b2 m + (1-b2)
+    g``, with ``sign(0) = 0``.
 
     The default betas are the paper's. The paper uses (0.95, 0.98) for language models, and microsoft/dion uses (0.9,
     0.95). The paper recommends a learning rate 3 to 10 times smaller than AdamW's and a weight decay that is larger by

@@ -1,4 +1,4 @@
-"""Collectives that assemble full matrices from a sharded stack and redistribute the results.
+"""Collectives that assemble full matrices from a batch of row-sharded ones and redistribute the results.
 
 An optimizer calls :func:`assemble_matrices`, runs its kernel on the matrices that it receives, and calls
 :func:`scatter_results`. For a stack of c matrices of shape m x n, F shards, R replicas and rows = ceil(m / F), the
@@ -31,12 +31,12 @@ Form = Literal["owner", "gather", "replicated"]
 
 
 def stack_multiple(form: Form, mesh: MeshShape) -> int:
-    """Return the multiple to pad a stack's length to, so that all owners get equally many matrices."""
+    """Return the multiple to pad the number of matrices to, so that every worker processes equally many."""
     return mesh.owners if form == "owner" else 1
 
 
 def check_form(form: Form, mesh: MeshShape) -> None:
-    """Raise InputError if ``form`` is not supported on this mesh."""
+    """Raise InputError if the distribution strategy ``form`` is ``replicated`` but the mesh is sharded."""
     if form == "replicated" and mesh.shards > 1:
         raise InputError(
             f"got optimizer.form replicated on {mesh.shards} shards; expected an unsharded mesh (DDP), where each "
@@ -46,13 +46,13 @@ def check_form(form: Form, mesh: MeshShape) -> None:
 
 
 def get_owner_axis(worker: Worker) -> Axis:
-    """Return the mesh axis whose ranks own full matrices: shards, or replicas under plain DDP."""
+    """Return the mesh axis over which whole matrices are divided for processing: shards, or replicas under DDP."""
     shards = worker.mesh.shards
     return shards if shards.size > 1 else worker.mesh.replicas
 
 
 def select_owned(form: Form, value: Tensor, worker: Worker) -> Tensor:
-    """Select the entries of a replicated per-matrix tensor ``[..., c, a, b]`` that this worker processes.
+    """Select the matrices that this worker processes from ``value``, a replicated ``[..., matrices, rows, cols]``.
 
     The result lines up with the matrices that :func:`assemble_matrices` returns.
     """
@@ -62,18 +62,17 @@ def select_owned(form: Form, value: Tensor, worker: Worker) -> Tensor:
 async def assemble_matrices(
     form: Form, x: Tensor, worker: Worker, *, rows: int | None = None, part: str = "momentum"
 ) -> Tensor:
-    """Assemble full matrices ``[..., c_local, m, n]`` from the row shards ``[..., c, rows, n]``.
+    """Assemble the full matrices that this worker processes from row shards ``[..., matrices, rows, cols]``.
 
-    ``c_local`` is c divided by the number of owners in the ``owner`` form, and c otherwise. Record the kernel's FLOPs
-    for ``c_local`` matrices.
+    The caller should record compute only for the matrices returned.
 
     Args:
-        form: distribution strategy; see the module docstring.
-        x: this worker's rows of every matrix in the stack.
-        worker: worker handle, labeled for the ledger.
-        rows: m, to strip the trailing padding rows so that kernels see the same matrix on every mesh. None keeps all
-            rows, in shard order.
-        part: payload label for the ledger.
+        form: ``owner`` gives each worker an equal share of the matrices; ``gather`` and ``replicated`` give it all.
+        x: this worker's rows of every matrix.
+        worker: worker that issues the collectives.
+        rows: unsharded row count, to strip the trailing padding rows so that kernels see the same matrix on every mesh.
+            None keeps all rows, in shard order.
+        part: label of this payload in the ledger of bytes sent.
     """
     shards = worker.mesh.shards
     if form == "owner" and shards.size > 1:
@@ -88,15 +87,15 @@ async def assemble_matrices(
 async def scatter_results(
     form: Form, whole: Tensor, worker: Worker, *, rows: int, part: str = "update", wire: Wire | None = None
 ) -> Tensor:
-    """Invert :func:`assemble_matrices`: turn results ``[..., c_local, m, n]`` into row shards ``[..., c, rows, n]``.
+    """Invert :func:`assemble_matrices`: turn full result matrices into this worker's rows of every matrix.
 
     Args:
-        form: distribution strategy; see the module docstring.
+        form: the distribution strategy that was passed to :func:`assemble_matrices`.
         whole: results for the matrices that :func:`assemble_matrices` returned.
-        worker: worker handle, labeled for the ledger.
+        worker: worker that issues the collectives.
         rows: rows per shard (:attr:`Stack.rows`). Padding rows are returned as zeros.
-        part: payload label for the ledger.
-        wire: payload kind; None uses the worker's label (``factors`` for optimizers).
+        part: label of this payload in the ledger of bytes sent.
+        wire: payload kind, which selects the codec; None uses the worker's label (``factors`` for optimizers).
     """
     shards = worker.mesh.shards
     whole = pad(whole, (0, 0, 0, shards.size * rows - whole.shape[-2]))

@@ -45,8 +45,8 @@ class MuonBase(SpectralOptimizer, ABC):
 
     Attributes:
         mu: momentum factor.
-        convention: momentum update: ``sum`` is ``M <- mu M + G`` (microsoft/dion, Moonlight); ``ema`` is ``M <- mu M +
-            (1-mu) G`` (Jordan).
+        convention: update of the momentum M by the gradient G: ``sum`` is ``M <- mu M + G`` (microsoft/dion,
+            Moonlight); ``ema`` is ``M <- mu M + (1-mu) G`` (Jordan).
         nesterov: use Nesterov momentum: orthogonalize ``mu M`` plus the gradient term instead of M.
         kernel: ``newton_schulz``, or ``svd`` for the exact polar factor that Newton-Schulz approximates.
         coefficients: set of Newton-Schulz coefficients, named after its source.
@@ -109,7 +109,7 @@ class MuonBase(SpectralOptimizer, ABC):
         return await scatter_results(self.form, await self.orthogonalise(whole, worker), worker, rows=stack.rows)
 
     async def orthogonalise(self, x: Tensor, worker: Worker) -> Tensor:
-        """Return the (approximate) polar factor of each matrix in ``[..., k, m, n]`` and record the cost."""
+        """Return the (approximate) polar factor of each matrix in the batch and record the compute cost."""
         count, m, n = x.shape[-3:]
         if self.kernel == "svd":
             await record_compute(worker, "svd", x.dtype, svd_cost(m, n, count), matmul_cost(m, n, min(m, n), count))
@@ -124,14 +124,15 @@ class MuonBase(SpectralOptimizer, ABC):
 class Muon(MuonBase):
     """Muon: momentum orthogonalized by Newton-Schulz for hidden matrices, AdamW elsewhere (Jordan et al. 2024).
 
-    ``X <- (1 - lr wd) X - lr scale NS(direction)``; see :class:`MuonBase`. The defaults match KellerJordan/Muon.
+    Each weight matrix X takes the step ``X <- (1 - lr wd) X - lr scale newton_schulz(momentum)``; see :class:`MuonBase`
+    for the settings. The defaults match KellerJordan/Muon.
 
-    With ``returns="params"`` the parameters are sent, and rounded, as wire kind ``params``. That needs full parameters
-    on every worker, so it requires ``form="owner"`` on an unsharded mesh.
+    With ``returns="params"`` the parameters are sent, and rounded, with the ``wire.params`` codec. That needs full
+    parameters on every worker, so it requires ``form="owner"`` on an unsharded mesh.
 
     Attributes:
-        returns: payload that each matrix's owner sends to the other DDP workers: the ``updates`` (microsoft/dion) or
-            the new ``params`` (KellerJordan/Muon).
+        returns: payload that the worker that orthogonalized a matrix sends to the other DDP workers: the ``updates``
+            (microsoft/dion) or the new ``params`` (KellerJordan/Muon).
     """
 
     name: str = "muon"

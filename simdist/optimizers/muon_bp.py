@@ -6,9 +6,10 @@ has Muon's communication (:mod:`simdist.optimizers.matrix_gather`), so the avera
 orthogonalize the full matrix.
 
 This implementation is based on the abstract and a secondary formula page, not on the full paper. They specify the two
-kinds of step, full steps at t mod P = 0 from t = 0, momentum as a sum, two learning rates, and a scale based on the
-shape being orthogonalized. It is unconfirmed whether the experiments use Nesterov momentum, and which learning rate
-weight decay uses on block steps (here always ``lr``, so that the decay is independent of the period).
+kinds of step, full steps at every multiple of the period from step 0, momentum as a sum, two learning rates, and a
+scale based on the shape being orthogonalized. It is unconfirmed whether the experiments use Nesterov momentum, and
+which learning rate weight decay uses on block steps (here always ``lr``, so that the decay is independent of the
+period).
 """
 
 from __future__ import annotations
@@ -36,9 +37,9 @@ class MuonBPState(NamedTuple):
 class MuonBP(MuonBase):
     """MuonBP: Muon on each shard's own rows, and on full matrices every ``period`` steps (arXiv 2510.16981).
 
-    ``lr`` applies to full steps and ``block_lr`` to block steps; the schedule scales both. ``scale`` uses the shape
-    being orthogonalized: m x n in full steps and ``ceil(m / shards)`` x n in block steps, even for a last shard with
-    fewer rows.
+    ``lr`` applies to steps on full matrices and ``block_lr`` to the per-shard (block) steps; the schedule scales both.
+    ``scale`` uses the shape being orthogonalized: m x n in full steps and ``ceil(m / shards)`` x n in block steps, even
+    for a last shard with fewer rows.
 
     Attributes:
         period: number of steps from one full step to the next.

@@ -1,7 +1,7 @@
 """NorMuon (Li et al., arXiv 2510.05491): Muon with each row divided by its running root mean square.
 
-Let O be the orthogonalized momentum and s the mean of its squares over the columns. Then ``v <- b2 v + (1-b2) s`` and
-``Ohat = O / (sqrt(v) + 1e-8)``, without bias correction. Ohat is rescaled to a target Frobenius norm:
+Let O (m x n) be the orthogonalized momentum and s the mean of its squares over the columns. Then ``v <- b2 v + (1-b2)
+s`` and ``Ohat = O / (sqrt(v) + 1e-8)``, without bias correction. Ohat is rescaled to a target Frobenius norm:
 
 - ``variant="code"`` (the authors' zichongli5/NorMuon, and microsoft/dion): the norm of O, so that Muon's scales apply;
 - ``variant="paper"``: ``sqrt(min(m, n))``, the norm of an exactly orthogonal O. With ``scale="rms"`` this gives the
@@ -29,7 +29,7 @@ from simdist.program import Worker
 
 
 class NorMuonState(NamedTuple):
-    """NorMuon state for this worker's rows: momentum ``[c, rows, n]`` and second moment v ``[c, rows, 1]``."""
+    """NorMuon state for this worker's rows: the momentum, and a second moment with one scalar per row."""
 
     momentum: Tensor
     row_squares: Tensor
@@ -39,9 +39,9 @@ class NorMuonState(NamedTuple):
 class NorMuon(MuonBase):
     """NorMuon: Muon with each row divided by its running root mean square (arXiv 2510.05491).
 
-    ``X <- (1 - lr wd) X - lr scale Ohat``. The defaults match the authors' code (zichongli5/NorMuon), which follows
-    Jordan's Muon. To reproduce microsoft/dion's NorMuon, set ``convention="sum", nesterov=False,
-    coefficients="polar_express", scale="spectral", rescale="shard"``.
+    The step is Muon's, with the orthogonalized m x n momentum normalized by rows and rescaled to a target norm. The
+    defaults match the authors' code (zichongli5/NorMuon), which follows Jordan's Muon. To reproduce microsoft/dion's
+    NorMuon, set ``convention="sum", nesterov=False, coefficients="polar_express", scale="spectral", rescale="shard"``.
 
     Attributes:
         beta2: decay rate of the per-row second moment.
@@ -82,7 +82,7 @@ class NorMuon(MuonBase):
         return self.decayed(stack, x, lr) - step * normalized, NorMuonState(momentum, row_squares)
 
     async def _factor(self, stack: Stack, o: Tensor, normalized: Tensor, worker: Worker) -> Tensor:
-        """Return the factor ``[..., c, 1, 1]`` that rescales the row-normalized update to its target norm."""
+        """Return the factor ``[..., matrices, 1, 1]`` that rescales the row-normalized update to its target norm."""
         m, n = stack.shape
         if self.variant == "paper":
             (norm,) = await frobenius_norms([normalized], exact=True, worker=worker, expected=[m * n])

@@ -1,11 +1,12 @@
 """NuMuon (Dolatabadi et al., arXiv 2603.03597): updates along the top singular pairs of the momentum.
 
-``M <- mu M + (1-mu) G``; ``D = U_k V_k^T``, the sum of M's top k singular pairs; ``X <- (1 - lr wd) X - lr scale D``. D
-solves the linear minimization problem over ``{||D||_op <= 1, ||D||_* <= k}``, with k = ``ceil(rho(t) min(m, n))``. With
-k = min(m, n) this is Muon with exact polar factors. With k = r it is the ideal update that Orth-Dion approximates.
+For m x n weights X, momentum M and gradient G: ``M <- mu M + (1-mu) G``; ``D = U_k V_k^T``, the sum of M's top k
+singular pairs; ``X <- (1 - lr wd) X - lr scale D``. D solves the linear minimization problem over ``{||D||_op <= 1,
+||D||_* <= k}``, with k = ``ceil(rho(t) min(m, n))`` for the scheduled rank fraction rho(t). With k = min(m, n) this is
+Muon with exact polar factors. With a fixed k it is the ideal update that Orth-Dion approximates.
 
 Communication is the same as Muon's (:mod:`simdist.optimizers.matrix_gather`). The warm-start Krylov basis stays with
-the matrix's owner and is never sent.
+the worker that processes the matrix and is never sent.
 
 Not confirmed against the paper, and therefore configurable: the update scale, the placement of weight decay, the values
 of rho(t), and the Krylov block size, iteration count and warm start. The paper's formula has no Nesterov momentum. A
@@ -61,10 +62,10 @@ class NuMuonState(NamedTuple):
     """NuMuon state.
 
     Attributes:
-        momentum: this worker's rows, ``[c, rows, n]``.
+        momentum: this worker's rows, ``[matrices, rows, cols]``.
         step: number of steps taken (a scalar tensor).
-        basis: Krylov starting block for the matrices that this worker processes, ``[c_local, max(m, n), s]``. It has no
-            columns without a warm start.
+        basis: Krylov starting block for the matrices that this worker processes, ``[local matrices, longer side, block
+            width]``. It has no columns without a warm start.
     """
 
     momentum: Tensor
@@ -78,7 +79,7 @@ class NuMuon(SpectralOptimizer):
 
     Attributes:
         mu: momentum factor.
-        nesterov: use Nesterov momentum: orthogonalize ``(1-mu) G + mu M`` instead of M.
+        nesterov: use Nesterov momentum: orthogonalize ``(1-mu) gradient + mu momentum`` instead of the momentum.
         rank_schedule: schedule for the rank k, as a fraction of the matrix's shorter side.
         krylov: settings for randomized block Krylov; None uses the exact SVD.
         scale: shape-dependent factor on the learning rate, as for ``muon``; ``rank_comp`` uses the current k.
@@ -154,7 +155,7 @@ class NuMuon(SpectralOptimizer):
         return min(k + self.krylov.oversampling, *stack.shape)
 
     def _gaussian(self, stack: Stack, like: Tensor, worker: Worker, step: int) -> Tensor:
-        """Return this step's Gaussian Krylov block, ``[..., c_local, max(m, n), s]``, independent of the mesh."""
+        """Return a new Gaussian Krylov starting block for each matrix that this worker processes, equal on any mesh."""
         m, n = stack.shape
         width = self._width(rank_from_fraction(self.rank_schedule.at(step), m, n), stack)
         whole = stack.per_matrix(

@@ -1,14 +1,14 @@
-"""1-bit Adam (Tang et al., arXiv 2102.02888): Adam that freezes v and then sends its momentum as signs.
+"""1-bit Adam (Tang et al., arXiv 2102.02888): Adam that freezes its second moment v and then sends momentum signs.
 
 The optimizer synchronizes the R replicas itself, separately for each shard, so gradients arrive unaveraged. For a local
 shard of d elements:
 
 - The first ``warmup_steps`` steps are Adam on the gradient averaged over replicas. Each worker sends ``2 (R-1)/R d b``
   bytes, where b is the element size of ``wire.grads``.
-- After that v is frozen, and replica j sends its compressed momentum: ``m_j = b1 m + (1-b1) g_j``; ``c_j = C(m_j +
-  e_j)``; ``e_j = m_j + e_j - c_j``. The owner of each slice has its own residual E and broadcasts ``C(mean c_j + E)``,
-  which becomes every replica's next m. A worker's slices share one scale, and each owner's reply has its own: ``2 (R-1)
-  s`` bytes, with s = ``ceil(ceil(d / R) / 8) + 4``.
+- After that v is frozen, and replica j sends its momentum, compressed by C with the residual e_j: ``m_j = b1 m + (1-b1)
+  g_j``; ``c_j = C(m_j + e_j)``; ``e_j = m_j + e_j - c_j``. Each replica averages one slice as its owner. It has its own
+  residual E and broadcasts ``C(mean c_j + E)``, which becomes every replica's next m. A worker's slices share one
+  scale, and each owner's reply has its own: ``2 (R-1) s`` bytes, with s = ``ceil(ceil(d / R) / 8) + 4``.
 
 The steps match DeepSpeed's ``OnebitAdam`` (edaa722) up to rounding. As in the paper's Algorithm 1, there is no bias
 correction, even during the warmup, which takes about 15 to 20 percent of a run in the paper.
@@ -43,11 +43,12 @@ class OneBitAdamState(NamedTuple):
     """1-bit Adam state: Adam's moments and the error-feedback residuals.
 
     Attributes:
-        mean: first moment m, with the parameter's shape; identical on all replicas.
-        square: second moment v; identical on all replicas.
+        mean: first moment, with the parameter's shape; identical on all replicas.
+        square: second moment; identical on all replicas.
         step: number of steps taken (a scalar tensor).
-        error: this worker's residual e_j, with the parameter's shape.
-        sum_error: residual E of the slice that this worker owns in each parameter, ``[..., count, slice]``.
+        error: this worker's compression error, with the parameter's shape.
+        sum_error: error from compressing the slice of each parameter that this worker averages, ``[..., parameters,
+            slice length]``.
     """
 
     mean: Tensor
@@ -61,14 +62,15 @@ class OneBitAdamState(NamedTuple):
 class OneBitAdam(Rule):
     """1-bit Adam: an Adam warmup, then a frozen second moment and sign-compressed momentum (arXiv 2102.02888).
 
-    ``x <- (1 - lr wd) x - lr m / (sqrt(v) + eps)``. See :mod:`simdist.optimizers.onebit_adam` for the momentum exchange
-    and the differences from DeepSpeed. Applies to all parameters. The defaults match DeepSpeed and the paper.
+    ``x <- (1 - lr wd) x - lr m / (sqrt(v) + eps)``, with Adam's moments m and v. See
+    :mod:`simdist.optimizers.onebit_adam` for the momentum exchange and the differences from DeepSpeed. Applies to all
+    parameters. The defaults match DeepSpeed and the paper.
 
     Attributes:
         betas: decay rates (b1, b2) of the moving averages of the gradient and its square.
         eps: term added to the denominator for numerical stability.
         warmup_steps: number of plain Adam steps before the second moment v is frozen.
-        codec: compressor for the momentum; the paper uses one bit per element with scale ``||x||_2 / sqrt(d)``.
+        codec: compressor for the momentum; the paper uses one bit per element with scale equal to the root mean square.
         bias_correction: divide m by ``1-b1^t`` and v by ``1-b2^min(t, warmup_steps)``, so that the warmup matches
             AdamW. The paper and DeepSpeed omit this. Their first steps are then up to 7 lr in size, and all steps after
             a warmup of T steps are ``1 / sqrt(1-b2^T)`` times larger (5 times for T = 40), so use a lower lr.
@@ -144,7 +146,7 @@ class OneBitAdam(Rule):
         return OneBitAdamState(mean, state.square, step, message - own, sum_error)
 
     async def _observe(self, stack: Stack, state: OneBitAdamState, worker: Worker) -> None:
-        """Record ``state_norm`` and ``state_drift`` of the residuals e_j across replicas."""
+        """Record the norm of the error-feedback residuals and how far they differ between replicas."""
         stats = await measure_drift(worker, state.error, dims=len(stack.shape))
         for i, name in enumerate(stack.names):
             worker.observe(matrix=name, state_norm=stats.norm[..., i], state_drift=stats.drift[..., i])

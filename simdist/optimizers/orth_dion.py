@@ -53,8 +53,8 @@ from simdist.settings import Fraction
 class OrthDion(RightFactorSettings, LowRankOptimizer):
     """Orth-Dion: low-rank updates with two orthonormal factors and error feedback (arXiv 2605.16341).
 
-    Applies to hidden matrices. The module docstring lists the steps. There are two conventions for updating the
-    residual R from M = G + R and its low-rank approximation ``W U^T``:
+    Applies to hidden-layer weight matrices. Each step adds the error-feedback residual R to the gradient, giving M, and
+    approximates M as ``W U^T`` with an orthonormal left factor U. There are two conventions for updating R:
 
     - ``"paper"``: ``R <- beta (M - W U^T)``. Beta 1 keeps the entire approximation error; 0 disables error feedback.
     - ``"code"``: ``R <- M - beta W U^T``. Beta 1 removes the entire approximation; 0 removes nothing. Dion's momentum
@@ -64,9 +64,9 @@ class OrthDion(RightFactorSettings, LowRankOptimizer):
     and whether the QR fixed its signs are unconfirmed. See
     :class:`simdist.optimizers.low_rank.right_factor.RightFactorSettings` for ``right_factor`` and related settings.
 
-    U is n x r (the column side) on every mesh, because the paper's models were trained with FSDP, which shards rows.
-    The authors' formula and single-GPU code use ``U = orth(M V)`` on the row side; set ``left_side: rows`` to reproduce
-    that on an unsharded mesh.
+    U has one row per matrix column on every mesh, because the paper's models were trained with FSDP, which shards rows.
+    The authors' formula and single-GPU code give U one row per matrix row; set ``left_side: rows`` to reproduce that on
+    an unsharded mesh.
 
     Attributes:
         error_feedback: residual update: ``paper`` is ``R <- beta (M - W U^T)``; the authors' ``code`` is ``R <- M -

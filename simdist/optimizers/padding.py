@@ -1,4 +1,4 @@
-"""Padding mask of a stack, for optimizers that would otherwise update or select padding."""
+"""Mask of the padding in a batch of sharded parameters, for optimizers that would otherwise update or select it."""
 
 from __future__ import annotations
 
@@ -10,10 +10,11 @@ from simdist.program import Worker
 
 
 def non_padding_mask(stack: Stack, x: Tensor, worker: Worker) -> Tensor:
-    """Return a boolean mask of the non-padding rows of ``x``, this worker's part of the stack.
+    """Return a boolean mask of the non-padding rows of ``x``, this worker's shard of stacked parameters.
 
-    The mask is False for padding rows in the last shards and for dummies, which must stay zero. Its shape is ``[...,
-    count, rows, 1]`` (``[..., count, rows]`` for vectors), with as many leading worker dimensions as ``x``.
+    The mask is False for padding rows in the last shards and for dummy entries that pad the batch, which must stay
+    zero. Its shape is ``[..., parameters, rows, 1]`` (``[..., parameters, rows]`` for vectors), with as many leading
+    worker dimensions as ``x``.
     """
     row_dims = len(stack.shape) - 1
     real = torch.tensor([key is not None for key in stack.keys], device=x.device)

@@ -53,11 +53,11 @@ class Assignment:
     whole: bool = False
 
     def worker(self, worker: Worker) -> Worker:
-        """Return the worker handle to pass to the optimizer."""
+        """Return the worker handle for the optimizer; if ``whole`` is set, it presents the matrices as unsharded."""
         return worker.with_whole_matrices() if self.whole else worker
 
     def joined(self, local: Mapping[str, Tensor]) -> Tensor:
-        """Stack this worker's parameter shards into ``[..., count, rows, ...]``, appending all-zero dummies."""
+        """Stack this worker's parameter shards into ``[..., entries, rows, ...]``, padded with all-zero entries."""
         values, dim = [local[name] for name in self.parameters], -len(self.stack.shape) - 1
         if self.whole:
             stacked = torch.cat([x.flatten(-len(self.shape), -3) for x in values], dim)
@@ -107,7 +107,7 @@ def restore_unused_params(
 
 
 def _select_updated(moves: Tensor, before: Any, after: Any) -> Any:
-    """Select ``after`` where ``moves`` (``[..., count]``) is True, else ``before``.
+    """Select ``after`` for the stacked parameters where the mask ``moves`` is True, else ``before``.
 
     State that all entries of the stack share is always taken from ``after``.
     """
@@ -128,14 +128,15 @@ def stacks(
     skips: bool = False,
     batched: bool = False,
 ) -> tuple[Assignment, ...]:
-    """Group parameters into stacks, ordered by first appearance.
+    """Group parameters into stacks (same-shape batches that are updated together), ordered by first appearance.
 
     The parameters in a stack share their shape, optimizer, weight decay and whether they are hidden matrices (role
-    ``matrix``). By default only hidden matrices get weight decay. Each stack is padded with dummies to a multiple of
-    ``rule.multiple(mesh)``. If there are more matrices than owners, each owner gets several.
+    ``matrix``). By default only hidden matrices get weight decay. Each stack is padded with zero entries to a multiple
+    of ``rule.multiple(mesh)``. An owner is a worker that processes a whole matrix; if there are more matrices than
+    owners, each gets several.
 
     Args:
-        skips: see :attr:`Stack.skips`.
+        skips: whether individual parameters can skip steps and so need their own step counts.
         batched: split same-shape matrices into batches with one matrix per owner, as Dion does in microsoft/dion
             (``create_param_batches``). Otherwise they form one stack, like the "megabatch" of its other optimizers.
 
@@ -159,7 +160,7 @@ def stacks(
 
 
 def _batches(names: Sequence[str], shape: tuple[int, ...], mesh: MeshShape) -> list[Sequence[str]]:
-    """Split parameters into batches with one matrix per owner, and at least one parameter per batch."""
+    """Split parameters into batches that give each worker one whole matrix, with at least one parameter per batch."""
     size = mesh.owners
     if len(shape) > 2:
         # Each shard holds full matrices, which are divided among the replicas.

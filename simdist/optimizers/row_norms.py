@@ -17,8 +17,8 @@ def normalize_rows(o: Tensor, row_squares: Tensor, beta2: float) -> tuple[Tensor
     """Divide each row by its running root mean square.
 
     Args:
-        o: orthogonalized momentum, ``[..., rows, n]``.
-        row_squares: per-row second moment v, ``[..., rows, 1]``, updated as ``beta2 v + (1 - beta2) mean square``.
+        o: orthogonalized momentum, ``[..., rows, cols]``.
+        row_squares: per-row moving average of the mean square, ``[..., rows, 1]``, with decay rate ``beta2``.
 
     Returns:
         The normalized rows and the updated second moment.

@@ -22,8 +22,9 @@ class SGDState(NamedTuple):
 class SGD(Rule):
     """Stochastic gradient descent with optional momentum or Nesterov momentum, like torch.optim.SGD.
 
-    ``b <- momentum b + g``; ``x <- (1 - lr wd) x - lr b``. With ``nesterov``, the step uses ``g + momentum b`` instead
-    of ``b``. Unlike in ``torch.optim.SGD``, weight decay is decoupled, as in all built-in optimizers.
+    For parameter x, gradient g and buffer b: ``b <- momentum b + g``; ``x <- (1 - lr wd) x - lr b``. With ``nesterov``,
+    the step uses ``g + momentum b`` instead of ``b``. Unlike in ``torch.optim.SGD``, weight decay is decoupled, as in
+    all built-in optimizers.
 
     Attributes:
         momentum: momentum factor; 0 disables momentum.

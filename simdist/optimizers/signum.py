@@ -27,7 +27,8 @@ class SignumState(NamedTuple):
 class Signum(Rule):
     """Signum: steps along the sign of the averaged gradient's momentum; signSGD if momentum=0 (arXiv 1802.04434).
 
-    ``m <- beta m + (1-beta) g``; ``x <- (1 - lr wd) x - lr sign(m)``, with beta = ``momentum``.
+    For parameter x and gradient g: ``m <- beta m + (1-beta) g``; ``x <- (1 - lr wd) x - lr sign(m)``, with beta =
+    ``momentum``.
 
     Attributes:
         momentum: decay rate of the gradient's moving average; 0 gives signSGD.

@@ -1,4 +1,4 @@
-"""Base class for hidden-matrix optimizers: the update scale, and AdamW for all other parameters."""
+"""Base class for optimizers of hidden-layer weight matrices: the update scale, and AdamW for other parameters."""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
 """The step shared by Dion2 and Dion3, which orthogonalize only the largest rows or columns of the momentum.
 
-For a stack of c matrices of shape m x n, on F shards of rows = ceil(m / F) rows each:
+For c weight matrices X of shape m x n with momentum M and gradient G, on F shards of rows = ceil(m / F) rows each (a
+slice is a row or a column, and ``keep`` is a decay factor):
 
     M <- M + G                         [c, rows, n]
     I = the given fraction (at least one) of M's slices with the largest L1 norms
@@ -53,7 +54,7 @@ class SubmatrixOptimizer(SpectralOptimizer):
 
     Attributes:
         fraction: fraction of the rows or columns orthogonalized in each step (the paper's alpha).
-        scope: select the largest slices within each shard (``local``) or across the full matrix (``global``).
+        scope: select the largest rows or columns within each shard (``local``) or across the full matrix (``global``).
         coefficients: set of Newton-Schulz coefficients, named after its source.
         ns_steps: number of Newton-Schulz iterations.
         ns_dtype: dtype of the Newton-Schulz iteration; the reference implementation uses ``bfloat16``.
@@ -83,7 +84,7 @@ class SubmatrixOptimizer(SpectralOptimizer):
     @property
     @abstractmethod
     def kept(self) -> float:
-        """Decay factor applied to the selected momentum slices after they are used."""
+        """Decay factor applied to the selected momentum rows or columns after they are used."""
 
     @abstractmethod
     def takes_rows(self, stack: Stack) -> bool:
@@ -93,18 +94,18 @@ class SubmatrixOptimizer(SpectralOptimizer):
     async def finished(
         self, stack: Stack, orthogonal: Tensor, chosen: Tensor, state: Any, worker: Worker
     ) -> tuple[Tensor, Any]:
-        """Post-process the orthogonalized slices and return the update direction and the new state.
+        """Post-process the orthogonalized rows or columns (slices) and return the update and the new state.
 
         The caller overwrites the state's ``momentum`` field.
 
         Args:
-            orthogonal: this worker's rows, ``[..., c, rows, n]``; zero outside the selected slices.
-            chosen: mask of the selected slices, ``[..., c, rows, 1]`` (``[..., c, 1, n]`` for columns). It can include
-                padding rows.
+            orthogonal: this worker's rows, ``[..., matrices, rows, cols]``; zero outside the selected slices.
+            chosen: mask of the selected slices, ``[..., matrices, rows, 1]`` (``[..., matrices, 1, cols]`` for
+                columns). It can include padding rows.
         """
 
     def slices(self, size: int) -> int:
-        """Return the number of slices to select out of ``size``: ceil(fraction * size), at least one.
+        """Return how many of ``size`` rows or columns to select: ceil(fraction * size), at least one.
 
         The rounding matches microsoft/dion: 0.07 * 100 is 7.000000000000001, which gives 8.
         """
@@ -133,7 +134,7 @@ class SubmatrixOptimizer(SpectralOptimizer):
         return self.decayed(stack, x, lr) - step * direction, state._replace(momentum=momentum)
 
     async def _select_local(self, stack: Stack, momentum: Tensor, worker: Worker) -> tuple[Tensor, Tensor]:
-        """Select slices from this worker's rows, and send and orthogonalize only those (``local`` scope)."""
+        """Select the largest rows or columns of this worker's shard, and send and orthogonalize only those."""
         by_rows = self.takes_rows(stack)
         assert by_rows or stack.mesh.shards == 1, "selecting columns requires unsharded matrices"
         if not by_rows:

@@ -1,16 +1,16 @@
 """Base class for Ada-Orth-Dion and AdaDion, whose rank tracks the effective rank of the momentum.
 
-Each matrix in a stack has its own rank r_t, but the stack's factors are batched and sent at a common width k. Columns
-beyond a matrix's r_t are zero in V, P, U and W. They do not affect the result, but they count toward bytes sent.
-``wire_form`` selects k:
+Each matrix in a stack (a batch of same-shape parameters) has its own rank, but the stack's factors are batched and sent
+with a common number of columns k. Columns beyond a matrix's rank are zero in every factor. They do not affect the
+result, but they count toward bytes sent. ``wire_form`` selects k:
 
-- ``active``: the largest r_t in the stack at this step;
-- ``pad_to_cap``: always r_cap, as in AdaDion V2 under FSDP, so a lower rank saves no bytes. (V2 also all-reduces the
-  column norms twice; simdist does so once.)
+- ``active``: the largest rank in the stack at this step;
+- ``pad_to_cap``: always the maximum rank, as in AdaDion V2 under FSDP, so a lower rank saves no bytes. (V2 also
+  all-reduces the column norms twice; simdist does so once.)
 
-The communication volume is that of ``low_rank/power_iteration.py`` with k in place of r. Ranks need no communication of
-their own, because the controller reads column norms that the right factor has already all-reduced. If the right factor
-does not provide them, one more all-reduce of r 4-byte scalars is needed.
+The communication volume is that of ``low_rank/power_iteration.py`` at rank k. Ranks need no communication of their own,
+because the controller reads column norms that the right factor has already all-reduced. If the right factor does not
+provide them, one more all-reduce of one 4-byte scalar per column is needed.
 
 Same-shape parameters share a stack and therefore a width, whereas the authors' single-GPU code treats each matrix
 separately. The values are the same either way, and so are the bytes if a stack holds one matrix.
@@ -42,7 +42,7 @@ from simdist.settings import PositiveFraction
 
 
 class AdaptiveState(NamedTuple):
-    """The fields of :class:`LowRankState` (``basis`` has k columns) and of :class:`RankState` (``[c]`` each)."""
+    """State of an adaptive-rank optimizer: the fields of :class:`LowRankState` and of :class:`RankState`."""
 
     buffer: Tensor
     basis: Tensor
@@ -56,10 +56,10 @@ class RankChange(NamedTuple):
     """A rank change at the end of a step, to be applied to every per-column tensor in the state.
 
     Attributes:
-        before: ranks before the change, ``[..., c]``.
-        after: ranks after the change, ``[..., c]``.
-        order: column permutation to apply before truncating, ``[..., c, k]``; None keeps the order.
-        width: new common width of the stack.
+        before: ranks before the change, ``[..., matrices]``.
+        after: ranks after the change, ``[..., matrices]``.
+        order: column permutation to apply before truncating, ``[..., matrices, old width]``; None keeps the order.
+        width: new number of factor columns, common to all matrices in the batch.
     """
 
     before: Tensor
@@ -68,7 +68,7 @@ class RankChange(NamedTuple):
     width: int
 
     def apply(self, x: Tensor) -> Tensor:
-        """Reorder and resize ``x`` (``[..., c, rows, k]``) to the new width, zeroing dropped and new columns."""
+        """Reorder and resize the columns of the factor ``x`` to ``width``, zeroing dropped and new columns."""
         if self.order is not None:
             x = x.gather(-1, self.order.unsqueeze(-2).expand(x.shape))
         x = pad(x, (0, max(0, self.width - x.shape[-1])))[..., : self.width]
@@ -79,9 +79,10 @@ class RankChange(NamedTuple):
 class AdaptiveRankOptimizer(RankController, LowRankOptimizer):
     """Base class for low-rank optimizers that adapt the rank of each matrix at every step.
 
-    The initial rank is ``rank``, or ``rank_fraction`` of the shorter side (rounded up), clamped to r_cap.
-    ``rank_multiple`` applies only to the ranks that the controller chooses. New columns of V are Gaussian and identical
-    on all meshes. See :mod:`simdist.optimizers.low_rank.adaptive_rank` for the communication volume.
+    The initial rank is ``rank``, or ``rank_fraction`` of the shorter side (rounded up), clamped to the maximum rank.
+    ``rank_multiple`` applies only to the ranks that the controller chooses. New columns of the power iteration's basis
+    are Gaussian and identical on all meshes. See :mod:`simdist.optimizers.low_rank.adaptive_rank` for the communication
+    volume.
 
     Attributes:
         growth: initialization of new basis columns: unit norm (``normalized``) or mutually ``orthonormal``.
@@ -110,7 +111,7 @@ class AdaptiveRankOptimizer(RankController, LowRankOptimizer):
         return given
 
     def low_rank(self, shape: tuple[int, ...]) -> int:
-        """Return the initial rank for a matrix of this unsharded shape."""
+        """Return the initial low-rank factor width for a matrix of this unsharded shape."""
         first = self.rank
         if first is None:
             assert self.rank_fraction is not None
@@ -181,7 +182,7 @@ class AdaptiveRankOptimizer(RankController, LowRankOptimizer):
         return state
 
     async def _relative_error(self, stack: Stack, worker: Worker, seen: StepIntermediates) -> Tensor:
-        """Return ``||M - W U^T||_F / ||M||_F``, ``[..., c]``.
+        """Return each matrix's low-rank approximation error relative to its Frobenius norm, ``[..., matrices]``.
 
         If replicas exchange factors, the squared norms are averaged over replicas first.
         """
@@ -193,14 +194,14 @@ class AdaptiveRankOptimizer(RankController, LowRankOptimizer):
         return error_norm / (matrix_norm + 1e-12)
 
     def _order(self, lengths: Tensor, before: Tensor, after: Tensor) -> Tensor:
-        """Return a column permutation ``[..., c, k]``: by descending norm if the rank falls, else the identity."""
+        """Return a column permutation per matrix: by descending norm if its rank falls, else the identity."""
         width = lengths.shape[-1]
         ranked = torch.where(active_columns(before, width), lengths, -1.0)
         falling = ranked.argsort(dim=-1, descending=True, stable=True)
         return torch.where((after < before).unsqueeze(-1), falling, torch.arange(width, device=lengths.device))
 
     async def _sample_new_columns(self, stack: Stack, worker: Worker, change: RankChange, state: Any) -> Tensor:
-        """Return new columns of V where the rank grows and zeros elsewhere, ``[..., c, rows, width]``."""
+        """Return random basis columns where a matrix's rank grows, else zeros, ``[..., matrices, rows, width]``."""
         m, like = stack.shape[0], state.basis
         whole = like.new_zeros((stack.count, stack.mesh.shards * stack.rows, change.width))
         costs: list[Cost] = []
@@ -225,12 +226,12 @@ class AdaptiveRankOptimizer(RankController, LowRankOptimizer):
 
 
 def norms_cost(stack: Stack) -> Cost:
-    """Return the cost of one subtraction and two Frobenius norms over this worker's rows."""
+    """Return the cost of measuring the approximation error: a subtraction and two Frobenius norms of local rows."""
     return Cost(5.0 * stack.local_numel, 2.0 * stack.local_numel, "elementwise", kernels=2)
 
 
 async def reduce_squares(rule: LowRankOptimizer, stack: Stack, worker: Worker, squares: Tensor, part: str) -> Tensor:
-    """Sum ``squares`` over shards, and average over replicas if each replica has its own residual."""
+    """Sum partial squared norms over shards, and average them over replicas if each keeps its own residual."""
     squares = await worker.mesh.shards.sum(squares, part=part, wire="statistics")
     if rule.syncs_replicas(stack.shape, stack.mesh):
         squares = await worker.mesh.replicas.mean(squares, part=part, wire="statistics")

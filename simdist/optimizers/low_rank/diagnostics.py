@@ -1,4 +1,4 @@
-"""Diagnostics of the low-rank optimizers. Measuring adds no bytes to the ledger and no simulated time."""
+"""Diagnostics of the low-rank optimizers (Dion family). Measuring them costs no simulated bytes or time."""
 
 from __future__ import annotations
 
@@ -22,9 +22,11 @@ async def record_low_rank_diagnostics(
 ) -> None:
     """Record one diagnostics row per matrix.
 
-    ``buffer`` is the residual R after the step, ``[..., c, rows, n]``, and ``more`` holds optimizer-specific columns.
-    Below, D = Vbar U^T is the update, P is the projector onto span(U), and KF_r(M) is the sum of the r largest singular
-    values of M. Angles are measured between subspaces on U's side.
+    ``buffer`` is the residual R after the step, ``[..., matrices, rows, cols]``, and ``more`` holds optimizer-specific
+    columns. Below, G is the gradient, M is G plus the previous residual, U is the orthonormal rank-r left factor, W = M
+    U, and Vbar is W after normalization or orthonormalization. D = Vbar U^T is the update, P is the projector onto
+    span(U), and KF_r(M) is the sum of the r largest singular values of M. Angles are measured between subspaces on U's
+    side.
 
     - ``rank``: r at this step;
     - ``nu``: ||Vbar||_op = ||D||_op; 1 for orthonormal factors, in [1, sqrt r] for unit-norm columns;
@@ -90,9 +92,10 @@ async def record_low_rank_diagnostics(
 
 
 async def _spectrum(stack: Stack, worker: Worker, seen: StepIntermediates) -> Tensor:
-    """Return KF_r(M), gap ratio, eps_code and eps_paper of each matrix, ``[..., c, 4]``.
+    """Return four SVD-based diagnostics per matrix, ``[..., matrices, 4]``.
 
-    The SVDs are split among the same owners that the optimizer uses.
+    They are the sum of the top ``rank`` singular values, then ``gap_ratio``, ``eps_code`` and ``eps_paper`` as defined
+    in :func:`record_low_rank_diagnostics`. Each worker computes the SVDs of its share of the matrices.
     """
     mesh = worker.mesh.measuring()
     owners = mesh.shards if stack.mesh.shards > 1 else mesh.replicas
@@ -119,7 +122,7 @@ async def _spectrum(stack: Stack, worker: Worker, seen: StepIntermediates) -> Te
 
 
 def _safe_svd(x: Tensor) -> tuple[Tensor, Tensor]:
-    """Return the singular values ``[..., s]`` and right singular vectors ``[..., n, s]`` of each matrix.
+    """Return the singular values and the right singular vectors (as columns) of each matrix.
 
     A non-finite matrix gets NaN singular values instead of raising, so that the run's loss check reports the
     divergence.

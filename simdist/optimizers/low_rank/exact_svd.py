@@ -1,12 +1,12 @@
 """Exact truncated SVD of a sharded matrix, the reference against which the power iteration is compared.
 
-``D = sum of u_i v_i^T`` over the top r singular pairs solves the problem that Dion approximates: D has operator norm
-one, and <M, D> equals the Ky Fan norm KF_r(M). As for Muon, there are two distributed forms. Bytes sent per worker and
-m x n matrix, with F shards and b bytes per element:
+``D = sum of u_i v_i^T`` over the top r singular pairs of the momentum M solves the problem that Dion approximates: D
+has operator norm one, and <M, D> equals the sum of the r largest singular values. As for Muon, there are two
+distributed forms. Bytes sent per worker and m x n matrix, with F shards and b bytes per element:
 
 - Every worker all-gathers M and computes the SVD redundantly: ``(F-1)/F m n b``.
-- Each matrix goes to one owner, ``(F-1)/F^2 m n b``. The owner sends the n x r factor to all workers, ``(F-1)/F n r
-  b``, and each worker its rows of the m x r factor, ``(F-1)/F^2 m r b``.
+- Each matrix goes to one worker, its owner, ``(F-1)/F^2 m n b``. The owner sends the n x r factor to all workers,
+  ``(F-1)/F n r b``, and each worker its rows of the m x r factor, ``(F-1)/F^2 m r b``.
 
 Without sharding, either nothing is sent, or R replicas split the work and all-gather ``(R-1)/R (m+n) r b``. All
 replicas must hold the same M, so gradients must be averaged over replicas.
@@ -29,10 +29,11 @@ class SingularPairs(NamedTuple):
     """Singular vector pairs, ordered by descending singular value.
 
     Attributes:
-        left: ``[..., c, n, r]``, replicated on every worker; zero for dropped pairs.
-        right: this worker's rows, ``[..., c, rows, r]``; zero for dropped pairs.
+        left: ``[..., matrices, cols, rank]``, replicated on every worker; zero for dropped pairs.
+        right: this worker's rows, ``[..., matrices, rows, rank]``; zero for dropped pairs.
         keep: mask with the shape of ``right``; False for pairs dropped because their singular value is rounding noise.
-        squares: squared singular values, ``[..., c, 1, r]``; None if only the owners have them.
+        squares: squared singular values, ``[..., matrices, 1, rank]``; None if only the worker that computed each SVD
+            has them.
     """
 
     left: Tensor
@@ -42,7 +43,7 @@ class SingularPairs(NamedTuple):
 
 
 async def exact_svd(matrix: Tensor, low_rank: int, owners: bool, layout: StackLayout) -> SingularPairs:
-    """Return the top ``low_rank`` singular pairs of each matrix, given this worker's rows ``[..., c, rows, n]``.
+    """Return the top ``low_rank`` singular vector pairs of each row-sharded matrix, given this worker's rows.
 
     Non-finite matrices give NaN, so that the run detects the divergence. LAPACK chooses the signs and, for equal
     singular values, the rotations. They are the same on all workers, which have bitwise identical inputs, and they
@@ -84,6 +85,6 @@ def _pairs(whole: Tensor, low_rank: int, noise: float, m: int) -> tuple[Tensor, 
 
 
 def exact_svd_cost(layout: StackLayout, owners: bool) -> Cost:
-    """Return one worker's SVD cost: for all matrices, or only for its own if ``owners`` is set."""
+    """Return one worker's SVD cost: for all matrices, or for its share if ``owners`` splits them among workers."""
     num_owners = layout.worker.mesh.shards.size if layout.shards.size > 1 else layout.worker.mesh.replicas.size
     return svd_cost(layout.m, layout.n, layout.matrices / (num_owners if owners else 1))

@@ -8,18 +8,20 @@ from torch import Tensor
 
 
 class StepIntermediates(NamedTuple):
-    """Intermediate tensors of one step, passed to the hooks ``feed_back`` and ``adapt``.
+    """Intermediate tensors of one low-rank optimizer step, passed to the hooks ``feed_back`` and ``adapt``.
 
     Attributes:
-        gathered: M = G + previous residual, ``[..., c, rows, n]``. It differs between replicas that exchange factors.
-        u: left factor U, replicated on every worker, ``[..., c, n, r]``.
-        w: W = M U, ``[..., c, rows, r]``; averaged over replicas if they exchange factors.
-        vbar: right factor of the update, shaped like ``w``; dropped columns are zero.
-        captured: W U^T, the low-rank approximation of M, ``[..., c, rows, n]``.
-        squares: squared column norms of the full W, ``[..., c, 1, r]``, identical on all workers. None if the right
-            factor did not compute them.
-        grad: G, shaped like ``gathered``. None unless :attr:`LowRankOptimizer.keeps_gradient` is set or the step
-            records diagnostics.
+        gathered: M, the gradient plus the previous error-feedback residual, ``[..., matrices, rows, cols]``. It differs
+            between replicas that exchange factors.
+        u: orthonormal left factor U, replicated on every worker, ``[..., matrices, cols, rank]``.
+        w: W = M U, ``[..., matrices, rows, rank]``; averaged over replicas if they exchange factors.
+        vbar: right factor of the update (W after normalization or orthonormalization), shaped like ``w``; dropped
+            columns are zero.
+        captured: W U^T, the low-rank approximation of M, ``[..., matrices, rows, cols]``.
+        squares: squared column norms of the full W, ``[..., matrices, 1, rank]``, identical on all workers. None if the
+            right factor did not compute them.
+        grad: the gradient, shaped like ``gathered``. None unless :attr:`LowRankOptimizer.keeps_gradient` is set or the
+            step records diagnostics.
     """
 
     gathered: Tensor
@@ -32,6 +34,6 @@ class StepIntermediates(NamedTuple):
 
     @property
     def gradient(self) -> Tensor:
-        """The gradient ``grad``, which must have been kept."""
+        """The gradient ``grad``; available only if the optimizer sets ``keeps_gradient`` or records diagnostics."""
         assert self.grad is not None, "set keeps_gradient"
         return self.grad

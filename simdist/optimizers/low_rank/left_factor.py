@@ -1,7 +1,7 @@
-"""The left factor U = orth(P) of a low-rank update, by Householder QR or by microsoft/dion's Cholesky methods.
+"""Orthonormalization of a low-rank update's left factor, by Householder QR or microsoft/dion's Cholesky methods.
 
-All three methods give the same columns up to sign, and the signs cancel in the update because W = M U flips with U.
-They differ in GPU speed, rounding error and recorded compute cost.
+All three methods give the same columns up to sign, and the signs cancel in the update because the other factor's
+columns flip with them. They differ in GPU speed, rounding error and recorded compute cost.
 """
 
 from __future__ import annotations
@@ -22,12 +22,13 @@ LeftFactorName = Literal["householder", "rcqr", "cqr"]
 
 
 def make_left_factor(p: Tensor, name: LeftFactorName, seed: int, step: int, warmup: int) -> Tensor:
-    """Return an orthonormal basis for the columns of each P (``[..., c, n, r]``); zero matrices stay zero.
+    """Return an orthonormal basis for the columns of each n x r matrix in ``p``; zero matrices stay zero.
 
-    ``rcqr`` (randomized Cholesky QR) sketches every P with the same Gaussian, resampled at each step from an RNG stream
-    that all workers share. It reduces to plain QR if n <= r. ``cqr`` uses RCQR for the first ``warmup`` steps and
-    Cholesky QR afterward, falling back to RCQR for matrices on which Cholesky fails. If RCQR fails too, e.g. on
-    dependent columns, Householder QR is used (the reference implementation replaces NaNs with zeros instead).
+    ``name`` selects the method. ``householder`` is plain QR. ``rcqr`` (randomized Cholesky QR) sketches every matrix
+    with the same Gaussian, resampled at each step from an RNG stream that all workers share. It reduces to plain QR if
+    n <= r. ``cqr`` uses RCQR for the first ``warmup`` steps and Cholesky QR afterward, falling back to RCQR for
+    matrices on which Cholesky fails. If RCQR fails too, e.g. on dependent columns, Householder QR is used (the
+    reference implementation replaces NaNs with zeros instead).
     """
     n, r = p.shape[-2:]
     if name == "householder" or n <= r:

@@ -1,6 +1,7 @@
-"""Per-mode gradient persistence, from which AdaDion V3 derives its error-feedback coefficients.
+"""How stable the gradient is along each low-rank direction (mode), which sets AdaDion V3's error feedback.
 
-Mode i of a matrix is column u_i of U, and its gradient is ``q_i = G u_i``. V3 compares q_i between consecutive steps:
+Mode i of a matrix is column u_i of its orthonormal left factor U, and the gradient G along it is ``q_i = G u_i``. V3
+compares q_i between consecutive steps, with a = ``persistence_decay`` and base = ``beta``:
 
     rho_i = cos(q_i now, q_i last step),  mean_i <- a mean_i + (1 - a) rho_i
     b = sigmoid(sharpness mean);  b <- b base / mean(b), clamped to [0.05, 0.95]
@@ -24,13 +25,13 @@ COSINE_EPS = 1e-8
 
 
 class ModeHistory(NamedTuple):
-    """Per-mode state of a stack.
+    """AdaDion V3's history of each mode (column of the left factor) for a batch of matrices.
 
     Attributes:
-        direction: normalized q_i, this worker's rows, ``[c, rows, k]``.
-        persistence: moving average of rho, ``[c, k]``.
-        left: previous U, ``[c, n, k]``; ``[c, 0, k]`` if modes are not aligned.
-        known: boolean ``[c]``, whether there is a previous step to compare with.
+        direction: normalized gradient along each mode, this worker's rows, ``[matrices, rows, modes]``.
+        persistence: moving average of the cosine between consecutive directions, ``[matrices, modes]``.
+        left: previous left factor, ``[matrices, cols, modes]``; empty unless ``align_modes`` is set.
+        known: boolean ``[matrices]``, whether there is a previous step to compare with.
     """
 
     direction: Tensor
@@ -40,21 +41,21 @@ class ModeHistory(NamedTuple):
 
 
 class ModeMatch(NamedTuple):
-    """Index and relative sign of the previous step's mode that matches each current mode, ``[..., c, k]`` each."""
+    """For each column of the current left factor, the index and relative sign of the matching previous column."""
 
     source: Tensor
     sign: Tensor
 
     def align_columns(self, x: Tensor) -> Tensor:
-        """Permute and sign-flip the previous step's columns ``x`` (``[..., c, rows, k]``) into the current order."""
+        """Permute and sign-flip the columns of ``x``, from the previous step, to line up with the current columns."""
         index = self.source.unsqueeze(-2).expand(x.shape)
         return x.gather(-1, index) * self.sign.to(x.dtype).unsqueeze(-2)
 
 
 def match_modes(before: Tensor, now: Tensor, active: Tensor) -> ModeMatch:
-    """Greedily match the columns of two U (``[..., c, n, k]``) one to one, by largest absolute inner product.
+    """Greedily pair the columns of the previous and current left factors, by largest absolute inner product.
 
-    Only columns where ``active`` (``[..., c, k]``) is True are matched; the others map to themselves.
+    Only columns where ``active`` (``[..., matrices, columns]``) is True are matched; the others map to themselves.
 
     >>> turned = torch.tensor([[0.0, 1.0], [-1.0, 0.0]])[None]
     >>> [x.tolist() for x in match_modes(torch.eye(2)[None], turned, torch.ones(1, 2, dtype=torch.bool))]
@@ -79,9 +80,10 @@ def match_modes(before: Tensor, now: Tensor, active: Tensor) -> ModeMatch:
 
 
 def compute_clear_fractions(persistence: Tensor, active: Tensor, base: float, sharpness: float) -> Tensor:
-    """Return b, ``[..., c, k]``: the fraction of each mode's component to remove from the residual.
+    """Return the fraction of each low-rank direction to remove from the residual, ``[..., matrices, directions]``.
 
-    Before clamping, the mean of b over the active columns is ``base``.
+    It is ``sigmoid(sharpness * persistence)``, rescaled to a mean of ``base`` over the ``active`` directions and
+    clamped to [0.05, 0.95].
     """
     b = torch.where(active, torch.sigmoid(sharpness * persistence), 0.0)
     mean = b.sum(dim=-1, keepdim=True) / active.sum(dim=-1, keepdim=True).clamp(min=1)

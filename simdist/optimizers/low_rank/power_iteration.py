@@ -1,7 +1,8 @@
 """The step shared by Dion and Orth-Dion: one warm-started power iteration with error feedback.
 
 The step numbers match the walkthrough in :mod:`simdist.optimizers.orth_dion`, which also lists the collectives. For a
-stack of c matrices of shape m x n at rank r, where each worker holds ``rows`` rows of every matrix:
+stack of c matrices of shape m x n at rank r, each worker holds ``rows`` rows of the weights X, the gradient G, the
+error-feedback residual R and the warm-start basis V. ``keep`` and ``clear`` are the error-feedback coefficients:
 
     1. M = G + R                         [c, rows, n]
     2. P = M^T V, summed over shards     [c, n, r]
@@ -75,8 +76,8 @@ class LowRankState(NamedTuple):
     :class:`LowRankOptimizer` updates only these three, using ``_replace``.
 
     Attributes:
-        buffer: error-feedback residual R, this worker's rows, ``[c, rows, n]``.
-        basis: warm-start basis V, this worker's rows, ``[c, rows, r]``.
+        buffer: error-feedback residual R, this worker's rows, ``[matrices, rows, cols]``.
+        basis: warm-start basis V, this worker's rows, ``[matrices, rows, rank]``.
         step: number of steps taken (a float64 scalar).
     """
 
@@ -86,7 +87,10 @@ class LowRankState(NamedTuple):
 
 
 class LowRankVariant(NamedTuple):
-    """An optimizer's right factor and the coefficients of its residual update, ``R <- keep M - clear W U^T``."""
+    """What distinguishes Dion variants: the right-factor method and the error-feedback coefficients.
+
+    The new residual is ``keep * (gradient + residual) - clear * (low-rank approximation of that sum)``.
+    """
 
     right: RightFactorSettings
     keep: float
@@ -96,13 +100,14 @@ class LowRankVariant(NamedTuple):
 class LowRankOptimizer(SpectralOptimizer):
     """Base class for Dion and Orth-Dion. Set exactly one of ``rank`` and ``rank_fraction``.
 
-    Subclasses implement :meth:`plan` and :meth:`start`, and can add state in :meth:`first_state`. Hooks see the
+    Each step approximates the gradient plus the error-feedback residual as ``W U^T``, with an orthonormal left factor
+    U. Subclasses implement :meth:`plan` and :meth:`start`, and can add state in :meth:`first_state`. Hooks see the
     matrices in the orientation of the step, which may be transposed (``stack.turned``).
 
     An adaptive-rank optimizer overrides :meth:`feed_back` (the residual update) or :meth:`adapt` (the state after the
     step). The rank of a step is the number of columns of ``state.basis``, so resizing the basis is enough to change it.
-    If the matrices of a stack differ in rank, trailing zero columns of the basis stay zero in U, W and Vbar, but count
-    toward bytes sent.
+    If matrices that are batched together differ in rank, trailing zero columns of the basis stay zero in all factors,
+    but count toward bytes sent.
 
     Attributes:
         rank: number of columns of the factors; at most the shorter side of every hidden matrix.
@@ -163,10 +168,10 @@ class LowRankOptimizer(SpectralOptimizer):
 
     @abstractmethod
     def start(self, gaussian: Tensor) -> Tensor:
-        """Return the initial basis V (m x r) of one matrix, given a standard Gaussian sample of that shape."""
+        """Return the power iteration's initial basis for one matrix, given a Gaussian sample ``[rows, rank]``."""
 
     def low_rank(self, shape: tuple[int, ...]) -> int:
-        """Return the rank r for a matrix of this unsharded shape."""
+        """Return the rank of the low-rank update for a matrix of this unsharded shape."""
         m, n = shape
         if self.rank_fraction is None:
             assert self.rank is not None
@@ -187,14 +192,17 @@ class LowRankOptimizer(SpectralOptimizer):
         return mesh.owners
 
     def syncs_replicas(self, shape: tuple[int, ...], mesh: MeshShape) -> bool:
-        """Return whether replicas exchange factors: only if strictly smaller than the gradient, as in Dion."""
+        """Return whether replicas average the low-rank factors instead of the gradient.
+
+        As in Dion, they do so only if the factors are strictly smaller.
+        """
         m, n = shape
         smaller = (m + n) * self.low_rank(shape) < m * n
         by_factors = not isinstance(RIGHT_FACTORS[self.plan().right.right_factor], ExactFactorMethod)
         return mesh.replicas > 1 and smaller and by_factors and (self.rank_fraction is None or self.rank_fraction < 1)
 
     def _needs_transpose(self, stack: Stack) -> bool:
-        """Return whether to run on the transposed matrices, putting U on the row side (unsharded meshes only)."""
+        """Return whether to step on the transposed matrices, as ``left_side`` can require on an unsharded mesh."""
         m, n = stack.shape
         rows = {"columns": False, "rows": True, "longer": m >= n, "shorter": m <= n}
         return stack.mesh.shards == 1 and rows[self.left_side]
@@ -205,7 +213,7 @@ class LowRankOptimizer(SpectralOptimizer):
         return self.first_state(stack, x, worker)
 
     def first_state(self, stack: Stack, x: Tensor, worker: Worker) -> Any:
-        """Return the initial state, like :meth:`init`, for matrices already in the orientation of the step."""
+        """Return the initial state, like :meth:`init`, for matrices already transposed if ``left_side`` requires it."""
         m = stack.shape[0]
         low_rank = self.low_rank(stack.shape)
         # All workers generate the same full V and then keep their own rows.
@@ -217,9 +225,11 @@ class LowRankOptimizer(SpectralOptimizer):
         return LowRankState(torch.zeros_like(x, dtype=dtype), basis.to(dtype), step)
 
     async def feed_back(self, stack: Stack, worker: Worker, seen: StepIntermediates, state: Any) -> Any:
-        """Return ``state`` with the residual set to ``keep M - clear W U^T`` (see :meth:`plan`).
+        """Return ``state`` with the new error-feedback residual.
 
-        ``state`` is the state from before the step. Overrides may communicate.
+        The residual is ``keep * seen.gathered - clear * seen.captured``: the gradient plus the old residual, less its
+        low-rank approximation, with the coefficients from :meth:`plan`. ``state`` is the state from before the step.
+        Overrides may communicate.
         """
         plan = self.plan()
         cleared = plan.clear * seen.captured
@@ -238,16 +248,16 @@ class LowRankOptimizer(SpectralOptimizer):
         return state
 
     def update_size(self, stack: Stack, state: Any) -> float | Tensor:
-        """Return the factor on the learning rate for the step from ``state``: a float or ``[..., c, 1, 1]``."""
+        """Return the shape- and rank-dependent factor on the learning rate: a float or ``[..., matrices, 1, 1]``."""
         m, n = reversed(stack.shape) if stack.turned else stack.shape
         return update_scale(self.scale, m, n, state.basis.shape[-1])
 
     def get_rank(self, state: Any) -> int | Tensor:
-        """Return the rank of the step from ``state``: an int or a tensor ``[..., c]``."""
+        """Return the current rank of the factors: an int, or a tensor with one rank per matrix."""
         return int(state.basis.shape[-1])
 
     def noted(self, stack: Stack, state: Any) -> dict[str, Tensor]:
-        """Return extra diagnostics columns, ``[..., c]`` each, for the step from ``state``."""
+        """Return optimizer-specific diagnostics by name, one value per matrix, given the state before the step."""
         return {}
 
     async def update(
@@ -261,7 +271,10 @@ class LowRankOptimizer(SpectralOptimizer):
     async def _step(
         self, stack: Stack, x: Tensor, grad: Tensor, state: Any, lr: float, worker: Worker
     ) -> tuple[Tensor, Any]:
-        """Run steps 1 to 8 of the module docstring and return the new parameters and state."""
+        """Run one power iteration, update the weights and the residual, and return the new parameters and state.
+
+        The comments number the steps as in the module docstring.
+        """
         stored_dtypes = state.buffer.dtype, state.basis.dtype
         state = state._replace(buffer=state.buffer.to(x.dtype), basis=state.basis.to(x.dtype))
         # Step 1: M = G + R.
@@ -294,7 +307,7 @@ class LowRankOptimizer(SpectralOptimizer):
         return new, state._replace(buffer=state.buffer.to(stored_dtypes[0]), basis=state.basis.to(stored_dtypes[1]))
 
     def multiplies_in(self, x: Tensor) -> torch.dtype:
-        """Return the dtype in which matmuls with M are timed."""
+        """Return the dtype that the timing model assumes for matmuls with the momentum."""
         return torch.bfloat16 if self.state_dtype == "bfloat16" else x.dtype
 
     def _matmul_cost(self, stack: Stack, state: Any) -> Cost:
@@ -308,7 +321,7 @@ class LowRankOptimizer(SpectralOptimizer):
     async def _factors(
         self, stack: Stack, accumulated: Tensor, state: Any, worker: Worker
     ) -> tuple[Tensor, Tensor, FactorResult]:
-        """Run steps 2 to 5 and return U, W = M U and the right factor."""
+        """Run one power iteration on the momentum M; return the left factor U, ``M U`` and the right factor."""
         (m, n), low_rank, choice = stack.shape, state.basis.shape[-1], self.plan().right
         compressed = self.syncs_replicas(stack.shape, stack.mesh)
         setting = FactorContext(choice, StackLayout(m, n, stack.count, worker))
@@ -332,7 +345,7 @@ class LowRankOptimizer(SpectralOptimizer):
         return u, w, await right.apply(w, state.basis, setting)
 
     async def _left_factor(self, stack: Stack, m: Tensor, state: Any, compressed: bool, worker: Worker) -> Tensor:
-        """Run steps 2 and 3 and return U = orth(M^T V) for every matrix; ``m`` holds this worker's rows of M."""
+        """Return the left factor ``orth(M^T basis)`` of every matrix; ``m`` holds this worker's rows of momentum M."""
         replicas, shards = worker.mesh.replicas, worker.mesh.shards
         owners = shards if shards.size > 1 else replicas
         # Step 2: P = M^T V. Each n x r partial product can exceed the shard's size, so it is computed lazily.
@@ -355,5 +368,5 @@ class LowRankOptimizer(SpectralOptimizer):
 
 
 def _partial_p(m: Tensor, basis: Tensor) -> Tensor:
-    """Return one shard's contribution to P = M^T V."""
+    """Return this shard's term of ``momentum^T @ basis``; the caller sums it over shards."""
     return m.mT @ basis

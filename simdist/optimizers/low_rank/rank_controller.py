@@ -1,7 +1,7 @@
 """The rank controller of the AdaDion family, as pure functions.
 
-The controller reads the column norms s_j of W = M U, which estimate the top singular values of M, and returns the rank
-for the next step:
+The controller reads the r column norms s of the unnormalized right factor, which estimate the momentum's top singular
+values, and returns the rank for the next step (a is ``erank_decay``, r_cap the maximum rank):
 
     p = s / sum s,  erank = exp(-sum p log p)          between 1 and r
     ema <- a ema + (1 - a) erank
@@ -26,10 +26,10 @@ from simdist.settings import Fraction, NonNegativeFloat, PositiveFloat, Positive
 
 
 class RankState(NamedTuple):
-    """Rank controller state for each matrix in a stack, ``[..., c]`` per field; identical on all workers.
+    """Rank controller state, identical on all workers. Each field has one value per matrix.
 
     Attributes:
-        rank: current rank r_t, int64; 0 for dummies.
+        rank: current rank, int64; 0 for dummy (padding) matrices.
         erank: moving average of the effective rank, float64.
         error: moving average of the relative approximation error, float64; zero without quality control.
     """
@@ -51,14 +51,14 @@ class RankController(Settings):
         rank_min: minimum rank, clamped to the maximum rank.
         rank_max: maximum rank (V1 uses 256), or None for no absolute limit.
         rank_max_fraction: maximum rank as a fraction of the shorter side, rounded up. The smaller of this and
-            ``rank_max`` applies (r_cap).
+            ``rank_max`` applies.
         rank_multiple: round target ranks to a multiple of this, except at the minimum and maximum rank.
         step_up: maximum rank increase per step; None means no limit.
         step_down: maximum rank decrease per step; None means no limit.
         adapt_every: number of steps between rank changes. The moving average is still updated at every step.
-        quality_control: also adjust the rank by the relative error ``e = ||M - W U^T||_F / ||M||_F``, as in V1. If e
-            exceeds ``max(error_target, (1 + error_margin) mean)``, the target is at least ``rank + step_up``. If e is
-            below ``min(error_target / 2, (1 - error_margin) mean)``, the target is at most ``rank - step_down``. The
+        quality_control: also adjust the rank by the relative Frobenius error e of the low-rank approximation, as in V1.
+            If e exceeds ``max(error_target, (1 + error_margin) mean)``, the target is at least ``rank + step_up``. If e
+            is below ``min(error_target / 2, (1 - error_margin) mean)``, the target is at most ``rank - step_down``. The
             mean is a moving average that includes e.
         error_target: absolute error threshold for ``quality_control``.
         error_margin: relative margin around the mean error for ``quality_control``.
@@ -91,7 +91,7 @@ class RankController(Settings):
         return self
 
     def rank_cap(self, shape: tuple[int, ...]) -> int:
-        """Return the maximum rank r_cap for a matrix of this unsharded shape.
+        """Return the maximum rank for a matrix of this unsharded shape.
 
         >>> RankController().rank_cap((30, 25)), RankController(rank_max=16).rank_cap((30, 25))
         (18, 16)
@@ -107,9 +107,10 @@ class RankController(Settings):
         Args:
             ranks: state before the step. Before the first step, ``erank`` equals the rank.
             step: number of the step just taken, starting at 1.
-            cap: maximum rank r_cap.
-            lengths: column norms s_j, ``[..., c, k]``; only the first r_t of each matrix are used.
-            error: relative approximation errors, ``[..., c]``; needed only for quality control.
+            cap: maximum rank.
+            lengths: column norms of the unnormalized right factor, ``[..., matrices, columns]``; those beyond a
+                matrix's current rank are ignored.
+            error: relative approximation errors, ``[..., matrices]``; needed only for quality control.
         """
         first = step == 1
         erank = effective_rank(lengths, ranks.rank)
@@ -147,7 +148,7 @@ class RankController(Settings):
         return (self._round(multiples).clamp(min=1) * self.rank_multiple).clamp(min_rank, cap)
 
     def _limit_change(self, target: Tensor, rank: Tensor, cap: int) -> Tensor:
-        """Limit the rank change per step. Dummies stay at rank 0."""
+        """Limit the rank change to ``step_up`` and ``step_down``. Dummy (padding) matrices stay at rank 0."""
         after = target.to(rank.dtype)
         if self.step_up is not None:
             after = torch.minimum(after, rank + self.step_up)
@@ -158,7 +159,7 @@ class RankController(Settings):
 
 
 def active_columns(rank: Tensor, width: int) -> Tensor:
-    """Return a mask ``[..., c, width]`` of the first r_t columns of each matrix.
+    """Return a mask ``[..., matrices, width]`` that is True for the columns within each matrix's rank.
 
     >>> active_columns(torch.tensor([2, 0]), 3).tolist()
     [[True, True, False], [False, False, False]]
@@ -167,10 +168,10 @@ def active_columns(rank: Tensor, width: int) -> Tensor:
 
 
 def effective_rank(lengths: Tensor, rank: Tensor) -> Tensor:
-    """Return exp(entropy of s / sum s) over the first r_t column norms s, as float64 ``[..., c]``.
+    """Return each matrix's effective rank in float64: exp(entropy) of its column norms, normalized to sum to 1.
 
-    As in AdaDion, 1e-12 is added to each norm, so all-zero input gives r_t. Non-finite input also gives r_t. A matrix
-    of rank 0 has effective rank 0.
+    Columns beyond the matrix's current rank are ignored. As in AdaDion, 1e-12 is added to each norm, so all-zero input
+    gives the current rank. So does non-finite input. A matrix of rank 0 has effective rank 0.
 
     >>> effective_rank(torch.tensor([[3.0, 3.0, 0.0], [1.0, 9.0, 9.0]]), torch.tensor([3, 1])).round().tolist()
     [2.0, 1.0]

@@ -12,9 +12,10 @@ from simdist.settings import NonNegativeInt, PositiveFraction, PositiveInt, Sett
 
 
 class RankSchedule(Settings):
-    """Schedule for the rank fraction rho(t); NuMuon keeps ``ceil(rho min(m, n))`` singular pairs at step t.
+    """Schedule for the number of singular pairs that NuMuon keeps, as a fraction of a matrix's shorter side.
 
-    Steps count from 0. The paper (arXiv 2603.03597) uses these three shapes; its values are unconfirmed.
+    The number is rounded up. Steps count from 0. The paper (arXiv 2603.03597) uses these three shapes; its values are
+    unconfirmed.
 
     Attributes:
         start: rank fraction at step 0.
@@ -75,7 +76,7 @@ class RankSchedule(Settings):
 
 
 def rank_from_fraction(rho: float, m: int, n: int) -> int:
-    """Return the number of singular pairs to keep, ``ceil(rho min(m, n))``.
+    """Return the number of singular pairs to keep: the given fraction of the matrix's shorter side, rounded up.
 
     >>> rank_from_fraction(0.1, 30, 40), rank_from_fraction(1.0, 7, 5), rank_from_fraction(0.01, 7, 5)
     (3, 5, 1)

@@ -1,12 +1,13 @@
-"""Methods that turn ``W = M U`` into the right factor Vbar of the low-rank update ``Vbar U^T``.
+"""Methods that normalize or orthonormalize the right factor of a low-rank update (Dion family).
 
-W is ``[..., c, rows, r]``, sharded by rows. Each entry of :data:`RIGHT_FACTORS` holds an algorithm, its cost and the
-settings that it reads. To add one, extend that table and :data:`RightFactorName`.
+Each method maps ``W = M U``, the momentum times the orthonormal left factor, to the factor Vbar of the update ``Vbar
+U^T``. W is m x r and sharded by rows. Each entry of :data:`RIGHT_FACTORS` holds an algorithm, its cost and the settings
+that it reads. To add one, extend that table and :data:`RightFactorName`.
 
-Bytes sent per worker and matrix in addition to P, U and W, with F shards and 4-byte statistics:
+Bytes sent per worker and matrix in addition to the power iteration's own, with F shards and 4-byte statistics:
 
 - ``qr_pos``, ``polar``, ``interp``: one all-reduce of an r x r Gram matrix per pass, ``2 (F-1)/F 4 r^2``. With
-  ``orthonormalization: all_to_all``, W goes to its owner and back instead: ``2 (F-1)/F^2 m r`` factor elements;
+  ``orthonormalization: all_to_all``, W goes to one worker and back instead: ``2 (F-1)/F^2 m r`` factor elements;
 - ``block_qr``: the diagonal k x k blocks of the Gram matrix, ``2 (F-1)/F 4 ceil(r/k) k^2`` per pass;
 - ``colnorm``: an all-reduce of r squared column norms, ``2 (F-1)/F 4 r``;
 - ``qr_raw``, and ``block_qr`` with raw signs: an all-gather of W, ``(F-1) rows r`` factor elements;
@@ -39,10 +40,12 @@ class FactorResult(NamedTuple):
     """The result of computing a right factor.
 
     Attributes:
-        update: Vbar for this step; dropped columns are zero.
-        basis: V for the next step.
-        squares: squared column norms of the full W, ``[..., c, 1, r]``, if available without extra communication.
-        keep: ``[..., c, 1 or rows, r]``, False for dropped columns; None if only the zero columns of W are dropped.
+        update: right factor of this step's update; columns dropped as dependent or as rounding noise are zero.
+        basis: warm-start basis for the next step's power iteration.
+        squares: squared column norms of the unsharded factor before normalization, ``[..., matrices, 1, rank]``, if
+            available without extra communication.
+        keep: ``[..., matrices, 1 or rows, rank]``, False for dropped columns; None if only all-zero columns are
+            dropped.
     """
 
     update: Tensor
@@ -51,7 +54,7 @@ class FactorResult(NamedTuple):
     keep: Tensor | None = None
 
     def count_directions(self) -> Tensor:
-        """Return the number of nonzero columns in each full Vbar, ``[..., c]``."""
+        """Return the number of nonzero columns in each matrix's unsharded right factor, ``[..., matrices]``."""
         if self.keep is not None:
             return self.keep.any(dim=-2).sum(dim=-1)
         local = (self.update != 0).any(dim=-2)
@@ -61,7 +64,7 @@ class FactorResult(NamedTuple):
 class RightFactorSettings(Settings):
     """Settings that select the right factor. Settings that the selected method does not use are rejected.
 
-    For W = M U, ``right_factor`` is one of:
+    For W = M U, the momentum M times the orthonormal rank-r left factor U, ``right_factor`` is one of:
 
     - ``qr_pos``: Q from W = Q R with positive diag(R) (Orth-Dion);
     - ``colnorm``: ``w_j / (||w_j|| + 1e-8)`` (Dion); the columns have unit norm but are not orthogonal;
@@ -73,14 +76,14 @@ class RightFactorSettings(Settings):
     - ``exact_svd``: the top r singular pairs of M replace both factors; the ideal that the others approximate.
 
     ``orthonormalization`` applies to qr_pos, polar and interp; block_qr with fixed signs always uses Gram matrices.
-    exact_svd runs redundantly on every worker, or on the owners with ``all_to_all``. See
+    exact_svd runs redundantly on every worker, or on one worker per matrix with ``all_to_all``. See
     :func:`simdist.optimizers.low_rank.sharded_qr.gram_qr` for ``gram_passes``.
 
     Attributes:
-        right_factor: method that computes the right factor from W = M U: ``qr_pos`` (Orth-Dion), ``colnorm`` (Dion),
+        right_factor: method that normalizes the right factor of the update: ``qr_pos`` (Orth-Dion), ``colnorm`` (Dion),
             ``polar``, ``interp``, ``block_qr``, ``qr_raw`` (no sign correction) or ``exact_svd``.
         orthonormalization: orthonormalize sharded rows with an all-reduced ``gram`` matrix, or send each matrix to one
-            owner with an ``all_to_all``.
+            worker with an ``all_to_all``.
         gram_passes: number of Cholesky QR passes. 2 is CholeskyQR2. 1 halves the Gram bytes, but its orthogonality
             error grows with the squared condition number of W. ``auto`` decides from the Gram matrix.
         tau: interpolation weight for ``interp``, from 0 (colnorm) to 1 (polar).
@@ -122,7 +125,7 @@ class RightFactorSettings(Settings):
 
 @dataclass(frozen=True)
 class FactorContext:
-    """Inputs of a right-factor algorithm other than W: the user's settings and the layout of the stack."""
+    """Inputs of a right-factor algorithm other than tensors: the user's settings and the matrices' sharding."""
 
     choice: RightFactorSettings
     place: StackLayout
@@ -130,11 +133,11 @@ class FactorContext:
 
 @dataclass(frozen=True)
 class RightFactorMethod:
-    """An algorithm that computes the right factor from W.
+    """An algorithm that computes a low-rank update's right factor from W, the momentum times the left factor.
 
     Attributes:
-        apply: maps (W, previous V, context) to a :class:`FactorResult`.
-        cost: maps (rows, r, context) to one worker's cost for the whole stack.
+        apply: maps (W, previous basis, context) to a :class:`FactorResult`.
+        cost: maps (rows, rank, context) to one worker's cost for the whole batch of matrices.
         reads: names of the settings that the algorithm uses.
     """
 
@@ -145,11 +148,11 @@ class RightFactorMethod:
 
 @dataclass(frozen=True)
 class ExactFactorMethod:
-    """An algorithm that computes both factors directly from M.
+    """An algorithm that computes both factors of a low-rank update directly from the momentum.
 
     Attributes:
-        apply: maps (M, previous V, context) to U and a :class:`FactorResult`.
-        cost: maps (rows, r, context) to one worker's cost for the whole stack.
+        apply: maps (momentum, previous basis, context) to the left factor and a :class:`FactorResult`.
+        cost: maps (rows, rank, context) to one worker's cost for the whole batch of matrices.
         reads: names of the settings that the algorithm uses.
     """
 
@@ -159,7 +162,7 @@ class ExactFactorMethod:
 
 
 def _get_r_transform(context: FactorContext) -> Callable[[Tensor], Tensor] | None:
-    """Return the function f for which the right factor is ``Q f(R)``, or None if the factor is Q itself."""
+    """Return the function f that gives the right factor as ``Q f(R)`` from a QR, or None if the factor is Q."""
     choice = context.choice
     if choice.right_factor == "polar":
         return polar_from_r
@@ -171,11 +174,11 @@ def _get_r_transform(context: FactorContext) -> Callable[[Tensor], Tensor] | Non
 
 
 async def _from_qr(w: Tensor, v: Tensor, context: FactorContext) -> FactorResult:
-    """Compute the ``qr_pos``, ``polar`` or ``interp`` factor from W = Q R with positive diag(R).
+    """Compute the ``qr_pos``, ``polar`` or ``interp`` right factor from the QR of ``w``, with positive diag(R).
 
-    The signs matter because <M, Q U^T> = trace(R): with Householder's arbitrary signs, half of the columns would be
-    ascent directions. The Gram matrices are bitwise identical on all workers, and so are R and the singular vectors
-    that polar and interp compute from it.
+    The signs matter because the update's inner product with the momentum is trace(R): with Householder's arbitrary
+    signs, half of the columns would be ascent directions. The Gram matrices are bitwise identical on all workers, and
+    so are R and the singular vectors that polar and interp compute from it.
     """
     core = _get_r_transform(context)
 
@@ -212,7 +215,7 @@ def _from_qr_cost(rows: int, r: int, context: FactorContext) -> tuple[Cost, ...]
 
 
 async def _colnorm(w: Tensor, v: Tensor, context: FactorContext) -> FactorResult:
-    """Normalize each column as in Dion, w_j / (||w_j|| + 1e-8). The columns are not orthogonalized."""
+    """Scale each column of ``w`` by 1 / (its norm + 1e-8), as in Dion. The columns are not orthogonalized."""
     shards, local = context.place.shards, to_statistic_dtype(w.double().square().sum(dim=-2, keepdim=True), like=w)
     squares = await shards.sum(local, part="norms", wire="statistics")
     finite = torch.isfinite(squares).all(dim=-1, keepdim=True)
@@ -247,7 +250,10 @@ async def _block_qr(w: Tensor, v: Tensor, context: FactorContext) -> FactorResul
 
 
 async def _qr_raw(w: Tensor, v: Tensor, context: FactorContext) -> FactorResult:
-    """Compute the Householder QR of the gathered W without sign correction, to reproduce the published failure."""
+    """All-gather ``w`` and compute its Householder QR without correcting the column signs.
+
+    About half of the columns then point uphill. This exists only to reproduce that published failure.
+    """
     return await _householder(w, v, context, lambda x: x, lambda x: x)
 
 

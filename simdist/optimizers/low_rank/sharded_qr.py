@@ -1,6 +1,7 @@
-"""QR with a positive diagonal for row-sharded matrices, via Gram matrices or via an all-to-all to owners.
+"""QR with a positive diagonal for row-sharded matrices, via Gram matrices or by sending each to one worker.
 
-Bytes sent per worker and matrix, with F shards, w bytes per statistic and b bytes per factor element:
+Bytes sent per worker to factorize one m x r matrix W = Q R, with F shards, w bytes per statistic and b bytes per factor
+element:
 
 - Gram all-reduce: ``2 (F-1)/F w r^2`` per pass. Q and W stay sharded. The orthogonality error grows with the squared
   condition number of the column-scaled W; a second pass repairs it.
@@ -35,7 +36,7 @@ ORTHOGONALITY_TOLERANCE = 1e-5
 
 
 class StackLayout(NamedTuple):
-    """Layout of a stack: the unsharded matrix shape m x n, the number of matrices, and the worker handle."""
+    """Layout of a batch of row-sharded matrices: their unsharded shape m x n, their number, and the worker handle."""
 
     m: int
     n: int
@@ -52,7 +53,7 @@ class StackLayout(NamedTuple):
 
 
 class ShardedQR(NamedTuple):
-    """A :class:`simdist.linalg.positive_qr.PositiveQR` with row-sharded ``q``, plus W's squared column norms."""
+    """A QR with positive diag(R) and row-sharded ``q``, plus the squared column norms of the input matrix."""
 
     q: Tensor
     upper: Tensor
@@ -61,22 +62,25 @@ class ShardedQR(NamedTuple):
 
 
 def to_statistic_dtype(x: Tensor, like: Tensor) -> Tensor:
-    """Cast ``x`` for reduction as a statistic: to float32, or to the dtype of ``like`` if that is wider."""
+    """Cast ``x`` to the dtype in which norms and Gram matrices are reduced: that of ``like``, at least float32."""
     return x.to(torch.promote_types(like.dtype, torch.float32))
 
 
 async def gram_qr(w: Tensor, passes: GramPasses, layout: StackLayout, blocks: bool = False) -> ShardedQR:
-    """Return the QR of a row-sharded W (``[..., rows, r]``) by Cholesky QR in float64.
+    """Return the QR of row-sharded matrices W (``w``, ``[..., rows, rank]``) by Cholesky QR in float64.
 
-    With ``passes="auto"``, the first Gram matrices of the whole stack, which all workers share, select one of:
+    With ``passes="auto"``, the first Gram matrices of the whole batch, which all workers share, select one of:
 
     - one pass, if that meets :data:`ORTHOGONALITY_TOLERANCE`;
-    - a second pass (ledger part ``gram again``) otherwise;
-    - a QR of the all-gathered W (ledger part ``W``), if columns are dependent within the Gram matrix's rounding error.
+    - a second pass (traffic labeled ``gram again``) otherwise;
+    - a QR of the all-gathered W (traffic labeled ``W``), if columns are dependent within the Gram matrix's rounding
+      error.
 
-    The bytes sent then depend on the data. Engines round differently, so they can decide borderline cases differently.
+    The bytes sent then depend on the data. Execution engines round differently, so they can decide borderline cases
+    differently.
 
-    With ``blocks``, W is split into column blocks, ``[..., c, blocks, rows, r]``, which are factorized separately.
+    With ``blocks``, W is split into column blocks, ``[..., matrices, blocks, rows, rank]``, which are factorized
+    separately.
     """
     gram, noise = await _reduce_gram(w.double(), w, layout, "gram"), layout.noise_floor(w)
     squares = gram.diagonal(dim1=-2, dim2=-1).unsqueeze(-2)
@@ -104,7 +108,7 @@ async def gram_qr(w: Tensor, passes: GramPasses, layout: StackLayout, blocks: bo
 
 
 def _drop_noise(qr: PositiveQR, dtype: torch.dtype, layout: StackLayout, blocks: bool = False) -> PositiveQR:
-    """Zero the dropped columns of a QR, and also drop columns that are only noise from storing W in 16 bits."""
+    """Zero the columns of a QR that ``keep`` excludes, and those that are only noise from a 16-bit ``dtype``."""
     q, upper, keep = qr
     if dtype.itemsize < torch.float32.itemsize:
         kept, start = upper * keep, -3 if blocks else -2
@@ -129,10 +133,10 @@ async def _gather_and_factorize(w: Tensor, squares: Tensor, layout: StackLayout,
 
 
 async def all_to_all_qr(w: Tensor, make: Callable[[PositiveQR], Tensor], layout: StackLayout) -> tuple[Tensor, Tensor]:
-    """Factorize each W on its owner and return this worker's rows of ``make(qr)`` with a mask of kept entries.
+    """Compute the QR of each row-sharded matrix in ``w`` on one worker, using an all-to-all in each direction.
 
-    Each rank of the shard group owns some full matrices of the stack. Without sharding, every replica factorizes all of
-    them.
+    ``make`` maps a QR to the factor to send back. Returns this worker's rows of that factor, and a mask that is False
+    in dropped columns. Without sharding, every replica factorizes all matrices.
     """
     shards, low_rank = layout.shards, w.shape[-1]
     whole = await shards.all_to_all(w, split_dim=-3, concat_dim=-2, part="W")

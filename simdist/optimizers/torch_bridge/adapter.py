@@ -5,13 +5,13 @@ previous one (``torch_bridge/state.py``). The state is therefore explicit and no
 
 There are two ways to run on a sharded mesh (``runs_on``):
 
-- ``shards``, for elementwise optimizers: this worker's rows of the whole stack are stepped as one tensor, with no
-  communication.
-- ``gathered``, which is correct for every class: the gradient is all-gathered, ``(F-1)/F m n`` elements per matrix and
-  worker (``(F-1) rows n`` including padding). Every worker steps the full unpadded matrix, holds its full state, and
-  keeps its own rows. The parameters are all-gathered only in the first step (as wire kind ``params``, whose codec
-  rounds the initial values) and tracked locally afterward. With ``gather_parameters`` they are all-gathered at every
-  step.
+- ``shards``, for elementwise optimizers: this worker's rows of a batch of same-shape parameters are stepped as one
+  tensor, with no communication.
+- ``gathered``, which is correct for every class: the gradient is all-gathered, ``(F-1)/F m n`` elements per m x n
+  matrix and worker over F shards (``(F-1) rows n`` including padding). Every worker steps the full unpadded matrix,
+  holds its full state, and keeps its own rows. The parameters are all-gathered only in the first step (with the
+  ``wire.params`` codec, which rounds the initial values) and tracked locally afterward. With ``gather_parameters`` they
+  are all-gathered at every step.
 
 Because each parameter has its own instance, statistics that normally span all parameters (the step size of D-Adaptation
 and Prodigy, a global clipping norm) are computed per parameter. For a single matrix the result matches the original
@@ -69,7 +69,7 @@ class TorchOptimizer(Rule):
         runs_on: step each worker's ``shards`` locally (elementwise optimizers only), or step ``gathered`` full tensors.
             Null selects ``shards`` for the classes in :data:`simdist.optimizers.torch_bridge.elementwise.ELEMENTWISE`
             and ``gathered`` otherwise. For a custom class, ``shards`` is tested on small matrices and rejected if the
-            results differ; the test can miss behavior that starts late in training.
+            results differ; that check can miss behavior that starts late in training.
         gather_parameters: all-gather the parameters at every step, which doubles the traffic. Needed for schedules that
             modify parameters between steps. Applies only to ``gathered`` on a sharded mesh.
         auxiliary: AdamW for embeddings, head and vectors, so that the torch class updates only hidden matrices. Null
@@ -234,7 +234,7 @@ class TorchOptimizer(Rule):
 
 
 def _check_shards(rule: TorchOptimizer) -> None:
-    """Reject ``runs_on: shards`` for a class that is known, or found by a probe, not to be elementwise."""
+    """Reject ``runs_on: shards`` for a class that is known, or found by trial steps, not to be elementwise."""
     path = short_import_path(rule.torch_class)
     if path.partition(":")[0] in SURVEYED_PACKAGES and path not in ELEMENTWISE:
         raise InputError(
@@ -251,7 +251,7 @@ def _check_shards(rule: TorchOptimizer) -> None:
 
 @lru_cache(maxsize=256)
 def build_inner_optimizer(rule: TorchOptimizer) -> TorchOptimizer:
-    """Return the inner optimizer of a wrapper such as Lookahead.
+    """Build the inner optimizer of a wrapper such as Lookahead from the ``base`` setting.
 
     Raises:
         InputError: if ``base`` does not describe a supported torch optimizer.
@@ -279,7 +279,7 @@ def build_inner_optimizer(rule: TorchOptimizer) -> TorchOptimizer:
 
 
 def wrap_if_torch_optimizer(found: Any) -> type[TorchOptimizer] | None:
-    """Return the wrapper class if the argument is a torch optimizer class, else None.
+    """Return a :class:`TorchOptimizer` subclass that wraps the argument if it is a torch optimizer class, else None.
 
     Raises:
         InputError: if the torch class is unsupported.

@@ -53,9 +53,10 @@ class TorchState(NamedTuple):
 
     Attributes:
         steps: number of steps taken.
-        held: empty before the first step. Afterward, ``lead`` holds the sizes of the leading worker dimensions;
-            ``memories`` holds one snapshot per worker copy of each matrix (a single snapshot when running on shards);
-            and ``whole`` holds this worker's copy of the full parameters (only when gathered on a sharded mesh).
+        held: a dict, empty before the first step. Afterward, ``lead`` holds the sizes of the leading dimensions that
+            index workers; ``memories`` holds one optimizer snapshot per worker and matrix (a single snapshot when
+            running on shards); and ``whole`` holds this worker's copy of the full parameters (only when gathered on a
+            sharded mesh).
     """
 
     steps: int
@@ -71,7 +72,7 @@ def count_state_bytes(state: TorchState) -> float:
 async def run_on_shards(
     rule: SteppableOptimizer, stack: Stack, x: Tensor, grad: Tensor, state: TorchState, lr: float, worker: Worker
 ) -> tuple[Tensor, TorchState]:
-    """Step this worker's rows of the stack as one tensor; see :meth:`simdist.optimizers.base.Rule.update`."""
+    """Step this worker's rows of all stacked parameters as one tensor; return the new rows and state."""
     lead = _worker_dims(stack, state, x, grad)
     x, grad = (each.expand(*lead, *each.shape[len(lead) :]) for each in (x, grad))
     snapshot = _get_stack_snapshot(state, len(lead), x.shape) if state.steps else None
@@ -214,32 +215,32 @@ def _wrap_errors(failed: str) -> Iterator[None]:
 
 
 def _worker_dims(stack: Stack, state: TorchState, *tensors: Tensor) -> tuple[int, ...]:
-    """Return the broadcast shape of the leading worker dimensions of ``tensors`` and the state."""
+    """Return the broadcast shape of the leading dimensions that index workers, over ``tensors`` and the state."""
     leads = [each.shape[: each.ndim - len(stack.shape) - 1] for each in tensors]
     return tuple(torch.broadcast_shapes(*leads, *([state.held["lead"]] if state.steps else [])))
 
 
 def _get_stack_snapshot(state: TorchState, lead: int, shape: tuple[int, ...]) -> OptimizerSnapshot:
-    """Return the single snapshot of a stack that is stepped as one tensor, broadcast to ``shape``."""
+    """Return the optimizer snapshot of parameters that are stepped as one tensor, broadcast to ``shape``."""
     (memory,) = state.held["memories"]
     expanded: OptimizerSnapshot = map_snapshot_tensors(memory, lambda t: _expand_over_workers(t, lead, shape))
     return expanded
 
 
 def _get_matrix_snapshot(state: TorchState, worker_index: tuple[int, ...], i: int, stack: Stack) -> OptimizerSnapshot:
-    """Return the snapshot of matrix ``i`` for the given worker copy."""
+    """Return the optimizer snapshot of matrix ``i`` on the worker at ``worker_index``."""
     snapshot: OptimizerSnapshot = state.held["memories"][_snapshot_index(worker_index, state, i, stack)]
     return snapshot
 
 
 def _expand_over_workers(t: Tensor, lead: int, shape: tuple[int, ...]) -> Tensor:
-    """Broadcast a parameter-shaped state tensor over the current worker dimensions; return others unchanged."""
+    """Expand a parameter-shaped state tensor over the first ``lead`` (worker) dimensions; leave others unchanged."""
     alike = t.ndim == len(shape) and t.shape[lead:] == shape[lead:]
     return t.expand(shape).clone() if alike and t.shape != shape else t
 
 
 def _snapshot_index(worker_index: tuple[int, ...], state: TorchState, i: int, stack: Stack) -> int:
-    """Return the snapshot index of matrix ``i`` for a worker copy; broadcast copies share one snapshot."""
+    """Return the position in ``memories`` of matrix ``i`` on a worker; workers with broadcast state share one."""
     index = 0
     for at, size in zip(worker_index, state.held["lead"], strict=True):
         index = index * size + min(at, size - 1)

@@ -49,7 +49,8 @@ def run_functional_step(
             same multiple of this value.
         made_with: learning rate that ``make`` passes to the constructor.
         draws: seed for all random numbers that the optimizer draws in this step.
-        by_number: whether the optimizer is elementwise, in which case only ops on tensors shaped like ``x`` count.
+        by_number: whether the optimizer is elementwise, in which case elementwise FLOPs are counted only on tensors
+            shaped like ``x``.
     """
     p = Parameter(x.detach().clone())
     with isolate_rng(draws, x.device):
@@ -78,12 +79,12 @@ def has_modes(torch_class: type[Optimizer]) -> bool:
 
 
 def compute_eval_params(make: OptimizerFactory, x: Tensor, memory: OptimizerSnapshot) -> Tensor:
-    """Return the value of parameter ``x`` after calling ``eval()`` on the optimizer restored from ``memory``.
+    """Return the value of parameter ``x`` after calling ``eval()`` on the optimizer restored from a snapshot.
 
-    Neither ``x`` nor ``memory`` is modified.
+    Neither ``x`` nor the snapshot ``memory`` is modified.
 
     Args:
-        make: constructs a new optimizer that has modes (:func:`has_modes`) for a single parameter.
+        make: constructs a new optimizer with ``train()`` and ``eval()`` methods for a single parameter.
     """
     p = Parameter(x.detach().clone())
     with isolate_rng(0, x.device):

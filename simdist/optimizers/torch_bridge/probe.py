@@ -18,7 +18,7 @@ from simdist.program.random import normal
 
 
 class ProbeTarget(Protocol):
-    """The part of the ``TorchOptimizer`` interface that the probes use; hashable so that results can be cached."""
+    """The part of the ``TorchOptimizer`` interface that trial steps use; hashable so that results can be cached."""
 
     @property
     def title(self) -> str: ...
@@ -43,7 +43,7 @@ _TRIALS = ((8, 6, 3, 2), (320, 288, 3, 2))
 
 @lru_cache(maxsize=256)
 def probe_optimizer(rule: ProbeTarget, dims: int) -> None:
-    """Check that the optimizer can take two steps on a small tensor and, if it has modes, switch to eval mode.
+    """Check that the optimizer can step twice on a small ``dims``-dimensional tensor and call any ``eval()``.
 
     Raises:
         InputError: if the class cannot step with only a gradient.
@@ -67,7 +67,7 @@ def probe_optimizer(rule: ProbeTarget, dims: int) -> None:
 def measure_sharding_error(rule: ProbeTarget, steps: int = 40) -> float:
     """Return the largest difference between sharded and unsharded optimization of two small matrices.
 
-    Both training and evaluation parameters are compared. The result is infinity if a sharded step raises. The test
+    Both training and evaluation parameters are compared. The result is infinity if a sharded step raises. The synthetic
     gradients share a direction, so that learned step sizes grow, and shrink over time, so that clipping against a
     running norm takes effect.
     """

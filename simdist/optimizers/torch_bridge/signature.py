@@ -21,7 +21,7 @@ MISSING = inspect.Parameter.empty
 
 @dataclass(frozen=True)
 class Argument:
-    """A constructor argument: the type that a scenario may give, and the class's default."""
+    """A constructor argument of a torch optimizer: the type that a scenario file may set it to, and its default."""
 
     annotation: Any
     default: Any
@@ -103,7 +103,7 @@ _SILENTLY_WRONG = {
 
 
 def _reject_other_protocols(torch_class: type[Optimizer]) -> None:
-    """Reject classes that need more than one ``step()`` call on one gradient."""
+    """Reject optimizers that one plain ``step()`` per gradient cannot drive, such as those that require a closure."""
     name = torch_class.__qualname__
     if short_import_path(torch_class) in _SILENTLY_WRONG:
         raise InputError(
