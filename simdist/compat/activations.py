@@ -1,4 +1,4 @@
-"""``Unit.activations`` of release b096ffa, and its translation to the footprints that plans use."""
+"""The legacy ``Unit.activations`` element counts (release b096ffa), and their conversion to bytes for estimates."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Activations:
-    """Tensors that a unit saves for its backward pass, for one worker's batch.
+    """Sizes of the tensors that an FSDP unit saves for its backward pass, for one worker's batch.
 
     Attributes:
         numbers: floating-point elements saved inside the unit.
@@ -31,7 +31,7 @@ class Activations:
 
 
 def derive_footprints(units: Sequence[Unit], itemsize: int, checkpointed: bool) -> list[Footprint] | None:
-    """Return the footprint of each forward segment, or None unless all units declare their activations."""
+    """Convert FSDP units' legacy activation counts to bytes per forward segment; None if any unit lacks them."""
     from simdist.parallelism.pass_order import sequential_segments
     from simdist.workloads.workload import Footprint
 

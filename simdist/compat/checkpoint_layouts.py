@@ -1,4 +1,4 @@
-"""How checkpoint formats 1 to 3 grouped parameters into stacks.
+"""How checkpoint formats 1 to 3 grouped equally shaped parameters into stacked tensors.
 
 Checkpoints store stacks without parameter names, so migrating one requires the grouping and order that wrote it.
 """
@@ -22,7 +22,10 @@ if TYPE_CHECKING:
 
 
 def list_saved_stacks(checkpoint: Checkpoint, job: Job) -> list[Assignment]:
-    """Return the stacks of an old checkpoint. Only a parameter's role chose its optimizer, never its shape."""
+    """Return which parameters each stacked tensor of an old checkpoint holds, and the optimizer that updated them.
+
+    In those formats the optimizer depended only on a parameter's role (matrix, embedding, ...), never on its shape.
+    """
     params = [param for unit in job.task.units for param in unit.params if param.moves]
     if checkpoint.format == 1 and isinstance(job.task, ModuleTask):
         params = _list_module_parameters(job.task.module, checkpoint.scenario["workload"])
@@ -39,7 +42,7 @@ def list_saved_stacks(checkpoint: Checkpoint, job: Job) -> list[Assignment]:
 
 
 def _list_module_parameters(module: nn.Module, workload: dict[str, Any]) -> list[ParamSpec]:
-    """Return trainable parameters as in format 1: roles follow layer types, and units are in registration order."""
+    """Return trainable parameters as checkpoint format 1 listed them: by FSDP unit, with roles from layer types."""
     params = {name: x for name, x in module.named_parameters() if x.requires_grad}
     roles = {name: _infer_role(module, name) for name in params}
     if matrices := [name for name, role in roles.items() if role == "matrix"]:

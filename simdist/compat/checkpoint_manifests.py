@@ -45,7 +45,7 @@ def upgrade_manifest(manifest: dict[str, Any], folder: Path) -> dict[str, Any]:
 
 
 def read_original_scenario(run: Path) -> dict[str, Any] | None:
-    """Return the scenario under which a run wrote checkpoints of an old format, or None if it wrote none."""
+    """Return the config (scenario) with which a run wrote old-format checkpoints, or None if it wrote none."""
     if not (run / "checkpoints").is_dir():
         return None
     scenario = _read_object(run / "checkpoints" / _RECORD).get("scenario") or read_yaml(run / "scenario.yaml")
@@ -53,7 +53,7 @@ def read_original_scenario(run: Path) -> dict[str, Any] | None:
 
 
 def upgrade_saved_scenario(checkpoint: Checkpoint, current: dict[str, Any]) -> dict[str, Any]:
-    """Return a checkpoint's scenario for comparison with ``current``, which supplies keys that did not exist yet."""
+    """Upgrade a checkpoint's config for comparison with ``current``, from which it takes keys added since then."""
     saved = upgrade_stored_scenario(checkpoint.scenario)
     return _fill_missing(saved, current) if checkpoint.format in OLD_FORMATS else saved
 
@@ -64,7 +64,7 @@ def _fill_missing(saved: dict[str, Any], current: dict[str, Any]) -> dict[str, A
 
 
 def record_migration(checkpoint: Checkpoint, notes: list[str]) -> list[str]:
-    """Record that a run resumes from an old checkpoint, and return the notes that were not recorded before."""
+    """Record that a run resumes from an old-format checkpoint; return the ``notes`` not yet shown to the user."""
     path = checkpoint.folder.with_name(_RECORD)
     reported = _read_object(path).get("notes", [])
     record = {"format": checkpoint.format, "step": checkpoint.step, "notes": notes, "scenario": checkpoint.scenario}

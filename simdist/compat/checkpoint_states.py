@@ -1,4 +1,4 @@
-"""Migrate the worker states of checkpoint formats 1 to 3, in memory. Only lockstep runs wrote these formats."""
+"""In-memory migration of the worker states in checkpoint formats 1 to 3, which only synchronous runs wrote."""
 
 from __future__ import annotations
 
@@ -23,10 +23,11 @@ if TYPE_CHECKING:
 
 
 def upgrade_states(checkpoint: Checkpoint, engine: Engine, job: Job) -> tuple[list[SerializedBlock], list[str]]:
-    """Return a checkpoint's blocks in the current format, and notes on state that had to be reinitialized.
+    """Return a checkpoint's worker states in the current format, and notes on state that had to be reinitialized.
 
     Args:
-        engine: started, before its first step. Its initial states supply the fields that the checkpoint lacks.
+        engine: an engine that has started but not run a step. Its initial states supply the fields that the checkpoint
+            lacks.
 
     Raises:
         InputError: if the saved parameters do not fit the model.
@@ -51,7 +52,7 @@ def upgrade_states(checkpoint: Checkpoint, engine: Engine, job: Job) -> tuple[li
 
 
 class _StateMigration:
-    """Maps saved stacks to current ones by parameter name.
+    """Migration that restacks an old checkpoint's parameters and optimizer state in the current grouping.
 
     Attributes:
         reset: parameters whose optimizer or compression state could not be carried over.
@@ -65,7 +66,7 @@ class _StateMigration:
         self.reset: set[str] = set()
 
     def upgrade(self, state: Any, initial: Any) -> Any:
-        """Return the state of a worker or cohort, as plain data, in the form of its initial state."""
+        """Convert a saved worker ``state`` to the structure of ``initial``, a fresh state. Both are plain data."""
         if not isinstance(initial, dict) or tuple(initial) != WorkerState._fields:
             return state  # a custom schedule defines its own state
         values = self._unstack(state["params"])
@@ -126,7 +127,7 @@ def _unflatten(x: Tensor, like: Tensor) -> Tensor:
 
 
 def _expand_counter(state: Any, initial: Any, dim: int, count: int) -> Any:
-    """Give each of a stack's ``count`` parameters its own step counter, where the optimizer now keeps one each."""
+    """Expand an old scalar step counter to one per stacked parameter, if the optimizer now counts per parameter."""
     step = state.get("step") if isinstance(state, dict) else None
     if not isinstance(step, Tensor) or step.ndim or not initial["step"].ndim:
         return state
@@ -138,7 +139,7 @@ def _expand_counter(state: Any, initial: Any, dim: int, count: int) -> Any:
 def _regroup_field(
     stack: Assignment, sources: list[tuple[Assignment, Any]], key: str, initial: Any, dim: int
 ) -> Tensor | None:
-    """Gather one field of optimizer state from each parameter's saved stack; None if it is not stored per parameter.
+    """Restack the optimizer state field ``key`` in the current parameter order; None if it is not per parameter.
 
     Args:
         dim: the dimension that indexes parameters.

@@ -1,7 +1,7 @@
 """The format version of run folders, stored as ``format_version`` in ``environment.json``.
 
-Formats 1 (commit b096ffa) and 2 (commit 2592e72) did not store it. A sweep, study or tuning has no version of its own,
-because different releases may have added its runs.
+Formats 1 (commit b096ffa) and 2 (commit 2592e72) did not store it. A folder of several runs (a sweep, study or tuning)
+has no version of its own, because different releases may have added its runs.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ def check_format(file: Path, contents: Mapping[str, Any]) -> None:
 
 
 def find_run_folders(folder: Path) -> list[Path]:
-    """Return a run folder itself, or the runs of a sweep, study or tuning."""
+    """Return ``[folder]`` if it is a single run, or the run folders inside it if it is a sweep, study or tuning."""
     layouts = {
         "environment.json": [""],
         "sweep.yaml": ["[!.]*/"],

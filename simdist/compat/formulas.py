@@ -1,4 +1,4 @@
-"""Size and FLOP formulas that codecs and optimizers written for release b096ffa import."""
+"""Size and FLOP formulas, kept for user-written codecs and optimizers that import them from release b096ffa."""
 
 from simdist.linalg import costs
 
@@ -14,10 +14,10 @@ def count_newton_schulz_flops(m: int, n: int, steps: int) -> float:
 
 
 def count_truncated_svd_flops(m: int, n: int, k: int) -> float:
-    """Return the FLOPs of a thin SVD of an m x n matrix and of ``U_k V_k^T``."""
+    """Return the FLOPs of a thin SVD of an m x n matrix, plus multiplying its top k left and right singular vectors."""
     return costs.svd_cost(m, n).flops + costs.matmul_cost(m, n, k).flops
 
 
 def count_krylov_flops(m: int, n: int, k: int, width: int, iterations: int) -> float:
-    """Return the FLOPs of randomized block Krylov iteration with blocks of ``width`` columns."""
+    """Return the FLOPs of a rank-k randomized block Krylov SVD of an m x n matrix, with ``width`` columns per block."""
     return sum(cost.flops for cost in costs.krylov_cost(m, n, k, width, iterations))

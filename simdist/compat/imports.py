@@ -1,4 +1,4 @@
-"""Import hook that serves the old paths in ``moved_modules`` and the old names in ``renamed_names``."""
+"""Import hook that keeps the module paths and names of earlier releases importable, with a deprecation warning."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def _warn(old: str, message: str) -> None:
 
 
 def _get_attribute(path: str, fallback: Any, name: str) -> Any:
-    """Look up a name that the module ``path`` lacks; ``fallback`` is its own ``__getattr__``, or None."""
+    """Resolve a renamed attribute of the module ``path``, else call ``fallback``, its original ``__getattr__``."""
     old = f"{path}.{name}"
     if location := RENAMED_NAMES.get(path, {}).get(name):
         module, _, attribute = location.rpartition(":")
@@ -81,7 +81,7 @@ def _serve_old_names(module: ModuleType) -> None:
 
 
 class _Finder:
-    """Finder for all aliases. It avoids ``importlib.abc``, which is slow to import."""
+    """Import finder for moved modules and renamed names. It avoids ``importlib.abc``, which is slow to import."""
 
     def __init__(self) -> None:
         self._parents = {path.rpartition(".")[0] for path in MOVED_MODULES}

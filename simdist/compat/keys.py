@@ -60,7 +60,7 @@ def translate_collectives(text: str, *, warn: bool = True) -> str:
 
 
 class KeyAliases(Settings):
-    """Base class that accepts ``deprecated_keys`` in the constructor, in ``model_copy`` and as attributes."""
+    """Base class for settings that accept old key names in the constructor, in ``model_copy`` and as attributes."""
 
     @classmethod
     def _translate(cls, data: Mapping[str, Any]) -> dict[str, Any]:
@@ -86,13 +86,13 @@ class KeyAliases(Settings):
 
 
 class LinkAliases(KeyAliases):
-    """Deprecated arguments of every topology."""
+    """Mixin that lets every network topology accept its deprecated argument names."""
 
     deprecated_keys: ClassVar[Mapping[str, str]] = NETWORK_KEYS
 
 
 class TreeAliases(KeyAliases):
-    """Deprecated arguments of ``double_binary_tree``."""
+    """Mixin that lets the ``double_binary_tree`` collective algorithm accept its deprecated argument names."""
 
     deprecated_keys: ClassVar[Mapping[str, str]] = {"islands": "homes"}
 
@@ -103,7 +103,7 @@ class TreeAliases(KeyAliases):
 
 
 class NcclAliases(Settings):
-    """Deprecated arguments of ``nccl``: ``bandwidth`` repeated the network's rate for the choice of algorithm."""
+    """Mixin that drops the ``nccl`` algorithm's deprecated ``bandwidth`` argument, which the network now supplies."""
 
     @model_validator(mode="before")
     @classmethod

@@ -1,4 +1,4 @@
-"""Method labels that earlier releases stored, and their current names."""
+"""Display names of optimizers that earlier releases stored in results, and their current names."""
 
 from __future__ import annotations
 
@@ -26,5 +26,5 @@ def modernize_label(label: str) -> str:
 
 
 def modernize_scenario(scenario: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Return a saved scenario with the display name in place of its label."""
+    """Return a saved run config with its ``label`` translated to the current display name."""
     return {**scenario, "label": modernize_label(scenario["label"])} if scenario.get("label") else scenario

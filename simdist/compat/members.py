@@ -1,4 +1,4 @@
-"""Class members of release b096ffa, as mixins and hooks for the current classes."""
+"""Methods and attributes removed since release b096ffa, restored on the current classes by mixins and hooks."""
 
 from __future__ import annotations
 
@@ -8,7 +8,11 @@ from simdist.compat.signatures import accept_keyword
 
 
 def translate_lockstep(schedule: Any) -> None:
-    """Derive a schedule class's flags from ``lockstep`` if it sets only that, and ``lockstep`` from them otherwise."""
+    """Keep a schedule class's deprecated ``lockstep`` flag in sync with the flags that replaced it.
+
+    If the class sets ``lockstep`` but not ``uniform``, it is copied to ``uniform``, ``timeless`` and ``resumable``.
+    Otherwise it is copied from ``uniform``.
+    """
     if "lockstep" in vars(schedule) and "uniform" not in vars(schedule):
         schedule.uniform = schedule.timeless = schedule.resumable = schedule.lockstep
     else:
@@ -16,7 +20,7 @@ def translate_lockstep(schedule: Any) -> None:
 
 
 class _Stacks(list[Any]):
-    """A worker's stacks. Built-in programs that an old program calls index them by parameter name."""
+    """A list of stacked parameter shards, as legacy code expects, that current code can index by parameter name."""
 
     by_name: dict[str, Any]
 
@@ -25,7 +29,7 @@ class _Stacks(list[Any]):
 
 
 def adapt_shards(layout: Any, local: dict[str, Any], worker: Any) -> dict[str, Any]:
-    """Return the result of ``Layout.shard``: a list of stacks in a program written for b096ffa, else ``local``."""
+    """Return the shards ``local`` unchanged, or as a list of stacked tensors if ``worker`` runs a legacy program."""
     result: Any = local
     if hasattr(worker.ops, "shards_to_stacks"):
         result = _Stacks(layout.stack(local))
@@ -34,10 +38,13 @@ def adapt_shards(layout: Any, local: dict[str, Any], worker: Any) -> dict[str, A
 
 
 class LegacyLayout:
-    """Removed methods of ``Layout``."""
+    """Mixin that restores the methods of ``Layout`` that earlier releases had."""
 
     def before_backward(self: Any, unit: Any) -> tuple[Any, ...]:
-        """Return the units that are gathered again before a unit's backward pass. The root precedes the last unit."""
+        """Return the FSDP units that are gathered again before ``unit``'s backward pass.
+
+        The root is gathered with the last unit, where backward begins.
+        """
         root, last = self.units[0], self.units[-1]
         wanted = (unit,) if root is last else () if unit is root else (root, unit) if unit is last else (unit,)
         return tuple(one for one in wanted if one.regather)
@@ -47,22 +54,22 @@ class LegacyLayout:
         return await self.average_buffer(buffer, await self.scatter_flat(buffer, packed, worker), worker)
 
     async def scatter(self: Any, buffer: Any, packed: Any, worker: Any) -> Any:
-        """Call ``scatter_flat``; a program written for b096ffa gets the result by parameter name."""
+        """Reduce-scatter a buffer over shards; legacy programs get shards by parameter name, others a flat tensor."""
         flat = await self.scatter_flat(buffer, packed, worker)
         return self.cut(buffer, flat, worker) if hasattr(worker.ops, "shards_to_stacks") else flat
 
 
 class LegacyReduction:
-    """Removed methods of ``Reduction``."""
+    """Mixin that restores the ``Reduction.reduce`` method of earlier releases."""
 
     async def reduce(self: Any, buffer: Any, packed: Any, memories: Any, worker: Any, step: int) -> Any:
-        """Return this worker's rows of a buffer's mean gradients, and the new compression states."""
+        """Reduce a gradient buffer over shards and replicas; return this worker's shards and new compression states."""
         crossing = await self.over_shards(buffer, packed, memories, worker, step)
         return await self.over_replicas({buffer: crossing}, memories, worker, step)
 
 
 class LegacyOverlap:
-    """Accepts ``problem(shards, lockstep=...)``."""
+    """Mixin that lets an overlap policy's ``problem`` method accept the old keyword ``lockstep`` for ``timeless``."""
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
         super().__init_subclass__(**kwargs)
@@ -70,23 +77,23 @@ class LegacyOverlap:
 
 
 class LegacyPassOverlap:
-    """Removed methods of ``PassOverlap``."""
+    """Mixin that restores the ``PassOverlap.needs_lockstep`` method of earlier releases."""
 
     def needs_lockstep(self: Any, lockstep: bool) -> Any:
-        """Call ``needs_timeless``."""
+        """Deprecated alias of ``needs_timeless``."""
         return self.needs_timeless(lockstep)
 
 
 class LegacyGraphBuilder:
-    """Removed methods of ``GraphBuilder``."""
+    """Mixin that restores the ``GraphBuilder.payload_of`` method of earlier releases."""
 
     def payload_of(self: Any, wave: int) -> int:
-        """Return the total payload bytes of a wave."""
+        """Return the total payload bytes of the step's ``wave``-th group of concurrent operations."""
         return sum(getattr(op, "payload_bytes", 0) for op in self.step[wave])
 
 
 class LegacyTask:
-    """Accepts ``batch(worker=..., step=...)``."""
+    """Mixin that lets ``Task.batch`` accept the old keyword ``worker`` for ``slot``, the global micro-batch index."""
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
         super().__init_subclass__(**kwargs)
@@ -94,6 +101,6 @@ class LegacyTask:
 
 
 class LegacyUnit:
-    """Removed attributes of ``Unit``."""
+    """Mixin that restores the ``Unit.activations`` attribute of earlier releases."""
 
     activations: Any = None

@@ -1,4 +1,4 @@
-"""Old module or package path -> current path.
+"""Table that maps the old paths of moved modules and packages to their current paths.
 
 A package's entry covers the modules in it, unless they have their own. A target may itself be an old path.
 """

@@ -1,4 +1,4 @@
-"""Numerics revisions: changes to simdist that give the same scenario different losses.
+"""Numerics revisions: numbered changes to simdist that make the same run config (scenario) give different losses.
 
 ``environment.json`` stores the revision of a run's first step as ``numerics_revision``, and the steps at which it was
 resumed under another as ``numerics_changes``. To add a revision, append to ``CORRECTIONS``.
@@ -16,11 +16,11 @@ _COLUMN_NORMALIZED = ("dion", "adadion_v1", "adadion_v2", "adadion_v3")
 
 
 class NumericsWarning(UserWarning):
-    """Stored results come from another numerics revision than those they are compared with."""
+    """Warning that stored results come from a simdist version that computes different losses for the same config."""
 
 
 class Correction(NamedTuple):
-    """A change, the first revision that has it, and a predicate on the resolved scenarios that it can affect."""
+    """A code change that alters losses: the revision that introduced it, and a test for the configs it can affect."""
 
     revision: int
     description: str
@@ -28,7 +28,7 @@ class Correction(NamedTuple):
 
 
 def _iter_sections(data: Mapping[str, Any]) -> Iterator[Mapping[str, Any]]:
-    """Yield all nested sections, since optimizers also occur inside schedules and other optimizers."""
+    """Yield all nested mappings of a config, since optimizers also occur inside schedules and other optimizers."""
     for value in data.values():
         if isinstance(value, Mapping):
             yield value
@@ -36,7 +36,7 @@ def _iter_sections(data: Mapping[str, Any]) -> Iterator[Mapping[str, Any]]:
 
 
 def _get_shard_codec(scenario: Mapping[str, Any], payload: str) -> Any:
-    """Return the codec of a payload between shards; None without sharding, where nothing is encoded."""
+    """Return the configured codec for a kind of ``payload`` sent between shards, or None without sharding."""
     mesh, wire = scenario.get("mesh"), scenario.get("wire")
     sharded = isinstance(mesh, Mapping) and mesh.get("shards") != 1
     return wire.get(payload) if sharded and isinstance(wire, Mapping) else None
@@ -83,18 +83,21 @@ NUMERICS_REVISION = CORRECTIONS[-1].revision
 
 
 def infer_initial_revision(environment: Mapping[str, Any]) -> int:
-    """Return the revision of a run's first step. Each format that did not store it had one revision."""
+    """Return the version of simdist's numerics that a run began with, given its ``environment.json`` contents.
+
+    Old folders do not store it; there it equals the folder's format version.
+    """
     return int(environment.get("numerics_revision", infer_format(environment)))
 
 
 def infer_revision(environment: Mapping[str, Any]) -> int:
-    """Return the revision of a run's latest steps, given the contents of its ``environment.json``."""
+    """Return the version of simdist's numerics that computed a run's latest steps, given its ``environment.json``."""
     changes = environment.get("numerics_changes")
     return int(changes[-1]["revision"]) if changes else infer_initial_revision(environment)
 
 
 def list_corrections(scenario: Mapping[str, Any], since: int, until: int = NUMERICS_REVISION) -> list[str]:
-    """Describe the changes between two revisions that can affect a resolved scenario."""
+    """Describe the code changes between revisions ``since`` and ``until`` that can alter this scenario's losses."""
     low, high = sorted((since, until))
     found = [one.description for one in CORRECTIONS if low < one.revision <= high and one.affects(scenario)]
     if high > max(low, NUMERICS_REVISION):
@@ -105,7 +108,9 @@ def list_corrections(scenario: Mapping[str, Any], since: int, until: int = NUMER
 def record_revision(
     environment: Mapping[str, Any], scenario: Mapping[str, Any], after_step: int
 ) -> tuple[dict[str, Any], list[str]]:
-    """Return the environment of a run that this release computes from a step on, and a warning if its numerics change.
+    """Return a run's ``environment.json`` contents updated with the current version of simdist's numerics.
+
+    Also return a list of warnings, which is empty unless the run used another version that gives different losses.
 
     Args:
         after_step: the step of the checkpoint, or 0 if the run starts from the beginning.

@@ -1,4 +1,4 @@
-"""Memory fields that b096ffa wrote to ``plan.json``, computed from the current memory model."""
+"""Legacy memory fields of ``plan.json`` (a dry run's output), computed from the current memory model."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ if TYPE_CHECKING:
 def summarize_memory(
     held: float, moments: Mapping[Checkpointing, Sequence[MemorySnapshot]], known: bool
 ) -> dict[str, float | None]:
-    """Return one worker's peak bytes, in total and by part. The parts peak at different moments of a step.
+    """Return one worker's peak bytes, in total and by category. The categories peak at different points of a step.
 
     Args:
         held: bytes kept between steps.
-        moments: the moments of a step under each activation checkpointing mode that the model supports.
+        moments: memory snapshots over a step, under each activation checkpointing mode that the model supports.
         known: whether the workload reports its activations.
     """
     plain = moments.get("none", next(iter(moments.values())))

@@ -1,4 +1,4 @@
-"""The two kinds of worker program of release b096ffa, implemented on :class:`Program`."""
+"""Adapters that run the legacy base classes ``LockstepProgram`` and ``IrregularProgram`` on :class:`Program`."""
 
 from __future__ import annotations
 
@@ -23,9 +23,10 @@ Loss = Callable[[dict[str, Tensor], Any], Tensor]
 
 
 class LegacyOps:
-    """``worker.ops`` that also takes ``gradients(loss, params, batch)`` and ``evaluate(loss, params, batches)``.
+    """Wrapper for ``worker.ops`` that also accepts the legacy signatures of ``gradients`` and ``evaluate``.
 
-    The current forms work too, because an old program may pass its worker to a built-in one.
+    These are ``gradients(loss, params, batch)`` and ``evaluate(loss, params, batches)``. The current forms work too,
+    because an old program may pass its worker to a built-in one.
     """
 
     #: Makes ``Layout.shard`` return stacks.
@@ -70,7 +71,7 @@ def _adapt_method(method: Callable[..., Any]) -> Callable[..., Any]:
 
 
 class LockstepProgram(Program):
-    """A program whose workers all make the same requests. New code subclasses :class:`Program`."""
+    """Legacy base class for programs whose workers all issue the same operations; superseded by :class:`Program`."""
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
         super().__init_subclass__(**kwargs)
@@ -81,7 +82,7 @@ class LockstepProgram(Program):
 
 @dataclass
 class _MainLoop:
-    """One worker's ``main``: its pending requests (None at the end), its unreported rows and its result."""
+    """A legacy program's running ``main`` coroutine, with its pending requests, unreported metrics and result."""
 
     coroutine: Coroutine[Any, Any, dict[str, Tensor] | None]
     wave: Wave | None = None
@@ -98,7 +99,10 @@ class _MainLoop:
 
 
 class IrregularProgram(ABC):
-    """A program that is one coroutine per worker. It has no checkpoints, because its state is in local variables."""
+    """Legacy base class for programs written as one ``main`` coroutine per worker.
+
+    They cannot be checkpointed, because their state is in local variables.
+    """
 
     @abstractmethod
     async def main(self, worker: Worker) -> dict[str, Tensor] | None:
@@ -109,7 +113,7 @@ class IrregularProgram(ABC):
 
 
 class MainLoopProgram(Program):
-    """Runs an :class:`IrregularProgram`, ending a step at each row that it records."""
+    """Adapter that runs an :class:`IrregularProgram` in steps, ending one whenever it logs a training loss."""
 
     def __init__(self, program: IrregularProgram) -> None:
         self._program = program
@@ -140,5 +144,5 @@ class MainLoopProgram(Program):
 
 
 def adapt_program(program: Program | IrregularProgram) -> Program:
-    """Return the result of ``Schedule.program`` as a program that engines can run."""
+    """Wrap a legacy :class:`IrregularProgram` so that engines can run it; return other programs unchanged."""
     return MainLoopProgram(program) if isinstance(program, IrregularProgram) else program

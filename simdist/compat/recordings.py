@@ -1,4 +1,4 @@
-"""Limits of the ``program.json`` files in format 1 folders."""
+"""Detection of old ``program.json`` recordings (folder format 1) that lack compression and optimizer costs."""
 
 from __future__ import annotations
 
@@ -14,7 +14,10 @@ MISSING_COSTS_NOTE = (
 
 
 def lacks_costs(program: Iterable[StepOps]) -> bool:
-    """Return whether steps hold only FLOP counts, in which case no update names its optimizer."""
+    """Return whether recorded steps predate the cost model for compression and optimizers, and hold only FLOPs.
+
+    Such recordings are recognized by optimizer updates that do not name their optimizer.
+    """
     ops = [op for step in set(program) for wave in step for op in wave if isinstance(op, ComputeOp)]
     updates = [op for op in ops if op.purpose == OPTIMIZER]
     return bool(updates) and not any(op.method for op in updates)

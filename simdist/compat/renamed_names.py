@@ -1,4 +1,7 @@
-"""Current module -> old name -> current location, as ``module:Name`` or as ``Name`` in the same module."""
+"""Table of renamed classes, functions and constants, as ``{current module: {old name: current location}}``.
+
+A location is ``module:Name``, or just ``Name`` within the same module.
+"""
 
 RENAMED_NAMES: dict[str, dict[str, str]] = {
     "simdist.aggregation": {"Comparing": "FullGradientAggregator", "Link": "ReductionContext"},

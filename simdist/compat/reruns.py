@@ -1,4 +1,4 @@
-"""Warnings for commands that repeat or extend results of another numerics revision."""
+"""Warnings for commands that repeat or extend runs from a simdist version that computed different losses."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from simdist.results.io.schemas import Environment, FileSchema, read_json, read_
 
 
 def warn_of_rerun(source: str | Path) -> None:
-    """Warn if a stored scenario, sweep or study can now give other losses than it did.
+    """Warn if rerunning a stored run, sweep or study can give different losses, because simdist has changed since.
 
     Args:
         source: what a training command was given: a folder, a YAML file or a Python file.
@@ -32,7 +32,7 @@ def warn_of_rerun(source: str | Path) -> None:
 
 
 def warn_of_reuse(folder: Path) -> None:
-    """Warn if a sweep or tuning holds runs that this release would compute differently."""
+    """Warn if a sweep or tuning folder holds earlier runs whose losses this release would compute differently."""
     if affected := _find_affected(find_run_folders(folder)):
         names = [str(run.relative_to(folder)) for run in affected]
         listed = ", ".join(names[:3]) + (f" and {len(names) - 3} more" if len(names) > 3 else "")
@@ -44,7 +44,7 @@ def warn_of_reuse(folder: Path) -> None:
 
 
 def _find_affected(runs: Iterable[Path]) -> dict[Path, tuple[int, list[str]]]:
-    """Return the revision and the missing corrections of each run that lacks any."""
+    """Map each run whose losses later code changes would alter to its numerics version and those changes."""
     affected = {}
     for run in runs:
         try:
@@ -59,7 +59,10 @@ def _find_affected(runs: Iterable[Path]) -> dict[Path, tuple[int, list[str]]]:
 
 
 def _inspect_copy(file: Path) -> list[tuple[int, list[str]]]:
-    """Inspect a YAML file outside its folder, where only the first release can be recognized, by its keys."""
+    """Return the numerics version and later loss-altering changes for a config file copied out of its run folder.
+
+    Only files of the first release can be recognized, by their keys; for others the list is empty.
+    """
     try:
         data = read_yaml(file, FileSchema) if file.suffix.lower() in (".yaml", ".yml") else {}
     except InputError:  # the scenario loader reports it

@@ -1,4 +1,4 @@
-"""Match the settings and data of a run that the first release began with those it is resumed with."""
+"""Checks that let a run started by simdist's first release resume, although defaults and data hashing have changed."""
 
 from __future__ import annotations
 
@@ -24,7 +24,8 @@ _TRAINING_SECTIONS = ("workload", "mesh", "optimizer", "compression", "wire")
 def find_former_defaults(run: Path, wanted: Mapping[str, Any]) -> dict[str, Any]:
     """Return overrides, by dotted key, that undo changed defaults when an old sweep's command is repeated.
 
-    A checkpoint's state is valid only under the settings that wrote it, such as the side of Dion's basis.
+    A checkpoint's state is valid only under the settings that wrote it, such as which side of a matrix Dion's low-rank
+    basis is on.
     """
     original = read_original_scenario(run)
     if original is None:
@@ -38,7 +39,10 @@ def find_former_defaults(run: Path, wanted: Mapping[str, Any]) -> dict[str, Any]
 
 
 def align_point(run: Path, saved: Mapping[str, Any], wanted: Mapping[str, Any]) -> dict[str, Any]:
-    """Align a sweep point's scenario with a repeated command, also after resuming has rewritten it in current keys."""
+    """Return a sweep run's ``saved`` config with legacy values replaced by their equivalents in ``wanted``.
+
+    This lets a repeated sweep command recognize the run, even after resuming has rewritten its config.
+    """
     aligned = copy.deepcopy(align_scenario(saved, wanted, defaults=True))
     if (original := read_original_scenario(run)) is not None:
         _adopt(aligned, original, [wanted], defaults=True)
@@ -46,7 +50,7 @@ def align_point(run: Path, saved: Mapping[str, Any], wanted: Mapping[str, Any]) 
 
 
 def matches_old_corpus_hash(workload: Mapping[str, Any], sha256: str | None) -> bool:
-    """Return whether a local corpus has this hash as the first release read it: raw bytes, in path order."""
+    """Return whether a local text corpus matches ``sha256`` as the first release hashed it: raw bytes in path order."""
     kind, _, location = str(workload.get("corpus")).partition(":")
     root = Path(location).expanduser()
     if kind != "file" or not root.exists():

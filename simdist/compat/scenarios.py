@@ -1,4 +1,4 @@
-"""Translation of scenarios that earlier releases saved. Works on plain data and imports nothing that they name.
+"""Translation of run configs (scenarios) saved by earlier releases, as plain data and without importing user code.
 
 A saved scenario lists every key of its release, so changed defaults do not affect it. Keys added since then do: where
 their default would change the run, they are set to the value that gives the release's behavior.
@@ -27,7 +27,7 @@ _UNLIMITED_WINDOW = 10**12
 
 
 def infer_release(data: Mapping[str, Any]) -> str | None:
-    """Return "b096ffa" for a scenario saved with that release's methods, or None for a later or hand-written one."""
+    """Return "b096ffa" if that release (the first) saved this config, or None if it is newer or hand-written."""
     saved = all(isinstance(data.get(name), Mapping) and keys <= data[name].keys() for name, keys in _SAVED_KEYS.items())
     return "b096ffa" if saved and "attack" not in data and "matrix_batches" not in data["mesh"] else None
 
@@ -48,7 +48,7 @@ def upgrade_stored_scenario(data: Mapping[str, Any], warn: bool = False) -> dict
 
 
 def pin_release_behavior(data: Any) -> Any:
-    """Return a scenario saved by b096ffa with later keys set to its behavior, and anything else unchanged."""
+    """If release b096ffa saved this config, set the keys added since then to reproduce that release's behavior."""
     if not isinstance(data, Mapping) or infer_release(data) is None:
         return data
     sections = {name: _pin_section(name, value) for name, value in data.items() if isinstance(value, Mapping)}
@@ -67,7 +67,7 @@ def pin_release_behavior(data: Any) -> Any:
 
 
 def pin_sweep_behavior(data: Any) -> Any:
-    """Return a sweep saved by b096ffa with the sections that it varies pinned too, and anything else unchanged."""
+    """If release b096ffa saved this sweep, adjust its swept values to reproduce that release's behavior."""
     base, over = (data.get("base"), data.get("over")) if isinstance(data, Mapping) else (None, None)
     if not isinstance(base, Mapping) or not isinstance(over, Mapping) or infer_release(base) is None:
         return data
@@ -80,7 +80,10 @@ def pin_sweep_behavior(data: Any) -> Any:
 
 
 def _pin_section(key: str, saved: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a copy of the section at a dotted key. Invalid values are left for validation to report."""
+    """Return a copy of the config section at ``key``, adjusted to behave as it did in release b096ffa.
+
+    Invalid values are left for validation to report.
+    """
     section, name = dict(saved), saved.get("name")
     if key == "optimizer" and name in _DION_VARIANTS:
         section.setdefault("left_side", "columns")

@@ -11,7 +11,7 @@ Class = TypeVar("Class", bound=type)
 
 
 def accept_keyword(cls: type, method: str, old: str, new: str) -> None:
-    """Let a method that ``cls`` defines take its argument ``new`` by the keyword ``old`` too."""
+    """Patch ``cls.method`` to accept the keyword ``old`` as an alias of its argument ``new``."""
     function = vars(cls).get(method)
     if not inspect.isfunction(function) or new not in inspect.signature(function).parameters:
         return
@@ -41,14 +41,14 @@ def _name_arguments(names: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -
 
 
 def init_stack(init: Any, self: Any, *args: Any, **kwargs: Any) -> None:
-    """Accept ``Stack(names, shape, rows, count, mesh, decay)``."""
+    """Call ``init``, translating the legacy signature ``Stack(names, shape, rows, count, mesh, decay)``."""
     if len(args) + len(kwargs) == 6:
         args, kwargs = (), vars(self.of(*args, **kwargs))
     init(self, *args, **kwargs)
 
 
 def init_assignment(init: Any, self: Any, *args: Any, **kwargs: Any) -> None:
-    """Accept ``Assignment(stack, rule)``."""
+    """Call ``init``, translating the legacy signature ``Assignment(stack, rule)``."""
     if len(args) + len(kwargs) == 2:
         kwargs = _name_arguments("stack rule", args, kwargs)
         args = (kwargs["stack"].names, kwargs["stack"].shape)
@@ -56,7 +56,7 @@ def init_assignment(init: Any, self: Any, *args: Any, **kwargs: Any) -> None:
 
 
 def init_job(init: Any, self: Any, *args: Any, **kwargs: Any) -> None:
-    """Accept ``vectors_apart`` and the arguments after it in their old positions."""
+    """Call ``Job``'s ``init``, translating legacy calls that pass ``vectors_apart`` and later arguments by position."""
     if len(args) > 7 and isinstance(args[7], bool):
         args, kwargs = (
             args[:7],
@@ -66,7 +66,10 @@ def init_job(init: Any, self: Any, *args: Any, **kwargs: Any) -> None:
 
 
 def init_unit_layout(init: Any, self: Any, *args: Any, **kwargs: Any) -> None:
-    """Accept ``UnitLayout(name, pieces, groups, buffers, forward_flops, backward_flops, regather)``."""
+    """Call ``init``, translating the legacy seven-argument signature of ``UnitLayout``.
+
+    It was ``UnitLayout(name, pieces, groups, buffers, forward_flops, backward_flops, regather)``.
+    """
     if len(args) + len(kwargs) == 7:
         from simdist.compute_types import FULL_RECOMPUTE
 
@@ -76,7 +79,7 @@ def init_unit_layout(init: Any, self: Any, *args: Any, **kwargs: Any) -> None:
 
 
 def init_unit(init: Any, self: Any, *args: Any, activations: Any = None, **kwargs: Any) -> None:
-    """Accept ``activations`` by keyword or as the sixth argument."""
+    """Call ``Unit``'s ``init``, also accepting the removed ``activations`` argument by keyword or in sixth position."""
     if len(args) == 6 and not isinstance(args[5], int):
         args, activations = args[:-1], args[-1]
     init(self, *args, **kwargs)
@@ -85,7 +88,7 @@ def init_unit(init: Any, self: Any, *args: Any, activations: Any = None, **kwarg
 
 
 def init_pass(init: Any, self: Any, *args: Any, **kwargs: Any) -> None:
-    """Accept ``Pass(gathers, compute, reductions)``."""
+    """Call ``init``, translating the legacy signature ``Pass(gathers, compute, reductions)``."""
     if len(args) == 3 and isinstance(args[2], list):
         args = (*args[:2], False, args[2])
     init(self, *args, **kwargs)

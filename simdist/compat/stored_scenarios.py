@@ -1,4 +1,4 @@
-"""Make the scenarios of old folders comparable with current ones, without importing torch or user code.
+"""Make the configs (scenarios) of old runs comparable with current ones, without importing torch or user code.
 
 A key that an old scenario lacks matches both its current default and the value that reproduces the old behavior. The
 results are for comparison only; :mod:`simdist.compat.scenarios` prepares a stored scenario for execution.
@@ -95,7 +95,7 @@ def upgrade_scenario(saved: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def align_scenario(saved: Mapping[str, Any], *others: Mapping[str, Any], defaults: bool = False) -> dict[str, Any]:
-    """Upgrade a stored scenario, adopting the values of current scenarios where they match its own.
+    """Upgrade a stored config for comparison, replacing legacy values with equivalent ones found in ``others``.
 
     Args:
         defaults: also match a former default with the current one, since both result from the same command.
@@ -106,7 +106,7 @@ def align_scenario(saved: Mapping[str, Any], *others: Mapping[str, Any], default
 
 
 def align_conditions(conditions: Mapping[str, Any], saved: Mapping[str, Any], run: Mapping[str, Any]) -> dict[str, Any]:
-    """Align the ``network.yaml`` of a retiming, whichever release wrote it, with its run.
+    """Upgrade the network settings (``conditions``) under which a run was re-simulated, for comparison with the run.
 
     Args:
         saved, run: the run's scenario as stored, and after :func:`align_scenario`.
@@ -129,7 +129,7 @@ def _adopt(
 
 
 def _iter_equivalents(saved: Mapping[str, Any], *, defaults: bool) -> Iterator[tuple[tuple[str, ...], Sequence[Any]]]:
-    """Yield key paths, each with the values that match the stored scenario there."""
+    """Yield key paths of an old config, each with the values that count as equal to the one stored there."""
     upgraded = upgrade_scenario(saved)
     yield from _iter_differences(upgraded, upgrade_stored_scenario(saved))
     if "window" not in saved["network"]:

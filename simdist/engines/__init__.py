@@ -1,1 +1,1 @@
-"""Execution engines, which host the workers and drive their programs."""
+"""Execution engines, which run the simulated workers' training code and execute its collectives."""

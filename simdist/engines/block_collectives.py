@@ -1,4 +1,4 @@
-"""Execution of collectives for a block of workers, exchanging partial results with other blocks.
+"""Execution of collectives for the workers of one process, which exchanges partial results with other processes.
 
 A *block* is the contiguous range of workers that one process hosts. Each class handles one collective type in two
 phases. The constructor encodes the local workers' inputs and lists the tensors to exchange with every other block;
@@ -32,7 +32,7 @@ from simdist.program.requests import AllGather, AllToAll, Broadcast, Collective,
 
 
 class BlockGroup:
-    """One block's view of a process group: its local ranks and the ranks hosted by other blocks."""
+    """A process group, split into the ranks that this process hosts and those that each other process hosts."""
 
     def __init__(self, members: range, local: range, blocks: Sequence[range], me: int) -> None:
         self.size = len(members)
@@ -44,7 +44,7 @@ class BlockGroup:
 
 
 def ranks_in_block(members: range, block: range) -> range:
-    """Return the ranks of the group ``members`` that lie in a contiguous block of workers.
+    """Return the group ranks of those ``members`` (worker indices) that lie in the worker range ``block``.
 
     >>> ranks_in_block(range(1, 8, 4), range(4, 8))
     range(1, 2)
@@ -54,7 +54,7 @@ def ranks_in_block(members: range, block: range) -> range:
 
 
 class BlockCollective(ABC):
-    """One collective, issued by every worker of a block."""
+    """Base class for one collective call, executed jointly for all workers that this process hosts."""
 
     def __init__(
         self,
@@ -84,16 +84,16 @@ class BlockCollective(ABC):
         self.prepare()
 
     def record_descriptors(self, sent: PayloadSize) -> None:
-        """Record the collective's descriptors, given the size of each rank's input."""
+        """Record the collective for byte accounting and timing, given the size of each rank's input."""
         self.ops = self.coder.ops(sent)
 
     def tensor(self, number: int, place: int) -> Tensor:
-        """Return the input tensor of local rank ``place`` in group ``number``."""
+        """Return the input tensor of rank ``place`` in this process's ``number``-th process group."""
         x: Tensor = self.requests[self.local_position(number, place)].tensor
         return x.contiguous()
 
     def encode_input(self, number: int, place: int) -> Payload:
-        """Return the encoded payload of local rank ``place`` in group ``number``."""
+        """Return the encoded input of rank ``place`` in this process's ``number``-th process group."""
         return self.coder.encode(self.tensor(number, place), GroupRanks([place]))
 
     def decode_payload(self, payload: Payload, place: int) -> Tensor:
@@ -102,11 +102,11 @@ class BlockCollective(ABC):
 
     @abstractmethod
     def prepare(self) -> None:
-        """Encode the local inputs, record the descriptors and fill ``outgoing`` and ``incoming``."""
+        """Encode the local inputs, record their size, and list the tensors to exchange with other processes."""
 
     @abstractmethod
     def answers(self, arrived: dict[int, Iterator[Tensor]]) -> list[Tensor]:
-        """Return each local worker's output. ``arrived`` yields the tensors from each other block, in order."""
+        """Return each local worker's output, given the tensors that ``arrived`` from each other process."""
 
 
 class BlockAllReduce(BlockCollective):
@@ -290,7 +290,7 @@ BLOCK_COLLECTIVES: dict[type, Any] = {
 
 
 class LocalGroups:
-    """The process groups of every mesh axis, as seen by the block that hosts the workers ``local``."""
+    """The process groups, on every mesh axis, that include any of this process's workers (``local``)."""
 
     def __init__(self, mesh: MeshShape, local: range, blocks: Sequence[range], me: int) -> None:
         self.mesh = mesh

@@ -1,4 +1,4 @@
-"""Serialization of a block of lockstep workers between steps: the engine's part of a checkpoint.
+"""Serialization of worker states for checkpoints of synchronous runs, which are taken between steps.
 
 Random streams are keyed by (seed, purpose, worker, step), so the step number is their entire state. Only the program
 states remain to be saved, and :mod:`simdist.program.state_serialization` converts them to plain data. Files are loaded
@@ -23,7 +23,7 @@ StateForm = Literal["workers", "cohort"]
 
 
 class SerializedBlock(NamedTuple):
-    """The serialized state of one block (a :class:`SavedBlock`) and the range of workers that it covers."""
+    """The bytes of a serialized :class:`SavedBlock`, and the range of workers whose states they contain."""
 
     workers: range
     data: bytes
@@ -35,7 +35,7 @@ class SavedBlock:
 
     Attributes:
         workers: The worker indices.
-        form: Whether ``states`` has one entry per worker or one for the whole cohort.
+        form: ``workers`` if ``states`` has one entry per worker; ``cohort`` if one entry stacks all of them.
         states: The states, as plain data.
     """
 
@@ -44,7 +44,6 @@ class SavedBlock:
     states: list[PlainData]
 
     def to_bytes(self) -> bytes:
-        """Serialize the block with ``torch.save``."""
         file = io.BytesIO()
         first, end = self.workers.start, self.workers.stop
         torch.save({"workers": [first, end], "form": self.form, "states": self.states}, file)
@@ -52,7 +51,7 @@ class SavedBlock:
 
     @classmethod
     def from_bytes(cls, data: bytes) -> SavedBlock:
-        """Deserialize a block, loading its tensors onto the CPU.
+        """Load worker states that :meth:`to_bytes` serialized, placing the tensors on the CPU.
 
         Raises:
             InputError: If ``data`` was not written by :meth:`to_bytes`.
@@ -83,9 +82,10 @@ def load_plain_data(data: bytes) -> Any:
 
 
 def select_saved_states(blocks: Sequence[bytes], workers: range, form: StateForm) -> list[PlainData]:
-    """Return the saved states for one block's workers.
+    """Return the states of ``workers`` from a checkpoint's serialized parts (``blocks``).
 
-    Per-worker states can be resumed with a different partition into blocks. Cohort states cannot.
+    States saved per worker can be resumed with any assignment of workers to processes. States saved as stacked tensors
+    (``form="cohort"``) require the same worker range.
 
     Raises:
         InputError: If the states were saved in a different form, or a worker's state is missing.

@@ -1,4 +1,4 @@
-"""Compute costs of encoding and decoding payloads, as descriptors for the timing simulation."""
+"""Compute costs (FLOPs and memory traffic) of encoding and decoding payloads, for the timing simulation."""
 
 from __future__ import annotations
 
@@ -37,7 +37,8 @@ def phase_costs(
     natively in the wire dtype are not charged here.
 
     Args:
-        passes: Compute dtype of forward and backward; see :class:`simdist.engines.payload_encoding.RequestCodec`.
+        passes: The dtype in which forward and backward consume gathered parameters and produce gradients, or None for
+            the input's dtype.
     """
     count = request.axis.size
     if request.label.wire == "packed":
@@ -62,7 +63,7 @@ def phase_costs(
 
 
 def coding_op(cost: CodingCost | None, purpose: str, tensor: str, codec: str) -> ComputeOp | None:
-    """Return the compute descriptor for an encoding or decoding cost, or None if there is no cost."""
+    """Convert an encoding or decoding cost to an operation that the simulator can time; None if there is no cost."""
     if cost is None:
         return None
     return ComputeOp(
@@ -78,7 +79,7 @@ def coding_op(cost: CodingCost | None, purpose: str, tensor: str, codec: str) ->
 
 
 def send_op(request: Send, codec: Codec | None, payload: int) -> SendOp:
-    """Return the descriptor of a message of ``payload`` encoded bytes. ``codec`` is None for diagnostics."""
+    """Return the timing record of a point-to-point send of ``payload`` bytes. ``codec`` is None if it is unencoded."""
     label, x = request.label, request.tensor
     codec_label = label.encoding or (codec.label if codec else "none")
     costs: tuple[CodingCost | None, CodingCost | None] = label.encode, label.decode

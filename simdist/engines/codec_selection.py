@@ -1,4 +1,4 @@
-"""Selection of the codec for each payload kind, and descriptors for requests that are not encoded."""
+"""Selection of the codec for each kind of payload, and timing records for requests that need no codec."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ _PACKED = Packed()
 
 @dataclass(frozen=True)
 class WireCodecs:
-    """The codecs of a run, by payload kind (``params``, ``grads``, ``factors``, ``statistics``).
+    """The codec that a run uses for each kind of payload: parameters, gradients, low-rank factors and statistics.
 
     Attributes:
         seed: Seed for codecs with stochastic rounding.
@@ -74,7 +74,7 @@ class WireCodecs:
 
 
 def describe_diagnostic(request: Collective) -> CollectiveOp:
-    """Return the descriptor of a diagnostic collective, which synchronizes workers but costs no bytes or time."""
+    """Return the record of a collective used only for metrics: it synchronizes workers but costs no bytes or time."""
     root = request.root if isinstance(request, Broadcast) else 0
     label = request.label
     return CollectiveOp(
@@ -83,7 +83,7 @@ def describe_diagnostic(request: Collective) -> CollectiveOp:
 
 
 def describe_local(request: Request) -> ComputeOp | SleepOp:
-    """Return the descriptor of a compute or sleep request."""
+    """Convert a compute or sleep request to the tensor-free record that the timing simulation uses."""
     if isinstance(request, Compute):
         label = request.label
         return ComputeOp(

@@ -51,7 +51,7 @@ def stacked_sum(x: Tensor, axis: int) -> Tensor:
 
 
 def covering_subtrees(low: int, high: int, first: int, last: int) -> list[Subtree]:
-    """Return the maximal subtrees of the summation tree over ``[low, high)`` that lie within ``[first, last)``.
+    """Return the largest subtrees of the pairwise sum over ranks ``[low, high)`` that lie within ``[first, last)``.
 
     >>> covering_subtrees(0, 8, 2, 5)
     [(2, 4), (4, 5)]
@@ -136,7 +136,7 @@ def chunk_length(x: Tensor, dim: int, size: int) -> int:
 
 
 def stacked_chunks(x: Tensor, dim: int, size: int, axis: int) -> Tensor:
-    """Scatter ``size`` equal chunks of ``dim`` over the leading worker axis ``axis``, so that rank i keeps chunk i.
+    """Split ``dim`` into ``size`` equal chunks and give chunk i to rank i, where dimension ``axis`` indexes ranks.
 
     ``x`` has either one value for all ranks (size one on ``axis``) or one value per rank.
     """
@@ -150,14 +150,14 @@ def stacked_chunks(x: Tensor, dim: int, size: int, axis: int) -> Tensor:
 
 
 def stacked_gather(x: Tensor, dim: int, size: int, axis: int) -> Tensor:
-    """All-gather along ``dim`` over the leading worker axis ``axis``, which is kept with size one."""
+    """All-gather along ``dim``, where dimension ``axis`` of ``x`` indexes the ranks and is kept with size one."""
     if x.shape[axis] == 1:
         x = x.expand(*(size if i == axis else n for i, n in enumerate(x.shape)))
     return x.movedim(axis, dim - 1).flatten(dim - 1, dim).unsqueeze(axis)
 
 
 def stacked_all_to_all(x: Tensor, split_dim: int, concat_dim: int, size: int, axis: int) -> Tensor:
-    """Perform an all-to-all over the leading worker axis ``axis``.
+    """Perform an all-to-all within one tensor, whose dimension ``axis`` indexes the ``size`` ranks.
 
     Rank i receives chunk i along ``split_dim`` from every rank, concatenated along ``concat_dim``.
     """

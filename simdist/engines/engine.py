@@ -1,4 +1,4 @@
-"""Engines for lockstep programs, in which all workers issue the same requests in the same order."""
+"""Engines for lockstep programs, in which all workers issue the same collectives and compute in the same order."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ class BaseEngine(ABC):
 
 
 class Engine(BaseEngine):
-    """An engine that runs the workers of a lockstep program step by step."""
+    """An engine that runs, step by step, workers that all issue the same operations in the same order."""
 
     @abstractmethod
     def steps(self, first: int, last: int, may_begin: StepGate = lambda step: True) -> Iterator[StepOutcome]:
@@ -80,7 +80,7 @@ class Engine(BaseEngine):
 
     @abstractmethod
     def save(self) -> Iterator[SerializedBlock]:
-        """Yield the serialized worker states after the last completed step, one block at a time.
+        """Yield the serialized worker states after the last completed step, one process's workers at a time.
 
         Raises:
             ProgramError: If a state cannot be converted to plain data (see :mod:`simdist.program.state_serialization`).
@@ -107,7 +107,7 @@ class Engine(BaseEngine):
 
 
 class LocalEngine(Engine):
-    """A lockstep engine that runs all workers in the current process."""
+    """An engine that runs all workers in lockstep in the current process."""
 
     def __init__(
         self, program: Program, workers: list[Worker], resolver: Resolver, hold: PacingCallback | None
@@ -166,7 +166,7 @@ class LocalEngine(Engine):
 
     @property
     def states(self) -> list[object]:
-        """The current program states: one per worker, or a single one with leading worker axes."""
+        """The current training states: one per worker, or a single one whose tensors stack all workers."""
         return self._block.states
 
 

@@ -17,7 +17,8 @@ class BackwardResult(NamedTuple):
 
     Attributes:
         gradients: Gradients of all trainable parameters, with zeros for unused ones.
-        loss: The loss, followed by the usage flags for :attr:`Objective.tracked_params` if there are any.
+        loss: The loss, followed by a 1 or 0 for whether each of :attr:`Objective.tracked_params`, if any, received a
+            gradient.
         buffers: Model buffers after the last micro-batch.
     """
 
@@ -90,7 +91,7 @@ def fill_missing_gradients(total: Params, objective: Objective, params: Params) 
 
 
 def append_usage_flags(loss: Tensor, reached: Params, objective: Objective) -> Tensor:
-    """Append a usage flag to ``loss`` for each parameter in :attr:`Objective.tracked_params`."""
+    """Append to ``loss`` a 1 or 0 per tracked parameter, for whether it has a gradient in ``reached``."""
     if not objective.tracked_params:
         return loss
     return torch.cat([loss.reshape(1), loss.new_tensor([float(name in reached) for name in objective.tracked_params])])
@@ -145,7 +146,8 @@ def evaluate_batches(
 ) -> Tensor:
     """Evaluate the batches at the indices ``mine`` and return one float64 loss per batch, zero for the others.
 
-    Each batch is evaluated by one worker, so summing the results over all workers gives every loss exactly.
+    Each batch is evaluated by only one worker, so summing the results over all workers gives every loss without
+    rounding.
     """
     template = next(iter(params.values()))
     losses = torch.zeros(len(batches), dtype=torch.float64, device=template.device)

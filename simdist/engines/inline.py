@@ -1,4 +1,4 @@
-"""Worker handles for the inline reference engine: one coroutine per worker, on tensors without worker axes."""
+"""The inline (reference) engine's workers: each runs as its own coroutine on ordinary, unstacked tensors."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from simdist.program.worker import PackFn, UsageHint, WorkerOps
 
 
 class EagerGradients:
-    """Gradients that have already been computed, as opposed to a cohort's deferred gradients."""
+    """One worker's gradients, loss and updated buffers, computed immediately rather than lazily."""
 
     def __init__(self, found: BackwardResult) -> None:
         self._found = found
@@ -31,7 +31,7 @@ class EagerGradients:
 
 
 class SingleWorkerOps(WorkerOps):
-    """Base class for local operations on a single worker's tensors, which have no leading worker axes."""
+    """Base class for local operations on a single worker's tensors, as opposed to tensors that stack many workers."""
 
     def alike(self, x: Tensor) -> Tensor:
         return x
@@ -48,7 +48,7 @@ class SingleWorkerOps(WorkerOps):
 
 
 class InlineOps(SingleWorkerOps):
-    """Local operations for one worker of the inline engine."""
+    """Gradient computation and evaluation for one worker that runs as its own coroutine."""
 
     def __init__(self, index: int, count: int) -> None:
         self.index = index

@@ -1,7 +1,8 @@
-"""The lockstep loop, which advances a block of worker coroutines together and records their requests.
+"""The lockstep loop, which advances all worker coroutines of a process together and records their requests.
 
-Workers advance one *wave*, a set of concurrent requests, at a time. Every block of a run executes this loop
-independently. Blocks synchronize only through :class:`Exchange.swap`, so collectives need no central coordinator.
+Workers advance one *wave*, a set of collectives and computations issued together, at a time. Every process of a run
+executes this loop independently. Processes synchronize only through :class:`Exchange.swap`, so collectives need no
+central coordinator.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ PacingCallback = Callable[[StepOps], None]
 
 
 class Resolver(ABC):
-    """Base class for executing one wave of concurrent requests on behalf of a block's workers.
+    """Base class for executing the collectives and computations that a process's workers issue together (a *wave*).
 
     Attributes:
         step: The current step (0 before the first), which seeds stochastic rounding in codecs.
@@ -46,31 +47,32 @@ class Resolver(ABC):
 
     @abstractmethod
     def resolve(self, waves: Sequence[Wave]) -> tuple[list[tuple[Any, ...]], StepOps]:
-        """Execute one wave per worker, and return each worker's results and the descriptors, excluding diagnostics.
+        """Execute each worker's concurrent requests; return each worker's results and the timing records.
 
-        The descriptors span several waves if a collective is implemented as two consecutive collectives.
+        The records omit diagnostics. They are grouped into consecutive phases, since a collective may be implemented as
+        two collectives in a row.
         """
 
     def finish(self) -> None:  # noqa: B027 - not abstract: a single block needs no barrier
-        """End the step with a barrier across all blocks.
+        """End the step with a barrier across all processes.
 
         Raises:
-            ProgramError: If another block has not reached the end of the step.
+            ProgramError: If another process has not reached the end of the step.
         """
 
     def wave_header(self, wave: Wave) -> WaveHeader:
-        """Return the header that identifies ``wave``, which must be the same on all blocks."""
+        """Return a header that identifies the requests in ``wave``, to check that all processes issue the same ones."""
         return WaveHeader(self.step, self.wave, [_kind(request) for request in wave])
 
 
 def group_by_phase(items: Sequence[Sequence[CollectiveOp | ComputeOp | SleepOp]]) -> StepOps:
-    """Regroup each request's sequence of phase descriptors into waves: all first phases, then all second phases."""
+    """Transpose per-request lists of operations into phases: all first operations, then all second operations."""
     phases = zip_longest(*items)
     return tuple(wave for phase in phases if (wave := tuple(op for op in phase if op is not None)))
 
 
 class BlockResolver(Resolver):
-    """A resolver for one coroutine per worker, where each request carries that worker's own tensor."""
+    """Executor of collectives for workers that each run as their own coroutine and pass their own tensor."""
 
     def __init__(self, mesh: MeshShape, wiring: WireCodecs, exchange: Exchange) -> None:
         self.exchange = exchange
@@ -98,7 +100,7 @@ class BlockResolver(Resolver):
         self.exchange.barrier(WaveHeader(self.step, END_OF_STEP))
 
     def _align_requests(self, waves: Sequence[Wave]) -> list[Any]:
-        """Check that all workers issued the same requests, and group them by position in the wave."""
+        """Check that all workers issued the same requests, and regroup them by request instead of by worker."""
         first = waves[0]
         for position, wave in enumerate(waves):
             signatures = [_signature(request) for request in wave]
@@ -116,7 +118,7 @@ class BlockResolver(Resolver):
 def exchange_collectives(
     exchange: Exchange, parts: Sequence[BlockCollective], topic: WaveHeader
 ) -> dict[int, Iterator[Tensor]]:
-    """Exchange the tensors for all collectives of a wave, in one message per pair of blocks."""
+    """Exchange the tensors of all collectives that were issued together, in one message per pair of processes."""
     blocks = range(len(exchange.blocks))
     outgoing = {b: [x for part in parts for x in part.outgoing.get(b, [])] for b in blocks}
     incoming = {b: [x for part in parts for x in part.incoming.get(b, [])] for b in blocks}
@@ -129,7 +131,7 @@ def exchange_collectives(
 
 
 def _kind(request: Request) -> str:
-    """Describe a request without its shape, which for a cohort depends on the block's leading axes."""
+    """Describe a request without its shape, which can differ between processes whose workers are stacked."""
     if isinstance(request, COLLECTIVES):
         label = request.label
         return f"{COLLECTIVE_NAMES[type(request)]} of {label.tensor!r} on axis {request.axis.name!r} ({label.purpose})"
@@ -155,7 +157,7 @@ def _signature(request: Request) -> tuple[Any, ...]:
 
 @dataclass
 class StepOutcome:
-    """The result of one step: its operation descriptors, reported metrics and diagnostic rows."""
+    """The result of one training step: a tensor-free record of its operations, its metrics and diagnostic rows."""
 
     step: int
     ops: StepOps
@@ -164,7 +166,7 @@ class StepOutcome:
 
 
 class LockstepBlock:
-    """A block of workers with their states, and the loop that runs them through a step in lockstep."""
+    """The workers of one process with their states, and the loop that runs them through a step in lockstep."""
 
     def __init__(
         self, program: Program, workers: Sequence[Worker], resolver: Resolver, hold: PacingCallback | None = None
@@ -207,7 +209,7 @@ class LockstepBlock:
         """Serialize the worker states after the last completed step.
 
         Args:
-            workers: The indices of this block's workers.
+            workers: The indices of this process's workers.
 
         Raises:
             ProgramError: If a state cannot be converted to plain data.
@@ -218,8 +220,8 @@ class LockstepBlock:
         """Restore saved states. Call :meth:`start` first, because the initial states serve as templates.
 
         Args:
-            blocks: The serialized blocks of one checkpoint. Only those that contain this block's workers are required.
-            workers: The indices of this block's workers.
+            blocks: The serialized parts of one checkpoint. Only those that contain this process's workers are required.
+            workers: The indices of this process's workers.
             step: The step after which the states were saved.
 
         Raises:
@@ -237,7 +239,7 @@ class LockstepBlock:
         return "cohort" if self.workers[0].index is None else "workers"
 
     def parameters(self) -> dict[str, Tensor]:
-        """Return the full model parameters as seen by the block's first worker."""
+        """Return the full model parameters as seen by this process's first worker."""
         results, _ = self._drive(
             [self.program.parameters(worker, state) for worker, state in zip(self.workers, self.states, strict=True)]
         )
@@ -248,7 +250,7 @@ class LockstepBlock:
     def _drive(
         self, programs: Sequence[Coroutine[Any, Any, Any]], hold: PacingCallback | None = None
     ) -> tuple[list[Any], StepOps]:
-        """Run one coroutine per worker to completion, one wave at a time."""
+        """Run one coroutine per worker to completion, executing their requests each time that all have suspended."""
         answers: list[Any] = [None] * len(programs)
         record: list[WaveOps] = []
         try:
@@ -280,7 +282,7 @@ class LockstepBlock:
 
 
 def to_python_scalar(value: Any) -> Any:
-    """Convert a reported tensor to a float by averaging over a cohort's workers.
+    """Convert a metric tensor to a float by taking its mean, since it may hold one value per stacked worker.
 
     Meta tensors, as in a dry run, become None. Values that are not tensors are returned unchanged.
     """

@@ -79,7 +79,7 @@ class MetaOps(SingleWorkerOps):
 
 
 class MetaResolver(Resolver):
-    """A resolver that returns correctly shaped meta tensors and the same descriptors as a real engine."""
+    """Executor of collectives for dry runs, which returns meta tensors but records the real operations."""
 
     def __init__(self, mesh: MeshShape, wiring: WireCodecs) -> None:
         self._wiring = wiring
@@ -134,9 +134,10 @@ VALUE_READS = {
 
 
 class MetaRandomMode(TorchFunctionMode):
-    """A torch function mode that makes keyed random streams return meta tensors, and tracks reads of values.
+    """A torch function mode that makes ``rand`` and ``randn`` calls with a generator return meta tensors.
 
-    Sampling real values for a model with 405e9 parameters would take hours.
+    Sampling real values for a model with 405e9 parameters would take hours. The mode also tracks reads of tensor
+    values.
 
     Attributes:
         read: Whether the program has read a tensor value, such as a step counter, since this flag was last reset.
@@ -169,7 +170,7 @@ def make_meta_worker(mesh: MeshShape, index: int, seed: int) -> Worker:
 def make_meta_engine(program: Program, mesh: MeshShape, wiring: WireCodecs, seed: int) -> LocalEngine:
     """Create the dry-run engine, which must be run inside :func:`meta_random_mode`.
 
-    It records the same descriptors as the other engines, provided that data-dependent branches go the way ``decide``
-    assumes. Its state is that of a single worker, on the meta device.
+    It records the same operations as the other engines, provided that data-dependent branches take the outcome that the
+    program declares for dry runs. Its state is that of a single worker, on the meta device.
     """
     return LocalEngine(program, [make_meta_worker(mesh, 0, seed)], MetaResolver(mesh, wiring), None)

@@ -1,7 +1,7 @@
 """Application of a codec to a request's tensors: splitting into messages, encoding, decoding and reassembly.
 
-Tensors have shape ``[lead..., own...]``. The ``lead`` dimensions index workers (none for a single worker; replicas and
-shards for a stacked cohort), and the rest are one worker's message. Codec noise is keyed by (seed, step, transfer
+The first ``lead`` dimensions of a tensor index workers (none for a single worker; replicas and shards if workers are
+stacked), and the rest are one worker's message. The noise of stochastic codecs is seeded by (seed, step, transfer
 label, group rank). It is therefore identical on every engine, for repeated gathers of a value within a step, and across
 the groups of an axis, so replicas with equal values send equal payloads.
 """
@@ -33,13 +33,13 @@ COLLECTIVE_NAMES: dict[type, str] = {
 
 @dataclass(frozen=True)
 class GroupRanks:
-    """The group ranks whose messages a tensor contains.
+    """The process-group ranks whose data a tensor holds, and the tensor dimension that indexes them.
 
     Attributes:
         places: The ranks on the collective's axis.
         lead: Number of leading dimensions that index workers.
         dim: The leading dimension that indexes ``places``, or None if the tensor belongs to a single rank. The other
-            leading dimensions index process groups, which share the same noise.
+            leading dimensions index process groups, which share the same stochastic-rounding noise.
     """
 
     places: Sequence[int]
@@ -65,7 +65,7 @@ class RequestCodec:
     # -- reductions -------------------------------------------------------------------------------------------------
 
     def contribution(self, x: Tensor, members: GroupRanks) -> tuple[Tensor, PayloadSize]:
-        """Return each worker's input after the codec round trip, in the accumulation dtype, and its payload size."""
+        """Return each worker's summand, encoded and then decoded to the accumulation dtype, and its payload size."""
         if self.codec is None:
             return x, _sent(x, (x,), members)
         dtype = self.codec.sum_dtype(x.dtype)
@@ -81,7 +81,7 @@ class RequestCodec:
         return self._reassemble(value, x.shape, members.lead), _sent(x, payload, members)
 
     def finalize_sum(self, x: Tensor, lead: int) -> Tensor:
-        """Apply the codec to the sum or mean of an all-reduce, as it is distributed to all ranks."""
+        """Encode and decode an all-reduce's sum or mean, as happens when it is sent back to the ranks."""
         if self.codec is None or self.codec.reduction == "gather":
             return x
         if self.codec.pointwise:
@@ -110,7 +110,7 @@ class RequestCodec:
         return isinstance(self.request, ReduceScatter) or self.codec.reduction == "two_shot"
 
     def _reassemble(self, rows: Tensor, shape: Sequence[int], lead: int) -> Tensor:
-        """Reassemble messages ``[lead..., n, length]`` into the ``shape`` that they were split from."""
+        """Reassemble messages ``[*workers, messages, length]`` into the ``shape`` that they were split from."""
         message_shape = torch.Size(shape[lead:])
         if isinstance(self.request, ReduceScatter):
             dim, size = self.request.dim, self.request.axis.size
@@ -128,7 +128,7 @@ class RequestCodec:
     # -- collectives without a reduction ------------------------------------------------------------------------------
 
     def slices(self, x: Tensor, lead: int) -> Tensor:
-        """Split ``x`` by destination rank into ``[lead..., ranks, slice...]``, padding all-reduce inputs as needed."""
+        """Split ``x`` by destination rank into ``[*workers, ranks, *slice]``, padding all-reduce inputs."""
         size = self.request.axis.size
         if isinstance(self.request, Reduce):
             flat = x.flatten(lead) if x.ndim > lead else x.unsqueeze(-1)
@@ -140,7 +140,7 @@ class RequestCodec:
         return slices
 
     def encode(self, x: Tensor, members: GroupRanks, slices: int = 0) -> Payload:
-        """Encode every worker's tensor. The ``slices`` dimensions after the worker axes index separate messages."""
+        """Encode every worker's tensor; ``slices`` counts the dimensions, after the workers', that index messages."""
         if self.codec is None:
             return (x,)
         return encode_messages(self.codec, self._expand_ranks(x, members), members.lead + slices, self._noise(members))
@@ -172,7 +172,7 @@ class RequestCodec:
     # -- noise and descriptors ----------------------------------------------------------------------------------------
 
     def _expand_ranks(self, x: Tensor, members: GroupRanks) -> Tensor:
-        """Expand a value that all ranks share, if they use per-rank noise or round after every addition."""
+        """Expand a shared value to one copy per rank, if the codec uses per-rank noise or rounds each addition."""
         assert self.codec is not None
         can_share = self.codec.random != "own" and self.codec.sum_dtype(x.dtype) == x.dtype
         if members.dim is None or can_share:
@@ -180,7 +180,7 @@ class RequestCodec:
         return x.expand(*(len(members.places) if i == members.dim else n for i, n in enumerate(x.shape)))
 
     def _noise(self, members: GroupRanks, what: str = "") -> Noise:
-        """Return a fresh noise stream for the messages of ``members``."""
+        """Return the random stream for stochastic encoding of the messages that the ranks ``members`` send."""
         assert self.codec is not None
         if self.codec.random == "no":
             return silent
@@ -211,7 +211,7 @@ class RequestCodec:
         return (COLLECTIVE_NAMES[type(self.request)],)
 
     def ops(self, sent: PayloadSize) -> tuple[CollectiveOp, ...]:
-        """Return a descriptor for each of :attr:`phases`, given the size of one worker's input."""
+        """Return a timing record for each collective that implements the request, given one worker's input size."""
         if self.codec is None:
             return ()
         request, label, phases = self.request, self.request.label, self.phases

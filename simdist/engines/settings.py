@@ -73,5 +73,5 @@ class EngineSettings(Settings):
 
     @property
     def stacked(self) -> bool:
-        """Whether workers run as stacked cohorts, in this process or inside Ray actors."""
+        """Whether workers are vectorized by stacking their tensors, in this process or inside Ray actors."""
         return self.name == "stacked" or self.block == "stacked"

@@ -1,4 +1,4 @@
-"""Partitioning of workers into contiguous blocks, one per actor."""
+"""Partitioning of the simulated workers into contiguous ranges, one per Ray actor."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import itertools
 
 
 def split_into_blocks(workers: int, actors: int | None, workers_per_actor: int | None, default: int) -> list[range]:
-    """Partition the workers into one contiguous block per actor.
+    """Partition ``range(workers)`` into one contiguous range (block) per Ray actor.
 
     With ``workers_per_actor``, the last block may be smaller. Otherwise there are ``actors`` (or ``default``) blocks,
     whose sizes differ by at most one.

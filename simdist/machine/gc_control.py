@@ -1,4 +1,4 @@
-"""Garbage collector tuning that avoids repeatedly scanning thousands of suspended workers."""
+"""Garbage collector tuning that avoids repeatedly scanning thousands of suspended worker coroutines."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Upper limits on scenario sizes, and checks against this machine's memory.
+"""Upper limits on configured sizes, such as the number of workers, and checks against this machine's memory.
 
 A mistyped size should fail immediately instead of after filling the memory, so sizes are checked before any objects are
 created. The limits are based on measurements: at a limit, the work takes minutes on one core.

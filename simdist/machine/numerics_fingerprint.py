@@ -2,7 +2,7 @@
 
 The kernels for matmuls, sums and exponentials depend on the processor, the torch build and the number of threads, and
 each kernel rounds differently. Results are therefore bitwise deterministic only for one processor type and torch build.
-Ledgers and simulated times do not depend on any of these.
+Byte counts and simulated times do not depend on any of these.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ class NodeInfo:
         name: display name: IP address and host name on a cluster, otherwise the host name.
         versions: package versions by the keys of VERSIONS. Torch's omits the local tag, because ``+cpu`` and ``+cu126``
             builds are compatible.
-        arithmetic: the numerics fingerprint of the process.
+        arithmetic: the properties that affect rounding, such as the processor and torch build.
     """
 
     name: str
@@ -90,10 +90,11 @@ def _join_names(names: Sequence[str]) -> str:
 
 
 def get_fingerprint() -> dict[str, str | int]:
-    """Return this process's numerics fingerprint, as stored in ``environment.json`` and ``summary.json``.
+    """Return the properties of this process that affect rounding, such as its processor and torch build.
 
-    ``torch`` is the version including its local tag (``+cpu``), and ``torch_build`` is a hash prefix of torch's build
-    configuration. ``device`` is present only if the process uses a GPU.
+    They are stored in ``environment.json`` and ``summary.json``. ``torch`` is the version including its local tag
+    (``+cpu``), and ``torch_build`` is a hash prefix of torch's build configuration. ``device`` is present only if the
+    process uses a GPU.
     """
     import torch
 
@@ -140,7 +141,7 @@ def get_processor_name(cpus: Path = _CPUINFO) -> str:
 
 
 def merge_fingerprints(found: Sequence[NumericsFingerprint]) -> dict[str, str | int]:
-    """Merge the fingerprints of several processes, joining differing values with "and"."""
+    """Merge several processes' hardware and torch build descriptions, joining differing values with "and"."""
     keys = dict.fromkeys(key for fingerprint in found for key in fingerprint)
     values = {key: list(dict.fromkeys(fingerprint[key] for fingerprint in found if key in fingerprint)) for key in keys}
     return {
@@ -150,7 +151,7 @@ def merge_fingerprints(found: Sequence[NumericsFingerprint]) -> dict[str, str | 
 
 
 def diff_fingerprints(was: NumericsFingerprint, now: NumericsFingerprint) -> list[str]:
-    """Describe each difference between two fingerprints, in the form ``processor was A, is B``."""
+    """Describe each difference between two hardware and torch build descriptions, as ``processor was A, is B``."""
     missing = {"device": "none"}
     return [
         f"{title} was {was.get(key, missing.get(key, 'not recorded'))}, "

@@ -39,8 +39,8 @@ def format_memory_advice(stacked: bool, chunk: int | None, processes: int) -> st
     """Return advice on settings that reduce memory use, to append to an error message.
 
     Args:
-        stacked: whether workers run as cohorts, with their tensors stacked.
-        chunk: ``engine.chunk``, the number of workers whose gradients a cohort computes at a time.
+        stacked: whether workers are vectorized by stacking their tensors.
+        chunk: ``engine.chunk``, the number of workers whose gradients are computed at a time.
         processes: number of processes that host workers.
 
     >>> format_memory_advice(True, 64, 1)

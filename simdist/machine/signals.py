@@ -39,7 +39,7 @@ class _InterruptState:
     _last = -1.0
 
     def is_echo(self) -> bool:
-        """Record a signal and return whether it duplicates the previous one."""
+        """Record a signal and return whether it followed the previous one so quickly that it counts as a duplicate."""
         last, self._last = self._last, time.monotonic()
         return last >= 0 and self._last < last + DUPLICATE_SIGNAL_SECONDS
 

@@ -19,8 +19,8 @@ async def synchronised(changing: Buffers, constant: Mapping[str, Tensor], worker
     matches the default ``DistributedDataParallel(broadcast_buffers=True)``. With sharding, each worker keeps its own.
 
     Args:
-        changing: This worker's mutable buffers, ``[..., *shape]``.
-        constant: Buffers that training never changes, without leading worker axes.
+        changing: This worker's mutable buffers, such as batch norm statistics.
+        constant: Buffers that training never changes, in their plain shapes even if workers are stacked.
     """
     mesh = worker.mesh
     if mesh.shards.size > 1 or mesh.replicas.size == 1:

@@ -24,7 +24,7 @@ async def clipped(values: Values, pieces: Sequence[Piece], limit: float, worker:
     Args:
         values: This worker's shards ``[..., rows, ...]`` of the mean gradients, identical on all replicas.
         pieces: Layouts of the parameters that the gradients belong to.
-        worker: The calling worker, already labeled for the ledger.
+        worker: The calling worker, whose label the all-reduce is logged under.
     """
     dims = {piece.name: tuple(range(-len(piece.shape), 0)) for piece in pieces}
     squares = torch.stack([values[name].square().sum(dim=param_dims) for name, param_dims in dims.items()], -1)

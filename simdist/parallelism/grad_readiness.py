@@ -1,4 +1,4 @@
-"""The order in which a unit's gradients become ready, for reductions that start before its backward pass ends."""
+"""The order in which an FSDP unit's gradients become ready, for reductions that start before its backward pass ends."""
 
 from __future__ import annotations
 
@@ -14,11 +14,12 @@ if TYPE_CHECKING:
 
 
 def gradients_in_ready_order(unit: Unit, names: Collection[str], *, registered: bool) -> tuple[GradientReadiness, ...]:
-    """Return descriptors for the gradients of the named parameters, in the order in which they become ready.
+    """Return the size of each named parameter's gradient and when in backward it is ready, in order of readiness.
 
     Args:
         names: Parameters of ``unit`` that are reduced in the same buffer.
-        registered: Whether to keep :attr:`simdist.compute_types.GradientReadiness.registered`.
+        registered: Whether to include each parameter's position in registration order, which is needed if a step can
+            leave parameters unused.
     """
     gradients = []
     for indices, gradient in unit.gradients or _estimate_readiness(unit):

@@ -1,9 +1,9 @@
-"""Gradient reduction: one flat buffer per FSDP unit, or tensor by tensor when an aggregation is configured.
+"""Gradient reduction: one flat buffer per FSDP unit, or tensor by tensor with compression or robust aggregation.
 
-As in HSDP, gradients are reduced over shards first and then over replicas. A parameter that no aggregation accepts, or
-whose optimizer synchronizes the replicas itself, takes the uncompressed path in
-:class:`simdist.parallelism.layout.Layout`. An aggregation that compares full-model gradients receives the gradients of
-all units in one call.
+As in HSDP, gradients are reduced over shards first and then over replicas. A parameter that the configured method does
+not apply to, or whose optimizer synchronizes the replicas itself, takes the uncompressed path in
+:class:`simdist.parallelism.layout.Layout`. A method that compares full-model gradients receives the gradients of all
+units in one call.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ PendingReduction: TypeAlias = Callable[[], Coroutine[Any, Any, tuple[Values, Com
 
 @dataclass(frozen=True)
 class Compressions:
-    """The gradient aggregation for each mesh axis. None means plain averaging."""
+    """The gradient compression or robust aggregation method for each mesh axis. None means plain averaging."""
 
     replicas: Aggregation | None = None
     shards: Aggregation | None = None
@@ -56,7 +56,7 @@ class Reduction(LegacyReduction):
 
     Attributes:
         layout: The sharded parameter layout.
-        chosen: The aggregation for each mesh axis.
+        chosen: The compression or robust aggregation method for each mesh axis.
         lr: Maps a parameter name and a step to the scheduled learning rate of that parameter's optimizer.
         attack: The attack that replaces the gradients of Byzantine workers, or None if all workers are honest.
     """
@@ -96,7 +96,10 @@ class Reduction(LegacyReduction):
         return link.worker.ops.each(lambda _: template.new_zeros(shape))
 
     def use_of(self, buffer: tuple[Piece, ...], worker: Worker) -> UsageHint:
-        """Return a hint for the first operation that :meth:`over_shards` applies to ``buffer`` with this ``worker``."""
+        """Return the first collective that will reduce ``buffer``, or ``"own"`` if per-worker gradients are needed.
+
+        A vectorized engine uses this hint to sum gradients as it computes them.
+        """
         by_replicas = self.layout.mesh.shards == 1 and any(self.compressed("replicas", piece) for piece in buffer)
         if self.attack or by_replicas or any(self.compressed("shards", piece) for piece in buffer):
             return "own"
@@ -105,11 +108,11 @@ class Reduction(LegacyReduction):
     async def over_shards(
         self, buffer: tuple[Piece, ...], packed: Any, memories: CompressionStates, worker: Worker, step: int
     ) -> PendingReduction:
-        """Reduce one gradient buffer over shards and return its pending reduction over replicas.
+        """Reduce one gradient buffer over shards and return an async function that then reduces it over replicas.
 
         Args:
             packed: The flat buffer from :meth:`Layout.pack`, possibly deferred.
-            worker: The calling worker, already labeled for the ledger.
+            worker: The calling worker, whose label the transfers are logged under.
         """
         if self.attack is not None:
             # Padding must stay zero under any attack.
@@ -164,13 +167,13 @@ class Reduction(LegacyReduction):
     async def average(
         self, values: Values, memories: CompressionStates, purpose: str, worker: Worker, step: int
     ) -> tuple[Values, CompressionStates]:
-        """Average gradient-shaped values over replicas with the gradient compression, and return its new state too.
+        """Average values shaped like gradients over replicas, with compression; return means and compression state.
 
         As with gradients, a parameter is left unchanged if its optimizer synchronizes the replicas itself.
 
         Args:
             values: This worker's shard of the value for every updated parameter.
-            purpose: Value of the ledger's ``purpose`` column.
+            purpose: The purpose under which the transfers are logged, such as ``outer_sync``.
         """
         crossings = {}
         for unit in self.layout.units:
@@ -241,7 +244,7 @@ class Reduction(LegacyReduction):
         return torch.where(mask.reshape(*mask.shape, *(1 for _ in piece.shape[1:])), mean, 0)
 
     def _real(self, axis: str, piece: Piece, worker: Worker, like: Tensor) -> Tensor | None:
-        """Return the non-padding mask :attr:`ReductionContext.real` for a parameter on ``axis``."""
+        """Return a mask of the non-padding elements that this worker reduces on ``axis``, or None without padding."""
         rows = self._real_rows(piece, like)
         if rows is None:
             return None
@@ -265,7 +268,7 @@ class Reduction(LegacyReduction):
         return ReductionContext(on, named, piece.name, piece.local_shape, axis == "shards", step, lr, real)
 
     async def audit(self, memories: CompressionStates, worker: Worker) -> None:
-        """Record the norm and cross-worker drift of the compression state as diagnostics, at no simulated cost."""
+        """Log the norm of the compression state and how much it differs between workers, at no simulated cost."""
         pieces = {piece.name: piece for unit in self.layout.units for piece in unit.pieces}
         for key, state in memories.items():
             axis, _, name = key.partition("/")

@@ -1,4 +1,4 @@
-"""The description of a training job, from which a schedule builds its worker program."""
+"""The description of a training job, from which a schedule such as DiLoCo builds the code that workers run."""
 
 from __future__ import annotations
 
@@ -33,13 +33,14 @@ class Job:
 
     Attributes:
         evaluate_every: Steps between validations. The last step is always validated; 0 validates only that step.
-        judges: The model to evaluate when replicas differ (``evaluation.of``).
+        judges: What to evaluate when replicas differ: their ``mean``, ``each`` replica or ``both`` (``evaluation.of``).
         measure_every: Steps between diagnostics, or 0 to disable them.
-        reshard_after_forward: See ``mesh.reshard_after_forward``.
-        gradient_sync: See ``mesh.gradient_sync``.
+        reshard_after_forward: Whether FSDP units are freed after forward. None frees all but the root.
+        gradient_sync: Whether replicas average gradients after each unit's backward (``by_unit``) or ``once`` at the
+            end.
         uniform: Whether all workers issue the same requests, so that diagnostics may use collectives over all of them.
         batched: Whether the optimizer processes its matrices in batches (``mesh.matrix_batches: owners``).
-        compressions: The gradient aggregation for each mesh axis.
+        compressions: The gradient compression or robust aggregation for each mesh axis.
         attack: The attack that replaces the gradients of Byzantine workers, or None if all workers are honest.
         vectors_apart: Whether biases and norm weights are sent separately from matrices.
         accumulate: Micro-batches per worker and step. The loss is their mean.
@@ -132,7 +133,7 @@ class Job:
 
     @cached_property
     def told(self) -> tuple[str, ...]:
-        """Names of the parameters that may receive no gradient in a step, and then skip that step's update."""
+        """Names of the parameters to check for a gradient in each step; one that has none skips that step's update."""
         return tuple(p.name for unit in self.task.units for p in unit.params if p.moves) if self.task.skips else ()
 
     def reduction(self, layout: Layout) -> Reduction:

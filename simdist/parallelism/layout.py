@@ -1,10 +1,10 @@
 """Parameter sharding in FSDP units: all-gather, gradient reduction, and stacking for the optimizers.
 
 As in PyTorch's FSDP2, every parameter is split along dimension 0 into ``shards`` equal chunks, with zero padding at the
-end. Each unit is sent as one flat buffer, in which rank f's part is the concatenation of its chunk of every parameter.
-DDP is the case of one shard, and HSDP adds an all-reduce of the reduced chunks over ``replicas``. That all-reduce
-excludes parameters whose optimizer synchronizes the replicas itself. Frozen parameters are sharded and gathered like
-the others but have no gradients.
+end. Each unit is sent as one flat buffer, in which each rank's part is the concatenation of its chunk of every
+parameter. DDP is the case of one shard, and HSDP adds an all-reduce of the reduced chunks over ``replicas``. That
+all-reduce excludes parameters whose optimizer synchronizes the replicas itself. Frozen parameters are sharded and
+gathered like the others but have no gradients.
 """
 
 from __future__ import annotations
@@ -36,15 +36,18 @@ GradientSync: TypeAlias = Literal["by_unit", "once"]
 
 
 class Layout(LegacyLayout):
-    """The layout of a model's parameters on a mesh, as units for communication and as stacks for the optimizers.
+    """The sharding of a model's parameters, grouped into FSDP units for communication and stacks for the optimizers.
+
+    A stack holds equally shaped parameters in one tensor.
 
     Args:
-        reshard_after_forward: See ``mesh.reshard_after_forward``.
+        reshard_after_forward: Whether units are freed after forward. None frees all but the root.
         vectors_apart: Send biases and norm weights as separate payloads of kind ``vectors``.
-        stretches: Forward segments; see :attr:`simdist.workloads.workload.Task.stretches`.
+        stretches: The segments of the forward pass in execution order, or None if the units run sequentially.
         decay_of: Returns the weight decay for a parameter name.
-        skips: See :attr:`simdist.workloads.workload.Task.skips`.
-        gradient_sync: See ``mesh.gradient_sync``.
+        skips: Whether a step may leave a parameter without a gradient, and so without an update.
+        gradient_sync: Whether replicas average gradients after each unit's backward (``by_unit``) or ``once`` at the
+            end.
         batched: Whether optimizers process matrices in batches (:func:`simdist.optimizers.param_groups.stacks`).
 
     Attributes:
@@ -140,7 +143,7 @@ class Layout(LegacyLayout):
         return adapt_shards(self, local, worker)
 
     def stack(self, local: Values) -> list[Tensor]:
-        """Stack local shards into ``[..., count, rows, ...]`` tensors for the optimizers, padded with zero entries."""
+        """Stack same-shape shards into zero-padded ``[..., parameters, rows, ...]`` tensors for the optimizers."""
         return [assignment.joined(local) for assignment in self.assignments]
 
     def unstack(self, stacked: Iterable[Tensor]) -> Values:
@@ -151,7 +154,7 @@ class Layout(LegacyLayout):
         return local
 
     async def gather(self, unit: UnitLayout, local: Values, worker: Worker) -> Values:
-        """All-gather one unit and return its full parameters."""
+        """All-gather one FSDP unit and return its full parameters."""
         gathered = await together(*(self._gather(group, local, worker) for group in unit.groups))
         return {name: x for group in gathered for name, x in group.items()}
 
@@ -177,7 +180,7 @@ class Layout(LegacyLayout):
         return flat if dtype is None else flat.to(dtype)
 
     def reduction_of(self, buffer: tuple[Piece, ...], worker: Worker) -> UsageHint:
-        """Return the first request in the reduction of ``buffer``, or ``"own"`` if it starts without a collective."""
+        """Return the first collective that reduces ``buffer``, or ``"own"`` if the gradients are first used locally."""
         mesh, wire = worker.mesh, buffer[0].wire
         if mesh.shards.size > 1:
             return mesh.shards.reduce_scatter_request(None, -1, mean=True, wire=wire)

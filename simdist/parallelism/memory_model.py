@@ -30,9 +30,9 @@ class MemorySnapshot(NamedTuple):
 
     Attributes:
         what: The phase: ``forward``, ``backward``, ``reduce`` or ``optimizer``.
-        unit: The unit being run or reduced, or ``""`` for all units.
+        unit: The FSDP unit being run or reduced, or ``""`` for all units.
         micro: Micro-batch index, starting at 0.
-        stretch: Index of the forward segment in the task, or None outside of a segment.
+        stretch: Index of the running segment (a part of one unit's forward call), or None outside of a segment.
         parameters: Parameters that are unsharded or cast to the compute dtype.
         buffers: All-gather buffers.
         unreduced: Unreduced gradients and their reduce-scatter buffer. Under DDP, all gradients and buckets.
@@ -100,7 +100,7 @@ class MemoryTracker:
 
     Args:
         footprints: Activation memory of each forward segment for one worker's batch. None counts as zero.
-        ahead: Number of prefetched units.
+        ahead: Number of prefetched FSDP units.
         micros: Number of micro-batches per step.
         reduces_last: Whether gradients are reduced only after the last micro-batch.
         update: Peak bytes that the optimizer step gathers. A copy of the local shards is counted in addition, as
@@ -124,7 +124,7 @@ class MemoryTracker:
         self._moments: list[MemorySnapshot] = []
 
     def snapshots(self) -> list[MemorySnapshot]:
-        """Return the peak memory of every segment and reduction in a step, in execution order."""
+        """Return the peak memory of each FSDP unit's forward, backward and reduction, and the optimizer's, in order."""
         now, layout = self._now, self._layout
         trained = sum(self._grad_numel(unit) for unit in layout.units)
         if self._shards == 1 and layout.mesh.replicas > 1:

@@ -20,12 +20,12 @@ from simdist.program.state_serialization import iter_tensors
 
 
 class OuterLoopState(NamedTuple):
-    """The per-worker state of a local-update method.
+    """The per-worker state of a local-update method such as DiLoCo.
 
     Attributes:
         trained: The worker's state for inner training of its replica.
         anchor: Local shards of the parameters at the last synchronization, stacked for the outer optimizer.
-        outer: State of the outer optimizer, per stack.
+        outer: State of the outer optimizer, per stack of equally shaped parameters.
         memories: Compression state for the pseudo-gradients, such as error-feedback residuals.
     """
 
@@ -60,13 +60,13 @@ class Outer:
         return OuterLoopState(trained, anchor, outer, self.reduction.init(worker, local))
 
     async def mean(self, worker: Worker, state: OuterLoopState, step: int) -> tuple[OuterLoopState, Values]:
-        """Average :meth:`change` over replicas like a gradient, and return the updated state and the mean."""
+        """Average the pseudo-gradient (parameter change since the last sync) over replicas; return state and mean."""
         change = self.change(state, self.replica.local(state.trained, state.trained.params))
         mean, memories = await self.reduction.average(change, state.memories, "outer_sync", worker, step)
         return state._replace(memories=memories), mean
 
     async def apply(self, worker: Worker, state: OuterLoopState, mean: Values) -> OuterLoopState:
-        """Step the outer optimizer with ``mean`` as the gradient, and reset the replica to the new anchor."""
+        """Step the outer optimizer with ``mean`` as the gradient, and reset the replica's parameters to the result."""
         updates = [
             apply_update(a, x, grad, rule, a.rule.lr, a.worker(worker).labelled("optimizer", a.stack.title))
             for a, x, grad, rule in zip(
@@ -81,11 +81,11 @@ class Outer:
         )
 
     def change(self, state: OuterLoopState, local: Values) -> Values:
-        """Return the pseudo-gradient ``anchor - local`` for the shard of every updated parameter."""
+        """Return each trained shard's pseudo-gradient: its value at the last sync minus its ``local`` value."""
         return {name: x - local[name] for name, x in self.layout.unstack(state.anchor).items()}
 
     async def parameters(self, worker: Worker, state: OuterLoopState) -> dict[str, Tensor]:
-        """Return the mean of the replicas' full parameters. Right after a synchronization it is exactly the anchor."""
+        """Return the mean of the replicas' full parameters; after a sync, this is bitwise their common value."""
         local = self.replica.judged(worker, state.trained)
         replicas = worker.mesh.measuring().replicas
         mean_change = {name: await replicas.mean(x) for name, x in self.change(state, local).items()}

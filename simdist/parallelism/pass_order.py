@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 
 class SegmentPass(NamedTuple):
-    """The forward or backward execution of one segment of a unit call.
+    """The forward or backward execution of one segment: a part of an FSDP unit's call that enters no other unit.
 
     Attributes:
         gathers: Units that are all-gathered before the segment runs.
@@ -50,14 +50,14 @@ class SegmentPass(NamedTuple):
 
 
 class PassOrder(NamedTuple):
-    """The forward and backward segments of one micro-batch, in execution order."""
+    """The order in which one micro-batch's forward and backward run the parts (segments) of the FSDP units."""
 
     forward: tuple[SegmentPass, ...]
     backward: tuple[SegmentPass, ...]
 
 
 def sequential_segments(units: Sequence[Unit]) -> tuple[ForwardSegment, ...]:
-    """Return the forward segments of a model that calls its units sequentially.
+    """Return the forward segments of a model that calls its FSDP units sequentially.
 
     All of the root unit's FLOPs come last, as for a root that holds an embedding table (no FLOPs) and the output head.
     """
@@ -75,11 +75,11 @@ def sequential_segments(units: Sequence[Unit]) -> tuple[ForwardSegment, ...]:
 
 
 def build_pass_order(units: Sequence[UnitLayout], stretches: Sequence[ForwardSegment], shards: int) -> PassOrder:
-    """Return the forward and backward segments of one micro-batch, with the all-gathers before each.
+    """Return the order in which forward and backward run FSDP units, with the all-gathers before each visit.
 
     Args:
         units: All units, starting with the root if there is one.
-        stretches: Forward segments; see :attr:`simdist.workloads.workload.Task.stretches`.
+        stretches: The forward pass in execution order, as segments that each stay within one unit.
         shards: Number of shards. With one shard, units are never freed and their single gather costs nothing.
     """
     by_name = {unit.name: unit for unit in units}
@@ -150,7 +150,7 @@ def _weight_fractions(stretches: Sequence[ForwardSegment]) -> list[float]:
 
 
 async def compute_forward(worker: Worker, segment: SegmentPass, format: MatmulDtype) -> None:
-    """Simulate the compute time of a forward segment, which reads its weights once."""
+    """Simulate the time of a forward segment (part of an FSDP unit's call), which reads its weights once."""
     forward = worker.labelled("forward", segment.unit.name)
     weights = segment.weights * _itemsize(format)
     await forward.compute(segment.forward_flops, "forward", memory_bytes=weights, format=format, always=True)
@@ -159,7 +159,7 @@ async def compute_forward(worker: Worker, segment: SegmentPass, format: MatmulDt
 async def compute_backward(
     worker: Worker, segment: SegmentPass, format: MatmulDtype, checkpointing: Checkpointing
 ) -> None:
-    """Simulate the compute time of a backward segment, which reads weights and writes gradients.
+    """Simulate the time of backward for part of an FSDP unit's call, which reads weights and writes gradients.
 
     Args:
         checkpointing: Activation checkpointing mode, which adds recomputation for every unit except the root.

@@ -36,7 +36,7 @@ class WorkerState(NamedTuple):
     """The training state that a worker keeps between steps.
 
     Attributes:
-        params: Local shards of the updated parameters, stacked for the optimizers.
+        params: Local shards of the updated parameters, with equally shaped ones stacked for the optimizers.
         still: Local shards of the frozen and unused parameters, by name.
         rules: Optimizer state for each stack.
         memories: Gradient compression state, such as error-feedback residuals.
@@ -166,7 +166,7 @@ class Replica:
         return state, report
 
     async def kept(self, worker: Worker, local: Values, before: Values, after: Values) -> Values:
-        """Apply worker 0's in-place forward changes to the local shards of the affected trainable parameters."""
+        """Return the shards of trainable parameters that forward modified in place, updated with worker 0's changes."""
         shards = {}
         for piece in self.bounded:
             current = await worker.mesh.measuring().workers.broadcast(after[piece.name], 0)
@@ -247,7 +247,7 @@ class Replica:
     async def update(
         self, worker: Worker, state: WorkerState, reduced: Values, reached: Values, step: int
     ) -> tuple[list[Tensor], list[Any]]:
-        """Run the optimizers of all stacks concurrently and return the new parameters and optimizer states."""
+        """Update all stacks of same-shape parameters concurrently; return new parameters and optimizer states."""
         job = self.job
         stacked = self.layout.stack(reduced)
         # Free the unstacked gradients early: a cohort holds a copy for each replica if the replicas differ.
@@ -271,7 +271,7 @@ class Replica:
         return [x for x, _ in results], [rule for _, rule in results]
 
     async def averaged(self, worker: Worker, averages: Sequence[Tensor], params: Sequence[Tensor]) -> list[Tensor]:
-        """Return the updated moving average ``decay * average + (1 - decay) * param`` of each local stack."""
+        """Return the updated moving average ``decay * average + (1 - decay) * param`` of the local parameters."""
         decay = self.job.ema
         if decay is None:
             return []
@@ -285,7 +285,7 @@ class Replica:
     # -- evaluation ---------------------------------------------------------------------------------------------------
 
     async def validate(self, worker: Worker, state: WorkerState) -> Tensor:
-        """Return the validation loss of the replica's evaluation parameters."""
+        """Return the validation loss, using the parameters' moving average if one is kept."""
         return await self.loss_of(worker, await self.parameters(worker, state), state.buffers)
 
     async def loss_of(self, worker: Worker, params: Values, buffers: Values) -> Tensor:
@@ -297,7 +297,9 @@ class Replica:
         return losses.mean(-1)
 
     async def losses(self, worker: Worker, mean: Values, state: WorkerState) -> Report:
-        """Return validation losses for the mean of the replicas, for each replica, or both, as set by ``job.judges``.
+        """Return the validation loss of the replicas' mean parameters, the mean of each replica's own loss, or both.
+
+        ``job.judges`` selects which.
 
         Args:
             worker: A worker on the full mesh.
@@ -325,7 +327,7 @@ class Replica:
     def held(self, worker: Worker, state: WorkerState) -> dict[str, float]:
         """Return the bytes kept between steps, by category (see :meth:`simdist.program.program.Program.held`).
 
-        Stack padding is reported separately, because it is an artifact of this implementation.
+        The padding of stacked parameters is reported separately, because it is an artifact of this implementation.
         """
         sizes = dict.fromkeys(("parameters", "optimizer_state", "stack_padding", "compression_memory"), 0.0)
         sizes["parameters"] = float(sum(worker.ops.own_bytes(x) for x in state.still.values()))
@@ -344,14 +346,14 @@ class Replica:
         return sizes
 
     async def parameters(self, worker: Worker, state: WorkerState) -> Values:
-        """Return the full parameters for evaluation: the moving averages, or the optimizers' evaluation parameters."""
+        """Return the full parameters to evaluate: their moving average if kept, else the optimizer's eval weights."""
         full = await self.whole(worker, self.judged(worker, state))
         for name in [name for name in state.buffers if name in full]:
             full[name] = await worker.mesh.measuring().workers.broadcast(state.buffers[name], 0)
         return full
 
     def judged(self, worker: Worker, state: WorkerState) -> Values:
-        """Return this worker's shards of the evaluation parameters (see :meth:`parameters`)."""
+        """Return this worker's shards to evaluate: the moving average if kept, else the optimizer's eval weights."""
         stacked = state.averages or [
             a.rule.evaluated(a.stack, x, rule, a.worker(worker))
             for a, x, rule in zip(self.layout.assignments, state.params, state.rules, strict=True)

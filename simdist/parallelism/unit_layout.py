@@ -15,12 +15,12 @@ from simdist.program.transfer_labels import Wire
 
 @dataclass(frozen=True)
 class Piece:
-    """The layout of one sharded parameter in a unit's flat buffer.
+    """The layout of one sharded parameter in an FSDP unit's flat buffer.
 
     Attributes:
         rows: Rows per shard, including padding.
         synced: Whether the gradient is all-reduced over replicas. False if the optimizer synchronizes them itself.
-        wire: Payload kind, if the parameter is sent separately from the rest of its unit.
+        wire: Payload kind that selects the codec, if the parameter is sent separately from the rest of its unit.
         trained: Whether the parameter requires a gradient.
         reached: Whether the loss ever depends on the parameter.
     """
@@ -44,7 +44,7 @@ class Piece:
         return (self.rows, *self.shape[1:])
 
     def chunks(self, x: Tensor, shards: int) -> Tensor:
-        """Split a full tensor ``[..., *shape]`` into padded flat chunks ``[..., shards, size]``."""
+        """Split a full parameter ``[..., *shape]`` into zero-padded flat chunks ``[..., shards, shard_numel]``."""
         flat = x.flatten(-len(self.shape))
         missing = shards * self.size - flat.shape[-1]
         if missing:
@@ -53,13 +53,13 @@ class Piece:
         return chunks
 
     def whole(self, chunks: Tensor) -> Tensor:
-        """Merge flat chunks ``[..., shards, size]`` into the full tensor ``[..., *shape]``, dropping the padding."""
+        """Merge flat chunks ``[..., shards, shard_numel]`` into the full, unpadded parameter ``[..., *shape]``."""
         flat = chunks.flatten(-2)
         full: Tensor = flat.narrow(-1, 0, prod(self.shape)).unflatten(-1, self.shape)
         return full
 
     def local(self, chunk: Tensor) -> Tensor:
-        """Reshape a flat chunk ``[..., size]`` to the shard shape ``[..., rows, *shape[1:]]``."""
+        """Reshape a flat chunk ``[..., shard_numel]`` to the shard shape ``[..., rows, *shape[1:]]``."""
         rows: Tensor = chunk.unflatten(-1, (self.rows, *self.shape[1:]))
         return rows
 

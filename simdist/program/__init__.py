@@ -1,4 +1,4 @@
-"""The interface that worker programs are written against: requests, mesh axes and the worker handle.
+"""The API for the code that each simulated worker runs: collectives on mesh axes, messages and compute.
 
 This package does not depend on any engine, so the same program runs on all of them.
 """

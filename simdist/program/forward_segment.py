@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 
 class ForwardSegment(NamedTuple):
-    """An uninterrupted segment of one call to an FSDP unit.
+    """A part of an FSDP unit's forward call that runs without entering another unit.
 
     A call is split into several segments when the unit calls other units.
 

@@ -1,7 +1,8 @@
 """Named axes of the worker mesh and the collectives along them.
 
-The mesh is ``replicas`` x ``shards``: DDP is R x 1, FSDP is 1 x F and HSDP is R x F. Worker ``w`` is replica ``w //
-F``, shard ``w % F``. A collective on an axis of size one returns its input: nothing is encoded, sent or recorded.
+The mesh is ``replicas`` x ``shards``: DDP has one shard, FSDP has one replica, and HSDP has several of both. Worker
+``w`` is replica ``w // shards``, shard ``w % shards``. A collective on an axis of size one returns its input: nothing
+is encoded, sent or recorded.
 
 Shape convention: a tensor's own dimensions come last and are always addressed by negative indices. The inline and Ray
 engines add no other dimensions. A cohort (many workers vectorized into one coroutine by the stacked engine) adds two
@@ -37,7 +38,7 @@ class MeshShape:
 
     @property
     def owners(self) -> int:
-        """Number of ranks that whole matrices are distributed over: the shards, or the replicas under DDP."""
+        """Number of ranks among which an optimizer divides per-matrix work: the shards, or the replicas under DDP."""
         return self.shards if self.shards > 1 else self.replicas
 
     def group(self, axis: str, worker: int) -> range:
@@ -77,8 +78,8 @@ class Axis:
     Attributes:
         name: ``replicas``, ``shards`` or ``workers`` (the flattened mesh, in worker order).
         size: Size of the process group.
-        index: This worker's group rank. None for a stacked cohort, which represents all ranks at once.
-        label: Default ledger label for transfers on this axis (see :meth:`Mesh.labelled`).
+        index: This worker's group rank. None if the handle represents all ranks at once, with stacked tensors.
+        label: Default label under which transfers on this axis are logged (see :meth:`Mesh.labelled`).
     """
 
     name: str
@@ -114,7 +115,8 @@ class Axis:
         """All-reduce ``x`` and divide by the group size. The result has the shape of ``x``.
 
         Args:
-            gradients: The individual gradients packed in ``x``, if they may be sent separately (see :class:`Reduce`).
+            gradients: Size and ready time of each gradient packed in ``x``, if they may be sent as soon as they are
+                ready.
         """
         if self.size == 1:
             return x
@@ -188,7 +190,7 @@ class Mesh:
     workers: Axis
 
     def labelled(self, label: Label) -> Mesh:
-        """Return a copy of the mesh whose transfers are recorded in the ledger under ``label``."""
+        """Return a copy of the mesh whose transfers are logged under ``label``."""
         return Mesh(self.replicas.labelled(label), self.shards.labelled(label), self.workers.labelled(label))
 
     def alone(self) -> Mesh:

@@ -21,8 +21,8 @@ class RngKey(NamedTuple):
     """The key that, together with the seed, determines all random numbers of a micro-batch.
 
     Attributes:
-        slot: Global index of the micro-batch within the step. Each worker's micro-batches have consecutive slots, so
-            four workers with two micro-batches each see the same random numbers as eight workers with one.
+        slot: Global index of the micro-batch within the step. A worker's micro-batches have consecutive slots, so four
+            workers with two micro-batches each see the same random numbers as eight workers with one.
         step: Training step, starting at 1.
     """
 
@@ -64,7 +64,9 @@ ForwardBackwardFn: TypeAlias = Callable[[Params, Params, MicroBatch, Callable[[T
 
 @dataclass(frozen=True)
 class Objective:
-    """The mean loss over a worker's micro-batches, or the contribution of some of them to that mean.
+    """A specification of the loss to differentiate: the mean over a worker's micro-batches in one step.
+
+    If it covers only some of the micro-batches, it is their contribution to that mean.
 
     Attributes:
         run: The forward pass. Must not modify its arguments.

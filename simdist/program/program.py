@@ -17,7 +17,7 @@ class Program(ABC):
     """The code that every worker executes during a run.
 
     Between steps a worker is fully described by its state value, so checkpoints are taken there. The
-    :class:`simdist.schedules.schedule.Schedule` declares whether all workers issue the same requests and whether
+    :class:`simdist.schedules.schedule.Schedule` declares whether all workers issue the same operations and whether
     results depend on timing; the engine chooses how to execute the program from those flags.
     """
 
@@ -41,7 +41,9 @@ class Program(ABC):
         """
 
     def over(self, worker: Worker, state: Any, step: int, steps: int) -> bool:
-        """Return whether the worker is finished after step ``step``. Only called for non-uniform schedules.
+        """Return whether the worker is finished after step ``step``.
+
+        Only called for schedules whose workers do not all issue the same operations.
 
         Args:
             steps: Total number of steps in the run.
@@ -51,6 +53,7 @@ class Program(ABC):
     def held(self, worker: Worker, state: Any) -> dict[str, float]:
         """Return the bytes that a worker keeps between steps, by category, for dry-run estimates.
 
-        The default reports the whole state as one category. ``state`` belongs to a single worker, never to a cohort.
+        The default reports the whole state as one category. ``state`` belongs to a single worker, never to several
+        stacked workers.
         """
         return {"state": float(sum(worker.ops.own_bytes(x) for x in iter_tensors(state)))}

@@ -22,7 +22,7 @@ _PLAN_MARKER = torch.empty(0, device="meta")
 
 
 def isolate_inputs(method: object, inputs: T) -> tuple[T, Any]:
-    """Return the inputs to pass to an optimizer or compression, and the tensors that must stay unchanged.
+    """Return the inputs to pass to an optimizer or compressor, and the tensors that it must leave unchanged.
 
     A user's class gets copies, which it may modify in place: other workers, moving averages and checkpoints still read
     the originals. Built-in classes return new tensors and need no copies.

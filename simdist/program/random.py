@@ -23,5 +23,5 @@ def stream(seed: int, purpose: str, worker: int | None = None, step: int | None 
 def normal(
     shape: tuple[int, ...], seed: int, purpose: str, worker: int | None = None, step: int | None = None
 ) -> torch.Tensor:
-    """Sample standard normals from a keyed stream, in float64 so that runs of every dtype get the same values."""
+    """Sample standard normals from a seeded generator, in float64 so that runs of every dtype get the same values."""
     return torch.randn(shape, generator=stream(seed, purpose, worker, step), dtype=torch.float64)

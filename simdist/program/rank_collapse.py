@@ -1,4 +1,4 @@
-"""Reporting of low-rank updates that lost most of their rank. The driver warns if the collapse persists."""
+"""Reporting of low-rank updates whose effective rank is far below the target. The run warns if this persists."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ def report_rank_loss(
 ) -> None:
     """Report each matrix whose update has less than half the target rank. Nothing is communicated.
 
-    Only worker 0 reports, and a cohort reports for its first worker, so all engines give the same reports.
+    Only worker 0 reports, also when workers are stacked, so all engines give the same reports.
 
     Args:
-        names: Names of the first ``len(names)`` of the c stacked matrices. The rest are padding.
+        names: Names of the stacked matrices. Any matrices beyond ``len(names)`` are padding.
         step: The optimizer's own update count.
-        kept: Effective rank of each update, ``[..., c]``.
-        rank: Target rank, ``[..., c]`` or one integer for all matrices.
-        nonzero: Whether each gradient is nonzero, ``[..., c]``.
+        kept: Effective rank of each update, ``[..., matrices]``.
+        rank: Target rank, ``[..., matrices]`` or one integer for all matrices.
+        nonzero: Whether each gradient is nonzero, ``[..., matrices]``.
     """
     if worker.index or kept.is_meta:
         return

@@ -31,7 +31,7 @@ async def measure_drift(
     """Measure the norm of the mean of ``x`` over workers, and the workers' deviation from that mean.
 
     Args:
-        worker: The calling worker. Transfers are always diagnostic, regardless of its label.
+        worker: The calling worker. The measurement's collectives cost it no simulated bytes or time.
         x: This worker's tensor.
         over: With ``"replicas"``, ``x`` is a shard and is compared with the same shard on the other replicas. With
             ``"workers"``, ``x`` is a full tensor and is compared across all workers.

@@ -1,4 +1,4 @@
-"""The complete set of requests that a worker can issue to its engine.
+"""The operations that a worker can request from its engine: collectives, messages, compute and sleep.
 
 Requests are immutable values. A worker suspends with a *wave*, a tuple of requests that are in flight concurrently, and
 is resumed with one result per request. All dimension indices are negative, so that the same program also runs on the
@@ -30,7 +30,7 @@ class AxisLike(Protocol):
 class Reduce:
     """An all-reduce request: every rank receives the sum or mean of all ranks' tensors.
 
-    For ``gradients``, see :class:`simdist.communication.descriptors.CollectiveOp`.
+    ``gradients`` gives the size and ready time of each gradient packed in the tensor, if they may be sent separately.
     """
 
     axis: AxisLike
@@ -112,7 +112,8 @@ class Receive:
 class Compute:
     """A request to simulate ``flops`` operations that read and write ``memory_bytes`` bytes.
 
-    For ``work``, ``format``, ``kernels`` and ``numbers``, see :class:`simdist.communication.descriptors.ComputeOp`.
+    ``work`` is the kind of arithmetic, ``format`` the matmul dtype, ``kernels`` the number of kernel launches and
+    ``numbers`` the number of elements compressed.
     """
 
     flops: float

@@ -1,4 +1,4 @@
-"""Labels that identify a transfer in the communication ledger and select its codec."""
+"""Labels that identify a transfer in the ledger (the table of all communication) and select its codec."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ DIAGNOSTIC = "diagnostic"
 
 @dataclass(frozen=True)
 class Label:
-    """Metadata that identifies a transfer in the ledger and selects its codec.
+    """Metadata that identifies a transfer in the ledger (the table of all communication) and selects its codec.
 
     Attributes:
         purpose: Value of the ledger's ``purpose`` column.

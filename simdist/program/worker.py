@@ -27,14 +27,15 @@ UsageHint: TypeAlias = Reduce | ReduceScatter | Literal["own"] | None
 
 
 class Gradients(Protocol):
-    """A worker's gradients, which a stacked cohort computes lazily when they are reduced."""
+    """A worker's gradients. An engine that vectorizes workers computes them lazily, when they are reduced."""
 
     def packed(self, pack: PackFn, use: UsageHint = None) -> Any:
         """Return ``pack(gradients)`` as a possibly deferred value that can be passed to a collective.
 
         Args:
-            use: Hint for how the value will be consumed. It lets a cohort save time and memory by summing gradients as
-                it computes them, and does not affect the result.
+            use: The reduction that the value will enter, or ``"own"`` if per-worker values are needed. This hint lets a
+                vectorized engine save time and memory by summing gradients as it computes them, and does not affect the
+                result.
         """
 
     def loss(self) -> Any:
@@ -52,15 +53,15 @@ class WorkerOps(ABC):
 
     @abstractmethod
     def each(self, make: Callable[[int], Tensor]) -> Tensor:
-        """Return ``make(w)`` for this worker ``w``. A cohort stacks the results along its leading worker axes."""
+        """Return ``make(index)`` for this worker's index, or the stacked results if the handle is for many workers."""
 
     @abstractmethod
     def alike(self, x: Tensor) -> Tensor:
-        """Mark ``x`` as identical on all workers. A cohort adds leading worker axes of size one."""
+        """Mark ``x`` as identical on all workers; vectorized engines prepend size-one replica and shard dims."""
 
     @abstractmethod
     def plain(self, params: Params) -> Params:
-        """Remove the leading worker axes from values that are identical on all workers (inverse of :meth:`alike`)."""
+        """Remove the size-one replica and shard dimensions that :meth:`alike` adds on a vectorized engine."""
 
     @abstractmethod
     def own_bytes(self, x: Tensor) -> int:
@@ -92,12 +93,13 @@ class WorkerOps(ABC):
     def lazily(self, function: Callable[..., Tensor], *operands: Tensor) -> Any:
         """Return ``function(*operands)`` as a possibly deferred value that can be passed to one collective.
 
-        A cohort evaluates it for a few workers at a time when the collective executes, because the data that all
-        workers send can be much larger than their state.
+        A vectorized engine evaluates it for a few workers at a time when the collective executes, because the data that
+        all workers send can be much larger than their state.
 
         Args:
             function: Must address dimensions by negative indices only.
-            operands: This worker's tensors. Their leading worker axes must match or have size one.
+            operands: This worker's tensors. Their leading replica and shard dimensions, if any, must match or have size
+                one.
         """
         return function(*operands)
 
@@ -108,10 +110,10 @@ class WorkerOps(ABC):
 
 @dataclass(frozen=True, eq=False)
 class Worker:
-    """A handle for one emulated training process, or for a cohort of workers that run in lockstep.
+    """A handle for one emulated training process, or for many that are vectorized with stacked tensors.
 
     Attributes:
-        index: Global worker index, from 0 to ``count - 1``. None for a stacked cohort.
+        index: Global worker index, from 0 to ``count - 1``. None if the handle represents many workers.
         count: Total number of workers (the world size).
         mesh: The mesh axes and their collectives (see :class:`simdist.program.mesh.Mesh`).
         seed: The scenario's seed. Random streams are keyed by (seed, worker, purpose, step).
@@ -130,7 +132,10 @@ class Worker:
     def labelled(
         self, purpose: str, tensor: str = "", wire: Wire = "factors", encoding: str = "", method: str = ""
     ) -> Worker:
-        """Return a copy whose transfers are recorded under this label (see :class:`simdist.program.mesh.Label`)."""
+        """Return a copy whose transfers and compute are logged under the given purpose and tensor name.
+
+        ``wire`` is the payload kind that selects the codec; see :class:`Label` for the other arguments.
+        """
         mesh = self.mesh.labelled(cached_label(purpose, tensor, wire, encoding, method=method))
         # Faster than dataclasses.replace(); every worker calls this about twenty times per step.
         return Worker(self.index, self.count, mesh, self.seed, self.ops, self.observations, self.measures, self.dealer)
@@ -146,14 +151,18 @@ class Worker:
     def with_whole_matrices(self) -> Worker:
         """Return a copy whose shard axis has size one, for matrices that are not split across shards.
 
-        This applies to a parameter that stacks several matrices and is sharded between them, so that each shard holds
-        different, complete matrices. Use :meth:`dealt` to select per-matrix values for the local matrices.
+        This applies to a parameter such as ``[experts, rows, columns]`` that is sharded along its first dimension, so
+        that each shard holds different, complete matrices. Use :meth:`dealt` to select per-matrix values for the local
+        matrices.
         """
         mesh = replace(self.mesh, shards=replace(self.mesh.shards, size=1))
         return replace(self, mesh=mesh, dealer=self.mesh.shards)
 
     def dealt(self, x: Tensor, dim: int) -> Tensor:
-        """Select the entries for this shard's matrices from ``x``, which indexes all matrices along ``dim`` (< 0)."""
+        """Return the entries of ``x`` for the matrices on this shard, after :meth:`with_whole_matrices`.
+
+        Dimension ``dim`` (negative) of ``x`` has one entry for each matrix on any shard.
+        """
         return x if self.dealer is None else self.dealer.share(x, dim)
 
     def within(self, axis: Literal["replicas", "shards"]) -> Worker:
@@ -169,7 +178,7 @@ class Worker:
     def alone(self) -> Worker:
         """Return a copy on a single-worker mesh, where all collectives are no-ops.
 
-        A parameter server runs its optimizer this way. Stacked cohorts do not support it.
+        A parameter server runs its optimizer this way. The stacked engine does not support it.
         """
         return replace(self, mesh=self.mesh.alone(), count=1, ops=self.ops.alone())
 
@@ -187,8 +196,8 @@ class Worker:
     ) -> None:
         """Simulate the time of ``flops`` operations that read and write ``memory_bytes`` bytes.
 
-        The worker's label identifies the work, which lets the simulator overlap a unit's ``forward`` and ``backward``
-        with its communication.
+        The worker's label identifies the work, which lets the simulator overlap an FSDP unit's ``forward`` and
+        ``backward`` with its communication.
 
         Args:
             what: Human-readable name of the operation.
@@ -249,13 +258,13 @@ def _validate_peer(worker: Any, tag: Any) -> int:
 async def together(*programs: Coroutine[Any, Any, Any], at_once: int | None = None) -> list[Any]:
     """Run coroutines concurrently and return their results in argument order, like ``asyncio.gather``.
 
-    The requests of each round are merged into one wave, so collectives over all matrices of a model pay latency only
-    once. Rounds run in lockstep: a wave starts when every request of the previous wave has completed.
+    The coroutines' pending requests are issued together, so collectives over all matrices of a model pay latency only
+    once. Their next requests are issued when all of those have completed.
 
     Args:
         at_once: Maximum number of active coroutines; the next one starts when one finishes. With a limit, each mesh
-            axis serves one coroutine's collectives at a time, like a communicator, and the others wait for a later
-            wave. If None, all coroutines run at once and their collectives on an axis are fused.
+            axis serves one coroutine's collectives at a time, like a communicator, and the others wait their turn. If
+            None, all coroutines run at once and their collectives on an axis are fused.
     """
     results: list[Any] = [None] * len(programs)
     waiting: dict[int, Wave] = {}
@@ -287,7 +296,7 @@ async def together(*programs: Coroutine[Any, Any, Any], at_once: int | None = No
 
 
 def _select_one_per_axis(waiting: Mapping[int, Wave]) -> dict[int, Wave]:
-    """Select waves in first-come, first-served order such that no two have collectives on the same axis."""
+    """Select waiting coroutines, first come first served, so that no two have collectives on the same mesh axis."""
     busy: set[str] = set()
     chosen = {}
     for i, wave in waiting.items():

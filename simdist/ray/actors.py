@@ -1,4 +1,4 @@
-"""A group of Ray actors, one per block of workers, with startup, remote calls and failure handling."""
+"""A group of Ray actors that each host a range of workers, with startup, remote calls and failure handling."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ class Actor:
     """Base class for actors, with methods that report on the actor's process."""
 
     def described(self) -> NodeInfo:
-        """Return this process's node name, package versions and numerics fingerprint."""
+        """Return this process's node name, package versions, and the processor and torch build that affect rounding."""
         return describe_node()
 
     def peak_rss_bytes(self) -> int:
@@ -57,12 +57,12 @@ class Actor:
 
 
 class ActorGroup:
-    """A group of Ray actors, one per block of workers.
+    """A group of Ray actors that each host a contiguous range (block) of simulated workers.
 
     Args:
         blocks: the workers of each actor.
         device: ``cpu`` or ``cuda``; CUDA actors share the GPUs evenly.
-        address: address of a running Ray cluster; None starts an embedded Ray and shuts it down on close.
+        address: address of a running Ray cluster; None starts a private local Ray and shuts it down on close.
         threads: number of threads per actor.
         helps: advice for out-of-memory messages (see :func:`simdist.machine.out_of_memory.format_memory_advice`).
         squeeze: share the available CPUs instead of raising if there are too few (see
@@ -123,7 +123,7 @@ class ActorGroup:
             raise InputError(problem)
 
     def describe_nodes(self) -> list[NodeInfo]:
-        """Return the node description of each actor."""
+        """Return each actor's node name, package versions, processor and torch build."""
         nodes: list[NodeInfo] = self.call("described")
         return nodes
 

@@ -172,6 +172,6 @@ def _split_address(address: str) -> tuple[str, int]:
 
 
 def _ask(port: int, *hosts: str) -> list[str]:
-    """Run the probe script and return its output lines, which are incomplete if it timed out."""
+    """Query the Ray head in a subprocess and return its output lines, which are incomplete if it timed out."""
     command = [sys.executable, "-c", _PROBE_SCRIPT, str(port), str(OPEN_SECONDS), str(ANSWER_SECONDS), *hosts]
     return subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True).stdout.splitlines()

@@ -1,4 +1,4 @@
-"""Connection to Ray: either an embedded instance on this machine or a running cluster."""
+"""Connection to Ray: either a private instance started on this machine ("embedded") or a running cluster."""
 
 from __future__ import annotations
 
@@ -30,15 +30,15 @@ def default_actors(device: str) -> int:
 
 
 def normalize_address(address: str | None) -> str | None:
-    """Return the cluster address, mapping Ray's ``local`` to None, which selects an embedded Ray."""
+    """Return the cluster address, mapping Ray's ``local`` to None, which starts a private local Ray instance."""
     return None if address == "local" else address
 
 
 def connect(address: str | None, actors: int) -> bool:
-    """Start an embedded Ray or attach to a cluster; return False if Ray was already initialized.
+    """Start a private local Ray or attach to a cluster; return False if Ray was already initialized.
 
-    An embedded Ray gets at least one CPU slot per actor, so that surplus actors share cores instead of waiting forever
-    (see :mod:`simdist.ray.embedded`). For a cluster, this package and the working directory are uploaded (see
+    A local Ray gets at least one CPU slot per actor, so that surplus actors share cores instead of waiting forever (see
+    :mod:`simdist.ray.embedded`). For a cluster, this package and the working directory are uploaded (see
     :mod:`simdist.ray.runtime_env`).
 
     Raises:
@@ -101,7 +101,7 @@ def keep_connected(address: str | None, actors: int) -> Iterator[None]:
 
 
 def disconnect() -> None:
-    """Undo :func:`connect`, shutting Ray down if it is embedded."""
+    """Disconnect from Ray, shutting it down if :func:`connect` started it."""
     shutdown_ray()
     _set_ray_reports(shown=True)
 

@@ -52,7 +52,7 @@ def start_embedded(cpus: int, **quiet: Any) -> None:
 
 
 def shutdown_ray() -> None:
-    """Disconnect from Ray, shutting it down if it is embedded."""
+    """Disconnect from Ray, shutting it down if this process started it."""
     import ray
 
     with _resources:
@@ -102,7 +102,7 @@ def bind_to_loopback() -> Iterator[None]:
 
 @contextmanager
 def _manage_processes(started: list[subprocess.Popen[bytes]], forked: Sequence[str]) -> Iterator[None]:
-    """Record the processes that Ray starts, give each its own session, and route workers through the fork server.
+    """Record the processes that Ray starts, give each its own session, and launch workers by forking.
 
     Without separate sessions, closing the terminal or signaling the process group would kill Ray while this process is
     still saving. Sessions are used only on Linux; elsewhere Ray relies on the process group to clean up after this
@@ -126,7 +126,7 @@ def _manage_processes(started: list[subprocess.Popen[bytes]], forked: Sequence[s
 
 
 def _insert_fork_client(word: str, forked: Sequence[str]) -> str:
-    """Insert the fork client into a raylet argument if that argument is the Python worker command."""
+    """If a raylet argument is the Python worker command, rewrite it to fork workers from a preloaded process."""
     import ray
 
     program = str(Path(ray.__file__).parent / "_private" / "workers" / "default_worker.py")

@@ -1,8 +1,8 @@
-"""Ray engine for lockstep programs, in which each actor hosts a block of workers.
+"""Ray engine for synchronous training, in which each actor hosts a contiguous range of simulated workers.
 
-The actors run the lockstep loop themselves and exchange tensors directly (see ``socket_transport.py``); the driver
+The actors step their workers themselves and exchange tensors directly (see ``socket_transport.py``); the driver
 receives one result per step. Actors use one thread by default, and sums follow a fixed pairwise tree over all workers,
-so results are bitwise identical to the inline engine's for any number of actors.
+so results are bitwise identical to those of the single-process ``inline`` engine for any number of actors.
 """
 
 from __future__ import annotations
@@ -44,9 +44,10 @@ STEPS_AHEAD = 2
 
 @dataclass(frozen=True)
 class StackingMode:
-    """Execution mode of an actor's block: one coroutine per worker, or one cohort with stacked tensors.
+    """How a Ray actor runs its workers: one coroutine each, or all at once on stacked tensors.
 
-    A cohort computes the workers of a block together. For ``chunk``, see ``EngineSettings``.
+    If ``stacked``, ``chunk`` is the number of workers whose gradients are computed at a time; None chooses it
+    automatically.
     """
 
     stacked: bool = False
@@ -54,7 +55,7 @@ class StackingMode:
 
 
 class BlockActor(Actor):
-    """Actor that runs one block of workers; its methods return user-facing errors as :class:`WorkerFailure` values."""
+    """Ray actor that runs a range of workers, returning user-facing errors as :class:`WorkerFailure` values."""
 
     def __init__(self, me: int, blocks: Sequence[range], mesh: MeshShape, threads: int, stacking: StackingMode) -> None:
         self.blocks = blocks
@@ -65,17 +66,17 @@ class BlockActor(Actor):
         set_threads(threads)
 
     def node(self) -> tuple[str, str]:
-        """Return this node's Ray ID and IP address, which the driver uses to decide how blocks connect."""
+        """Return this node's Ray ID and IP address, which the driver uses to decide how actors connect."""
         import ray
 
         return str(ray.get_runtime_context().get_node_id()), str(ray.util.get_node_ip_address())
 
     def open_door(self, ports: str | None, loopback: bool) -> PeerEndpoint | WorkerFailure:
-        """Start listening for connections from other blocks, and return the endpoint.
+        """Start listening for connections from other actors, and return the endpoint.
 
         Args:
             ports: range of ports to choose from.
-            loopback: whether all blocks are on this node.
+            loopback: whether all actors are on this node.
         """
         import ray
 
@@ -95,7 +96,7 @@ class BlockActor(Actor):
         doors: Sequence[PeerEndpoint],
         secret: bytes,
     ) -> WorkerFailure | None:
-        """Connect to the other blocks at the endpoints ``doors``, and create this block's workers."""
+        """Connect to the other actors at the endpoints ``doors``, and create this actor's workers."""
         try:
             # Connect first, because building the program may take minutes longer on some nodes. Keep the connections on
             # self so that they outlive an error; otherwise peers would report a disconnect before the driver sees the
@@ -123,7 +124,7 @@ class BlockActor(Actor):
         return SocketExchange(self.blocks, self.me, connect_peers(self.listening, doors, self.me, secret))
 
     def step(self, step: int) -> StepOutcome | WorkerFailure | None:
-        """Run one step; only block 0 returns the outcome, which is the same for all blocks."""
+        """Run one training step; only actor 0 returns the outcome, which is the same on all actors."""
         if self.broken:
             # This step was queued before an earlier one failed; running it would desynchronize the peers.
             return None
@@ -136,17 +137,17 @@ class BlockActor(Actor):
         return outcome if self.me == 0 else None
 
     def save(self) -> bytes | WorkerFailure:
-        """Return the serialized state of this block's workers."""
+        """Return the serialized state of this actor's workers."""
         try:
             return self.block.save(self.blocks[self.me])
         except SimdistError as error:
             return WorkerFailure(error)
 
     def restore(self, blocks: Sequence[Any], step: int) -> WorkerFailure | None:
-        """Restore this block's workers from a checkpoint.
+        """Restore this actor's workers from a checkpoint.
 
         Args:
-            blocks: object references to the saved blocks that contain this block's workers.
+            blocks: object references to the checkpoint parts that contain this actor's workers.
             step: the step after which the checkpoint was saved.
         """
         import ray
@@ -158,7 +159,7 @@ class BlockActor(Actor):
         return None
 
     def parameters(self) -> dict[str, Tensor] | WorkerFailure | None:
-        """Return the full model parameters on block 0, and None on other blocks."""
+        """Return the full model parameters on actor 0, and None on other actors."""
         try:
             params = self.block.parameters()
         except SimdistError as error:
@@ -167,12 +168,12 @@ class BlockActor(Actor):
 
 
 class RayEngine(Engine):
-    """Lockstep engine that runs blocks of workers as actors on an embedded Ray or an existing cluster.
+    """Engine for synchronous training that divides the workers among Ray actors, locally or on an existing cluster.
 
     Args:
         make_program: picklable function that builds the program in each actor.
         make_wiring: picklable function that builds the codecs in each actor, where user files may have other paths.
-        make_hold: builds each actor's pacing callback, for paced runs.
+        make_hold: builds each actor's callback that sleeps to slow the run to simulated time, if requested.
         blocks, device, threads, address, squeeze: see :class:`simdist.ray.actors.ActorGroup`.
         ports: port range for connections between actors (see :func:`simdist.engines.ipc.rendezvous.parse_port_range`).
     """
@@ -243,7 +244,7 @@ class RayEngine(Engine):
 
     @property
     def intact_after(self) -> int | None:
-        """Always None: if a step fails in one block, other blocks may be partway through it."""
+        """Always None: no consistent state can be saved after a failure, since other actors may be in mid-step."""
         return None
 
     def parameters(self) -> dict[str, Tensor]:

@@ -27,7 +27,7 @@ from simdist.ray.actors import Actor, ActorGroup, WorkerFailure
 
 
 class EventActor(Actor):
-    """Actor that runs the coroutines of one block of workers."""
+    """Ray actor that runs the coroutines of a contiguous range of asynchronous workers."""
 
     def __init__(self, me: int, blocks: Sequence[range], mesh: MeshShape, threads: int) -> None:
         self.mine = blocks[me]
@@ -37,7 +37,6 @@ class EventActor(Actor):
     def start(
         self, make_script: Callable[[], ProgramSpec], make_wiring: Callable[[], WireCodecs], seed: int
     ) -> WorkerFailure | None:
-        """Create this block's workers."""
         import ray
 
         try:
@@ -47,34 +46,34 @@ class EventActor(Actor):
         return None
 
     def resume(self, deliveries: Mapping[int, tuple[Delivery, ...] | None]) -> list[WorkerOutput] | WorkerFailure:
-        """Resume the given workers with their deliveries, and return their next requests."""
+        """Resume workers with the data they were waiting for, and return their next requests."""
         try:
             return self.block.resume(deliveries)
         except SimdistError as error:
             return WorkerFailure(error)
 
     def save(self, parcels: PayloadRefs) -> bytes | WorkerFailure:
-        """Serialize the state of this block's workers and of their in-flight messages."""
+        """Serialize the state of this actor's workers and of their in-flight messages."""
         try:
             return self.block.save(parcels)
         except SimdistError as error:
             return WorkerFailure(error)
 
     def restore(self, blocks: Sequence[bytes]) -> PayloadRefs | WorkerFailure:
-        """Restore this block's workers from the saved blocks that contain them."""
+        """Restore this actor's workers from the checkpoint parts (``blocks``) that contain them."""
         try:
             return self.block.restore(blocks)
         except SimdistError as error:
             return WorkerFailure(error)
 
     def parameters(self) -> dict[str, Tensor] | None:
-        """Return the final parameters, or None if no worker of this block holds them."""
+        """Return the final parameters, or None if no worker of this actor holds them."""
         params = self.block.parameters()
         return None if params is None else {name: x.cpu() for name, x in params.items()}
 
 
 class RayEventEngine(EventEngine):
-    """Event engine that distributes workers over Ray actors; see :class:`ActorGroup` for the arguments."""
+    """Engine that distributes asynchronous workers over Ray actors; see :class:`ActorGroup` for the arguments."""
 
     def __init__(
         self,

@@ -71,7 +71,8 @@ class FolderReceiver:
         """Move the staged folder to the target path.
 
         Args:
-            sent: existing files that were sent to the task. They are replaced, and all other existing files are kept.
+            sent: files of the target that were sent to the Ray task as its input. They are replaced, and all other
+                existing files are kept.
 
         Raises:
             FileExistsError: if a target that was empty has been filled in the meantime; the received files are kept

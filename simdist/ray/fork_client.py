@@ -1,4 +1,4 @@
-"""Launcher that the embedded Ray runs instead of its worker script, to fork the worker from the fork server.
+"""Launcher that a local Ray runs instead of its worker script, to fork the worker from a server with torch loaded.
 
 It runs as a script under ``python -I -S``, so it starts in milliseconds. Its arguments are the server's socket path and
 the worker command without the interpreter. If the server does not respond, the worker starts normally.
@@ -17,7 +17,7 @@ OOM_SCORE_ADJ = Path("/proc/self/oom_score_adj")
 
 
 def main(server: str, *command: str) -> None:
-    """Run ``command`` in a fork of the server, or exec it in this process if the server is unavailable."""
+    """Run ``command`` in a fork of the preloaded fork server, or exec it in this process if that is unavailable."""
     request = {
         "command": command,
         "environment": dict(os.environ),

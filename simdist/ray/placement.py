@@ -31,7 +31,8 @@ class ActorPlacement:
         threads: number of cores that each actor uses.
         device: ``cpu`` or ``cuda``; CUDA actors share the GPUs evenly.
         embedded: whether Ray is private to this run, in which case actors may share cores.
-        squeeze: share the available CPUs instead of raising if there are too few; used to resume after a node is lost.
+        squeeze: share the available CPUs instead of raising if there are too few; used to resume a run after a node is
+            lost.
         together: number of consecutive actors to colocate on one node if resources are free now; divides ``actors``.
     """
 
@@ -150,7 +151,7 @@ class ActorPlacement:
         return f"{self._actors} actors{each}"
 
     def _assign_bundles(self) -> list[int]:
-        """Return each actor's bundle index, grouped by node so that adjacent blocks communicate within a machine."""
+        """Return each actor's bundle index, grouped by node so that adjacent actors communicate within a machine."""
         import ray
         from ray.util.placement_group import placement_group_table
 
@@ -166,7 +167,9 @@ class ActorPlacement:
 
 
 def count_colocated_blocks(blocks: Sequence[range], shards: int) -> int:
-    """Return the fewest consecutive blocks that together hold only whole replicas, or 1 if that takes all blocks.
+    """Return how many consecutive actors must share a node so that no replica spans nodes; 1 if that takes them all.
+
+    ``blocks`` holds each actor's worker range, and each replica is ``shards`` consecutive workers.
 
     >>> [count_colocated_blocks([range(at, at + 2) for at in range(0, 12, 2)], shards) for shards in (2, 3, 4, 12)]
     [1, 3, 2, 1]
@@ -178,7 +181,7 @@ def count_colocated_blocks(blocks: Sequence[range], shards: int) -> int:
 def sort_bundles_by_node(nodes: Sequence[str]) -> list[int]:
     """Return bundle indices grouped by node, starting with the node that has the most bundles.
 
-    The shards of a replica are in adjacent blocks, so this order keeps most replicas on a single node.
+    The shards of a replica are on adjacent actors, so this order keeps most replicas on a single node.
 
     >>> sort_bundles_by_node(["a", "b", "b", "c", "b", "b", "a", "c"])
     [1, 2, 4, 5, 0, 6, 3, 7]

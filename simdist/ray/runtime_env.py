@@ -1,6 +1,6 @@
 """Upload of this package and the working directory to a Ray cluster, and translation of paths on its nodes.
 
-Ray copies both to every node (its ``build_runtime_env``) and starts actors inside the copy. A scenario refers to user
+Ray copies both to every node (as its ``runtime_env``) and starts actors inside the copy. A scenario refers to user
 files by absolute paths that are valid only on the driver's machine, so actors map them to their own copy.
 """
 
@@ -50,7 +50,7 @@ _PATH = re.compile(r"(?P<before>(?:file:)?)(?P<path>/.*?)(?P<after>(?<=\.py):[A-
 
 
 def build_runtime_env() -> dict[str, Any]:
-    """Return the ``build_runtime_env`` for attaching to a cluster, omitting fields that a submitted job already sets.
+    """Return Ray's ``runtime_env`` for attaching to a cluster, omitting fields that a submitted job already sets.
 
     Raises:
         InputError: if the working directory no longer exists or is far too large.
@@ -231,7 +231,7 @@ class PortableConfig:
     def unpack(self) -> dict[str, Any]:
         """Return the settings with their paths mapped to this node's copy of the working directory.
 
-        Paths are unchanged on an embedded Ray, where nothing is uploaded.
+        Paths are unchanged on a private local Ray, where nothing is uploaded.
 
         Raises:
             InputError: if a file is missing on this node.

@@ -86,7 +86,7 @@ class _RunningCall:
             self.arrival.write(arrived)
 
     def settle(self) -> None:
-        """Move the received folder into place if it is complete; a partial one must not replace checkpoints."""
+        """Move the task's received output folder into place, or discard it if incomplete to protect checkpoints."""
         if self.arrival and self.whole:
             self.arrival.commit(self.sent)
         self.drop()
@@ -164,7 +164,7 @@ def run_folder_jobs(
 def _submit(
     call: FolderJob, losses: int, folder: Path, here: bool, options: dict[str, Any]
 ) -> tuple[Any, _RunningCall]:
-    """Submit a call as a Ray task, and return its result stream and state."""
+    """Submit a call as a Ray task, and return its streaming result generator and its bookkeeping state."""
     import ray
 
     if here:
@@ -175,7 +175,7 @@ def _submit(
 
 
 def _run_local(fill: Callable[[Path], str], folder: Path) -> Iterator[str]:
-    """Run ``fill`` directly on the output folder, and yield its error message."""
+    """Call ``fill(folder)`` on the final output folder, and yield its error message (empty on success)."""
     _enable_cancellation()
     yield fill(folder)
 
@@ -213,7 +213,7 @@ def _enable_cancellation() -> None:
 
 
 def _advance(stream: Any, state: _RunningCall) -> str | None:
-    """Process a task's next output; return a description of the loss if the task was lost, or else None.
+    """Process a task's next output; return a description of the failure if its process or node died, else None.
 
     Raises:
         InputError: if the node cannot set up the runtime environment.

@@ -24,7 +24,7 @@ STOP_VERSION = -1
 
 
 class ServerState(NamedTuple):
-    """The parameter server's state: stacked parameters and the optimizer state of each stack."""
+    """The parameter server's state: parameters, stacked by shape, and the optimizer state of each stack."""
 
     params: list[Tensor]
     rules: list[Any]
@@ -41,7 +41,8 @@ class TrainerState(NamedTuple):
 class AsyncServer(Schedule):
     """Asynchronous parameter server: worker 0 applies the stale gradients that the other workers push.
 
-    A step is one update on the server. The mesh must be R x 1 (no sharding): the server and R - 1 training workers.
+    A step is one update on the server. The mesh must have one shard; every replica except the server is a training
+    worker.
 
     Attributes:
         staleness_weight: ``none``, or ``inverse_sqrt`` to scale the learning rate by (1 + s)^(-1/2) for a gradient that
@@ -116,7 +117,7 @@ class AsyncServerProgram(Program):
     async def serve(self, worker: Worker, state: ServerState, version: int) -> tuple[ServerState, Report]:
         """Apply the next gradient to arrive and reply with the new parameters.
 
-        After the last step, discard the gradient and stop its sender.
+        Once training has finished, discard the gradient and tell its sender to stop.
         """
         job, layout, alone = self.job, self.layout, worker.alone()
         message = await worker.receive(tag="grads")
@@ -159,7 +160,7 @@ class AsyncServerProgram(Program):
         return a.worker(alone).labelled("optimizer", a.stack.title, method=self.job.rule.name)
 
     async def simulate_compute(self, worker: Worker) -> None:
-        """Simulate the forward and backward compute of all units in a single wave."""
+        """Simulate the compute time of the whole forward and backward pass, issued as one group of operations."""
         job, passes = self.job, self.layout.passes
         forward = [compute_forward(worker, segment, job.computes_in) for segment in passes.forward]
         checkpointing = job.activation_checkpointing
@@ -174,7 +175,7 @@ class AsyncServerProgram(Program):
         return 1.0 if self.staleness_weight == "none" else float((1 + staleness) ** -0.5)
 
     def eval_params(self, state: ServerState, alone: Worker) -> dict[str, Tensor]:
-        """Return the optimizers' evaluation parameters, which may differ from the training parameters workers pull."""
+        """Return the parameters to evaluate, which for some optimizers differ from those that the workers train on."""
         return self.with_frozen_params(
             self.layout.unstack(
                 a.rule.evaluated(a.stack, x, rule, a.worker(alone))

@@ -22,7 +22,7 @@ class EveryStep(Schedule):
     trains: ClassVar[frozenset[str]] = TRAINING_FEATURES
 
     def kind(self, step: int) -> None:
-        """Return the same signature for every step, since all steps issue the same requests."""
+        """Return the same key (None) for every step, telling dry runs that all steps issue the same operations."""
 
     def program(self, job: Job) -> EveryStepProgram:
         return EveryStepProgram(job)

@@ -144,7 +144,7 @@ class GossipProgram(Program):
 def mixing_weights(
     settings: Gossip, replicas: int, me: int, step: int, way: Literal["from", "to"]
 ) -> Mapping[int, float]:
-    """Return the mixing weight of each neighbor that replica ``me`` receives from or sends to in ``step``."""
+    """Return the mixing weight of each neighbor that replica ``me`` receives from or sends to (``way``) in ``step``."""
     if settings.graph == "exponential":
         hop = 2 ** ((step // settings.every - 1) % (replicas.bit_length() - 1))
         return {(me + (hop if way == "to" else -hop)) % replicas: 0.5}

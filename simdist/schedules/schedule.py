@@ -20,7 +20,8 @@ if TYPE_CHECKING:
 class Schedule(Settings, ABC):
     """Base class for schedules: the settings of a worker's outermost training loop.
 
-    The ``uniform`` and ``timeless`` flags determine which features a run supports:
+    Two flags determine which features a run supports: ``uniform`` (all workers issue the same operations) and
+    ``timeless`` (results do not depend on simulated time). Retiming re-simulates a run under another network.
 
     ===================== ============= ============== ============================
     Feature               uniform       timeless only  neither
@@ -68,23 +69,26 @@ class Schedule(Settings, ABC):
 
     @property
     def cycle(self) -> int:
-        """Period of the request pattern in steps, which is the number of steps that a dry run must cover."""
+        """Number of steps after which the communication pattern repeats, and thus the number a dry run must cover."""
         return 1
 
     def cycle_on(self, mesh: MeshShape) -> int:
-        """Return the period of the request pattern on ``mesh``. It exceeds :attr:`cycle` if the peers rotate."""
+        """Return the period of the communication pattern in steps on ``mesh``, including any rotation of peers."""
         return self.cycle
 
     def kind(self, step: int) -> Hashable:
-        """Return a signature of the requests in ``step``, so that a dry run can skip equivalent steps.
+        """Return a key for the operations in ``step``, so that a dry run can skip steps with equal keys.
 
-        Steps with equal signatures must issue the same requests given the same state, ignoring validation and
-        diagnostics. The default is the step number, which makes every step distinct.
+        Steps with equal keys must issue the same operations given the same state, ignoring validation and diagnostics.
+        The default is the step number, which makes every step distinct.
         """
         return step
 
     def averages(self, axis: str, job: Job) -> Job:
-        """Return the job, and thus the optimizer, that consumes the gradients averaged over ``axis``."""
+        """Return ``job`` with the optimizer and mesh that apply to gradients averaged over the mesh axis ``axis``.
+
+        For example, DiLoCo substitutes its outer optimizer for ``replicas``. The default returns ``job`` unchanged.
+        """
         return job
 
     @abstractmethod

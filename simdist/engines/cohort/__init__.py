@@ -1,1 +1,1 @@
-"""The stacked engine, which vectorizes a cohort of workers along leading tensor dimensions."""
+"""The stacked engine, which runs many workers at once by stacking their tensors along leading dimensions."""

@@ -1,14 +1,14 @@
-"""Lazy gradients for a cohort of stacked workers, computed once their reduction is known.
+"""Lazy gradients for workers that are vectorized together, computed once their reduction is known.
 
 A mean over N workers needs one accumulator, not N gradients. :class:`DeferredGradients` therefore waits until a
 collective requests a sum over some axis, and then makes one pass over the workers in chunks of bounded size:
 
-* If batches can be concatenated, the codec is lossless and a group's ranks have identical parameters, backward passes
-over the concatenated batches give the sum of the gradients directly.
+* If batches can be concatenated, the codec is lossless and a process group's ranks have identical parameters, backward
+passes over the concatenated batches give the sum of the gradients directly.
 * Otherwise per-worker gradients are computed one chunk at a time. Each is encoded and decoded separately, as it would
 be when sent, and the chunk is added to the tree of partial sums.
 
-One pass computes every value whose reduction is already known from the hint that the program gave when packing it.
+The same pass also sums every other gradient buffer that the program has declared it will reduce over that axis.
 """
 
 from __future__ import annotations
@@ -42,9 +42,9 @@ class DeferredValue:
 
     Attributes:
         pack: The function that packs the gradients, or None for the loss.
-        use: The program's hint for how the value will be consumed.
-        sums: Cached sums ``[R or 1, F or 1, ...]`` and per-worker payload sizes, keyed by :func:`_key`.
-        own: The per-worker values ``[R, F, ...]``, once materialized.
+        use: The reduction that the value will enter, ``"own"`` if per-worker values are needed, or None if unknown.
+        sums: Cached sums ``[replicas or 1, shards or 1, ...]`` and per-worker payload sizes, keyed by :func:`_key`.
+        own: The per-worker values ``[replicas, shards, ...]``, once materialized.
     """
 
     owner: DeferredGradients
@@ -60,29 +60,29 @@ class DeferredValue:
         return self.owner.dtype
 
     def sum_for(self, request: SumRequest, coder_for: CoderFor) -> tuple[Tensor, PayloadSize]:
-        """Return the full sum for ``request`` and the size of one worker's payload.
+        """Return this value summed over the mesh axis of ``request``, and the size of one worker's payload.
 
         The reduced axis is kept with size one. The sum has the codec's accumulation dtype.
         """
         return self.owner.compute_sum(self, request, coder_for)
 
     def realize(self) -> Tensor:
-        """Materialize the per-worker values, ``[R, F, ...]``."""
+        """Materialize the per-worker values, ``[replicas, shards, ...]``."""
         return self.owner.materialize(self)
 
     def for_chunk(self, chunk: GradientChunk) -> Tensor:
-        """Return this value for one chunk of workers."""
+        """Return the packed gradients, or the losses, of the workers in ``chunk``."""
         return chunk.losses if self.pack is None else self.pack(chunk.gradients)
 
 
 class DeferredGradients:
-    """The gradients of all workers in a cohort, computed lazily so that sums need not store them all.
+    """The gradients of many vectorized workers, computed lazily so that summing them need not store them all.
 
     Args:
-        objective: The objective, with the cohort's workers indexed from 0.
-        params: Full parameters, ``[R or 1, F or 1, ...]``.
+        objective: The loss function and micro-batches, with these workers indexed from 0.
+        params: Full parameters, ``[replicas or 1, shards or 1, ...]``.
         buffers: Model buffers, with the same leading axes.
-        places: Rank of the cohort's first worker on each axis, if the cohort is one block of a larger mesh.
+        places: Rank of the first of these workers on each mesh axis, if they are only part of a larger mesh.
     """
 
     def __init__(
@@ -105,14 +105,14 @@ class DeferredGradients:
         self.dtype = self._work.dtype
 
     def packed(self, pack: PackFn, use: UsageHint = None) -> DeferredValue:
-        """Register a linear function of the gradients, which must address dimensions by negative indices."""
+        """Return a lazy ``pack(gradients)``. ``pack`` must be linear and address dimensions by negative indices."""
         return self._register(pack, use)
 
     def loss(self) -> DeferredValue:
         return self._register(None, None)
 
     def buffers(self) -> Params:
-        """Return every worker's updated model buffers, ``[R, F, ...]``."""
+        """Return every worker's updated model buffers, ``[replicas, shards, ...]``."""
         if not self._has_buffers:
             return {}
         workers = range(self.mesh.workers)
@@ -136,7 +136,7 @@ class DeferredGradients:
     def compute_sum(
         self, handle: DeferredValue, request: SumRequest, coder_for: CoderFor
     ) -> tuple[Tensor, PayloadSize]:
-        """See :meth:`DeferredValue.sum_for`."""
+        """Return the cached or newly computed sum of ``handle`` over the request's mesh axis, and its payload size."""
         coder = coder_for(request)
         is_diagnostic = coder.codec is None and request.axis.name == "workers"
         if handle.pack is None and is_diagnostic and self._mean_loss is not None:
@@ -161,7 +161,7 @@ class DeferredGradients:
         return handle.sums[key]
 
     def materialize(self, handle: DeferredValue) -> Tensor:
-        """See :meth:`DeferredValue.realize`."""
+        """Return every worker's value of ``handle``, ``[replicas, shards, ...]``, computing it if necessary."""
         if handle.own is None:
             self._pass_over(
                 "workers", {}, [h for h in self._live_handles() if h.use in (None, "own") and h.own is None]
@@ -172,7 +172,7 @@ class DeferredGradients:
         return handle.own
 
     def _pass_over(self, axis: str, served: dict[DeferredValue, RequestCodec], whole: list[DeferredValue]) -> None:
-        """Compute all gradients once, summing ``served`` over ``axis`` and materializing ``whole`` per worker."""
+        """Compute all gradients once, summing the ``served`` values over ``axis`` and keeping ``whole`` unsummed."""
         self._started = True
         groups = list(dict.fromkeys(self.mesh.group(axis, worker) for worker in range(self.mesh.workers)))
         lossless = all(coder.codec is None or coder.codec.lossless(self._work.dtype) for coder in served.values())
@@ -217,7 +217,7 @@ class DeferredGradients:
 def _store_sum(
     totals: dict[DeferredValue, Tensor], handle: DeferredValue, number: int, groups: int, total: Tensor
 ) -> None:
-    """Store one group's sum in a preallocated tensor for all groups, which avoids a large concatenation."""
+    """Store a process group's sum at index ``number`` of a preallocated tensor, avoiding a large concatenation."""
     if groups == 1:
         totals[handle] = total.unsqueeze(0)
         return
@@ -227,7 +227,7 @@ def _store_sum(
 
 
 def _key(coder: RequestCodec) -> tuple[Any, ...]:
-    """Return the cache key of a sum: everything except the values that affects its result."""
+    """Return the cache key of a sum: its mesh axis, its codec and any request fields that affect the encoding."""
     request = coder.request
     codec = coder.codec.label if coder.codec else ""
     if coder.is_elementwise_deterministic:

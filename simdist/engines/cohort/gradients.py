@@ -1,4 +1,4 @@
-"""Gradient computation for a cohort of stacked workers: on concatenated batches if possible, otherwise per worker.
+"""Gradient computation for many workers at once: on concatenated batches if possible, otherwise per worker.
 
 * If batches can be concatenated (:attr:`Objective.joins`) and only the sum is needed, workers with identical parameters
 share one ordinary backward pass over their concatenated batches, a chunk of workers at a time.
@@ -53,7 +53,7 @@ class ChunkSizer:
     def activation_bytes(self, objective: Objective, params: Params, micro: MicroBatch) -> int:
         """Return the bytes that a forward pass saves for backward, excluding parameters.
 
-        The result is cached by batch shapes and dtypes, which are the same for all workers of a cohort.
+        The result is cached by batch shapes and dtypes, which are the same for all workers.
         """
         signature = tuple((x.shape, x.dtype) for x in tree_leaves(micro.data) if isinstance(x, Tensor))
         if signature not in self._kept:
@@ -75,28 +75,28 @@ class ChunkSizer:
         return self._kept[signature]
 
     def concat_chunk_size(self, kept: int) -> int:
-        """Return the number of workers whose batches are concatenated in one pass."""
+        """Return how many workers' batches to concatenate, given one worker's activation bytes (``kept``)."""
         return self.chunk or max(1, CONCAT_BYTES // max(1, kept))
 
     def vmap_chunk_size(self, kept: int, params: Params) -> int:
-        """Return the number of workers per ``vmap`` call. One means a plain pass without ``vmap``."""
+        """Return how many workers to ``vmap`` at once (1: no ``vmap``), given each one's activation bytes ``kept``."""
         size = sum(x.numel() * x.element_size() for x in params.values())
         # Three copies: the gradients, their packed buffer and the encoder's output.
         return self.chunk or max(1, VMAP_BYTES // (kept + 3 * size))
 
 
 class GradientChunk(NamedTuple):
-    """Gradients and losses for a chunk of workers: either per worker, ``[count, ...]``, or summed over the chunk."""
+    """Gradients and losses for a chunk of workers: either per worker, ``[workers, ...]``, or summed over the chunk."""
 
     gradients: Params
     losses: Tensor
 
 
 class WorkerGradients:
-    """Gradient computation for subsets of a cohort's workers.
+    """Gradient computation for any subset of the workers whose parameters are stacked in ``params``.
 
     Args:
-        params: Full parameters, ``[R or 1, F or 1, ...]``.
+        params: Full parameters, ``[replicas or 1, shards or 1, ...]``.
         buffers: Model buffers, with the same leading axes.
 
     Attributes:
@@ -199,7 +199,7 @@ class WorkerGradients:
         """Verify that the loss of a concatenated micro-batch equals the mean of the workers' individual losses.
 
         Raises:
-            RunError: If it does not, although the workload declares ``joins``.
+            RunError: If it does not, although the workload declares that batches may be concatenated (``joins``).
         """
         with torch.no_grad():
             losses = [self._loss(params, self.objective.batches(worker)[number]).double() for worker in workers]

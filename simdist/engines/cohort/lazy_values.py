@@ -1,7 +1,7 @@
-"""Lazy inputs to a cohort's collectives, materialized a few process groups at a time.
+"""Lazy inputs to the collectives of vectorized workers, materialized a few process groups at a time.
 
 A program issues many requests at once, and the data that all workers send can be several times larger than their state.
-A :class:`LazyValue` value is therefore computed in pieces, only when its collective executes.
+A :class:`LazyValue` is therefore computed in pieces, only when its collective executes.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ PIECE_BYTES = 64 * 2**20
 
 @dataclass(frozen=True, eq=False)
 class LazyValue:
-    """An unevaluated call ``function(*operands)``. Each operand has shape ``[R or 1, F or 1, ...]``."""
+    """An unevaluated call ``function(*operands)``. Each operand has shape ``[replicas or 1, shards or 1, ...]``."""
 
     function: Callable[..., Tensor]
     operands: tuple[Tensor, ...]
 
     def materialize(self) -> Tensor:
-        """Evaluate the whole value, ``[R or 1, F or 1, ...]``."""
+        """Evaluate the value for all workers at once, giving ``[replicas or 1, shards or 1, ...]``."""
         return self.function(*self.operands)
 
     def map_pieces(self, axis: int, use: Callable[[Tensor], T]) -> list[T]:

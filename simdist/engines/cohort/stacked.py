@@ -1,7 +1,7 @@
-"""The stacked engine, which runs a *cohort* of workers as one coroutine over tensors with leading worker axes.
+"""The stacked engine, which runs many workers (a *cohort*) as one coroutine by stacking their tensors.
 
-A cohort tensor has shape ``[R or 1, F or 1, ...]`` for R replicas and F shards. An axis has size one if all workers
-along it hold the same value, so work that every worker would repeat is done only once.
+A cohort tensor has shape ``[replicas or 1, shards or 1, ...]``. An axis has size one if all workers along it hold the
+same value, so work that every worker would repeat is done only once.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ LEADING_DIMS = {"replicas": 0, "shards": 1}
 
 
 class StackedResolver(Resolver):
-    """A resolver that executes collectives as tensor operations over the leading worker axes."""
+    """Executor of collectives as plain tensor operations over the leading ``[replicas, shards]`` dimensions."""
 
     def __init__(self, mesh: MeshShape, wiring: WireCodecs) -> None:
         self.mesh = mesh
@@ -140,12 +140,12 @@ class StackedResolver(Resolver):
 
 
 def count_stacked_values(x: Tensor) -> int:
-    """Return the number of per-worker values stored in a cohort tensor."""
+    """Return how many per-worker copies ``x`` stores: the product of its two leading (replica, shard) dimensions."""
     return x.shape[0] * x.shape[1]
 
 
 class StackedOps(WorkerOps):
-    """Local operations for all workers of a cohort at once."""
+    """Gradient computation, evaluation and other local operations on tensors stacked as ``[replicas, shards, ...]``."""
 
     def __init__(self, mesh: MeshShape, chunk: int | None) -> None:
         self.mesh = mesh
@@ -183,7 +183,10 @@ class StackedOps(WorkerOps):
     def _in_the_first(
         self, judge: ValidationFn, params: Params, buffers: Params, batches: Sequence[Any], mine: Iterable[int]
     ) -> Tensor:
-        """Evaluate the batches ``mine`` and assign their losses to the first worker, so that the sum is exact."""
+        """Evaluate the batches at indices ``mine``; the first worker gets the losses and the others get zeros.
+
+        Summing over workers then gives the losses without rounding.
+        """
         losses = evaluate_batches(judge, self.plain(params), self.plain(buffers), batches, mine)
         grid = losses.new_zeros((self.mesh.replicas, self.mesh.shards, len(losses)))
         grid[0, 0] = losses
@@ -211,5 +214,5 @@ def make_cohort_worker(mesh: MeshShape, seed: int, chunk: int | None = None) -> 
 
 
 def reject_share(x: Any, dim: int) -> Any:
-    """Reject ``share`` on the ``workers`` axis, which has no leading dimension of its own."""
+    """Raise an error for ``Axis.share`` on the flattened ``workers`` axis, which stacked tensors do not have."""
     raise ProgramError("share() works on the axes 'replicas' and 'shards'; got axis 'workers'")

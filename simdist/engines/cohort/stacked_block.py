@@ -1,4 +1,4 @@
-"""A cohort of stacked workers that forms one block of a mesh spanning several processes.
+"""The stacked (vectorized) engine for one process's range of workers, its *block*, in a multi-process run.
 
 Collectives whose groups lie inside the block run over the leading worker axes, as in
 :mod:`simdist.engines.cohort.stacked`. All others are split into one request per local worker, executed by
@@ -32,7 +32,7 @@ from simdist.program.requests import AllGather, Broadcast, Collective, Reduce, R
 
 
 def block_submesh(mesh: MeshShape, block: range) -> MeshShape:
-    """Return the shape of the rectangular submesh that ``block`` covers.
+    """Return the ``replicas`` x ``shards`` shape of the part of the mesh that the worker range ``block`` covers.
 
     Raises:
         InputError: If the block is neither a set of whole replicas nor part of a single replica.
@@ -51,7 +51,7 @@ def block_submesh(mesh: MeshShape, block: range) -> MeshShape:
 
 @dataclass(frozen=True)
 class _CrossBlockCollective:
-    """A collective that spans several blocks, with the leading shape needed to restack its results."""
+    """A collective that spans several processes, with the ``[replicas, shards]`` sizes for restacking its results."""
 
     part: BlockCollective
     request: Collective
@@ -59,7 +59,7 @@ class _CrossBlockCollective:
 
 
 class StackedBlockResolver(Resolver):
-    """A resolver for one block of stacked workers, which exchanges tensors with the other blocks."""
+    """Executor of collectives for one process's stacked workers, which exchanges tensors with the other processes."""
 
     def __init__(self, mesh: MeshShape, wiring: WireCodecs, exchange: Exchange) -> None:
         self.exchange = exchange
@@ -110,7 +110,7 @@ class StackedBlockResolver(Resolver):
     def _start_cross_block_sum(
         self, request: Reduce | ReduceScatter, x: DeferredValue, coder: RequestCodec
     ) -> _CrossBlockCollective:
-        """Start a cross-block reduction in which each group's first local rank contributes the local sum.
+        """Start a reduction across processes in which each group's first local rank contributes the local sum.
 
         The other local ranks contribute zeros. A lossy codec has already been applied to each worker's value.
         """
@@ -144,7 +144,7 @@ class StackedBlockResolver(Resolver):
 
 
 class StackedBlockOps(StackedOps):
-    """Local operations for the stacked workers of one block of a larger mesh."""
+    """Gradient computation and other local operations for one process's stacked workers in a multi-process run."""
 
     def __init__(self, mesh: MeshShape, block: range, chunk: int | None) -> None:
         super().__init__(block_submesh(mesh, block), chunk)
@@ -166,10 +166,10 @@ class StackedBlockOps(StackedOps):
 
 
 def make_block_cohort_worker(mesh: MeshShape, block: range, seed: int, chunk: int | None = None) -> Worker:
-    """Return a :class:`Worker` handle that represents all workers of one block.
+    """Return one :class:`Worker` handle that represents all workers in the range ``block`` with stacked tensors.
 
     Raises:
-        InputError: If the block is not a rectangular submesh.
+        InputError: If the block is neither a set of whole replicas nor part of a single replica.
     """
     shape = block_submesh(mesh, block)
 

@@ -1,1 +1,1 @@
-"""Event-driven execution, for schedules whose workers make different requests."""
+"""Discrete-event execution, for schedules such as gossip whose workers do not all run the same operations."""

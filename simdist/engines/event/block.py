@@ -1,9 +1,9 @@
-"""A block of asynchronous workers, each a coroutine that is resumed in simulated-time order.
+"""The asynchronous workers of one process (a *block*), each a coroutine that is resumed in simulated-time order.
 
-Tensors stay in the block that created them. For each transfer the block returns a descriptor for the timing simulation
-and a *parcel*, an opaque reference to the encoded payload. The event loop later passes that reference to the receiving
-workers. In a single process the reference is the payload itself; between Ray actors it is an object reference, so
-tensors never pass through the driver.
+Tensors stay in the block that created them. For each transfer the block returns a tensor-free record for the timing
+simulation and a *parcel*, an opaque reference to the encoded payload. The event loop later passes that reference to the
+receiving workers. In a single process the reference is the payload itself; between Ray actors it is an object
+reference, so tensors never pass through the driver.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from simdist.program.transfer_labels import cached_label
 
 @dataclass(frozen=True)
 class MessageDelivery:
-    """The delivery for a receive request: the sender and a reference to the message."""
+    """What a worker waiting in a receive is resumed with: the sender's index and a reference to the message."""
 
     source: int
     parcel: Any
@@ -44,7 +44,7 @@ class MessageDelivery:
 
 @dataclass(frozen=True)
 class CollectiveDelivery:
-    """The delivery for a collective request: the inputs of all ranks in the group.
+    """What a worker waiting in a collective is resumed with: references to the inputs of all ranks in its group.
 
     Attributes:
         turn: Number of earlier collectives on this axis.
@@ -68,7 +68,7 @@ class WorkerOutput:
     """The output of a worker between being resumed and suspending again.
 
     Attributes:
-        ops: Descriptors of the worker's next requests, or None if its program has finished.
+        ops: Tensor-free records of the worker's next requests, or None if its program has finished.
         parcels: A payload reference for each send or collective request, and None for other requests.
         reports: Reports of the steps that the worker completed.
         observed: Diagnostic rows that the worker recorded.
@@ -86,7 +86,7 @@ PayloadWrapper = Callable[[Any], Any]
 
 @dataclass(frozen=True)
 class ProgramSpec:
-    """The specification of the program that an event-driven block runs.
+    """The program that asynchronous workers run, with the run's length and whether timing may affect results.
 
     Attributes:
         program: The program of every worker.
@@ -100,7 +100,7 @@ class ProgramSpec:
 
 
 class _WorkerRunner:
-    """A running worker: its state after the last completed step and the request results received since.
+    """A worker's coroutine, its state after the last completed step, and the request results received since.
 
     Replaying these results from that state reconstructs the coroutine exactly.
     """
@@ -133,7 +133,7 @@ class _WorkerRunner:
         self.params = await program.parameters(self.worker, self.state)
 
     def advance(self, answers: tuple[Any, ...] | None) -> None:
-        """Resume the coroutine until it issues its next wave or finishes."""
+        """Resume the coroutine with ``answers`` until it issues its next requests or finishes."""
         if answers is not None:
             self.since.append(answers)
         try:
@@ -162,7 +162,7 @@ class EventBlock:
     """A set of worker coroutines that the event loop resumes individually.
 
     Args:
-        wrap: Converts a payload to a reference that can leave the block.
+        wrap: Converts a payload to a reference that can be sent to another process.
         unwrap: The inverse of ``wrap``.
     """
 
@@ -182,7 +182,7 @@ class EventBlock:
         self._collective_results: dict[tuple[str, int, int], tuple[list[Tensor], int]] = {}
 
     def resume(self, deliveries: Mapping[int, tuple[Delivery, ...] | None]) -> list[WorkerOutput]:
-        """Resume workers with their deliveries (None to start a worker) and return their next requests."""
+        """Resume workers with the data they were waiting for (None starts a worker); return their next requests."""
         return [self._resume(worker, answers) for worker, answers in deliveries.items()]
 
     def close(self) -> None:
@@ -220,7 +220,7 @@ class EventBlock:
     # -- payloads -----------------------------------------------------------------------------------------------------
 
     def _submit(self, runner: _WorkerRunner, request: Request) -> tuple[Any, Any]:
-        """Return the descriptor and the payload reference for a request."""
+        """Return a request's tensor-free record for the timing simulation, and a reference to its payload, if any."""
         index = runner.worker.index
         assert index is not None
         if isinstance(request, COLLECTIVES):
@@ -275,7 +275,7 @@ class EventBlock:
         return decode_messages(codec, letter.payload, letter.shape, letter.dtype, self._noise(codec, *letter.key))
 
     def _noise(self, codec: Codec, worker: int, number: int) -> Noise:
-        """Return a fresh noise stream for message ``number`` of ``worker``."""
+        """Return the random stream for stochastic encoding of the ``number``-th message that ``worker`` sent."""
         if codec.random == "no":
             return silent
         generator = stream(self._wiring.seed, "wire/message", worker, number)
@@ -286,13 +286,13 @@ class EventBlock:
         return self._runners[worker].state
 
     def parameters(self) -> dict[str, Tensor] | None:
-        """Return the final parameters if a worker in this block provides them, otherwise None."""
+        """Return the final model parameters if a worker in this process holds them, otherwise None."""
         return next((runner.params for runner in self._runners.values() if runner.params is not None), None)
 
     # -- checkpoints --------------------------------------------------------------------------------------------------
 
     def save(self, parcels: PayloadRefs) -> bytes:
-        """Serialize this block's workers and the in-flight payloads that they sent.
+        """Serialize this process's workers and the payloads that they have sent but that are still undelivered.
 
         Raises:
             ProgramError: If a state or a request result cannot be converted to plain data.
@@ -305,7 +305,7 @@ class EventBlock:
         return SavedEventBlock(workers, in_flight).to_bytes()
 
     def restore(self, blocks: Sequence[bytes]) -> PayloadRefs:
-        """Restore this block's workers and return references to their in-flight payloads.
+        """Restore this process's workers from checkpoint data and return references to their undelivered payloads.
 
         Raises:
             InputError: If the checkpoint belongs to different workers or a different program.
@@ -343,7 +343,7 @@ def _initial_state(program: Program, worker: Worker) -> Any:
 def _start_collective(
     requests: Sequence[Any], workers: Sequence[int], coder: RequestCodec, size: int
 ) -> BlockCollective:
-    """Start a collective from all ranks' requests, or from a single request to obtain only its descriptors."""
+    """Start a collective from all ranks' requests, or from a single request if only its size and cost are needed."""
     members = range(len(requests))
     group = BlockGroup(range(size), members, [members], 0)
     joint: BlockCollective = BLOCK_COLLECTIVES[type(requests[0])](

@@ -43,7 +43,7 @@ class SavedWorker(NamedTuple):
     Attributes:
         step: The last completed step.
         state: The program state after that step, as plain data.
-        since: The results of each wave of requests since that step.
+        since: The results of the requests issued since that step, one tuple per suspension of the worker.
         sent: Total number of messages that the worker has sent.
     """
 
@@ -56,7 +56,7 @@ class SavedWorker(NamedTuple):
 
 @dataclass(frozen=True)
 class SavedEventBlock:
-    """The checkpoint state of a block of asynchronous workers.
+    """The checkpoint state of the asynchronous workers that one process hosts.
 
     ``letters`` contains their in-flight messages and collective inputs, keyed by the request that sent them.
     """
@@ -65,7 +65,7 @@ class SavedEventBlock:
     letters: Mapping[OpPosition, Any]
 
     def to_bytes(self) -> bytes:
-        """Serialize the block with ``torch.save``.
+        """Serialize the workers and their in-flight messages with ``torch.save``.
 
         Raises:
             ProgramError: If a request result or a message note is not plain data.
@@ -80,7 +80,7 @@ class SavedEventBlock:
 
     @classmethod
     def from_bytes(cls, data: bytes) -> SavedEventBlock:
-        """Deserialize a block, loading its tensors onto the CPU.
+        """Load the workers and messages that :meth:`to_bytes` serialized, placing the tensors on the CPU.
 
         Raises:
             InputError: If ``data`` was not written by :meth:`to_bytes`.
@@ -118,7 +118,7 @@ def _unpack(value: Any) -> Any:
 
 
 def _validate_note(note: Any) -> Any:
-    """Return a message note after checking that a checkpoint can restore it unchanged.
+    """Return a message's user-defined header (``note``) after checking that a checkpoint can restore it unchanged.
 
     Raises:
         ProgramError: If the note contains an unsupported type.

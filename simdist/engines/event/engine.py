@@ -22,11 +22,11 @@ class EventEngine(BaseEngine):
 
     @abstractmethod
     def resume(self, deliveries: Mapping[int, tuple[Delivery, ...] | None]) -> list[WorkerOutput]:
-        """Resume the given workers with their deliveries and return their next requests, in worker order."""
+        """Resume workers with the data they were waiting for and return their next requests, in worker order."""
 
     @abstractmethod
     def save(self, parcels: PayloadRefs) -> Iterator[SerializedBlock]:
-        """Yield the serialized workers and their in-flight payloads, one block at a time.
+        """Yield the serialized workers and their in-flight payloads, one process's workers at a time.
 
         Raises:
             ProgramError: If a state cannot be converted to plain data (see :mod:`simdist.program.state_serialization`).

@@ -1,7 +1,7 @@
 """The discrete-event loop that resumes asynchronous workers in simulated-time order.
 
-As in SimPy and SimGrid, each iteration runs every ready worker until it issues requests, submits their descriptors to
-the virtual clock, and advances the clock to the next time at which a worker can be resumed with its results. Wall-clock
+As in SimPy and SimGrid, each iteration runs every ready worker until it issues requests, submits those requests to the
+virtual clock, and advances the clock to the next time at which a worker can be resumed with its results. Wall-clock
 completion order is never used, so results are identical in one process and on any number of Ray actors.
 
 All worker actions are logged. Replaying the log brings the loop back to a checkpoint without running any worker.
@@ -29,23 +29,24 @@ class EventListener(Protocol):
         """Handle the requests that ``worker`` issued in ``step``."""
 
     def on_completed(self, event: Event, step: int) -> None:
-        """Handle a completed operation. ``step`` is the step in which its first participant issued it."""
+        """Handle a completed operation. ``step`` is the training step of the first worker that issued it."""
 
     def on_report(self, worker: int, report: StepMetrics) -> None:
-        """Handle the report of a step that ``worker`` just completed."""
+        """Handle the metrics of a training step that ``worker`` just completed."""
 
     def on_diagnostic(self, worker: int, step: int, row: dict[str, Any]) -> None:
         """Handle a diagnostic row that ``worker`` recorded in ``step``."""
 
 
 class EventLoop:
-    """The discrete-event loop of one run.
+    """The discrete-event loop that resumes a run's asynchronous workers in simulated-time order.
 
     Args:
         engine: The engine that hosts the workers.
         transcript: The log of worker actions. Existing entries are replayed and new ones are appended.
         parcels: References to the payloads in flight at the end of the log, keyed by the request that sent them.
-        hold: Called with the simulated time after every clock advance. A paced run sleeps in this callback.
+        hold: Called with the simulated time after every clock advance. A run slowed to real time sleeps in this
+            callback.
 
     Attributes:
         awake: The workers that are ready to resume, with the results of their requests.
@@ -76,7 +77,7 @@ class EventLoop:
 
     @property
     def replaying(self) -> bool:
-        """Whether the next action of any ready worker is already in the log."""
+        """Whether the loop is still replaying logged actions to catch up with a checkpoint."""
         return any(self._transcript.get_turn(worker, self._turns[worker]) is not None for worker in self.awake)
 
     def run(self) -> None:

@@ -1,7 +1,8 @@
 """Timing simulation for programs whose results do not depend on time, by replaying each worker's logged steps.
 
-A whole step is known before it is simulated, so its requests can overlap, and measured times and stragglers apply per
-step as in a lockstep run. Runs, retiming and dry-run estimates all use this loop.
+A whole step is known before it is simulated, so its requests can overlap, and measured compute times and stragglers
+apply per step as in a synchronous run. The same loop serves training runs, dry-run estimates and re-simulation of a
+recorded run under another network.
 """
 
 from __future__ import annotations
@@ -19,14 +20,14 @@ from simdist.timing.event.types import DIAGNOSTIC
 
 
 class StepListener(EventListener, Protocol):
-    """A :class:`EventListener` that is also notified when a worker's program finishes."""
+    """An :class:`EventListener` that is also notified when a worker's program finishes."""
 
     def on_worker_finished(self, worker: int) -> None:
         """Handle the end of ``worker``'s program."""
 
 
 class _NextStep(NamedTuple):
-    """A worker's completed-step reports, the requests of its next step, and the log position at which it ends."""
+    """A worker's next logged step: the metrics reported before it, its requests, and its end position in the log."""
 
     reports: list[StepMetrics]
     waves: StepOps
@@ -34,10 +35,13 @@ class _NextStep(NamedTuple):
 
 
 class StepReplay:
-    """A replay of a worker log on the virtual clock, skipping diagnostics. The log may grow during the replay.
+    """A replay of the workers' logged operations on the simulated clock. The log may grow during the replay.
+
+    Collectives that serve only diagnostics are skipped.
 
     Args:
-        hold: Called with the simulated time after every clock advance. A paced run sleeps in this callback.
+        hold: Called with the simulated time after every clock advance. A run slowed to real time sleeps in this
+            callback.
     """
 
     def __init__(

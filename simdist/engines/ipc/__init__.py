@@ -1,1 +1,1 @@
-"""Tensor exchange between worker blocks in different processes."""
+"""Tensor exchange between the processes that host a run's workers."""

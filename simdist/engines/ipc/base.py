@@ -1,4 +1,4 @@
-"""The interface for exchanging tensors between worker blocks, and its trivial single-block implementation."""
+"""The interface for exchanging tensors between processes that host workers, and a single-process no-op version."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from simdist.engines.ipc.desync_check import WaveHeader
 
 @dataclass(frozen=True)
 class TensorSpec:
-    """The shape, dtype and device of an incoming tensor, which lockstep blocks know in advance."""
+    """The shape, dtype and device of a tensor expected from another process, which the receiver knows in advance."""
 
     shape: tuple[int, ...]
     dtype: torch.dtype
@@ -30,7 +30,7 @@ class TensorSpec:
 
 
 class Exchange(ABC):
-    """A transport for tensors between the blocks of a lockstep run.
+    """A transport for tensors between a synchronous run's processes, each hosting a *block* (range) of workers.
 
     Attributes:
         blocks: The worker range of every block, contiguous and in order.
@@ -44,23 +44,24 @@ class Exchange(ABC):
     def swap(
         self, outgoing: Mapping[int, Sequence[Tensor]], incoming: Mapping[int, Sequence[TensorSpec]], topic: WaveHeader
     ) -> dict[int, list[Tensor]]:
-        """Send ``outgoing[b]`` to each block b and return the tensors received from it, described by ``incoming[b]``.
+        """Send ``outgoing[b]`` to each process b and return the tensors it sends, described by ``incoming[b]``.
 
         Raises:
-            ProgramError: If another block sends a different ``topic``, which means that the programs have diverged.
+            ProgramError: If another process sends a different ``topic``, the header that identifies its position in the
+                program.
         """
 
     @abstractmethod
     def barrier(self, topic: WaveHeader) -> None:
-        """Wait until all other blocks reach this barrier.
+        """Wait until all other processes reach this barrier.
 
         Raises:
-            ProgramError: If another block is at a different point in the program.
+            ProgramError: If another process is at a different point in the program.
         """
 
 
 class SingleBlockExchange(Exchange):
-    """The no-op transport for a single block that hosts all workers."""
+    """The no-op transport for a single process that hosts all workers."""
 
     def __init__(self, workers: int) -> None:
         self.blocks = [range(workers)]
@@ -74,4 +75,4 @@ class SingleBlockExchange(Exchange):
         return {}
 
     def barrier(self, topic: WaveHeader) -> None:
-        """Return immediately, since there are no other blocks."""
+        """Return immediately, since there are no other processes."""

@@ -1,8 +1,8 @@
-"""Detection of lockstep blocks that have diverged, using a short header on each message.
+"""Detection of processes that issue mismatched collectives, using a short header on each message.
 
-Lockstep blocks know each other's tensor shapes, so messages carry no other metadata. If their programs diverged, they
-would deadlock or misinterpret tensors. Each message therefore starts with a :class:`WaveHeader` that the receiver
-checks.
+The processes of a synchronous run know each other's tensor shapes, so messages carry no other metadata. If their
+programs diverged, they would deadlock or misinterpret tensors. Each message therefore starts with a :class:`WaveHeader`
+that the receiver checks.
 """
 
 from __future__ import annotations
@@ -25,12 +25,12 @@ END_OF_STEP = -1
 
 @dataclass(frozen=True)
 class WaveHeader:
-    """A message header that identifies a block's position in the program.
+    """A message header that identifies the sending process's position in the training program.
 
     Attributes:
         step: The current step.
-        wave: Index of the current wave of concurrent requests within the step, or END_OF_STEP.
-        asked: A description of each request in the wave, identical on all workers.
+        wave: Index, within the step, of the current set of requests issued together, or END_OF_STEP.
+        asked: A description of each request in that set, identical on all workers.
     """
 
     step: int
@@ -42,15 +42,15 @@ class WaveHeader:
         return _HEADER.pack(self.step, self.wave, zlib.crc32("\n".join(self.asked).encode()))
 
     def check_matches(self, theirs: bytes, workers: range, others: range) -> None:
-        """Check that another block's header matches this one.
+        """Check that another process's header matches this one.
 
         Args:
-            theirs: The other block's encoded header.
-            workers: This block's workers.
-            others: The other block's workers.
+            theirs: The other process's encoded header.
+            workers: This process's workers, for the error message.
+            others: The other process's workers, for the error message.
 
         Raises:
-            ProgramError: If the blocks are at different points in the program.
+            ProgramError: If the processes are at different points in the program.
         """
         if theirs == self.to_bytes():
             return

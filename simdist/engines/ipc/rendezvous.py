@@ -1,7 +1,7 @@
-"""Rendezvous of blocks in different processes: each block listens on a port, and each pair opens one connection.
+"""Rendezvous of the processes that host workers: each listens on a port, and each pair opens one connection.
 
-The launcher distributes the addresses, so no rendezvous server is needed. All blocks are listening before any block
-connects, so a failed connection indicates a blocked network path rather than a late peer.
+The launcher distributes the addresses, so no rendezvous server is needed. All processes are listening before any of
+them connects, so a failed connection indicates a blocked network path rather than a late peer.
 """
 
 from __future__ import annotations
@@ -37,16 +37,16 @@ _HELLO = struct.Struct(f"<{SECRET_BYTES}sI")
 
 
 class PeerDisconnectedError(RuntimeError):
-    """The connection to another block was lost because its process exited or the network failed."""
+    """The connection to a peer process was lost because it exited or the network failed."""
 
 
 class PeerUnreachableError(RuntimeError):
-    """A connection between two blocks could not be established. The message is suitable for users."""
+    """A connection between two processes could not be established. The message is suitable for users."""
 
 
 @dataclass(frozen=True)
 class PeerEndpoint:
-    """The address at which a block accepts connections."""
+    """The address at which a process accepts connections from its peers."""
 
     host: str
     port: int
@@ -120,7 +120,7 @@ def interface_address() -> str | None:
 
 
 def reject_shared_addresses(doors: Sequence[PeerEndpoint], nodes: Sequence[str]) -> None:
-    """Reject endpoints on different nodes that share an address, since blocks would connect to the wrong peer.
+    """Reject endpoints on different nodes that share an address, since processes would connect to the wrong peer.
 
     Args:
         nodes: Ray's address for the node of each endpoint.
@@ -143,14 +143,14 @@ def reject_shared_addresses(doors: Sequence[PeerEndpoint], nodes: Sequence[str])
 def connect_peers(
     listening: socket.socket, doors: Sequence[PeerEndpoint], me: int, secret: bytes
 ) -> dict[int, socket.socket]:
-    """Connect to every other block and return the sockets by block index.
+    """Connect to every other process of the run and return the sockets by process index.
 
-    In each pair, the block with the higher index connects and the other acknowledges. The acknowledgment distinguishes
-    a real peer from a proxy that accepts every connection, as service meshes do.
+    In each pair, the process with the higher index connects and the other acknowledges. The acknowledgment
+    distinguishes a real peer from a proxy that accepts every connection, as service meshes do.
 
     Args:
-        listening: This block's listening socket, from :func:`open_listener`.
-        doors: The endpoints of all blocks.
+        listening: This process's listening socket, from :func:`open_listener`.
+        doors: The endpoints of all processes.
         secret: The run's shared secret of SECRET_BYTES bytes. Connections that do not present it are dropped.
 
     Raises:
@@ -210,7 +210,7 @@ def _connect(door: PeerEndpoint, from_host: str, hello: bytes, deadline: float) 
 
 
 def _send_hello(sock: socket.socket, hello: bytes) -> bool:
-    """Send this block's handshake and return whether the connection is still open."""
+    """Send this process's handshake and return whether the connection is still open."""
     try:
         sock.sendall(hello)
     except OSError:
@@ -219,7 +219,7 @@ def _send_hello(sock: socket.socket, hello: bytes) -> bool:
 
 
 def _receive_hello(sock: socket.socket, secret: bytes, seconds: float) -> int | None:
-    """Read a handshake and return the peer's block index, or None if it is invalid or times out."""
+    """Read a handshake and return the peer's process index, or None if it is invalid or times out."""
     sock.settimeout(seconds)
     with suppress(OSError):
         data = sock.recv(_HELLO.size, socket.MSG_WAITALL)

@@ -1,4 +1,4 @@
-"""Tensor exchange between processes over one TCP connection per pair of blocks, without a coordinator."""
+"""Tensor exchange between processes over one TCP connection per pair of processes, without a coordinator."""
 
 from __future__ import annotations
 
@@ -30,12 +30,12 @@ _MAX_BUFFERS = 512
 
 
 class SocketExchange(Exchange):
-    """A TCP transport that sends one flat message per pair of blocks and wave of requests.
+    """A TCP transport that sends one message per pair of processes for all collectives that are issued together.
 
-    Each message is a :class:`WaveHeader` header followed by a body whose size both sides know in advance.
+    Each message is a :class:`WaveHeader` followed by a body whose size both sides know in advance.
 
     Args:
-        connections: A socket to every other block (see :func:`simdist.engines.ipc.rendezvous.connect_peers`).
+        connections: A socket to every other process (see :func:`simdist.engines.ipc.rendezvous.connect_peers`).
     """
 
     def __init__(self, blocks: Sequence[range], me: int, connections: Mapping[int, socket.socket]) -> None:
@@ -64,7 +64,7 @@ class SocketExchange(Exchange):
     def _transfer(
         self, outgoing: Mapping[int, Sequence[Tensor]], sizes: Mapping[int, int], topic: WaveHeader
     ) -> dict[int, Tensor]:
-        """Send and receive concurrently, since sending first on all blocks would deadlock."""
+        """Send and receive concurrently, since all processes would deadlock if each sent first."""
         header = memoryview(topic.to_bytes())
         to_send = {
             block: [header, *(_as_bytes(x) for x in tensors if x.numel())] for block, tensors in outgoing.items()
@@ -140,7 +140,7 @@ def _peer_unresponsive(connection: socket.socket) -> bool:
     """Return whether the peer's machine has stopped acknowledging data. Always False outside Linux.
 
     Keep-alive is inactive while data is in flight, and the kernel retransmits for about 15 minutes.
-    ``TCP_USER_TIMEOUT`` is unsuitable because it would also disconnect a block that computes for a long time before it
+    ``TCP_USER_TIMEOUT`` is unsuitable because it would also disconnect a peer that computes for a long time before it
     reads.
     """
     if sys.platform != "linux":
