@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from simdist.credentials import redact, redact_data
+from simdist.url_redaction import redact, redact_data
 
 #: The distribution name for pip. ``simdist`` on PyPI is an unrelated project.
 DISTRIBUTION = "simdist-testbed"

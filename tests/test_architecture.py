@@ -26,7 +26,7 @@ SCRIPTS = sorted(
 )
 
 #: the ground floor: what every room may import
-GROUND = {"credentials", "errors", "units", "settings", "registry", "named_config", "compute_types"}
+GROUND = {"url_redaction", "errors", "units", "settings", "registry", "named_config", "compute_types"}
 
 #: Outside the layers: any package may import it and it may import any package, but never in a cycle at import time.
 COMPAT = "compat"

@@ -67,7 +67,7 @@ def report(
     Raises:
         InputError: if a folder contains no runs, or the report would overwrite a file that simdist did not write.
     """
-    from simdist.runs.retime.utilization import tabulate_method_utilization
+    from simdist.runs.retime.required_bandwidth import tabulate_method_utilization
 
     folders = _run_folders(runs)
     comparison = compare(folders, target, by)

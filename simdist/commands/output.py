@@ -11,9 +11,9 @@ from typing import Any, TypeVar, cast
 
 import typer
 
-from simdist.credentials import redact, redact_data
 from simdist.errors import InputError, RunError, SimdistError, trap_exit
 from simdist.machine.safe_stdio import check_stdout_complete
+from simdist.url_redaction import redact, redact_data
 
 F = TypeVar("F", bound=Callable[..., Any])
 

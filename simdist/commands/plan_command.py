@@ -10,8 +10,8 @@ from simdist.commands.plan_reduce_dtype import describe_reduce_dtype, estimate_s
 from simdist.commands.plan_tables import build_plan_tables
 from simdist.errors import InputError
 from simdist.results.io.atomic import atomic_file, atomic_folder
+from simdist.results.io.operation_log import write_program
 from simdist.results.io.output_folder import claim_folder, detect_folder_kind, is_vacant, unwritable_error
-from simdist.results.io.program_file import write_program
 from simdist.results.io.recorder import Recorder, mean_times, write_json
 from simdist.results.io.step_columns import TIME_COLUMNS
 from simdist.runs.estimate.core import RunEstimate

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from simdist.results.figures.memory import MemoryInterval, plot_memory_over_step
 from simdist.runs.estimate.core import RunEstimate
 from simdist.runs.estimate.memory import PEAK_COMPONENT_LABELS
-from simdist.timing.compute.model import OPTIMIZER, PASSES
+from simdist.timing.compute.roofline import OPTIMIZER, PASSES
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure

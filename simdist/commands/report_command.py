@@ -24,10 +24,10 @@ from simdist.results.reporting.html_report import (
     write_report,
 )
 from simdist.results.summary_tables.base import Table
-from simdist.results.summary_tables.paper import paper_table
+from simdist.results.summary_tables.latex_summary import paper_table
 from simdist.results.summary_tables.sweep import build_sweep_tables
 from simdist.results.summary_tables.utilization import UtilizationTable
-from simdist.runs.retime.utilization import tabulate_method_utilization
+from simdist.runs.retime.required_bandwidth import tabulate_method_utilization
 from simdist.scenario.overrides import parse_set
 
 #: Tables printed by ``--verbose``.

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any
 from torch import nn
 
 from simdist.optimizers.param_groups import Assignment, _assignment
-from simdist.workloads.module import ModuleTask
 from simdist.workloads.module_adapter.layout import stored_shape, unit_names, unit_of
+from simdist.workloads.user_module import ModuleTask
 from simdist.workloads.workload import ParamSpec, Role
 
 if TYPE_CHECKING:

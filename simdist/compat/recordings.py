@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from simdist.communication.descriptors import ComputeOp, StepOps
-from simdist.timing.compute.model import OPTIMIZER
+from simdist.timing.compute.roofline import OPTIMIZER
 
 MISSING_COSTS_NOTE = (
     "recorded before simdist modeled the cost of compression, so compression takes almost no time and optimizer "

@@ -186,7 +186,7 @@ RENAMED_NAMES: dict[str, dict[str, str]] = {
         "Work": "OpClass",
         "format_of": "to_matmul_dtype",
     },
-    "simdist.credentials": {"remember": "remember_url"},
+    "simdist.url_redaction": {"remember": "remember_url"},
     "simdist.engines.block_collectives": {
         "AllGatherPart": "BlockAllGather",
         "AllToAllPart": "BlockAllToAll",
@@ -291,7 +291,7 @@ RENAMED_NAMES: dict[str, dict[str, str]] = {
         "scalar": "to_python_scalar",
         "swap_parts": "exchange_collectives",
     },
-    "simdist.engines.meta": {
+    "simdist.engines.dry_run": {
         "NothingDrawn": "MetaRandomMode",
         "READS": "VALUE_READS",
         "ShapeGradients": "MetaGradients",
@@ -529,7 +529,7 @@ RENAMED_NAMES: dict[str, dict[str, str]] = {
     },
     "simdist.optimizers.row_norms": {"normalised_rows": "normalize_rows"},
     "simdist.optimizers.spectral": {"Spectral": "SpectralOptimizer"},
-    "simdist.optimizers.submatrix": {"Submatrix": "SubmatrixOptimizer"},
+    "simdist.optimizers.dion2_base": {"Submatrix": "SubmatrixOptimizer"},
     "simdist.optimizers.torch_bridge.adapter": {
         "adapted": "wrap_if_torch_optimizer",
         "based": "build_inner_optimizer",
@@ -560,7 +560,7 @@ RENAMED_NAMES: dict[str, dict[str, str]] = {
         "try_out": "probe_optimizer",
     },
     "simdist.optimizers.torch_bridge.signature": {"NOTHING": "MISSING", "signature_of": "inspect_optimizer"},
-    "simdist.optimizers.torch_bridge.state": {
+    "simdist.optimizers.torch_bridge.state_snapshots": {
         "Memory": "OptimizerSnapshot",
         "over_tensors": "map_snapshot_tensors",
         "recall": "restore_snapshot",
@@ -736,7 +736,7 @@ RENAMED_NAMES: dict[str, dict[str, str]] = {
         "lower_target": "find_lower_target",
         "methods": "group_methods",
     },
-    "simdist.results.compare.ordering": {"asked_order": "sweep_sort_key", "asked_place": "sweep_method_index"},
+    "simdist.results.compare.display_order": {"asked_order": "sweep_sort_key", "asked_place": "sweep_method_index"},
     "simdist.results.compare.ranking": {
         "Region": "FastestRegion",
         "against": "compare_pair",
@@ -777,7 +777,7 @@ RENAMED_NAMES: dict[str, dict[str, str]] = {
         "loss_vs_time": "plot_loss_vs_time",
     },
     "simdist.results.figures.memory": {"Fullness": "MemoryInterval", "memory_over_step": "plot_memory_over_step"},
-    "simdist.results.figures.network": {
+    "simdist.results.figures.bandwidth": {
         "seconds_over_bandwidth": "log_times_by_bandwidth",
         "time_split": "plot_time_split",
         "time_vs_bandwidth": "plot_time_vs_bandwidth",
@@ -936,15 +936,15 @@ RENAMED_NAMES: dict[str, dict[str, str]] = {
     "simdist.runs.auto_recovery": {"RETRIES": "DEFAULT_RETRIES", "recovering": "retry_on_worker_loss"},
     "simdist.runs.builders": {
         "blocks_of": "assign_actor_blocks",
-        "build_collectives": "simdist.runs.clock_builders:build_collectives",
-        "build_timeline": "simdist.runs.clock_builders:build_timeline",
+        "build_collectives": "simdist.runs.timing_builders:build_collectives",
+        "build_timeline": "simdist.runs.timing_builders:build_timeline",
         "fitted": "configure_task",
         "paced": "is_paced",
         "threads_of": "resolve_num_threads",
     },
     "simdist.runs.callbacks": {"Answer": "OnStepResult", "Hooks": "RunCallbacks", "NOBODY": "NO_CALLBACKS"},
     "simdist.runs.checkpointing": {"Record": "RunRecord", "Saver": "RunCheckpointer", "saved_parts": "get_saved_parts"},
-    "simdist.runs.clock_builders": {"build_pricer": "build_step_simulator"},
+    "simdist.runs.timing_builders": {"build_pricer": "build_step_simulator"},
     "simdist.runs.code_hash": {"own_code": "hash_user_code"},
     "simdist.runs.estimate.core": {"COMPRESSED": "COMPRESSION_PURPOSES", "Planned": "RunEstimate"},
     "simdist.runs.estimate.memory": {
@@ -1003,7 +1003,7 @@ RENAMED_NAMES: dict[str, dict[str, str]] = {
         "reprice": "retime_run",
         "retime_command": "simdist.commands.retime_command:retime_command",
     },
-    "simdist.runs.retime.utilization": {
+    "simdist.runs.retime.required_bandwidth": {
         "FELT": "BOTTLENECK_FACTOR",
         "FREE": "INSTANT_NETWORK",
         "GRID": "BANDWIDTH_GRID",
@@ -1079,7 +1079,7 @@ RENAMED_NAMES: dict[str, dict[str, str]] = {
         "check_number": "run_section_check",
     },
     "simdist.scenario.timing_config": {"Timed": "HasTimingConfig", "check_together": "check_timing_config"},
-    "simdist.scenario.unused_settings": {"changed": "find_non_default_settings", "effects_of": "review_settings"},
+    "simdist.scenario.setting_warnings": {"changed": "find_non_default_settings", "effects_of": "review_settings"},
     "simdist.scenario.validation_errors": {
         "checked": "validate_settings",
         "explain": "format_validation_error",
@@ -1144,7 +1144,7 @@ RENAMED_NAMES: dict[str, dict[str, str]] = {
         "segments": "iter_segments",
     },
     "simdist.timing.collectives.selection": {"Planner": "AlgorithmSelector"},
-    "simdist.timing.collectives.streaming": {
+    "simdist.timing.collectives.pipelined_durations": {
         "LoadBook": "StreamLoadCache",
         "Loads": "StreamLoads",
         "messages": "build_timed_rounds",
@@ -1173,7 +1173,7 @@ RENAMED_NAMES: dict[str, dict[str, str]] = {
         "Points": "Measurements",
         "between": "interpolate_seconds",
     },
-    "simdist.timing.compute.contention": {"Contention": "ContentionModel", "with_kernels": "add_kernel_tasks"},
+    "simdist.timing.compute.kernel_contention": {"Contention": "ContentionModel", "with_kernels": "add_kernel_tasks"},
     "simdist.timing.compute.device_specs": {"Device": "DeviceSpec", "Known": "SourcedValue"},
     "simdist.timing.compute.scheduler": {"Agenda": "VectorizedScheduler", "Processor": "DeviceScheduler"},
     "simdist.timing.compute.settings": {"SOLVES": "SOLVE_EFFICIENCY"},
@@ -1273,7 +1273,7 @@ RENAMED_NAMES: dict[str, dict[str, str]] = {
         "items_of": "as_sequence",
         "plain": "to_plain_containers",
     },
-    "simdist.workloads.data.datasets": {"Data": "DatasetBatches"},
+    "simdist.workloads.data.dataset_batching": {"Data": "DatasetBatches"},
     "simdist.workloads.data.file_lists": {
         "LeftOut": "SkippedFiles",
         "Listing": "FileListing",
@@ -1349,7 +1349,7 @@ RENAMED_NAMES: dict[str, dict[str, str]] = {
         "on_shapes": "create_meta_model",
         "pretrained": "load_pretrained",
     },
-    "simdist.workloads.module": {"FRACTION": "DEFAULT_VALIDATION_FRACTION"},
+    "simdist.workloads.user_module": {"FRACTION": "DEFAULT_VALIDATION_FRACTION"},
     "simdist.workloads.module_adapter.checks": {"brought": "move_and_cast", "check_built": "check_module"},
     "simdist.workloads.module_adapter.execution_order": {
         "by_unit": "sum_by_unit",
@@ -1384,7 +1384,7 @@ RENAMED_NAMES: dict[str, dict[str, str]] = {
         "trained_in": "training_modes",
         "tried": "probe_module",
     },
-    "simdist.workloads.module_adapter.settings": {"Batches": "BatchSource"},
+    "simdist.workloads.module_adapter.protocols": {"Batches": "BatchSource"},
     "simdist.workloads.module_adapter.throughput_unit": {"counted": "infer_throughput_unit"},
     "simdist.workloads.module_adapter.unit_tracker": {"Owners": "UnitTracker"},
     "simdist.workloads.rng": {
@@ -1396,5 +1396,5 @@ RENAMED_NAMES: dict[str, dict[str, str]] = {
         "places": "sample_indices",
     },
     "simdist.workloads.user_rng_check": {"OwnGenerators": "UserGenerators"},
-    "simdist.workloads.workload": {"Activations": "simdist.compat.activations:Activations"},
+    "simdist.workloads.workload": {"Activations": "simdist.compat.legacy_activation_memory:Activations"},
 }

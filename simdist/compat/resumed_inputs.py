@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Any
 
 from simdist.compat.checkpoint_manifests import read_original_scenario
+from simdist.compat.scenario_comparison import _adopt, align_scenario
 from simdist.compat.scenarios import upgrade_stored_scenario
-from simdist.compat.stored_scenarios import _adopt, align_scenario
 from simdist.results.config_diff import flatten_config
 
 CORPUS_NOTE = (

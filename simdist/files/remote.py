@@ -17,10 +17,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
-from simdist.credentials import MASK, URLS_VARIABLE, is_redacted, redact, redact_secrets, remember_url, restore_data
 from simdist.errors import InputError, RunError, SimdistError, suggest
 from simdist.files.import_trust import check_url_allowed
 from simdist.machine.tempdirs import locked_tempdir
+from simdist.url_redaction import MASK, URLS_VARIABLE, is_redacted, redact, redact_secrets, remember_url, restore_data
 
 if TYPE_CHECKING:
     from fsspec import AbstractFileSystem

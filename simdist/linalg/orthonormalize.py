@@ -11,7 +11,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from simdist.linalg.control_flow import decide
+from simdist.linalg.meta_tensor_branching import decide
 from simdist.linalg.upcast import reduced_q
 
 #: Smallest positive float16, and the largest, at which the ``fp16`` codec saturates.

@@ -12,7 +12,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from simdist.linalg.control_flow import decide
+from simdist.linalg.meta_tensor_branching import decide
 from simdist.linalg.orthonormalize import infer_precision, mask_with_identity
 
 

@@ -12,7 +12,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from simdist.linalg.control_flow import decide
+from simdist.linalg.meta_tensor_branching import decide
 from simdist.linalg.newton_schulz import frobenius_norm
 from simdist.linalg.orthonormalize import is_nonzero_matrix
 from simdist.linalg.tolerances import estimate_noise_floor

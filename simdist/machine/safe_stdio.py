@@ -13,8 +13,8 @@ import select
 import sys
 from typing import Any
 
-from simdist.credentials import redact
 from simdist.errors import RunError
+from simdist.url_redaction import redact
 
 #: Descriptors on which a write failed for lack of disk space.
 _full_descriptors: set[int] = set()

@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 from simdist.optimizers.base import Decay, Stack, optimizers
-from simdist.optimizers.submatrix import SubmatrixOptimizer
+from simdist.optimizers.dion2_base import SubmatrixOptimizer
 from simdist.program import Worker
 
 

@@ -20,8 +20,8 @@ import torch
 from torch import Tensor
 
 from simdist.optimizers.base import Decay, Stack, optimizers
+from simdist.optimizers.dion2_base import SubmatrixOptimizer
 from simdist.optimizers.row_norms import EPS, frobenius_norms, normalize_rows
-from simdist.optimizers.submatrix import SubmatrixOptimizer
 from simdist.program import Worker
 
 

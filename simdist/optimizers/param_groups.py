@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from simdist.compat.signatures import accept_old_arguments, init_assignment
-from simdist.linalg.control_flow import decide
+from simdist.linalg.meta_tensor_branching import decide
 from simdist.optimizers.base import MeshShape, Rule, Stack
 from simdist.program import Worker
 from simdist.program.state_serialization import DynamicState

@@ -18,7 +18,7 @@ from torch import Tensor
 
 from simdist.aggregation import Aggregation, ReductionContext
 from simdist.aggregation.attacks import Attack
-from simdist.compat.members import LegacyReduction
+from simdist.compat.legacy_mixins import LegacyReduction
 from simdist.parallelism.layout import Layout, Values
 from simdist.parallelism.unit_layout import Piece
 from simdist.program import Worker, together

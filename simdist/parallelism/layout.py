@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypeAlias
 import torch
 from torch import Tensor
 
-from simdist.compat.members import LegacyLayout, adapt_shards
+from simdist.compat.legacy_mixins import LegacyLayout, adapt_shards
 from simdist.errors import InputError
 from simdist.optimizers.base import Rule
 from simdist.optimizers.param_groups import Assignment, WeightDecayFn, stacks

@@ -6,7 +6,7 @@ import json
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from simdist.credentials import redact_data
+from simdist.url_redaction import redact_data
 
 
 def flatten_config(data: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:

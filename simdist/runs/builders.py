@@ -19,17 +19,17 @@ from simdist.engines.worker_partition import split_into_blocks
 from simdist.errors import InputError, trap_exit
 from simdist.machine.cpu_load import warn_if_cpu_busy
 from simdist.parallelism import Compressions, Precision
-from simdist.runs.clock_builders import build_compute, build_step_simulator
 from simdist.runs.input_consistency import DriverInputs
+from simdist.runs.timing_builders import build_compute, build_step_simulator
 from simdist.scenario import Scenario, check_fits, check_machine, torch_dtype
+from simdist.scenario.setting_warnings import describe_measured_times, review_settings
 from simdist.scenario.size_limits import check_size
-from simdist.scenario.unused_settings import describe_measured_times, review_settings
 from simdist.schedules import Job
 from simdist.timing.pacing import Pacer, guard_long_sleeps
 
 if TYPE_CHECKING:
     from simdist.program.program import Program
-    from simdist.timing.compute.model import ComputeModel
+    from simdist.timing.compute.roofline import ComputeModel
     from simdist.workloads.workload import Task
 
 

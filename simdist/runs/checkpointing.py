@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from simdist.engines.engine import Engine
-    from simdist.results.io.program_file import Recording
+    from simdist.results.io.operation_log import Recording
     from simdist.runs.lockstep.record import LockstepRecord
     from simdist.runs.session import Session
     from simdist.scenario import Scenario

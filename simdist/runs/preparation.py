@@ -5,11 +5,11 @@ from __future__ import annotations
 from simdist.errors import InputError, trap_exit
 from simdist.files.remote import require_credentials
 from simdist.runs.builders import build_job, load_task
-from simdist.runs.clock_builders import build_compute, build_step_simulator
+from simdist.runs.timing_builders import build_compute, build_step_simulator
 from simdist.scenario.scenario import Scenario, check_machine, check_optimizer_fits
 from simdist.scenario.size_limits import check_size
 from simdist.schedules import Job
-from simdist.timing.compute.model import check_units
+from simdist.timing.compute.roofline import check_units
 from simdist.timing.step_time import StepSimulator
 
 

@@ -15,8 +15,8 @@ from simdist.results.io.perfetto import PerfettoTrace
 from simdist.results.io.recorder import Recorder, mean_times, params_sha256
 from simdist.results.io.step_columns import STEP_TIME_COLUMNS
 from simdist.runs.callbacks import NO_CALLBACKS
-from simdist.runs.clock_builders import build_link_traffic
 from simdist.runs.observers import RunObserver
+from simdist.runs.timing_builders import build_link_traffic
 from simdist.tracking.async_logger import NULL_LOGGER
 
 if TYPE_CHECKING:

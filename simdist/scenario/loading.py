@@ -15,7 +15,6 @@ from typing import Any, Literal
 from pydantic import ValidationError
 
 from simdist.compat.folder_format import check_folder
-from simdist.credentials import restore_data
 from simdist.errors import InputError, SimdistError, format_command, trap_exit
 from simdist.files.text_reader import read_text
 from simdist.files.yaml_io import parse_yaml
@@ -24,6 +23,7 @@ from simdist.scenario.dotted_keys import check_disjoint_keys, check_method_keys
 from simdist.scenario.overrides import override, parse_over, parse_set
 from simdist.scenario.scenario import Scenario, Sweep
 from simdist.scenario.validation_errors import format_validation_error, prefix_location, validate_settings
+from simdist.url_redaction import restore_data
 
 __all__ = [
     "load",

@@ -6,7 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Hashable
 from typing import TYPE_CHECKING, Any, ClassVar
 
-from simdist.compat.members import translate_lockstep
+from simdist.compat.legacy_mixins import translate_lockstep
 from simdist.errors import InputError
 from simdist.registry import Registry
 from simdist.settings import Settings

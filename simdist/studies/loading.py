@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from simdist.credentials import restore_data
 from simdist.errors import InputError
 from simdist.files.text_reader import read_text
 from simdist.files.yaml_io import parse_yaml
@@ -14,6 +13,7 @@ from simdist.scenario import KINDS, Scenario, Sweep
 from simdist.scenario.loading import call_file_function, find_file_functions, is_study, load, override, read_data
 from simdist.scenario.validation_errors import validate_settings
 from simdist.studies.settings import StudySettings
+from simdist.url_redaction import restore_data
 
 STUDY_FILE = "study.yaml"
 

@@ -22,8 +22,8 @@ from simdist.network.network import Network
 from simdist.timing.collectives.durations import CollectiveTimer
 from simdist.timing.collectives.selection import AlgorithmSelector
 from simdist.timing.collectives.uncontended import TIME_RTOL
-from simdist.timing.compute.contention import ContentionModel
-from simdist.timing.compute.model import ComputeModel
+from simdist.timing.compute.kernel_contention import ContentionModel
+from simdist.timing.compute.roofline import ComputeModel
 from simdist.timing.graph.closed_form import ClosedFormEvaluator, TaskTimes
 from simdist.timing.graph.flow_replay import FlowReplay
 from simdist.timing.graph.sections import simulate_sections, split_at_barriers

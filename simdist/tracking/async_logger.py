@@ -13,8 +13,8 @@ from queue import SimpleQueue
 from threading import Thread
 from typing import Any
 
-from simdist.credentials import redact, redact_data
 from simdist.tracking.tracker import RunMetadata, Tracker, build_run_metadata, extract_metrics
+from simdist.url_redaction import redact, redact_data
 
 #: Seconds without progress after which a tracker is abandoned at the end of a run.
 PATIENCE = 60.0

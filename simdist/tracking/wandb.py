@@ -8,8 +8,8 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, ClassVar
 
-from simdist.credentials import redact_data
 from simdist.tracking.tracker import PROJECT, RunMetadata, Tracker, is_successful, trackers
+from simdist.url_redaction import redact_data
 
 
 @contextmanager

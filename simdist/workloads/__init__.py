@@ -3,9 +3,9 @@
 from simdist.workloads.byte_gpt import ByteGPT
 from simdist.workloads.decoder import Decoder
 from simdist.workloads.digits import Digits
-from simdist.workloads.module import ModuleWorkload
-from simdist.workloads.teacher import Teacher
+from simdist.workloads.synthetic_regression import Teacher
 from simdist.workloads.transformers import Transformers
+from simdist.workloads.user_module import ModuleWorkload
 from simdist.workloads.workload import ParamSpec, Role, Task, Unit, Workload, workloads
 
 __all__ = [

@@ -24,10 +24,10 @@ from simdist.workloads.data.corpus import (
     tokenize_corpus,
 )
 from simdist.workloads.data.windows import WindowSampler
-from simdist.workloads.module import ModuleTask
 from simdist.workloads.module_adapter.checks import check_module, move_and_cast
 from simdist.workloads.module_adapter.layout import RoleSetting
 from simdist.workloads.rng import seed_global_rngs
+from simdist.workloads.user_module import ModuleTask
 from simdist.workloads.workload import Size, Workload, workloads
 
 BYTES = "bytes"

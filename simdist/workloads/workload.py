@@ -16,8 +16,8 @@ from typing import Any, ClassVar, Literal, NamedTuple, TypeAlias
 import torch
 from torch import Tensor
 
-from simdist.compat.activations import derive_footprints
-from simdist.compat.members import LegacyTask, LegacyUnit
+from simdist.compat.legacy_activation_memory import derive_footprints
+from simdist.compat.legacy_mixins import LegacyTask, LegacyUnit
 from simdist.compat.signatures import accept_old_arguments, init_unit
 from simdist.compute_types import FULL_RECOMPUTE, Checkpointing, GradientReadiness, RecomputeFractions
 from simdist.program.forward_segment import ForwardSegment

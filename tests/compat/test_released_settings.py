@@ -17,8 +17,8 @@ from simdist.network import RailOptimised, Star
 from simdist.runs.estimate.core import plan
 from simdist.runs.sweep.runner import expand_sweep
 from simdist.scenario.loading import load, load_sweep, override, read_data
-from simdist.timing.compute.model import ComputeModel
 from simdist.timing.compute.profiles import read_profile
+from simdist.timing.compute.roofline import ComputeModel
 from tests.compat.settings_snapshot import REQUIRED, find_settings, import_modules, take_snapshot
 
 FIXTURES = Path(__file__).parent / "fixtures"

@@ -11,7 +11,7 @@ from simdist.communication.descriptors import WaveOps
 from simdist.communication.event_log import EventLog, StepMetrics
 from simdist.engines.event.loop import EventLoop
 from simdist.runs.builders import build_event_engine, build_job, build_task
-from simdist.runs.clock_builders import build_timeline
+from simdist.runs.timing_builders import build_timeline
 from simdist.scenario import Scenario
 from simdist.timing.event.types import Event
 

@@ -17,7 +17,7 @@ from simdist.engines.lockstep import StepOutcome
 from simdist.optimizers import optimizers
 from simdist.results.io.recorder import params_sha256
 from simdist.runs.builders import build_engine, build_job, build_task
-from simdist.runs.clock_builders import build_step_simulator
+from simdist.runs.timing_builders import build_step_simulator
 from simdist.scenario import Scenario
 from tests.engines.needs import NEEDS
 

@@ -12,12 +12,12 @@ import pytest
 from fsspec.implementations.memory import MemoryFileSystem
 from typer.testing import CliRunner
 
-from simdist import credentials
+from simdist import url_redaction
 from simdist.commands.cli import app
-from simdist.credentials import URLS_VARIABLE, is_redacted, redact, restore_data
 from simdist.errors import InputError, format_command
 from simdist.files.remote import pull
 from simdist.tracking.tracker import build_run_metadata
+from simdist.url_redaction import URLS_VARIABLE, is_redacted, redact, restore_data
 
 SECRET = "hunter2"
 
@@ -118,7 +118,7 @@ def invoke(tmp_path, monkeypatch):
     )
 
     def run(*words, status=0):
-        monkeypatch.setattr(credentials, "_remembered", {})
+        monkeypatch.setattr(url_redaction, "_remembered", {})
         monkeypatch.setattr("sys.argv", ["simdist", *words])
         result = CliRunner().invoke(app, words)
         assert result.exit_code == status, result.output

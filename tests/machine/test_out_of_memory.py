@@ -15,7 +15,7 @@ from simdist.scenario import Scenario
 
 GREEDY = """
 import torch
-from simdist.workloads.teacher import Teacher, TeacherTask
+from simdist.workloads.synthetic_regression import Teacher, TeacherTask
 
 
 class Greedy(Teacher):

@@ -69,7 +69,7 @@ ENDLESS = """
 import time
 from pathlib import Path
 from simdist.machine import signals
-from simdist.workloads.teacher import Teacher, TeacherTask
+from simdist.workloads.synthetic_regression import Teacher, TeacherTask
 
 class Endless(Teacher):
     name: str = "endless"

@@ -10,10 +10,10 @@ from simdist.program.objective import RngKey
 from simdist.runs.builders import build_task
 from simdist.scenario import Scenario
 from simdist.workloads.callables import resolve_callable
-from simdist.workloads.module import ModuleTask, ModuleWorkload
 from simdist.workloads.module_adapter.forward_call import LossCaller
 from simdist.workloads.module_adapter.probe import training_modes
 from simdist.workloads.rng import seed_global_rngs
+from simdist.workloads.user_module import ModuleTask, ModuleWorkload
 from simdist.workloads.workload import Task
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from simdist.engines.meta import META
+from simdist.engines.dry_run import META
 from simdist.errors import InputError
 from simdist.runs.builders import build_engine, build_job, build_task
 from simdist.runs.estimate.core import plan

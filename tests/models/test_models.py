@@ -12,10 +12,10 @@ from torch import Tensor
 from simdist.communication.descriptors import CollectiveOp
 from simdist.communication.ledger import Ledger
 from simdist.runs.builders import build_engine, build_job, build_task
-from simdist.runs.clock_builders import build_step_simulator
 from simdist.runs.estimate.core import plan
+from simdist.runs.timing_builders import build_step_simulator
 from simdist.scenario import Scenario
-from simdist.workloads.module import ModuleTask
+from simdist.workloads.user_module import ModuleTask
 from simdist.workloads.workload import Task
 from tests.models.catalogue import MODELS, Model
 from tests.models.plain_loop import plain_loop

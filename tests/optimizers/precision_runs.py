@@ -9,7 +9,7 @@ import torch
 from simdist.program.random import normal
 from simdist.runs.builders import build_engine, build_job, build_task
 from simdist.scenario import Scenario
-from simdist.workloads.teacher import Teacher, TeacherTask
+from simdist.workloads.synthetic_regression import Teacher, TeacherTask
 from simdist.workloads.workload import ParamSpec, Unit
 
 

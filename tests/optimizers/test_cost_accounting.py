@@ -9,13 +9,13 @@ import torch
 from torch import Tensor
 
 from simdist.communication.descriptors import ComputeOp
-from simdist.engines.meta import META
+from simdist.engines.dry_run import META
 from simdist.errors import ProgramError
 from simdist.optimizers import Muon, Rule, Stack
 from simdist.program import Worker
 from simdist.program.state_serialization import iter_tensors
 from simdist.scenario import EvaluationSettings
-from tests.engines.test_meta import CPU, scenario, steps_of
+from tests.engines.test_dry_run import CPU, scenario, steps_of
 from tests.optimizers.catalogue import CASES
 
 #: torch's own optimizers are counted as they run

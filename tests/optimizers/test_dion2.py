@@ -12,8 +12,8 @@ from torch import Tensor
 from simdist.errors import InputError
 from simdist.linalg.newton_schulz import COEFFICIENTS
 from simdist.optimizers import Dion2, Dion3, MeshShape, stacks
+from simdist.optimizers.dion2_base import SubmatrixOptimizer
 from simdist.optimizers.spectral import update_scale
-from simdist.optimizers.submatrix import SubmatrixOptimizer
 from tests.optimizers import references_others
 from tests.optimizers.byte_forms_submatrix import submatrix
 from tests.optimizers.harness import (

@@ -33,8 +33,8 @@ from simdist.program.objective import RngKey
 from simdist.runs.builders import build_task
 from simdist.scenario import Scenario
 from simdist.workloads.activation_memory import with_checkpointing
-from simdist.workloads.module import ModuleTask, ModuleWorkload
 from simdist.workloads.module_adapter.forward_call import LossCaller
+from simdist.workloads.user_module import ModuleTask, ModuleWorkload
 from simdist.workloads.workload import Task
 
 #: c10d operator -> simdist's name of it, and which of its arguments is the full message S

@@ -22,7 +22,7 @@ from torch.distributed.tensor.debug import CommDebugMode
 from simdist.communication.descriptors import CollectiveOp
 from simdist.communication.ledger import Ledger
 from simdist.runs.builders import build_engine, build_job, build_task
-from simdist.runs.clock_builders import build_step_simulator
+from simdist.runs.timing_builders import build_step_simulator
 from simdist.scenario import Scenario
 from simdist.workloads.workload import Task
 from tests.parallelism import real_fsdp

@@ -33,7 +33,7 @@ from pathlib import Path
 from typing import ClassVar
 import torch
 from simdist.codecs import Cast
-from simdist.workloads.teacher import Teacher
+from simdist.workloads.synthetic_regression import Teacher
 
 
 class Reading(Teacher):

@@ -43,7 +43,7 @@ FRAGILE = """
 import os
 import torch
 from simdist.errors import InputError
-from simdist.workloads.teacher import Teacher, TeacherTask
+from simdist.workloads.synthetic_regression import Teacher, TeacherTask
 
 
 class Fragile(Teacher):

@@ -34,7 +34,7 @@ engine: {name: ray, actors: 2, ports: 20000-20009}
 HELD = """
 import time
 from pathlib import Path
-from simdist.workloads.teacher import Teacher
+from simdist.workloads.synthetic_regression import Teacher
 
 
 class Held(Teacher):

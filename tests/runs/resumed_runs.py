@@ -14,7 +14,7 @@ import pytest
 from simdist.commands.cli import app
 from simdist.files.yaml_io import dump_yaml
 from simdist.results.reporting import html_report as reports
-from simdist.runs.retime import utilization
+from simdist.runs.retime import required_bandwidth
 from tests.engines.test_checkpoint_state import scenario
 
 STEPS = 7
@@ -33,8 +33,8 @@ Call = Callable[..., tuple[int, str, str]]
 def report_quickly(monkeypatch: pytest.MonkeyPatch) -> None:
     """Skip the slow parts of reports, which other tests cover: figures and the fine bandwidth search."""
     monkeypatch.setattr(reports, "draw_all", lambda *anything: [])
-    monkeypatch.setattr(utilization, "BANDWIDTH_GRID", (1e6, 1e9))
-    monkeypatch.setattr(utilization, "SEARCH_TOLERANCE", 1e4)
+    monkeypatch.setattr(required_bandwidth, "BANDWIDTH_GRID", (1e6, 1e9))
+    monkeypatch.setattr(required_bandwidth, "SEARCH_TOLERANCE", 1e4)
 
 
 @pytest.fixture

@@ -37,7 +37,7 @@ import os
 import signal
 import threading
 from pathlib import Path
-from simdist.workloads.teacher import Teacher, TeacherTask
+from simdist.workloads.synthetic_regression import Teacher, TeacherTask
 
 
 class Mortal(Teacher):

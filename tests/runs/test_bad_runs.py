@@ -176,7 +176,7 @@ from pathlib import Path
 from simdist import Scenario
 from simdist.optimizers import SGD
 from simdist.scenario import MeshSettings
-from simdist.workloads.teacher import Teacher, TeacherTask
+from simdist.workloads.synthetic_regression import Teacher, TeacherTask
 
 
 class Marking(Teacher):

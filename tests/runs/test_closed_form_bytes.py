@@ -17,7 +17,7 @@ import pytest
 from simdist.communication.descriptors import CollectiveOp
 from simdist.communication.ledger import Ledger
 from simdist.runs.builders import build_engine, build_job, build_task
-from simdist.runs.clock_builders import build_step_simulator
+from simdist.runs.timing_builders import build_step_simulator
 from simdist.scenario import Scenario
 
 WIDTH, HIDDEN, DEPTH, VOCABULARY, RANK = 12, 13, 2, 256, 2

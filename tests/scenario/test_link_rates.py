@@ -15,7 +15,7 @@ from simdist.network import RailOptimised, Star, Topology, TwoLevel, Wan
 from simdist.results.compare.comparison import compare
 from simdist.results.figures.comparison import draw_all
 from simdist.results.io.run_reader import find_runs
-from simdist.runs.retime.utilization import tabulate_utilization
+from simdist.runs.retime.required_bandwidth import tabulate_utilization
 from simdist.runs.runner import run
 from simdist.scenario import Scenario
 from simdist.scenario.link_rates import explain_bandwidth_plateaus, find_missing_units, get_other_rate_settings

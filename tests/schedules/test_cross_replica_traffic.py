@@ -18,8 +18,8 @@ from simdist.communication.descriptors import CollectiveOp
 from simdist.communication.ledger import Ledger
 from simdist.optimizers import optimizers
 from simdist.optimizers.low_rank.adaptive_rank import AdaptiveRankOptimizer
-from simdist.runs.clock_builders import build_step_simulator
 from simdist.runs.estimate.core import plan
+from simdist.runs.timing_builders import build_step_simulator
 from simdist.scenario import Scenario
 from tests.engines.needs import NEEDS
 from tests.schedules.test_training_pass import GPT, Trained, close

@@ -19,7 +19,7 @@ from simdist.communication.ledger import Ledger
 from simdist.network import FullMesh, Network, Ring, Star, Topology, TwoLevel
 from simdist.network.array_types import Floats
 from simdist.program import MeshShape
-from simdist.timing.compute.model import ComputeModel
+from simdist.timing.compute.roofline import ComputeModel
 from simdist.timing.graph.tasks import GraphTask, StepGraph
 from simdist.timing.overlap import NoOverlap, Overlap
 from simdist.timing.step_time import StepSimulator, StepTiming

@@ -11,7 +11,7 @@ from simdist.communication.algorithms import collectives_named
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, StepOps
 from simdist.network import Star, Topology
 from simdist.timing.collectives import route_sets
-from simdist.timing.compute.model import ComputeModel
+from simdist.timing.compute.roofline import ComputeModel
 from simdist.timing.event.transport import SimulatedTransport
 from simdist.timing.overlap import FSDP, NoOverlap, Overlap
 from simdist.timing.step_time import StepSimulator

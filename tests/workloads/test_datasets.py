@@ -12,7 +12,7 @@ from torch import Tensor
 from torch.utils.data import default_collate
 
 from simdist.errors import InputError, RunError
-from simdist.workloads.data.datasets import DatasetBatches
+from simdist.workloads.data.dataset_batching import DatasetBatches
 from tests.workloads import user_datasets as user
 
 CPU = torch.device("cpu")

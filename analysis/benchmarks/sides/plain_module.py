@@ -12,7 +12,7 @@ from analysis.benchmarks.sides.report import peak_rss_bytes, report, since_start
 from analysis.benchmarks.sides.work import BETAS, LR
 from simdist.runs.builders import build_task
 from simdist.scenario.loading import load_scenario
-from simdist.workloads.module import ModuleTask
+from simdist.workloads.user_module import ModuleTask
 
 
 def main() -> None:

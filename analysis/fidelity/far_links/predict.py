@@ -29,7 +29,7 @@ from simdist.communication.descriptors import CollectiveOp, ReceiveOp, SendOp, S
 from simdist.network.builtin_topologies.star import Star
 from simdist.network.network import Network
 from simdist.timing.collectives.selection import AlgorithmSelector
-from simdist.timing.compute.model import ComputeModel
+from simdist.timing.compute.roofline import ComputeModel
 from simdist.timing.event.clock import EventClock
 
 #: Processing time of the delaying switch in seconds, as measured by ping.

@@ -15,7 +15,7 @@ from simdist.engines.codec_costs import coding_op
 from simdist.linalg import costs
 from simdist.runs.estimate.core import plan
 from simdist.runs.estimate.model_scenarios import build_plan_scenarios
-from simdist.timing.compute.model import ComputeModel
+from simdist.timing.compute.roofline import ComputeModel
 from simdist.timing.compute.settings import ComputeSettings
 
 

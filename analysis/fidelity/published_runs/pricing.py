@@ -11,9 +11,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from analysis.fidelity.published_runs.rows import Run, Table
-from simdist.runs.clock_builders import build_step_simulator
 from simdist.runs.estimate.core import RunEstimate, plan
 from simdist.runs.estimate.memory import PeakMemory
+from simdist.runs.timing_builders import build_step_simulator
 from simdist.scenario.loading import override
 from simdist.timing.lockstep_clock import LockstepClock, StepTimes
 

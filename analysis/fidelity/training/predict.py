@@ -21,7 +21,7 @@ from analysis.fidelity.training.model import BATCH
 from simdist.communication.descriptors import StepOps
 from simdist.communication.ledger import Ledger
 from simdist.runs.builders import build_engine, build_job, build_task
-from simdist.runs.clock_builders import build_step_simulator
+from simdist.runs.timing_builders import build_step_simulator
 from simdist.scenario import Scenario
 from simdist.workloads.workload import Task
 

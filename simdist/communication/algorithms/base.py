@@ -3,7 +3,7 @@
 An algorithm (:class:`Plan`) lists the byte ranges that each rank sends in each round of messages (called a step in
 :class:`Phase`). It handles neither tensor values nor time. Each round is a barrier within its process group: it starts
 once all messages of the previous round have arrived. Pipelined algorithms also provide a timing model without barriers
-(:mod:`simdist.communication.algorithms.streaming`).
+(:mod:`simdist.communication.algorithms.pipelining`).
 
 Throughout this package, S is the payload in bytes (see :class:`simdist.communication.descriptors.CollectiveOp`), n or
 ``members`` is the group size, and a member is a rank within the group. The byte formulas follow Thakur, Rabenseifner &
@@ -21,7 +21,7 @@ from typing import ClassVar, NamedTuple
 
 import numpy as np
 
-from simdist.communication.algorithms.streaming import Stream
+from simdist.communication.algorithms.pipelining import Stream
 from simdist.communication.algorithms.transfers import Phase
 from simdist.communication.algorithms.transfers import Round as Round
 from simdist.communication.algorithms.transfers import Rounds as Rounds

@@ -10,8 +10,8 @@ import numpy as np
 from simdist.communication.algorithms.base import GroupShape, Plan, check_op, collectives
 from simdist.communication.algorithms.channels import build_channel_chains
 from simdist.communication.algorithms.patterns import order_from_root
+from simdist.communication.algorithms.pipelining import Floats, Stream
 from simdist.communication.algorithms.ring import Ring
-from simdist.communication.algorithms.streaming import Floats, Stream
 from simdist.communication.algorithms.transfers import Phase, chunk_offsets
 from simdist.communication.algorithms.trees import (
     TreeEdges,
@@ -43,7 +43,7 @@ class DoubleBinaryTree(Plan, TreeAliases):
     others         as in ``ring``, because NCCL has no trees for them
     ============== ======================================================== ===========
 
-    Rounds have no barrier between them (:mod:`simdist.communication.algorithms.streaming`). A round lasts one piece's
+    Rounds have no barrier between them (:mod:`simdist.communication.algorithms.pipelining`). A round lasts one piece's
     transfer time and latency is paid once per level, unless ``slots`` is so small that connections wait for
     acknowledgments.
 

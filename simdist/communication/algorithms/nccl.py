@@ -27,8 +27,8 @@ from simdist.communication.algorithms.nccl_model import (
 )
 from simdist.communication.algorithms.nvls import Nvls
 from simdist.communication.algorithms.patterns import tree_depth
+from simdist.communication.algorithms.pipelining import Edges, Floats, Stream
 from simdist.communication.algorithms.ring import MultiChannelRing, Ring
-from simdist.communication.algorithms.streaming import Edges, Floats, Stream
 from simdist.communication.algorithms.transfers import BoolArray
 from simdist.compat.keys import NcclAliases
 

@@ -15,7 +15,7 @@ from typing import Literal, NamedTuple, TypeAlias
 
 import numpy as np
 
-from simdist.communication.algorithms.streaming import Floats
+from simdist.communication.algorithms.pipelining import Floats
 from simdist.communication.algorithms.transfers import BoolArray
 
 Gpu: TypeAlias = Literal["v100", "a100", "h100", "b200"]

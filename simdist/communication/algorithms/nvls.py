@@ -9,7 +9,7 @@ import numpy as np
 
 from simdist.communication.algorithms.base import Plan
 from simdist.communication.algorithms.nccl_model import Gpu, HopLatencies, NcclCostModel
-from simdist.communication.algorithms.streaming import Edges, Floats, Stream
+from simdist.communication.algorithms.pipelining import Edges, Floats, Stream
 from simdist.communication.algorithms.transfers import BoolArray, IntArray, Moves, Phase, chunk_offsets
 from simdist.communication.algorithms.trees import (
     TreeEdges,

@@ -21,7 +21,7 @@ from simdist.communication.algorithms.patterns import (
     ring_all_gather,
     ring_reduce_scatter,
 )
-from simdist.communication.algorithms.streaming import Edges, Floats, Stream
+from simdist.communication.algorithms.pipelining import Edges, Floats, Stream
 from simdist.communication.algorithms.transfers import IntArray, Phase, chunk_offsets
 
 
@@ -100,7 +100,7 @@ class MultiChannelRing(Ring):
     A rank sends as many bytes as in a single ring (:class:`Ring`, whose rank i + 1 is here the successor in each ring).
     For payload S, n ranks and k NICs per server, each NIC sends (n - 1)/n S/k, or twice that for an all-reduce
     (:mod:`simdist.communication.algorithms.channels`). The rings are pipelined
-    (:mod:`simdist.communication.algorithms.streaming`), since every round would otherwise wait for the slowest link.
+    (:mod:`simdist.communication.algorithms.pipelining`), since every round would otherwise wait for the slowest link.
 
     Attributes:
         servers, cards: server index and NIC index of each rank.

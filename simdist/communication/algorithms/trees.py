@@ -10,7 +10,7 @@ from itertools import pairwise
 import numpy as np
 import numpy.typing as npt
 
-from simdist.communication.algorithms.streaming import Edges
+from simdist.communication.algorithms.pipelining import Edges
 from simdist.communication.algorithms.transfers import BoolArray, IntArray, Messages, Moves, Phase, chunk_offsets
 
 

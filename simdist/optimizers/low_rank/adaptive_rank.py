@@ -27,8 +27,8 @@ from torch import Tensor
 from torch.nn.functional import pad
 
 from simdist.errors import InputError
-from simdist.linalg.control_flow import decide
 from simdist.linalg.costs import Cost, householder_qr_cost
+from simdist.linalg.meta_tensor_branching import decide
 from simdist.linalg.orthonormalize import orthonormalize
 from simdist.optimizers.base import MeshShape, Stack
 from simdist.optimizers.cost_accounting import record_compute

@@ -12,8 +12,8 @@ from typing import Literal
 import torch
 from torch import Tensor
 
-from simdist.linalg.control_flow import decide
 from simdist.linalg.costs import Cost, cholesky_qr_cost, householder_qr_cost, matmul_cost, triangular_solve_cost
+from simdist.linalg.meta_tensor_branching import decide
 from simdist.linalg.orthonormalize import orthonormalize
 from simdist.linalg.sketched_qr import cholesky_q, sketch_rows, sketched_qr
 from simdist.program.random import normal

@@ -21,8 +21,8 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
-from simdist.linalg.control_flow import decide
 from simdist.linalg.costs import cholesky_qr_cost, householder_qr_cost
+from simdist.linalg.meta_tensor_branching import decide
 from simdist.linalg.orthonormalize import factorize_gram, mask_with_identity, stabilize_gram_factor
 from simdist.linalg.positive_qr import PositiveQR, positive_qr
 from simdist.linalg.tolerances import estimate_noise_floor, find_storage_noise

@@ -24,7 +24,7 @@ from simdist.optimizers.torch_bridge.functional_step import (
     compute_eval_params,
     run_functional_step,
 )
-from simdist.optimizers.torch_bridge.state import OptimizerSnapshot, map_snapshot_tensors
+from simdist.optimizers.torch_bridge.state_snapshots import OptimizerSnapshot, map_snapshot_tensors
 from simdist.program import Worker
 from simdist.program.random import stream
 from simdist.program.state_serialization import DynamicState, iter_tensors

@@ -16,7 +16,7 @@ from torch.optim import Optimizer
 
 from simdist.linalg.costs import Cost
 from simdist.optimizers.torch_bridge.flop_counter import OptimizerFlopCounter
-from simdist.optimizers.torch_bridge.state import OptimizerSnapshot, restore_snapshot, take_snapshot
+from simdist.optimizers.torch_bridge.state_snapshots import OptimizerSnapshot, restore_snapshot, take_snapshot
 
 OptimizerFactory = Callable[[Parameter], Optimizer]
 

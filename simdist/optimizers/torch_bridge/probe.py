@@ -13,7 +13,7 @@ from torch.optim import Optimizer
 
 from simdist.errors import InputError
 from simdist.optimizers.torch_bridge.functional_step import compute_eval_params, run_functional_step
-from simdist.optimizers.torch_bridge.state import OptimizerSnapshot
+from simdist.optimizers.torch_bridge.state_snapshots import OptimizerSnapshot
 from simdist.program.random import normal
 
 

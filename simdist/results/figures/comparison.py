@@ -12,18 +12,18 @@ from simdist.results.compare.best_method import build_target_map, build_worker_m
 from simdist.results.compare.comparison import MAX_SHOWN_METHODS, OWN_NETWORK, Comparison
 from simdist.results.compare.labels import rate_label
 from simdist.results.compare.loss_metrics import describe_smoothing
-from simdist.results.figures.best_method import plot_best_by_target, plot_best_by_workers
-from simdist.results.figures.bytes import plot_bytes_by_purpose
-from simdist.results.figures.diagnostics import find_drift_columns, has_nu, plot_drift_vs_steps, plot_nu_vs_steps
-from simdist.results.figures.loss import plot_loss_vs_bytes, plot_loss_vs_steps, plot_loss_vs_time
-from simdist.results.figures.network import (
+from simdist.results.figures.bandwidth import (
     log_times_by_bandwidth,
     plot_time_split,
     plot_time_vs_bandwidth,
     plot_utilization_vs_bandwidth,
 )
+from simdist.results.figures.best_method import plot_best_by_target, plot_best_by_workers
+from simdist.results.figures.bytes import plot_bytes_by_purpose
+from simdist.results.figures.diagnostics import find_drift_columns, has_nu, plot_drift_vs_steps, plot_nu_vs_steps
+from simdist.results.figures.loss import plot_loss_vs_bytes, plot_loss_vs_steps, plot_loss_vs_time
 from simdist.results.figures.pareto import plot_pareto
-from simdist.results.figures.rank import (
+from simdist.results.figures.rank_sweep import (
     collect_nu,
     find_rank_sweep,
     has_loss_and_traffic,

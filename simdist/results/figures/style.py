@@ -29,9 +29,9 @@ from matplotlib.ticker import FixedLocator, FuncFormatter, LogLocator, MaxNLocat
 
 from simdist.errors import InputError
 from simdist.results.compare.comparison import Comparison
+from simdist.results.compare.display_order import sweep_method_index
 from simdist.results.compare.labels import rate_label
-from simdist.results.compare.ordering import sweep_method_index
-from simdist.results.figures.series import OrderedSweep, find_sweep
+from simdist.results.figures.sweep_detection import OrderedSweep, find_sweep
 from simdist.results.io.run_reader import Run
 
 P = ParamSpec("P")

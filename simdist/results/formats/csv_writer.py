@@ -9,7 +9,7 @@ import re
 from collections.abc import Iterable
 from pathlib import Path
 
-from simdist.credentials import redact
+from simdist.url_redaction import redact
 
 _FORMULA = re.compile(r"\s*[=+\-@]|\t")
 _NUMBER = re.compile(r"[+-]((\d[\d,]*(\.\d*)?|\.\d+)(e[+-]?\d+)?( ?%)?|inf)", re.IGNORECASE)

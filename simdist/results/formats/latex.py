@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Sequence
 
-from simdist.credentials import redact
+from simdist.url_redaction import redact
 
 #: Characters that pdfLaTeX has only in math mode.
 _MATH_SYMBOLS = zip(

@@ -6,7 +6,7 @@ import html
 import re
 from collections.abc import Iterable, Sequence
 
-from simdist.credentials import redact
+from simdist.url_redaction import redact
 
 # An underscore inside a word is not emphasis, so names such as orth_dion stay readable.
 _SPECIAL = re.compile(r"[\\`*\[\]$~]|(?<![^\W_])_|_(?![^\W_])")

@@ -24,11 +24,11 @@ from pathlib import Path
 from typing import Any
 
 from simdist.compat.checkpoint_manifests import OLD_FORMATS, upgrade_manifest
-from simdist.credentials import redact_data
 from simdist.errors import InputError
 from simdist.results.io.atomic import TEMP_SUFFIX, atomic_folder, remove_path, sync, write_whole
-from simdist.results.io.program_file import Recording, read_program, write_program
+from simdist.results.io.operation_log import Recording, read_program, write_program
 from simdist.results.io.recorder import read_rows, write_diagnostics, write_steps
+from simdist.url_redaction import redact_data
 
 #: current format version; :mod:`simdist.compat` migrates older ones
 FORMAT = 4

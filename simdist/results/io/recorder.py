@@ -18,7 +18,6 @@ import pyarrow.parquet as pq
 from simdist.communication.ledger import Ledger
 from simdist.compat.folder_format import FORMAT_VERSION
 from simdist.compat.numerics import NUMERICS_REVISION, record_revision
-from simdist.credentials import redact_data
 from simdist.errors import InputError, RunError
 from simdist.files.yaml_io import parse_yaml
 from simdist.machine.numerics_fingerprint import NodeInfo
@@ -27,6 +26,7 @@ from simdist.results.io.atomic import atomic_file, atomic_file_set
 from simdist.results.io.environment import describe_machine, record_nodes
 from simdist.results.io.schemas import hash_scenario
 from simdist.results.io.step_columns import COLUMNS, STEP_TIME_COLUMNS
+from simdist.url_redaction import redact_data
 
 if TYPE_CHECKING:
     import torch

@@ -18,11 +18,11 @@ import numpy as np
 import pyarrow
 
 from simdist.compat.folder_format import check_folder
+from simdist.compat.scenario_comparison import align_conditions, align_scenario, upgrade_scenario
 from simdist.compat.scenarios import upgrade_stored_scenario
-from simdist.compat.stored_scenarios import align_conditions, align_scenario, upgrade_scenario
 from simdist.errors import InputError
+from simdist.results.compare.display_order import sweep_sort_key
 from simdist.results.compare.grouping import label_runs
-from simdist.results.compare.ordering import sweep_sort_key
 from simdist.results.io.schemas import (
     Column,
     Environment,

@@ -17,10 +17,10 @@ from simdist.files.import_trust import block_scenario_imports
 from simdist.machine.limits import WORKER_LIMIT
 from simdist.network.topology import topologies
 from simdist.program import MeshShape
-from simdist.results.io.program_file import ProgramFile, read_program
+from simdist.results.io.operation_log import ProgramFile, read_program
 from simdist.results.io.schemas import Column, read_table
 from simdist.timing.collectives.selection import AlgorithmSelector
-from simdist.timing.compute.model import ComputeModel
+from simdist.timing.compute.roofline import ComputeModel
 from simdist.timing.event.types import DIAGNOSTIC
 from simdist.timing.link_traffic import LinkTraffic
 from simdist.timing.overlap import overlaps

@@ -13,12 +13,12 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Literal
 
-from simdist.credentials import redact
 from simdist.errors import InputError, RunError, SimdistError
 from simdist.files.remote import check_ownership, claim_url, get_basename, is_url, pull, push, push_file, take_ownership
 from simdist.machine.tempdirs import keep_tempdir, locked_tempdir
 from simdist.results.io.output_folder import detect_folder_kind
 from simdist.results.io.schemas import Summary, read_json
+from simdist.url_redaction import redact
 
 #: the files needed to determine which runs of a sweep are finished
 _STATUS_FILES = ("sweep.yaml", "scenario.yaml", "environment.json", "summary.json")

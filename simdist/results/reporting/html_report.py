@@ -12,7 +12,6 @@ from typing import Any
 
 import jinja2
 
-from simdist.credentials import redact_data
 from simdist.errors import InputError, format_command
 from simdist.results.compare.comparison import Comparison, compare
 from simdist.results.compare.labels import find_differing_settings, join_words
@@ -36,6 +35,7 @@ from simdist.results.summary_tables.comparison import (
 from simdist.results.summary_tables.runs import run_table
 from simdist.results.summary_tables.utilization import UtilizationTable
 from simdist.units import format_rate, parse_rate
+from simdist.url_redaction import redact_data
 
 __all__ = [
     "Comparison",

@@ -1,9 +1,9 @@
 """Dry-run estimates of communication volume, step time and memory, computed from tensor shapes alone.
 
 The scenario's real worker programs, codecs, collective algorithms, network and clock run on meta tensors
-(:mod:`simdist.engines.meta`), so the model does not need to fit in memory. The logged transfers and times match those
-of a real run unless control flow depends on tensor values; see :func:`simdist.linalg.control_flow.decide` for that
-case.
+(:mod:`simdist.engines.dry_run`), so the model does not need to fit in memory. The logged transfers and times match
+those of a real run unless control flow depends on tensor values; see
+:func:`simdist.linalg.meta_tensor_branching.decide` for that case.
 """
 
 from __future__ import annotations
@@ -17,12 +17,11 @@ from typing import Any
 
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, SendOp, StepOps
 from simdist.communication.ledger import Ledger
-from simdist.engines.meta import META
+from simdist.engines.dry_run import META
 from simdist.errors import InputError
-from simdist.results.io.program_file import Recording
+from simdist.results.io.operation_log import Recording
 from simdist.results.io.step_columns import STEP_TIME_COLUMNS
 from simdist.runs.builders import build_job, configure_task
-from simdist.runs.clock_builders import build_compute
 from simdist.runs.estimate.memory import PeakMemory, estimate_memory
 from simdist.runs.estimate.steps import (
     StepSeconds,
@@ -30,9 +29,10 @@ from simdist.runs.estimate.steps import (
     estimate_uniform_steps,
     translate_meta_errors,
 )
+from simdist.runs.timing_builders import build_compute
 from simdist.scenario import Scenario
 from simdist.scenario.size_limits import check_size
-from simdist.timing.compute.model import OPTIMIZER, PASSES
+from simdist.timing.compute.roofline import OPTIMIZER, PASSES
 from simdist.timing.compute.useful_work import useful_seconds
 from simdist.units import format_size, format_time
 

@@ -25,7 +25,7 @@ from simdist.compat.plan_fields import summarize_memory
 from simdist.compute_types import Checkpointing
 from simdist.parallelism.memory_model import ElementSizes, MemorySnapshot, MemoryTracker
 from simdist.scenario import torch_dtype
-from simdist.timing.compute.model import OPTIMIZER
+from simdist.timing.compute.roofline import OPTIMIZER
 
 if TYPE_CHECKING:
     from simdist.parallelism import Layout

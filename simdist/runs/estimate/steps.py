@@ -19,20 +19,20 @@ from torch import Tensor
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, StepOps, WaveOps, split_wave_stages
 from simdist.communication.event_log import EventLog
 from simdist.communication.ledger import Ledger
+from simdist.engines.dry_run import make_meta_engine, make_meta_worker, meta_random_mode
 from simdist.engines.event.engine import LocalEventEngine
 from simdist.engines.event.loop import EventLoop
 from simdist.engines.event.step_replay import StepReplay
-from simdist.engines.meta import make_meta_engine, make_meta_worker, meta_random_mode
 from simdist.errors import InputError, ProgramError, SimdistError
 from simdist.machine.limits import PLANNED_WORKER_PASS_LIMIT
-from simdist.results.io.program_file import ProgramFile, Recording
+from simdist.results.io.operation_log import ProgramFile, Recording
 from simdist.results.io.step_columns import TIME_COLUMNS
 from simdist.runs.builders import build_script, build_wiring
-from simdist.runs.clock_builders import build_link_traffic, build_step_simulator, build_timeline
 from simdist.runs.event.accounting import StepAccounting
 from simdist.runs.event.record import DiagnosticsListener, build_instant_timeline
+from simdist.runs.timing_builders import build_link_traffic, build_step_simulator, build_timeline
 from simdist.schedules.schedule import schedules
-from simdist.timing.compute.model import OPTIMIZER, PASSES
+from simdist.timing.compute.roofline import OPTIMIZER, PASSES
 from simdist.timing.event.types import Event, Op
 from simdist.timing.lockstep_clock import LockstepClock, collective_times
 

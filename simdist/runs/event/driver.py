@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from simdist.machine.signals import DeferredInterrupt
-from simdist.results.io.program_file import write_program
+from simdist.results.io.operation_log import write_program
 from simdist.runs.auto_recovery import retry_on_worker_loss
 from simdist.runs.builders import build_event_engine, is_paced
 from simdist.runs.checkpointing import RunCheckpointer, get_saved_parts

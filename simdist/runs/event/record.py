@@ -12,11 +12,11 @@ from simdist.engines.event.loop import EventLoop
 from simdist.engines.event.step_replay import StepReplay
 from simdist.errors import DeadlockError, ProgramError
 from simdist.results.io.recorder import STEPS_SCHEMA
-from simdist.runs.clock_builders import build_timeline
 from simdist.runs.event.accounting import ArrivalAccounting, EventAccounting, StepAccounting
-from simdist.runs.rank_monitor import RankMonitor
+from simdist.runs.rank_collapse_warning import RankMonitor
+from simdist.runs.timing_builders import build_timeline
 from simdist.scenario import NETWORK
-from simdist.timing.compute.model import ComputeModel
+from simdist.timing.compute.roofline import ComputeModel
 from simdist.timing.event.clock import EventClock
 from simdist.timing.event.transport import InstantTransport
 

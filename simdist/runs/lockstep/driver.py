@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING
 
 from simdist.errors import SimdistError
 from simdist.machine.signals import DeferredInterrupt
-from simdist.results.io.program_file import write_program
+from simdist.results.io.operation_log import write_program
 from simdist.runs.auto_recovery import retry_on_worker_loss
 from simdist.runs.builders import build_engine
 from simdist.runs.checkpointing import RunCheckpointer
 from simdist.runs.lockstep.record import LockstepRecord
-from simdist.runs.rank_monitor import RankMonitor
+from simdist.runs.rank_collapse_warning import RankMonitor
 
 if TYPE_CHECKING:
     import torch

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from simdist.communication.descriptors import StepOps
-from simdist.results.io.program_file import ProgramFile
+from simdist.results.io.operation_log import ProgramFile
 from simdist.results.io.step_columns import TIME_COLUMNS
 from simdist.runs.lockstep.trace_export import StepTracer
 from simdist.timing.lockstep_clock import LockstepClock, collective_times

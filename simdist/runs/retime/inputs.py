@@ -14,7 +14,7 @@ from simdist.communication.descriptors import CollectiveOp, StepOps
 from simdist.compat.scenarios import upgrade_stored_scenario
 from simdist.errors import InputError
 from simdist.registry import to_absolute_import_path
-from simdist.results.io.program_file import ProgramFile, read_program
+from simdist.results.io.operation_log import ProgramFile, read_program
 from simdist.results.io.schemas import Environment, hash_scenario, read_json, read_yaml
 from simdist.runs.resume_validation import TIMING_SECTIONS
 from simdist.scenario.dotted_keys import SECTION_SELECTORS

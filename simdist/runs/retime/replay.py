@@ -23,16 +23,16 @@ from simdist.compat.recordings import lacks_costs
 from simdist.engines.event.step_replay import StepReplay
 from simdist.errors import InputError
 from simdist.network.network import Network
+from simdist.results.io.operation_log import ProgramFile, read_program
 from simdist.results.io.perfetto import PerfettoTrace
-from simdist.results.io.program_file import ProgramFile, read_program
 from simdist.results.io.recorder import mean_times
 from simdist.results.io.retimed_tables import LedgerTable, StepsTable
 from simdist.results.io.schemas import Summary, read_json
 from simdist.results.io.step_columns import TIME_COLUMNS
-from simdist.runs.clock_builders import build_link_traffic, build_step_simulator, build_timeline
 from simdist.runs.event.accounting import StepAccounting
 from simdist.runs.lockstep.trace_export import StepTracer
 from simdist.runs.retime.inputs import read_recorded_steps
+from simdist.runs.timing_builders import build_link_traffic, build_step_simulator, build_timeline
 from simdist.scenario.timing_config import Conditions
 from simdist.timing.lockstep_clock import LockstepClock, StepTimes, collective_times
 from simdist.timing.step_time import StepSimulator

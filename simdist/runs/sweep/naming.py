@@ -13,9 +13,9 @@ from typing import Any
 
 from pydantic import BaseModel
 
-from simdist.credentials import redact_data
 from simdist.errors import InputError
 from simdist.named_config import to_plain_data
+from simdist.url_redaction import redact_data
 
 #: The key whose values are used as names verbatim.
 LABEL = "label"

@@ -11,8 +11,7 @@ from typing import Any, Literal, Protocol
 
 from simdist.compat.reruns import warn_of_reuse
 from simdist.compat.resumed_inputs import align_point
-from simdist.compat.stored_scenarios import align_scenario
-from simdist.credentials import redact_data
+from simdist.compat.scenario_comparison import align_scenario
 from simdist.errors import InputError, SimdistError
 from simdist.files.yaml_io import dump_yaml
 from simdist.results.config_diff import flatten_with_indices
@@ -27,6 +26,7 @@ from simdist.runs.sweep.naming import LABEL
 from simdist.scenario import Scenario, Sweep
 from simdist.scenario.validation_errors import validate_settings
 from simdist.units import format_time
+from simdist.url_redaction import redact_data
 
 #: One point of a sweep.
 Point = combinations.GridPoint[Scenario]

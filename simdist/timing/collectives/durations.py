@@ -11,10 +11,10 @@ import numpy.typing as npt
 from simdist.network.array_types import Floats
 from simdist.network.flow_simulator import drain
 from simdist.network.network import Network
+from simdist.timing.collectives.pipelined_durations import build_timed_rounds
 from simdist.timing.collectives.route_sets import Index
 from simdist.timing.collectives.segments import iter_segments
 from simdist.timing.collectives.selection import AlgorithmSelector
-from simdist.timing.collectives.streaming import build_timed_rounds
 from simdist.timing.collectives.uncontended import TIME_RTOL, CollectiveProgress, run_phases, simulate_round
 
 _LinkMask: TypeAlias = "npt.NDArray[np.bool_]"

@@ -13,9 +13,9 @@ from simdist.network.array_types import Floats
 from simdist.network.flow_simulator import Route
 from simdist.network.network import Network
 from simdist.timing.collectives import tcp_slow_start
+from simdist.timing.collectives.pipelined_durations import StreamLoadCache, build_timed_rounds
 from simdist.timing.collectives.route_cache import RouteCache
 from simdist.timing.collectives.segments import SegmentPipeline
-from simdist.timing.collectives.streaming import StreamLoadCache, build_timed_rounds
 from simdist.timing.collectives.uncontended import CollectiveProgress, run_phases, simulate_uncontended
 from simdist.timing.event.types import MeshGroups
 from simdist.timing.graph.tasks import GraphTask

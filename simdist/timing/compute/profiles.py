@@ -22,7 +22,7 @@ from simdist.compat.deprecation import warn_deprecated
 from simdist.errors import InputError, suggest
 from simdist.files.text_reader import read_text
 from simdist.files.yaml_io import parse_yaml
-from simdist.timing.compute.model import OPTIMIZER, PASSES, Profile, check_units
+from simdist.timing.compute.roofline import OPTIMIZER, PASSES, Profile, check_units
 from simdist.units import parse_time
 
 _EXPECTED = "expected seconds under forward, backward or optimizer"

@@ -10,7 +10,7 @@ import math
 from collections.abc import Mapping, Sequence
 
 from simdist.communication.descriptors import ComputeOp, StepOps
-from simdist.timing.compute.model import PASSES, ComputeModel
+from simdist.timing.compute.roofline import PASSES, ComputeModel
 
 
 def useful_seconds(program: Sequence[StepOps], model: ComputeModel, *, checkpointed: bool = False) -> float:

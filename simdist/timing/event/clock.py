@@ -36,8 +36,8 @@ from simdist.network.network import Network
 from simdist.timing.collectives import tcp_slow_start
 from simdist.timing.collectives.segments import SegmentPipeline
 from simdist.timing.collectives.selection import AlgorithmSelector
-from simdist.timing.compute.contention import ContentionModel
-from simdist.timing.compute.model import ComputeModel
+from simdist.timing.compute.kernel_contention import ContentionModel
+from simdist.timing.compute.roofline import ComputeModel
 from simdist.timing.event.executor import GraphExecutor
 from simdist.timing.event.mailbox import Mailbox
 from simdist.timing.event.submissions import (

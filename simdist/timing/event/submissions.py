@@ -14,8 +14,8 @@ from simdist.communication.descriptors import (
     WaveOps,
     split_wave_stages,
 )
-from simdist.timing.compute.contention import ContentionModel
-from simdist.timing.compute.model import ComputeModel
+from simdist.timing.compute.kernel_contention import ContentionModel
+from simdist.timing.compute.roofline import ComputeModel
 from simdist.timing.event.types import (
     Event,
     OpPosition,

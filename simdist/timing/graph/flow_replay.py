@@ -17,9 +17,9 @@ from simdist.errors import RunError
 from simdist.network.array_types import Floats
 from simdist.network.flow_simulator import Route
 from simdist.network.network import Network
+from simdist.timing.collectives.pipelined_durations import build_timed_rounds
 from simdist.timing.collectives.segments import SegmentPipeline
 from simdist.timing.collectives.selection import AlgorithmSelector
-from simdist.timing.collectives.streaming import build_timed_rounds
 from simdist.timing.event.executor import GraphExecutor
 from simdist.timing.event.transport import SimulatedTransport
 from simdist.timing.graph.closed_form import TaskTimes

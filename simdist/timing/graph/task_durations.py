@@ -14,8 +14,8 @@ import numpy.typing as npt
 
 from simdist.communication.descriptors import SleepOp, StepOps
 from simdist.network.array_types import Floats
-from simdist.timing.compute.contention import ContentionModel, add_kernel_tasks
-from simdist.timing.compute.model import ComputeModel
+from simdist.timing.compute.kernel_contention import ContentionModel, add_kernel_tasks
+from simdist.timing.compute.roofline import ComputeModel
 from simdist.timing.graph.tasks import StepGraph
 from simdist.timing.overlap import Overlap
 

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from functools import cached_property
 
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, ReceiveOp, SendOp, StepOps, WaveOps
-from simdist.compat.members import LegacyGraphBuilder
+from simdist.compat.legacy_mixins import LegacyGraphBuilder
 from simdist.timing.event.types import DIAGNOSTIC
 from simdist.timing.graph.step_items import StepItem, StepPosition
 

@@ -7,9 +7,9 @@ from dataclasses import dataclass, field
 from typing import TypeAlias
 
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, StepOps, WaveOps
-from simdist.compat.members import LegacyPassOverlap
+from simdist.compat.legacy_mixins import LegacyPassOverlap
 from simdist.compat.signatures import accept_old_arguments, init_pass
-from simdist.timing.compute.model import PASSES
+from simdist.timing.compute.roofline import PASSES
 from simdist.timing.graph.tasks import GraphBuilder, StepGraph, parallel_stream
 from simdist.timing.overlap.policy import Overlap
 

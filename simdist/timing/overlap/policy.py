@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 
 from simdist.communication.descriptors import StepOps
-from simdist.compat.members import LegacyOverlap
+from simdist.compat.legacy_mixins import LegacyOverlap
 from simdist.registry import Registry
 from simdist.settings import Settings
 from simdist.timing.graph.tasks import StepGraph

@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Literal, NamedTuple, TypeAlias
 
 from simdist.errors import InputError
+from simdist.workloads.data.corpus_folders import LoadedFile, read_listing
 from simdist.workloads.data.corpus_formats import DEFAULT_TEXT_FIELD, has_rows, read_corpus_text, suggest_remedy
-from simdist.workloads.data.corpus_listing import LoadedFile, read_listing
 from simdist.workloads.data.file_lists import FileEntry, SkippedFiles, list_files
 from simdist.workloads.data.raw_tokens import RAW_FORMATS, read_raw_tokens
 from simdist.workloads.data.split_detection import detect_splits, split_of

@@ -22,7 +22,7 @@ from simdist.program.objective import MicroBatch, RngKey
 from simdist.workloads.module_adapter.hidden_state import StateSnapshot
 from simdist.workloads.module_adapter.layout import ParamLayout, match_names
 from simdist.workloads.module_adapter.param_swap import ModuleStateLoader, bitwise_equal, is_extension_of
-from simdist.workloads.module_adapter.settings import ModuleSettings
+from simdist.workloads.module_adapter.protocols import ModuleSettings
 from simdist.workloads.rng import RngUsage, generator_checksum
 
 #: Matches a layer index in a parameter name, such as ``.3`` in ``blocks.3.weight``.
@@ -32,7 +32,7 @@ NUM_PROBE_BATCHES = 4
 
 
 class ProbedTask(Protocol):
-    """The interface of :class:`simdist.workloads.module.ModuleTask` that the trial passes before training use."""
+    """The interface of :class:`simdist.workloads.user_module.ModuleTask` that the trial passes before training use."""
 
     joins: bool
     validation: Sequence[Any]

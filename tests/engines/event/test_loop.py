@@ -27,10 +27,10 @@ from simdist.engines.inline import inline_worker
 from simdist.errors import DeadlockError, ProgramError
 from simdist.program import MeshShape, Worker
 from simdist.runs.builders import build_event_engine, build_job, build_task
-from simdist.runs.clock_builders import build_step_simulator, build_timeline
 from simdist.runs.event.accounting import ArrivalAccounting
 from simdist.runs.event.driver import make_wall_clock_pacer
 from simdist.runs.runner import run
+from simdist.runs.timing_builders import build_step_simulator, build_timeline
 from simdist.scenario import Scenario
 from simdist.timing.event.clock import EventClock
 from simdist.timing.event.types import Event

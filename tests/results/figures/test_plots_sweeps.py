@@ -8,7 +8,7 @@ from matplotlib.colors import to_rgb
 
 from simdist.results.compare.comparison import compare
 from simdist.results.figures.comparison import FIGURE_BUILDERS
-from simdist.results.figures.rank import find_rank_sweep
+from simdist.results.figures.rank_sweep import find_rank_sweep
 from simdist.results.figures.style import assign_styles
 
 RANKS = [1, 4, 9, 16, 25]

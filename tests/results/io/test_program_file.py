@@ -10,7 +10,7 @@ import pytest
 
 from simdist.communication.descriptors import CollectiveOp, StepOps
 from simdist.errors import InputError
-from simdist.results.io.program_file import ProgramFile, read_program, write_program
+from simdist.results.io.operation_log import ProgramFile, read_program, write_program
 from tests.timing.recorded_steps import SETUPS, recorded
 
 

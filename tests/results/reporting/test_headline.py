@@ -10,7 +10,7 @@ from simdist.results.reporting.experiment_summary import define_labels, describe
 from simdist.results.reporting.headline import format_headline_table, state_conclusion
 from simdist.results.reporting.html_report import build_report_data
 from simdist.results.summary_tables.comparison import winners_table
-from simdist.results.summary_tables.paper import paper_table
+from simdist.results.summary_tables.latex_summary import paper_table
 
 RATES = (1e7, 1e9, 1e10)
 

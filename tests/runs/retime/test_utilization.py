@@ -25,10 +25,15 @@ from simdist.results.summary_tables.utilization import (
     UtilizationCurve,
     UtilizationTable,
 )
-from simdist.runs.clock_builders import build_compute
 from simdist.runs.estimate.core import plan
-from simdist.runs.retime.utilization import BANDWIDTH_GRID, SEARCH_TOLERANCE, search_bandwidths, tabulate_utilization
+from simdist.runs.retime.required_bandwidth import (
+    BANDWIDTH_GRID,
+    SEARCH_TOLERANCE,
+    search_bandwidths,
+    tabulate_utilization,
+)
 from simdist.runs.runner import run
+from simdist.runs.timing_builders import build_compute
 from simdist.scenario import Scenario
 from simdist.scenario.loading import load, override
 from simdist.timing.compute.useful_work import useful_seconds
@@ -308,7 +313,7 @@ def test_runs_that_differ_in_values_only_are_priced_once(tmp_path: Path, monkeyp
         priced.append(free)
         return search_bandwidths(seconds, useful, free)
 
-    monkeypatch.setattr("simdist.runs.retime.utilization.search_bandwidths", counted)
+    monkeypatch.setattr("simdist.runs.retime.required_bandwidth.search_bandwidths", counted)
     for lr in (0.01, 0.02):
         trained(tmp_path / "sweep" / f"{lr}", optimizer={"name": "adamw", "lr": lr})
     trained(tmp_path / "sweep" / "muon", optimizer={"name": "muon", "lr": 0.02, "auxiliary": {"lr": 0.01}})

@@ -12,7 +12,7 @@ from simdist.communication.descriptors import CollectiveOp
 from simdist.network.builtin_topologies.star import Star
 from simdist.timing.collectives.durations import CollectiveTimer
 from simdist.timing.collectives.selection import AlgorithmSelector
-from simdist.timing.compute.model import ComputeModel
+from simdist.timing.compute.roofline import ComputeModel
 from simdist.timing.event.clock import EventClock
 from simdist.timing.step_time import StepSimulator
 

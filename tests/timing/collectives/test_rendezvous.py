@@ -8,7 +8,7 @@ from simdist.communication.algorithms import collectives_named
 from simdist.communication.descriptors import ComputeOp, ReceiveOp, SendOp, SleepOp, WaveOps
 from simdist.errors import DeadlockError
 from simdist.network.builtin_topologies.star import Star
-from simdist.timing.compute.model import ComputeModel
+from simdist.timing.compute.roofline import ComputeModel
 from simdist.timing.event.clock import EventClock
 
 

@@ -23,7 +23,7 @@ from simdist.communication.algorithms.base import Collectives
 from simdist.communication.descriptors import CollectiveOp
 from simdist.network import Line, Network, Star, TwoLevel
 from simdist.timing.collectives.selection import AlgorithmSelector
-from simdist.timing.compute.model import ComputeModel
+from simdist.timing.compute.roofline import ComputeModel
 from simdist.timing.step_time import StepSimulator
 from tests.network.catalogue import SAMPLES, Sample
 

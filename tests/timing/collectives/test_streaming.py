@@ -8,12 +8,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from simdist.communication.algorithms import OPS, Plan, collectives_named
-from simdist.communication.algorithms.streaming import Stream
+from simdist.communication.algorithms.pipelining import Stream
 from simdist.communication.descriptors import CollectiveOp
 from simdist.network import FatTree, RailOptimised, Star, Topology, TwoLevel
+from simdist.timing.collectives.pipelined_durations import build_timed_rounds
 from simdist.timing.collectives.selection import AlgorithmSelector
-from simdist.timing.collectives.streaming import build_timed_rounds
-from simdist.timing.compute.model import ComputeModel
+from simdist.timing.compute.roofline import ComputeModel
 from simdist.timing.step_time import StepSimulator
 from tests.communication.algorithms.catalogue import PLANS
 

@@ -13,7 +13,7 @@ from simdist.communication.descriptors import CollectiveOp, ReceiveOp, SendOp, S
 from simdist.network.builtin_topologies.star import Star
 from simdist.network.builtin_topologies.wan import Wan
 from simdist.timing.collectives.tcp_slow_start import compute_delay, compute_message_delay
-from simdist.timing.compute.model import ComputeModel
+from simdist.timing.compute.roofline import ComputeModel
 from simdist.timing.event.clock import EventClock
 from simdist.timing.step_time import StepSimulator
 

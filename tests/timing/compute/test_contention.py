@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from simdist.communication.algorithms import Ring
 from simdist.communication.descriptors import StepOps
 from simdist.network import Star, Topology
-from simdist.timing.compute.model import ComputeModel
+from simdist.timing.compute.roofline import ComputeModel
 from simdist.timing.overlap import DDP, FSDP, NoOverlap, Overlap
 from simdist.timing.step_time import StepSimulator, StepTiming
 from tests.timing.graph.test_evaluators_agree import assert_same_times

@@ -13,7 +13,7 @@ from simdist.communication.algorithms import Ring
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, StepOps
 from simdist.errors import InputError
 from simdist.network import Star
-from simdist.timing.compute.model import ComputeModel, Profile
+from simdist.timing.compute.roofline import ComputeModel, Profile
 from simdist.timing.event.clock import EventClock
 from simdist.timing.lockstep_clock import LockstepClock
 from simdist.timing.step_time import StepSimulator

@@ -13,7 +13,7 @@ from simdist.communication.algorithms import collectives_named
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, SendOp, StepOps, WaveOps
 from simdist.communication.descriptors import ReceiveOp as Receive
 from simdist.network import Star
-from simdist.timing.compute.model import ComputeModel
+from simdist.timing.compute.roofline import ComputeModel
 from simdist.timing.compute.scheduler import DeviceScheduler, VectorizedScheduler
 from simdist.timing.event.clock import EventClock
 from simdist.timing.event.transport import SimulatedTransport

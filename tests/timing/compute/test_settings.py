@@ -21,12 +21,12 @@ from simdist.communication.descriptors import ComputeOp
 from simdist.compute_types import MATMUL_DTYPES, OP_CLASSES, MatmulDtype
 from simdist.files.yaml_io import dump_yaml, parse_yaml
 from simdist.network import RailOptimised
-from simdist.runs.clock_builders import build_compute
+from simdist.runs.timing_builders import build_compute
 from simdist.scenario import Scenario
 from simdist.scenario.loading import load_scenario, override
 from simdist.timing.compute.device_specs import devices
-from simdist.timing.compute.model import ComputeModel
 from simdist.timing.compute.profiles import read_profile
+from simdist.timing.compute.roofline import ComputeModel
 from simdist.timing.compute.settings import STRAGGLERS, ComputeSettings
 from simdist.timing.compute.stragglers import Lognormal, Occasional, Stragglers, StragglerTrace, stragglers
 

@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from simdist.communication.algorithms import collectives, collectives_named
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, SleepOp, StepOps
 from simdist.network import Network, Star, Topology
-from simdist.timing.compute.model import ComputeModel
+from simdist.timing.compute.roofline import ComputeModel
 from simdist.timing.event.clock import EventClock
 from simdist.timing.graph.flow_replay import FlowReplay
 from simdist.timing.graph.tasks import GraphTask, StepGraph

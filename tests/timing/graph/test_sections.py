@@ -8,7 +8,7 @@ import pytest
 from simdist.communication.algorithms import collectives_named
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, StepOps
 from simdist.network import Star
-from simdist.timing.compute.model import ComputeModel
+from simdist.timing.compute.roofline import ComputeModel
 from simdist.timing.graph.flow_replay import FlowReplay
 from simdist.timing.graph.sections import split_at_barriers
 from simdist.timing.graph.tasks import StepGraph

@@ -6,8 +6,8 @@ from simdist.communication.algorithms import Collectives, collectives_named
 from simdist.network.network import Network
 from simdist.scenario.timing_config import HasTimingConfig
 from simdist.timing.compute.codec_profiles import load_codec_times
-from simdist.timing.compute.model import ComputeModel
 from simdist.timing.compute.profiles import read_profile
+from simdist.timing.compute.roofline import ComputeModel
 from simdist.timing.event.clock import EventClock
 from simdist.timing.link_traffic import LinkTraffic
 from simdist.timing.step_time import StepSimulator

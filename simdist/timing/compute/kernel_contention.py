@@ -15,7 +15,7 @@ from dataclasses import replace
 from simdist.communication.descriptors import ComputeOp
 from simdist.network.network import Network
 from simdist.timing.collectives.selection import AlgorithmSelector
-from simdist.timing.compute.model import ComputeModel
+from simdist.timing.compute.roofline import ComputeModel
 from simdist.timing.graph.sections import split_at_barriers
 from simdist.timing.graph.tasks import GraphTask, StepGraph, private_stream
 

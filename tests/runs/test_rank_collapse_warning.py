@@ -6,7 +6,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from simdist.program.rank_collapse import RANK_LOSS
-from simdist.runs.rank_monitor import PATIENCE, RankMonitor
+from simdist.runs.rank_collapse_warning import PATIENCE, RankMonitor
 from simdist.runs.runner import run
 from simdist.scenario import Scenario
 

@@ -4,8 +4,8 @@ Lockstep workers all request the same shapes, so one worker represents all of th
 run's real codecs, which produce meta payloads of the correct size. No values are stored, computed or sampled, so the
 run time depends only on the number of tensors and not on their size.
 
-Data-dependent branches must use :func:`simdist.linalg.control_flow.decide`, which specifies the outcome that a dry run
-assumes. A program that reads tensor values in any other way does not support dry runs.
+Data-dependent branches must use :func:`simdist.linalg.meta_tensor_branching.decide`, which specifies the outcome that a
+dry run assumes. A program that reads tensor values in any other way does not support dry runs.
 """
 
 from __future__ import annotations

@@ -16,7 +16,6 @@ from simdist.results.compare.confidence_intervals import mean_interval
 from simdist.results.compare.methods import Method
 from simdist.results.figures.bytes import slow_link_shares
 from simdist.results.figures.diagnostics import has_nu
-from simdist.results.figures.series import OrderedSweep, find_sweep
 from simdist.results.figures.style import (
     REFERENCE_LINE,
     add_line_legend,
@@ -27,6 +26,7 @@ from simdist.results.figures.style import (
     size_label,
     with_style,
 )
+from simdist.results.figures.sweep_detection import OrderedSweep, find_sweep
 from simdist.results.io.schemas import Column
 
 

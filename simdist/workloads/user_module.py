@@ -19,8 +19,8 @@ from simdist.errors import RunError
 from simdist.program.objective import ForwardBackwardFn, MicroBatch, MicroBatchResult, RngKey
 from simdist.settings import PositiveFloat, PositiveInt
 from simdist.workloads.callables import CallablePath, call_user_function, resolve_callable
+from simdist.workloads.data.dataset_batching import DatasetBatches
 from simdist.workloads.data.dataset_items import limit_iterable
-from simdist.workloads.data.datasets import DatasetBatches
 from simdist.workloads.data.windows import VALIDATION_BATCH
 from simdist.workloads.module_adapter.activation_memory import module_footprints
 from simdist.workloads.module_adapter.checks import check_module, move_and_cast
@@ -38,7 +38,7 @@ from simdist.workloads.module_adapter.probe import (
     training_modes,
     user_generator_message,
 )
-from simdist.workloads.module_adapter.settings import BatchSource, ModuleSettings
+from simdist.workloads.module_adapter.protocols import BatchSource, ModuleSettings
 from simdist.workloads.module_adapter.throughput_unit import infer_throughput_unit
 from simdist.workloads.rng import RngUsage, generator_checksum, seed_global_rngs
 from simdist.workloads.workload import Footprint, Task, Workload, workloads

@@ -24,9 +24,9 @@ from simdist.results.summary_tables.utilization import (
     UtilizationCurve,
     UtilizationTable,
 )
-from simdist.runs.clock_builders import build_compute, build_step_simulator
 from simdist.runs.resume_validation import check_timing_keys
 from simdist.runs.retime.inputs import read_recorded_steps, read_timing_config, reject_time_overflow
+from simdist.runs.timing_builders import build_compute, build_step_simulator
 from simdist.scenario.link_rates import depends_on_bandwidth, find_limiting_settings
 from simdist.scenario.overrides import override
 from simdist.scenario.timing_config import Conditions

@@ -1,4 +1,4 @@
-"""Protocols for the settings and the data source that :class:`simdist.workloads.module.ModuleTask` requires.
+"""Protocols for the settings and the data source that :class:`simdist.workloads.user_module.ModuleTask` requires.
 
 The settings are documented in :class:`simdist.workloads.ModuleWorkload`.
 """
@@ -39,7 +39,7 @@ class ModuleSettings(Protocol):
 
 
 class BatchSource(Protocol):
-    """Source of training and validation batches, such as :class:`simdist.workloads.data.datasets.DatasetBatches`.
+    """Source of training and validation batches, such as :class:`simdist.workloads.data.dataset_batching.DatasetBatches`.
 
     Attributes:
         examples: Number of training examples.

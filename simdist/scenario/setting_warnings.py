@@ -21,7 +21,7 @@ from simdist.units import format_rate
 if TYPE_CHECKING:
     from simdist.scenario.scenario import Scenario
     from simdist.schedules import Job
-    from simdist.timing.compute.model import ComputeModel
+    from simdist.timing.compute.roofline import ComputeModel
     from simdist.workloads.workload import ParamSpec, Task
 
 #: Generic optimizer settings, which are not reported as ignored.

@@ -16,7 +16,7 @@ import numpy as np
 import numpy.typing as npt
 
 from simdist.communication.algorithms.base import Plan, Rounds
-from simdist.communication.algorithms.streaming import Edges, Stream
+from simdist.communication.algorithms.pipelining import Edges, Stream
 from simdist.network.array_types import Floats
 from simdist.network.flow_simulator import Route, WindowLimit
 from simdist.network.network import Network

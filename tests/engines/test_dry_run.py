@@ -9,8 +9,8 @@ import pytest
 import torch
 
 from simdist.communication.descriptors import ComputeOp, StepOps
+from simdist.engines.dry_run import META, make_meta_engine, make_meta_worker, meta_random_mode
 from simdist.engines.engine import LocalEngine
-from simdist.engines.meta import META, make_meta_engine, make_meta_worker, meta_random_mode
 from simdist.optimizers import SGD, AdaDionV2, AdaOrthDion, MuonBP, OrthDion, Rule
 from simdist.program.random import normal, stream
 from simdist.program.state_serialization import iter_tensors

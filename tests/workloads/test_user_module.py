@@ -23,8 +23,8 @@ from simdist.registry import load_file
 from simdist.schedules import Job, LearningRate
 from simdist.schedules.every_step import EveryStepProgram
 from simdist.workloads import ModuleWorkload, ParamSpec
-from simdist.workloads.module import ModuleTask
 from simdist.workloads.module_adapter.checks import move_and_cast
+from simdist.workloads.user_module import ModuleTask
 from tests.engines.asked import wired
 
 CPU = torch.device("cpu")
