@@ -26,7 +26,7 @@ from simdist.codecs.codec import (
     payload_bytes,
     silent,
 )
-from simdist.codecs.raw_bytes import Packed, from_bytes, to_bytes
+from simdist.codecs.passthrough import Packed, from_bytes, to_bytes
 
 __all__ = [
     "Cast",

@@ -8,7 +8,8 @@ from typing import ClassVar, Literal
 import torch
 from torch import Tensor
 
-from simdist.codecs.buckets import (
+from simdist.codecs.codec import Codec, Messages, Noise, Payload, codecs
+from simdist.codecs.quantization_scales import (
     Rounding,
     compute_scale,
     divide_by_scale,
@@ -17,7 +18,6 @@ from simdist.codecs.buckets import (
     round_to_integers,
     split_buckets,
 )
-from simdist.codecs.codec import Codec, Messages, Noise, Payload, codecs
 from simdist.compute_types import CodingCost
 from simdist.settings import PositiveInt
 

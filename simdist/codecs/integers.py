@@ -9,7 +9,9 @@ import torch
 from torch import Tensor
 
 from simdist.codecs.bit_packing import pack, unpack
-from simdist.codecs.buckets import (
+from simdist.codecs.codec import Codec, Messages, Noise, Payload, codecs
+from simdist.codecs.deterministic_sum import tree_sum
+from simdist.codecs.quantization_scales import (
     Rounding,
     ScaleFormat,
     compute_scale,
@@ -19,8 +21,6 @@ from simdist.codecs.buckets import (
     round_to_integers,
     split_buckets,
 )
-from simdist.codecs.codec import Codec, Messages, Noise, Payload, codecs
-from simdist.codecs.deterministic_sum import tree_sum
 from simdist.compute_types import CodingCost
 from simdist.settings import PositiveInt
 

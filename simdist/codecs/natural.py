@@ -7,8 +7,8 @@ from typing import ClassVar, Literal
 import torch
 from torch import Tensor
 
-from simdist.codecs.buckets import Rounding, peak_cost
 from simdist.codecs.codec import Codec, Messages, Noise, Payload, codecs
+from simdist.codecs.quantization_scales import Rounding, peak_cost
 from simdist.compute_types import CodingCost
 
 #: A code c from 1 to _TOP represents 2^(highest - _TOP + c). Code 0 represents zero.

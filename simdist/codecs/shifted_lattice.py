@@ -10,8 +10,15 @@ from pydantic import AfterValidator
 from torch import Tensor
 
 from simdist.codecs.bit_packing import pack, unpack
-from simdist.codecs.buckets import ScaleFormat, compute_scale, divide_by_scale, merge_buckets, peak_cost, split_buckets
 from simdist.codecs.codec import Codec, Messages, Noise, Payload, codecs
+from simdist.codecs.quantization_scales import (
+    ScaleFormat,
+    compute_scale,
+    divide_by_scale,
+    merge_buckets,
+    peak_cost,
+    split_buckets,
+)
 from simdist.compute_types import CodingCost
 from simdist.settings import PositiveInt
 

@@ -9,8 +9,8 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from simdist.codecs.buckets import THREAD_BLOCK_ELEMENTS
 from simdist.codecs.codec import Messages
+from simdist.codecs.quantization_scales import THREAD_BLOCK_ELEMENTS
 from simdist.compute_types import CodingCost
 
 #: Bytes moved by a random access to one element, since GPU memory is accessed in sectors.

@@ -48,7 +48,7 @@ RENAMED_NAMES: dict[str, dict[str, str]] = {
         "working": "api_call_context",
     },
     "simdist.codecs.bit_packing": {"packed_bytes": "simdist.compat.formulas:count_packed_bytes"},
-    "simdist.codecs.buckets": {
+    "simdist.codecs.quantization_scales": {
         "HELD": "THREAD_BLOCK_ELEMENTS",
         "cut": "split_buckets",
         "joined": "merge_buckets",
@@ -218,7 +218,7 @@ RENAMED_NAMES: dict[str, dict[str, str]] = {
         "JOINED_BYTES": "CONCAT_BYTES",
         "Sizes": "ChunkSizer",
     },
-    "simdist.engines.cohort.lazy_values": {"Lazy": "LazyValue"},
+    "simdist.engines.cohort.chunked_collective_inputs": {"Lazy": "LazyValue"},
     "simdist.engines.cohort.stacked": {
         "LEAD": "LEADING_DIMS",
         "cohort": "make_cohort_worker",
@@ -777,7 +777,7 @@ RENAMED_NAMES: dict[str, dict[str, str]] = {
         "loss_vs_time": "plot_loss_vs_time",
     },
     "simdist.results.figures.memory": {"Fullness": "MemoryInterval", "memory_over_step": "plot_memory_over_step"},
-    "simdist.results.figures.bandwidth": {
+    "simdist.results.figures.time_vs_bandwidth": {
         "seconds_over_bandwidth": "log_times_by_bandwidth",
         "time_split": "plot_time_split",
         "time_vs_bandwidth": "plot_time_vs_bandwidth",

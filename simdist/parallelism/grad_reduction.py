@@ -268,7 +268,7 @@ class Reduction(LegacyReduction):
         return ReductionContext(on, named, piece.name, piece.local_shape, axis == "shards", step, lr, real)
 
     async def audit(self, memories: CompressionStates, worker: Worker) -> None:
-        """Log the norm of the compression state and how much it differs between workers, at no simulated cost."""
+        """Log the norm of a compressor's state, such as its error-feedback residual, and its spread over workers."""
         pieces = {piece.name: piece for unit in self.layout.units for piece in unit.pieces}
         for key, state in memories.items():
             axis, _, name = key.partition("/")

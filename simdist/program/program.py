@@ -23,14 +23,14 @@ class Program(ABC):
 
     @abstractmethod
     async def start(self, worker: Worker) -> Any:
-        """Return the worker's initial state. Must not issue transfers or compute that would be recorded."""
+        """Return the worker's initial state. This runs before step 1, so it may not communicate or take time."""
 
     @abstractmethod
     async def step(self, worker: Worker, state: Any, step: int) -> tuple[Any, Report]:
         """Run step ``step`` (starting at 1) and return the new state and the metrics to report.
 
-        Each column of ``steps.parquet`` is the mean of the values that the workers report for a step. In
-        timing-dependent programs only one worker reports metrics, and its steps define the steps of the run.
+        Each column of ``steps.parquet`` is the mean of the values that the workers report for a step. If values
+        depend on message timing, as with an asynchronous server, only one worker reports; each report is one row.
         """
 
     @abstractmethod

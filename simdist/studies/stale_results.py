@@ -1,4 +1,4 @@
-"""Detection of results that a study's folder holds from before the study was edited, to keep them out of reports."""
+"""Detection of stored runs that no longer match an edited study file, so that reports do not include them."""
 
 from __future__ import annotations
 

@@ -18,7 +18,7 @@ from torch.utils.checkpoint import CheckpointPolicy, checkpoint, create_selectiv
 
 from simdist.compute_types import Checkpointing
 from simdist.workloads.flops import storage_of, tensors_in
-from simdist.workloads.meta_kernels import FusedKernels
+from simdist.workloads.fused_kernel_memory import FusedKernels
 from simdist.workloads.workload import Footprint
 
 T = TypeVar("T")

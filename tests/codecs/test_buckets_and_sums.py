@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 import torch
 
-from simdist.codecs.buckets import ScaleFormat, compute_scale, merge_buckets, split_buckets
 from simdist.codecs.deterministic_sum import tree_sum
+from simdist.codecs.quantization_scales import ScaleFormat, compute_scale, merge_buckets, split_buckets
 from tests.codecs.noises import spread
 
 

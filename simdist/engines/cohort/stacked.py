@@ -17,9 +17,9 @@ from simdist.codecs import payload_bytes
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, SleepOp, StepOps
 from simdist.engines.codec_costs import PayloadSize
 from simdist.engines.codec_selection import COLLECTIVES, WireCodecs, describe_local
+from simdist.engines.cohort.chunked_collective_inputs import LazyValue
 from simdist.engines.cohort.deferred_gradients import DeferredGradients, DeferredValue
 from simdist.engines.cohort.gradients import ChunkSizer
-from simdist.engines.cohort.lazy_values import LazyValue
 from simdist.engines.collective_ops import (
     stacked_all_to_all,
     stacked_chunks,

@@ -17,8 +17,8 @@ from torch import Tensor
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, SleepOp, StepOps
 from simdist.engines.block_collectives import BlockCollective, LocalGroups
 from simdist.engines.codec_selection import COLLECTIVES, WireCodecs, describe_local
+from simdist.engines.cohort.chunked_collective_inputs import LazyValue
 from simdist.engines.cohort.deferred_gradients import DeferredGradients, DeferredValue
-from simdist.engines.cohort.lazy_values import LazyValue
 from simdist.engines.cohort.stacked import LEADING_DIMS, StackedOps, StackedResolver, reject_share
 from simdist.engines.collective_ops import stacked_chunks
 from simdist.engines.ipc.base import Exchange
@@ -144,7 +144,7 @@ class StackedBlockResolver(Resolver):
 
 
 class StackedBlockOps(StackedOps):
-    """Gradient computation and other local operations for one process's stacked workers in a multi-process run."""
+    """Local operations, such as computing gradients, vectorized over the workers in one of several processes."""
 
     def __init__(self, mesh: MeshShape, block: range, chunk: int | None) -> None:
         super().__init__(block_submesh(mesh, block), chunk)

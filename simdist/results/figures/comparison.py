@@ -12,12 +12,6 @@ from simdist.results.compare.best_method import build_target_map, build_worker_m
 from simdist.results.compare.comparison import MAX_SHOWN_METHODS, OWN_NETWORK, Comparison
 from simdist.results.compare.labels import rate_label
 from simdist.results.compare.loss_metrics import describe_smoothing
-from simdist.results.figures.bandwidth import (
-    log_times_by_bandwidth,
-    plot_time_split,
-    plot_time_vs_bandwidth,
-    plot_utilization_vs_bandwidth,
-)
 from simdist.results.figures.best_method import plot_best_by_target, plot_best_by_workers
 from simdist.results.figures.bytes import plot_bytes_by_purpose
 from simdist.results.figures.diagnostics import find_drift_columns, has_nu, plot_drift_vs_steps, plot_nu_vs_steps
@@ -32,6 +26,12 @@ from simdist.results.figures.rank_sweep import (
     plot_nu_vs_rank,
 )
 from simdist.results.figures.style import save_figure
+from simdist.results.figures.time_vs_bandwidth import (
+    log_times_by_bandwidth,
+    plot_time_split,
+    plot_time_vs_bandwidth,
+    plot_utilization_vs_bandwidth,
+)
 from simdist.results.summary_tables.utilization import UtilizationTable
 
 __all__ = ["FIGURE_BUILDERS", "ReportFigure", "draw_all", "save_figure"]

@@ -86,7 +86,7 @@ class StepEstimates(NamedTuple):
 
 
 def estimate_uniform_steps(scenario: Scenario, job: Job) -> StepEstimates:
-    """Estimate the steps of a run whose workers all issue the same operations, by running just one of them."""
+    """Estimate each step's bytes and time by running one worker, for runs where all workers do the same."""
     pricer = build_step_simulator(scenario)
     ops, held = _record_steps(scenario, job)
     # Keep only the chosen algorithms, so that the ledger does not keep the step-time model's large caches alive.

@@ -39,7 +39,7 @@ class ModuleSettings(Protocol):
 
 
 class BatchSource(Protocol):
-    """Source of training and validation batches, such as :class:`simdist.workloads.data.dataset_batching.DatasetBatches`.
+    """Source of training and validation batches, such as a wrapper around the user's dataset.
 
     Attributes:
         examples: Number of training examples.

@@ -12,7 +12,7 @@ from simdist.results.compare.comparison import compare
 from simdist.results.compare.loss_metrics import bytes_to_loss, choose_loss_kind, choose_target, smooth, time_to_loss
 from simdist.results.compare.ranking import FastestRegion, find_crossovers, find_fastest_regions
 from simdist.results.compare.timings import collect_timings
-from simdist.results.figures.bandwidth import log_times_by_bandwidth
+from simdist.results.figures.time_vs_bandwidth import log_times_by_bandwidth
 from simdist.results.io.run_reader import find_runs
 
 

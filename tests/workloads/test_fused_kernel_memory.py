@@ -11,7 +11,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.autograd.graph import saved_tensors_hooks
 
-from simdist.workloads.meta_kernels import FusedKernels
+from simdist.workloads.fused_kernel_memory import FusedKernels
 
 
 @pytest.mark.parametrize("inside_another_mode", [False, True])
