@@ -53,6 +53,7 @@ class Job:
         computes_in: The dtype of matmul operands (:attr:`simdist.scenario.scenario.Scenario.computes_in`).
         weight_decay_groups: Maps parameter name patterns to weight decay. The last match wins.
         notes: Notices to show the user before the run.
+        clips_replicas: Whether ``clip_grad_norm`` limits each replica's own gradient instead of their mean.
     """
 
     task: Task
@@ -80,6 +81,12 @@ class Job:
     computes_in: MatmulDtype = "float32"
     weight_decay_groups: Mapping[str, float] = field(default_factory=dict)
     notes: tuple[str, ...] = ()
+    clips_replicas: bool = False
+
+    @property
+    def clips_before_averaging(self) -> bool:
+        """Whether gradients must be complete and clipped before replicas exchange them."""
+        return self.clips_replicas and self.clip_grad_norm is not None and self.mesh.replicas > 1
 
     def layout(self) -> Layout:
         task, rule, mesh = self.task, self.rule, self.mesh
@@ -92,7 +99,7 @@ class Job:
             stretches=task.stretches,
             decay_of=self.decay_of,
             skips=task.skips,
-            gradient_sync="once" if self.compressions.whole else self.gradient_sync,
+            gradient_sync="once" if self.compressions.whole or self.clips_before_averaging else self.gradient_sync,
             batched=self.batched,
         )
 

@@ -110,6 +110,7 @@ def build_job(scenario: Scenario, task: Task, planned: bool = False, *, compute:
         accumulate=scenario.accumulate,
         sync_every=scenario.accumulate_sync == "every",
         clip_grad_norm=scenario.clip_grad_norm,
+        clips_replicas=scenario.clip_grad_scope == "replica",
         activation_checkpointing=scenario.activation_checkpointing,
         ema=scenario.evaluation.ema,
         precision=build_precision(scenario),

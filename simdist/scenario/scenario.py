@@ -132,6 +132,8 @@ class Scenario(Settings):
         accumulate_sync: when gradients are reduced: after the ``last`` micro-batch only (as with DDP's ``no_sync`` or
             FSDP2's ``set_requires_gradient_sync(False)``), or after ``every`` micro-batch.
         clip_grad_norm: maximum global gradient norm, over all parameters and shards, applied before the update.
+        clip_grad_scope: which gradient ``clip_grad_norm`` limits: the ``global`` mean, or each ``replica``'s own before
+            replicas communicate. ``global`` costs an all-reduce if the optimizer, like Dion, never forms the mean.
         activation_checkpointing: which activations each non-root FSDP unit saves for the backward pass, which
             recomputes the rest. ``none`` saves all, ``selective`` saves the outputs of attention and of every second
             matmul, and ``full`` (or ``true``) saves only the input. It affects time and memory, not values.
@@ -157,6 +159,7 @@ class Scenario(Settings):
     accumulate: PositiveInt = 1
     accumulate_sync: Literal["last", "every"] = "last"
     clip_grad_norm: PositiveFloat | None = None
+    clip_grad_scope: Literal["global", "replica"] = "global"
     activation_checkpointing: Annotated[Coerced[Checkpointing], BeforeValidator(_bool_to_mode)] = "none"
     weight_decay_groups: dict[str, NonNegativeFloat] = Field(default_factory=dict)
     wire: WireSettings = Field(default_factory=WireSettings)

@@ -13,6 +13,7 @@ from simdist.codecs.config import get_cached_codec
 from simdist.errors import InputError, suggest
 from simdist.optimizers.base import Rule
 from simdist.program.objective import MicroBatch, RngKey
+from simdist.scenario.clipping_warnings import review_clipping
 from simdist.scenario.link_rates import depends_on_bandwidth, find_missing_units, get_other_rate_settings
 from simdist.scenario.method_warnings import find_method_deviations
 from simdist.timing.compute.profiles import ProfileFile
@@ -40,7 +41,6 @@ def review_settings(scenario: Scenario, job: Job, planned: bool = False) -> list
     task = job.task
     updated = [param for unit in task.units for param in unit.params if param.moves]
     _check_buffers(scenario, task)
-    _check_clipping(scenario.schedule.averages("shards", job))
     _check_groups(scenario, updated)
     return [
         *task.notes,
@@ -49,6 +49,7 @@ def review_settings(scenario: Scenario, job: Job, planned: bool = False) -> list
         *_note_decay(scenario, job, updated),
         *_note_cycles(scenario, planned),
         *_note_warmup(scenario),
+        *review_clipping(scenario.schedule.averages("shards", job)),
         *_note_auxiliary(scenario.optimizer, updated),
         *_note_compression(scenario, job),
         *_note_mesh(scenario, scenario.schedule.averages("shards", job)),
@@ -92,18 +93,6 @@ def _note_chunk(scenario: Scenario, task: Task) -> Iterator[str]:
             f"engine.chunk: {chunk} has no effect because this model runs one worker at a time; set workload.joins: "
             "true if the loss is a mean over equally weighted examples"
         )
-
-
-def _check_clipping(job: Job) -> None:
-    if job.clip_grad_norm is None:
-        return
-    for a in job.layout().assignments:
-        if job.mesh.replicas > 1 and a.rule.syncs_replicas(a.stack.shape, a.stack.mesh):
-            raise InputError(
-                f"clip_grad_norm: got {job.clip_grad_norm:g} with optimizer {a.rule.name!r} on {job.mesh.replicas} "
-                f"replicas, which never averages the gradients of {a.parameters[0]!r}, so the global norm is unknown; "
-                "expected null, one replica, or an optimizer that uses averaged gradients"
-            )
 
 
 def _check_groups(scenario: Scenario, updated: list[ParamSpec]) -> None:
