@@ -21,7 +21,7 @@ export PYTHONDONTWRITEBYTECODE =
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help install demo test test-slow fidelity fidelity-measure bench docs reference lint format clean
+.PHONY: help install demo test test-slow test-gpu test-lowest fidelity fidelity-measure bench docs reference lint format clean
 
 help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## /  make \1\t/p' $(MAKEFILE_LIST) | expand -t 20
@@ -46,6 +46,9 @@ test: $(STAMP) ## run the quick test suite (about five minutes on two cores)
 
 test-slow: $(STAMP) ## run the remaining parameter cases and the expensive tests
 	$(PYTEST) -m slow
+
+test-gpu: $(STAMP) ## run the device tests on a CUDA GPU instead of the stand-in device
+	SIMDIST_TEST_DEVICE=cuda $(BIN)/python -m pytest tests/device -m "slow or gpu or not slow"
 
 fidelity: $(STAMP) ## compare simulated times with the committed measurements
 	$(BIN)/python -m analysis.fidelity
