@@ -59,12 +59,14 @@ class Reduction(LegacyReduction):
         chosen: The compression or robust aggregation method for each mesh axis.
         lr: Maps a parameter name and a step to the scheduled learning rate of that parameter's optimizer.
         attack: The attack that replaces the gradients of Byzantine workers, or None if all workers are honest.
+        deferred: Whether :meth:`over_replicas` leaves the replicas' gradients apart, for a later :meth:`average`.
     """
 
     layout: Layout
     chosen: Compressions = field(default_factory=Compressions)
     lr: Callable[[str, int], float] = lambda name, step: 0.0
     attack: Attack | None = None
+    deferred: bool = False
 
     def compressed(self, axis: str, piece: Piece) -> bool:
         """Return whether the gradient of ``piece`` is compressed on ``axis``."""
@@ -100,7 +102,8 @@ class Reduction(LegacyReduction):
 
         A vectorized engine uses this hint to sum gradients as it computes them.
         """
-        by_replicas = self.layout.mesh.shards == 1 and any(self.compressed("replicas", piece) for piece in buffer)
+        kept_apart = self.deferred or any(self.compressed("replicas", piece) for piece in buffer)
+        by_replicas = self.layout.mesh.shards == 1 and kept_apart
         if self.attack or by_replicas or any(self.compressed("shards", piece) for piece in buffer):
             return "own"
         return self.layout.reduction_of(buffer, worker)
@@ -120,7 +123,8 @@ class Reduction(LegacyReduction):
             real = self.layout.pack(buffer, {p.name: torch.ones(p.shape, device=packed.device) for p in buffer})
             attacked = await self.attack.on(packed, worker, buffer[0].name, step)
             packed = torch.where(real > 0, attacked, 0)
-        if not any(self.compressed(axis, piece) for piece in buffer for axis in ("shards", "replicas")):
+        compresses = any(self.compressed(axis, piece) for piece in buffer for axis in ("shards", "replicas"))
+        if not (compresses or self.deferred):
             return partial(self._plain, buffer, await self.layout.scatter_flat(buffer, packed, worker), worker)
         new: CompressionStates = {}
         by_shards = [p for p in buffer if self.compressed("shards", p)]
@@ -134,7 +138,8 @@ class Reduction(LegacyReduction):
                 values |= self.layout.cut(plain, await self.layout.scatter_flat(plain, flat, worker), worker)
         else:
             values |= self.layout.cut(plain, await self.layout.scatter_flat(plain, packed, worker), worker)
-        return partial(self._compressed, buffer, values, memories, new, worker, step)
+        # A deferred reduction passes on the values without averaging any of them.
+        return partial(self._compressed, () if self.deferred else buffer, values, memories, new, worker, step)
 
     async def over_replicas(
         self,
@@ -150,6 +155,18 @@ class Reduction(LegacyReduction):
                 full-model gradients.
             worker: The calling worker, labeled with the purpose of the transfer.
         """
+        return await self._cross(crossings, memories, worker, step, whole=self.chosen.whole and not self.deferred)
+
+    async def _cross(
+        self,
+        crossings: Mapping[tuple[Piece, ...], PendingReduction],
+        memories: CompressionStates,
+        worker: Worker,
+        step: int,
+        *,
+        whole: bool,
+    ) -> tuple[Values, CompressionStates]:
+        """Run the pending reductions and then, if ``whole`` is set, the aggregation of full-model gradients."""
         values: Values = {}
         new: CompressionStates = {}
         # Issue the all-reduces first, so that a cohort computes the unreduced gradients in the same backward pass.
@@ -158,7 +175,7 @@ class Reduction(LegacyReduction):
             for means, states in await together(*(crossing() for crossing in chosen)):
                 values |= means
                 new |= states
-        if self.chosen.whole:
+        if whole:
             pieces = [piece for buffer in crossings for piece in buffer if self.compressed("replicas", piece)]
             compared = {piece: values[piece.name] for piece in pieces}
             values |= await self._compress("replicas", compared, memories, new, worker, step)
@@ -181,7 +198,7 @@ class Reduction(LegacyReduction):
             for buffer in unit.buffers:
                 shards = {piece.name: values[piece.name] for piece in buffer}
                 crossings[buffer] = partial(self._compressed, buffer, shards, memories, {}, on_wire, step)
-        return await self.over_replicas(crossings, memories, worker.labelled(purpose), step)
+        return await self._cross(crossings, memories, worker.labelled(purpose), step, whole=self.chosen.whole)
 
     async def _plain(self, buffer: tuple[Piece, ...], flat: Any, worker: Worker) -> tuple[Values, CompressionStates]:
         return await self.layout.average_buffer(buffer, flat, worker), {}

@@ -146,7 +146,13 @@ class Job:
     def reduction(self, layout: Layout) -> Reduction:
         """Build the gradient reduction for ``layout`` with this job's compressions and attack."""
         rules = {name: a.rule for a in layout.assignments for name in a.parameters}
-        return Reduction(layout, self.compressions, lambda name, step: self.lr(rules[name], step), self.attack)
+        return Reduction(
+            layout,
+            self.compressions,
+            lambda name, step: self.lr(rules[name], step),
+            self.attack,
+            self.clips_before_averaging,
+        )
 
     def evaluates(self, step: int) -> bool:
         """Return whether validation runs after ``step`` (1 to ``steps``)."""

@@ -17,7 +17,7 @@ from torch import Tensor
 from simdist.optimizers.cost_accounting import apply_update
 from simdist.optimizers.param_groups import Assignment, restore_unused_params
 from simdist.parallelism.buffer_sync import synchronised
-from simdist.parallelism.grad_clipping import clipped
+from simdist.parallelism.grad_clipping import clip_gradients
 from simdist.parallelism.grad_reduction import CompressionStates, PendingReduction
 from simdist.parallelism.job import Job
 from simdist.parallelism.layout import Values
@@ -137,12 +137,11 @@ class Replica:
             state = state._replace(params=self.layout.stack(local))
         norm = None
         if job.clip_grad_norm is not None:
-            clipping = worker.labelled("grad_clip", "norms", "statistics")
-            numel = sum(p.size for p in self.layout.moving)
-            # Gradients are read once for the norm, then read and written for scaling.
-            memory_traffic = 3 * sum(worker.ops.own_bytes(x) for x in reduced.values())
-            await clipping.compute(3.0 * numel, "norm", memory_bytes=memory_traffic, work="elementwise", kernels=2)
-            reduced, norm = await clipped(reduced, self.layout.moving, job.clip_grad_norm, clipping)
+            own = job.clips_before_averaging
+            reduced, norm = await clip_gradients(reduced, self.layout, job.clip_grad_norm, worker, own=own)
+            if own:
+                reduced, new_memories = await self.reduction.average(reduced, memories, "grad_reduce", worker, step)
+                memories = {**memories, **new_memories}
         # Replicas that are not in lockstep cannot all-reduce the loss, so the run averages their reports instead.
         mesh = worker.mesh.measuring()
         loss_axis = mesh.workers if job.uniform or job.mesh.replicas > 1 else mesh.shards

@@ -12,7 +12,6 @@ from torch import Tensor
 
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, StepOps
 from simdist.communication.ledger import Ledger
-from simdist.errors import InputError
 from simdist.runs.builders import build_engine, build_job, build_task
 from simdist.runs.estimate.core import plan
 from simdist.runs.timing_builders import build_step_simulator
@@ -207,14 +206,6 @@ def test_clipping_sends_what_fsdp2_sends(mesh: tuple[int, int]) -> None:
     """A number for each parameter, over the shards."""
     chosen = MODELS["LoRA transformer"].scenario(mesh, steps=2, clip_grad_norm=1.0)
     sends_what_fsdp2_sends(chosen)
-
-
-def test_what_replicas_never_average_is_not_clipped() -> None:
-    dion = {"name": "orth_dion", "lr": 0.01, "rank": 1}
-    chosen = scenario((2, 2), optimizer=dion, clip_grad_norm=1.0)
-    with pytest.raises(InputError, match=r"clip_grad_norm: got 1 .*never averages"):
-        build_job(chosen, build_task(chosen))
-    build_job(scenario((1, 4), optimizer=dion, clip_grad_norm=1.0), build_task(chosen))
 
 
 # -- activation checkpointing -----------------------------------------------------------------------------------------

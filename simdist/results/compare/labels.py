@@ -47,6 +47,7 @@ _PHRASES = {
     "accumulate": "{} micro-batches",
     "activation_checkpointing": "{} checkpointing",
     "clip_grad_norm": "clipped at {}",
+    "clip_grad_scope": "{} clipping",
     "compute.device": "{}",
     "dtype": "{}",
     "label": "{}",

@@ -28,7 +28,8 @@ COLUMNS = {
     # mean of the replicas' individual losses if evaluation.of is "both"; else null
     "val_loss_each": StepColumn("val/loss_each"),
     "lr": StepColumn("train/lr", "column"),
-    # norm of the mean gradient before clipping; null without clip_grad_norm
+    # norm of the mean gradient before clipping (clip_grad_scope "replica": mean of the replicas' norms); null
+    # without clip_grad_norm
     "grad_norm": StepColumn("train/grad_norm"),
     "simulated_seconds": StepColumn("time/simulated_seconds", "every row"),
     "compute_seconds": StepColumn("time/compute_seconds", "every row"),
