@@ -11,6 +11,7 @@ import json
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from simdist.compat.scenario_comparison import add_recent_keys
 from simdist.compat.scenarios import infer_release, upgrade_stored_scenario
 from simdist.errors import InputError
 from simdist.results.io.atomic import atomic_file, sync
@@ -55,7 +56,7 @@ def read_original_scenario(run: Path) -> dict[str, Any] | None:
 def upgrade_saved_scenario(checkpoint: Checkpoint, current: dict[str, Any]) -> dict[str, Any]:
     """Upgrade a checkpoint's config for comparison with ``current``, from which it takes keys added since then."""
     saved = upgrade_stored_scenario(checkpoint.scenario)
-    return _fill_missing(saved, current) if checkpoint.format in OLD_FORMATS else saved
+    return _fill_missing(saved, current) if checkpoint.format in OLD_FORMATS else add_recent_keys(saved)
 
 
 def _fill_missing(saved: dict[str, Any], current: dict[str, Any]) -> dict[str, Any]:

@@ -66,6 +66,12 @@ _ADDED_BY_CHOICE: dict[str, dict[str, Any]] = {
     **{name: {"left_side": side} for name, side in _LEFT_SIDES.items()},
 }
 
+#: Keys added since release 2592e72, by section ("" is the top level), with the values that reproduce its runs.
+_RECENT: dict[str, dict[str, Any]] = {
+    "": {"clip_grad_scope": "global"},
+    "lr_schedule": {"decay_fraction": None},
+}
+
 #: choice or section -> key -> (default of format 1, current default)
 _CHANGED_DEFAULTS: dict[str, dict[str, tuple[Any, Any]]] = {
     "wire": dict.fromkeys(("params", "grads", "factors", "statistics"), ("fp32", None)),
@@ -87,10 +93,21 @@ _CHANGED_DEFAULTS: dict[str, dict[str, tuple[Any, Any]]] = {
 def upgrade_scenario(saved: Mapping[str, Any]) -> dict[str, Any]:
     """Return a stored scenario with deprecated keys translated and newer keys at their defaults."""
     if infer_release(saved) is None:
-        return dict(saved)
+        # Unlike a hand-written scenario, a stored one lists every key of its release.
+        return add_recent_keys(saved) if _ADDED.keys() <= saved.keys() else dict(saved)
     upgraded = copy.deepcopy(translate_keys(saved))
     _fill(upgraded, _ADDED)
     _fill_sections(upgraded)
+    return add_recent_keys(upgraded)
+
+
+def add_recent_keys(saved: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a copy of a stored scenario that has the keys added since release 2592e72."""
+    upgraded = copy.deepcopy(dict(saved))
+    for name, added in _RECENT.items():
+        section = upgraded.get(name) if name else upgraded
+        if isinstance(section, dict):
+            _fill(section, added)
     return upgraded
 
 

@@ -84,10 +84,8 @@ class RunCheckpointer:
         checkpoint = self._checkpoints.latest(self._log)
         self.changed_files = []
         if checkpoint is not None:
-            saved = upgrade_saved_scenario(checkpoint, self._scenario.to_dict())
-            if differences := find_incompatible_changes(
-                saved, self._scenario, checkpoint.step, checkpoint.code, self._code
-            ):
+            checkpoint = self._rewind_decay(checkpoint)
+            if differences := self._find_differences(checkpoint):
                 raise InputError(
                     f"got {str(self._run)!r}, whose {checkpoint.step} completed steps used different settings: "
                     f"{'; '.join(differences)}. Nothing was changed; expected the original settings (in "
@@ -100,6 +98,25 @@ class RunCheckpointer:
                 self._log(f"warning: {path} has changed since the first {checkpoint.step} steps were run")
         self.step = checkpoint.step if checkpoint else 0
         return checkpoint
+
+    def _find_differences(self, checkpoint: Checkpoint) -> list[str]:
+        saved = upgrade_saved_scenario(checkpoint, self._scenario.to_dict())
+        return find_incompatible_changes(saved, self._scenario, checkpoint.step, checkpoint.code, self._code)
+
+    def _rewind_decay(self, latest: Checkpoint) -> Checkpoint:
+        """Return a checkpoint from before the final learning-rate decay if a change of ``steps`` moves that decay.
+
+        Otherwise, or if there is no such checkpoint, return ``latest``.
+        """
+        scenario = self._scenario
+        moved = scenario.lr_schedule.decay_fraction is not None and latest.scenario["steps"] != scenario.steps
+        if not (moved and latest.step < scenario.steps and self._find_differences(latest)):
+            return latest
+        for checkpoint in self._checkpoints.iter_earlier(latest.step):
+            if not self._find_differences(checkpoint):
+                self._log(f"steps: {scenario.steps} moves the decay, so the steps after {checkpoint.step} are repeated")
+                return checkpoint
+        return latest
 
     def is_due(self, step: int) -> bool:
         """Return whether a checkpoint should be saved after ``step``."""
@@ -124,8 +141,11 @@ class RunCheckpointer:
         recorder = record.session.recorder
         recorder.check_not_moved()
         recorded = RunHistory(recorder.steps, recorder.diagnostic_rows, record.program)
+        # A run can be extended only from before its final decay.
+        rates = self._scenario.lr_schedule
+        stable = 0 if rates.decay_fraction is None else rates.count_steps_before_decay(self._scenario.steps)
         try:
-            self._checkpoints.write(step, record.clock_state, seconds, blocks, recorded)
+            self._checkpoints.write(step, record.clock_state, seconds, blocks, recorded, spared=stable)
         except ProgramError as error:
             if self._settings.every is not None:
                 raise ProgramError(f"the state of step {step} cannot be saved: {error}") from error

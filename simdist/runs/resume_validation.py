@@ -83,10 +83,13 @@ def _describe_steps_change(before: int, now: Scenario, step: int) -> list[str]:
     rates = [[now.lr_schedule.at(done, steps, 1.0) for done in range(step)] for steps in (before, now.steps)]
     if rates[0] == rates[1]:
         return []
-    shape = now.lr_schedule.shape
+    shape, remedy = now.lr_schedule.shape, ""
+    if now.lr_schedule.decay_fraction is not None:
+        stable = now.lr_schedule.count_steps_before_decay(min(before, now.steps))
+        remedy = f", and there is no checkpoint from before the decay (step {stable} or earlier)"
     return [
         (
             f"steps was {before} and is now {now.steps}: lr_schedule.shape {shape!r} would have given the completed "
-            "steps different learning rates"
+            f"steps different learning rates{remedy}"
         )
     ]

@@ -176,10 +176,12 @@ def _reached_during_decay(methods: Sequence[Method], target: Target) -> Mapping[
             value_at_targets(run.steps, run.steps["step"], np.array([target.loss]), target.kind)[0]
             for run in method.runs
         ]
-        share = float(np.mean(steps)) / int(method.runs[0].scenario.get("steps", 1))
+        total = int(method.runs[0].scenario.get("steps", 1))
+        share = float(np.mean(steps)) / total
         decays = schedule.get("shape", "constant") != "constant" and schedule.get("final", 0) < 1
-        # the first step after the warm-up still uses the full rate
-        if decays and np.mean(steps) > schedule.get("warmup", 0) + 1 and math.isfinite(share) and share < _END_FRACTION:
+        start = max(schedule.get("warmup", 0), total - round((schedule.get("decay_fraction") or 1) * total))
+        # the first step of the decay still uses the full rate
+        if decays and np.mean(steps) > start + 1 and math.isfinite(share) and share < _END_FRACTION:
             fractions[method.label] = share
     return fractions
 

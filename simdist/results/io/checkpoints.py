@@ -17,8 +17,9 @@ from __future__ import annotations
 
 import hashlib
 import json
+import math
 import shutil
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -129,12 +130,14 @@ class CheckpointManager:
         wall_seconds: float,
         blocks: Iterable[tuple[range, bytes]],
         recorded: RunHistory,
+        spared: int = 0,
     ) -> None:
         """Write a checkpoint; keep only the ``keep`` newest, and delete later ones left by an abandoned attempt.
 
         Args:
             blocks: the serialized state of each range of workers; consumed one at a time, so that only one needs to be
                 in memory.
+            spared: also keep the newest checkpoint up to this step.
 
         Raises:
             OSError: if writing fails, for example on a full disk. Earlier checkpoints are left untouched.
@@ -169,8 +172,10 @@ class CheckpointManager:
         sync(self.folder)
         folders = self._list_folders()
         end = folders.index(target) + 1
+        kept = self._list_folders(min(spared, step))[-1:]
         for old in (*folders[end:], *folders[: max(0, end - self._keep)]):
-            shutil.rmtree(old, ignore_errors=True)
+            if old not in kept:
+                shutil.rmtree(old, ignore_errors=True)
 
     def latest(self, tell: Callable[[str], None]) -> Checkpoint | None:
         """Return the latest intact checkpoint, or None.
@@ -191,10 +196,18 @@ class CheckpointManager:
             tell("no usable checkpoint is left: restarting from step 1")
         return None
 
-    def _list_folders(self) -> list[Path]:
-        return sorted(
-            path for path in self.folder.glob("step-" + "[0-9]" * 8) if path.is_dir() and not path.is_symlink()
-        )
+    def iter_earlier(self, step: int) -> Iterator[Checkpoint]:
+        """Yield the intact checkpoints before ``step``, newest first."""
+        for folder in reversed(self._list_folders(step - 1)):
+            try:
+                yield self._read(folder)
+            except (CorruptCheckpointError, OSError):
+                continue
+
+    def _list_folders(self, last: float = math.inf) -> list[Path]:
+        """Return the checkpoint folders up to step ``last``, oldest first."""
+        folders = (path for path in self.folder.glob("step-" + "[0-9]" * 8) if path.is_dir() and not path.is_symlink())
+        return sorted(path for path in folders if int(path.name.removeprefix("step-")) <= last)
 
     def _read(self, folder: Path) -> Checkpoint:
         manifest = _read_manifest(folder)

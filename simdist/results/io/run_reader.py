@@ -19,7 +19,7 @@ import pyarrow
 
 from simdist.compat.folder_format import check_folder
 from simdist.compat.scenario_comparison import align_conditions, align_scenario, upgrade_scenario
-from simdist.compat.scenarios import upgrade_stored_scenario
+from simdist.compat.scenarios import infer_release, upgrade_stored_scenario
 from simdist.errors import InputError
 from simdist.results.compare.display_order import sweep_sort_key
 from simdist.results.compare.grouping import label_runs
@@ -253,10 +253,10 @@ def find_runs(paths: Sequence[Path]) -> list[Run]:
 
 def align_runs(runs: Sequence[Run]) -> list[Run]:
     """Remove differences between the runs' settings that arise only because different simdist versions saved them."""
-    current = [run.scenario for run in runs if run.scenario == run.saved]
+    current = [run.scenario for run in runs if infer_release(run.saved) is None]
     aligned = list(runs)
     for at, run in enumerate(runs):
-        if current and run.scenario != run.saved:
+        if current and infer_release(run.saved) is not None:
             scenario = align_scenario(run.saved, *current)
             aligned[at] = replace(run, scenario=scenario, retimed=_align_retimings(run.retimed, run.saved, scenario))
     return aligned

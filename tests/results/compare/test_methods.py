@@ -140,6 +140,14 @@ def test_a_target_on_the_training_curve_is_found_in_the_table(write_run, tmp_pat
     assert rows[0]["final validation loss"] == f"{final(0.02):.4g}"
 
 
+@pytest.mark.parametrize(("fraction", "warned"), [(0.2, False), (0.6, True)])
+def test_a_target_before_a_late_decay_needs_no_caution(write_run, tmp_path: Path, fraction, warned) -> None:
+    settings = {"lr_schedule.shape": "linear", "lr_schedule.decay_fraction": fraction}
+    for name, rate in (("adamw", 0.02), ("muon", 0.04)):
+        write_run(name, optimizer=name, rate=rate, settings=settings)
+    assert any("learning-rate decay" in one for one in compare([tmp_path]).cautions) == warned
+
+
 def test_a_target_inside_decay_is_told(write_run, tmp_path: Path) -> None:
     for name, rate in (("adamw", 0.02), ("muon", 0.04)):
         write_run(name, optimizer=name, rate=rate, settings={"lr_schedule.shape": "cosine"})
