@@ -33,6 +33,8 @@ class Noise(Protocol):
     execution engine draws the same numbers. ``decode`` receives the sender's stream from its start. It can therefore
     regenerate random values instead of receiving them, by drawing the same shapes in the same order. A codec with
     ``random = "no"`` must not draw.
+
+    The samples are on the device of the message. They are drawn on the CPU, so they are the same on every device.
     """
 
     def __call__(self, shape: Sequence[int], /) -> Tensor:
@@ -131,7 +133,7 @@ class Codec(Settings, ABC):
             slices: Whether ``x`` contains slices of one message, in which case :meth:`encode_slices` is called.
         """
         inner = x.dtype if self.lossless(x.dtype) else torch.promote_types(x.dtype, torch.float32)
-        payload = (self.encode_slices if slices else self.encode)(x.to(inner), noise)
+        payload = (self.encode_slices if slices else self.encode)(x.to(inner), _move_noise(noise, x.device))
         if not self.pointwise:
             self._check_payload_size(payload, x)
         return payload
@@ -159,6 +161,8 @@ class Codec(Settings, ABC):
     def from_wire(self, payload: Payload, length: int, dtype: torch.dtype, noise: Noise) -> Tensor:
         """Call :meth:`decode`, in at least float32 if the codec is lossy, and cast the result to ``dtype``."""
         inner = dtype if self.lossless(dtype) else torch.promote_types(dtype, torch.float32)
+        if payload:
+            noise = _move_noise(noise, payload[0].device)
         return self.decode(payload, length, inner, noise).to(dtype)
 
     def encode_cost(self, sent: Messages) -> CodingCost:
@@ -261,6 +265,18 @@ def _validate_cost(codec: Codec, method: str, cost: Any, numbers: int) -> Coding
 def silent(shape: Sequence[int]) -> Tensor:
     """A noise source that raises if called, for codecs that declare ``random = "no"``."""
     raise AssertionError(f"a codec that declares random = 'no' drew noise of shape {tuple(shape)}")
+
+
+def _move_noise(noise: Noise, device: torch.device) -> Noise:
+    """Return a noise source that delivers the samples of ``noise`` on ``device``."""
+
+    def draw(shape: Sequence[int]) -> Tensor:
+        samples = noise(shape)
+        # Samples that several messages share are expanded, and are copied only once.
+        distinct = samples[tuple(slice(None) if stride else slice(1) for stride in samples.stride())]
+        return distinct.to(device).expand(samples.shape)
+
+    return noise if device.type == "cpu" else draw
 
 
 def payload_bytes(payload: Payload, copies: int = 1) -> int:

@@ -3,6 +3,9 @@
 Random streams are keyed by (seed, purpose, worker, step), so the step number is their entire state. Only the program
 states remain to be saved, and :mod:`simdist.program.state_serialization` converts them to plain data. Files are loaded
 with ``weights_only=True``, so reading one never executes code.
+
+``torch.save`` records each tensor's device, so a resumed GPU run keeps on the CPU exactly what was there before, such
+as Adam's step counter. Any checkpoint can also be read on the CPU, and resumed on another device.
 """
 
 from __future__ import annotations
@@ -16,7 +19,7 @@ from typing import Any, Literal, NamedTuple, cast
 import torch
 
 from simdist.errors import InputError
-from simdist.program.state_serialization import PlainData
+from simdist.program.state_serialization import CPU, PlainData, find_device
 
 #: Whether a block saves one state per worker, or one state with leading worker axes for a stacked cohort.
 StateForm = Literal["workers", "cohort"]
@@ -50,13 +53,13 @@ class SavedBlock:
         return file.getvalue()
 
     @classmethod
-    def from_bytes(cls, data: bytes) -> SavedBlock:
-        """Load worker states that :meth:`to_bytes` serialized, placing the tensors on the CPU.
+    def from_bytes(cls, data: bytes, device: torch.device = CPU) -> SavedBlock:
+        """Load worker states that :meth:`to_bytes` serialized, placing the tensors saved from a GPU on ``device``.
 
         Raises:
             InputError: If ``data`` was not written by :meth:`to_bytes`.
         """
-        saved = load_plain_data(data)
+        saved = load_plain_data(data, device)
         try:
             first, end = saved["workers"]
             return cls(range(first, end), cast(StateForm, saved["form"]), list(saved["states"]))
@@ -66,14 +69,20 @@ class SavedBlock:
             ) from error
 
 
-def load_plain_data(data: bytes) -> Any:
-    """Load ``torch.save`` output onto the CPU with ``weights_only=True``.
+def load_plain_data(data: bytes, device: torch.device = CPU) -> Any:
+    """Load ``torch.save`` output with ``weights_only=True``, placing the tensors saved from a GPU on ``device``.
 
     Raises:
         InputError: If ``data`` is not ``torch.save`` output, or contains more than plain data.
     """
+
+    def place(storage: Any, saved_from: str) -> Any:
+        return storage if saved_from == "cpu" or device == CPU else storage.to(device=device)
+
     try:
-        return torch.load(io.BytesIO(data), map_location="cpu", weights_only=True)
+        return torch.load(io.BytesIO(data), map_location=place, weights_only=True)
+    except torch.OutOfMemoryError:  # a RuntimeError, but the file is intact
+        raise
     except (RuntimeError, ValueError, KeyError, TypeError, EOFError, pickle.UnpicklingError) as error:
         # Omit torch's message, which recommends loading the file unsafely.
         raise InputError(
@@ -81,8 +90,27 @@ def load_plain_data(data: bytes) -> Any:
         ) from error
 
 
-def select_saved_states(blocks: Sequence[bytes], workers: range, form: StateForm) -> list[PlainData]:
-    """Return the states of ``workers`` from a checkpoint's serialized parts (``blocks``).
+def move_cpu_checkpoint(plain: Any, device: torch.device) -> Any:
+    """Move plain data that a CPU run saved to ``device``, and return data that a GPU run saved unchanged.
+
+    A CPU run does not record which tensors belong on the host. As in ``torch.optim.Optimizer.load_state_dict``, all
+    tensors move except those under the key ``step``.
+    """
+
+    def move(value: Any) -> Any:
+        if isinstance(value, dict):
+            return {key: item if key == "step" else move(item) for key, item in value.items()}
+        if type(value) in (list, tuple):
+            return type(value)(map(move, value))
+        return value.to(device) if isinstance(value, torch.Tensor) else value
+
+    return plain if find_device(plain) == device else move(plain)
+
+
+def select_saved_states(
+    blocks: Sequence[bytes], workers: range, form: StateForm, device: torch.device = CPU
+) -> list[PlainData]:
+    """Return the states of ``workers`` from a checkpoint's serialized parts (``blocks``), for a run on ``device``.
 
     States saved per worker can be resumed with any assignment of workers to processes. States saved as stacked tensors
     (``form="cohort"``) require the same worker range.
@@ -90,7 +118,7 @@ def select_saved_states(blocks: Sequence[bytes], workers: range, form: StateForm
     Raises:
         InputError: If the states were saved in a different form, or a worker's state is missing.
     """
-    saved = [SavedBlock.from_bytes(data) for data in blocks]
+    saved = [SavedBlock.from_bytes(data, device) for data in blocks]
     other = next((block for block in saved if block.form != form), None)
     if other is not None:
         written, current = _describe_form(other.form), _describe_form(form)
@@ -105,14 +133,14 @@ def select_saved_states(blocks: Sequence[bytes], workers: range, form: StateForm
                 f"the checkpoint holds stacked cohorts of the workers {known}; got a cohort of the workers "
                 f"{workers[0]} to {workers[-1]}, expected the same number of actors as when it was written"
             )
-        return same[0].states
+        return [move_cpu_checkpoint(state, device) for state in same[0].states]
     states = {worker: state for block in saved for worker, state in zip(block.workers, block.states, strict=True)}
     missing = [worker for worker in workers if worker not in states]
     if missing:
         raise InputError(
             f"the checkpoint lacks worker {missing[0]} and {len(missing) - 1} more: it belongs to a different run"
         )
-    return [states[worker] for worker in workers]
+    return [move_cpu_checkpoint(states[worker], device) for worker in workers]
 
 
 def _describe_form(form: StateForm) -> str:

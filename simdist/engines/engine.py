@@ -15,6 +15,7 @@ from typing_extensions import Self
 from simdist.engines.checkpoint_state import SerializedBlock
 from simdist.engines.codec_selection import WireCodecs
 from simdist.engines.cohort.stacked import StackedResolver, make_cohort_worker
+from simdist.engines.determinism import require_determinism
 from simdist.engines.inline import inline_worker
 from simdist.engines.ipc.base import SingleBlockExchange
 from simdist.engines.lockstep import BlockResolver, LockstepBlock, PacingCallback, Resolver, StepOutcome
@@ -30,7 +31,12 @@ class BaseEngine(ABC):
     """Base class for engines, which host workers in this process or in others.
 
     Use it as a context manager. Exiting the context releases all resources.
+
+    Attributes:
+        deterministic: Whether this process uses only deterministic kernels inside the context.
     """
+
+    deterministic = False
 
     @abstractmethod
     def start(self) -> None:
@@ -53,15 +59,17 @@ class BaseEngine(ABC):
         """Release all processes and connections."""
 
     def __enter__(self) -> Self:
+        self._determinism = require_determinism(self.deterministic)
         try:
             self.start()
         except BaseException:
-            self.close()
+            self.__exit__()
             raise
         return self
 
     def __exit__(self, *_: object) -> None:
-        self.close()
+        with self._determinism:
+            self.close()
 
 
 class Engine(BaseEngine):

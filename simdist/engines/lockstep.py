@@ -28,7 +28,7 @@ from simdist.machine.gc_control import disable_full_gc
 from simdist.program import MeshShape, Worker
 from simdist.program.program import Program
 from simdist.program.requests import Request, Wave
-from simdist.program.state_serialization import from_plain, to_plain
+from simdist.program.state_serialization import find_device, from_plain, to_plain
 
 #: Called after every wave with the step's descriptors so far. A paced run sleeps here to delay transfers.
 PacingCallback = Callable[[StepOps], None]
@@ -227,7 +227,7 @@ class LockstepBlock:
         Raises:
             InputError: If the checkpoint belongs to different workers or a different program.
         """
-        saved = select_saved_states(blocks, workers, self._form)
+        saved = select_saved_states(blocks, workers, self._form, find_device(self.states))
         try:
             self.states = [from_plain(like, plain) for like, plain in zip(self.states, saved, strict=True)]
         except ProgramError as error:

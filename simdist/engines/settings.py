@@ -20,7 +20,9 @@ class EngineSettings(Settings):
         actors: Number of Ray actors. Defaults to one per core or GPU, and never exceeds the number of workers.
         workers_per_actor: Workers per Ray actor, as an alternative to ``actors``. The last actor may have fewer.
         block: The engine that each Ray actor uses for its block of workers: ``inline`` or ``stacked``.
-        device: The device on which tensors are stored and computed.
+        device: The device on which the workers' tensors are stored and computed. The driver of a Ray run needs no GPU.
+        deterministic: Whether torch may use only deterministic kernels, which a GPU needs for bitwise reproducible
+            results. An operator that has none raises an error. It also disables cuDNN's benchmarking and TF32.
         threads: Torch threads per process. Defaults to one, which gives the same summation order on every machine. If a
             single stacked cohort has the process to itself, torch's default applies (``OMP_NUM_THREADS`` or all cores).
         retries: Number of times that a Ray run restarts from its last checkpoint after losing an actor or node. Null
@@ -37,6 +39,7 @@ class EngineSettings(Settings):
     workers_per_actor: PositiveInt | None = None
     block: Literal["inline", "stacked"] = "inline"
     device: Literal["cpu", "cuda"] = "cpu"
+    deterministic: bool = False
     threads: PositiveInt | None = None
     retries: NonNegativeInt | None = None
     ports: str | None = None

@@ -37,6 +37,7 @@ class Program(ABC):
     async def parameters(self, worker: Worker, state: Any) -> dict[str, Tensor] | None:
         """Return the full model parameters, or None if another worker provides them.
 
+        A program that updates model buffers includes them too, so that they are part of the final model.
         Only diagnostic transfers, which cost no bytes or time, may be used to gather the parameters.
         """
 

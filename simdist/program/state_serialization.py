@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from copy import copy
 from typing import Any, TypeAlias, TypeVar, Union, cast
 
+import torch
 from torch import Tensor
 
 from simdist.errors import ProgramError
@@ -20,12 +21,15 @@ PlainData: TypeAlias = Union[Tensor, bool, int, float, str, "list[PlainData]", "
 
 T = TypeVar("T")
 
+CPU = torch.device("cpu")
+
 
 class DynamicState(dict[str, Any]):
     """A state dict whose structure may change during training, such as the state of a torch optimizer.
 
     It may contain only string-keyed dicts, lists, tensors, numbers, booleans, strings and None. Its contents are
-    restored as saved, without validation against a template and without being moved to another device.
+    restored as saved, without validation against a template. Tensors saved on a GPU return to the run's device, and
+    tensors that a GPU run kept on the CPU stay there.
     """
 
 
@@ -65,6 +69,11 @@ def iter_tensors(state: Any) -> Iterator[Tensor]:
     elif isinstance(state, dict):
         for item in state.values():
             yield from iter_tensors(item)
+
+
+def find_device(state: Any) -> torch.device:
+    """Return the device of the first tensor in a nested state that is not on the CPU, or the CPU if there is none."""
+    return next((x.device for x in iter_tensors(state) if not x.is_cpu), CPU)
 
 
 def copy_containers(state: Any) -> Any:

@@ -48,6 +48,13 @@ class ClusterGrowth:
 
     def max_cpus(self) -> float:
         """Return the cluster's maximum CPU count: 0 if no nodes will be added, or infinity if the limit is unknown."""
+        return self._query_limit("CPU")
+
+    def max_gpus(self) -> float:
+        """Return the cluster's maximum GPU count: 0 if no GPUs will be added, or infinity if the limit is unknown."""
+        return self._query_limit("GPU")
+
+    def _query_limit(self, resource: str) -> float:
         from ray._private.state import state  # Ray has no public API for the limit
         from ray.experimental.internal_kv import _internal_kv_get
 
@@ -56,7 +63,7 @@ class ClusterGrowth:
         except AttributeError:  # not available in all Ray versions
             limits = None
         if limits:
-            return float(limits.get("CPU", 0))
+            return float(limits.get(resource, 0))
         status = _internal_kv_get("__autoscaling_status")  # only written by the v1 autoscaler
         return math.inf if self.may_grow(parse_v1_status(json.loads(status)) if status else query_v2_status()) else 0
 

@@ -9,7 +9,7 @@ from typing import Any
 
 from simdist.errors import InputError
 from simdist.ray.autoscaler import GROW_SECONDS, IDLE_SECONDS, ClusterGrowth
-from simdist.ray.cluster import count_cores
+from simdist.ray.cluster import count_cores, default_actors, keep_connected, normalize_address
 from simdist.ray.failures import RayletAddress
 
 #: Seconds to wait for resources that other jobs hold, and seconds before the wait is announced.
@@ -46,6 +46,7 @@ class ActorPlacement:
         self._embedded = embedded
         self._squeeze = squeeze
         self._growth = ClusterGrowth()
+        self._awaits_gpus = False
         self._group: Any = None
         self._requested: Mapping[str, float] = {}
         self.nodes: list[RayletAddress] = []
@@ -128,15 +129,13 @@ class ActorPlacement:
         available = ray.cluster_resources()
         need: dict[str, float] = {"num_cpus": 1 if self._embedded else self._threads}
         if self._device == "cuda":
-            gpus = available.get("GPU", 0)
-            if not gpus:
-                raise InputError("engine.device: got 'cuda', but the Ray cluster has no GPU; expected 'cpu'")
-            need["num_gpus"] = gpu_share(self._actors, int(gpus))
+            need["num_gpus"] = gpu_share(self._actors, self._count_gpus(int(available.get("GPU", 0))))
         capacity = sum(count_actor_slots(node, need) for node in _nodes())
         if capacity >= self._actors or self._growth.max_cpus() >= need["num_cpus"] * self._actors:
             return need
-        if self._squeeze and available.get("CPU", 0) >= _UNIT * self._actors:
-            need["num_cpus"] = largest_cpu_share([node.get("CPU", 0) for node in _nodes()], self._actors)
+        cpus = [node.get("CPU", 0) for node in _nodes() if "num_gpus" not in need or node.get("GPU")]
+        if self._squeeze and sum(cpus) >= _UNIT * self._actors:
+            need["num_cpus"] = largest_cpu_share(cpus, self._actors)
             return need
         gpu_note = " (only CPUs on GPU nodes count)" if "num_gpus" in need else ""
         autoscaler_note = ", and its autoscaler is not adding nodes" if self._growth.idle else ""
@@ -144,6 +143,19 @@ class ActorPlacement:
             f"engine.actors: got {self._describe_request()}, but the Ray cluster has {available.get('CPU', 0):g} CPUs "
             f"on {len(_nodes())} nodes{gpu_note}{autoscaler_note}; expected at most {capacity} actors: set "
             f"engine.actors={max(capacity, 1)}, or add nodes to the cluster"
+        )
+
+    def _count_gpus(self, present: int) -> int:
+        """Return the number of GPUs to share: those present or, if there were none, those an autoscaler may add."""
+        # Keep waiting after the first node has joined, or all actors would crowd onto it.
+        self._awaits_gpus |= not present
+        if gpus := max(present, int(min(self._actors, self._growth.max_gpus())) if self._awaits_gpus else 0):
+            return gpus
+        where = "this machine" if self._embedded else "the Ray cluster"
+        autoscaler_note = ", and its autoscaler is not adding nodes" if self._growth.idle else ""
+        raise InputError(
+            f"engine.device: got 'cuda', but {where} has no GPU{autoscaler_note}; expected 'cpu', or --ray-address of "
+            "a cluster with GPU nodes"
         )
 
     def _describe_request(self) -> str:
@@ -164,6 +176,14 @@ class ActorPlacement:
         }
         self.nodes = [ports[node_of[index]] for index in order]
         return order
+
+
+def count_default_actors(device: str, address: str | None) -> int:
+    """Return the default number of actors: one per GPU of the cluster at ``address``, or this machine's default."""
+    if device != "cuda" or normalize_address(address) is None:
+        return default_actors(device)
+    with keep_connected(address, 1):
+        return max(1, int(sum(node.get("GPU", 0) for node in _nodes())))
 
 
 def count_colocated_blocks(blocks: Sequence[range], shards: int) -> int:

@@ -28,7 +28,7 @@ from simdist.ray.cluster import first_line
 from simdist.ray.failures import describe_loss, is_lost_error, make_runtime_env_error
 from simdist.ray.file_transfer import FileChunk, FolderReceiver, iter_folder_chunks, list_transfer_files, write_chunk
 from simdist.ray.node_checks import describe_node, describe_version_mismatch
-from simdist.ray.placement import PATIENCE_SECONDS
+from simdist.ray.placement import PATIENCE_SECONDS, gpu_share
 
 #: Maximum number of retries of a call whose task was lost.
 RETRIES = 3
@@ -116,7 +116,7 @@ def run_folder_jobs(
     import ray
 
     shortage, growth = _describe_unschedulable(calls), ClusterGrowth()
-    if shortage and not growth.max_cpus():
+    if shortage and not _may_grow(growth, calls):
         raise InputError(shortage)
     deadline, announced = time.monotonic() + GROW_SECONDS, False
     options = {"max_retries": 0, "num_returns": "streaming", "_generator_backpressure_num_objects": MAX_QUEUED_CHUNKS}
@@ -138,7 +138,7 @@ def run_folder_jobs(
                 elif time.monotonic() > deadline:
                     raise InputError(f"{shortage} (no suitable node joined within {GROW_SECONDS} s)")
                 shortage = _describe_unschedulable(calls)
-                if shortage and not growth.max_cpus():
+                if shortage and not _may_grow(growth, calls):
                     raise InputError(f"{shortage}, and the autoscaler is not adding nodes")
                 continue
             stream = ready[0]
@@ -277,8 +277,14 @@ def _gpu_share(call: FolderJob, at_once: int | None) -> float:
         return 0
     import ray
 
-    gpus = ray.cluster_resources().get("GPU", 0)
-    return float(min(1.0, gpus / at_once)) if at_once else 1.0
+    gpus = int(ray.cluster_resources().get("GPU", 0))
+    # Without any GPU yet, a request for a whole one makes the autoscaler add a node.
+    return gpu_share(at_once, gpus) if at_once and gpus else 1.0
+
+
+def _may_grow(growth: ClusterGrowth, calls: Sequence[FolderJob]) -> bool:
+    """Return whether an autoscaler may still add the kind of node that the calls need."""
+    return bool(growth.max_gpus() if any(call.cuda for call in calls) else growth.max_cpus())
 
 
 def _describe_unschedulable(calls: Sequence[FolderJob]) -> str:

@@ -11,6 +11,7 @@ import torch
 
 from simdist.compat.programs import adapt_program
 from simdist.engines.codec_selection import WireCodecs
+from simdist.engines.determinism import initialize_device, require_determinism
 from simdist.engines.engine import DEFAULT_THREADS, Engine, LocalEngine, set_threads
 from simdist.engines.event.block import ProgramSpec
 from simdist.engines.event.engine import EventEngine, LocalEventEngine
@@ -34,26 +35,60 @@ if TYPE_CHECKING:
 
 
 @trap_exit(InputError)
-def build_task(scenario: Scenario) -> Task:
+def build_task(scenario: Scenario, *, hosts_workers: bool | None = None) -> Task:
     """Validate the scenario and load its model and data.
 
     Runs use :func:`simdist.runs.preparation.prepare_run` instead, which makes the same checks and keeps the timing
     models that it builds along the way.
 
+    Args:
+        hosts_workers: see :func:`load_task`.
+
     Raises:
         InputError: if the machine, data, mesh or optimizer is incompatible with the scenario.
     """
-    check_machine(scenario)
     check_size(scenario)
-    task = load_task(scenario)
+    task = load_task(scenario, hosts_workers=hosts_workers)
     check_fits(scenario, task.units)
     return task
 
 
-def load_task(scenario: Scenario) -> Task:
-    """Set the number of PyTorch threads and load the scenario's model and data, without validating them."""
+def load_task(scenario: Scenario, *, hosts_workers: bool | None = None) -> Task:
+    """Set the number of PyTorch threads and load the scenario's model and data, without validating them.
+
+    Args:
+        hosts_workers: whether workers will train in this process; by default, true unless the engine is ``ray``.
+            Otherwise only shapes, costs and hashes are needed, so the model is loaded on the CPU if it runs there.
+
+    Raises:
+        InputError: if the workers' device is needed and this machine lacks it.
+    """
     set_threads(resolve_num_threads(scenario))
-    task = scenario.workload.build(scenario.seed, scenario.torch_dtype, torch.device(scenario.engine.device))
+    if hosts_workers is None:
+        hosts_workers = scenario.engine.name != "ray"
+    if hosts_workers or scenario.engine.device == "cpu":
+        return _load_on_device(scenario, select_device(scenario))
+    try:
+        return _load_on_device(scenario, torch.device("cpu"))
+    except InputError as error:
+        # A model with GPU-only kernels fails its trial passes on the CPU.
+        try:
+            device = select_device(scenario)
+        except InputError:
+            raise InputError(f"{error} (while loading the workload on the CPU: this machine has no GPU)") from error
+    return _load_on_device(scenario, device)
+
+
+def select_device(scenario: Scenario) -> torch.device:
+    """Return the device for workers that train in this process. Raise InputError if this machine lacks it."""
+    check_machine(scenario)
+    return torch.device(scenario.engine.device)
+
+
+def _load_on_device(scenario: Scenario, device: torch.device) -> Task:
+    with require_determinism(scenario.engine.deterministic):
+        initialize_device(device)
+        task = scenario.workload.build(scenario.seed, scenario.torch_dtype, device)
     _set_output_dtype(scenario, task)
     return task
 
@@ -162,7 +197,7 @@ def build_engine(scenario: Scenario, job: Job, ray_address: str | None = None, s
             mesh,
             functools.partial(_wiring_in_actor, inputs),
             scenario.seed,
-            assign_actor_blocks(scenario),
+            assign_actor_blocks(scenario, ray_address),
             make_hold=functools.partial(_hold_in_actor, inputs) if is_paced(scenario) else None,
             device=engine.device,
             threads=resolve_num_threads(scenario),
@@ -176,8 +211,11 @@ def build_engine(scenario: Scenario, job: Job, ray_address: str | None = None, s
     if engine.name == "stacked":
         if engine.threads is None:
             warn_if_cpu_busy(DEFAULT_THREADS)
-        return LocalEngine.stacked(program, mesh, wiring, scenario.seed, hold, engine.chunk)
-    return LocalEngine.inline(program, mesh, wiring, scenario.seed, hold)
+        local = LocalEngine.stacked(program, mesh, wiring, scenario.seed, hold, engine.chunk)
+    else:
+        local = LocalEngine.inline(program, mesh, wiring, scenario.seed, hold)
+    local.deterministic = engine.deterministic
+    return local
 
 
 def build_event_engine(scenario: Scenario, job: Job, ray_address: str | None = None) -> EventEngine:
@@ -192,20 +230,25 @@ def build_event_engine(scenario: Scenario, job: Job, ray_address: str | None = N
             mesh,
             functools.partial(_wiring_in_actor, inputs),
             scenario.seed,
-            assign_actor_blocks(scenario),
+            assign_actor_blocks(scenario, ray_address),
             device=engine.device,
             threads=resolve_num_threads(scenario),
             address=ray_address,
         )
-    return LocalEventEngine(build_script(scenario, job), mesh, wiring, scenario.seed)
+    local = LocalEventEngine(build_script(scenario, job), mesh, wiring, scenario.seed)
+    local.deterministic = engine.deterministic
+    return local
 
 
-def assign_actor_blocks(scenario: Scenario) -> list[range]:
+def assign_actor_blocks(scenario: Scenario, ray_address: str | None = None) -> list[range]:
     """Return the range of workers assigned to each Ray actor."""
-    from simdist.ray.cluster import default_actors
+    from simdist.ray.placement import count_default_actors
 
     engine = scenario.engine
-    return split_into_blocks(scenario.workers, engine.actors, engine.workers_per_actor, default_actors(engine.device))
+    # Counting a cluster's GPUs requires a connection, which an explicit number of actors makes unnecessary.
+    address = None if engine.actors or engine.workers_per_actor else ray_address
+    default = count_default_actors(engine.device, address)
+    return split_into_blocks(scenario.workers, engine.actors, engine.workers_per_actor, default)
 
 
 def build_program(scenario: Scenario, job: Job) -> Program:
@@ -215,7 +258,8 @@ def build_program(scenario: Scenario, job: Job) -> Program:
 
 def build_script(scenario: Scenario, job: Job) -> ProgramSpec:
     """Bundle the workers' training loop with the step count and whether its results are independent of timing."""
-    return ProgramSpec(build_program(scenario, job), scenario.steps, scenario.schedule.timeless)
+    program = build_program(scenario, job)
+    return ProgramSpec(program, scenario.steps, scenario.schedule.timeless, select_device(scenario))
 
 
 def is_paced(scenario: Scenario) -> bool:
@@ -229,7 +273,8 @@ def _build_pacer(scenario: Scenario) -> PacingCallback:
 
 def _job_in_actor(inputs: DriverInputs) -> tuple[Scenario, Job]:
     scenario = inputs.load_scenario()
-    task = build_task(scenario)
+    require_determinism(scenario.engine.deterministic)  # for the life of the actor
+    task = build_task(scenario, hosts_workers=True)
     inputs.check(scenario, task)
     return scenario, build_job(scenario, task)
 

@@ -6,7 +6,7 @@ from simdist.errors import InputError, trap_exit
 from simdist.files.remote import require_credentials
 from simdist.runs.builders import build_job, load_task
 from simdist.runs.timing_builders import build_compute, build_step_simulator
-from simdist.scenario.scenario import Scenario, check_machine, check_optimizer_fits
+from simdist.scenario.scenario import Scenario, check_optimizer_fits
 from simdist.scenario.size_limits import check_size
 from simdist.schedules import Job
 from simdist.timing.compute.roofline import check_units
@@ -21,7 +21,6 @@ def prepare_run(scenario: Scenario) -> tuple[Job, StepSimulator]:
         InputError: if the scenario cannot run on this machine, or does not match its model, data or timing files.
     """
     require_credentials(scenario.to_dict())
-    check_machine(scenario)
     check_size(scenario)
 
     task = load_task(scenario)

@@ -129,9 +129,9 @@ def global_generators() -> list[Any]:
 
 
 def checksum(x: Tensor | np.ndarray[Any, Any]) -> int:
-    """Return a checksum of an array's bytes, or only of its shape and dtype if it is sparse or not on the CPU."""
+    """Return a checksum of an array's bytes, or only of its shape and dtype if it is sparse or on the meta device."""
     if isinstance(x, Tensor):
-        if x.device.type != "cpu" or x.layout != torch.strided or not x.numel():
+        if x.is_meta or x.layout != torch.strided or not x.numel():
             return zlib.crc32(repr((x.shape, x.dtype)).encode())
-        x = x.detach().resolve_conj().resolve_neg().contiguous().reshape(-1).view(torch.uint8).numpy()
+        x = x.detach().cpu().resolve_conj().resolve_neg().contiguous().reshape(-1).view(torch.uint8).numpy()
     return zlib.crc32(np.ascontiguousarray(x).view(np.uint8).data if x.dtype != object else b"")

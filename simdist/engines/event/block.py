@@ -30,7 +30,7 @@ from simdist.program import MeshShape, Worker
 from simdist.program.program import Program
 from simdist.program.random import stream
 from simdist.program.requests import Message, Receive, Request, Send, Wave
-from simdist.program.state_serialization import copy_containers, from_plain, iter_tensors, to_plain
+from simdist.program.state_serialization import CPU, copy_containers, from_plain, iter_tensors, to_plain
 from simdist.program.transfer_labels import cached_label
 
 
@@ -92,11 +92,13 @@ class ProgramSpec:
         program: The program of every worker.
         steps: Total number of steps in the run.
         timeless: Whether results must be independent of simulated time.
+        device: The device on which the workers compute.
     """
 
     program: Program
     steps: int
     timeless: bool
+    device: torch.device = CPU
 
 
 class _WorkerRunner:
@@ -178,6 +180,7 @@ class EventBlock:
         self._wrap = wrap
         self._unwrap = unwrap
         self._timeless = script.timeless
+        self._device = script.device
         self._runners = {worker.index: _WorkerRunner(script, worker) for worker in workers if worker.index is not None}
         self._collective_results: dict[tuple[str, int, int], tuple[list[Tensor], int]] = {}
 
@@ -310,7 +313,7 @@ class EventBlock:
         Raises:
             InputError: If the checkpoint belongs to different workers or a different program.
         """
-        saved = [SavedEventBlock.from_bytes(data) for data in blocks]
+        saved = [SavedEventBlock.from_bytes(data, self._device) for data in blocks]
         by_index = {worker.worker: worker for block in saved for worker in block.workers}
         for index, runner in self._runners.items():
             if index not in by_index:

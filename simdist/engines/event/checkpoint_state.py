@@ -16,10 +16,10 @@ import torch
 from torch import Tensor
 
 from simdist.codecs import Payload
-from simdist.engines.checkpoint_state import load_plain_data
+from simdist.engines.checkpoint_state import load_plain_data, move_cpu_checkpoint
 from simdist.errors import InputError, ProgramError
 from simdist.program.requests import Message
-from simdist.program.state_serialization import PlainData
+from simdist.program.state_serialization import CPU, PlainData
 from simdist.program.transfer_labels import Wire
 from simdist.timing.event.types import OpPosition
 
@@ -79,13 +79,13 @@ class SavedEventBlock:
         return file.getvalue()
 
     @classmethod
-    def from_bytes(cls, data: bytes) -> SavedEventBlock:
-        """Load the workers and messages that :meth:`to_bytes` serialized, placing the tensors on the CPU.
+    def from_bytes(cls, data: bytes, device: torch.device = CPU) -> SavedEventBlock:
+        """Load the workers and messages that :meth:`to_bytes` serialized, for a run on ``device``.
 
         Raises:
             InputError: If ``data`` was not written by :meth:`to_bytes`.
         """
-        saved = load_plain_data(data)
+        saved = move_cpu_checkpoint(load_plain_data(data, device), device)
         try:
             workers = [SavedWorker(*worker) for worker in saved["events"]]
             return cls(

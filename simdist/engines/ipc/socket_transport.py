@@ -7,6 +7,7 @@ import socket
 import struct
 import sys
 from collections.abc import Collection, Mapping, Sequence
+from itertools import groupby
 
 import torch
 from torch import Tensor
@@ -66,9 +67,7 @@ class SocketExchange(Exchange):
     ) -> dict[int, Tensor]:
         """Send and receive concurrently, since all processes would deadlock if each sent first."""
         header = memoryview(topic.to_bytes())
-        to_send = {
-            block: [header, *(_as_bytes(x) for x in tensors if x.numel())] for block, tensors in outgoing.items()
-        }
+        to_send = {block: [header, *_pack(tensors)] for block, tensors in outgoing.items()}
         arriving = {block: _IncomingMessage(size) for block, size in sizes.items()}
         to_receive = dict(arriving)
         while to_send or to_receive:
@@ -173,17 +172,22 @@ class _IncomingMessage:
             self.left.append(self.body.numpy().data)
 
 
-def _as_bytes(x: Tensor) -> memoryview:
+def _pack(tensors: Sequence[Tensor]) -> list[memoryview]:
+    """Return the tensors' bytes in order. Consecutive tensors on a GPU reach the host in one copy."""
     # Clone to a dense layout, because views with unusual strides or offsets cannot be reinterpreted as bytes.
-    flat = x.detach().to("cpu").clone(memory_format=torch.contiguous_format).reshape(-1).view(torch.uint8)
-    return flat.numpy().data
+    flat = (x.detach().clone(memory_format=torch.contiguous_format).reshape(-1) for x in tensors if x.numel())
+    parts: list[Tensor] = []
+    for on_host, group in groupby((x.view(torch.uint8) for x in flat), key=lambda x: x.is_cpu):
+        members = list(group)
+        parts += members if on_host else [torch.cat(members).cpu()]
+    return [part.numpy().data for part in parts]
 
 
 def _unpack(buffer: Tensor, specs: Sequence[TensorSpec]) -> list[Tensor]:
+    copies = {device: buffer.to(device) for device in {spec.device for spec in specs}}
     result, offset = [], 0
     for spec in specs:
         # Clone, because a slice at an arbitrary offset may be misaligned for wider dtypes.
-        arrived = buffer[offset : offset + spec.nbytes].clone().view(spec.dtype).reshape(spec.shape)
-        result.append(arrived.to(spec.device))
+        result.append(copies[spec.device][offset : offset + spec.nbytes].clone().view(spec.dtype).reshape(spec.shape))
         offset += spec.nbytes
     return result

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -16,6 +17,8 @@ VALIDATION_BATCH = 8
 class WindowSampler:
     """Sampler of token windows from a corpus, in int64 batches of shape [batch, context + 1].
 
+    The corpus stays on the host, where it may be memory-mapped. Only the batches are copied to ``device``.
+
     Attributes:
         sha256: Hash of the corpus.
         examples: Number of distinct training windows.
@@ -26,15 +29,13 @@ class WindowSampler:
         self.sha256, self.notes = corpus.sha256, corpus.notes
         self.examples = len(corpus.training) - context
         self._corpus = corpus
-        self._training = corpus.training.to(device)
-        self._held_out = corpus.validation.to(device)
-        self._window = torch.arange(context + 1, device=device)
+        self._window = np.arange(context + 1)
         self._batch, self._seed, self._device = batch, seed, device
 
     def batch(self, slot: int, step: int) -> Tensor:
         """Return batch number ``slot`` (one per worker and micro-batch) of ``step``, as windows at random offsets."""
         starts = sample_indices(self._seed, "batch", step, slot * self._batch, self._batch, self.examples)
-        return self._training[starts.to(self._device)[:, None] + self._window].long()
+        return self._read_windows(self._corpus.training, starts)
 
     def validation(self, batches: int) -> list[tuple[Tensor]]:
         """Return batches of evenly spaced validation windows, interleaved so that each batch spans the whole split.
@@ -43,13 +44,19 @@ class WindowSampler:
             InputError: If the validation split has too few distinct windows.
         """
         context, required = len(self._window) - 1, batches * VALIDATION_BATCH
-        available = len(self._held_out) - context
+        held_out = self._corpus.validation
+        available = len(held_out) - context
         if available < required:
             raise InputError(
-                f"got corpus {self._corpus.name!r}, whose validation split of {len(self._held_out)} tokens has "
+                f"got corpus {self._corpus.name!r}, whose validation split of {len(held_out)} tokens has "
                 f"{max(0, available)} distinct windows of {context + 1} tokens, with validation_batches {batches} of "
                 f"{VALIDATION_BATCH} windows each; expected at least {required} windows: use a larger corpus, a "
                 f"smaller context, or validation_batches {max(1, available // VALIDATION_BATCH)}"
             )
-        starts = torch.linspace(0, available - 1, required, dtype=torch.float64).long().to(self._device)
-        return [(self._held_out[starts[i::batches, None] + self._window].long(),) for i in range(batches)]
+        starts = torch.linspace(0, available - 1, required, dtype=torch.float64).long()
+        return [(self._read_windows(held_out, starts[i::batches]),) for i in range(batches)]
+
+    def _read_windows(self, tokens: Tensor, starts: Tensor) -> Tensor:
+        # Index with NumPy, because torch 2.6 cannot index uint16 and uint32 tensors.
+        windows = tokens.numpy()[starts.numpy()[:, None] + self._window]
+        return torch.from_numpy(windows.astype(np.int64)).to(self._device)

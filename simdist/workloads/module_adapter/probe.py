@@ -210,17 +210,19 @@ def _check_repeatable(
             loss.backward()
         states.append(StateSnapshot(*task.state_roots))
     first, second = states
+    # Atomic additions on a GPU are nondeterministic, unless ``engine.deterministic`` rules them out.
+    exact = before.is_cpu or torch.are_deterministic_algorithms_enabled()
     if (where := second.first_difference(first)) is not None:
         if where in second.generators:
             raise InputError(user_generator_message(where))
+        hint = "" if exact else ", or set engine.deterministic=true if it only caches the output of a GPU kernel"
         raise InputError(
             f"got a module or loss that keeps state between passes in {where!r}; all workers would share it, in a "
             "different order on each engine; expected no state outside of registered buffers: use "
-            "self.register_buffer('name', torch.zeros(())) for a counter, an average or a hidden state"
+            f"self.register_buffer('name', torch.zeros(())) for a counter, an average or a hidden state{hint}"
         )
     repeated = loss.detach()
-    # Atomic additions on a GPU are nondeterministic.
-    same = torch.equal(before, repeated) if before.device.type == "cpu" else torch.allclose(before, repeated, rtol=1e-4)
+    same = torch.equal(before, repeated) if exact else torch.allclose(before, repeated, rtol=1e-4)
     if not same and torch.isfinite(before):
         raise InputError(
             f"got a module whose loss on one batch was {before.item():.9g} and later {repeated.item():.9g}, with the "

@@ -1,0 +1,36 @@
+"""Process-wide torch settings that reproducible results on a GPU require."""
+
+from __future__ import annotations
+
+import os
+from contextlib import ExitStack
+
+import torch
+
+#: Benchmarking selects cuDNN kernels by their timing, and TF32 rounds the inputs of convolutions to 10 mantissa bits.
+_CUDNN_FLAGS = {"deterministic": True, "benchmark": False, "allow_tf32": False}
+
+
+def initialize_device(device: torch.device) -> None:
+    """Initialize ``device`` before user code runs, because CUDA's generators are only seeded once it is initialized."""
+    torch.empty(0, device=device)
+
+
+def require_determinism(required: bool) -> ExitStack:
+    """Restrict torch to deterministic kernels if ``required``, and otherwise leave its settings as they are.
+
+    Returns:
+        A context manager that restores the previous settings on exit. If it is never exited, the new ones persist.
+    """
+    restore = ExitStack()
+    if not required:
+        return restore
+    # Not restored: the workspace is sized once, at a process's first matrix product on a GPU.
+    os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
+    # Unlike use_deterministic_algorithms, this does not import torch's compiler, which takes seconds in every actor.
+    restore.callback(torch.set_deterministic_debug_mode, torch.get_deterministic_debug_mode())
+    torch.set_deterministic_debug_mode("error")
+    for name, value in _CUDNN_FLAGS.items():
+        restore.callback(setattr, torch.backends.cudnn, name, getattr(torch.backends.cudnn, name))
+        setattr(torch.backends.cudnn, name, value)
+    return restore
