@@ -1,6 +1,14 @@
-# simdist with its tested versions on Ray's own image: docker build --file analysis/cluster/Dockerfile .
-FROM rayproject/ray:2.60.0-py311-cpu
+# simdist with its tested versions on Ray's own image. From the clone's root:
+#
+#   docker build --file analysis/cluster/Dockerfile .
+#   docker build --file analysis/cluster/Dockerfile --build-arg DEVICE=gpu .
+ARG DEVICE=cpu
+FROM rayproject/ray:2.60.0-py311-${DEVICE}
+ARG DEVICE
 COPY --chown=ray:users . /simdist
+# PyPI's torch is the CUDA build; the extra index has the much smaller CPU build.
 RUN pip install --no-cache-dir --constraint /simdist/constraints.txt \
-        --extra-index-url https://download.pytorch.org/whl/cpu /simdist s3fs gcsfs
+        $([ "$DEVICE" = gpu ] || echo --extra-index-url https://download.pytorch.org/whl/cpu) /simdist s3fs gcsfs
 ENV OMP_NUM_THREADS=1
+# Jobs start here, and simdist uploads this folder to every node.
+WORKDIR /simdist/scenarios

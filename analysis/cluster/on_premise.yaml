@@ -8,7 +8,10 @@
 #       simdist run quickstart.py --engine ray --ray-address auto --out file:///shared/quickstart
 #   ray down analysis/cluster/on_premise.yaml
 #
-# Change: head_ip, worker_ips and their number, ssh_user.
+# `ray down` stops the head, and the workers exit once they cannot reach it. Ray detects each machine's GPUs, and the
+# head needs none; to use them, add `--set engine.device=cuda`.
+#
+# Change: head_ip, worker_ips and their number, ssh_user. Each machine needs python3.11 with venv, and glibc 2.28.
 cluster_name: simdist
 
 provider:
@@ -37,6 +40,10 @@ setup_commands:
   - >-
     ~/simdist-venv/bin/python -m pip install --quiet --constraint ~/simdist/constraints.txt
     ~/simdist "ray[default]==2.60.0"
+  # `ray down`, `ray exec` and `ray attach` use the login shell's PATH.
+  - >-
+    grep -q simdist-venv ~/.bashrc ||
+    echo 'export PATH=~/simdist-venv/bin:$PATH RAY_AUTH_MODE=token' >> ~/.bashrc
 
 head_start_ray_commands:
   - RAY_AUTH_MODE=token ~/simdist-venv/bin/ray stop

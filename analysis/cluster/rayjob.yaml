@@ -4,15 +4,19 @@
 #   kubectl apply --filename analysis/cluster/rayjob.yaml
 #   kubectl logs --follow --selector job-name=simdist-quickstart
 #
-# Change: the image (twice), BUCKET, and the service account that may write there.
+# For GPUs, build REGISTRY/simdist:0.2.0-gpu with `--build-arg DEVICE=gpu`, move the replicas from the cpu group to the
+# gpu group, and add `--set engine.device=cuda` to the entrypoint. The head keeps the CPU image.
+#
+# Change: the three images, BUCKET, and the service account that may write there.
 apiVersion: ray.io/v1
 kind: RayJob
 metadata:
   name: simdist-quickstart
 spec:
-  # the folder of the scenario: it travels to every node
+  # One command, which starts in the image's WORKDIR. KubeRay pastes it unquoted into the submitter pod's shell, so
+  # anything after && or ; would run in that pod instead of on the cluster.
   entrypoint: >-
-    cd /simdist/scenarios && simdist run quickstart.py --engine ray --ray-address auto --set engine.actors=4
+    simdist run quickstart.py --engine ray --ray-address auto --set engine.actors=4
     --out s3://BUCKET/quickstart
   shutdownAfterJobFinishes: true
   ttlSecondsAfterFinished: 600
@@ -43,7 +47,7 @@ spec:
     workerGroupSpecs:
       - groupName: cpu
         replicas: 2
-        minReplicas: 2
+        minReplicas: 0
         maxReplicas: 2
         rayStartParams: {}
         template:
@@ -54,3 +58,18 @@ spec:
                 resources:
                   requests: {cpu: "2", memory: 4Gi}
                   limits: {cpu: "2", memory: 4Gi}
+      - groupName: gpu
+        replicas: 0
+        minReplicas: 0
+        maxReplicas: 2
+        rayStartParams: {}
+        template:
+          spec:
+            tolerations:
+              - {key: nvidia.com/gpu, operator: Exists, effect: NoSchedule}
+            containers:
+              - name: ray-worker
+                image: registry.example.org/simdist:0.2.0-gpu
+                resources:
+                  requests: {cpu: "2", memory: 12Gi, nvidia.com/gpu: "1"}
+                  limits: {cpu: "2", memory: 12Gi, nvidia.com/gpu: "1"}

@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 import re
 import shlex
+import shutil
+import subprocess
 from importlib.metadata import version
 from itertools import pairwise
 from pathlib import Path
@@ -14,7 +16,8 @@ import jsonschema
 import pytest
 import yaml
 
-from simdist.scenario.loading import load, load_scenario, parse_over
+from simdist.scenario.loading import load, parse_over
+from tests.analysis.rayjob_schema import RAYJOB
 
 HERE = Path(__file__).parents[2] / "analysis" / "cluster"
 SCENARIOS = HERE.parents[1] / "scenarios"
@@ -40,42 +43,98 @@ def test_rays_launcher_accepts_its_files(name: str) -> None:
         validate_config({**prepared, "max_worker": 2})
 
 
-def nothing_else(schema: Any) -> Any:
-    """Refuse what a schema does not name, as the API server's strict field validation does."""
-    if isinstance(schema, list):
-        return [nothing_else(item) for item in schema]
-    if not isinstance(schema, dict):
-        return schema
-    strict = {key: nothing_else(value) for key, value in schema.items()}
-    if isinstance(schema.get("properties"), dict) and not schema.get("x-kubernetes-preserve-unknown-fields"):
-        strict.setdefault("additionalProperties", False)
-    return strict
+def test_aws_nodes_name_their_image_and_only_workers_have_gpus():
+    config = read("aws.yaml")
+    types = config["available_node_types"]
+    assert types[config["head_node_type"]]["resources"] == {"CPU": 0}
+    assert (types["gpu"]["resources"]["GPU"], types["gpu"]["min_workers"]) == (1, 0)
+    for node in types.values():
+        assert ("NVIDIA" in node["node_config"]["ImageId"]) == ("GPU" in node["resources"])
+
+
+@pytest.mark.parametrize(("name", "gpu"), [("on_premise.yaml", True), ("aws.yaml", False), ("aws.yaml", True)])
+def test_setup_can_be_repeated_and_puts_ray_on_the_login_path(name, gpu, tmp_path):
+    """Run the head's setup, including Ray's defaults, with only stand-in programs on the PATH."""
+    from ray.autoscaler._private.util import prepare_config
+
+    log = 'echo "${0##*/} $*" >> ~/calls'
+    programs = dict.fromkeys(["bin/curl", "bin/sh", "bin/python3.11", "simdist-venv/bin/python"], log)
+    programs["simdist-venv/bin/ray"] = log
+    programs[".local/bin/uv"] = '[[ "$*" == *--allow-existing* ]]'  # uv refuses an existing environment otherwise
+    programs["bin/grep"] = f'exec {shutil.which("grep")} "$@"'
+    if gpu:
+        programs["bin/nvidia-smi"] = log
+    bash = shutil.which("bash")
+    for path, body in programs.items():
+        (tmp_path / path).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / path).write_text(f"#!{bash}\n{body}\n")
+        (tmp_path / path).chmod(0o755)
+    setup = prepare_config(read(name))["head_setup_commands"]
+    script = "\n".join([*setup, *setup, "source ~/.bashrc", "ray stop"])
+    subprocess.run([bash, "-ec", script], env={"HOME": str(tmp_path), "PATH": str(tmp_path / "bin")}, check=True)
+    calls = (tmp_path / "calls").read_text()
+    assert calls.endswith("ray stop\n")
+    assert ("whl/cpu" in calls) != gpu
+    assert (tmp_path / ".bashrc").read_text().count("\n") == 1
+
+
+def test_the_job_matches_its_schema():
+    job = read("rayjob.yaml")
+    jsonschema.validate(job, RAYJOB)
+    job["spec"]["rayClusterSpec"]["workerGroupSpecs"][0]["minReplica"] = 2
+    with pytest.raises(jsonschema.ValidationError, match="minReplica"):
+        jsonschema.validate(job, RAYJOB)
+
+
+def assert_subset(ours, theirs):
+    assert (ours.get("type"), ours.get("enum")) == (theirs.get("type"), theirs.get("enum"))
+    assert set(ours.get("required", ())) == set(theirs.get("required", ()))
+    for name, field in ours.get("properties", {}).items():
+        assert_subset(field, theirs["properties"][name])
+    for key in ("items", "additionalProperties"):
+        if ours.get(key):
+            assert_subset(ours[key], theirs[key])
 
 
 @pytest.mark.skipif(CRD not in os.environ, reason=f"{CRD} names no file with KubeRay's CRD")
-def test_kuberay_accepts_the_job() -> None:
-    versions = yaml.safe_load(Path(os.environ[CRD]).read_text("utf-8"))["spec"]["versions"]
+def test_the_schema_is_a_subset_of_kuberays():
+    versions = yaml.load(Path(os.environ[CRD]).read_text("utf-8"), yaml.CSafeLoader)["spec"]["versions"]
     (schema,) = (one["schema"]["openAPIV3Schema"] for one in versions if one["name"] == "v1")
-    del schema["properties"]["metadata"]  # the API server's own, which the CRD does not spell out
-    validator = jsonschema.Draft202012Validator(nothing_else(schema))
-    job = {key: value for key, value in read("rayjob.yaml").items() if key != "metadata"}
-    validator.validate(job)
-    job["spec"]["rayClusterSpec"]["workerGroupSpecs"][0]["minReplica"] = 2
-    with pytest.raises(jsonschema.ValidationError, match="minReplica"):
-        validator.validate(job)
+    assert_subset(RAYJOB, schema)
+    jsonschema.Draft202012Validator(schema).validate(read("rayjob.yaml"))
 
 
-def test_the_job_is_one_cluster_with_room_for_its_actors() -> None:
+def test_kuberay_submits_the_whole_entrypoint():
+    """KubeRay pastes the entrypoint unquoted after ``ray job submit --`` in a shell script."""
+    entrypoint = read("rayjob.yaml")["spec"]["entrypoint"]
+    words = entrypoint.split()
+    assert words[:2] == ["simdist", "run"]
+    assert shlex.join(words) == entrypoint, "the shell must find nothing to interpret"
+    (workdir,) = re.findall(r"^WORKDIR /simdist/(.*)$", (HERE / "Dockerfile").read_text("utf-8"), re.MULTILINE)
+    assert (HERE.parents[1] / workdir / words[2]).is_file()
+
+
+def test_each_worker_group_has_room_for_the_actors():
     job = read("rayjob.yaml")
     assert (job["apiVersion"], job["kind"]) == ("ray.io/v1", "RayJob")
     cluster = job["spec"]["rayClusterSpec"]
-    (group,) = cluster["workerGroupSpecs"]
-    (head,), (worker,) = (part["template"]["spec"]["containers"] for part in (cluster["headGroupSpec"], group))
-    assert head["image"] == worker["image"]
-    assert cluster["headGroupSpec"]["rayStartParams"]["num-cpus"] == "0"
-    scenario = load_scenario(str(SCENARIOS / "quickstart.py"), ["engine.name=ray", "engine.actors=4"])
-    assert "engine.actors=4" in job["spec"]["entrypoint"]
-    assert scenario.engine.actors == group["replicas"] * int(worker["resources"]["requests"]["cpu"])
+    groups = [cluster["headGroupSpec"], *cluster["workerGroupSpecs"]]
+    head, cpu, gpu = (group["template"]["spec"]["containers"][0] for group in groups)
+    assert (cpu["image"], gpu["image"]) == (head["image"], head["image"] + "-gpu")
+    assert ["nvidia.com/gpu" in pod["resources"]["limits"] for pod in (head, cpu, gpu)] == [False, False, True]
+    assert groups[0]["rayStartParams"]["num-cpus"] == "0"
+    actors = int(re.search(r"engine.actors=(\d+)", job["spec"]["entrypoint"])[1])
+    assert actors == groups[1]["replicas"] * int(cpu["resources"]["limits"]["cpu"])
+    assert actors == groups[2]["maxReplicas"] * int(gpu["resources"]["limits"]["cpu"])
+
+
+def test_the_image_gets_only_the_files_of_a_wheel():
+    root = HERE.parents[1]
+    patterns = [line for line in (root / ".dockerignore").read_text("utf-8").splitlines() if not line.startswith("#")]
+    assert patterns[0] == "*"
+    copied = {pattern[1:] for pattern in patterns if pattern.startswith("!")}
+    forced = re.findall(r'"force_include"\]\["(\w+)"', (root / "hatch_build.py").read_text("utf-8"))
+    assert copied == {"LICENSE", "README.md", "constraints.txt", "hatch_build.py", "pyproject.toml", "simdist", *forced}
 
 
 def test_all_nodes_have_the_ray_that_is_tested() -> None:
