@@ -111,7 +111,23 @@ class UrlFolder:
         return index if isinstance(index, dict) else {}
 
     def write_index(self, note: Mapping[str, list[int | str]]) -> None:
-        self.store.pipe_file(self.path(INDEX_FILE), (json.dumps(note, indent=1) + "\n").encode())
+        self.write_bytes(self.path(INDEX_FILE), (json.dumps(note, indent=1) + "\n").encode())
+
+    def write_bytes(self, path: str, data: bytes) -> None:
+        """Write a file at a path within ``store``, creating its parent directories."""
+        self._make_parents(path)
+        self.store.pipe_file(path, data)
+
+    def upload(self, file: Path, path: str) -> None:
+        """Copy a local file to a path within ``store``, creating its parent directories."""
+        self._make_parents(path)
+        self.store.put_file(str(file), path)
+
+    def _make_parents(self, path: str) -> None:
+        # Stores with real directories have absolute paths. Object stores have ``bucket/key``, and their ``makedirs``
+        # would create a misspelled bucket or fail without the permission to do so.
+        if path.startswith("/") and (parent := path.rpartition("/")[0]):
+            self.store.makedirs(parent, exist_ok=True)
 
 
 def open_url_folder(url: str, below: str = ".") -> UrlFolder:
@@ -130,14 +146,13 @@ def open_url_folder(url: str, below: str = ".") -> UrlFolder:
     require_credentials(url)
     remember_url(url)
     protocol = re.split("::|://", url, maxsplit=1)[0]
-    # Only local file systems need parent directories to be created.
-    options = {"auto_mkdir": True} if protocol in ("file", "local") else {}
     try:
-        store, root = url_to_fs(url, **options)
+        store, root = url_to_fs(url)
     except ImportError as error:
         raise InputError(
             f"got the URL {url!r}, which needs a package that is not installed ({_first_line(error, url)}); expected "
-            "it in simdist's environment: pip install s3fs for s3://, gcsfs for gs://, adlfs for abfs://"
+            "it in simdist's environment: pip install s3fs for s3://, gcsfs for gs://, adlfs for abfs://, paramiko for "
+            "sftp://"
         ) from _safe_cause(error, url)
     except ValueError as error:
         from fsspec.registry import known_implementations
@@ -230,12 +245,12 @@ def push(folder: Path, url: str, *, mirror: bool = True, below: str = ".") -> li
             remote.store.rm_file(remote.path(SUMMARY_FILE))
         for name in changed:
             if name != SUMMARY_FILE:
-                remote.store.put_file(str(folder / name), remote.path(name))
+                remote.upload(folder / name, remote.path(name))
         # Delete after uploading, so that an interruption leaves an extra checkpoint rather than none.
         for name in removed:
             remote.store.rm_file(remote.path(name))
         if SUMMARY_FILE in changed:
-            remote.store.put_file(str(folder / SUMMARY_FILE), remote.path(SUMMARY_FILE))
+            remote.upload(folder / SUMMARY_FILE, remote.path(SUMMARY_FILE))
         remote.write_index({**({} if mirror else previous), **current})
     return changed
 
@@ -249,7 +264,7 @@ def push_file(file: Path, url: str, *, below: str = ".") -> None:
     """
     remote = open_url_folder(url, below)
     with _translate_errors(url, "written", RunError):
-        remote.store.put_file(str(file), remote.root)
+        remote.upload(file, remote.root)
 
 
 def pull(url: str, folder: Path, wanted: Callable[[str], bool] = lambda name: True, *, below: str = ".") -> list[str]:
@@ -321,7 +336,7 @@ def take_ownership(url: str) -> None:
     remote = open_url_folder(url)
     with _translate_errors(url, "used", InputError):
         _owner_tokens[redact(url)] = uuid.uuid4().hex
-        remote.store.pipe_file(remote.path(OWNER_FILE), _owner_tokens[redact(url)].encode())
+        remote.write_bytes(remote.path(OWNER_FILE), _owner_tokens[redact(url)].encode())
 
 
 def check_ownership(url: str) -> None:

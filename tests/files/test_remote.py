@@ -7,13 +7,15 @@ import shutil
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, ClassVar
+from unittest import mock
 
 import fsspec
 import pytest
+from fsspec.implementations.local import LocalFileSystem
 from fsspec.implementations.memory import MemoryFileSystem
 
 from simdist.errors import InputError, RunError
-from simdist.files.remote import INDEX_FILE, OWNER_FILE, claim_url, is_url, list_local_files, pull, push
+from simdist.files.remote import INDEX_FILE, OWNER_FILE, claim_url, is_url, list_local_files, pull, push, push_file
 from simdist.results.io.staging import open_output, open_results
 
 
@@ -89,6 +91,37 @@ def test_what_is_pulled_is_what_was_pushed(run: Path, tmp_path: Path, how: str) 
     assert len(push(run, url)) == 6
     pull(url, tmp_path / "back")
     assert contents(tmp_path / "back") == contents(run)
+
+
+class Directories(LocalFileSystem):
+    """A store that, like an SFTP server, cannot write into a directory that does not exist."""
+
+    protocol = "directories"
+
+    @classmethod
+    def _strip_protocol(cls, path):
+        return super()._strip_protocol(path.removeprefix("directories://"))
+
+
+fsspec.register_implementation("directories", Directories)
+
+
+def test_missing_directories_are_created(run, tmp_path):
+    url = f"directories://{tmp_path}/new/nested"
+    assert not claim_url(f"{url}/run", "run")
+    push(run, url, below="sweep/point")
+    push_file(run / "scenario.yaml", url, below="other/sweep.yaml")
+    assert contents(tmp_path / "new/nested/sweep/point") == contents(run)
+    assert (tmp_path / "new/nested/other/sweep.yaml").read_text() == "steps: 3"
+
+
+def test_no_bucket_is_created(run, monkeypatch):
+    """``makedirs`` of s3fs creates a bucket that it cannot find."""
+    store = mock.Mock(**{"cat_file.side_effect": FileNotFoundError, "exists.return_value": False})
+    monkeypatch.setattr("fsspec.core.url_to_fs", lambda url: (store, "bucket/run"))
+    claim_url("s3://bucket/run", "run")
+    assert len(push(run, "s3://bucket/run")) == store.put_file.call_count == 6
+    store.makedirs.assert_not_called()
 
 
 def test_only_what_changed_travels_and_a_summary_never_stands_for_less_than_is_there(run: Path) -> None:
