@@ -11,6 +11,7 @@ import importlib
 from typing import TYPE_CHECKING, Any
 
 from simdist.compat.imports import install_import_hook
+from simdist.machine.supported_systems import require_supported_system
 
 if TYPE_CHECKING:
     from simdist.api.loading import export as export
@@ -84,4 +85,5 @@ def __dir__() -> list[str]:
     return sorted({*globals(), *_MODULE_OF})
 
 
+require_supported_system()
 install_import_hook()
